@@ -40,10 +40,10 @@ onsuccess:
 
 onerror:
     remove_tokens()
-    say("Not everything has finished. Finished work is kept, and the same command resumes.")
+    log_message("Not everything has finished. Finished work is kept, and the same command resumes.")
     # The kernel's OOM killer leaves nothing in the job's log.
     if any("died with <Signals.SIGKILL" in Path(name).read_text(errors="replace") for name in log):
-        say(
+        log_message(
             "A job was killed (SIGKILL), probably for too little memory. Close other programs, or run one job at a time "
             "(--cores 1)."
         )

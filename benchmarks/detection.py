@@ -128,12 +128,12 @@ def decoding(configuration: Path, experiment: str, num_videos: int = 12) -> tupl
     from pipeline_lib.orchestration.plan import load_plan
 
     plan = load_plan(REPOSITORY, [configuration])
-    specification = plan.run(experiment, "1", "0").evaluation("annotated")
-    run = load_evaluator(specification, plan.layout.root, 0)
-    index, modality = run.index("validation"), specification.training.modality
-    sampling = specification.training.recipe.sampling
+    spec = plan.run(experiment, "1", "0").evaluation("annotated")
+    run = load_evaluator(spec, plan.layout.root, 0)
+    index, modality = run.index("validation"), spec.training.modality
+    sampling = spec.training.recipe.sampling
     rows = range(min(num_videos, len(index)))
-    clips = run.task.clips(index, specification.protocol, sampling, [modality], rows)
+    clips = run.task.clips(index, spec.protocol, sampling, [modality], rows)
     forward = run.task.forward(run.trained.network, modality)
     count, decoded, began = 0, 0.0, time.perf_counter()
     loader = iter(clips.loader(0, run.trained.device, lambda _: False))

@@ -48,7 +48,7 @@ def main() -> None:
         for frame in frames
     ]
     num_videos = options.videos or (32 if cuda else 3)
-    specification = MotionSpec(
+    spec = MotionSpec(
         dataset="benchmark", frame_format="short256", motion=options.method, motion_kind=kind, device=device.type
     )
     with tempfile.TemporaryDirectory() as folder:
@@ -59,7 +59,7 @@ def main() -> None:
                 part.append(id, jpegs, *frames.shape[1:], 25.0)
             part.finish({"digest": "benchmark"}, ids)
         say(f"the stage: {num_videos} videos of {len(frames)} frames")
-        figures = extract_motion(specification, shard, Path(folder) / "motion.h5", cores)
+        figures = extract_motion(spec, shard, Path(folder) / "motion.h5", cores)
     conditions = {"method": options.method, "device": device.type, "size": f"{frames.shape[2]}x{frames.shape[1]}"}
     conditions |= {"cores": cores, "stage": figures}
     emit("flow_stage", figures["pairs_per_second"], "pairs/s", round(best, 2), conditions=conditions)

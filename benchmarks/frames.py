@@ -50,12 +50,12 @@ def reference(files: list[Path], side: int, workers: int, threads: int | None) -
     return time.perf_counter() - start
 
 
-def stage(shard_list: Path, specification: FramesSpec, workers: int) -> tuple[float, int]:
+def stage(shard_list: Path, spec: FramesSpec, workers: int) -> tuple[float, int]:
     """Seconds and frames of the frames stage."""
     with tempfile.TemporaryDirectory() as folder:
         output = Path(folder) / "000.h5"
         start = time.perf_counter()
-        extract_frames(specification, shard_list, output, workers)
+        extract_frames(spec, shard_list, output, workers)
         seconds = time.perf_counter() - start
         return seconds, sum(video.num_frames for video in Shard(output).videos)
 
@@ -72,9 +72,9 @@ def enlarge(files: list[Path], folder: Path) -> list[Path]:
     return large
 
 
-def compare(files: list[Path], specification: FramesSpec, workers: int, repeats: int) -> dict[str, Any]:
+def compare(files: list[Path], spec: FramesSpec, workers: int, repeats: int) -> dict[str, Any]:
     """Frames/s of the stage and of each way to run the reference; the best of ``repeats`` rounds of each."""
-    side = specification.frames.short_side
+    side = spec.frames.short_side
     ways: dict[str, Callable[[], float]] = {
         "a process per core, one thread each": lambda: reference(files, side, workers, 1),
         "a process per core": lambda: reference(files, side, workers, None),
@@ -90,7 +90,7 @@ def compare(files: list[Path], specification: FramesSpec, workers: int, repeats:
         for repeat in range(repeats):
             for way, run in ways.items():
                 best[way] = min(best[way], run())
-            seconds, num_frames = stage(shard_list, specification, workers)
+            seconds, num_frames = stage(shard_list, spec, workers)
             ours = min(ours, seconds)
             fastest = min(best.values())
             say(f"round {repeat + 1}: stage {num_frames / ours:.0f}, reference {num_frames / fastest:.0f} frames/s")
@@ -116,18 +116,18 @@ def main() -> None:
     files = find_files(options.media)
     if not files:
         parser.error(f"no videos in {options.media}; set PIPELINE_MEDIA or --media")
-    specification = FramesSpec(
+    spec = FramesSpec(
         dataset="benchmark",
         frame_format="benchmark",
         frames=FrameFormat(short_side=options.short_side),
         on_decode_error="reject",
     )
     say("the files as they are")
-    plain = compare(files * options.copies, specification, options.workers, options.repeats)
+    plain = compare(files * options.copies, spec, options.workers, options.repeats)
     with tempfile.TemporaryDirectory() as folder:
         say("the same clips at a short side of 720")
         large = enlarge(files, Path(folder))
-        at_720 = compare(large * max(1, options.copies // 4), specification, options.workers, options.repeats)
+        at_720 = compare(large * max(1, options.copies // 4), spec, options.workers, options.repeats)
     emit(
         "frames_stage",
         plain["fps"],
@@ -139,7 +139,7 @@ def main() -> None:
             "as_they_are": plain,
             "at_short_side_720": at_720,
             "short_side": options.short_side,
-            "jpeg_quality": specification.frames.jpeg_quality,
+            "jpeg_quality": spec.frames.jpeg_quality,
             "workers": options.workers,
             "repeats": options.repeats,
             "ffmpeg": ffmpeg_version(),

@@ -34,7 +34,7 @@ from pipeline_lib.training.train import train  # noqa: E402
 def measure(run: Run, root: Path) -> dict[str, float]:
     """Train and evaluate one probe, unless that is done; returns its figures."""
     protocol = run.entry.protocols[0]
-    folder = run.layout.evaluation(*run.place, protocol)
+    folder = run.layout.evaluation(*run.path_parts, protocol)
     # No loader processes: these clips are small, and a process would cost more than it decodes.
     if train(run.training, root, run.folder, num_workers=0):
         sys.exit("interrupted; the same command goes on")

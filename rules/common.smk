@@ -43,7 +43,7 @@ LIBRARY = shlex.quote(str(PROJECT if IS_IMPORTABLE else linked_package()))
 shell.prefix("set -euo pipefail; export PYTHONPATH={LIBRARY}${{PYTHONPATH:+:$PYTHONPATH}}; ")
 
 
-def say(message):
+def log_message(message):
     # `flowdistill run` hides Snakemake's standard error. Otherwise standard output may be a graph or a table.
     print(message, file=sys.stdout if STATUS_FOLDER in os.environ else sys.stderr, flush=True)
 
@@ -170,7 +170,7 @@ def request(paths):
     def tokens(wildcards):
         tokens = RERUNS.request(paths(wildcards))
         if reasons := RERUNS.explain():
-            say(reasons)
+            log_message(reasons)
         check_fetchable(runs_to_train(), is_dry=True)
         return tokens
 
@@ -245,7 +245,7 @@ def remove_tokens():
 @combine_errors()
 def report_outdated():
     if outdated := RERUNS.outdated():
-        say(
+        log_message(
             f"{len(outdated)} results are not up to date yet, such as {outdated[0]}. Run the target again, without "
             "--forcerun or --until, to update them."
         )
@@ -263,7 +263,7 @@ except WorkflowError:
 CORES_PER_THREAD = PROVIDED_CORES // cores() if PROVIDED_CORES == visible_cores() >= cores() else 1
 NUM_GPUS = 0 if CONFIG.hardware.device == "cpu" else len(visible_gpus())
 if NUM_GPUS and (warning := outdated_driver()):
-    say(f"warning: {warning}. Until then jobs run on the CPU.")
+    log_message(f"warning: {warning}. Until then jobs run on the CPU.")
     NUM_GPUS = 0
 
 

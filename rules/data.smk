@@ -34,9 +34,9 @@ rule fetch_videos:
     conda:
         "../envs/download.yaml"
     params:
-        specification=lambda wildcards: PLAN.download(wildcards.source).model_dump_json(),
+        spec=lambda wildcards: PLAN.download(wildcards.source).model_dump_json(),
     shell:
-        "exec python -m pipeline_lib job download --specification {params.specification:q} --output {output:q} &> {log:q}"
+        "exec python -m pipeline_lib job download --spec {params.spec:q} --output {output:q} &> {log:q}"
 
 
 rule generate_videos:

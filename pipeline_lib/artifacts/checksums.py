@@ -50,21 +50,21 @@ class CorruptFileError(UserError):
         return f"{self.path} is corrupt: {self.what}. Delete it and run the same command again."
 
 
-def unreadable(path: Path, error: Exception, maker: str = _NOT_MADE) -> UserError:
-    """Convert a library's error to one for an unreadable, corrupt or missing file. ``maker`` says what makes it."""
+def unreadable(path: Path, error: Exception, hint: str = _NOT_MADE) -> UserError:
+    """Convert a library's error to one for an unreadable, corrupt or missing file. ``hint`` says what makes it."""
     number = error_number(error)
     # Libraries leave out the file.
     fault = None if number is None else machine_fault(OSError(number, os.strerror(number), str(path)))
     if fault is not None:
         return UserError(fault)
     if not path.exists():
-        return UserError(f"{path} is missing: {maker}.")
+        return UserError(f"{path} is missing: {hint}.")
     text = " ".join(str(error).split()) or type(error).__name__
     return CorruptFileError(path, f"it cannot be read ({text[:200]})")
 
 
 @contextmanager
-def corruption_named(path: Path, maker: str = _NOT_MADE) -> Iterator[None]:
+def corruption_named(path: Path, hint: str = _NOT_MADE) -> Iterator[None]:
     """Convert any error from reading a file to a ``UserError``."""
     try:
         yield
@@ -73,7 +73,7 @@ def corruption_named(path: Path, maker: str = _NOT_MADE) -> Iterator[None]:
     except MemoryError as error:
         raise CorruptFileError(path, "it claims more bytes than this machine has memory for") from error
     except Exception as error:
-        raise unreadable(path, error, maker) from error
+        raise unreadable(path, error, hint) from error
 
 
 def with_checksum(value: Mapping[str, Any]) -> dict[str, Any]:
@@ -108,9 +108,9 @@ def write_checked_json(path: Path, value: Mapping[str, Any]) -> None:
     write_json(path, with_checksum(value))
 
 
-def read_checked_json(path: Path, maker: str = _NOT_MADE) -> dict[str, Any]:
-    """Read and verify a file from ``write_checked_json``. ``maker`` says how to create it if it is missing."""
-    with corruption_named(path, maker):
+def read_checked_json(path: Path, hint: str = _NOT_MADE) -> dict[str, Any]:
+    """Read and verify a file from ``write_checked_json``. ``hint`` says how to create it if it is missing."""
+    with corruption_named(path, hint):
         value = json.loads(path.read_text(encoding="utf-8"))
     return without_checksum(value, path)
 

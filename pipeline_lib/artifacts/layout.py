@@ -48,7 +48,7 @@ _DEPTHS = {
 }
 
 # Files that are made together: how deep their folder lies, and which of them has the record.
-_CARRIERS = {
+_PROVENANCE_FILES = {
     "media": (2, SYNTHETIC),
     "manifests": (2, SUMMARY),
     "experiments": (3, WEIGHTS),
@@ -86,7 +86,7 @@ class Layout:
         return cls(Path(*parts[: innermost - 1 if innermost - 1 in fits else innermost]))
 
     @staticmethod
-    def rooms() -> tuple[str, ...]:
+    def top_folders() -> tuple[str, ...]:
         """Return the top-level folders of an output root that hold artifacts."""
         return tuple(_DEPTHS)
 
@@ -95,14 +95,14 @@ class Layout:
         """Return whether a provenance key is a path below the output root rather than an external file."""
         return "/" in key and key.partition("/")[0] in _DEPTHS
 
-    def carrier(self, path: Path) -> Path | None:
+    def provenance_file(self, path: Path) -> Path | None:
         """Return the artifact that stores the provenance of ``path``; None if it has its own, or none."""
         parts = Path(self.key(path) or "").parts
-        depth, name = _CARRIERS.get(parts[0] if parts else "", (0, ""))
+        depth, name = _PROVENANCE_FILES.get(parts[0] if parts else "", (0, ""))
         if len(parts) <= depth or not depth:
             return None
-        carrier = self.root.joinpath(*parts[:depth], name)
-        return carrier if path.absolute() != carrier.absolute() and parts[-1] not in _RECORDED else None
+        provenance_file = self.root.joinpath(*parts[:depth], name)
+        return provenance_file if path.absolute() != provenance_file.absolute() and parts[-1] not in _RECORDED else None
 
     def key(self, path: Path) -> str | None:
         """Return the path relative to the root, as provenance stores it; None if it is outside the root."""

@@ -44,9 +44,9 @@ class ManifestSummary:
 
 def read_summary(path: Path) -> ManifestSummary:
     """Read ``manifests/{dataset}/summary.json`` and verify its checksum."""
-    maker = f"build the manifest of {path.parent.name} first, with `flowdistill run {path}`"
-    content = read_checked_json(path, maker)
-    with corruption_named(path, maker):
+    hint = f"build the manifest of {path.parent.name} first, with `flowdistill run {path}`"
+    content = read_checked_json(path, hint)
+    with corruption_named(path, hint):
         known = {entry.name for entry in fields(ManifestSummary)}
         return ManifestSummary(**{key: value for key, value in content.items() if key in known})
 

@@ -44,7 +44,7 @@ FORMAT_VERSION = 3
 CHECKSUMS = "checksums"
 """The ``.safetensors`` metadata key that holds the SHA-256 of the header and of the data."""
 
-WEIGHTS_MAKER = "the experiment that makes it has to be trained first"
+WEIGHTS_HINT = "the experiment that makes it has to be trained first"
 """The hint in the error message about a missing weights file."""
 
 _WRONG_TENSORS = "its tensors do not match their checksum"
@@ -85,7 +85,7 @@ def make_record(
     parameters: Mapping[str, Any],
     inputs: Mapping[str, str],
     versions: Mapping[str, str],
-    beside: Mapping[str, str] | None = None,
+    extra_inputs: Mapping[str, str] | None = None,
 ) -> Record:
     """Build an artifact's provenance as plain data, without a host, a time or a path of this machine.
 
@@ -96,8 +96,8 @@ def make_record(
         inputs: path below the output root → content digest. A pattern (``frames/ucf101/short256/*.h5``) stands for
             all files that match it.
         versions: name → version of the libraries that did the work.
-        beside: inputs of which only a part is read, and that part is among the parameters. A training's manifest is
-            one: it also changes with a new validation video, which must not restart the training.
+        extra_inputs: inputs of which only a part is read, and that part is among the parameters. A training's
+            manifest is one: it also changes with a new validation video, which must not restart the training.
 
     Returns:
         These parts, the project's ``version`` and ``commit``, ``python`` and ``digest``. The digest covers only the
@@ -106,7 +106,11 @@ def make_record(
     code = code_identity(stage, modules)
     identity = {"stage": stage, "code": code, "parameters": dict(parameters), "inputs": dict(inputs)}
     software = {"version": __version__, "commit": project_commit(), "python": platform.python_version()}
-    return identity | software | {"digest": digest(identity), "versions": dict(versions), "beside": dict(beside or {})}
+    return (
+        identity
+        | software
+        | {"digest": digest(identity), "versions": dict(versions), "beside": dict(extra_inputs or {})}
+    )
 
 
 def code_label(record: Record) -> str:
@@ -134,7 +138,7 @@ def check_weights_file(path: Path) -> None:
 
 def read_weights_file(path: Path) -> tuple[bytes, dict[str, Any]]:
     """Read and verify a ``.safetensors`` file without importing torch; return its bytes and metadata."""
-    with corruption_named(path, WEIGHTS_MAKER):
+    with corruption_named(path, WEIGHTS_HINT):
         content = path.read_bytes()
         file = io.BytesIO(content)
         expected, metadata = _read_header(file, path)
@@ -235,12 +239,12 @@ def contents_digest(paths: Iterable[Path]) -> str:
     return digest({path.name: content_digest(path) for path in paths})
 
 
-def beside_digests(paths: Iterable[Path]) -> dict[str, dict[str, str]]:
+def companion_digests(paths: Iterable[Path]) -> dict[str, dict[str, str]]:
     """Return the provenance entry with the SHA-256 of each companion file of an artifact."""
     return {"files": {path.name: file_digest(path) for path in paths}}
 
 
-def check_beside(artifact: Path, path: Path, content: bytes) -> None:
+def check_companion(artifact: Path, path: Path, content: bytes) -> None:
     """Verify a companion file's ``content`` against the provenance of ``artifact``, if that exists."""
     record = require_record(artifact) if artifact.is_file() else None
     if record and record.get("files", {}).get(path.name) != hashlib.sha256(content).hexdigest():

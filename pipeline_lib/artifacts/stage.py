@@ -97,23 +97,31 @@ class Stage:
         return {name if isinstance(name, str) else self.key(name): value for name, value in inputs.items()}
 
     def describe(
-        self, parameters: Mapping[str, Any], inputs: Inputs, versions: Mapping[str, str], beside: Inputs | None = None
+        self,
+        parameters: Mapping[str, Any],
+        inputs: Inputs,
+        versions: Mapping[str, str],
+        extra_inputs: Inputs | None = None,
     ) -> Record:
         """Set and return the artifact's provenance; see ``make_record``."""
         self.record = make_record(
-            self.name, self.modules, parameters, self._keyed(inputs), versions, self._keyed(beside or {})
+            self.name, self.modules, parameters, self._keyed(inputs), versions, self._keyed(extra_inputs or {})
         )
         return self.record
 
     def reuse(
-        self, parameters: Mapping[str, Any], inputs: Inputs, versions: Mapping[str, str], beside: Inputs | None = None
+        self,
+        parameters: Mapping[str, Any],
+        inputs: Inputs,
+        versions: Mapping[str, str],
+        extra_inputs: Inputs | None = None,
     ) -> bool:
         """Describe the artifact and put an earlier result with the same digest in place, setting any other aside.
 
         Returns:
             Whether there is such a result. If not, the caller computes it.
         """
-        digest = self.describe(parameters, inputs, versions, beside)["digest"]
+        digest = self.describe(parameters, inputs, versions, extra_inputs)["digest"]
         if not self._exclusive:
             return False
         if self.name not in ledger.UNVERSIONED:
@@ -128,11 +136,11 @@ class Stage:
         """Remove the previous sidecar, so that a kill before ``finish`` does not leave it beside new files."""
         sidecar_path(self.output).unlink(missing_ok=True)
 
-    def finish(self, figures: Mapping[str, Any] | None = None, made: Iterable[Path] = ()) -> None:
+    def finish(self, stats: Mapping[str, Any] | None = None, made: Iterable[Path] = ()) -> None:
         """Write the sidecar: host, user, times, measurements, and the SHA-256 of each file for ``verify``.
 
         Args:
-            figures: measurements of this run, such as throughput and counts.
+            stats: measurements of this run, such as throughput and counts.
             made: files that the stage wrote besides ``output`` and ``others``.
         """
         folder = self.output.parent
@@ -152,7 +160,7 @@ class Stage:
                 "started": datetime.datetime.fromtimestamp(self._start, datetime.UTC).isoformat(),
                 "finished": datetime.datetime.fromtimestamp(end, datetime.UTC).isoformat(),
                 "seconds": round(end - self._start, 3),
-                "figures": dict(figures or {}),
+                "figures": dict(stats or {}),
                 "outside": self._outside,
             },
         )

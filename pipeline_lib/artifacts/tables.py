@@ -71,11 +71,11 @@ def write_table(path: Path, table: "pa.Table | Iterable[pa.Table]", record: Mapp
     return content
 
 
-def column_names(path: Path, maker: str) -> list[str]:
-    """Return a table's column names. ``maker`` says how to create the file if it is missing."""
+def column_names(path: Path, hint: str) -> list[str]:
+    """Return a table's column names. ``hint`` says how to create the file if it is missing."""
     import pyarrow.parquet as pq
 
-    with corruption_named(path, maker):
+    with corruption_named(path, hint):
         return list(pq.read_schema(path).names)
 
 
@@ -85,11 +85,11 @@ def check_table(path: Path) -> None:
         read_table(path, [name])
 
 
-def read_table(path: Path, columns: Sequence[str] | None = None, maker: str = "`job manifest` makes it") -> "pa.Table":
+def read_table(path: Path, columns: Sequence[str] | None = None, hint: str = "`job manifest` makes it") -> "pa.Table":
     """Read and verify a table written by ``write_table``. Any of ``columns`` that it lacks are ignored."""
     import pyarrow.parquet as pq
 
-    with corruption_named(path, maker), pq.ParquetFile(path) as file:
+    with corruption_named(path, hint), pq.ParquetFile(path) as file:
         stored: Mapping[str, Any] | None = json.loads((file.metadata.metadata or {}).get(_KEY.encode(), b"null"))
         if stored is None:
             raise CorruptFileError(path, "its columns have no checksums")

@@ -53,7 +53,7 @@ def verify(
     threads: common.Threads = None,
 ) -> int:
     """Verify checksums. Exit with 1 if an artifact is corrupt or missing."""
-    from pipeline_lib.report.verify import verify
+    from pipeline_lib.orchestration.verify import verify
 
     result = verify(folder, threads or cores())
     print("\n".join(result.lines()))
@@ -65,7 +65,7 @@ def provenance(
     as_json: common.AsJson = False,
 ) -> int:
     """Trace an artifact to its inputs. Exit with 1 if one has changed."""
-    from pipeline_lib.report.verify import chain_of
+    from pipeline_lib.orchestration.verify import chain_of
 
     chain = chain_of(path)
     print(json.dumps(asdict(chain), ensure_ascii=False) if as_json else "\n".join(chain.lines()))

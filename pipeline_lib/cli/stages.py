@@ -35,15 +35,15 @@ from pipeline_lib.utils.errors import UserError
 logger = logging.getLogger(__name__)
 
 
-def download(specification: Json[specs.DownloadSpec], output: Path, retry_failed: bool = False) -> None:
+def download(spec: Json[specs.DownloadSpec], output: Path, retry_failed: bool = False) -> None:
     """Download a dataset's videos and write a summary."""
     from pipeline_lib.data.download.stage import run_download
     from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 
-    name, stop = specification.name, threading.Event()
+    name, stop = spec.name, threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
-    summary = run_download(name, specification.download, output, ffmpeg_executable, retry_failed, stop)
+    summary = run_download(name, spec.download, output, ffmpeg_executable, retry_failed, stop)
     counts = {key: summary[key] for key in ("items", "done", "failed", "causes")}
     logger.info(json.dumps(counts, indent=2, ensure_ascii=False))
     retry = f"To retry them, run `flowdistill data download {name} --retry-failed` with the same --configfile."
@@ -54,27 +54,27 @@ def download(specification: Json[specs.DownloadSpec], output: Path, retry_failed
         logger.warning(f"{output} lists the failed items. {retry}")
 
 
-def generate(specification: Json[specs.ManifestSpec], output: Path, threads: PositiveInt = 1) -> None:
+def generate(spec: Json[specs.ManifestSpec], output: Path, threads: PositiveInt = 1) -> None:
     """Render a synthetic dataset's videos and annotations."""
     from pipeline_lib.data.synthetic import stage
 
-    if specification.dataset.synthetic is None:
-        raise UserError(f"dataset {specification.name}: the section `synthetic` is missing. It may be empty.")
-    stage.generate(specification.name, specification.dataset.synthetic, output, threads)
+    if spec.dataset.synthetic is None:
+        raise UserError(f"dataset {spec.name}: the section `synthetic` is missing. It may be empty.")
+    stage.generate(spec.name, spec.dataset.synthetic, output, threads)
 
 
-def manifest(specification: Json[specs.ManifestSpec], output: Path, threads: int = 1) -> None:
+def manifest(spec: Json[specs.ManifestSpec], output: Path, threads: int = 1) -> None:
     """Build a dataset's manifest, summary and shard lists."""
     from pipeline_lib.data.manifest.build import build_manifest, build_subset
 
-    is_subset = specification.dataset.subset_of is not None
-    summary = build_subset(specification, output) if is_subset else build_manifest(specification, output, threads)
+    is_subset = spec.dataset.subset_of is not None
+    summary = build_subset(spec, output) if is_subset else build_manifest(spec, output, threads)
     counts = ", ".join(f"{count} {status}" for status, count in summary["status"].items())
-    print(f"{specification.name}: {counts}; digest {summary['digest'][:12]}; {output}")
+    print(f"{spec.name}: {counts}; digest {summary['digest'][:12]}; {output}")
 
 
 def extract_frames(
-    specification: Json[specs.FramesSpec],
+    spec: Json[specs.FramesSpec],
     videos: Path,
     output: Path,
     threads: int = 1,
@@ -83,11 +83,11 @@ def extract_frames(
     """Decode the videos of one shard list and store their frames as JPEGs."""
     from pipeline_lib.data.video.extract_frames import extract_frames
 
-    extract_frames(specification, videos, output, threads, max_failed_fraction)
+    extract_frames(spec, videos, output, threads, max_failed_fraction)
 
 
 def extract_motion(
-    specification: Json[specs.MotionSpec],
+    spec: Json[specs.MotionSpec],
     frames: Path,
     output: Path,
     videos: Path | None = None,
@@ -99,18 +99,18 @@ def extract_motion(
     from pipeline_lib.config.motions import METHODS
     from pipeline_lib.data.manifest.content import eval_only, read_shard_list
 
-    if videos is None and specification.motion_kind.reads_lists:
-        raise UserError(f"The motion `{specification.motion}` needs --videos, the shard list.")
-    if METHODS[specification.motion_kind.method].reads_files:
+    if videos is None and spec.motion_kind.reads_lists:
+        raise UserError(f"The motion `{spec.motion}` needs --videos, the shard list.")
+    if METHODS[spec.motion_kind.method].reads_files:
         from pipeline_lib.motion.precomputed import pack_motion
 
         assert videos is not None
-        pack_motion(specification, frames, videos, output, max(1, threads), max_failed_fraction)
+        pack_motion(spec, frames, videos, output, max(1, threads), max_failed_fraction)
     else:
         from pipeline_lib.motion.extract import extract_motion
 
         skipped = None if videos is None else eval_only(read_shard_list(videos))
-        extract_motion(specification, frames, output, max(1, threads), max_failed_fraction, list(also), skipped)
+        extract_motion(spec, frames, output, max(1, threads), max_failed_fraction, list(also), skipped)
 
 
 def motion_strength(motion: Path, output: Path) -> None:
@@ -120,11 +120,11 @@ def motion_strength(motion: Path, output: Path) -> None:
     measure_strength(motion, output)
 
 
-def propose(specification: Json[specs.ProposalsSpec], frames: Path, manifest: Path, output: Path) -> None:
+def propose(spec: Json[specs.ProposalsSpec], frames: Path, manifest: Path, output: Path) -> None:
     """Compute the box proposals of one frames shard."""
     from pipeline_lib.tasks.detection.proposals import propose
 
-    propose(specification, frames, manifest, output)
+    propose(spec, frames, manifest, output)
 
 
 def import_weights(
@@ -153,7 +153,7 @@ def import_weights(
 
 
 def train(
-    specification: Json[specs.TrainingSpec],
+    spec: Json[specs.TrainingSpec],
     root: Path,
     output: Path,
     num_workers: int | None = None,
@@ -164,14 +164,14 @@ def train(
     """Train a model or resume its training. The last two options do not affect the weights, so no spec holds them."""
     from pipeline_lib.training.train import train
 
-    hardware, recipe = specification.hardware, specification.recipe.model_copy(update=runtime_options)
+    hardware, recipe = spec.hardware, spec.recipe.model_copy(update=runtime_options)
     if activation_checkpointing is not None:
         hardware = hardware.model_copy(update={"activation_checkpointing": activation_checkpointing})
     if hardware.deterministic:
         # cuBLAS reads this at start-up. Without it the order of summation can vary.
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
-    specification = specification.model_copy(update={"hardware": hardware, "recipe": recipe})
-    return train(specification, root, output, num_workers, overfit)
+    spec = spec.model_copy(update={"hardware": hardware, "recipe": recipe})
+    return train(spec, root, output, num_workers, overfit)
 
 
 def describe(metrics: dict[str, Any]) -> str:
@@ -183,31 +183,30 @@ def describe(metrics: dict[str, Any]) -> str:
 
 
 def evaluate(
-    specification: Json[specs.EvaluationSpec], root: Path, output: Path | None = None, num_workers: int | None = None
+    spec: Json[specs.EvaluationSpec], root: Path, output: Path | None = None, num_workers: int | None = None
 ) -> None:
     """Evaluate a run and write scores.h5 and metrics.json."""
     from pipeline_lib.evaluation.evaluate import evaluate
 
-    output = output or Layout(root).evaluation(*specification.place)
-    print(describe(evaluate(specification, root, output, num_workers)))
+    output = output or Layout(root).evaluation(*spec.path_parts)
+    print(describe(evaluate(spec, root, output, num_workers)))
 
 
-def ensemble(specification: Json[specs.EnsembleSpec], root: Path, output: Path | None = None) -> None:
+def ensemble(spec: Json[specs.EnsembleSpec], root: Path, output: Path | None = None) -> None:
     """Average the scores of several runs and write scores.h5 and metrics.json."""
     from pipeline_lib.evaluation.ensemble import evaluate_ensemble
 
-    spec = specification
     output = output or Layout(root).evaluation(spec.experiment, spec.split, spec.seed, spec.protocol_name)
     print(describe(evaluate_ensemble(spec, root, output)))
 
 
 def retrieve(
-    specification: Json[specs.EvaluationSpec], root: Path, output: Path | None = None, num_workers: int | None = None
+    spec: Json[specs.EvaluationSpec], root: Path, output: Path | None = None, num_workers: int | None = None
 ) -> None:
     """Compute nearest-neighbor retrieval and k-NN accuracy from a run's features."""
     from pipeline_lib.evaluation.features import retrieve
 
-    result = retrieve(specification, root, output or Layout(root).retrieval(*specification.place), num_workers)
+    result = retrieve(spec, root, output or Layout(root).retrieval(*spec.path_parts), num_workers)
     labels = {"recall_at_1": "R@1", "recall_at_5": "R@5", "recall_at_10": "R@10", "knn_top1": "k-NN"}
     metrics = ", ".join(f"{label} {100 * result['metrics'][key]:.2f} %" for key, label in labels.items())
     print(
@@ -217,13 +216,13 @@ def retrieve(
 
 
 def features(
-    specification: Json[specs.FeaturesSpec], root: Path, output: Path | None = None, num_workers: int | None = None
+    spec: Json[specs.FeaturesSpec], root: Path, output: Path | None = None, num_workers: int | None = None
 ) -> None:
     """Store a run's pooled features of every video, with their t-SNE embedding."""
     from pipeline_lib.evaluation.features import store_features
 
-    output = output or Layout(root).features(*specification.place)
-    widths = store_features(specification, root, output, num_workers)
+    output = output or Layout(root).features(*spec.path_parts)
+    widths = store_features(spec, root, output, num_workers)
     print(f"{output}: {', '.join(f'{name} ({width})' for name, width in widths.items())}")
 
 
@@ -242,21 +241,21 @@ def embed(
     embed(backbone, frames, output, device, threads, window, center_crops)
 
 
-def fuse(specification: Json[FusionSpec], root: Path) -> None:
+def fuse(spec: Json[FusionSpec], root: Path) -> None:
     """Evaluate a fusion of appearance and motion, and write its final model and its report."""
     from pipeline_lib.fit.fuse import Branches, fuse
     from pipeline_lib.tasks.timeline.fuse import TimelineBranches
 
-    fuse(specification, root, TimelineBranches if specification.window else Branches)
+    fuse(spec, root, TimelineBranches if spec.window else Branches)
 
 
-def report(specification: Json[specs.ReportSpec], root: Path, output: Path | None = None) -> None:
+def report(spec: Json[specs.ReportSpec], root: Path, output: Path | None = None) -> None:
     """Write a self-contained HTML report."""
     from pipeline_lib.report.build import write_report
     from pipeline_lib.report.results_table import results_text
 
-    output = output or Layout(root).report(specification.name)
-    print(f"{results_text(write_report(specification, root, output))}\n\n{output}")
+    output = output or Layout(root).report(spec.name)
+    print(f"{results_text(write_report(spec, root, output))}\n\n{output}")
 
 
 _FUNCTIONS: tuple[Callable[..., int | None], ...] = (

@@ -1,7 +1,7 @@
 """The inference config: all that is needed to rebuild a saved model and to prepare its input.
 
 It is stored under ``config`` in the metadata of a weights file and is part of the file format. If you add, rename or
-remove one of its keys, increase ``pipeline_lib.artifacts.provenance.FORMAT_VERSION``. The training specification is
+remove one of its keys, increase ``pipeline_lib.artifacts.provenance.FORMAT_VERSION``. The training spec is
 stored next to it as provenance and is never validated, so training keys can change freely.
 """
 

@@ -1,6 +1,6 @@
 """Job specs: everything that determines a job's artifact.
 
-A rule passes ``specification.model_dump_json()`` on the command line, so jobs read no configuration file. Descriptions
+A rule passes ``spec.model_dump_json()`` on the command line, so jobs read no configuration file. Descriptions
 and the papers' results appear only in the report's spec.
 """
 
@@ -139,7 +139,7 @@ class EvaluationSpec(Section):
     """The generator's settings, if the dataset is synthetic and the task needs them."""
 
     @property
-    def place(self) -> tuple[str, int, int, str]:
+    def path_parts(self) -> tuple[str, int, int, str]:
         """The (experiment, split, seed, protocol) arguments for ``Layout`` methods."""
         return self.training.experiment, self.training.split, self.training.seed, self.protocol_name
 

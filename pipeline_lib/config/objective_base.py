@@ -23,7 +23,7 @@ class ObjectiveSettings(Section):
 
     name: str
     module: ClassVar[str]
-    """Module that defines ``build(specification) -> TrainingObjective``. Only the trainer imports it."""
+    """Module that defines ``build(spec) -> TrainingObjective``. Only the trainer imports it."""
     has_classifier: ClassVar[bool] = True
     """Whether the model has a classifier. Otherwise it outputs pooled features."""
     needs_teacher: ClassVar[bool] = False

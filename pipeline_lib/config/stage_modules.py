@@ -42,23 +42,23 @@ def proposal_modules(settings: Proposals) -> list[str]:
     return ["pipeline_lib.tasks.detection.proposals", *detector]
 
 
-def training_modules(specification: TrainingSpec) -> list[str]:
+def training_modules(spec: TrainingSpec) -> list[str]:
     """Return the modules of the trainer, the objective, the models and the teacher.
 
     The trainer imports objectives and models by name, so that editing one model does not retrain the others.
     """
-    networks = [specification.model, *specification.objective.networks.values()]
-    if specification.teacher is not None:
-        networks.append(specification.teacher.model)
+    networks = [spec.model, *spec.objective.networks.values()]
+    if spec.teacher is not None:
+        networks.append(spec.teacher.model)
     modules = {
         "pipeline_lib.training.train",
-        specification.objective.module,
+        spec.objective.module,
         *(resolve(model.name)[0] for model in networks),
     }
-    modules.update(plugin_modules("objective", specification.objective.name))
-    modules.update(plugin_modules("distance", getattr(specification.objective, "distance", "")))
-    task = specification.objective.task
-    if specification.recipe.val_every and task is not None:
+    modules.update(plugin_modules("objective", spec.objective.name))
+    modules.update(plugin_modules("distance", getattr(spec.objective, "distance", "")))
+    task = spec.objective.task
+    if spec.recipe.val_every and task is not None:
         # Validation selects the best weights.
         modules |= {f"{task_package(task)}.task", f"{task_package(task)}.metrics"}
     return sorted(modules)

@@ -285,7 +285,7 @@ class Recipe(Section):
     """Number of steps with a non-finite loss to skip before aborting the run."""
 
     @property
-    def care(self) -> dict[str, Any]:
+    def runtime_options(self) -> dict[str, Any]:
         """Runtime options, which do not affect the weights and are excluded from the job spec.
 
         Changing them does not restart a run, so an aborted run can resume with a higher ``max_skipped_steps``.
@@ -332,7 +332,7 @@ class Recipe(Section):
     def with_overrides(self, overrides: dict[str, Any]) -> dict[str, Any]:
         """Return the values with ``overrides`` merged in, where ``steps`` and ``epochs`` replace each other."""
         length = {"steps": None, "epochs": None} if overrides.keys() & {"steps", "epochs"} else {}
-        values: dict[str, Any] = merged(self.model_dump(mode="json") | self.care | length, overrides)
+        values: dict[str, Any] = merged(self.model_dump(mode="json") | self.runtime_options | length, overrides)
         return values
 
     def in_steps(self, num_videos: int) -> "Recipe":

@@ -12,32 +12,32 @@ from pipeline_lib.config.stage_modules import ensemble_modules
 from pipeline_lib.tasks.files import combine, metrics_of, read_metrics
 
 
-def evaluate_ensemble(specification: EnsembleSpec, root: Path, output: Path) -> dict[str, Any]:
+def evaluate_ensemble(spec: EnsembleSpec, root: Path, output: Path) -> dict[str, Any]:
     """Write an ensemble's ``scores.h5`` and ``metrics.json`` to ``output``, and return the metrics."""
-    layout, task = Layout(root), specification.task
+    layout, task = Layout(root), spec.task
     scores, metrics = output / SCORES, output / METRICS
-    with Stage("ensemble", ensemble_modules(specification.task), scores, [metrics], root) as stage:
+    with Stage("ensemble", ensemble_modules(spec.task), scores, [metrics], root) as stage:
         members = {}
-        for member in specification.members:
+        for member in spec.members:
             experiment, _, run = member.partition("/")
             split, _, seed = run.partition("-")
-            members[member] = layout.scores(experiment, split, seed, specification.protocol_name)
+            members[member] = layout.scores(experiment, split, seed, spec.protocol_name)
         # The members evaluate the same list of one manifest.
-        counted = read_metrics(members[specification.members[-1]].with_name(METRICS))
-        named = read_record(members[specification.members[0]]) or {}
-        identity = specification.model_dump(include={"task", "experiment", "split", "seed", "members", "average"})
+        counted = read_metrics(members[spec.members[-1]].with_name(METRICS))
+        named = read_record(members[spec.members[0]]) or {}
+        identity = spec.model_dump(include={"task", "experiment", "split", "seed", "members", "average"})
         # The counts in the metrics, and every comparison, depend on the manifest too.
         inputs = {key: value for key, value in named.get("inputs", {}).items() if key.startswith("manifests/")}
         inputs = {path: content_digest(path) for path in members.values()} | inputs
-        parameters = identity | {"protocol": specification.protocol.model_dump()}
+        parameters = identity | {"protocol": spec.protocol.model_dump()}
         if stage.reuse(parameters, inputs, distribution_versions(["numpy", "h5py"])):
             return read_metrics(metrics)
-        combine(task, members, scores, stage.record, specification.average)
+        combine(task, members, scores, stage.record, spec.average)
         figures = metrics_of(task, scores)
         # Only videos that all members have are combined.
         counts = counted["counts"] | {"evaluated": figures["num_videos"]}
         counts["rejected_later"] = counts["accepted"] - counts["evaluated"]
-        record = identity | {"protocol": specification.protocol_name, "counts": counts}
+        record = identity | {"protocol": spec.protocol_name, "counts": counts}
         record |= {"dataset": counted["dataset"], "subset": counted["subset"]} | figures
         write_checked_json(metrics, record)
         stage.finish()

@@ -111,7 +111,7 @@ def load_run(layout: Layout, spec: TrainingSpec) -> TrainedNetwork:
 class Evaluator:
     """A trained model with its evaluation settings, shared by evaluation, retrieval and feature extraction."""
 
-    specification: EvaluationSpec
+    spec: EvaluationSpec
     layout: Layout
     trained: TrainedNetwork
     task: Task
@@ -120,11 +120,11 @@ class Evaluator:
     @property
     def modalities(self) -> tuple[str, ...]:
         """The modalities loaded for each clip."""
-        return eval_modalities(self.task.name, self.specification.training.modality)
+        return eval_modalities(self.task.name, self.spec.training.modality)
 
     def index(self, subset: str) -> ClipIndex:
         """Index a subset. Raise ``UserError`` if it is empty or the model was trained on other classes."""
-        training = self.specification.training
+        training = self.spec.training
         index = build_index(
             self.layout,
             training.dataset,
@@ -134,23 +134,23 @@ class Evaluator:
             training.split,
             subset,
             with_keyframes=TASKS[self.task.name].needs_keyframes,
-            proposals=self.specification.protocol.proposals,
+            proposals=self.spec.protocol.proposals,
         )
         self.task.check(self.trained.classes, index, f"{self.weights} on {training.dataset}")
         if training.objective.proposes_boxes:
             index = index.with_whole_frames()
-        return replace(index, synthetic=self.specification.synthetic)
+        return replace(index, synthetic=self.spec.synthetic)
 
     @property
     def weights(self) -> Path:
         """The run's weights."""
-        training = self.specification.training
+        training = self.spec.training
         return self.layout.weights(training.experiment, str(training.split), str(training.seed))
 
     @property
     def summary(self) -> Path:
         """Path of the manifest's summary."""
-        return self.layout.summary(self.specification.training.dataset)
+        return self.layout.summary(self.spec.training.dataset)
 
     def predict(
         self,
@@ -161,8 +161,8 @@ class Evaluator:
         title: str,
     ) -> None:
         """Run ``forward`` on the protocol's clips, and store the ``arrays`` of each video that ``part`` lacks."""
-        done, training = part.done.intersection(index.ids), self.specification.training
-        clips = self.task.clips(index, self.specification.protocol, training.recipe.sampling, self.modalities)
+        done, training = part.done.intersection(index.ids), self.spec.training
+        clips = self.task.clips(index, self.spec.protocol, training.recipe.sampling, self.modalities)
         forward, device = self.trained.computed(forward), self.trained.device
         with Progress(f"{title} {training.experiment}", len(index), "videos", initial=len(done)) as progress:
             for video in video_outputs(clips, forward, device, self.num_workers, lambda row: index.ids[row] in done):
@@ -171,11 +171,11 @@ class Evaluator:
 
     def parameters(self, **indices: ClipIndex) -> dict[str, Any]:
         """Return the provenance parameters, including the digest of each index."""
-        training = self.specification.training
+        training = self.spec.training
         return {
-            "task": self.specification.task,
+            "task": self.spec.task,
             **training.model_dump(include={"experiment", "split", "seed", "dataset", "frame_format", "modality"}),
-            "protocol": self.specification.protocol.model_dump(mode="json"),
+            "protocol": self.spec.protocol.model_dump(mode="json"),
             "sampling": training.recipe.sampling.model_dump(mode="json"),
             **{name: index.digest for name, index in indices.items()},
         }
@@ -195,16 +195,16 @@ class Evaluator:
 
     def names(self) -> dict[str, Any]:
         """Return the fields that identify the run in its metrics file."""
-        names = self.specification.training.model_dump(include={"experiment", "split", "seed", "dataset"})
-        return names | {"protocol": self.specification.protocol_name}
+        names = self.spec.training.model_dump(include={"experiment", "split", "seed", "dataset"})
+        return names | {"protocol": self.spec.protocol_name}
 
 
-def load_evaluator(specification: EvaluationSpec, root: Path, num_workers: int | None) -> Evaluator:
+def load_evaluator(spec: EvaluationSpec, root: Path, num_workers: int | None) -> Evaluator:
     """Load a run's model from the output root ``root`` for evaluation."""
     layout = Layout(root)
-    trained = load_run(layout, specification.training)
+    trained = load_run(layout, spec.training)
     workers = loader_workers(num_workers, trained.device)
-    return Evaluator(specification, layout, trained, load_task(specification.task), workers)
+    return Evaluator(spec, layout, trained, load_task(spec.task), workers)
 
 
 def subset_counts(layout: Layout, dataset: str, split: int, subset: str, num_evaluated: int) -> dict[str, int]:
@@ -221,17 +221,17 @@ def subset_counts(layout: Layout, dataset: str, split: int, subset: str, num_eva
     }
 
 
-def evaluate(specification: EvaluationSpec, root: Path, output: Path, num_workers: int | None = None) -> dict[str, Any]:
+def evaluate(spec: EvaluationSpec, root: Path, output: Path, num_workers: int | None = None) -> dict[str, Any]:
     """Write a run's ``scores.h5`` and ``metrics.json``, and return the metrics. An interrupted call resumes.
 
     ``root`` is the output root, and ``output`` the folder for both files. ``num_workers`` does not affect the result.
     """
-    training, subset = specification.training, specification.protocol.subset
+    training, subset = spec.training, spec.protocol.subset
     scores, metrics = output / SCORES, output / METRICS
-    modules = evaluation_modules(training.model.name, specification.task)
-    export = specification.protocol.export
+    modules = evaluation_modules(training.model.name, spec.task)
+    export = spec.protocol.export
     with Stage("evaluate", modules, scores, [metrics, output / PREDICTIONS] if export else [metrics], root) as stage:
-        run = load_evaluator(specification, root, num_workers)
+        run = load_evaluator(spec, root, num_workers)
         index = run.index(subset)
         if stage.reuse(run.parameters(clips=index), run.inputs(index), run.versions()):
             return read_metrics(metrics)

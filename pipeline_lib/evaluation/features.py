@@ -114,15 +114,15 @@ def neighbor_figures(
     return {**figures, "knn_top1": right / len(queries)}
 
 
-def retrieve(specification: EvaluationSpec, root: Path, output: Path, num_workers: int | None = None) -> dict[str, Any]:
+def retrieve(spec: EvaluationSpec, root: Path, output: Path, num_workers: int | None = None) -> dict[str, Any]:
     """Write a run's ``retrieval.json`` and return its content. An interrupted call resumes.
 
     ``output`` is the file to write. The other arguments are as in ``evaluate``.
     """
-    training = specification.training
-    modules = features_modules(training.model.name, specification.task)
+    training = spec.training
+    modules = features_modules(training.model.name, spec.task)
     with Stage("retrieve", modules, output, root=root) as stage:
-        run = load_evaluator(specification, root, num_workers)
+        run = load_evaluator(spec, root, num_workers)
         gallery, queries = (run.index(subset) for subset in ("train", "validation"))
         parameters = run.parameters(gallery=gallery, queries=queries)
         if stage.reuse(parameters, run.inputs(gallery, queries), run.versions()):
@@ -214,25 +214,23 @@ def _mean_feature(video: VideoOutputs) -> list[np.ndarray]:
     return [(_clip_sum(video) / len(video.outputs)).float().numpy()]
 
 
-def store_features(
-    specification: FeaturesSpec, root: Path, output: Path, num_workers: int | None = None
-) -> dict[str, int]:
+def store_features(spec: FeaturesSpec, root: Path, output: Path, num_workers: int | None = None) -> dict[str, int]:
     """Write a run's ``features.parquet`` and return each layer's feature size. An interrupted call resumes.
 
     ``output`` is the file to write. The other arguments are as in ``evaluate``.
     """
-    training = specification.training
-    modules = features_modules(training.model.name, specification.task)
+    training = spec.training
+    modules = features_modules(training.model.name, spec.task)
     with Stage("features", modules, output, root=root) as stage:
-        run = load_evaluator(specification, root, num_workers)
+        run = load_evaluator(spec, root, num_workers)
         network = run.trained.network
-        forward = pooled_features(network, training.modality, specification.endpoints)
+        forward = pooled_features(network, training.modality, spec.endpoints)
         shapes = network.endpoint_shapes(
-            specification.endpoints, training.recipe.sampling.num_frames, training.recipe.sampling.crop
+            spec.endpoints, training.recipe.sampling.num_frames, training.recipe.sampling.crop
         )  # type: ignore[operator]
-        widths = {name: shapes[name][0] for name in specification.endpoints}
-        index = run.index(specification.protocol.subset)
-        parameters = run.parameters(videos=index) | {"endpoints": specification.endpoints}
+        widths = {name: shapes[name][0] for name in spec.endpoints}
+        index = run.index(spec.protocol.subset)
+        parameters = run.parameters(videos=index) | {"endpoints": spec.endpoints}
         versions = run.versions() | distribution_versions(["pyarrow", "scikit-learn", "scipy"])
         if stage.reuse(parameters, run.inputs(index), versions):
             return widths

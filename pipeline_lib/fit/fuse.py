@@ -19,7 +19,7 @@ from pipeline_lib.artifacts.layout import FUSION_REPORT, FUSION_RESULTS, Layout
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.provenance import (
-    beside_digests,
+    companion_digests,
     content_digest,
     distribution_versions,
     require_record,
@@ -327,6 +327,6 @@ def fuse(spec: FusionSpec, root: Path, kind: type[Branches] = Branches) -> None:
         milliseconds = branches.finish()
         write_json(results_path, results)
         write_bytes(report_path, report_html(results, milliseconds, summary.parent, **shown).encode())
-        provenance = stage.record | beside_digests([results_path])
+        provenance = stage.record | companion_digests([results_path])
         save_weights(output, tensors, {"config": config.model_dump(mode="json"), "provenance": provenance})
         stage.finish({"milliseconds": milliseconds})

@@ -10,7 +10,7 @@ import pandas as pd
 from markupsafe import Markup
 
 from pipeline_lib.artifacts.layout import FUSION_RESULTS
-from pipeline_lib.artifacts.provenance import check_beside
+from pipeline_lib.artifacts.provenance import check_companion
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.data.manifest.data_checks import findings_html, read_findings
 from pipeline_lib.report.parts import Mistake, Tile, split_tile, verdict_tile
@@ -47,7 +47,7 @@ def read_results(model: Path) -> tuple[dict[str, Any], dict[str, float]]:
     """Read the results next to a fusion's weights, and each branch's inference time in ms."""
     path = model.with_name(FUSION_RESULTS)
     content = path.read_bytes()
-    check_beside(model, path, content)
+    check_companion(model, path, content)
     return json.loads(content), read_sidecar(model).get("figures", {}).get("milliseconds", {})
 
 

@@ -12,7 +12,7 @@ import torch
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import canonical_json, corruption_named, with_checksum
 from pipeline_lib.artifacts.checksums import digest as value_digest
-from pipeline_lib.artifacts.provenance import CHECKSUMS, FORMAT_VERSION, WEIGHTS_MAKER, ContentDigest, read_weights_file
+from pipeline_lib.artifacts.provenance import CHECKSUMS, FORMAT_VERSION, WEIGHTS_HINT, ContentDigest, read_weights_file
 from pipeline_lib.utils.safe_load import parse_json
 
 
@@ -32,7 +32,7 @@ def save_weights(path: Path, tensors: Mapping[str, torch.Tensor], metadata: Mapp
     header, data = parse_json(content[8 : 8 + length]), memoryview(content)[8 + length :]
     stored = {**metadata, "format_version": FORMAT_VERSION}
     if "provenance" in stored:
-        # Downstream jobs rerun when this digest changes, so it must not cover the training specification.
+        # Downstream jobs rerun when this digest changes, so it must not cover the training spec.
         digest = ContentDigest()
         digest.add("header", canonical_json([header, stored.get("config")]).encode())
         digest.add("tensors", data)
@@ -49,5 +49,5 @@ def save_weights(path: Path, tensors: Mapping[str, torch.Tensor], metadata: Mapp
 def load_weights(path: Path) -> tuple[dict[str, torch.Tensor], dict[str, Any]]:
     """Read tensors and metadata; the file is read once."""
     content, metadata = read_weights_file(path)
-    with corruption_named(path, WEIGHTS_MAKER):
+    with corruption_named(path, WEIGHTS_HINT):
         return safetensors.torch.load(content), metadata

@@ -40,8 +40,8 @@ class UnknownArtifactError(UserError):
     """The configuration has no job that makes a path."""
 
 
-def _command(name: str, specification: Section | None, /, **options: Any) -> list[str]:
-    words = [name] if specification is None else [name, "--specification", specification.model_dump_json()]
+def _command(name: str, spec: Section | None, /, **options: Any) -> list[str]:
+    words = [name] if spec is None else [name, "--spec", spec.model_dump_json()]
     for key, value in options.items():
         flag = f"--{key}".replace("_", "-")
         words += [flag] if value is True else [flag, str(value)]
@@ -61,7 +61,7 @@ class Jobs:
 
     def name(self, path: Path) -> str:
         """Return the name of the job that writes a file."""
-        return str(self.layout.key(self.layout.carrier(path) or path))
+        return str(self.layout.key(self.layout.provenance_file(path) or path))
 
     def build(self, name: str) -> Planned:
         """Describe the job that makes ``name``, a path below the output root.
@@ -237,12 +237,12 @@ class Jobs:
         job = Job(name, "train", tuple(stage_modules.training_modules(spec)), spec.identity, inputs, files)
         runtime = {
             "activation_checkpointing": spec.hardware.activation_checkpointing,
-            "runtime_options": json.dumps(spec.recipe.care),
+            "runtime_options": json.dumps(spec.recipe.runtime_options),
         }
         return job, _command("train", spec, root=self.layout.root, output=run.folder, **runtime)
 
     def _evaluate(self, name: str, run: Run, protocol: str, file: str) -> Planned:
-        folder = self.layout.evaluation(*run.place, protocol)
+        folder = self.layout.evaluation(*run.path_parts, protocol)
         paths = {"root": self.layout.root, "output": folder if file == SCORES else folder / file}
         if isinstance(run.entry, Ensemble) and file == SCORES:
             ensemble = run.ensemble(protocol)
@@ -263,5 +263,5 @@ class Jobs:
         # Digests and no defaults, because a command-line argument holds at most 128 KiB.
         parameters = {key: digest(value) for key, value in non_default(spec).items()}
         job = Job(name, "report", stage_modules.REPORT, parameters, self._inputs(paths, EVERYTHING))
-        options = {"specification": spec.model_dump_json(exclude_defaults=True), "root": self.layout.root}
+        options = {"spec": spec.model_dump_json(exclude_defaults=True), "root": self.layout.root}
         return job, _command("report", None, **options, output=self.layout.root / name)

@@ -61,42 +61,42 @@ class Run:
         return Layout(Path(self.configuration.output))
 
     @property
-    def place(self) -> tuple[str, int, int]:
+    def path_parts(self) -> tuple[str, int, int]:
         """The (experiment, split, seed) arguments for ``Layout`` methods."""
         return self.experiment, self.split, self.seed
 
     @property
     def folder(self) -> Path:
         """The folder with the checkpoints, log and weights."""
-        return self.layout.experiment(*self.place)
+        return self.layout.experiment(*self.path_parts)
 
     @property
     def weights(self) -> Path:
         """The final weights."""
-        return self.layout.weights(*self.place)
+        return self.layout.weights(*self.path_parts)
 
     def scores(self, protocol: str) -> Path:
         """Return the path of the scores for a protocol."""
-        return self.layout.scores(*self.place, protocol)
+        return self.layout.scores(*self.path_parts, protocol)
 
     @property
     def metrics(self) -> list[Path]:
         """The metrics file of each protocol."""
-        return [self.layout.metrics(*self.place, protocol) for protocol in self.entry.protocols]
+        return [self.layout.metrics(*self.path_parts, protocol) for protocol in self.entry.protocols]
 
     @property
     def retrievals(self) -> list[Path]:
         """The retrieval metrics files; empty unless the experiment enables retrieval."""
         entry = self.entry
         protocol = entry.retrieval if isinstance(entry, Experiment) else None
-        return [] if protocol is None else [self.layout.retrieval(*self.place, protocol)]
+        return [] if protocol is None else [self.layout.retrieval(*self.path_parts, protocol)]
 
     @property
     def features(self) -> Path | None:
         """The pooled features file; None unless the experiment enables it."""
         entry = self.entry
         protocol = entry.visualization_protocol if isinstance(entry, Experiment) and entry.features else None
-        return None if protocol is None else self.layout.features(*self.place, protocol)
+        return None if protocol is None else self.layout.features(*self.path_parts, protocol)
 
     # What it starts or learns from
 

@@ -97,7 +97,7 @@ def _commands(report: Report) -> list[str]:
         result for result in report.headlines if result.task == "classification" and not result.experiment.members
     ]
     predict = [f"flowdistill predict VIDEO --experiment {result.name}" for result in models[:1]]
-    return [*predict, f"flowdistill results {report.specification.name}", "flowdistill fit MY_VIDEOS -o run"]
+    return [*predict, f"flowdistill results {report.spec.name}", "flowdistill fit MY_VIDEOS -o run"]
 
 
 def shown_artifacts(report: Report, shown: Sequence[Gallery], mistakes: Sequence[MistakeGallery] = ()) -> list[Path]:
@@ -117,7 +117,7 @@ def _provenance(layout: Layout, paths: Sequence[Path]) -> tuple[list[tuple[str, 
     rows = []
     for path in paths:
         provenance = read_record(path) or {}
-        if "digest" not in provenance or layout.carrier(path) is not None:
+        if "digest" not in provenance or layout.provenance_file(path) is not None:
             continue
         stage = str(provenance.get("stage", "unknown"))
         for name, version in {**provenance.get("versions", {}), "python": provenance.get("python")}.items():
@@ -176,16 +176,16 @@ def page(
     )
 
 
-def write_report(specification: ReportSpec, root: Path, output: Path) -> Report:
+def write_report(spec: ReportSpec, root: Path, output: Path) -> Report:
     """Write the HTML report atomically unless it is up to date, and return its data."""
     with Stage("report", REPORT, output) as stage:
-        report = collect(specification, root)
+        report = collect(spec, root)
         motion_galleries, mistakes = galleries(report), mistake_galleries(report)
         inputs = {path: content_digest(path) for path in shown_artifacts(report, motion_galleries, mistakes)}
         versions = distribution_versions(
             ["jinja2", "matplotlib", "numpy", "pillow", "scipy", "opencv-contrib-python-headless"]
         )
-        if not stage.reuse(specification.model_dump(mode="json"), inputs, versions):
+        if not stage.reuse(spec.model_dump(mode="json"), inputs, versions):
             write_page(output, page(report, motion_galleries, with_placeholder(stage.record), mistakes))
             stage.finish({"artifacts": len(inputs)})
     return report

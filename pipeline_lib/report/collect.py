@@ -14,7 +14,7 @@ import pandas as pd
 from pipeline_lib.artifacts.checksums import corruption_named
 from pipeline_lib.artifacts.layout import WEIGHTS, Layout
 from pipeline_lib.artifacts.manifest_summary import read_summary, shard_owner
-from pipeline_lib.artifacts.provenance import check_beside, read_metadata
+from pipeline_lib.artifacts.provenance import check_companion, read_metadata
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
 from pipeline_lib.data.manifest.data_checks import Finding, read_findings
@@ -91,7 +91,7 @@ class Comparison:
 class Report:
     """The data of a report, before rendering."""
 
-    specification: ReportSpec
+    spec: ReportSpec
     layout: Layout
     results: list[Result] = field(default_factory=list)
     datasets: dict[str, DatasetSummary] = field(default_factory=dict)
@@ -117,7 +117,7 @@ class Report:
         """The specification's pairs of experiments, each compared under all protocols that they share."""
         protocols = dict.fromkeys(result.protocol for result in self.results)
         comparisons = []
-        for names, protocol in product(self.specification.pairs, protocols):
+        for names, protocol in product(self.spec.pairs, protocols):
             first, second = (self.result(name, protocol) for name in names)
             if first is not None and second is not None:
                 comparisons.append(_compare(first, second, self.datasets[first.experiment.dataset].groups))
@@ -177,7 +177,7 @@ def read_log(path: Path) -> TrainingLog:
     logged: dict[str, dict[int, float]] = defaultdict(dict)
     with corruption_named(path, "the training that writes it has not run"):
         content = path.read_bytes()
-        check_beside(path.with_name(WEIGHTS), path, content)
+        check_companion(path.with_name(WEIGHTS), path, content)
         for entry in map(parse_json, content.decode().splitlines()):
             for name, value in entry.items():
                 if "step" in entry and name != "step" and isinstance(value, int | float) and math.isfinite(value):
@@ -225,16 +225,16 @@ def read_dataset(
     )
 
 
-def collect(specification: ReportSpec, root: Path) -> Report:
+def collect(spec: ReportSpec, root: Path) -> Report:
     """Load a report's data from the output root. Raise ``UserError`` if an evaluation is missing."""
     layout = Layout(root)
-    report = Report(specification, layout)
-    for experiment in specification.experiments:
+    report = Report(spec, layout)
+    for experiment in spec.experiments:
         _add_evaluations(report, experiment)
         _add_trainings(report, experiment)
         if (dataset := experiment.dataset) not in report.datasets:
             report.inputs += [layout.summary(dataset), layout.manifest(dataset)]
-            users = [other for other in specification.experiments if other.dataset == dataset]
+            users = [other for other in spec.experiments if other.dataset == dataset]
             formats = [(other.frame_format, other.motion) for other in users if other.frame_format]
             report.datasets[dataset] = read_dataset(layout, dataset, formats, experiment.splits[0])
     return report

@@ -126,7 +126,7 @@ def galleries(report: Report) -> list[Gallery]:
     """Build a gallery for every motion representation that the experiments use, unless its shards were deleted."""
     sources = dict.fromkeys(
         (experiment.dataset, experiment.frame_format, experiment.motion)
-        for experiment in report.specification.experiments
+        for experiment in report.spec.experiments
         if experiment.motion is not None and experiment.frame_format is not None
     )
     built = [

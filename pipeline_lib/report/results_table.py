@@ -147,7 +147,7 @@ class Table:
 
 
 def result_tables(report: Report) -> list[Table]:
-    """Build one table per dataset and protocol, with rows in the order of the specification."""
+    """Build one table per dataset and protocol, with rows in the order of the spec."""
     return [_table(results) for results in report.groups]
 
 
@@ -231,7 +231,7 @@ COST_HEADER = ("experiment", "runs", "training", "on", "cost", "memory", "valida
 
 def costs_text(report: Report) -> str:
     """Format the cost table for the terminal, or return "" if there are no sidecars."""
-    rows = [cost_cells(report, experiment) for experiment in report.specification.experiments]
+    rows = [cost_cells(report, experiment) for experiment in report.spec.experiments]
     if not any("training" in row or "evaluation" in row for row in rows):
         return ""
     table = text_table(COST_HEADER, [[row.get(name, NONE) for name in COST_HEADER] for row in rows], left=(0, 3))

@@ -24,7 +24,7 @@ from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
 from pipeline_lib.artifacts.layout import SPECIFICATION, TRAINING_LOG, WEIGHTS, Layout
 from pipeline_lib.artifacts.ledger import claim
 from pipeline_lib.artifacts.manifest_summary import read_summary
-from pipeline_lib.artifacts.provenance import beside_digests, content_digest, distribution_versions, torch_versions
+from pipeline_lib.artifacts.provenance import companion_digests, content_digest, distribution_versions, torch_versions
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.experiments import RANDOM
 from pipeline_lib.config.inference import InferenceConfig
@@ -444,7 +444,7 @@ def finish(
     config = InferenceConfig.from_training(spec, index.classes, index.frame_format, index.fps)
     metadata = {
         "specification": spec.model_dump(mode="json"),
-        "provenance": stage.record | beside_digests([log_path, spec_path]),
+        "provenance": stage.record | companion_digests([log_path, spec_path]),
         "config": config.model_dump(mode="json"),
     }
     save_weights(stage.output, network.state_dict(), metadata | clip_facts)

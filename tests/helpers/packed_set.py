@@ -138,7 +138,7 @@ def make_packed_set(
 
 
 def tiny_training(packed: PackedSet, **changes: object) -> TrainingSpec:
-    """A specification that trains on ``packed`` in seconds; ``recipe`` changes are merged, others replace."""
+    """A spec that trains on ``packed`` in seconds; ``recipe`` changes are merged, others replace."""
     recipe = {
         "source": "test",
         "optimizer": {"name": "sgd", "momentum": 0.9, "weight_decay": 1e-4},
@@ -157,7 +157,7 @@ def tiny_training(packed: PackedSet, **changes: object) -> TrainingSpec:
         recipe[key] = (
             {**recipe[key], **value} if isinstance(value, dict) and isinstance(recipe.get(key), dict) else value
         )  # type: ignore[dict-item]
-    specification = {
+    spec = {
         "experiment": "tiny",
         "stage": "train_baseline",
         "split": 1,
@@ -177,7 +177,7 @@ def tiny_training(packed: PackedSet, **changes: object) -> TrainingSpec:
         "hardware": {"device": "cpu", "num_threads": 1},
         **changes,
     }
-    return TrainingSpec.model_validate_json(json.dumps(specification, default=_plain))
+    return TrainingSpec.model_validate_json(json.dumps(spec, default=_plain))
 
 
 def tiny_teacher(packed: PackedSet, **changes: object) -> TrainingSpec:

@@ -41,7 +41,7 @@ def free_port() -> int:
         return int(probe.getsockname()[1])
 
 
-def train_as_rank(environment: dict[str, str], specification: str, root: Path, output: Path, log: Path) -> None:
+def train_as_rank(environment: dict[str, str], spec: str, root: Path, output: Path, log: Path) -> None:
     """One process of a training, as torchrun starts it."""
     os.environ |= environment
     from pipeline_lib.training.train import train
@@ -49,11 +49,11 @@ def train_as_rank(environment: dict[str, str], specification: str, root: Path, o
     log_to_stderr()
     with open(log, "ab", buffering=0) as file:
         os.dup2(file.fileno(), 2)
-        train(TrainingSpec.model_validate_json(specification), root, output, 0)
+        train(TrainingSpec.model_validate_json(spec), root, output, 0)
 
 
 def train_in_processes(
-    specification: TrainingSpec,
+    spec: TrainingSpec,
     packed: PackedSet,
     output: Path,
     world_size: int,
@@ -66,7 +66,7 @@ def train_in_processes(
     processes = []
     for rank, log in enumerate(logs):
         environment = {key: str(value) for key, value in {**shared, "RANK": rank, "LOCAL_RANK": rank}.items()}
-        processes.append(start(work, environment, specification.model_dump_json(), packed.root, output, log))
+        processes.append(start(work, environment, spec.model_dump_json(), packed.root, output, log))
     for process in processes:
         process.join(200)
     printed = [log.read_text() for log in logs]

@@ -14,7 +14,7 @@ import torch
 
 from pipeline_lib.artifacts.checksums import digest, write_checked_json
 from pipeline_lib.artifacts.layout import Layout, shard_names
-from pipeline_lib.artifacts.provenance import beside_digests, content_digest, contents_digest
+from pipeline_lib.artifacts.provenance import companion_digests, content_digest, contents_digest
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.job_specs import TrainingSpec
@@ -125,7 +125,7 @@ def make_tree(root: Path, num_videos: int = 8, motion: bool = False) -> Layout:
     return layout
 
 
-def training_specification(
+def training_spec(
     experiment: str,
     modality: str = "rgb",
     seed: int = 0,
@@ -133,7 +133,7 @@ def training_specification(
     stage: str = "train_baseline",
     teacher: TrainingSpec | None = None,
 ) -> TrainingSpec:
-    """A specification on the dataset ``tiny``."""
+    """A spec on the dataset ``tiny``."""
     return TrainingSpec(
         experiment=experiment,
         stage=stage,
@@ -162,10 +162,10 @@ def training_specification(
     )
 
 
-def make_run(layout: Layout, specification: TrainingSpec, classes: Sequence[str] = CLASSES) -> torch.nn.Module:
+def make_run(layout: Layout, spec: TrainingSpec, classes: Sequence[str] = CLASSES) -> torch.nn.Module:
     """Random weights under the run's name, with a training log; returns the network in evaluation mode."""
-    torch.manual_seed(sum(specification.experiment.encode()) + specification.seed)
-    network = build_network(specification.model, len(classes), specification.modality)
+    torch.manual_seed(sum(spec.experiment.encode()) + spec.seed)
+    network = build_network(spec.model, len(classes), spec.modality)
     for module in network.modules():
         if isinstance(module, torch.nn.BatchNorm3d):
             # Fresh statistics would shrink the activations layer by layer until all logits are equal.
@@ -173,33 +173,33 @@ def make_run(layout: Layout, specification: TrainingSpec, classes: Sequence[str]
     # Logits that differ clearly from clip to clip.
     parameters = dict(network.named_parameters())
     parameters[[name for name in parameters if name.endswith("weight")][-1]].data.mul_(40)
-    folder = layout.experiment(specification.experiment, str(specification.split), str(specification.seed))
+    folder = layout.experiment(spec.experiment, str(spec.split), str(spec.seed))
     shards = layout.frames("tiny", "small", "*")
-    if specification.modality == "flow":
+    if spec.modality == "flow":
         shards = layout.motion("tiny", "small", "tvl1", "*")
     summary = layout.summary("tiny")
     inputs = {layout.key(shards): contents_digest(sorted(shards.parent.glob(shards.name)))}
-    if specification.init_from != "random":
-        source = layout.start(specification.init_from)
+    if spec.init_from != "random":
+        source = layout.start(spec.init_from)
         inputs[layout.key(source)] = content_digest(source)
     lines = [{"step": step, "total": 2.0 / step, "lr": 0.1} for step in range(1, 9)]
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
-    config = InferenceConfig.from_training(specification, classes, {"short_side": HEIGHT})
+    config = InferenceConfig.from_training(spec, classes, {"short_side": HEIGHT})
     save_weights(
         folder / "weights.safetensors",
         network.state_dict(),
         {
-            "specification": specification.model_dump(mode="json"),
+            "specification": spec.model_dump(mode="json"),
             "config": config.model_dump(mode="json"),
             "provenance": {
-                "stage": specification.stage,
+                "stage": spec.stage,
                 "digest": "t" * 64,
                 "inputs": inputs,
                 "beside": {layout.key(summary): content_digest(summary)} if summary.exists() else {},
                 "version": "0.1.0",
                 "versions": {"torch": torch.__version__},
-                **beside_digests([folder / "metrics.jsonl"]),
+                **companion_digests([folder / "metrics.jsonl"]),
             },
         },
     )

@@ -27,12 +27,12 @@ def made_once(factory: pytest.TempPathFactory, name: str, make: Callable[[Path],
 def with_small_overlay(folder: Path, repository: Path) -> Project:
     project = copy_sources(repository, folder)
     (project.folder / "small.yaml").write_text(SMALL)
-    specification = (
+    spec = (
         '{"name": "synthetic", "dataset": {"format": "synthetic", "synthetic": {"family": "motions", "num_train": 17, '
         '"num_validation": 8, "num_frames": 10, "short_side": 48, "seed": 1}}}'
     )
     subprocess.run(
-        [sys.executable, "-m", "pipeline_lib", "job", "generate", "--specification", specification, "--output", "data"],
+        [sys.executable, "-m", "pipeline_lib", "job", "generate", "--spec", spec, "--output", "data"],
         cwd=project.folder,
         check=True,
         capture_output=True,

@@ -147,8 +147,8 @@ def download_commands(project: Project) -> Iterator[list[StageCommand]]:
             folder = project.output / "downloads" / kind
             download = {"kind": kind, "urls": str(urls), "destination": str(folder / "videos"), "backoff_seconds": 0.01}
             limits = {"megabytes_per_second": 1.0, "min_free_gigabytes": 0.0, "workers": 2}
-            specification = json.dumps({"name": kind, "download": download | limits})
-            words = ["job", "download", "--specification", specification, "--output", str(folder / "summary.json")]
+            spec = json.dumps({"name": kind, "download": download | limits})
+            words = ["job", "download", "--spec", spec, "--output", str(folder / "summary.json")]
             commands.append(StageCommand(f"download {kind}", ["-m", "pipeline_lib", *words], folder))
         yield commands
 

@@ -39,7 +39,7 @@ def command_lines(project: Project) -> list[list[str]]:
 
 def stages(project: Project) -> list[str]:
     """Names of the commands that run in a project."""
-    lines = [line for line in command_lines(project) if "--specification" in line and "pipeline_lib" in line]
+    lines = [line for line in command_lines(project) if "--spec" in line and "pipeline_lib" in line]
     # pipeline_lib job ROOT TOKEN JOB COMMAND …
     return [line[line.index("pipeline_lib") + 5] for line in lines]
 

@@ -85,40 +85,40 @@ JOB = "--root output --num-workers 0"
 FRAMES, MOTION, TRAINED, EVALUATED = ("job extract-frames",), ("job extract-motion",), ("job train",), ("job evaluate",)
 SYNTHETIC = ("job generate",)
 CASES = {
-    "job generate": Case("--specification {generate} --output {media}", writes="{video}"),
-    "job manifest": Case("--specification {manifest} --output {manifest_dir}", SYNTHETIC, "{shard_list}"),
+    "job generate": Case("--spec {generate} --output {media}", writes="{video}"),
+    "job manifest": Case("--spec {manifest} --output {manifest_dir}", SYNTHETIC, "{shard_list}"),
     "job extract-frames": Case(
-        "--specification {frames} --videos {shard_list} --output {frames_shard}", ("job manifest",), "{frames_shard}"
+        "--spec {frames} --videos {shard_list} --output {frames_shard}", ("job manifest",), "{frames_shard}"
     ),
     "job extract-motion": Case(
-        "--specification {motion} --frames {frames_shard} --output {motion_shard} --also []", FRAMES, "{motion_shard}"
+        "--spec {motion} --frames {frames_shard} --output {motion_shard} --also []", FRAMES, "{motion_shard}"
     ),
     "job motion-strength": Case("--motion {motion_shard} --output strength.parquet", MOTION, "strength.*"),
     "job propose": Case(
-        "--specification {proposals} --frames boxes.h5 --manifest boxes --output proposals.parquet",
+        "--spec {proposals} --frames boxes.h5 --manifest boxes --output proposals.parquet",
         writes="proposals.parquet",
         prepare=(
-            "job generate --specification {generate_boxes} --output {media_boxes}",
-            "job manifest --specification {manifest_boxes} --output boxes",
-            "job extract-frames --specification {frames_boxes} --videos boxes/shards/000.json --output boxes.h5",
+            "job generate --spec {generate_boxes} --output {media_boxes}",
+            "job manifest --spec {manifest_boxes} --output boxes",
+            "job extract-frames --spec {frames_boxes} --videos boxes/shards/000.json --output boxes.h5",
         ),
     ),
-    "job train": Case("--specification {training} --output {run_folder} " + JOB, FRAMES, "{weights}"),
-    "job evaluate": Case("--specification {evaluation} " + JOB, TRAINED, "{scores}"),
-    "job retrieve": Case("--specification {evaluation} --output job.json " + JOB, TRAINED, "job.json"),
-    "job features": Case("--specification {features} --output job.parquet " + JOB, TRAINED, "job.parquet"),
+    "job train": Case("--spec {training} --output {run_folder} " + JOB, FRAMES, "{weights}"),
+    "job evaluate": Case("--spec {evaluation} " + JOB, TRAINED, "{scores}"),
+    "job retrieve": Case("--spec {evaluation} --output job.json " + JOB, TRAINED, "job.json"),
+    "job features": Case("--spec {features} --output job.parquet " + JOB, TRAINED, "job.parquet"),
     "job ensemble": Case(
-        "--specification {ensemble} --root output",
+        "--spec {ensemble} --root output",
         EVALUATED,
         "{ensemble_scores}",
         prepare=tuple(f"{name} --experiment other {CONFIG} --num-workers 0" for name in ("train", "evaluate")),
     ),
-    "job report": Case("--specification {report} --root output --output report.html", EVALUATED, "report.html"),
+    "job report": Case("--spec {report} --root output --output report.html", EVALUATED, "report.html"),
     "job import-weights": Case("--source timm/resnet18 --root output --offline", writes="output/imported/*/resnet18.*"),
-    "job download": Case("--specification {download} --output download.json", writes="downloaded/*.mp4"),
+    "job download": Case("--spec {download} --output download.json", writes="downloaded/*.mp4"),
     "job embed": Case("--backbone {backbone} --frames {frames_shard} --output embed.parquet", FRAMES, "embed.parquet"),
     # A fusion needs a dozen trainings; tests/integration/test_fit.py runs it.
-    "job fuse": Case("--help", prints="--specification"),
+    "job fuse": Case("--help", prints="--spec"),
     "fit": Case("{media}/train.csv -o mine --backbone none --folds 2 --dry-run", SYNTHETIC, "mine/config.yaml"),
     "run": Case(f"rgb {CONFIG} --dry-run --config output=dry", prints="train_baseline"),
     "doctor": Case("--seconds 0", prints="ffmpeg"),

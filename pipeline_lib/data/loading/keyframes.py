@@ -16,7 +16,7 @@ from pipeline_lib.data.loading.sampling import frame_offsets
 from pipeline_lib.utils.errors import UserError
 
 _CORNERS = ["x1", "y1", "x2", "y2"]
-_MAKER = "`job manifest` makes it, for datasets with boxes"
+_HINT = "`job manifest` makes it, for datasets with boxes"
 
 
 class People(NamedTuple):
@@ -150,7 +150,7 @@ def read_keyframes(
     Keyframes past the last stored frame are dropped.
     """
     row_of = pd.Series(np.arange(len(ids)), index=list(ids))
-    table = read_table(layout.keyframes(dataset), ["id", "time", "status", "seconds"], _MAKER).to_pandas()
+    table = read_table(layout.keyframes(dataset), ["id", "time", "status", "seconds"], _HINT).to_pandas()
     table["row"] = table["id"].map(row_of)
     table = table[table["row"].notna()].astype({"row": np.int64})
     seconds = table["seconds"].to_numpy(np.float64)
@@ -169,7 +169,7 @@ def read_keyframes(
         joined = found.merge(table[["id", "time", "keyframe"]], on=["id", "time"])
         return joined.sort_values(["keyframe", *order], ascending=[True, *(name != "score" for name in order)])
 
-    boxes = placed(read_table(layout.boxes(dataset), None, _MAKER).to_pandas(), [*_CORNERS, "label"])
+    boxes = placed(read_table(layout.boxes(dataset), None, _HINT).to_pandas(), [*_CORNERS, "label"])
     status = {name: position for position, name in enumerate(KEYFRAME_STATUSES)}
     columns = {
         "first": _first(table["row"].to_numpy(), len(ids)),

@@ -397,7 +397,7 @@ def read_strengths(
     digests = []
     for shard in sorted(set(shards.tolist())):
         path = paths[shard]
-        table = read_table(path, maker="the rule motion_strength makes it from its motion shard")
+        table = read_table(path, hint="the rule motion_strength makes it from its motion shard")
         rows = {id: row.values.to_numpy() for id, row in zip(table["id"].to_pylist(), table["strength"], strict=True)}
         digests.append(content_digest(path))
         for video in np.flatnonzero(shards == shard).tolist():

@@ -371,16 +371,16 @@ def _group_and_split(
     return videos, grouping, " ".join(origin)
 
 
-def _parameters(specification: ManifestSpec) -> dict[str, Any]:
+def _parameters(spec: ManifestSpec) -> dict[str, Any]:
     """Return a manifest's provenance parameters. The filter's files enter as digests rather than paths."""
     paths = {"dataset": {"annotations", "videos", "replacements", "filter"}}
-    parameters = specification.model_dump(mode="json", exclude=paths)
-    return parameters | {"filter": filter_identity(specification.dataset.filter)}
+    parameters = spec.model_dump(mode="json", exclude=paths)
+    return parameters | {"filter": filter_identity(spec.dataset.filter)}
 
 
 def _write_files(
     stage: Stage,
-    specification: ManifestSpec,
+    spec: ManifestSpec,
     columns: dict[str, list[Any]],
     annotations: Mapping[str, pa.Table],
     shard_lists: Iterable[list[dict[str, Any]]],
@@ -388,7 +388,7 @@ def _write_files(
     figures: Mapping[str, int],
 ) -> dict[str, Any]:
     """Write a manifest with its tables of ``annotations`` (by file name), and return the completed ``summary``."""
-    name, dataset, output = specification.name, specification.dataset, stage.output.parent
+    name, dataset, output = spec.name, spec.dataset, stage.output.parent
     stage.begin()
     digests = [write_table(output / file, rows) for file, rows in annotations.items()]
     made = [output / MANIFEST, *(output / file for file in annotations), *output.glob(SPLIT)]
@@ -414,9 +414,9 @@ def _write_files(
     return summary
 
 
-def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) -> dict[str, Any]:
+def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[str, Any]:
     """Write a dataset's ``manifest.parquet``, ``summary.json`` and shard lists, and return the summary."""
-    name, dataset = specification.name, specification.dataset
+    name, dataset = spec.name, spec.dataset
     with Stage("manifest", manifest_modules(dataset), output / SUMMARY) as stage:
         # With `prefer_usable` the filter needs the status of every video.
         listed = dataset.model_copy(update={"filter": Filter()}) if dataset.filter.prefer_usable else dataset
@@ -451,7 +451,7 @@ def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) 
         # PyAV bundles its own decoders, which differ from those of the ffmpeg executable.
         libavcodec = ".".join(map(str, av.library_versions["libavcodec"]))
         stage.describe(
-            _parameters(specification),
+            _parameters(spec),
             {keys.get(source, source): value for source, value in inputs.items()},
             distribution_versions(["av", "pyarrow"]) | {"libavcodec": libavcodec},
         )
@@ -488,16 +488,16 @@ def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) 
         }
         figures = {"files_found": index.num_files, "probed": len(probed) - num_cached, "cached": num_cached}
         shard_lists = _shard_lists(accepted, probes, dataset)
-        return _write_files(stage, specification, columns, annotations | listing.tables, shard_lists, summary, figures)
+        return _write_files(stage, spec, columns, annotations | listing.tables, shard_lists, summary, figures)
 
 
 def _with_ids(table: pa.Table, ids: Iterable[str]) -> pa.Table:
     return table.filter(pc.is_in(table["id"], value_set=pa.array(ids, type=pa.string())))
 
 
-def build_subset(specification: ManifestSpec, output: Path) -> dict[str, Any]:
+def build_subset(spec: ManifestSpec, output: Path) -> dict[str, Any]:
     """Write the manifest of a ``subset_of`` dataset by filtering its parent's, which is in a sibling folder."""
-    name, dataset = specification.name, specification.dataset
+    name, dataset = spec.name, spec.dataset
     assert dataset.subset_of is not None
     whole = output.parent / dataset.subset_of
     with Stage("manifest", manifest_modules(dataset), output / SUMMARY) as stage:
@@ -510,7 +510,7 @@ def build_subset(specification: ManifestSpec, output: Path) -> dict[str, Any]:
         columns = _with_ids(listed, kept).to_pydict()
         check_fraction(name, dataset, columns)
         inputs = {whole / SUMMARY: content_digest(whole / SUMMARY)}
-        stage.describe(_parameters(specification), inputs, distribution_versions(["pyarrow"]))
+        stage.describe(_parameters(spec), inputs, distribution_versions(["pyarrow"]))
         annotations: dict[str, pa.Table] = {}
         keyframes: Counter[str] = Counter()
         if parent.keyframes:
@@ -535,4 +535,4 @@ def build_subset(specification: ManifestSpec, output: Path) -> dict[str, Any]:
             [entry for entry in read_shard_list(whole / SHARD_LISTS / f"{shard}.json") if entry["id"] in kept]
             for shard in shard_names(dataset.shards)
         )
-        return _write_files(stage, specification, columns, annotations, shard_lists, summary, {})
+        return _write_files(stage, spec, columns, annotations, shard_lists, summary, {})

@@ -74,7 +74,7 @@ def asf_size(head: bytes) -> int:
     """Return the size in bytes declared in an ASF (WMV) header, or 0 if there is none.
 
     libavformat reports the duration only for complete files. The size is in the File Properties Object, after the
-    object ID, object size and file ID (Advanced Systems Format specification, section 3.2).
+    object ID, object size and file ID (Advanced Systems Format spec, section 3.2).
     """
     properties = bytes.fromhex("a1dcab8c47a9cf118ee400c00c205365")
     offset = head.find(properties)

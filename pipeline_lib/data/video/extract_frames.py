@@ -97,7 +97,7 @@ class EncodedVideo:
     fps: float
 
 
-def extract_video(video: Mapping[str, Any], specification: FramesSpec, num_threads: int = 1) -> EncodedVideo:
+def extract_video(video: Mapping[str, Any], spec: FramesSpec, num_threads: int = 1) -> EncodedVideo:
     """Decode one video and encode its frames. The number of decoder threads does not affect them.
 
     ``video`` is a shard list entry with ``path`` and, optionally, ``digest``, ``start`` and ``end`` (seconds), ``fps``
@@ -108,8 +108,8 @@ def extract_video(video: Mapping[str, Any], specification: FramesSpec, num_threa
         DecodingError: If the video is unusable or no longer matches its digest. The message is the rejection reason.
         UserError: On an I/O error, which is not the video's fault.
     """
-    keep_corrupt = specification.on_decode_error == "keep"
-    options = DecodingOptions.of(video, specification.frames, keep_corrupt=keep_corrupt, num_threads=num_threads)
+    keep_corrupt = spec.on_decode_error == "keep"
+    options = DecodingOptions.of(video, spec.frames, keep_corrupt=keep_corrupt, num_threads=num_threads)
     path = Path(video["path"])
     try:
         identity = _identity(path)
@@ -124,11 +124,11 @@ def extract_video(video: Mapping[str, Any], specification: FramesSpec, num_threa
         encoded = _kept_images(read_frame_folder(path), options) if path.is_dir() else None
         if encoded is None:
             try:
-                encoded = _decoded(video, options, specification)
+                encoded = _decoded(video, options, spec)
             except FFmpegFailedError:
                 # The file server may have stalled or failed, and not the video: it is read, and decoded once more.
                 read_through(path)
-                encoded = _decoded(video, options, specification)
+                encoded = _decoded(video, options, spec)
         if _identity(path) != identity:
             raise DecodingError("changed: the file was written while it was decoded; build the manifest again")
     except FileNotFoundError as error:
@@ -153,16 +153,16 @@ def extract_video(video: Mapping[str, Any], specification: FramesSpec, num_threa
         # A manifest that was made without decoding does not know where the file ends.
         part = f"{video['start']:g} to {video['end']:g} s"
         raise DecodingError(f"too short: no frame of the file lies in the part from {part}")
-    if fraction := specification.frames.motion_crop:
+    if fraction := spec.frames.motion_crop:
         side = round(fraction * min(encoded.height, encoded.width))
-        frames = crop_to_motion(encoded.frames, fraction, specification.frames.jpeg_quality)
+        frames = crop_to_motion(encoded.frames, fraction, spec.frames.jpeg_quality)
         return replace(encoded, frames=frames, height=side, width=side)
     return encoded
 
 
-def _decoded(video: Mapping[str, Any], options: DecodingOptions, specification: FramesSpec) -> EncodedVideo:
+def _decoded(video: Mapping[str, Any], options: DecodingOptions, spec: FramesSpec) -> EncodedVideo:
     with decode_video(Path(video["path"]), options) as raw:
-        frames = _encode(raw, specification)
+        frames = _encode(raw, spec)
     # ffmpeg makes up a rate for images.
     fps = options.output_fps or (0.0 if Path(video["path"]).is_dir() else raw.fps)
     return EncodedVideo(frames, raw.height, raw.width, fps)
@@ -224,14 +224,14 @@ def _identity(path: Path) -> tuple[int, int, int]:
     return status.st_ino, status.st_size, status.st_mtime_ns
 
 
-def _encode(raw: RawFrames, specification: FramesSpec) -> list[bytes]:
+def _encode(raw: RawFrames, spec: FramesSpec) -> list[bytes]:
     """Encode frames as JPEGs, sharing repeated ones. Raise ``DecodingError`` for an implausibly large video."""
     if max(raw.height, raw.width) > _MAX_SIDE:
         raise DecodingError(f"too large: {raw.width}×{raw.height}, a JPEG holds at most {_MAX_SIDE} pixels a side")
     frames: list[bytes] = []
     num_bytes = 0
     for planes in raw:
-        jpeg = simplejpeg.encode_jpeg_yuv_planes(*planes, specification.frames.jpeg_quality)
+        jpeg = simplejpeg.encode_jpeg_yuv_planes(*planes, spec.frames.jpeg_quality)
         if frames and jpeg == frames[-1]:
             jpeg = frames[-1]
         else:
@@ -242,7 +242,7 @@ def _encode(raw: RawFrames, specification: FramesSpec) -> list[bytes]:
 
 
 def _results(
-    videos: Sequence[Mapping[str, Any]], specification: FramesSpec, num_workers: int
+    videos: Sequence[Mapping[str, Any]], spec: FramesSpec, num_workers: int
 ) -> Iterator[tuple[str, EncodedVideo | DecodingError]]:
     """Extract videos in parallel and yield them in order, so that the shard needs no sorting pass.
 
@@ -257,7 +257,7 @@ def _results(
             while True:
                 running = [future for future in extracted.values() if not future.done()]
                 for video in itertools.islice(left, num_workers + 1 - len(running)):
-                    future = executor.submit(extract_video, video, specification, num_threads)
+                    future = executor.submit(extract_video, video, spec, num_threads)
                     extracted[video["id"]] = future
                     running.append(future)
                 if not extracted:
@@ -290,17 +290,17 @@ def odd_length(video: Mapping[str, Any], encoded: EncodedVideo, fps: float | Non
 
 
 def extract_frames(
-    specification: FramesSpec, shard_list: Path, output: Path, num_workers: int, max_failed_fraction: float = 1.0
+    spec: FramesSpec, shard_list: Path, output: Path, num_workers: int, max_failed_fraction: float = 1.0
 ) -> None:
     """Write a frame shard, resuming after the videos that an interrupted run finished.
 
-    ``max_failed_fraction`` of the videos may be unusable. It affects no frame, so it is not in the specification.
+    ``max_failed_fraction`` of the videos may be unusable. It affects no frame, so it is not in the spec.
     """
     videos = read_shard_list(shard_list)
     with Stage("extract_frames", MODULES, output) as stage:
         libraries = distribution_versions(["opencv-contrib-python-headless", "simplejpeg", "h5py"])
         inputs = {shard_list: videos_digest(videos)}
-        if stage.reuse(specification.model_dump(mode="json"), inputs, {"ffmpeg": ffmpeg_version()} | libraries):
+        if stage.reuse(spec.model_dump(mode="json"), inputs, {"ffmpeg": ffmpeg_version()} | libraries):
             return
         num_frames = num_odd = 0
         by_id = {video["id"]: video for video in videos}
@@ -309,10 +309,10 @@ def extract_frames(
             done, resumed = part.done, part.resumed
             left = [video for video in videos if video["id"] not in done]
             with Progress(f"frames {output.stem}", len(videos), "videos", initial=resumed) as progress:
-                for id, result in _results(left, specification, max(1, num_workers)):
+                for id, result in _results(left, spec, max(1, num_workers)):
                     if isinstance(result, EncodedVideo):
                         num_frames += len(result.frames)
-                        if odd := odd_length(by_id[id], result, specification.frames.fps):
+                        if odd := odd_length(by_id[id], result, spec.frames.fps):
                             num_odd += 1
                             logger.info(f"{id}: {odd}; keyframes past the end are skipped")
                         part.append(id, result.frames, result.height, result.width, result.fps)
@@ -320,9 +320,7 @@ def extract_frames(
                         part.reject(id, str(result))
                         logger.info(f"{id}: {result}")
                     progress.advance()
-            part.check_rejects(
-                len(videos), max_failed_fraction, f"datasets.{specification.dataset}.max_failed_fraction"
-            )
+            part.check_rejects(len(videos), max_failed_fraction, f"datasets.{spec.dataset}.max_failed_fraction")
             num_rejected = len(part.rejected)
             part.finish(stage.record, [video["id"] for video in videos])
         stage.finish(

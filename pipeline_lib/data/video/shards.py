@@ -58,7 +58,7 @@ def unstack_channels(image: np.ndarray, height: int) -> np.ndarray:
 
 _COPY_BYTES = 1 << 24
 _FRAMES_AT_A_TIME = 64
-_MAKER = "the rules extract_frames and extract_motion make it"
+_HINT = "the rules extract_frames and extract_motion make it"
 # Columns of the video table other than ``id``, in ``ShardVideo`` field order.
 _COLUMNS = ("first_frame", "num_frames", "height", "width", "fps")
 
@@ -274,7 +274,7 @@ class Shard:
 
     @contextmanager
     def _hdf5(self) -> Iterator[h5py.File]:
-        with corruption_named(self.path, _MAKER), h5py.File(self.path, "r", locking=False) as file:
+        with corruption_named(self.path, _HINT), h5py.File(self.path, "r", locking=False) as file:
             yield file
 
     @cached_property
@@ -356,7 +356,7 @@ class Shard:
 
     def _bytes(self, place: int, length: int) -> bytes:
         """Read ``length`` bytes at a file offset."""
-        with corruption_named(self.path, _MAKER):
+        with corruption_named(self.path, _HINT):
             if self._descriptor is None:
                 self._descriptor = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
             data = os.pread(self._descriptor, length, place)

@@ -53,7 +53,7 @@ def model_cost(report: Report, experiment: ReportedExperiment) -> dict[str, floa
 
 
 def _cell(report: Report, cell: Cell, metric: str, footnotes: Footnotes) -> PaperCell:
-    experiment = next((entry for entry in report.specification.experiments if entry.name == cell.experiment), None)
+    experiment = next((entry for entry in report.spec.experiments if entry.name == cell.experiment), None)
     result = report.result(cell.experiment or "", cell.protocol)
     value, std = math.nan, None
     if experiment is not None and metric in ("parameters_m", "gmacs"):
@@ -75,7 +75,7 @@ def _cell(report: Report, cell: Cell, metric: str, footnotes: Footnotes) -> Pape
 def paper_views(report: Report) -> list[PaperView]:
     """Format the papers' tables that the report requests, with the results that it has."""
     views = []
-    for table in report.specification.tables.values():
+    for table in report.spec.tables.values():
         view = PaperView(table, [], [], Footnotes())
         for column in table.columns.values():
             unit = METRICS[column.metric][0]

@@ -19,7 +19,7 @@ from matplotlib.figure import Figure
 from safetensors.numpy import load
 
 from pipeline_lib.artifacts.checksums import CorruptFileError, corruption_named
-from pipeline_lib.artifacts.provenance import WEIGHTS_MAKER, read_weights_file
+from pipeline_lib.artifacts.provenance import WEIGHTS_HINT, read_weights_file
 from pipeline_lib.artifacts.tables import column_names, read_table
 from pipeline_lib.config.errors import nearest
 from pipeline_lib.report.collect import Report
@@ -36,7 +36,7 @@ QUANTILES = (0.025, 0.25, 0.5, 0.75, 0.975)
 """Quantiles of the box plot, whiskers included. The paper does not specify its whiskers."""
 NUM_LAYERS = 4
 """Default number of layers, as in the paper."""
-_MAKER = "the command `features` and the rule of that name make it"
+_HINT = "the command `features` and the rule of that name make it"
 
 
 class Map(NamedTuple):
@@ -61,15 +61,15 @@ def group_of(labels: Sequence[str], groups: Mapping[str, Sequence[str]]) -> str 
 def maps(report: Report) -> dict[str, list[Map]]:
     """Return dataset → the embeddings of its experiments, in layer order."""
     by_dataset: dict[str, list[Map]] = defaultdict(list)
-    specification, layout = report.specification, report.layout
-    for experiment in specification.experiments:
+    spec, layout = report.spec, report.layout
+    for experiment in spec.experiments:
         if experiment.features is None:
             continue
         path = layout.features(experiment.name, experiment.splits[0], experiment.seeds[0], experiment.features)
-        columns = [name for name in column_names(path, _MAKER) if name.startswith(MAP)]
-        table = read_table(path, ["labels", *columns], _MAKER)
+        columns = [name for name in column_names(path, _HINT) if name.startswith(MAP)]
+        table = read_table(path, ["labels", *columns], _HINT)
         labels = table["labels"].to_pylist()
-        groups = specification.class_groups.get(experiment.dataset)
+        groups = spec.class_groups.get(experiment.dataset)
         if groups is None:
             counts = Counter(video_labels[0] for video_labels in labels if video_labels)
             groups = {name: [name] for name, _ in sorted(counts.most_common(MAX_GROUPS))}
@@ -143,7 +143,7 @@ def _by_depth(name: str) -> tuple[bool, list[tuple[int, str]]]:
 def read_layers(path: Path) -> list[LayerWeights]:
     """Compute ``temporal_weights`` of a ``.safetensors`` file without importing torch, which is slow."""
     content, _ = read_weights_file(path)
-    with corruption_named(path, WEIGHTS_MAKER):
+    with corruption_named(path, WEIGHTS_HINT):
         tensors = load(content)
     return temporal_weights(tensors)
 
@@ -226,7 +226,7 @@ def draw_temporal_weights(report: Report) -> list[RenderedPlot]:
     """Plot a few layers of the two models in the report's first comparison, or else of its first model."""
     compared = [result.name for pair in report.pairs[:1] for result in pair]
     networks: dict[str, list[LayerWeights]] = {}
-    for name in dict.fromkeys([*compared, *(experiment.name for experiment in report.specification.experiments)]):
+    for name in dict.fromkeys([*compared, *(experiment.name for experiment in report.spec.experiments)]):
         if (run := report.first_run(name)) is None or len(networks) == max(len(compared), 1):
             continue
         try:

@@ -129,7 +129,7 @@ def by_number(report: Report) -> dict[str, dict[int, Result]]:
     """Group an experiment's results under protocols that differ only in the number of clips."""
     groups: dict[tuple[str, str], dict[int, Result]] = defaultdict(dict)
     for result in report.results:
-        protocol = report.specification.protocols.get(result.protocol)
+        protocol = report.spec.protocols.get(result.protocol)
         if protocol is not None and isinstance(protocol.num_clips, int):
             groups[result.name, protocol.model_dump_json(exclude={"num_clips"})][protocol.num_clips] = result
     return _named([(name, points) for (name, _), points in groups.items() if len(points) >= MIN_POINTS])
@@ -139,7 +139,7 @@ def by_length(report: Report) -> dict[str, dict[int, Result]]:
     """Group the results of a model trained at several clip lengths, each evaluated at its training length."""
     groups: dict[tuple[str, ...], dict[int, Result]] = defaultdict(dict)
     for result in report.results:
-        experiment, protocol = result.experiment, report.specification.protocols.get(result.protocol)
+        experiment, protocol = result.experiment, report.spec.protocols.get(result.protocol)
         if protocol is None or experiment.network is None or experiment.clip is None:
             continue
         if protocol.num_clips == "all_frames" or protocol.num_frames not in (None, experiment.clip[0]):

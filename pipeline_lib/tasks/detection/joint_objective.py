@@ -115,7 +115,7 @@ class JointDetectionObjective(OnKeyframes):
 
     def attach(self, network: nn.Module) -> TrainModule:
         """Attach a ``RCNNHead`` and wrap the model. See ``with_head``."""
-        return RCNNModule(with_head(network, self.specification, RCNNHead), self.specification.seed, self.modality)
+        return RCNNModule(with_head(network, self.spec, RCNNHead), self.spec.seed, self.modality)
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
         """Return ``total``, its four terms and ``top1``.
@@ -132,6 +132,6 @@ class JointDetectionObjective(OnKeyframes):
         }
 
 
-def build(specification: TrainingSpec) -> JointDetectionObjective:
+def build(spec: TrainingSpec) -> JointDetectionObjective:
     """Build the objective from a training spec."""
-    return JointDetectionObjective(specification)
+    return JointDetectionObjective(spec)

@@ -18,11 +18,11 @@ from pipeline_lib.tasks.detection.config import Detection
 from pipeline_lib.tasks.detection.roi_head import RoIHead, box_scores, recognized, roi_head_of
 
 
-def with_head(network: nn.Module, specification: TrainingSpec, head: type[RoIHead]) -> VideoNetwork:
+def with_head(network: nn.Module, spec: TrainingSpec, head: type[RoIHead]) -> VideoNetwork:
     """Replace the network's classifier with a new box head."""
-    assert isinstance(network, VideoNetwork) and isinstance(specification.objective, Detection)
-    check_endpoint(network, specification.objective.endpoint, "network")
-    network.aux_head = head(network, specification.objective, network.num_classes, specification.recipe.dropout)
+    assert isinstance(network, VideoNetwork) and isinstance(spec.objective, Detection)
+    check_endpoint(network, spec.objective.endpoint, "network")
+    network.aux_head = head(network, spec.objective, network.num_classes, spec.recipe.dropout)
     # Otherwise an untrained clip classifier would be saved.
     network.remove_classifier()
     return network
@@ -69,14 +69,14 @@ class OnKeyframes:
 
     views = None
 
-    def __init__(self, specification: TrainingSpec) -> None:
-        assert isinstance(specification.objective, Detection)
-        self.specification, self.settings = specification, specification.objective
-        self.modality, self.modalities = specification.modality, streams(specification.modality)
+    def __init__(self, spec: TrainingSpec) -> None:
+        assert isinstance(spec.objective, Detection)
+        self.spec, self.settings = spec, spec.objective
+        self.modality, self.modalities = spec.modality, streams(spec.modality)
 
     def training_clips(self, reader: ClipReader, no_flip_labels: frozenset[int]) -> TrainingKeyframes:
         """Build the dataset of clips around keyframes."""
-        spec = self.specification
+        spec = self.spec
         return TrainingKeyframes(
             reader,
             spec.recipe.sampling,
@@ -98,7 +98,7 @@ class DetectionObjective(OnKeyframes):
 
     def attach(self, network: nn.Module) -> TrainModule:
         """See ``with_head``."""
-        return RoIModule(with_head(network, self.specification, RoIHead))
+        return RoIModule(with_head(network, self.spec, RoIHead))
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
         """Return the ``total`` loss and the per-box ``top1`` accuracy."""
@@ -114,6 +114,6 @@ class DetectionObjective(OnKeyframes):
         }
 
 
-def build(specification: TrainingSpec) -> DetectionObjective:
+def build(spec: TrainingSpec) -> DetectionObjective:
     """Build the objective from a training spec."""
-    return DetectionObjective(specification)
+    return DetectionObjective(spec)

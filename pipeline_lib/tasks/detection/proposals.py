@@ -121,13 +121,13 @@ def _frame(shard: Shard, position: int, frame: int) -> np.ndarray:
     return rgb
 
 
-def propose(specification: ProposalsSpec, frames: Path, manifest: Path, output: Path) -> dict[str, Any]:
+def propose(spec: ProposalsSpec, frames: Path, manifest: Path, output: Path) -> dict[str, Any]:
     """Write a shard's proposals as a table of ``id``, ``time``, ``x1``, ``y1``, ``x2``, ``y2`` and ``score``.
 
     Rows are sorted by video, time and descending score. Corners are normalized to [0, 1]. The shard ``frames``
     determines the videos, and ``manifest`` is a folder. Return counts and recall, or nothing if it is up to date.
     """
-    settings = specification.proposals
+    settings = spec.proposals
     with Stage("propose", proposal_modules(settings), output) as stage:
         shard = Shard(frames)
         ids = sorted(video.id for video in shard.videos)
@@ -141,7 +141,7 @@ def propose(specification: ProposalsSpec, frames: Path, manifest: Path, output: 
             inputs[stage.key(path, "boxes")] = file_digest(path)
         detector = None
         if isinstance(settings, PersonDetector):
-            detector = load_detector(settings, specification.device)
+            detector = load_detector(settings, spec.device)
             inputs["weights"] = detector.digest
         if stage.reuse(parameters, inputs, distribution_versions(["numpy", "pandas", "simplejpeg"])):
             return {}

@@ -124,10 +124,10 @@ class FlowRegressionObjective:
         return losses
 
 
-def build(specification: TrainingSpec) -> FlowRegressionObjective:
+def build(spec: TrainingSpec) -> FlowRegressionObjective:
     """Build the objective from a training spec."""
-    settings, motion = specification.objective, specification.motion_kind
+    settings, motion = spec.objective, spec.motion_kind
     assert isinstance(settings, FlowRegression)
     if motion is None and (settings.unit == "pixels" or settings.aux_head is not None):
-        raise UserError("objective.unit: pixels need the motion kind's bound; the specification has no motion_kind")
-    return FlowRegressionObjective(settings, specification.modality, 1.0 if motion is None else motion.bound)
+        raise UserError("objective.unit: pixels need the motion kind's bound; the spec has no motion_kind")
+    return FlowRegressionObjective(settings, spec.modality, 1.0 if motion is None else motion.bound)

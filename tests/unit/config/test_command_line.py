@@ -60,7 +60,7 @@ def commands(path: str) -> Iterator[list[str]]:
     yield [
         "job",
         "propose",
-        "--specification",
+        "--spec",
         json.dumps(settings),
         "--frames",
         path,
@@ -128,8 +128,8 @@ def test_no_wrong_specification_ends_in_a_traceback(
         ("download",): ["--output", "o"],
     }
     for command, others in places.items():
-        assert main(["job", *command, "--specification", text, *others]) == 2, command
-        assert "specification" in capsys.readouterr().err
+        assert main(["job", *command, "--spec", text, *others]) == 2, command
+        assert "spec" in capsys.readouterr().err
 
 
 def test_the_version_says_what_computes(capsys: pytest.CaptureFixture[str]) -> None:

@@ -529,10 +529,10 @@ def test_a_value_of_the_command_line_is_named_as_such(planned: Any) -> None:
 def test_a_network_and_its_start_may_differ_in_what_has_no_weights(planned: Any) -> None:
     options = {"depth_multiplier": 0.25, "dropout": 0.5, "batch_norm_momentum": 0.1, "padding": "symmetric"}
     plan = planned(one("d3d_demo_transfer", model={"options": options}))
-    specification = plan.runs("d3d_demo_transfer")[0].training
-    # A specification holds every option of the family.
-    assert specification.model.options == resolve("s3dg_slim")[1] | {"temporal_init": "random"} | options
-    assert specification.model.options["min_depth"] == 16
+    spec = plan.runs("d3d_demo_transfer")[0].training
+    # A spec holds every option of the family.
+    assert spec.model.options == resolve("s3dg_slim")[1] | {"temporal_init": "random"} | options
+    assert spec.model.options["min_depth"] == 16
 
 
 def test_the_stream_inside_a_network_is_a_start_for_it(planned: Any) -> None:

@@ -156,9 +156,9 @@ def test_an_interrupted_training_ends_with_the_bytes_of_an_undisturbed_one(packe
         "micro_batch_size": 2,
         "sampling": sampling,
     }
-    specification = tiny_training(packed, recipe=recipe)
+    spec = tiny_training(packed, recipe=recipe)
     whole, stopped, plain = (tmp_path / name for name in ("whole", "stopped", "plain"))
-    train(specification, packed.root, whole, 0)
+    train(spec, packed.root, whole, 0)
     original = Trainer._forward
 
     def stop_in_step_one(self: Trainer, *arguments: object) -> object:
@@ -168,9 +168,9 @@ def test_an_interrupted_training_ends_with_the_bytes_of_an_undisturbed_one(packe
 
     with monkeypatch.context() as patch:
         patch.setattr(Trainer, "_forward", stop_in_step_one)
-        assert train(specification, packed.root, stopped, 0) == EXIT_INTERRUPTED
+        assert train(spec, packed.root, stopped, 0) == EXIT_INTERRUPTED
     # The clips of workers are those of the process itself.
-    train(specification, packed.root, stopped, 1)
+    train(spec, packed.root, stopped, 1)
     for name in ("weights.safetensors", "metrics.jsonl"):
         assert (stopped / name).read_bytes() == (whole / name).read_bytes()
     train(tiny_training(packed, recipe={"steps": 4, "micro_batch_size": 2}), packed.root, plain, 0)

@@ -233,7 +233,7 @@ def test_a_site_that_refuses_is_left_alone_and_nothing_counts_as_failed(tmp_path
 
 
 def run_command(download: Download, output: Path, **options: object) -> subprocess.Popen:
-    specification = DownloadSpec(name="test", download=download).model_dump_json()
+    spec = DownloadSpec(name="test", download=download).model_dump_json()
     return subprocess.Popen(
         [
             sys.executable,
@@ -241,8 +241,8 @@ def run_command(download: Download, output: Path, **options: object) -> subproce
             "pipeline_lib",
             "job",
             "download",
-            "--specification",
-            specification,
+            "--spec",
+            spec,
             "--output",
             str(output),
         ],

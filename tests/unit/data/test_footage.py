@@ -14,7 +14,7 @@ import h5py
 import numpy as np
 import pytest
 import torch
-from small_tree import CLASSES, make_run, training_specification
+from small_tree import CLASSES, make_run, training_spec
 
 from pipeline_lib import Predictor
 from pipeline_lib.__main__ import main
@@ -219,7 +219,7 @@ def test_a_slow_camera_gives_its_speed_in_every_flow_field(tmp_path: Path, repea
 @pytest.fixture(scope="module")
 def predictor(tmp_path_factory: pytest.TempPathFactory) -> Predictor:
     """A model that was trained on videos at their own rate, all but one at 25 fps."""
-    layout, spec = Layout(tmp_path_factory.mktemp("footage")), training_specification("b")
+    layout, spec = Layout(tmp_path_factory.mktemp("footage")), training_spec("b")
     make_run(layout, spec)
     config = InferenceConfig.from_training(spec, CLASSES, NATIVE.model_dump(), [25.0] * 19 + [75.0])
     return Predictor(replace(load_trained(layout.weights("b", "1", "0"), "cpu"), config=config))
@@ -239,7 +239,7 @@ def test_every_way_of_predicting_resamples_to_the_rate_of_the_training(predictor
 
 
 def test_rates_that_the_training_had_are_kept() -> None:
-    config = InferenceConfig.from_training(training_specification("b"), CLASSES, {}, [15.0, 25.0, 30.0])
+    config = InferenceConfig.from_training(training_spec("b"), CLASSES, {}, [15.0, 25.0, 30.0])
     assert [config.frame_format_for(fps).fps for fps in (10, 15, 29.97, 60)] == [25, None, None, 25]
 
 

@@ -29,7 +29,7 @@ from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.utils.errors import UserError
 
 
-def _specification(on_decode_error: str = "reject", **changes: Any) -> FramesSpec:
+def _spec(on_decode_error: str = "reject", **changes: Any) -> FramesSpec:
     frames = FrameFormat(**({"short_side": 256} | changes))
     return FramesSpec(dataset="d", frame_format="f", frames=frames, on_decode_error=on_decode_error)
 
@@ -66,7 +66,7 @@ def _decode(jpegs: Any) -> np.ndarray:
 )
 def test_real_clips_against_pyav(media: Path, file: str, shape: tuple[int, int, int]) -> None:
     """Every frame is there, in order, turned, scaled (never up) and of the colors that PyAV finds."""
-    video = extract_video({"id": "v", "path": str(media / file)}, _specification(jpeg_quality=95))
+    video = extract_video({"id": "v", "path": str(media / file)}, _spec(jpeg_quality=95))
     assert (len(video.frames), video.height, video.width) == shape
     with av.open(str(media / file)) as container:
         stream = container.streams.video[0]
@@ -94,7 +94,7 @@ def test_colors_are_those_of_the_source(tmp_path: Path) -> None:
             source = ["-f", "lavfi", "-i", f"color={name}:size=64x48:rate=25:duration=0.2,format=rgb24"]
             coding = ["-vf", conversion, "-colorspace", matrix, "-color_range", "tv", "-c:v", "libx264", "-qp", "1"]
             subprocess.run([ffmpeg_executable(), "-v", "error", *source, *coding, str(path)], check=True)
-            video = extract_video({"id": "v", "path": str(path)}, _specification(jpeg_quality=95))
+            video = extract_video({"id": "v", "path": str(path)}, _spec(jpeg_quality=95))
             assert np.abs(_decode(video.frames).astype(int) - rgb).max() <= 6, path.name
 
 
@@ -136,7 +136,7 @@ def test_either_range_becomes_full(tmp_path: Path, color_range: str) -> None:
 )
 def test_odd_sizes(tmp_path: Path, size: str, side: int, expected: tuple[int, int]) -> None:
     path = _make(tmp_path / "a.avi", "-c:v", "ffv1", "-pix_fmt", "yuv444p", size=size, seconds=0.2)
-    video = extract_video({"id": "v", "path": str(path)}, _specification(short_side=side))
+    video = extract_video({"id": "v", "path": str(path)}, _spec(short_side=side))
     assert (video.height, video.width) == expected
     assert _decode(video.frames).shape == (5, *expected, 3)
 
@@ -144,7 +144,7 @@ def test_odd_sizes(tmp_path: Path, size: str, side: int, expected: tuple[int, in
 @pytest.mark.parametrize("size", ["96x64", "40x90"])
 def test_square_frames_are_the_resized_source(tmp_path: Path, size: str) -> None:
     path = _make(tmp_path / "v.mp4", "-pix_fmt", "yuv420p", size=size, seconds=0.2)
-    video = extract_video({"id": "v", "path": str(path)}, _specification(short_side=64, square=True, jpeg_quality=100))
+    video = extract_video({"id": "v", "path": str(path)}, _spec(short_side=64, square=True, jpeg_quality=100))
     with av.open(str(path)) as container:
         frames = [frame.reformat(64, 64, interpolation="BICUBIC") for frame in container.decode(video=0)]
     expected = np.stack([frame.to_ndarray(format="gray") for frame in frames])
@@ -154,9 +154,9 @@ def test_square_frames_are_the_resized_source(tmp_path: Path, size: str) -> None
 
 def test_resampling_and_native_rate(tmp_path: Path) -> None:
     path = _make(tmp_path / "a.mp4", "-c:v", "mpeg4", rate="30", seconds=2)
-    native = extract_video({"id": "v", "path": str(path)}, _specification())
+    native = extract_video({"id": "v", "path": str(path)}, _spec())
     assert (len(native.frames), native.fps) == (60, 30.0)
-    resampled = extract_video({"id": "v", "path": str(path)}, _specification(fps=12.5))
+    resampled = extract_video({"id": "v", "path": str(path)}, _spec(fps=12.5))
     assert (len(resampled.frames), resampled.fps) == (25, 12.5)
     first, last = _decode(native.frames)[[0, 58]].astype(int), _decode(resampled.frames)[[0, 24]].astype(int)
     assert np.abs(first - last).mean() < 3
@@ -169,13 +169,13 @@ def test_resampling_and_native_rate(tmp_path: Path) -> None:
 )
 def test_an_interval_of_a_longer_file(tmp_path: Path, name: str, codec: str) -> None:
     path = _make(tmp_path / name, "-c:v", codec, "-g", "100", "-sc_threshold", "1000000000", seconds=20)
-    whole = extract_video({"id": "v", "path": str(path)}, _specification())
+    whole = extract_video({"id": "v", "path": str(path)}, _spec())
     assert len(whole.frames) == 500
     for first, end in [(0.0, 1.0), (1.0, 3.0), (17.01, 18.5), (19.0, 25.0)]:
-        part = extract_video({"id": "v", "path": str(path), "start": first, "end": end}, _specification())
+        part = extract_video({"id": "v", "path": str(path), "start": first, "end": end}, _spec())
         assert part.frames == whole.frames[math.ceil(first * 25) : math.ceil(end * 25)], (first, end)
     with pytest.raises(DecodingError, match=r"too short: .*30.*40"):
-        extract_video({"id": "v", "path": str(path), "start": 30.0, "end": 40.0}, _specification())
+        extract_video({"id": "v", "path": str(path), "start": 30.0, "end": 40.0}, _spec())
 
 
 def test_a_variable_rate_keeps_every_frame_once(tmp_path: Path) -> None:
@@ -184,7 +184,7 @@ def test_a_variable_rate_keeps_every_frame_once(tmp_path: Path) -> None:
     )
     with av.open(str(path)) as container:
         expected = sum(1 for _ in container.decode(video=0))
-    assert len(extract_video({"id": "v", "path": str(path)}, _specification()).frames) == expected < 50
+    assert len(extract_video({"id": "v", "path": str(path)}, _spec()).frames) == expected < 50
 
 
 @pytest.mark.media
@@ -198,7 +198,7 @@ def test_bad_videos_are_rejected_with_a_reason_and_the_others_stay(media: Path, 
         tmp_path / "gone.mp4",
     ]
     shard_list, output = _list(tmp_path / "000.json", files), tmp_path / "out" / "000.h5"
-    extract_frames(_specification(), shard_list, output, 2)
+    extract_frames(_spec(), shard_list, output, 2)
     shard = Shard(output)
     assert [video.id for video in shard.videos] == ["00"]
     assert {id: reason.split(":")[0] for id, reason in shard.rejected.items()} == {
@@ -209,7 +209,7 @@ def test_bad_videos_are_rejected_with_a_reason_and_the_others_stay(media: Path, 
     }
     assert shard.record["versions"]["ffmpeg"] == ffmpeg_version()
     kept = tmp_path / "kept.h5"
-    extract_frames(_specification("keep"), shard_list, kept, 2)
+    extract_frames(_spec("keep"), shard_list, kept, 2)
     assert [(video.id, video.num_frames) for video in Shard(kept).videos] == [("00", 38), ("01", 49)]
 
 
@@ -219,7 +219,7 @@ def test_same_bytes_with_any_number_of_workers(tmp_path: Path) -> None:
     contents = set()
     for workers in (1, 3, 16):
         output = tmp_path / f"{workers}" / "000.h5"
-        extract_frames(_specification(), shard_list, output, workers)
+        extract_frames(_spec(), shard_list, output, workers)
         contents.add(output.read_bytes())
         figures = json.loads(output.with_name("000.h5.run.json").read_text())["figures"]
         assert (figures["videos"], figures["workers"]) == (5, workers)
@@ -227,24 +227,24 @@ def test_same_bytes_with_any_number_of_workers(tmp_path: Path) -> None:
     moved = tmp_path / "moved"
     moved.mkdir()
     again = _list(moved / "000.json", [file.rename(moved / file.name) for file in files])
-    extract_frames(_specification(), again, tmp_path / "moved" / "000.h5", 2)
+    extract_frames(_spec(), again, tmp_path / "moved" / "000.h5", 2)
     assert (tmp_path / "moved" / "000.h5").read_bytes() in contents
 
 
 def test_an_empty_shard_and_a_finished_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     output = tmp_path / "000.h5"
-    extract_frames(_specification(), _list(tmp_path / "000.json", []), output, 2)
+    extract_frames(_spec(), _list(tmp_path / "000.json", []), output, 2)
     assert Shard(output).videos == []
 
     def fail(*_: object) -> None:
         raise AssertionError("made again")
 
     monkeypatch.setattr(extraction, "ShardPart", fail)
-    extract_frames(_specification(), tmp_path / "000.json", output, 2)
+    extract_frames(_spec(), tmp_path / "000.json", output, 2)
     with pytest.raises(AssertionError, match="made again"):
-        extract_frames(_specification(short_side=100), tmp_path / "000.json", output, 2)
+        extract_frames(_spec(short_side=100), tmp_path / "000.json", output, 2)
     with pytest.raises(UserError, match=r"absent\.json"):
-        extract_frames(_specification(), tmp_path / "absent.json", output, 2)
+        extract_frames(_spec(), tmp_path / "absent.json", output, 2)
 
 
 @pytest.mark.slow
@@ -256,7 +256,7 @@ def test_videos_come_in_their_order_until_many_bytes_wait(
     files += [_make(tmp_path / f"{i}.mp4", "-c:v", "libx264", seconds=1) for i in range(1, 6)]
     monkeypatch.setattr(extraction, "_WAITING_BYTES", waiting_bytes)
     videos = read_shard_list(_list(tmp_path / "000.json", files))
-    ids = [id for id, _ in extraction._results(videos, _specification(), 2)]
+    ids = [id for id, _ in extraction._results(videos, _spec(), 2)]
     assert sorted(ids) == [video["id"] for video in videos]
     assert (ids == sorted(ids)) == (waiting_bytes > 1000)
 
@@ -266,8 +266,8 @@ def test_killed_in_the_middle_it_goes_on_and_ends_with_the_same_bytes(tmp_path: 
     files = [_make(tmp_path / f"{i}.mp4", "-c:v", "libx264", size="640x360", seconds=3) for i in range(6)]
     shard_list = _list(tmp_path / "000.json", files)
     whole, output = tmp_path / "whole.h5", tmp_path / "killed" / "000.h5"
-    extract_frames(_specification(), shard_list, whole, 1)
-    words = ["job", "extract-frames", "--specification", _specification().model_dump_json(), "--threads", "1"]
+    extract_frames(_spec(), shard_list, whole, 1)
+    words = ["job", "extract-frames", "--spec", _spec().model_dump_json(), "--threads", "1"]
     words += ["--videos", str(shard_list), "--output", str(output)]
     process = start(run_command, words, tmp_path / "killed.log")
     journal = output.parent / ".000.h5.part" / "journal"
@@ -363,13 +363,13 @@ def test_a_disk_that_is_away_is_no_verdict_on_the_last_video(tmp_path: Path) -> 
     videos = _list(tmp_path / "v.json", [disk / "a.mp4"])
     for _ in range(2):
         with pytest.raises(UserError, match="folder"):
-            extract_frames(_specification(), videos, output, 1, max_failed_fraction=0.5)
+            extract_frames(_spec(), videos, output, 1, max_failed_fraction=0.5)
         assert not output.exists()
         if disk.exists():
             disk.rmdir()
     disk.mkdir()
     _make(disk / "a.mp4")
-    extract_frames(_specification(), videos, output, 1)
+    extract_frames(_spec(), videos, output, 1)
     assert [video.id for video in Shard(output).videos] == ["00"]
 
 
@@ -378,10 +378,10 @@ def test_a_shard_with_too_many_unusable_videos_fails_with_the_counts(tmp_path: P
     bad.write_bytes(b"no video")
     videos = _list(tmp_path / "v.json", [good, bad, gone])
     with pytest.raises(UserError, match=r"2 of 3.*67%.*datasets\.d\.max_failed_fraction.*50%"):
-        extract_frames(_specification(), videos, tmp_path / "s.h5", 2, max_failed_fraction=0.5)
+        extract_frames(_spec(), videos, tmp_path / "s.h5", 2, max_failed_fraction=0.5)
     assert not (tmp_path / "s.h5").exists()
     _make(gone)
-    extract_frames(_specification(), videos, tmp_path / "s.h5", 2, max_failed_fraction=0.5)
+    extract_frames(_spec(), videos, tmp_path / "s.h5", 2, max_failed_fraction=0.5)
     shard = Shard(tmp_path / "s.h5")
     assert [video.id for video in shard.videos] == ["00", "02"] and list(shard.rejected) == ["01"]
     sidecar = json.loads((tmp_path / "s.h5.run.json").read_text())

@@ -21,7 +21,7 @@ from pipeline_lib.utils.errors import UserError
 pytestmark = pytest.mark.media
 
 
-def _specification(root: Path, **changes: Any) -> ManifestSpec:
+def _spec(root: Path, **changes: Any) -> ManifestSpec:
     settings: dict[str, Any] = {
         "format": "kinetics",
         "annotations": {"train": str(root / "train.csv"), "validation": str(root / "val.csv")},
@@ -39,7 +39,7 @@ def sample(media: Path) -> Path:
 @pytest.fixture(scope="module")
 def built(sample: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("manifests") / "kinetics400"
-    build_manifest(_specification(sample), folder, 2)
+    build_manifest(_spec(sample), folder, 2)
     return folder
 
 
@@ -108,7 +108,7 @@ def test_same_content_gives_same_bytes_and_probes_nothing_again(
         raise AssertionError("probed again")
 
     monkeypatch.setattr(build, "probe_each", probe_nothing)
-    build_manifest(_specification(sample), built, 2)
+    build_manifest(_spec(sample), built, 2)
     assert {path: path.read_bytes() for path in before} == before
 
 
@@ -124,17 +124,17 @@ def test_moved_tree_has_the_same_digest_and_a_changed_file_is_probed_again(
     (moved / "videos/train/._aBsEiLiNg01_000000_000010.mp4").write_bytes(b"\0\5\26\7 left by macOS")
     (moved / "videos/val/air drumming").rename(moved / "videos/val/air_drumming")
     folder = tmp_path / "manifests" / "kinetics400"
-    summary = build_manifest(_specification(moved), folder, 2)
+    summary = build_manifest(_spec(moved), folder, 2)
     assert summary["digest"] == json.loads((built / "summary.json").read_text())["digest"]
     (moved / "videos/train/-AirDrum_02_000000_000010.mp4").write_bytes(b"")
-    again = build_manifest(_specification(moved), folder, 2)
+    again = build_manifest(_spec(moved), folder, 2)
     figures = json.loads((folder / "summary.json.run.json").read_text())["figures"]
     assert (figures["probed"], figures["cached"]) == (1, 17)
     assert again["status"] == {"accepted": 11, "missing": 2, "rejected": 7} and again["digest"] != summary["digest"]
 
 
 def test_keep_takes_a_damaged_video_with_what_decodes(sample: Path, tmp_path: Path) -> None:
-    build_manifest(_specification(sample, on_decode_error="keep"), tmp_path / "m", 2)
+    build_manifest(_spec(sample, on_decode_error="keep"), tmp_path / "m", 2)
     rows = {row["id"]: row for row in pq.read_table(tmp_path / "m" / "manifest.parquet").to_pylist()}
     assert rows["CoRrUpTeD04_000003_000013"]["status"] == "accepted"
     assert rows["CoRrUpTeD04_000003_000013"]["num_frames"] == 49
@@ -143,7 +143,7 @@ def test_keep_takes_a_damaged_video_with_what_decodes(sample: Path, tmp_path: Pa
 
 def test_a_small_sample_can_prefer_usable_videos(sample: Path, tmp_path: Path, built: Path) -> None:
     settings = {"per_class": {"train": 1, "validation": 1}, "prefer_usable": True}
-    build_manifest(_specification(sample, filter=settings), tmp_path, 1)
+    build_manifest(_spec(sample, filter=settings), tmp_path, 1)
 
     def accepted(folder: Path) -> list[tuple[str, str]]:
         rows = pq.read_table(folder / "manifest.parquet").to_pylist()
@@ -153,7 +153,7 @@ def test_a_small_sample_can_prefer_usable_videos(sample: Path, tmp_path: Path, b
 
 
 def test_headers_only_finds_what_needs_no_decoding(sample: Path, tmp_path: Path) -> None:
-    summary = build_manifest(_specification(sample, probe="headers"), tmp_path / "m", 2)
+    summary = build_manifest(_spec(sample, probe="headers"), tmp_path / "m", 2)
     assert summary["reasons"] == {
         "empty": 1,
         "missing": 2,
@@ -166,8 +166,8 @@ def test_headers_only_finds_what_needs_no_decoding(sample: Path, tmp_path: Path)
 def test_a_list_without_any_video_is_no_small_fraction(sample: Path, tmp_path: Path) -> None:
     only_train = [str(sample / "videos" / "train")]
     with pytest.raises(UserError, match="`validation`"):
-        build_manifest(_specification(sample, videos=only_train), tmp_path / "m", 2)
-    meant = _specification(sample, videos=only_train, max_reject_fraction=1.0)
+        build_manifest(_spec(sample, videos=only_train), tmp_path / "m", 2)
+    meant = _spec(sample, videos=only_train, max_reject_fraction=1.0)
     assert build_manifest(meant, tmp_path / "m", 2)["status"]["accepted"] > 0
 
 
@@ -183,8 +183,8 @@ def test_files_named_by_their_source_are_cut_clips_or_whole_videos(media: Path, 
     listed = [f"air drumming,{source},{start},{start + 10},train" for source, start in rows]
     (tmp_path / "list.csv").write_text("\n".join(["label,youtube_id,time_start,time_end,split", *listed]))
     lists = {"train": str(tmp_path / "list.csv"), "validation": str(tmp_path / "list.csv")}
-    specification = _specification(tmp_path, annotations=lists, num_shards=1, max_reject_fraction=0.9)
-    build_manifest(specification, tmp_path / "manifest", 1)
+    spec = _spec(tmp_path, annotations=lists, num_shards=1, max_reject_fraction=0.9)
+    build_manifest(spec, tmp_path / "manifest", 1)
     found = {row["id"]: row for row in pq.read_table(tmp_path / "manifest" / "manifest.parquet").to_pylist()}
     assert found["-CutAlready_000060_000070"]["reason"].startswith("duplicate video: ")
     assert found["WholeVideo1_000090_000100"]["reason"].startswith("too short: ")
@@ -198,7 +198,7 @@ def test_files_named_by_their_source_are_cut_clips_or_whole_videos(media: Path, 
 
 def test_too_many_unusable_videos_fail_with_the_counts(sample: Path, tmp_path: Path) -> None:
     with pytest.raises(UserError, match=r"8 of 20.*40%.*max_reject_fraction.*20%") as caught:
-        build_manifest(_specification(sample, max_reject_fraction=0.2), tmp_path / "m", 2)
+        build_manifest(_spec(sample, max_reject_fraction=0.2), tmp_path / "m", 2)
     assert "2 × missing" in str(caught.value) and "1 × damaged packet" in str(caught.value)
     assert not (tmp_path / "m" / "manifest.parquet").exists()
 
@@ -208,10 +208,10 @@ def test_if_no_video_is_found_the_message_says_what_lies_there(sample: Path, tmp
     videos.mkdir()
     (videos / "part_0.tar.gz").touch()
     with pytest.raises(UserError, match=r"20 × missing.*\n.*videos: "):
-        build_manifest(_specification(sample, videos=[str(videos)]), tmp_path / "m", 2)
+        build_manifest(_spec(sample, videos=[str(videos)]), tmp_path / "m", 2)
     (videos / "aBsEiLiNg01.mp4").touch()
     with pytest.raises(UserError, match=r"/videos/aBsEiLiNg01\.mp4"):
-        build_manifest(_specification(sample, videos=[str(videos)]), tmp_path / "m", 2)
+        build_manifest(_spec(sample, videos=[str(videos)]), tmp_path / "m", 2)
 
 
 @pytest.mark.slow
@@ -227,9 +227,7 @@ def test_command_line_and_table(sample: Path, tmp_path: Path) -> None:
         "--threads",
         "2",
     ]
-    done = subprocess.run(
-        [*command, "--specification", _specification(sample).model_dump_json()], capture_output=True, text=True
-    )
+    done = subprocess.run([*command, "--spec", _spec(sample).model_dump_json()], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert "12 accepted, 2 missing, 6 rejected" in done.stdout
     table = check_table(tmp_path / "m")
@@ -246,8 +244,8 @@ def test_unconfigured_data_set_is_one_message_without_traceback(tmp_path: Path) 
     dataset = DatasetConfig(
         format="kinetics", annotations={"train": None, "validation": "/nowhere/val.csv"}, videos=["/nowhere"]
     )
-    specification = ManifestSpec(name="kinetics400", dataset=dataset).model_dump_json()
-    command = [sys.executable, "-m", "pipeline_lib", "job", "manifest", "--specification", specification]
+    spec = ManifestSpec(name="kinetics400", dataset=dataset).model_dump_json()
+    command = [sys.executable, "-m", "pipeline_lib", "job", "manifest", "--spec", spec]
     done = subprocess.run([*command, "--output", str(tmp_path / "m")], capture_output=True, text=True)
     assert done.returncode == 2 and "Traceback" not in done.stderr
     for part in (

@@ -250,8 +250,8 @@ def test_a_trusted_list_needs_no_files_and_a_filter_changes_the_digest(tmp_path:
         ({"per_class": {"train": 2}}, 84),
         ({"per_class": {"train": 2}, "seed": 1}, 84),
     ):
-        specification = ManifestSpec(name="k", dataset=DatasetConfig(**base, filter=settings))
-        summary = build_manifest(specification, tmp_path / "m", 1)
+        spec = ManifestSpec(name="k", dataset=DatasetConfig(**base, filter=settings))
+        summary = build_manifest(spec, tmp_path / "m", 1)
         assert summary["status"] == {"accepted": expected} and summary["num_listed"] == 140
         digests.add(summary["digest"])
     assert len(digests) == 3

@@ -33,7 +33,7 @@ from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.utils.errors import UserError
 
 
-def _specification(on_decode_error: str = "reject", **changes: Any) -> FramesSpec:
+def _spec(on_decode_error: str = "reject", **changes: Any) -> FramesSpec:
     frames = FrameFormat(**({"short_side": 64} | changes))
     return FramesSpec(dataset="d", frame_format="f", frames=frames, on_decode_error=on_decode_error)
 
@@ -47,7 +47,7 @@ def _source(seconds: float = 2.0, size: str = "96x64", rate: int = 30) -> list[s
 
 
 def _num_frames(path: Path, **changes: Any) -> int:
-    return len(extract_video({"id": "v", "path": str(path)}, _specification(**changes)).frames)
+    return len(extract_video({"id": "v", "path": str(path)}, _spec(**changes)).frames)
 
 
 # Clocks as browsers (milliseconds), phones (90 kHz) and joined recordings have them: two frames lie closer together
@@ -88,7 +88,7 @@ def test_a_recording_of_a_browser_has_the_rate_of_its_frames(tmp_path: Path) -> 
     probe = probe_file(path, decode=True)
     assert probe.fps == pytest.approx(30.3, abs=0.2) and probe.seconds == pytest.approx(2, abs=0.1)
     row = {"id": "v", "path": str(path), "fps": probe.fps}
-    video = extract_video(row, _specification())
+    video = extract_video(row, _spec())
     assert (len(video.frames), video.fps) == (60, probe.fps)
 
 
@@ -126,7 +126,7 @@ def test_a_size_that_changes_on_the_way_gives_the_count_of_the_fixed_rate(tmp_pa
         num_frames = sum(1 for _ in container.decode(video=0))
     assert num_frames > 60 and _num_frames(path) == num_frames
     for rate in (12.0, 24.0, 25.0, 60.0):
-        video = extract_video({"id": "v", "path": str(path)}, _specification(fps=rate))
+        video = extract_video({"id": "v", "path": str(path)}, _spec(fps=rate))
         assert abs(len(video.frames) - num_frames / 30 * min(rate, 30)) <= 1, rate
         shapes = {simplejpeg.decode_jpeg_header(frame)[:2] for frame in video.frames}
         assert shapes == {(video.height, video.width)} == {(64, 96)}
@@ -139,7 +139,7 @@ def test_a_gap_of_hours_in_the_clock_is_one_row(tmp_path: Path) -> None:
     assert probe_file(path, decode=True).problem.startswith("clock gap: frame 25")
     began = time.monotonic()
     with pytest.raises(DecodingError, match=r"clock gap: .*25.*21600"):
-        extract_video({"id": "v", "path": str(path)}, _specification(fps=25.0))
+        extract_video({"id": "v", "path": str(path)}, _spec(fps=25.0))
     assert time.monotonic() - began < 10
     # At the native rate nothing is filled.
     assert _num_frames(path) == 50
@@ -187,7 +187,7 @@ def test_a_playlist_called_mp4_opens_no_other_file(tmp_path: Path) -> None:
         assert probe_file(path, decode=True).problem.startswith("not a video"), name
         for mode in ("reject", "keep"):
             with pytest.raises(DecodingError, match="ffmpeg"):
-                extract_video({"id": name, "path": str(path)}, _specification(mode))
+                extract_video({"id": name, "path": str(path)}, _spec(mode))
         assert time.monotonic() - began < 10, name
 
 
@@ -215,21 +215,21 @@ def test_frames_memory_and_time_of_one_video_are_bounded(tmp_path: Path, monkeyp
     with monkeypatch.context() as change:
         change.setattr(frames_stage, "_MAX_FRAMES", 50)
         with pytest.raises(DecodingError, match=r"too long: .*50"):
-            extract_video(video, _specification())
+            extract_video(video, _spec())
     with monkeypatch.context() as change:
         change.setattr(frames_stage, "_MAX_BYTES", 20_000)
         with pytest.raises(DecodingError, match="too long: "):
-            extract_video(video, _specification())
+            extract_video(video, _spec())
     with monkeypatch.context() as change:
         change.setattr(frames_stage, "_MAX_SIDE", 90)
         with pytest.raises(DecodingError, match="too large: 96×64"):
-            extract_video(video, _specification())
+            extract_video(video, _spec())
     with monkeypatch.context() as change:
         # Not enough memory to start.
         change.setattr(decoder, "DECODER_BYTES", 1 << 20)
         change.setattr(decoder, "_MEMORY_BYTES_PER_THREAD", 0)
         with pytest.raises(DecodingError):
-            extract_video(video, _specification())
+            extract_video(video, _spec())
     script = tmp_path / "ffmpeg"
     script.write_text(
         "#!/bin/sh\nprintf 'YUV4MPEG2 W4 H4 F25:1\\n'\n"
@@ -252,7 +252,7 @@ def test_a_machine_that_stood_still_costs_no_video(tmp_path: Path, monkeypatch: 
     # Stopped for two hours in the middle, as by Ctrl-Z.
     clock = SimpleNamespace(monotonic=lambda: time.monotonic() + 7200 * (next(looks) > 20))
     monkeypatch.setattr(decoder, "time", clock)
-    assert len(extract_video({"id": "v", "path": str(path)}, _specification()).frames) == 25
+    assert len(extract_video({"id": "v", "path": str(path)}, _spec()).frames) == 25
     assert next(looks) > 20
 
 
@@ -276,7 +276,7 @@ def test_other_bytes_than_the_manifest_found_are_rejected(tmp_path: Path) -> Non
     rows = [{"id": file.stem, "path": str(file), "digest": digest} for file, digest in zip(files, digests, strict=True)]
     shard_list = tmp_path / "000.json"
     write_shard_list(shard_list, "d", "000", rows)
-    extract_frames(_specification(), shard_list, tmp_path / "000.h5", 2)
+    extract_frames(_spec(), shard_list, tmp_path / "000.h5", 2)
     shard = Shard(tmp_path / "000.h5")
     assert [video.id for video in shard.videos] == ["same", "sampled"]
     assert shard.rejected["swapped"].startswith("changed: ")
@@ -292,9 +292,9 @@ def test_a_movie_is_not_read_whole_for_each_of_its_parts(tmp_path: Path) -> None
     for video in read_shard_list(tmp_path / "manifest/shards/000.json"):
         assert video["digest"] == file_digest(movie) and video["sampled_digest"].startswith("sampled-")
         # The digest of the whole file is not looked at.
-        assert len(extract_video(video | {"digest": "0"}, _specification()).frames) == 30
+        assert len(extract_video(video | {"digest": "0"}, _spec()).frames) == 30
         with pytest.raises(DecodingError, match="changed: "):
-            extract_video(video | {"sampled_digest": "sampled-0"}, _specification())
+            extract_video(video | {"sampled_digest": "sampled-0"}, _spec())
 
 
 def test_images_that_changed_since_the_manifest_are_rejected(tmp_path: Path) -> None:
@@ -302,10 +302,10 @@ def test_images_that_changed_since_the_manifest_are_rejected(tmp_path: Path) -> 
     folder.mkdir()
     _ffmpeg(*_source(seconds=0.5), "-q:v", "2", str(folder / "%05d.jpg"))
     video = {"id": "v", "path": str(folder), "digest": probe_file(folder, decode=True).content_digest}
-    assert len(extract_video(video, _specification()).frames) == 15
+    assert len(extract_video(video, _spec()).frames) == 15
     (folder / "00003.jpg").write_bytes((folder / "00001.jpg").read_bytes() + b" ")
     with pytest.raises(DecodingError, match="changed: "):
-        extract_video(video, _specification())
+        extract_video(video, _spec())
 
 
 def test_a_file_that_is_written_while_it_is_decoded_is_rejected(
@@ -322,7 +322,7 @@ def test_a_file_that_is_written_while_it_is_decoded_is_rejected(
 
     monkeypatch.setattr(frames_stage, "_encode", encode_and_touch)
     with pytest.raises(DecodingError, match="changed: "):
-        extract_video({"id": "v", "path": str(path)}, _specification())
+        extract_video({"id": "v", "path": str(path)}, _spec())
 
 
 def test_a_video_is_not_missing_because_something_else_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -330,13 +330,13 @@ def test_a_video_is_not_missing_because_something_else_is(tmp_path: Path, monkey
     _ffmpeg(*_source(seconds=0.5), "-c:v", "libx264", "-pix_fmt", "yuv420p", str(path))
     # A job's folder for temporary files may be taken away while it runs.
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "gone"))
-    assert len(extract_video({"id": "v", "path": str(path)}, _specification()).frames) == 15
+    assert len(extract_video({"id": "v", "path": str(path)}, _spec()).frames) == 15
     monkeypatch.setattr(decoder, "decoding_command", lambda *_: [str(tmp_path / "ffmpeg")])
     with pytest.raises(FileNotFoundError, match="ffmpeg"):
-        extract_video({"id": "v", "path": str(path)}, _specification())
+        extract_video({"id": "v", "path": str(path)}, _spec())
     path.rename(tmp_path / "b.mp4")
     with pytest.raises(DecodingError, match="missing: "):
-        extract_video({"id": "v", "path": str(path)}, _specification())
+        extract_video({"id": "v", "path": str(path)}, _spec())
 
 
 def test_a_disk_that_fails_for_a_while_costs_no_video(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -349,17 +349,17 @@ def test_a_disk_that_fails_for_a_while_costs_no_video(tmp_path: Path, monkeypatc
         return ["false"] if len(calls) == 1 else command(*arguments)
 
     monkeypatch.setattr(decoder, "decoding_command", failing_at_first)
-    assert len(extract_video({"id": "v", "path": str(path)}, _specification()).frames) == 15
+    assert len(extract_video({"id": "v", "path": str(path)}, _spec()).frames) == 15
     path.write_bytes(path.read_bytes()[:2000])
     with pytest.raises(DecodingError, match="undecodable"):
-        extract_video({"id": "v", "path": str(path)}, _specification())
+        extract_video({"id": "v", "path": str(path)}, _spec())
     assert len(calls) == 4
 
 
 def test_a_pipe_and_a_file_without_rights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     os.mkfifo(tmp_path / "pipe.mp4")
     with pytest.raises(DecodingError, match=r"not a video: .*pipe"):
-        extract_video({"id": "v", "path": str(tmp_path / "pipe.mp4")}, _specification())
+        extract_video({"id": "v", "path": str(tmp_path / "pipe.mp4")}, _spec())
 
     def stale(*_: object) -> str:
         raise OSError(116, "Stale file handle")
@@ -368,7 +368,7 @@ def test_a_pipe_and_a_file_without_rights(tmp_path: Path, monkeypatch: pytest.Mo
     path.write_bytes(b"x")
     monkeypatch.setattr(frames_stage, "digest_as", stale)
     with pytest.raises(UserError, match="Stale file handle"):
-        extract_video({"id": "v", "path": str(path), "digest": "d"}, _specification())
+        extract_video({"id": "v", "path": str(path), "digest": "d"}, _spec())
 
 
 @pytest.mark.slow
@@ -385,7 +385,7 @@ def test_of_two_images_the_one_that_players_take(tmp_path: Path, container: str,
 
     def size(of: Path) -> tuple[int | None, int | None, int | None]:
         probe = probe_file(of, decode=True)
-        video = extract_video({"id": "v", "path": str(of), "stream": probe.stream}, _specification(short_side=64))
+        video = extract_video({"id": "v", "path": str(of), "stream": probe.stream}, _spec(short_side=64))
         assert (video.height, video.width) == (probe.height, probe.width)
         return probe.num_frames, probe.height, probe.width
 
@@ -408,7 +408,7 @@ def test_colors_do_not_depend_on_which_image_is_the_movie(tmp_path: Path) -> Non
     _ffmpeg(*red, *blue, "-map", "0:v", "-map", "1:v", "-c:v", "ffv1", "-disposition:v", "0", str(path))
     stream = probe_file(path, decode=True).stream
     assert stream == 1
-    video = extract_video({"id": "v", "path": str(path), "stream": stream}, _specification())
+    video = extract_video({"id": "v", "path": str(path), "stream": stream}, _spec())
     assert np.abs(simplejpeg.decode_jpeg(video.frames[0])[0, 0].astype(int) - (0, 0, 255)).max() <= 6
 
 
@@ -424,7 +424,7 @@ def _fault_of(video: Video, folder: Path) -> str:
         return f"probe: {probe}"
     if video.rate is not None and not math.isclose(probe.fps or 0, video.rate, rel_tol=0.01):
         return f"{probe.fps} frames a second, not {video.rate}"
-    encoded = extract_video(row, _specification(short_side=4096, jpeg_quality=100))
+    encoded = extract_video(row, _spec(short_side=4096, jpeg_quality=100))
     if (len(encoded.frames), encoded.height, encoded.width) != (video.num_frames, *size):
         return f"frames: {len(encoded.frames)} of {encoded.height}×{encoded.width}"
     if min(size) < 16:

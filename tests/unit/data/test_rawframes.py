@@ -54,10 +54,8 @@ def packed(tree: Path, root: Path, frames: FrameFormat | None = None, **changes:
     layout = Layout(root)
     build_manifest(ManifestSpec(name=NAME, dataset=dataset(tree, **changes)), layout.manifest_folder(NAME), 1)
     place, listed = layout.frames(NAME, FORMAT, "000"), layout.shard_list(NAME, "000")
-    specification = FramesSpec(
-        dataset=NAME, frame_format=FORMAT, frames=frames or FrameFormat(), on_decode_error="reject"
-    )
-    extract_frames(specification, listed, place, 1)
+    spec = FramesSpec(dataset=NAME, frame_format=FORMAT, frames=frames or FrameFormat(), on_decode_error="reject")
+    extract_frames(spec, listed, place, 1)
     motion = MotionSpec(dataset=NAME, frame_format=FORMAT, motion=MOTION, motion_kind=KIND, device="cpu")
     pack_motion(motion, place, listed, layout.motion(NAME, FORMAT, MOTION, "000"), 2)
     return layout
@@ -216,13 +214,13 @@ def test_other_layouts_and_rates(one, tmp_path):
     assert frames_digest(old) != before
     # At half the rate every second image is taken, and encoded anew.
     frames = FrameFormat(fps=12.5)
-    specification = FramesSpec(dataset=NAME, frame_format=FORMAT, frames=frames, on_decode_error="reject")
-    half = extract_video({"path": str(one), "images_per_second": 25.0}, specification)
+    spec = FramesSpec(dataset=NAME, frame_format=FORMAT, frames=frames, on_decode_error="reject")
+    half = extract_video({"path": str(one), "images_per_second": 25.0}, spec)
     assert (len(half.frames), half.fps) == (6, 12.5)
     # ffmpeg knows one pattern for the names, and would take the images before the first other one for all.
     (one / "img_00007.jpg").rename(one / "img_00007.JPG")
     with pytest.raises(DecodingError, match=r"unequal names: img_00007\.JPG.*img_00001\.jpg"):
-        extract_video({"path": str(one), "images_per_second": 25.0}, specification)
+        extract_video({"path": str(one), "images_per_second": 25.0}, spec)
 
 
 @pytest.mark.media

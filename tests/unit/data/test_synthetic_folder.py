@@ -112,16 +112,16 @@ def test_marker_lists_every_file_and_comes_last(folder: Path, tmp_path: Path, mo
 @pytest.mark.slow
 def test_command_writes_videos(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     tiny = SyntheticConfig(family="trajectories", num_train=2, num_validation=1, num_frames=4)
-    specification = ManifestSpec(name="tiny", dataset=DatasetConfig(format="synthetic", synthetic=tiny))
-    arguments = ["job", "generate", "--output", str(tmp_path / "tiny"), "--threads", "2", "--specification"]
-    assert main([*arguments, specification.model_dump_json()]) == 0
+    spec = ManifestSpec(name="tiny", dataset=DatasetConfig(format="synthetic", synthetic=tiny))
+    arguments = ["job", "generate", "--output", str(tmp_path / "tiny"), "--threads", "2", "--spec"]
+    assert main([*arguments, spec.model_dump_json()]) == 0
     assert "train/train_000001.mp4" in json.loads((tmp_path / "tiny/synthetic.json").read_text())["files"]
 
     empty = ManifestSpec(name="tiny", dataset=DatasetConfig(format="synthetic"))
     assert main([*arguments, empty.model_dump_json()]) == 2
     assert "section `synthetic`" in capsys.readouterr().err
     assert main([*arguments, "{}"]) == 2
-    assert "specification.dataset" in capsys.readouterr().err
+    assert "spec.dataset" in capsys.readouterr().err
 
 
 def test_a_folder_with_videos_of_ones_own_is_left_alone(tmp_path: Path) -> None:

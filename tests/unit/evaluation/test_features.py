@@ -8,7 +8,7 @@ import pandas as pd
 import pyarrow.parquet as pq
 import pytest
 import torch
-from small_tree import CLASSES, make_run, make_tree, training_specification
+from small_tree import CLASSES, make_run, make_tree, training_spec
 from test_retrieval import video_features
 
 from pipeline_lib.__main__ import main
@@ -30,8 +30,8 @@ def layout(tmp_path_factory: pytest.TempPathFactory) -> Layout:
     return make_tree(tmp_path_factory.mktemp("features") / "output", num_videos=24)
 
 
-def run_stage(stage: str, layout: Layout, specification: EvaluationSpec) -> int:
-    options = ["--specification", specification.model_dump_json(), "--root", str(layout.root), "--num-workers", "0"]
+def run_stage(stage: str, layout: Layout, spec: EvaluationSpec) -> int:
+    options = ["--spec", spec.model_dump_json(), "--root", str(layout.root), "--num-workers", "0"]
     return main(["job", stage, *options])
 
 
@@ -39,11 +39,11 @@ def run_stage(stage: str, layout: Layout, specification: EvaluationSpec) -> int:
 def test_a_video_is_the_mean_of_its_clips_at_every_endpoint(
     layout: Layout, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    training = training_specification("baseline")
+    training = training_spec("baseline")
     network = make_run(layout, training)
     last = network.endpoints[-2]
-    specification = FeaturesSpec(training=training, **PROTOCOL, endpoints=["Mixed_3c", last, last, "logits"])
-    assert run_stage("features", layout, specification) == 0
+    spec = FeaturesSpec(training=training, **PROTOCOL, endpoints=["Mixed_3c", last, last, "logits"])
+    assert run_stage("features", layout, spec) == 0
     path = layout.features("baseline", "1", "0", "two")
     # Any reader of Parquet reads it.
     table = pd.read_parquet(path)
@@ -65,9 +65,9 @@ def test_a_video_is_the_mean_of_its_clips_at_every_endpoint(
         Journal, "append", lambda self, *own: killed() if len(self.entries) == 7 else append(self, *own)
     )
     with pytest.raises(KeyboardInterrupt):
-        store_features(specification, layout.root, again, 0)
+        store_features(spec, layout.root, again, 0)
     monkeypatch.setattr(Journal, "append", append)
-    store_features(specification, layout.root, again, 0)
+    store_features(spec, layout.root, again, 0)
     assert json.loads(again.with_name("again.parquet.run.json").read_text())["figures"]["resumed_videos"] == 7
     assert again.read_bytes() == path.read_bytes()
 
@@ -82,7 +82,7 @@ def test_a_video_is_the_mean_of_its_clips_at_every_endpoint(
     again.write_bytes(whole)
     with pytest.raises(CorruptFileError):
         check_table(again)
-    unknown = specification.model_copy(update={"endpoints": ["Mixed_9z"]})
+    unknown = spec.model_copy(update={"endpoints": ["Mixed_9z"]})
     with pytest.raises(UserError, match=r"Mixed_9z.*Mixed_5c"):
         store_features(unknown, layout.root, tmp_path / "x.parquet", 0)
 

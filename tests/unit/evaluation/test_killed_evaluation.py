@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from real_processes import run_command, start
-from small_tree import make_run, make_tree, training_specification
+from small_tree import make_run, make_tree, training_spec
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
@@ -16,10 +16,10 @@ from pipeline_lib.config.job_specs import EvaluationSpec
 
 
 def command(layout: Layout, output: Path) -> list[str]:
-    specification = EvaluationSpec(
-        training=training_specification("baseline"), protocol_name="p", protocol=EvalConfig(num_clips=8, num_crops=3)
+    spec = EvaluationSpec(
+        training=training_spec("baseline"), protocol_name="p", protocol=EvalConfig(num_clips=8, num_crops=3)
     )
-    words = ["job", "evaluate", "--specification", specification.model_dump_json(), "--root", str(layout.root)]
+    words = ["job", "evaluate", "--spec", spec.model_dump_json(), "--root", str(layout.root)]
     return [*words, "--output", str(output), "--num-workers", "0"]
 
 
@@ -31,7 +31,7 @@ def journal_lines(output: Path) -> int:
 @pytest.mark.slow
 def test_kill_in_the_middle(tmp_path: Path) -> None:
     layout = make_tree(tmp_path / "output", num_videos=60)
-    make_run(layout, training_specification("baseline"))
+    make_run(layout, training_spec("baseline"))
     whole, killed = tmp_path / "whole", tmp_path / "killed"
     process = start(run_command, command(layout, killed), tmp_path / "killed.log")
     deadline = time.monotonic() + 300

@@ -10,7 +10,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 from small_networks import noise, small
-from small_tree import CLASSES, CROP, make_run, make_tree, training_specification
+from small_tree import CLASSES, CROP, make_run, make_tree, training_spec
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.journal import Journal
@@ -64,10 +64,10 @@ def test_the_stage_asks_the_training_videos(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     layout = make_tree(tmp_path / "output", num_videos=24)
-    training = training_specification("baseline")
+    training = training_spec("baseline")
     network = make_run(layout, training)
-    specification = EvaluationSpec(training=training, protocol_name="two", protocol=EvalConfig(num_clips=2))
-    options = ["--specification", specification.model_dump_json(), "--root", str(layout.root), "--num-workers", "0"]
+    spec = EvaluationSpec(training=training, protocol_name="two", protocol=EvalConfig(num_clips=2))
+    options = ["--spec", spec.model_dump_json(), "--root", str(layout.root), "--num-workers", "0"]
     assert main(["job", "retrieve", *options]) == 0
     record = json.loads(layout.retrieval("baseline", "1", "0", "two").read_text())
     assert (record["num_gallery"], record["num_queries"]) == (12, 12)
@@ -87,8 +87,8 @@ def test_the_stage_asks_the_training_videos(
     with monkeypatch.context() as patch:
         patch.setattr(Journal, "append", lambda self, *own: killed() if len(self.entries) == 15 else append(self, *own))
         with pytest.raises(KeyboardInterrupt):
-            retrieve(specification, layout.root, tmp_path / "again.json", 1)
-    again = retrieve(specification, layout.root, tmp_path / "again.json", 1)
+            retrieve(spec, layout.root, tmp_path / "again.json", 1)
+    again = retrieve(spec, layout.root, tmp_path / "again.json", 1)
     assert again["metrics"] == record["metrics"]
     assert read_sidecar(tmp_path / "again.json")["figures"]["resumed_videos"] == 15
     assert (tmp_path / "again.json").read_bytes() == layout.retrieval("baseline", "1", "0", "two").read_bytes()

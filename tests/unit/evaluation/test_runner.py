@@ -10,7 +10,7 @@ import pytest
 import simplejpeg
 import torch
 from score_arrays import whole
-from small_tree import CLASSES, CROP, HEIGHT, NUM_SHARDS, make_run, make_tree, training_specification
+from small_tree import CLASSES, CROP, HEIGHT, NUM_SHARDS, make_run, make_tree, training_spec
 from torchvision.transforms.v2 import functional as reference
 
 from pipeline_lib.artifacts.layout import Layout, shard_names
@@ -36,11 +36,11 @@ def tree(tmp_path: Path) -> Layout:
 
 
 def run_protocol(layout: Layout, modality: str = "rgb", name: str = "baseline", **options: object) -> SimpleNamespace:
-    specification = EvaluationSpec(
-        training=training_specification(name, modality), protocol_name="p", protocol=EvalConfig.model_validate(options)
+    spec = EvaluationSpec(
+        training=training_spec(name, modality), protocol_name="p", protocol=EvalConfig.model_validate(options)
     )
     output = layout.evaluation(name, "1", "0", "p")
-    runner.evaluate(specification, layout.root, output, 1)
+    runner.evaluate(spec, layout.root, output, 1)
     return whole(ScoreFile(output / "scores.h5"))
 
 
@@ -68,7 +68,7 @@ def of_video(scores: SimpleNamespace, id: str) -> np.ndarray:
 
 @pytest.mark.slow
 def test_rgb_clips_are_uniform_center_crops_and_no_flow_is_read(tree: Layout) -> None:
-    network = make_run(tree, training_specification("baseline"))
+    network = make_run(tree, training_spec("baseline"))
     assert not (tree.root / "motion").exists()
     scores = run_protocol(tree, num_clips=3)
     assert scores.ids == VALIDATION
@@ -86,7 +86,7 @@ def test_rgb_clips_are_uniform_center_crops_and_no_flow_is_read(tree: Layout) ->
 
 @pytest.mark.slow
 def test_three_crops_cover_the_longer_side(tree: Layout) -> None:
-    network = make_run(tree, training_specification("baseline"))
+    network = make_run(tree, training_spec("baseline"))
     scores = run_protocol(tree, num_clips=1, num_crops=3)
     for id, portrait in (("v04", False), ("v07", True)):
         frames = stored_frames(tree, id)
@@ -105,7 +105,7 @@ def test_three_crops_cover_the_longer_side(tree: Layout) -> None:
 
 @pytest.mark.slow
 def test_all_frames_is_one_clip_and_reverse_plays_backwards(tree: Layout) -> None:
-    network = make_run(tree, training_specification("baseline"))
+    network = make_run(tree, training_spec("baseline"))
     forwards = run_protocol(tree, num_clips="all_frames")
     backwards = run_protocol(tree, num_clips="all_frames", reverse=True)
     for row, id in enumerate(VALIDATION):
@@ -117,7 +117,7 @@ def test_all_frames_is_one_clip_and_reverse_plays_backwards(tree: Layout) -> Non
 
 @pytest.mark.slow
 def test_protocol_overrides_the_recipe(tree: Layout) -> None:
-    network = make_run(tree, training_specification("baseline"))
+    network = make_run(tree, training_spec("baseline"))
     scores = run_protocol(tree, num_clips=1, num_frames=5, crop=HEIGHT, subset="train")
     assert scores.ids == ["v00", "v01", "v02", "v03"]
     frames = stored_frames(tree, "v00")
@@ -129,7 +129,7 @@ def test_protocol_overrides_the_recipe(tree: Layout) -> None:
 @pytest.mark.slow
 def test_a_flow_network_sees_flow(tmp_path: Path) -> None:
     layout = make_tree(tmp_path / "output", motion=True)
-    network = make_run(layout, training_specification("teacher", "flow"))
+    network = make_run(layout, training_spec("teacher", "flow"))
     shutil.rmtree(layout.root / "frames" / "tiny" / "small" / "ignored", ignore_errors=True)
     scores = run_protocol(layout, "flow", "teacher", num_clips=1)
     for row, id in enumerate(VALIDATION):
@@ -142,11 +142,9 @@ def test_a_flow_network_sees_flow(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_metrics_count_what_was_not_evaluated(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
-    make_run(tree, training_specification("baseline"))
-    specification = EvaluationSpec(
-        training=training_specification("baseline"), protocol_name="p", protocol=EvalConfig(num_clips=1)
-    )
-    record = runner.evaluate(specification, tree.root, tree.evaluation("baseline", "1", "0", "p"), 1)
+    make_run(tree, training_spec("baseline"))
+    spec = EvaluationSpec(training=training_spec("baseline"), protocol_name="p", protocol=EvalConfig(num_clips=1))
+    record = runner.evaluate(spec, tree.root, tree.evaluation("baseline", "1", "0", "p"), 1)
     assert record["counts"] == {
         "listed": 6, "accepted": 4, "rejected": 1, "missing": 1, "evaluated": 4, "rejected_later": 0,
     }  # fmt: skip
@@ -157,7 +155,7 @@ def test_metrics_count_what_was_not_evaluated(tree: Layout, capsys: pytest.Captu
 
 @pytest.mark.slow
 def test_a_killed_evaluation_resumes_to_the_same_bytes(tree: Layout, monkeypatch: pytest.MonkeyPatch) -> None:
-    make_run(tree, training_specification("baseline"))
+    make_run(tree, training_spec("baseline"))
     monkeypatch.setattr(protocol_clips, "PIXELS_PER_PASS", 3 * 8 * CROP * CROP)
     run_protocol(tree, num_clips=2)
     path = tree.evaluation("baseline", "1", "0", "p") / "scores.h5"
@@ -188,7 +186,7 @@ def test_a_killed_evaluation_resumes_to_the_same_bytes(tree: Layout, monkeypatch
 def test_equal_clips_are_computed_once_and_stored_as_often_as_before(
     tree: Layout, monkeypatch: pytest.MonkeyPatch, options: dict[str, int]
 ) -> None:
-    make_run(tree, training_specification("baseline"))
+    make_run(tree, training_spec("baseline"))
     original, seen = base.to_model_input, []
 
     def counted(batch: dict[str, torch.Tensor], device: torch.device) -> dict[str, torch.Tensor]:
@@ -221,15 +219,15 @@ def test_equal_clips_are_computed_once_and_stored_as_often_as_before(
 
 @pytest.mark.slow
 def test_the_recipe_s_resize_rate_and_end_reach_the_network(tree: Layout) -> None:
-    specification = training_specification("baseline")
-    sampling = specification.recipe.sampling.model_copy(
+    spec = training_spec("baseline")
+    sampling = spec.recipe.sampling.model_copy(
         update={"short_side": None, "resize": (36, 44), "stride": 2, "fps": 20.0, "pad_mode": "clamp"}
     )
-    recipe = specification.recipe.model_copy(update={"sampling": sampling})
-    specification = specification.model_copy(update={"recipe": recipe})
-    network = make_run(tree, specification)
+    recipe = spec.recipe.model_copy(update={"sampling": sampling})
+    spec = spec.model_copy(update={"recipe": recipe})
+    network = make_run(tree, spec)
     output = tree.evaluation("baseline", "1", "0", "p")
-    evaluated = EvaluationSpec(training=specification, protocol_name="p", protocol=EvalConfig(num_clips=1))
+    evaluated = EvaluationSpec(training=spec, protocol_name="p", protocol=EvalConfig(num_clips=1))
     runner.evaluate(evaluated, tree.root, output, 1)
     scores = whole(ScoreFile(output / "scores.h5"))
     for row, id in enumerate(VALIDATION):
@@ -247,11 +245,11 @@ def test_the_recipe_s_resize_rate_and_end_reach_the_network(tree: Layout) -> Non
 
 @pytest.mark.slow
 def test_other_weights_start_afresh(tree: Layout, monkeypatch: pytest.MonkeyPatch) -> None:
-    make_run(tree, training_specification("baseline"))
+    make_run(tree, training_spec("baseline"))
     run_protocol(tree, num_clips=1)
-    specification = training_specification("baseline", seed=5)
+    spec = training_spec("baseline", seed=5)
     folder = tree.experiment("baseline", "1", "0")
-    make_run(tree, specification)
+    make_run(tree, spec)
     shutil.copy(tree.weights("baseline", "1", "5"), folder / "weights.safetensors")
     with pytest.raises(UserError, match="baseline 1-5"):
         run_protocol(tree, num_clips=1)
@@ -260,7 +258,7 @@ def test_other_weights_start_afresh(tree: Layout, monkeypatch: pytest.MonkeyPatc
 def test_missing_pieces_are_named(tree: Layout) -> None:
     with pytest.raises(UserError, match=r"weights\.safetensors"):
         run_protocol(tree, num_clips=1)
-    make_run(tree, training_specification("baseline"), classes=("a", "b", "c"))
+    make_run(tree, training_spec("baseline"), classes=("a", "b", "c"))
     with pytest.raises(UserError, match="abseiling"):
         run_protocol(tree, num_clips=1)
 
@@ -269,11 +267,11 @@ def test_missing_pieces_are_named(tree: Layout) -> None:
 def test_an_ensemble_reads_score_files_only(tmp_path: Path) -> None:
     layout = make_tree(tmp_path / "output", motion=True)
     for name, modality in (("baseline", "rgb"), ("teacher", "flow")):
-        make_run(layout, training_specification(name, modality))
+        make_run(layout, training_spec(name, modality))
         run_protocol(layout, modality, name, num_clips=2)
     for folder in ("frames", "motion", "experiments", "manifests"):
         shutil.rmtree(layout.root / folder)
-    specification = EnsembleSpec(
+    spec = EnsembleSpec(
         experiment="rgb_flow",
         split=1,
         seed=0,
@@ -282,7 +280,7 @@ def test_an_ensemble_reads_score_files_only(tmp_path: Path) -> None:
         protocol=EvalConfig(num_clips=2),
     )
     output = layout.evaluation("rgb_flow", "1", "0", "p")
-    record = evaluate_ensemble(specification, layout.root, output)
+    record = evaluate_ensemble(spec, layout.root, output)
     members = [ScoreFile(layout.scores(name, "1", "0", "p")) for name in ("baseline", "teacher")]
     combined = ScoreFile(output / "scores.h5")
     expected = sum(softmax(whole(member).logits) for member in members) / 2
@@ -291,5 +289,5 @@ def test_an_ensemble_reads_score_files_only(tmp_path: Path) -> None:
     assert record["manifest"] == manifest_hash(members[0].record)
     assert combined.classes == CLASSES
     first = (output / "scores.h5").read_bytes()
-    evaluate_ensemble(specification, layout.root, output)
+    evaluate_ensemble(spec, layout.root, output)
     assert (output / "scores.h5").read_bytes() == first

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, training_specification, write_video
+from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, training_spec, write_video
 from torch.utils.data import DataLoader
 
 import pipeline_lib
@@ -40,7 +40,7 @@ CLIP = {"num_frames": 8, "short_side": HEIGHT, "crop": 32}
 def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """An output root with the names that the doctests use."""
     layout = make_tree(tmp_path_factory.mktemp("api") / "output", motion=True)
-    make_run(layout, training_specification("d3d_demo"))
+    make_run(layout, training_spec("d3d_demo"))
     for folder in ("manifests", "frames", "motion"):
         (layout.root / folder / "synthetic").symlink_to("tiny")
     write_video(FRAMES, 25.0, layout.root.parent / "video.mp4")
@@ -102,7 +102,7 @@ def test_frames_and_flow_in_memory_equal_the_shards(
 
 def test_predict_equals_evaluation_for_paths_arrays_and_tensors(tmp_path: Path) -> None:
     layout = make_tree(tmp_path)
-    make_run(layout, training_specification("b"))
+    make_run(layout, training_spec("b"))
     predictor, path = load_model("b", tmp_path, device="cpu"), tmp_path / "x.mkv"
     write_video(FRAMES, 25.0, path)
     write_shard_list(tmp_path / "list.json", "tiny", "000", [{"id": "v04", "path": str(path)}])

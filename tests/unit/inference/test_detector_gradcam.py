@@ -40,13 +40,9 @@ def evaluate_in(packed: PackedSet, shift: float) -> tuple[float, float]:
     name, layout = f"moved{int(100 * shift)}", packed.layout
     settings = JitteredBoxes(source="jittered", shift=shift)
     for shard in ("000", "001"):
-        specification = ProposalsSpec(
-            dataset=packed.name, frame_format="short36", name=name, proposals=settings, device="cpu"
-        )
+        spec = ProposalsSpec(dataset=packed.name, frame_format="short36", name=name, proposals=settings, device="cpu")
         output = layout.proposals(packed.name, "short36", name, shard)
-        propose(
-            specification, layout.frames(packed.name, "short36", shard), layout.manifest_folder(packed.name), output
-        )
+        propose(spec, layout.frames(packed.name, "short36", shard), layout.manifest_folder(packed.name), output)
     protocol = {"num_clips": "all_frames", "proposals": name}
     training = tiny_detector(packed, recipe=RECIPE).model_dump()
     values = {"task": "detection", "training": training, "protocol_name": name, "protocol": protocol}

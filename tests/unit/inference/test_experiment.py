@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, training_specification, write_video
+from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, training_spec, write_video
 
 from pipeline_lib import Predictor, load_model
 from pipeline_lib.config.data import FrameFormat, Motion
@@ -20,15 +20,15 @@ FRAMES = frames_of(3, 20, HEIGHT, WIDTH)
 
 def trained(root: Path, name: str, modality: str = "rgb", sampling: dict[str, object] | None = None):
     layout = make_tree(root)
-    specification = training_specification(name, modality)
+    spec = training_spec(name, modality)
     if sampling is not None:
-        recipe = specification.recipe
+        recipe = spec.recipe
         changed = recipe.model_copy(update={"sampling": recipe.sampling.model_copy(update=sampling)})
-        specification = specification.model_copy(update={"recipe": changed})
+        spec = spec.model_copy(update={"recipe": changed})
     if modality == "flow":
         kind = Motion(method="farneback", bound=8.0)
-        specification = specification.model_copy(update={"motion": "farneback", "motion_kind": kind})
-    network = make_run(layout, specification)
+        spec = spec.model_copy(update={"motion": "farneback", "motion_kind": kind})
+    network = make_run(layout, spec)
     return load_model(name, root, device="cpu"), network
 
 

@@ -11,7 +11,7 @@ import torch
 import torch.nn.functional as F
 from captum.attr import LayerGradCam
 from small_networks import noise, small
-from small_tree import CLASSES, CROP, HEIGHT, make_run, make_tree, training_specification, write_video
+from small_tree import CLASSES, CROP, HEIGHT, make_run, make_tree, training_spec, write_video
 
 from pipeline_lib import Predictor, load_model
 from pipeline_lib.__main__ import main
@@ -121,9 +121,9 @@ def test_every_family_has_endpoints_with_space() -> None:
 def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """An output root with a network that sees RGB and one that sees flow."""
     layout = make_tree(tmp_path_factory.mktemp("gradcam") / "output")
-    make_run(layout, training_specification("student"))
+    make_run(layout, training_spec("student"))
     kind = Motion(method="farneback", bound=8.0)
-    flow = training_specification("teacher", "flow")
+    flow = training_spec("teacher", "flow")
     make_run(layout, flow.model_copy(update={"motion": "farneback", "motion_kind": kind}))
     return layout.root
 

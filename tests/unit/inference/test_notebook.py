@@ -8,7 +8,7 @@ from pathlib import Path
 
 import nbformat
 import pytest
-from small_tree import make_run, training_specification
+from small_tree import make_run, training_spec
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import SyntheticConfig
@@ -39,7 +39,7 @@ def test_the_notebook_runs_and_is_kept_without_outputs(repository: Path, tmp_pat
     media = layout.root / "media/synthetic"
     generate("synthetic", SyntheticConfig(num_train=8, num_validation=8, num_frames=12, short_side=64), media, 1)
     for name in ("d3d_demo", "baseline_demo"):
-        make_run(layout, training_specification(name))
+        make_run(layout, training_spec(name))
     shutil.copyfile(repository / NOTEBOOK, tmp_path / NOTEBOOK)
     cells = "\n\n".join(cell.source for cell in nbformat.read(tmp_path / NOTEBOOK, as_version=4).cells if cell in code)
     environment = {**os.environ, "PYTHONPATH": str(repository), "MPLBACKEND": "Agg"}

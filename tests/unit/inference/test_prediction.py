@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 import simplejpeg
 import torch
-from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, training_specification, write_video
+from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, training_spec, write_video
 
 from pipeline_lib import Predictor
 from pipeline_lib.__main__ import main
@@ -54,7 +54,7 @@ def predict(video: Path, weights: list[Path], protocol: EvalConfig, formats: lis
 
 
 def flow_training(name: str = "teacher"):
-    return training_specification(name, "flow").model_copy(update={"motion": "farneback", "motion_kind": FLOW})
+    return training_spec(name, "flow").model_copy(update={"motion": "farneback", "motion_kind": FLOW})
 
 
 @pytest.fixture
@@ -73,7 +73,7 @@ def test_networks_are_averaged_as_ensembles_are() -> None:
 @pytest.mark.media
 def test_rgb_prediction_equals_an_independent_reading(clip: Path, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "output")
-    network = make_run(layout, training_specification("baseline"))
+    network = make_run(layout, training_spec("baseline"))
     found = predict(clip, [layout.weights("baseline", "1", "0")], EvalConfig(num_clips=2), [FORMAT])
     # The same stages, called by hand; the clips are cut here.
     write_shard_list(tmp_path / "list.json", "d", "000", [{"id": "x", "path": str(clip)}])
@@ -139,7 +139,7 @@ def test_flow_prediction_computes_the_trainings_flow(clip: Path, tmp_path: Path)
 @pytest.mark.media
 def test_the_command_prints_a_table_or_json(clip: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     layout = Layout(tmp_path / "output")
-    make_run(layout, training_specification("baseline"))
+    make_run(layout, training_spec("baseline"))
     make_run(layout, flow_training())
     arguments = [
         "predict",
@@ -168,7 +168,7 @@ def test_the_command_prints_a_table_or_json(clip: Path, tmp_path: Path, capsys: 
 @pytest.mark.media
 def test_unusable_files_are_refused_in_one_sentence(media: Path, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "output")
-    make_run(layout, training_specification("baseline"))
+    make_run(layout, training_spec("baseline"))
     weights = [layout.weights("baseline", "1", "0")]
     page = tmp_path / "page.mp4"
     page.write_text("<html>not found</html>")
@@ -197,7 +197,7 @@ def test_of_a_damaged_file_the_frames_that_decode_are_used_and_the_damage_is_sai
     media: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     layout = Layout(tmp_path / "output")
-    make_run(layout, training_specification("baseline"))
+    make_run(layout, training_spec("baseline"))
     damaged = media / "kinetics_sample/videos/train/CoRrUpTeD04_000003_000013.mp4"
     found = predict(damaged, [layout.weights("baseline", "1", "0")], EvalConfig(num_clips=1), [FORMAT])
     assert found.num_frames == 49
@@ -206,7 +206,7 @@ def test_of_a_damaged_file_the_frames_that_decode_are_used_and_the_damage_is_sai
 
 def test_an_unknown_experiment_and_bad_clips_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     layout = make_tree(tmp_path / "output")
-    make_run(layout, training_specification("baseline"))
+    make_run(layout, training_spec("baseline"))
     video = tmp_path / "x.mp4"
     video.write_bytes(b"")
     common = ["predict", str(video), "--root", str(layout.root)]
@@ -237,7 +237,7 @@ def common(root: Path) -> list[str]:
 @pytest.mark.slow
 def test_a_name_that_is_not_utf8_costs_no_other_video(videos: Path, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "output")
-    make_run(layout, training_specification("baseline"))
+    make_run(layout, training_spec("baseline"))
     shutil.copy(videos / "a.mkv", os.fsencode(videos) + b"/caf\xe9.mkv")
     for name in ("out.csv", "out.json"):
         main(["predict", str(videos), *common(layout.root), "--output", str(tmp_path / name)])
@@ -250,7 +250,7 @@ def test_one_bad_file_of_a_folder_ends_no_other(
     videos: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     layout = Layout(tmp_path / "output")
-    make_run(layout, training_specification("baseline"))
+    make_run(layout, training_spec("baseline"))
     out = tmp_path / "predictions.csv"
     assert main(["predict", str(videos), *common(layout.root), "--output", str(out), "--top", "2"]) == 1
     printed = capsys.readouterr()
@@ -278,7 +278,7 @@ def test_a_list_that_was_interrupted_does_not_pass_for_a_whole_one(
     videos: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     layout = Layout(tmp_path / "output")
-    make_run(layout, training_specification("baseline"))
+    make_run(layout, training_spec("baseline"))
     out, original = tmp_path / "predictions.csv", Predictor.predict
     command = ["predict", f"{videos}/**/*.mkv", *common(layout.root), "--output", str(out), "--top", "1"]
 
@@ -306,7 +306,7 @@ def test_a_list_that_was_interrupted_does_not_pass_for_a_whole_one(
 @pytest.mark.slow
 def test_what_comes_through_a_pipe_is_evaluated_window_by_window(videos: Path, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "output")
-    make_run(layout, training_specification("baseline"))
+    make_run(layout, training_spec("baseline"))
     write_video(frames_of(5, 20, HEIGHT, WIDTH), 25.0, tmp_path / "x.mkv")
     command = [sys.executable, "-m", "pipeline_lib", "predict", "-", *common(layout.root), "--every", "0.24", "--json"]
     with subprocess.Popen(["cat", str(tmp_path / "x.mkv")], stdout=subprocess.PIPE) as camera:

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 import torch
-from small_tree import CLASSES, make_run, training_specification
+from small_tree import CLASSES, make_run, training_spec
 
 from pipeline_lib import load_model
 from pipeline_lib.__main__ import main
@@ -23,7 +23,7 @@ from pipeline_lib.tasks.detection.config import JointDetection
 from pipeline_lib.training.initialize import initialize
 from pipeline_lib.utils.errors import UserError
 
-SPEC = training_specification("baseline")
+SPEC = training_spec("baseline")
 
 
 def config_of(**changes: Any) -> dict[str, Any]:

@@ -10,7 +10,7 @@ import numpy as np
 import onnxruntime
 import pytest
 import torch
-from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, training_specification, write_video
+from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, training_spec, write_video
 
 from pipeline_lib import load_model
 from pipeline_lib.__main__ import main
@@ -30,11 +30,11 @@ from pipeline_lib.utils.errors import UserError
 def trained(root: Path, **sampling: object) -> torch.nn.Module:
     """A run with everything that the trainer writes into its weights, and one evaluation."""
     layout = Layout(root)
-    specification = training_specification("d3d")
-    recipe = specification.recipe
+    spec = training_spec("d3d")
+    recipe = spec.recipe
     recipe = recipe.model_copy(update={"sampling": recipe.sampling.model_copy(update=sampling)})
-    specification = specification.model_copy(update={"recipe": recipe})
-    network = make_run(layout, specification)
+    spec = spec.model_copy(update={"recipe": recipe})
+    network = make_run(layout, spec)
     metrics = layout.metrics("d3d", "1", "0", "ten_clips")
     metrics.parent.mkdir(parents=True)
     metrics.write_text(json.dumps({"num_videos": 6, "metrics": {"video_top1": 0.75}}))
@@ -56,7 +56,7 @@ def test_an_export_holds_the_network_its_model_card_and_checked_onnx(
     for words in ("s3dg_slim", "pixel / 127.5 − 1", "video_top1 0.75", '"lr": 0.1', *CLASSES):
         assert words in model_card
     session = onnxruntime.InferenceSession(str(out / "model.onnx"), providers=["CPUExecutionProvider"])
-    sampling = training_specification("d3d").recipe.sampling
+    sampling = training_spec("d3d").recipe.sampling
     clip = np.random.default_rng(0).uniform(-1, 1, (3, 3, sampling.num_frames, sampling.crop, sampling.crop))
     clip = clip.astype(np.float32)
     found = session.run(["logits"], {"clip": clip})[0]
@@ -103,10 +103,10 @@ def test_an_axis_that_the_network_fixes_is_named_with_the_reason(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     layout = Layout(tmp_path)
-    specification = training_specification("r2d")
+    spec = training_spec("r2d")
     model = ModelConfig(name="r2d_18", options={"num_frames": 8, "width": 4})
-    specification = specification.model_copy(update={"model": model})
-    make_run(layout, specification)
+    spec = spec.model_copy(update={"model": model})
+    make_run(layout, spec)
     assert main(["export", "r2d", "--root", str(tmp_path)]) == 0
     assert "8 frames" in capsys.readouterr().out
     out = tmp_path / "exports" / "r2d" / "1-0"
@@ -117,9 +117,9 @@ def test_an_axis_that_the_network_fixes_is_named_with_the_reason(
 
 def test_the_model_card_names_data_and_teacher(tmp_path: Path) -> None:
     layout = make_tree(tmp_path)
-    teacher = training_specification("temporal", "flow")
-    specification = training_specification("student", stage="distill", teacher=teacher)
-    make_run(layout, specification)
+    teacher = training_spec("temporal", "flow")
+    spec = training_spec("student", stage="distill", teacher=teacher)
+    make_run(layout, spec)
     weights = layout.weights("student", "1", "0")
     assert main(["export", "student", "--root", str(tmp_path), "--no-onnx"]) == 0
     model_card = (tmp_path / "exports" / "student" / "1-0" / "README.md").read_text()
@@ -133,13 +133,13 @@ def test_the_model_card_names_data_and_teacher(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_the_model_card_of_a_network_without_a_classifier_shows_what_it_can(tmp_path: Path) -> None:
     layout = make_tree(tmp_path)
-    plain = training_specification("pretrained")
+    plain = training_spec("pretrained")
     recipe = plain.recipe.model_copy(update={"sync_bn": True})
     changes = {"objective": MotionDistillation(losses=["visual"]), "recipe": recipe}
-    specification = plain.model_copy(update=changes)
-    network = build_network(specification.model, 3, "rgb")
+    spec = plain.model_copy(update=changes)
+    network = build_network(spec.model, 3, "rgb")
     network.remove_classifier()
-    make_run(layout, specification)
+    make_run(layout, spec)
     weights = layout.weights("pretrained", "1", "0")
     save_weights(weights, network.state_dict(), read_metadata(weights))
     assert main(["export", "pretrained", "--root", str(tmp_path)]) == 0

@@ -127,9 +127,9 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
 
 @pytest.fixture(scope="module")
 def teacher(packed: PackedSet) -> TrainingSpec:
-    specification = tiny_teacher(packed, recipe={"steps": 2, "save_every": 100})
-    assert train(specification, packed.root, packed.layout.experiment("flow_tiny", "1", "0"), 0) == 0
-    return specification
+    spec = tiny_teacher(packed, recipe={"steps": 2, "save_every": 100})
+    assert train(spec, packed.root, packed.layout.experiment("flow_tiny", "1", "0"), 0) == 0
+    return spec
 
 
 def student(packed: PackedSet, teacher: TrainingSpec, model: dict[str, Any], **changes: Any) -> TrainingSpec:
@@ -167,9 +167,9 @@ def test_a_transformer_learns_from_a_flow_teacher_and_resumes_exactly(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    specification = student(packed, teacher, {"name": name, "options": SMALL[name]}, **changes)
+    spec = student(packed, teacher, {"name": name, "options": SMALL[name]}, **changes)
     whole, stopped = tmp_path / "whole", tmp_path / "stopped"
-    assert train(specification, packed.root, whole, 0) == 0
+    assert train(spec, packed.root, whole, 0) == 0
     losses = [line["distillation"] for line in log(whole)]
     assert len(losses) == 6
     assert all(np.isfinite(losses))
@@ -183,13 +183,13 @@ def test_a_transformer_learns_from_a_flow_teacher_and_resumes_exactly(
 
     with monkeypatch.context() as patched:
         patched.setattr(Trainer, "_train_step", stops_after_three)
-        assert train(specification, packed.root, stopped, 0) == EXIT_INTERRUPTED
-    assert train(specification, packed.root, stopped, 0) == 0
+        assert train(spec, packed.root, stopped, 0) == EXIT_INTERRUPTED
+    assert train(spec, packed.root, stopped, 0) == 0
     for artifact in ("weights.safetensors", "metrics.jsonl"):
         assert (stopped / artifact).read_bytes() == (whole / artifact).read_bytes()
     # The adapter is thrown away: these are the tensors of the network alone.
     tensors, _ = load_weights(whole / "weights.safetensors")
-    assert set(tensors) == set(build_network(specification.model, 4, "rgb").state_dict())
+    assert set(tensors) == set(build_network(spec.model, 4, "rgb").state_dict())
 
 
 @pytest.mark.slow
@@ -197,23 +197,21 @@ def test_a_transformer_learns_from_a_flow_teacher_and_resumes_exactly(
 def test_a_transformer_is_evaluated_and_exported(
     name: str, packed: PackedSet, teacher: TrainingSpec, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    specification = student(packed, teacher, {"name": name, "options": SMALL[name]})
-    specification = specification.model_copy(update={"experiment": name.rpartition("/")[2]})
+    spec = student(packed, teacher, {"name": name, "options": SMALL[name]})
+    spec = spec.model_copy(update={"experiment": name.rpartition("/")[2]})
     layout = packed.layout
-    folder = layout.experiment(specification.experiment, "1", "0")
-    assert train(specification, packed.root, folder, 0) == 0
+    folder = layout.experiment(spec.experiment, "1", "0")
+    assert train(spec, packed.root, folder, 0) == 0
     protocol = EvalConfig(num_clips=2)
-    output = layout.evaluation(specification.experiment, "1", "0", "p")
-    runner.evaluate(
-        EvaluationSpec(training=specification, protocol_name="p", protocol=protocol), packed.root, output, 0
-    )
+    output = layout.evaluation(spec.experiment, "1", "0", "p")
+    runner.evaluate(EvaluationSpec(training=spec, protocol_name="p", protocol=protocol), packed.root, output, 0)
     scores = whole(ScoreFile(output / "scores.h5"))
     assert scores.logits.shape == (8, 4)
     network, _ = load_network(folder / "weights.safetensors")
 
-    assert main(["export", specification.experiment, "--root", str(packed.root)]) == 0
+    assert main(["export", spec.experiment, "--root", str(packed.root)]) == 0
     assert "model.onnx" in capsys.readouterr().out
-    exported = packed.root / "exports" / specification.experiment / "1-0" / "model.onnx"
+    exported = packed.root / "exports" / spec.experiment / "1-0" / "model.onnx"
     session = onnxruntime.InferenceSession(str(exported), providers=["CPUExecutionProvider"])
     clip = torch.rand(3, 3, 8, 32, 32) * 2 - 1
     with torch.no_grad():
@@ -235,11 +233,11 @@ def test_the_documents_overlay_for_an_own_folder_is_valid(repository: Path, plan
     ]
     plan = planned(example | {"datasets": {"mine": {"videos": ["/data/mine"], "format": "folder"}}})
     (run,) = plan.runs("d3d_mvit_mine")
-    specification = run.training
-    assert specification.init_from == "imported/torchvision/mvit_v2_s"
-    objective = build_objective(specification)
+    spec = run.training
+    assert spec.init_from == "imported/torchvision/mvit_v2_s"
+    objective = build_objective(spec)
     with torch.device("meta"):
-        attached = objective.attach(build_network(specification.model, 4, "rgb"))
+        attached = objective.attach(build_network(spec.model, 4, "rgb"))
     adapter = attached.adapter
     assert (adapter.convolution.in_channels, adapter.convolution.out_channels) == (384, 832)
     assert (adapter.t.shape, adapter.h, adapter.w) == ((4, 8), None, None)
@@ -254,8 +252,8 @@ def test_students_of_another_width_learn_through_an_adapter_too(
     packed: PackedSet, teacher: TrainingSpec, tmp_path: Path
 ) -> None:
     settings = {"endpoint": "Mixed_4f", "distill_weight": 100.0}
-    specification = student(packed, teacher, wider(), **settings)
-    assert train(specification, packed.root, tmp_path / "auto", 0) == 0
+    spec = student(packed, teacher, wider(), **settings)
+    assert train(spec, packed.root, tmp_path / "auto", 0) == 0
     assert [line["step"] for line in log(tmp_path / "auto")] == list(range(1, 7))
     refused = student(packed, teacher, wider(), **settings, adapter="none")
     with pytest.raises(UserError, match=r"Mixed_4f.*\(104, 2, 2, 2\).*\(52, 2, 2, 2\)"):
@@ -266,8 +264,8 @@ def test_students_of_another_width_learn_through_an_adapter_too(
 @pytest.mark.slow
 @pytest.mark.parametrize("adapter", ["auto", "none"])
 def test_equal_shapes_have_no_adapter(adapter: str, packed: PackedSet, teacher: TrainingSpec, tmp_path: Path) -> None:
-    specification = student(packed, teacher, teacher.model.model_dump(), endpoint="Mixed_4f", adapter=adapter)
-    attached = build_objective(specification).attach(build_network(specification.model, 4, "rgb"))
+    spec = student(packed, teacher, teacher.model.model_dump(), endpoint="Mixed_4f", adapter=adapter)
+    attached = build_objective(spec).attach(build_network(spec.model, 4, "rgb"))
     assert type(attached) is TrainModule
 
 
@@ -275,6 +273,6 @@ def test_equal_shapes_have_no_adapter(adapter: str, packed: PackedSet, teacher: 
 def test_an_endpoint_that_the_teacher_lacks_is_refused_before_the_training(
     packed: PackedSet, teacher: TrainingSpec, tmp_path: Path
 ) -> None:
-    specification = student(packed, teacher, {"name": MVIT, "options": SMALL[MVIT]}, endpoint="blocks.1")
+    spec = student(packed, teacher, {"name": MVIT, "options": SMALL[MVIT]}, endpoint="blocks.1")
     with pytest.raises(UserError, match=r"blocks\.1.*logits, Conv2d_1a_7x7"):
-        train(specification, packed.root, tmp_path / "run", 0)
+        train(spec, packed.root, tmp_path / "run", 0)

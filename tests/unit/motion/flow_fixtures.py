@@ -64,6 +64,6 @@ def write_frames_shard(path: Path, videos: dict[str, Sequence[np.ndarray]], dige
     return path
 
 
-def specification(device: str = "cpu", **kind: object) -> MotionSpec:
-    """A motion specification as a rule passes it."""
+def make_spec(device: str = "cpu", **kind: object) -> MotionSpec:
+    """A motion spec as a rule passes it."""
     return MotionSpec(dataset="set", frame_format="short64", motion="kind", motion_kind=Motion(**kind), device=device)

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from flow_fixtures import moving_frames, specification, textured, write_frames_shard
+from flow_fixtures import make_spec, moving_frames, textured, write_frames_shard
 from real_processes import run_command, start
 
 from pipeline_lib.artifacts.checksums import CorruptFileError
@@ -39,7 +39,7 @@ def test_stage_measures_known_motion(tmp_path: Path, method: str, frame_offset: 
             "still": np.repeat(textured(60, 84)[None], 4, axis=0),
         },
     )
-    extract_motion(specification(method=method, frame_offset=frame_offset), frames, tmp_path / "motion.h5", 2)
+    extract_motion(make_spec(method=method, frame_offset=frame_offset), frames, tmp_path / "motion.h5", 2)
     shard, source = Shard(tmp_path / "motion.h5"), Shard(frames)
     assert [video.id for video in shard.videos] == [video.id for video in source.videos]
     assert [video.num_frames for video in shard.videos] == [video.num_frames for video in source.videos]
@@ -74,8 +74,8 @@ def test_unusable_videos_are_rejected_with_their_reason(tmp_path: Path) -> None:
         },
     )
     with pytest.raises(UserError, match=r"2 of 4.*50%.*max_failed_fraction.*40%"):
-        extract_motion(specification(method="tvl1"), frames, tmp_path / "motion.h5", 1, max_failed_fraction=0.4)
-    extract_motion(specification(method="tvl1"), frames, tmp_path / "motion.h5", 1, max_failed_fraction=0.5)
+        extract_motion(make_spec(method="tvl1"), frames, tmp_path / "motion.h5", 1, max_failed_fraction=0.4)
+    extract_motion(make_spec(method="tvl1"), frames, tmp_path / "motion.h5", 1, max_failed_fraction=0.5)
     shard = Shard(tmp_path / "motion.h5")
     assert [video.id for video in shard.videos] == ["good", "last"]
     assert "offset of 1 needs 2" in shard.rejected["single"]
@@ -92,7 +92,7 @@ def test_damage_of_the_frames_ends_the_stage_and_is_no_rejected_video(tmp_path: 
         first = int(file["offsets"][1])
         file["blob"][:first] = 0
     with pytest.raises(CorruptFileError, match=r"frames\.h5.*bad, frame 0"):
-        extract_motion(specification(method="farneback"), path, tmp_path / "motion.h5", 1)
+        extract_motion(make_spec(method="farneback"), path, tmp_path / "motion.h5", 1)
     assert not (tmp_path / "motion.h5").exists()
 
 
@@ -101,7 +101,7 @@ def test_bytes_depend_on_nothing_but_the_inputs(tmp_path: Path) -> None:
     videos = {f"v{index}": moving_frames(5, 40, 48, (index % 3, 1), seed=index) for index in range(6)}
     frames = write_frames_shard(tmp_path / "frames.h5", videos)
     for name, threads in (("one", 1), ("two", 2)):
-        extract_motion(specification(method="tvl1"), frames, tmp_path / f"{name}.h5", threads)
+        extract_motion(make_spec(method="tvl1"), frames, tmp_path / f"{name}.h5", threads)
     assert (tmp_path / "one.h5").read_bytes() == (tmp_path / "two.h5").read_bytes()
 
 
@@ -109,9 +109,9 @@ def test_bytes_depend_on_nothing_but_the_inputs(tmp_path: Path) -> None:
 def test_killed_in_the_middle_goes_on(tmp_path: Path) -> None:
     videos = {f"v{index:02d}": moving_frames(8, 96, 128, (1, 0), seed=index) for index in range(16)}
     frames = write_frames_shard(tmp_path / "frames.h5", videos)
-    wanted = specification(method="farneback", parameters={"num_iterations": 20})
+    wanted = make_spec(method="farneback", parameters={"num_iterations": 20})
     output = tmp_path / "killed.h5"
-    words = ["job", "extract-motion", "--specification", wanted.model_dump_json(), "--frames", str(frames)]
+    words = ["job", "extract-motion", "--spec", wanted.model_dump_json(), "--frames", str(frames)]
     process = start(run_command, [*words, "--threads", "1", "--output", str(output)], tmp_path / "killed.log")
     journal = tmp_path / ".killed.h5.part" / "journal"
     deadline = time.monotonic() + 60
@@ -130,7 +130,7 @@ def test_killed_in_the_middle_goes_on(tmp_path: Path) -> None:
 
 def test_long_videos_are_computed_in_overlapping_pieces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     frames = write_frames_shard(tmp_path / "frames.h5", {"long": moving_frames(11, 32, 40, (1, 0))})
-    wanted = specification(method="frame_difference", frame_offset=3, bound=255.0)
+    wanted = make_spec(method="frame_difference", frame_offset=3, bound=255.0)
     extract_motion(wanted, frames, tmp_path / "whole.h5", 1)
     from pipeline_lib.motion import differences
 
@@ -185,7 +185,7 @@ def test_a_gpu_that_others_hold_rejects_no_video(
 
     videos = {f"v{index}": moving_frames(4, 32, 32, (1, 0), seed=index) for index in range(8)}
     frames = write_frames_shard(tmp_path / "frames.h5", videos)
-    wanted = specification(method="farneback")
+    wanted = make_spec(method="farneback")
     extract_motion(wanted, frames, tmp_path / "whole.h5", 1)
     monkeypatch.setattr(motion_stage, "_WAITS", (0.01, 0.01))
     compute, calls, failing = opencv.OpenCVFlow.motion, [], [True]
@@ -211,11 +211,9 @@ def test_a_gpu_that_others_hold_rejects_no_video(
 def test_wrong_parameters_name_the_nearest(tmp_path: Path) -> None:
     frames = write_frames_shard(tmp_path / "frames.h5", {"v": moving_frames(3, 32, 32, (1, 0))})
     with pytest.raises(UserError, match="num_levels"):
-        extract_motion(
-            specification(method="farneback", parameters={"num_level": 3}), frames, tmp_path / "motion.h5", 1
-        )
+        extract_motion(make_spec(method="farneback", parameters={"num_level": 3}), frames, tmp_path / "motion.h5", 1)
     with pytest.raises(ValueError, match="frame_offset"):
-        specification(method="farneback", frame_offset=0)
+        make_spec(method="farneback", frame_offset=0)
 
 
 def test_absent_gpu_is_a_warning_with_an_estimate(
@@ -224,7 +222,7 @@ def test_absent_gpu_is_a_warning_with_an_estimate(
     # So that a machine with a GPU tests it too.
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     frames = write_frames_shard(tmp_path / "frames.h5", {"v": moving_frames(3, 32, 32, (1, 0))})
-    extract_motion(specification(device="cuda", method="tvl1"), frames, tmp_path / "motion.h5", 1)
+    extract_motion(make_spec(device="cuda", method="tvl1"), frames, tmp_path / "motion.h5", 1)
     message = capsys.readouterr().err
     assert "CUDA" in message and " min" in message
     assert choose_device("cuda", without_gpu="warn").type == "cpu"
@@ -246,7 +244,7 @@ def test_what_the_cpu_computes_takes_no_gpu(
     """Its job reserves none, so the GPUs of this machine are those of other jobs."""
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     frames = write_frames_shard(tmp_path / "frames.h5", {"v": moving_frames(3, 32, 32, (1, 0))})
-    wanted = specification(device="auto", method=method, parameters=parameters)
+    wanted = make_spec(device="auto", method=method, parameters=parameters)
     extract_motion(wanted, frames, tmp_path / "motion.h5", 1)
     assert Shard(tmp_path / "motion.h5").record["versions"]["device"] == "cpu"
 
@@ -263,7 +261,7 @@ def of_one_flow(tmp_path: Path) -> tuple[Path, dict[str, MotionSpec]]:
     videos = {f"v{index}": moving_frames(6, 48, 64, (index % 3, 1), seed=index) for index in range(5)}
     frames = write_frames_shard(tmp_path / "frames.h5", videos | {"short": textured(48, 64)[None]})
     kinds = {
-        name: specification(frame_offset=-2, **kind).model_copy(update={"motion": name}) for name, kind in KINDS.items()
+        name: make_spec(frame_offset=-2, **kind).model_copy(update={"motion": name}) for name, kind in KINDS.items()
     }
     for name, kind in kinds.items():
         extract_motion(kind, frames, tmp_path / "apart" / name / "000.h5", 1)

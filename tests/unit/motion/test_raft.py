@@ -12,7 +12,7 @@ import pyarrow.parquet as pq
 import pytest
 import torch
 import torchvision
-from flow_fixtures import moving_frames, read_flo, specification, textured, write_frames_shard
+from flow_fixtures import make_spec, moving_frames, read_flo, textured, write_frames_shard
 from ledger_entries import decide, run_jobs
 from synthetic_flow import true_flow
 from torchvision.models.optical_flow.raft import CorrBlock
@@ -322,9 +322,7 @@ def test_other_weights_in_the_same_file_make_the_motion_again(planned: Any, tmp_
 def test_stage_stores_backward_flow_of_five_frames(tmp_path: Path, weights: Path) -> None:
     frames = write_frames_shard(tmp_path / "frames.h5", {"v": moving_frames(7, 96, 128, (1, 0))})
     parameters = {"model": "small", "weights": str(weights / "raft-small.pth"), "iterations": 6}
-    extract_motion(
-        specification(method="raft", frame_offset=-5, parameters=parameters), frames, tmp_path / "motion.h5", 2
-    )
+    extract_motion(make_spec(method="raft", frame_offset=-5, parameters=parameters), frames, tmp_path / "motion.h5", 2)
     shard = Shard(tmp_path / "motion.h5")
     row = Quantization.from_record(shard.record).dequantize(decode_image(shard.read(0, 6, 7)[0], 96))
     assert np.median(row[0, 20:-20, 20:-20]) == pytest.approx(-5, abs=0.4)
@@ -354,7 +352,7 @@ def test_flow_edges_outline_what_moves_alone(tmp_path: Path) -> None:
     outline, inside, outside = edges[0, 0, 46:50, 20:30].max(), edges[0, 0, 44:52, 40:48].mean(), edges[0, 0, 80:, 80:]
     assert outline > 3 and inside < 0.7 and outside.max() < 0.4
     write_frames_shard(tmp_path / "frames.h5", {"v": frames})
-    wanted = specification(method="flow_edges", frame_offset=-1, bound=10.0, parameters={"source": "tvl1"})
+    wanted = make_spec(method="flow_edges", frame_offset=-1, bound=10.0, parameters={"source": "tvl1"})
     extract_motion(wanted, tmp_path / "frames.h5", tmp_path / "edges.h5", 1)
     stored = Shard(tmp_path / "edges.h5").record["parameters"]["quantization"]
     assert (stored["channels"], stored["zero"], stored["scale"], stored["bound"]) == (["edges"], 0, 255, 10.0)
@@ -365,7 +363,7 @@ def test_flow_edges_outline_what_moves_alone(tmp_path: Path) -> None:
 def test_rafts_flow_edges_outline_the_true_motion(media: Path, weights: Path, tmp_path: Path) -> None:
     """MoDist's edges from trained weights on FlyingChairs: near those of the true flow, and in the strength table."""
     source = {"model": "small", "weights": str(weights / "raft-small.pth")}
-    wanted = specification(
+    wanted = make_spec(
         method="flow_edges", frame_offset=1, bound=10.0, parameters={"source": "raft", "source_parameters": source}
     )
     for index in (0, 1):

@@ -23,7 +23,7 @@ from pipeline_lib.utils.errors import UserError
 
 
 def trainings(plan: Plan) -> dict[str, str]:
-    """The specification of every training run."""
+    """The spec of every training run."""
     return {str(run): run.training.model_dump_json() for run in plan.runs(*trained_names(plan))}
 
 
@@ -83,20 +83,20 @@ def test_a_detector_is_not_evaluated_backwards(planned: Any) -> None:
 
 
 def test_the_specification_of_a_distillation_holds_all_that_shapes_it(planned: Any) -> None:
-    specification = planned().run("d3d_demo", 1, 0).training
-    assert specification.stage == "distill"
-    assert specification.dataset == "synthetic"
-    assert specification.horizontal_flip == "forbidden"
-    assert (specification.modality, specification.motion) == ("rgb", "tvl1_small")
-    assert specification.motion_kind.bound == 8.0
-    assert specification.model.name == "s3dg_slim"
+    spec = planned().run("d3d_demo", 1, 0).training
+    assert spec.stage == "distill"
+    assert spec.dataset == "synthetic"
+    assert spec.horizontal_flip == "forbidden"
+    assert (spec.modality, spec.motion) == ("rgb", "tvl1_small")
+    assert spec.motion_kind.bound == 8.0
+    assert spec.model.name == "s3dg_slim"
     # The catalog's options of the name beside the experiment's own.
-    assert specification.model.options["gates"] == "branches"
-    assert specification.model.options["depth_multiplier"] == 0.25
-    assert (specification.objective.endpoint, specification.objective.distill_weight) == ("Mixed_4f", 100.0)
-    assert specification.teacher.experiment == "teacher_demo"
-    assert specification.teacher.modality == "flow"
-    assert specification.recipe.steps == planned().configuration.recipes["demo_rgb"].steps
+    assert spec.model.options["gates"] == "branches"
+    assert spec.model.options["depth_multiplier"] == 0.25
+    assert (spec.objective.endpoint, spec.objective.distill_weight) == ("Mixed_4f", 100.0)
+    assert spec.teacher.experiment == "teacher_demo"
+    assert spec.teacher.modality == "flow"
+    assert spec.recipe.steps == planned().configuration.recipes["demo_rgb"].steps
 
 
 def test_one_weight_changes_its_own_distillation_alone(planned: Any) -> None:
@@ -242,8 +242,8 @@ def test_what_is_left_of_an_ensemble_without_runs_stops_nobody_else(
 def test_an_ensemble_combines_the_common_runs_of_its_members(planned: Any) -> None:
     plan = planned({"experiments": {name: {"splits": [1, 2]} for name in ("d3d_ucf101", "d3d_k600_ucf101")}})
     assert [str(run) for run in plan.runs("d3d_d3d_ucf101")] == ["d3d_d3d_ucf101/1-0", "d3d_d3d_ucf101/2-0"]
-    specification = plan.run("d3d_d3d_ucf101", 2, 0).ensemble("all_frames")
-    assert specification.members == ["d3d_ucf101/2-0", "d3d_k600_ucf101/2-0"]
+    spec = plan.run("d3d_d3d_ucf101", 2, 0).ensemble("all_frames")
+    assert spec.members == ["d3d_ucf101/2-0", "d3d_k600_ucf101/2-0"]
     assert planned().run("rgb_rgb_demo", 1, 0).ensemble("two_clips").members == [
         "baseline_demo/1-0",
         "baseline_demo/1-1",
@@ -294,9 +294,9 @@ def test_how_a_training_is_looked_after_is_no_part_of_it(planned: Any) -> None:
     care = {"save_every_minutes": 3.0, "keep_checkpoints": 5, "max_skipped_steps": 7}
     before, after = planned(), planned({"recipes": {"demo_rgb": care}})
     assert trainings(before) == trainings(after)
-    assert after.run("d3d_demo", "1", "0").recipe.care == care
+    assert after.run("d3d_demo", "1", "0").recipe.runtime_options == care
     changed = planned({"recipes": {"demo_rgb": care}, "experiments": {"d3d_demo": {"overrides": {"steps": 20}}}})
-    assert changed.run("d3d_demo", "1", "0").recipe.care == care
+    assert changed.run("d3d_demo", "1", "0").recipe.runtime_options == care
 
 
 def test_the_report_reads_what_its_rule_writes(planned: Any) -> None:

@@ -1,4 +1,4 @@
-"""Training and evaluation by an experiment's name: the rules' own specification, and changes that touch no artifact."""
+"""Training and evaluation by an experiment's name: the rules' own spec, and changes that touch no artifact."""
 
 import json
 from collections.abc import Sequence
@@ -129,7 +129,7 @@ def test_a_trial_leaves_the_runs_own_folder_alone(repository: Path, tmp_path: Pa
     log = [json.loads(line) for line in (trial / "metrics.jsonl").read_text().splitlines()]
     assert (trial / "weights.safetensors").is_file() and log[-1]["step"] == 3
     assert not (root / "experiments").exists()
-    # Without changes it is the rules' own run: the same specification, at its place.
+    # Without changes it is the rules' own run: the same spec, at its place.
     assert main(["train", *words]) == 0
     run = load_plan(repository, [configfile]).run("squares")
     assert json.loads((run.folder / "specification.json").read_text()) == run.training.model_dump(mode="json")

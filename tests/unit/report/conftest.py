@@ -2,7 +2,7 @@
 
 import pytest
 from report_tree import PROTOCOL
-from small_tree import make_run, make_tree, training_specification
+from small_tree import make_run, make_tree, training_spec
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.job_specs import (
@@ -16,18 +16,18 @@ from pipeline_lib.evaluation.evaluate import evaluate
 @pytest.fixture(scope="session")
 def tree(tmp_path_factory: pytest.TempPathFactory) -> Layout:
     layout = make_tree(tmp_path_factory.mktemp("report") / "output", num_videos=16, motion=True)
-    teacher = training_specification("teacher", "flow", stage="train_teacher")
+    teacher = training_spec("teacher", "flow", stage="train_teacher")
     runs = [
         teacher,
-        training_specification("baseline"),
-        training_specification("baseline", seed=1),
-        training_specification("d3d", stage="distill", teacher=teacher),
+        training_spec("baseline"),
+        training_spec("baseline", seed=1),
+        training_spec("d3d", stage="distill", teacher=teacher),
     ]
     for training in runs:
         make_run(layout, training)
         place = layout.evaluation(training.experiment, "1", str(training.seed), "two_clips")
-        specification = EvaluationSpec(training=training, protocol_name="two_clips", protocol=PROTOCOL)
-        evaluate(specification, layout.root, place, 1)
+        spec = EvaluationSpec(training=training, protocol_name="two_clips", protocol=PROTOCOL)
+        evaluate(spec, layout.root, place, 1)
     ensemble = EnsembleSpec(
         experiment="rgb_flow",
         split=1,

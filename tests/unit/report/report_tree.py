@@ -1,4 +1,4 @@
-"""What the tests of a report ask for: four small experiments, as a specification and as text."""
+"""What the tests of a report ask for: four small experiments, as a spec and as text."""
 
 import html
 import re

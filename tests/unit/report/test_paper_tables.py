@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from small_tree import make_run, make_tree, training_specification
+from small_tree import make_run, make_tree, training_spec
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.experiments import EvalConfig
@@ -45,11 +45,11 @@ TABLE = PaperTable.model_validate(
 def report(tmp_path_factory: pytest.TempPathFactory) -> Report:
     layout: Layout = make_tree(tmp_path_factory.mktemp("report") / "output", num_videos=8)
     for seed in (0, 1):
-        training = training_specification("baseline", seed=seed)
+        training = training_spec("baseline", seed=seed)
         make_run(layout, training)
-        specification = EvaluationSpec(training=training, protocol_name="two_clips", protocol=EvalConfig(num_clips=2))
-        evaluate(specification, layout.root, layout.evaluation("baseline", "1", str(seed), "two_clips"), 1)
-    model = training_specification("baseline").model
+        spec = EvaluationSpec(training=training, protocol_name="two_clips", protocol=EvalConfig(num_clips=2))
+        evaluate(spec, layout.root, layout.evaluation("baseline", "1", str(seed), "two_clips"), 1)
+    model = training_spec("baseline").model
     experiment = ReportedExperiment.model_validate(
         {
             "name": "baseline", "description": "Baseline", "stage": "train_baseline", "dataset": "tiny",
@@ -58,8 +58,8 @@ def report(tmp_path_factory: pytest.TempPathFactory) -> Report:
             "differs": ["a trial of 0.1 of the steps"],
         }
     )  # fmt: skip
-    specification = ReportSpec(name="t", title="T", experiments=[experiment], tables={"d3d_table2": TABLE})
-    return collect(specification, layout.root)
+    spec = ReportSpec(name="t", title="T", experiments=[experiment], tables={"d3d_table2": TABLE})
+    return collect(spec, layout.root)
 
 
 def test_a_tables_rows_stand_as_printed_with_ours_beside_them(report: Report) -> None:
@@ -79,7 +79,7 @@ def test_a_tables_rows_stand_as_printed_with_ours_beside_them(report: Report) ->
 
 
 def test_parameters_are_counted_from_the_experiments_own_network(report: Report) -> None:
-    model = training_specification("baseline").model
+    model = training_spec("baseline").model
     num_classes = len(report.datasets["tiny"].classes)
     expected = count(model.name, 8, 32, num_classes=num_classes, counting="weights", options=model.options)
     (view,) = paper_views(report)

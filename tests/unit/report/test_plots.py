@@ -49,9 +49,9 @@ def result(one: ReportedExperiment, protocol: str, *shares: float) -> Result:
 
 
 def report(*results: Result) -> Report:
-    specification = ReportSpec(name="x", title="x", experiments=[], protocols=PROTOCOLS)
+    spec = ReportSpec(name="x", title="x", experiments=[], protocols=PROTOCOLS)
     tiny = DatasetSummary("tiny", "d", ["a", "b", "c"], {}, [], [])
-    return Report(specification, Layout(Path()), list(results), {"tiny": tiny})
+    return Report(spec, Layout(Path()), list(results), {"tiny": tiny})
 
 
 def network(name: str, length: int = 8, **options: object) -> ReportedExperiment:

@@ -7,7 +7,7 @@ from pathlib import Path
 import h5py
 import pytest
 import torch
-from small_tree import make_run, make_tree, training_specification
+from small_tree import make_run, make_tree, training_spec
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.checksums import file_digest, with_checksum, write_checked_json
@@ -20,7 +20,7 @@ from pipeline_lib.evaluation.ensemble import evaluate_ensemble
 from pipeline_lib.evaluation.evaluate import evaluate
 from pipeline_lib.evaluation.features import retrieve
 from pipeline_lib.models.io import save_weights
-from pipeline_lib.report.verify import chain_of
+from pipeline_lib.orchestration.verify import chain_of
 from pipeline_lib.utils.errors import UserError
 
 pytestmark = pytest.mark.slow
@@ -30,10 +30,10 @@ pytestmark = pytest.mark.slow
 def whole(tmp_path_factory: pytest.TempPathFactory) -> Layout:
     layout = make_tree(tmp_path_factory.mktemp("chain") / "output", motion=True)
     for name, modality in (("baseline", "rgb"), ("teacher", "flow")):
-        training = training_specification(name, modality)
+        training = training_spec(name, modality)
         make_run(layout, training)
-        specification = EvaluationSpec(training=training, protocol_name="p", protocol=EvalConfig(num_clips=1))
-        evaluate(specification, layout.root, layout.evaluation(name, "1", "0", "p"), 1)
+        spec = EvaluationSpec(training=training, protocol_name="p", protocol=EvalConfig(num_clips=1))
+        evaluate(spec, layout.root, layout.evaluation(name, "1", "0", "p"), 1)
     members = ["baseline/1-0", "teacher/1-0"]
     ensemble = EnsembleSpec(
         experiment="both", split=1, seed=0, members=members, protocol_name="p", protocol=EvalConfig(num_clips=1)
@@ -69,7 +69,7 @@ def test_changed_and_missing_inputs_are_told(tree: Layout, capsys: pytest.Captur
     path = tree.metrics("baseline", "1", "0", "p")
     assert main(["provenance", str(path)]) == 0
     # Weights of another seed in the place of those that were evaluated.
-    make_run(tree, training_specification("baseline", seed=3))
+    make_run(tree, training_spec("baseline", seed=3))
     shutil.copy(tree.weights("baseline", "1", "3"), tree.weights("baseline", "1", "0"))
     assert main(["provenance", str(path)]) == 1
     assert "weights.safetensors   !! changed since" in capsys.readouterr().out
@@ -89,9 +89,9 @@ def test_changed_and_missing_inputs_are_told(tree: Layout, capsys: pytest.Captur
 
 
 def test_every_artifact_has_a_chain(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
-    training = training_specification("baseline")
-    specification = EvaluationSpec(training=training, protocol_name="near", protocol=EvalConfig(num_clips=1))
-    retrieve(specification, tree.root, tree.retrieval("baseline", "1", "0", "near"), 1)
+    training = training_spec("baseline")
+    spec = EvaluationSpec(training=training, protocol_name="near", protocol=EvalConfig(num_clips=1))
+    retrieve(spec, tree.root, tree.retrieval("baseline", "1", "0", "near"), 1)
     for path in (
         tree.retrieval("baseline", "1", "0", "near"),
         tree.scores("teacher", "1", "0", "p"),
@@ -153,7 +153,7 @@ def test_imported_weights_end_a_chain_with_their_source(tree: Layout) -> None:
     imported = tree.imported("i3d")
     tensors = {"weight": torch.zeros(2)}
     save_weights(imported, tensors, {"source": "a public checkpoint"})
-    training = training_specification("tuned").model_copy(update={"init_from": "imported/i3d"})
+    training = training_spec("tuned").model_copy(update={"init_from": "imported/i3d"})
     make_run(tree, training)
     link = chain_of(tree.weights("tuned", "1", "0"))
     (found,) = [source for source in link.inputs if source.name == "imported/i3d.safetensors"]

@@ -17,7 +17,7 @@ from small_tree import CLASSES
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.provenance import beside_digests, content_digest, read_record
+from pipeline_lib.artifacts.provenance import companion_digests, content_digest, read_record
 from pipeline_lib.artifacts.tables import read_table, write_table
 from pipeline_lib.config.job_specs import (
     ReportedExperiment,
@@ -25,10 +25,10 @@ from pipeline_lib.config.job_specs import (
 )
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.orchestration.verify import chain_of
 from pipeline_lib.report.build import _tiles, page, write_report
 from pipeline_lib.report.collect import Report, collect
 from pipeline_lib.report.results_table import reported_for, result_tables, results_text
-from pipeline_lib.report.verify import chain_of
 from pipeline_lib.tasks.classification import report as classification_report
 from pipeline_lib.tasks.classification.metrics import Evaluation
 from pipeline_lib.tasks.classification.scores import ScoreFile, pieces, write_scores
@@ -120,7 +120,7 @@ def test_equal_artifacts_give_equal_bytes(tree: Layout, tmp_path: Path) -> None:
         "pipeline_lib",
         "job",
         "report",
-        "--specification",
+        "--spec",
         SPECIFICATION.model_dump_json(),
     ]
     command += ["--root", str(tree.root), "--output", str(tmp_path / "two.html")]
@@ -216,8 +216,8 @@ def test_an_error_in_pixels_is_compared_with_as_many_decimals_as_the_paper_print
     probe = load_plan(Path()).reported("baseline_flow_probe_pwc_k400")
     figures = {"end_point_error": 2.413, "end_point_error_zeros": 2.6}
     run = EvaluatedRun(1, 0, {"task": "flow", "manifest": "m", "num_videos": 9, "metrics": figures}, Path())
-    specification = ReportSpec(name="x", title="x", experiments=[probe])
-    report = Report(specification, Layout(Path()), [Result(probe, "one_clip", [run])])
+    spec = ReportSpec(name="x", title="x", experiments=[probe])
+    report = Report(spec, Layout(Path()), [Result(probe, "one_clip", [run])])
     ((row,),) = (table.rows for table in result_tables(report))
     # Table 1 begins with the error of no motion, which is not what a probe is about.
     assert (row.reported, row.difference) == ("2.08", "+0.33")
@@ -423,7 +423,7 @@ def test_a_pretraining_shows_its_neighbors_and_its_monitor(tree: Layout, tmp_pat
     log.write_text("".join(json.dumps({"step": n, "total": 1.0 / n, "knn_top1": 0.01 * n}) + "\n" for n in range(1, 9)))
     weights = layout.weights("baseline", "1", "0")
     tensors, metadata = load_weights(weights)
-    save_weights(weights, tensors, metadata | {"provenance": metadata["provenance"] | beside_digests([log])})
+    save_weights(weights, tensors, metadata | {"provenance": metadata["provenance"] | companion_digests([log])})
     figures = {"recall_at_1": 0.5, "recall_at_5": 0.75, "recall_at_10": 1.0, "knn_top1": 0.625}
     record = {
         "experiment": "baseline", "split": 1, "seed": 0, "protocol": "two_clips", "num_queries": 8, "num_gallery": 9,

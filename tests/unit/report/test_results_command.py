@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 
 import pytest
-from small_tree import make_run, make_tree, training_specification
+from small_tree import make_run, make_tree, training_spec
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
@@ -26,15 +26,15 @@ def tree(tmp_path_factory: pytest.TempPathFactory) -> Layout:
     layout = make_tree(tmp_path_factory.mktemp("commands") / "output", num_videos=12)
     protocol = EvalConfig(num_clips=2)
     for name in ("baseline", "d3d"):
-        training = training_specification(name)
+        training = training_spec(name)
         make_run(layout, training)
-        specification = EvaluationSpec(training=training, protocol_name="p", protocol=protocol)
-        text = specification.model_dump_json()
-        assert main(["job", "evaluate", "--specification", text, "--root", str(layout.root), "--num-workers", "0"]) == 0
+        spec = EvaluationSpec(training=training, protocol_name="p", protocol=protocol)
+        text = spec.model_dump_json()
+        assert main(["job", "evaluate", "--spec", text, "--root", str(layout.root), "--num-workers", "0"]) == 0
     ensemble = EnsembleSpec(
         experiment="both", split=1, seed=0, members=["d3d/1-0", "baseline/1-0"], protocol_name="p", protocol=protocol
     )
-    assert main(["job", "ensemble", "--specification", ensemble.model_dump_json(), "--root", str(layout.root)]) == 0
+    assert main(["job", "ensemble", "--spec", ensemble.model_dump_json(), "--root", str(layout.root)]) == 0
     return layout
 
 
@@ -79,8 +79,8 @@ def test_report_writes_to_its_place_and_prints_the_table(tree: Layout, capsys: p
         )
         for name, stage in (("baseline", "train_baseline"), ("d3d", "distill"), ("both", "ensemble"))
     ]
-    specification = ReportSpec(name="small", title="Small", experiments=experiments)
-    assert main(["job", "report", "--specification", specification.model_dump_json(), "--root", str(tree.root)]) == 0
+    spec = ReportSpec(name="small", title="Small", experiments=experiments)
+    assert main(["job", "report", "--spec", spec.model_dump_json(), "--root", str(tree.root)]) == 0
     shown = capsys.readouterr().out
     assert str(tree.report("small")) in shown
     assert tree.report("small").is_file()

@@ -8,7 +8,7 @@ import pytest
 import torch
 from safetensors.torch import save
 from small_networks import small
-from small_tree import make_run, make_tree, training_specification
+from small_tree import make_run, make_tree, training_spec
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.models.inflate import inflate
@@ -64,7 +64,7 @@ def test_the_command_draws_layers_of_a_training_or_of_a_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     layout = make_tree(tmp_path / "output")
-    make_run(layout, training_specification("student"))
+    make_run(layout, training_spec("student"))
     command = ["visualize", "weights", "student", "--root", str(layout.root)]
     assert main([*command, "--output", str(tmp_path / "x.svg")]) == 0
     table = capsys.readouterr().out

@@ -30,38 +30,38 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
 
 
 @pytest.fixture(scope="module")
-def specification(packed: PackedSet) -> TrainingSpec:
+def spec(packed: PackedSet) -> TrainingSpec:
     schedule = {"lr": 0.1, "milestones": [30]}
-    specification = tiny_detector(packed, recipe={"steps": 36, "global_batch_size": 6, "schedule": schedule})
-    assert train(specification, packed.root, packed.layout.experiment("tiny", "1", "0"), 0) == 0
-    return specification
+    spec = tiny_detector(packed, recipe={"steps": 36, "global_batch_size": 6, "schedule": schedule})
+    assert train(spec, packed.root, packed.layout.experiment("tiny", "1", "0"), 0) == 0
+    return spec
 
 
-def run_evaluation(packed: PackedSet, specification: TrainingSpec, **protocol: Any) -> dict[str, Any]:
+def run_evaluation(packed: PackedSet, spec: TrainingSpec, **protocol: Any) -> dict[str, Any]:
     name = "_".join(protocol) or "all"
     given = {"num_clips": "all_frames", **protocol}
-    values = {"task": "detection", "training": specification.model_dump(), "protocol_name": name, "protocol": given}
+    values = {"task": "detection", "training": spec.model_dump(), "protocol_name": name, "protocol": given}
     wanted = EvaluationSpec.model_validate(values, strict=False)
     return evaluate(wanted, packed.root, packed.layout.evaluation("tiny", "1", "0", name), 0)
 
 
 @pytest.mark.slow
-def test_a_trained_detector_knows_what_is_in_its_boxes(packed, specification):
-    found = run_evaluation(packed, specification)
+def test_a_trained_detector_knows_what_is_in_its_boxes(packed, spec):
+    found = run_evaluation(packed, spec)
     # A guess reaches the share of the people who do it.
     assert found["metrics"]["frame_map"] > 0.9 > 2 * found["metrics"]["class_fraction"]
     assert found["metrics"]["proposal_recall"] == 1.0
     assert (found["num_videos"], found["num_clips"], found["num_boxes"]) == (3, 12, 27)
     assert found["empty_keyframes"]["keyframes"] == 3
-    some = run_evaluation(packed, specification, eval_classes=["red"], num_clips=1)
+    some = run_evaluation(packed, spec, eval_classes=["red"], num_clips=1)
     assert [row["class"] for row in some["per_class"]] == ["red"] and some["num_clips"] == 3
     with pytest.raises(UserError, match="purple"):
-        run_evaluation(packed, specification, eval_classes=["purple"])
+        run_evaluation(packed, spec, eval_classes=["purple"])
 
 
 @pytest.mark.slow
-def test_truth_that_is_shuffled_between_people_leaves_a_detector_a_guess(packed, specification):
-    run_evaluation(packed, specification)
+def test_truth_that_is_shuffled_between_people_leaves_a_detector_a_guess(packed, spec):
+    run_evaluation(packed, spec)
     evaluation = Evaluation.of(packed.layout.scores("tiny", "1", "0", "all"))
     file, found = evaluation.file, evaluation.detections
     truth = Boxes.concatenate(
@@ -90,10 +90,10 @@ def test_the_loss_of_a_step_is_the_mean_over_its_boxes_however_it_is_divided(pac
         def say(_: str) -> None:
             pass
 
-    specification = tiny_detector(packed, recipe={"global_batch_size": 8})
-    objective = detection.build(specification)
-    clips = training_clips(open_train_index(specification, packed.layout, objective), objective, specification)
-    module = objective.attach(first_network(specification, packed.layout, ("a", "b", "c"), Alone())).eval()
+    spec = tiny_detector(packed, recipe={"global_batch_size": 8})
+    objective = detection.build(spec)
+    clips = training_clips(open_train_index(spec, packed.layout, objective), objective, spec)
+    module = objective.attach(first_network(spec, packed.layout, ("a", "b", "c"), Alone())).eval()
 
     def loss(first: int, last: int) -> float:
         batch = clips.__getitems__(range(first, last))
@@ -105,8 +105,8 @@ def test_the_loss_of_a_step_is_the_mean_over_its_boxes_however_it_is_divided(pac
 
 
 @pytest.mark.slow
-def test_an_ensemble_is_the_mean_of_the_scores_and_damage_is_noticed(packed, specification, tmp_path):
-    run_evaluation(packed, specification)
+def test_an_ensemble_is_the_mean_of_the_scores_and_damage_is_noticed(packed, spec, tmp_path):
+    run_evaluation(packed, spec)
     path = packed.layout.scores("tiny", "1", "0", "all")
     file = DetectionFile(path)
     combine({"a": path, "b": path}, tmp_path / "scores.h5", dict(file.record))
@@ -122,7 +122,7 @@ def test_an_ensemble_is_the_mean_of_the_scores_and_damage_is_noticed(packed, spe
 
 
 @pytest.mark.slow
-def test_a_network_that_detects_has_no_classifier_of_clips(packed, specification):
+def test_a_network_that_detects_has_no_classifier_of_clips(packed, spec):
     from pipeline_lib.models.build import load_network
 
     network, config = load_network(packed.layout.weights("tiny", "1", "0"))
@@ -132,7 +132,7 @@ def test_a_network_that_detects_has_no_classifier_of_clips(packed, specification
 
 
 @pytest.mark.slow
-def test_a_detector_does_not_name_whole_videos(packed, specification):
+def test_a_detector_does_not_name_whole_videos(packed, spec):
     from pipeline_lib import load_model
 
     path = packed.layout.weights("tiny", "1", "0")

@@ -31,8 +31,8 @@ def test_videos_whose_middle_keyframe_is_empty_do_not_count_as_mistakes(tmp_path
     keyframes.loc[is_empty(keyframes), "status"] = "empty"
     write_table(layout.keyframes(packed.name), pa.Table.from_pandas(keyframes, preserve_index=False))
     write_table(layout.boxes(packed.name), pa.Table.from_pandas(boxes[~is_empty(boxes)], preserve_index=False))
-    specification = tiny_detector(packed, recipe={"val_every": 1})
-    index = open_val_index(specification, layout)
+    spec = tiny_detector(packed, recipe={"val_every": 1})
+    index = open_val_index(spec, layout)
     assert index is not None
     people = keyframes_of(index).people
 
@@ -44,6 +44,6 @@ def test_videos_whose_middle_keyframe_is_empty_do_not_count_as_mistakes(tmp_path
 
     module = torch.nn.Module()
     module.network = torch.nn.Identity()
-    validation = Validation(index, specification.recipe, Perfect(), "rgb", 0, 8, DistContext(), 0)
+    validation = Validation(index, spec.recipe, Perfect(), "rgb", 0, 8, DistContext(), 0)
     found = validation.run(module, 1, torch.device("cpu"))
     assert found == pytest.approx({"validation_loss": -np.log(0.9), "validation_top1": 1.0}, abs=1e-6)

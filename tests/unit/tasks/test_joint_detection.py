@@ -47,13 +47,13 @@ SAMPLING = {"resize": [36, 64], "short_side": None, "flip": False}
 MOTION = {"motion": "exact", "motion_kind": {"method": "tvl1"}}
 
 
-def shortest(specification: TrainingSpec) -> Recipe:
-    return specification.recipe.model_copy(update={"steps": 1})
+def shortest(spec: TrainingSpec) -> Recipe:
+    return spec.recipe.model_copy(update={"steps": 1})
 
 
-def evaluation(specification: TrainingSpec) -> EvaluationSpec:
+def evaluation(spec: TrainingSpec) -> EvaluationSpec:
     protocol = {"num_clips": "all_frames"}
-    values = {"task": "detection", "training": specification.model_dump(), "protocol_name": "all", "protocol": protocol}
+    values = {"task": "detection", "training": spec.model_dump(), "protocol_name": "all", "protocol": protocol}
     return EvaluationSpec.model_validate(values, strict=False)
 
 
@@ -105,12 +105,12 @@ def test_two_networks_that_see_rgb_and_flow_use_one_detector(packed: PackedSet) 
 
 
 def prepared(packed: PackedSet, **objective_settings: Any) -> tuple[Any, Any, Any]:
-    specification = specified(packed)
-    own = specification.objective.model_copy(update=objective_settings)
-    specification = specification.model_copy(update={"objective": own})
-    objective = joint_detection.build(specification)
-    clips = training_clips(open_train_index(specification, packed.layout, objective), objective, specification)
-    return objective, clips, objective.attach(first_network(specification, packed.layout, ("a", "b", "c"), Alone()))
+    spec = specified(packed)
+    own = spec.objective.model_copy(update=objective_settings)
+    spec = spec.model_copy(update={"objective": own})
+    objective = joint_detection.build(spec)
+    clips = training_clips(open_train_index(spec, packed.layout, objective), objective, spec)
+    return objective, clips, objective.attach(first_network(spec, packed.layout, ("a", "b", "c"), Alone()))
 
 
 @pytest.mark.slow
@@ -158,9 +158,9 @@ def test_the_losses_of_a_step_do_not_depend_on_how_it_is_divided(packed: PackedS
 def test_a_resumed_training_ends_with_the_same_bytes_and_its_file_has_boxes_of_its_own(
     packed: PackedSet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    specification = specified(packed, steps=3, save_every=100)
+    spec = specified(packed, steps=3, save_every=100)
     folder, whole = packed.layout.experiment("tiny", "1", "0"), packed.root / "whole"
-    assert train(specification, packed.root, whole, 0) == 0
+    assert train(spec, packed.root, whole, 0) == 0
     original = Trainer._forward
 
     def stopped_after_two(self: Trainer, *arguments: Any) -> Any:
@@ -169,18 +169,18 @@ def test_a_resumed_training_ends_with_the_same_bytes_and_its_file_has_boxes_of_i
         return original(self, *arguments)
 
     monkeypatch.setattr(Trainer, "_forward", stopped_after_two)
-    assert train(specification, packed.root, folder, 0) == EXIT_INTERRUPTED
+    assert train(spec, packed.root, folder, 0) == EXIT_INTERRUPTED
     monkeypatch.undo()
-    assert train(specification, packed.root, folder, 0) == 0
+    assert train(spec, packed.root, folder, 0) == 0
     assert (folder / "weights.safetensors").read_bytes() == (whole / "weights.safetensors").read_bytes()
 
-    figures = evaluate(evaluation(specification), packed.root, packed.layout.evaluation("tiny", "1", "0", "all"), 0)
+    figures = evaluate(evaluation(spec), packed.root, packed.layout.evaluation("tiny", "1", "0", "all"), 0)
     own = DetectionFile(packed.layout.scores("tiny", "1", "0", "all")).read(0)
     # Of its two keyframes one is empty, and it looks there too.
     assert figures["num_clips"] == 2 and set(own.keyframe.tolist()) == {0, 1}
     assert figures["num_boxes"] == len(own.corners) > 2
     # In a video it shows those of which it is sure.
-    index = build_index(packed.layout, packed.name, specification.frame_format, None, 2, 1, "validation")
+    index = build_index(packed.layout, packed.name, spec.frame_format, None, 2, 1, "validation")
     experiment = load_model(packed.layout.weights("tiny", "1", "0"))
     monkeypatch.setattr(detection, "MIN_ACTION_SCORE", float(np.median(own.proposal)))
     whole_frames = [detection.Detections(frame, np.array([[0.0, 0.0, 1.0, 1.0]]), np.ones(1)) for frame in (1, 3, 5)]

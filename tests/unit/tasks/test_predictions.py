@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 from scipy import special
 from score_arrays import whole
-from small_tree import make_run, make_tree, training_specification
+from small_tree import make_run, make_tree, training_spec
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.tables import write_table
@@ -31,12 +31,12 @@ def scores(tmp_path_factory: pytest.TempPathFactory) -> Path:
     table.loc[asked, "subset_1"] = "unlabeled"
     table["labels"] = [[] if without else labels for without, labels in zip(asked, table["labels"], strict=True)]
     write_table(layout.manifest("tiny"), pa.Table.from_pandas(table))
-    training = training_specification("baseline")
+    training = training_spec("baseline")
     make_run(layout, training)
     place = layout.evaluation("baseline", "1", "0", "asked")
     protocol = EvalConfig(num_clips=2, subset="unlabeled", export="something")
-    specification = EvaluationSpec(training=training, protocol_name="asked", protocol=protocol)
-    record = evaluate(specification, layout.root, place, 1)
+    spec = EvaluationSpec(training=training, protocol_name="asked", protocol=protocol)
+    record = evaluate(spec, layout.root, place, 1)
     assert record["metrics"] == {}
     assert record["counts"]["evaluated"] == record["num_videos"] > 1
     assert len((place / "predictions.csv").read_text().splitlines()) == record["num_videos"]

@@ -59,9 +59,9 @@ def layout(tmp_path_factory: pytest.TempPathFactory) -> Layout:
 
 def proposed(layout: Layout, settings: Proposals, name: str) -> tuple[pd.DataFrame, float]:
     """The table of a source, and the recall that its sidecar tells."""
-    specification = ProposalsSpec(dataset="scenes", frame_format="small", name=name, proposals=settings, device="cpu")
+    spec = ProposalsSpec(dataset="scenes", frame_format="small", name=name, proposals=settings, device="cpu")
     output = layout.proposals("scenes", "small", name, "000")
-    propose(specification, layout.frames("scenes", "small", "000"), layout.manifest_folder("scenes"), output)
+    propose(spec, layout.frames("scenes", "small", "000"), layout.manifest_folder("scenes"), output)
     return read_table(output).to_pandas(), read_sidecar(output)["figures"]["recall"]
 
 

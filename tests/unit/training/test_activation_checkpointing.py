@@ -95,7 +95,7 @@ def test_it_is_no_part_of_a_specification_and_comes_beside_it(
     assert written == plain.model_dump_json()
     used = []
     monkeypatch.setattr("pipeline_lib.training.train.apply_activation_checkpointing", used.append)
-    command = ["job", "train", "--specification", written, "--root", str(packed.root), "--num-workers", "0"]
+    command = ["job", "train", "--spec", written, "--root", str(packed.root), "--num-workers", "0"]
     for value, times in (("never", 0), ("auto", 0), ("always", 1)):
         words = ["--output", str(tmp_path / value), "--activation-checkpointing", value]
         assert main([*command, *words]) == 0 and len(used) == times
@@ -111,8 +111,8 @@ def test_a_small_gpu_computes_them_again_and_gives_the_same_weights(
     room: float,
     computed_again: bool,
 ) -> None:
-    specification = tiny_training(packed, recipe={"steps": 2, "dropout": 0.5})
-    train(specification, packed.root, tmp_path / "large", 0)
+    spec = tiny_training(packed, recipe={"steps": 2, "dropout": 0.5})
+    train(spec, packed.root, tmp_path / "large", 0)
     capsys.readouterr()
 
     def tried(module: nn.Module, total_loss: Callable[[], torch.Tensor], device: torch.device) -> bool:
@@ -123,7 +123,7 @@ def test_a_small_gpu_computes_them_again_and_gives_the_same_weights(
         return fits_in_memory
 
     monkeypatch.setattr("pipeline_lib.training.train.fits_in_memory", tried)
-    train(specification, packed.root, tmp_path / "small", 0)
+    train(spec, packed.root, tmp_path / "small", 0)
     assert ("activations" in capsys.readouterr().err) == computed_again
     expected, found = (load_weights(tmp_path / name / "weights.safetensors")[0] for name in ("large", "small"))
     assert all(torch.equal(found[name], tensor) for name, tensor in expected.items())

@@ -76,8 +76,8 @@ def test_the_best_one_outlives_the_last_ones(tmp_path):
 
 def tensors_of(packed: PackedSet, output: Path, steps: int) -> dict[str, torch.Tensor]:
     """What the same training has after so many steps."""
-    specification = tiny_training(packed, recipe={"schedule": SPOILT, "steps": steps})
-    train(specification, packed.root, output, 0)
+    spec = tiny_training(packed, recipe={"schedule": SPOILT, "steps": steps})
+    train(spec, packed.root, output, 0)
     return load_weights(output / "weights.safetensors")[0]
 
 
@@ -88,8 +88,8 @@ def equal(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> bool:
 @pytest.mark.slow
 def test_the_least_training_loss_decides_and_an_interruption_does_not(packed, tmp_path, monkeypatch):
     recipe = {"schedule": SPOILT, "steps": 12, "save_every": 2, "keep_checkpoints": 1, "final_weights": "best"}
-    specification = tiny_training(packed, recipe=recipe)
-    train(specification, packed.root, tmp_path / "whole", 0)
+    spec = tiny_training(packed, recipe=recipe)
+    train(spec, packed.root, tmp_path / "whole", 0)
     totals = [line["total"] for line in lines(tmp_path / "whole")]
     means = {step: sum(totals[step - 2 : step]) / 2 for step in range(2, 13, 2)}
     best = min(means, key=lambda step: means[step])
@@ -105,11 +105,11 @@ def test_the_least_training_loss_decides_and_an_interruption_does_not(packed, tm
         return original(self, *arguments)
 
     monkeypatch.setattr(Trainer, "_forward", stop_in_step_ten)
-    assert train(specification, packed.root, tmp_path / "stopped", 0) == EXIT_INTERRUPTED
+    assert train(spec, packed.root, tmp_path / "stopped", 0) == EXIT_INTERRUPTED
     monkeypatch.undo()
     left = sorted(path.name for path in (tmp_path / "stopped" / "checkpoints").glob("*.pt"))
     assert left == ["best.pt", "step_000000011.pt"]
-    assert train(specification, packed.root, tmp_path / "stopped", 0) == 0
+    assert train(spec, packed.root, tmp_path / "stopped", 0) == 0
     for name in ("weights.safetensors", "metrics.jsonl"):
         assert (tmp_path / "stopped" / name).read_bytes() == (tmp_path / "whole" / name).read_bytes()
 
@@ -208,12 +208,12 @@ def test_validation_counts_every_label_of_a_video(tmp_path):
         first = CLASSES.index(manifest.at[row, "labels"][0])
         manifest.at[row, "labels"] = [CLASSES[(first + other) % 4] for other in range(3)]
     write_table(packed.layout.manifest(packed.name), pa.Table.from_pandas(manifest))
-    specification = tiny_training(packed, recipe={"steps": 2, "val_every": 2, "schedule": {"lr": 0.01}})
-    train(specification, packed.root, tmp_path / "run", 0)
+    spec = tiny_training(packed, recipe={"steps": 2, "val_every": 2, "schedule": {"lr": 0.01}})
+    train(spec, packed.root, tmp_path / "run", 0)
     network, _ = load_network(tmp_path / "run" / "weights.safetensors")
     index = build_index(packed.layout, packed.name, "short36", None, packed.num_shards, 1, "validation")
     assert all(len(labels) == 3 for labels in index.labels)
-    sampling = specification.recipe.sampling
+    sampling = spec.recipe.sampling
     requests = [video_requests(EvalConfig(num_clips=1), sampling, index.video(row))[0] for row in range(len(index))]
     clips = to_model_input(ClipReader(index, ["rgb"]).read(requests), torch.device("cpu"))
     with torch.no_grad():

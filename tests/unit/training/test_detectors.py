@@ -31,8 +31,8 @@ def losses(folder: Path) -> list[float]:
 def test_a_detector_that_was_interrupted_ends_with_the_same_bytes(packed, tmp_path, monkeypatch):
     # Dropout draws random numbers, which depend on the step alone.
     recipe = {"steps": 5, "save_every": 2, "dropout": 0.5, "val_every": 0}
-    specification = tiny_detector(packed, recipe=recipe)
-    assert train(specification, packed.root, tmp_path / "whole", 0) == 0
+    spec = tiny_detector(packed, recipe=recipe)
+    assert train(spec, packed.root, tmp_path / "whole", 0) == 0
     step = Trainer._train_step
 
     def killed(self, *arguments):
@@ -42,9 +42,9 @@ def test_a_detector_that_was_interrupted_ends_with_the_same_bytes(packed, tmp_pa
 
     monkeypatch.setattr(Trainer, "_train_step", killed)
     with pytest.raises(KeyboardInterrupt):
-        train(specification, packed.root, tmp_path / "cut", 0)
+        train(spec, packed.root, tmp_path / "cut", 0)
     monkeypatch.setattr(Trainer, "_train_step", step)
-    assert train(specification, packed.root, tmp_path / "cut", 0) == 0
+    assert train(spec, packed.root, tmp_path / "cut", 0) == 0
     for name in ("weights.safetensors", "metrics.jsonl"):
         assert (tmp_path / "whole" / name).read_bytes() == (tmp_path / "cut" / name).read_bytes()
 
@@ -53,9 +53,9 @@ def test_a_detector_that_was_interrupted_ends_with_the_same_bytes(packed, tmp_pa
 def test_two_processes_give_a_detector_the_losses_of_one(packed, tmp_path):
     # Their shares of a step have unequal numbers of people, and each person counts alike.
     recipe = {"steps": 4, "global_batch_size": 6, "micro_batch_size": 3, "val_every": 0}
-    specification = tiny_detector(packed, recipe=recipe)
-    train(specification, packed.root, tmp_path / "one", 0)
-    train_in_processes(specification, packed, tmp_path / "two", 2)
+    spec = tiny_detector(packed, recipe=recipe)
+    train(spec, packed.root, tmp_path / "one", 0)
+    train_in_processes(spec, packed, tmp_path / "two", 2)
     assert len(losses(tmp_path / "one")) == 4
     assert losses(tmp_path / "two") == pytest.approx(losses(tmp_path / "one"), rel=1e-4)
 

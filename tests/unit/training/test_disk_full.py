@@ -37,8 +37,8 @@ def fill(folder: Path) -> Path:
 @pytest.mark.slow
 def test_a_full_disk_costs_a_checkpoint_and_nothing_else(small_disk, tmp_path, monkeypatch, capsys):
     packed = make_packed_set(tmp_path / "set")
-    specification = tiny_training(packed, recipe={"steps": 8, "save_every": 2})
-    assert train(specification, packed.root, tmp_path / "free", 0) == 0
+    spec = tiny_training(packed, recipe={"steps": 8, "save_every": 2})
+    assert train(spec, packed.root, tmp_path / "free", 0) == 0
     output = small_disk / "run"
     original = Trainer._train_step
     kept: list[str] = []
@@ -52,7 +52,7 @@ def test_a_full_disk_costs_a_checkpoint_and_nothing_else(small_disk, tmp_path, m
         return original(self, *arguments)
 
     monkeypatch.setattr(Trainer, "_train_step", one_step)
-    assert train(specification, packed.root, output, 0) == 0
+    assert train(spec, packed.root, output, 0) == 0
     said = capsys.readouterr().err
     assert "disk" in said and "step 4" in said
     assert "step_000000002.pt" in said

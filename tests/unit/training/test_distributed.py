@@ -38,8 +38,8 @@ def synchronized(packed: PackedSet, **recipe: object) -> TrainingSpec:
     return tiny_training(packed, recipe={"dropout": 0.0, "sync_bn": True, "steps": 6, **recipe})
 
 
-def train_words(specification: TrainingSpec, packed: PackedSet, output: Path) -> list[str]:
-    words = ["-m", "pipeline_lib", "job", "train", "--specification", specification.model_dump_json()]
+def train_words(spec: TrainingSpec, packed: PackedSet, output: Path) -> list[str]:
+    words = ["-m", "pipeline_lib", "job", "train", "--spec", spec.model_dump_json()]
     return [*words, "--root", str(packed.root), "--output", str(output), "--num-workers", "0"]
 
 
@@ -49,9 +49,9 @@ ENVIRONMENT = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
 @pytest.mark.slow
 def test_two_processes_give_the_losses_of_one(packed, tmp_path):
     # Three videos: the processes' shares of the validation are not equal.
-    specification = synchronized(packed, precise_bn_batches=2, val_every=3, validation_videos=3)
-    train(specification, packed.root, tmp_path / "one", 0)
-    printed = train_in_processes(specification, packed, tmp_path / "two", 2)
+    spec = synchronized(packed, precise_bn_batches=2, val_every=3, validation_videos=3)
+    train(spec, packed.root, tmp_path / "one", 0)
+    printed = train_in_processes(spec, packed, tmp_path / "two", 2)
     assert "global batch 4 = 2 clips per forward pass × 2 processes × 1 accumulated passes" in printed
     assert losses(tmp_path / "two") == pytest.approx(losses(tmp_path / "one"), rel=1e-3, abs=1e-4)
     assert len(losses(tmp_path / "two")) == 6
@@ -111,11 +111,11 @@ def test_any_number_of_processes_gives_the_losses_of_one(packed, alone, tmp_path
 @pytest.mark.parametrize("objective", ["classification", "modist"])
 def test_three_processes_split_eight_clips_of_a_batch_normalization(packed, tmp_path, objective):
     recipe = {"global_batch_size": 8, "steps": 5}
-    specification = tiny_modist(packed, recipe=recipe) if objective == "modist" else synchronized(packed, **recipe)
+    spec = tiny_modist(packed, recipe=recipe) if objective == "modist" else synchronized(packed, **recipe)
     if objective == "modist":
         measure_strengths(packed)
-    train(specification, packed.root, tmp_path / "one", 0)
-    printed = train_in_processes(specification, packed, tmp_path / "three", 3)
+    train(spec, packed.root, tmp_path / "one", 0)
+    printed = train_in_processes(spec, packed, tmp_path / "three", 3)
     assert "3 × 1; batch normalization sees 8 clips" in printed
     assert losses(tmp_path / "three") == pytest.approx(losses(tmp_path / "one"), rel=1e-3, abs=1e-4)
 
@@ -134,15 +134,15 @@ def asked_to_stop(forward: Callable[..., Outputs]) -> Callable[..., Outputs]:
 @pytest.mark.slow
 def test_a_training_goes_on_with_another_number_of_processes(packed, alone, tmp_path, monkeypatch):
     monkeypatch.setattr(Trainer, "_forward", asked_to_stop(Trainer._forward))
-    specification = uneven(packed, PLANS["7 groups"])
-    assert train(specification, packed.root, tmp_path / "run", 0) == EXIT_INTERRUPTED
-    printed = train_in_processes(specification, packed, tmp_path / "run", 3)
+    spec = uneven(packed, PLANS["7 groups"])
+    assert train(spec, packed.root, tmp_path / "run", 0) == EXIT_INTERRUPTED
+    printed = train_in_processes(spec, packed, tmp_path / "run", 3)
     assert "resuming after step 2" in printed
     assert "1 × 3, 2 × 2" in printed
     assert losses(tmp_path / "run") == pytest.approx(alone["7 groups"][0], rel=1e-4)
 
 
-def stop_with_a_slow_disk(environment: dict[str, str], specification: str, root: Path, output: Path, log: Path) -> None:
+def stop_with_a_slow_disk(environment: dict[str, str], spec: str, root: Path, output: Path, log: Path) -> None:
     save = Checkpoints.save
 
     def slow_save(*arguments, **named):
@@ -152,37 +152,35 @@ def stop_with_a_slow_disk(environment: dict[str, str], specification: str, root:
     # The process is this test's own, so that nothing has to be put back.
     Checkpoints.save = slow_save
     Trainer._forward = asked_to_stop(Trainer._forward)
-    train_as_rank(environment, specification, root, output, log)
+    train_as_rank(environment, spec, root, output, log)
     # Where one process ends, torchrun and srun end the others.
     assert list(output.glob("checkpoints/step_*.pt"))
 
 
 @pytest.mark.slow
 def test_no_process_ends_before_the_first_has_saved(packed, tmp_path):
-    specification = synchronized(packed)
-    train_in_processes(specification, packed, tmp_path / "run", 2, stop_with_a_slow_disk)
+    spec = synchronized(packed)
+    train_in_processes(spec, packed, tmp_path / "run", 2, stop_with_a_slow_disk)
 
 
 @pytest.mark.slow
 def test_three_processes_resume_to_the_same_bytes(packed, tmp_path):
     # From three summands on, the order of the gradients' sum matters.
-    specification = uneven(packed, {"global_batch_size": 6, "micro_batch_size": 2})
-    train_in_processes(specification, packed, tmp_path / "whole", 3)
-    train_in_processes(specification, packed, tmp_path / "resumed", 3, stop_with_a_slow_disk)
-    assert "resuming after step 2" in train_in_processes(specification, packed, tmp_path / "resumed", 3)
+    spec = uneven(packed, {"global_batch_size": 6, "micro_batch_size": 2})
+    train_in_processes(spec, packed, tmp_path / "whole", 3)
+    train_in_processes(spec, packed, tmp_path / "resumed", 3, stop_with_a_slow_disk)
+    assert "resuming after step 2" in train_in_processes(spec, packed, tmp_path / "resumed", 3)
     for name in ("weights.safetensors", "metrics.jsonl"):
         assert (tmp_path / "resumed" / name).read_bytes() == (tmp_path / "whole" / name).read_bytes(), name
 
 
-def start_nodes(
-    specification: TrainingSpec, packed: PackedSet, output: Path, num_nodes: int
-) -> "list[subprocess.Popen[bytes]]":
+def start_nodes(spec: TrainingSpec, packed: PackedSet, output: Path, num_nodes: int) -> "list[subprocess.Popen[bytes]]":
     port = free_port()
     nodes = []
     for node in range(num_nodes):
         command = [sys.executable, "-m", "torch.distributed.run", "--nnodes", str(num_nodes), "--nproc-per-node", "1"]
         command += ["--node-rank", str(node), "--master-addr", "127.0.0.1", "--master-port", str(port)]
-        command += train_words(specification, packed, output)
+        command += train_words(spec, packed, output)
         log = open(output.parent / f"{output.name}-{node}.log", "wb")
         nodes.append(subprocess.Popen(command, stdout=log, stderr=log, env=ENVIRONMENT, start_new_session=True))
     return nodes
@@ -204,12 +202,12 @@ def end(nodes: "list[subprocess.Popen[bytes]]") -> None:
 @pytest.mark.slow
 @pytest.mark.soak
 def test_a_job_of_four_nodes_survives_the_loss_of_one(packed, tmp_path):
-    specification = synchronized(packed, steps=30, save_every=2)
+    spec = synchronized(packed, steps=30, save_every=2)
     whole, killed = tmp_path / "whole", tmp_path / "killed"
-    nodes = start_nodes(specification, packed, whole, 4)
+    nodes = start_nodes(spec, packed, whole, 4)
     try:
         assert [node.wait(300) for node in nodes] == [0] * 4, (tmp_path / "whole-0.log").read_text()
-        nodes = start_nodes(specification, packed, killed, 4)
+        nodes = start_nodes(spec, packed, killed, 4)
         deadline = time.monotonic() + 200
         while not list(killed.glob("checkpoints/step_*.pt")):
             assert time.monotonic() < deadline
@@ -219,7 +217,7 @@ def test_a_job_of_four_nodes_survives_the_loss_of_one(packed, tmp_path):
         time.sleep(1)
         end(nodes)
         assert not (killed / "weights.safetensors").exists()
-        nodes = start_nodes(specification, packed, killed, 4)
+        nodes = start_nodes(spec, packed, killed, 4)
         assert [node.wait(300) for node in nodes] == [0] * 4, (tmp_path / "killed-0.log").read_text()
         assert "resuming after step" in (tmp_path / "killed-0.log").read_text()
     finally:
@@ -227,5 +225,5 @@ def test_a_job_of_four_nodes_survives_the_loss_of_one(packed, tmp_path):
     for name in ("weights.safetensors", "metrics.jsonl"):
         assert (killed / name).read_bytes() == (whole / name).read_bytes(), name
     alone = tmp_path / "alone"
-    train(specification, packed.root, alone, 0)
+    train(spec, packed.root, alone, 0)
     assert losses(whole)[:10] == pytest.approx(losses(alone)[:10], rel=1e-2)

@@ -76,9 +76,9 @@ def test_the_evaluation_measures_held_out_flow_in_stored_pixels(
     trained: tuple[PackedSet, TrainingSpec],
 ) -> None:
     packed, probe = trained
-    specification = EvaluationSpec(task="flow", training=probe, protocol_name="p", protocol=EvalConfig(num_clips=1))
+    spec = EvaluationSpec(task="flow", training=probe, protocol_name="p", protocol=EvalConfig(num_clips=1))
     folder = packed.layout.evaluation("probe", "1", "0", "p")
-    found = evaluate(specification, packed.root, folder, 0)
+    found = evaluate(spec, packed.root, folder, 0)
     assert (found["task"], found["num_videos"], found["counts"]["evaluated"]) == ("flow", 8, 8)
     metrics = found["metrics"]
     # The squares of 14 × 14 pixels move by 2; the clip shows 32 × 32 of 36 × 48 pixels, and some squares leave it.

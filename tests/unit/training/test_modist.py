@@ -32,18 +32,18 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
     return made
 
 
-def attached(specification: TrainingSpec) -> tuple[modist.MotionDistillationObjective, MoDistModule]:
+def attached(spec: TrainingSpec) -> tuple[modist.MotionDistillationObjective, MoDistModule]:
     torch.manual_seed(0)
-    objective = modist.build(specification)
-    network = build_network(specification.model, 4, "rgb", 0.0)
+    objective = modist.build(spec)
+    network = build_network(spec.model, 4, "rgb", 0.0)
     module = objective.attach(network)
     assert isinstance(module, MoDistModule)
     return objective, module
 
 
-def batches(packed: PackedSet, specification: TrainingSpec, count: int) -> list[dict[str, torch.Tensor]]:
+def batches(packed: PackedSet, spec: TrainingSpec, count: int) -> list[dict[str, torch.Tensor]]:
     place = (packed.layout, packed.name, "short36", "exact", packed.num_shards, 1, "train")
-    clips = training_clips(build_index(*place, with_strengths=True), modist.build(specification), specification)
+    clips = training_clips(build_index(*place, with_strengths=True), modist.build(spec), spec)
     rows = [list(range(4 * step, 4 * step + 4)) for step in range(count)]
     return [to_model_input(clips.__getitems__(samples), torch.device("cpu")) for samples in rows]
 
@@ -70,14 +70,14 @@ class Bank:
 @pytest.mark.slow
 @pytest.mark.parametrize("terms", [["visual", "motion", "cross"], ["visual", "cross"], ["visual"]])
 def test_the_loss_is_equation_3_with_banks_that_know_the_videos(packed, terms):
-    specification = tiny_modist(packed, objective={"losses": terms, "temperature": 0.2})
-    objective, module = attached(specification)
+    spec = tiny_modist(packed, objective={"losses": terms, "temperature": 0.2})
+    objective, module = attached(spec)
     # Fixed statistics: an embedding is then a function of its clip alone.
     module.eval()
     pathways = ["visual", "motion"] if "cross" in terms else ["visual"]
     banks = {name: Bank(10) for name in pathways}
     masked = 0
-    for batch in batches(packed, specification, 8):
+    for batch in batches(packed, spec, 8):
         module.begin_step()
         clips = {"visual": batch["rgb"].split(4), "motion": batch["flow"].split(4) if "flow" in batch else ()}
         videos = batch["videos"].tolist()
@@ -107,11 +107,11 @@ def test_the_loss_is_equation_3_with_banks_that_know_the_videos(packed, terms):
 
 
 def test_gradients_reach_both_online_pathways_and_no_slow_one(packed):
-    specification = tiny_modist(packed)
-    objective, module = attached(specification)
+    spec = tiny_modist(packed)
+    objective, module = attached(spec)
     module.train()
     before = {name: value.clone() for name, value in module.momentum.named_parameters()}
-    first, second = batches(packed, specification, 2)
+    first, second = batches(packed, spec, 2)
     for batch in (first, second):
         module.begin_step()
         losses = objective.losses(module, batch)
@@ -135,9 +135,9 @@ def test_gradients_reach_both_online_pathways_and_no_slow_one(packed):
 
 @pytest.mark.slow
 def test_a_pretraining_leaves_the_visual_trunk(packed, tmp_path):
-    specification = tiny_modist(packed, recipe={"steps": 12, "precise_bn_batches": 2})
-    assert train(specification, packed.root, tmp_path / "a", 0) == 0
-    assert train(specification, packed.root, tmp_path / "b", 2) == 0
+    spec = tiny_modist(packed, recipe={"steps": 12, "precise_bn_batches": 2})
+    assert train(spec, packed.root, tmp_path / "a", 0) == 0
+    assert train(spec, packed.root, tmp_path / "b", 2) == 0
     assert (tmp_path / "a" / "weights.safetensors").read_bytes() == (tmp_path / "b/weights.safetensors").read_bytes()
     tensors, _ = load_weights(tmp_path / "a" / "weights.safetensors")
     assert not any(name.startswith(("head.", "motion.", "momentum.", "banks.")) for name in tensors)
@@ -156,7 +156,7 @@ class StoppedError(Exception):
 
 @pytest.mark.slow
 def test_a_resumed_run_is_the_uninterrupted_one_banks_included(packed, tmp_path, monkeypatch):
-    specification = tiny_modist(packed, recipe={"steps": 9, "save_every": 4})
+    spec = tiny_modist(packed, recipe={"steps": 9, "save_every": 4})
     finals: list[dict[str, torch.Tensor]] = []
     original = Trainer.final_network
 
@@ -165,7 +165,7 @@ def test_a_resumed_run_is_the_uninterrupted_one_banks_included(packed, tmp_path,
         return original(self)
 
     monkeypatch.setattr(Trainer, "final_network", final)
-    assert train(specification, packed.root, tmp_path / "whole", 0) == 0
+    assert train(spec, packed.root, tmp_path / "whole", 0) == 0
 
     step = Trainer._train_step
 
@@ -176,7 +176,7 @@ def test_a_resumed_run_is_the_uninterrupted_one_banks_included(packed, tmp_path,
 
     monkeypatch.setattr(Trainer, "_train_step", stop)
     with pytest.raises(StoppedError):
-        train(specification, packed.root, tmp_path / "cut", 0)
+        train(spec, packed.root, tmp_path / "cut", 0)
     header = json.loads(next((tmp_path / "cut/checkpoints").glob("step_*.pt")).open("rb").readline())
     found = Checkpoints(tmp_path / "cut/checkpoints", header["digest"], 2).latest()
     assert found is not None and found[0] == 4
@@ -186,7 +186,7 @@ def test_a_resumed_run_is_the_uninterrupted_one_banks_included(packed, tmp_path,
     )
     assert int(state["banks.visual.cursor"]) == 16 % 10
     monkeypatch.setattr(Trainer, "_train_step", step)
-    assert train(specification, packed.root, tmp_path / "cut", 0) == 0
+    assert train(spec, packed.root, tmp_path / "cut", 0) == 0
     whole, resumed = finals
     assert {name for name in whole if name.startswith("banks.")} == {
         f"banks.{pathway}.{part}"
@@ -203,9 +203,9 @@ def test_a_resumed_run_is_the_uninterrupted_one_banks_included(packed, tmp_path,
 def test_two_processes_give_the_losses_of_one(packed, tmp_path):
     # The banks' ten rows are no multiple of the batch of four: a wrong order of the gathered keys would overwrite
     # other rows, and the losses would part.
-    specification = tiny_modist(packed, recipe={"steps": 8, "schedule": {"milestones": [20]}})
-    train(specification, packed.root, tmp_path / "one", 0)
-    printed = train_in_processes(specification, packed, tmp_path / "two", 2)
+    spec = tiny_modist(packed, recipe={"steps": 8, "schedule": {"milestones": [20]}})
+    train(spec, packed.root, tmp_path / "one", 0)
+    printed = train_in_processes(spec, packed, tmp_path / "two", 2)
     assert "2 clips per forward pass × 2 processes" in printed
     assert losses(tmp_path / "two") == pytest.approx(losses(tmp_path / "one"), rel=1e-3, abs=1e-4)
     assert losses(tmp_path / "one")[-1] > 1.0
@@ -220,7 +220,7 @@ def test_a_linear_classifier_leaves_the_trunk_as_it_is(packed, tmp_path, monkeyp
     pretraining = tiny_modist(packed, recipe={"steps": 4})
     source = packed.layout.experiment("modist_tiny", "1", "0")
     train(pretraining, packed.root, source, 0)
-    specification = tiny_training(
+    spec = tiny_training(
         packed,
         experiment="linear",
         stage="finetune",
@@ -238,7 +238,7 @@ def test_a_linear_classifier_leaves_the_trunk_as_it_is(packed, tmp_path, monkeyp
 
     original = Trainer.final_network
     monkeypatch.setattr(Trainer, "final_network", final)
-    train(specification, packed.root, tmp_path / "linear", 0)
+    train(spec, packed.root, tmp_path / "linear", 0)
     trunk, _ = load_weights(source / "weights.safetensors")
     trained, metadata = load_weights(tmp_path / "linear" / "weights.safetensors")
     assert {name for name in trained if name not in trunk} == {"head.fc.weight", "head.fc.bias"}
@@ -260,8 +260,8 @@ def test_videos_without_a_start_that_the_threshold_allows_are_counted_in_the_log
 ):
     # The squares move 14 × 14 of 36 × 48 pixels by 2 px along one of two axes: 0.11 px on average, in every frame.
     for name, threshold, none in (("low", 0.05, 0), ("high", 0.5, 24)):
-        specification = tiny_modist(packed, objective={"threshold": threshold}, recipe={"steps": 1})
-        train(specification, packed.root, tmp_path / name, 0)
+        spec = tiny_modist(packed, objective={"threshold": threshold}, recipe={"steps": 1})
+        train(spec, packed.root, tmp_path / name, 0)
         assert f"{none} of 24 videos" in "".join(capsys.readouterr())
         metadata = load_weights(tmp_path / name / "weights.safetensors")[1]
         counts = metadata["motion_starts"]
@@ -300,8 +300,8 @@ def test_the_motion_pathway_takes_any_kind_of_motion():
 
 @pytest.mark.slow
 def test_a_compiled_pass_is_compiled_once_for_all_accumulated_passes(packed: PackedSet) -> None:
-    specification = tiny_modist(packed, objective={"losses": ["visual"]})
-    objective, module = attached(specification)
+    spec = tiny_modist(packed, objective={"losses": ["visual"]})
+    objective, module = attached(spec)
     compiled = []
 
     def note(graph: torch.fx.GraphModule, _inputs: object) -> torch.fx.GraphModule:
@@ -310,7 +310,7 @@ def test_a_compiled_pass_is_compiled_once_for_all_accumulated_passes(packed: Pac
 
     student = torch.compile(module, backend=note)
     counts = []
-    for batch in batches(packed, specification, 2):
+    for batch in batches(packed, spec, 2):
         objective.losses(student, batch)
         counts.append(len(compiled))
     assert len(module._pending) == 2 and counts[1] == counts[0] > 0

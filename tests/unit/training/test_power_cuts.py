@@ -108,8 +108,8 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
 def test_a_training_goes_on_from_any_ruin_of_its_checkpoints_and_log(
     packed: PackedSet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    specification = tiny_training(packed, recipe={"steps": 4, "save_every": 1, "keep_checkpoints": 2})
-    assert train(specification, packed.root, tmp_path / "whole", 0) == 0
+    spec = tiny_training(packed, recipe={"steps": 4, "save_every": 1, "keep_checkpoints": 2})
+    assert train(spec, packed.root, tmp_path / "whole", 0) == 0
 
     class LostPowerError(Exception):
         pass
@@ -123,7 +123,7 @@ def test_a_training_goes_on_from_any_ruin_of_its_checkpoints_and_log(
 
     monkeypatch.setattr(CheckpointPolicy, "save", lose_power)
     with pytest.raises(LostPowerError):
-        train(specification, packed.root, tmp_path / "cut", 0)
+        train(spec, packed.root, tmp_path / "cut", 0)
     monkeypatch.undo()
     last, log = "checkpoints/step_000000003.pt", "checkpoints/metrics.jsonl"
     size = (tmp_path / "cut" / last).stat().st_size
@@ -141,7 +141,7 @@ def test_a_training_goes_on_from_any_ruin_of_its_checkpoints_and_log(
             # The header of the one before says another step: it is not believed either, and the training starts again.
             path = folder / "checkpoints/step_000000002.pt"
             path.write_bytes(path.read_bytes().replace(b'"step": 2', b'"step": 3', 1))
-        assert train(specification, packed.root, folder, 0) == 0
+        assert train(spec, packed.root, folder, 0) == 0
         for name in ("weights.safetensors", "metrics.jsonl"):
             assert (folder / name).read_bytes() == (tmp_path / "whole" / name).read_bytes(), (ruined, name)
 

@@ -39,9 +39,9 @@ def teacher(packed: PackedSet) -> TrainingSpec:
     schedule = {"lr": 0.05, "milestones": [24]}
     recipe = {"steps": 40, "global_batch_size": 8, "dropout": 0.0, "schedule": schedule, "precise_bn_batches": 10}
     model = {"name": "s3dg_slim", "options": {"depth_multiplier": 0.0625, "min_depth": 8}}
-    specification = tiny_teacher(packed, model=model, recipe={**recipe, "save_every": 20})
-    assert train(specification, packed.root, packed.layout.experiment("flow_tiny", "1", "0"), 0) == 0
-    return specification
+    spec = tiny_teacher(packed, model=model, recipe={**recipe, "save_every": 20})
+    assert train(spec, packed.root, packed.layout.experiment("flow_tiny", "1", "0"), 0) == 0
+    return spec
 
 
 def contents(folder: Path) -> dict[str, bytes]:
@@ -82,9 +82,9 @@ def test_a_network_learns_and_its_file_says_all(packed, teacher):
 
 @pytest.mark.slow
 def test_two_runs_are_identical_to_the_bit_on_any_number_of_workers(packed, tmp_path):
-    specification = tiny_training(packed, horizontal_flip="allowed")
+    spec = tiny_training(packed, horizontal_flip="allowed")
     for name, workers in (("a", 0), ("b", 2)):
-        assert train(specification, packed.root, tmp_path / name, workers) == 0
+        assert train(spec, packed.root, tmp_path / name, workers) == 0
     assert contents(tmp_path / "a") == contents(tmp_path / "b")
     other = tiny_training(packed, horizontal_flip="allowed", seed=1)
     train(other, packed.root, tmp_path / "c", 0)
@@ -106,19 +106,19 @@ def test_automatic_flips_follow_the_data_check(tmp_path):
 
 
 def test_a_finished_run_is_not_repeated(packed, tmp_path, capsys):
-    specification = tiny_training(packed, recipe={"steps": 2})
-    train(specification, packed.root, tmp_path / "run", 0)
+    spec = tiny_training(packed, recipe={"steps": 2})
+    train(spec, packed.root, tmp_path / "run", 0)
     before = (tmp_path / "run" / "weights.safetensors").stat().st_mtime_ns
     capsys.readouterr()
-    assert train(specification, packed.root, tmp_path / "run", 0) == 0
+    assert train(spec, packed.root, tmp_path / "run", 0) == 0
     assert "is up to date" in capsys.readouterr().err
     assert (tmp_path / "run" / "weights.safetensors").stat().st_mtime_ns == before
     train(tiny_training(packed, recipe={"steps": 3}), packed.root, tmp_path / "run", 0)
     assert len(lines(tmp_path / "run")) == 3
 
 
-def start(specification: TrainingSpec, packed: PackedSet, output: Path) -> ForkServerProcess:
-    words = ["job", "train", "--specification", specification.model_dump_json(), "--root", str(packed.root)]
+def start(spec: TrainingSpec, packed: PackedSet, output: Path) -> ForkServerProcess:
+    words = ["job", "train", "--spec", spec.model_dump_json(), "--root", str(packed.root)]
     words += ["--output", str(output), "--num-workers", "1"]
     return real_processes.start(real_processes.run_command, words, output.with_suffix(".log"))
 
@@ -148,24 +148,24 @@ STEPS = 28
 def undisturbed(packed, teacher, tmp_path_factory):
     """A training, and the folder in which it ran to its end at once."""
     recipe = {"save_every": 3, "log_every": 4, "ema_decay": 0.9, "precise_bn_batches": 3, "steps": STEPS}
-    specification, folder = student(packed, teacher, recipe=recipe), tmp_path_factory.mktemp("undisturbed")
-    assert train(specification, packed.root, folder, 0) == 0
-    return specification, folder
+    spec, folder = student(packed, teacher, recipe=recipe), tmp_path_factory.mktemp("undisturbed")
+    assert train(spec, packed.root, folder, 0) == 0
+    return spec, folder
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [0, *(pytest.param(n, marks=pytest.mark.soak) for n in range(1, 11))])
 def test_a_killed_run_ends_with_the_same_bytes(packed, undisturbed, tmp_path, number):
-    specification, whole = undisturbed
+    spec, whole = undisturbed
     killed = tmp_path / "killed"
-    process = start(specification, packed, killed)
+    process = start(spec, packed, killed)
     wait_for_checkpoint(killed, process)
     time.sleep(0.05 * number)
     process.kill()
     error = end_of(process, killed)
     assert process.exitcode == -signal.SIGKILL, error
     assert not (killed / "weights.safetensors").exists()
-    again = start(specification, packed, killed)
+    again = start(spec, packed, killed)
     error = end_of(again, killed)
     assert again.exitcode == 0, error
     step = int(error.split("resuming after step ")[1].split()[0])
@@ -175,10 +175,10 @@ def test_a_killed_run_ends_with_the_same_bytes(packed, undisturbed, tmp_path, nu
 
 @pytest.mark.slow
 def test_a_run_that_is_asked_to_stop_saves_and_ends_with_the_same_bytes(packed, undisturbed, tmp_path):
-    specification, whole = undisturbed
+    spec, whole = undisturbed
     stopped, step = tmp_path / "stopped", 0
     for asked in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
-        process = start(specification, packed, stopped)
+        process = start(spec, packed, stopped)
         wait_for_checkpoint(stopped, process, step)
         # The whole group, the loader's worker too: so does a terminal's Ctrl-C, and a cluster.
         os.killpg(process.pid, asked)
@@ -190,7 +190,7 @@ def test_a_run_that_is_asked_to_stop_saves_and_ends_with_the_same_bytes(packed, 
         # It saved the very step that it finished.
         assert earlier < step == last_step(stopped) < STEPS
         assert not (stopped / "weights.safetensors").exists()
-    process = start(specification, packed, stopped)
+    process = start(spec, packed, stopped)
     error = end_of(process, stopped)
     assert process.exitcode == 0, error
     assert f"resuming after step {step}\n" in error
@@ -261,8 +261,8 @@ def test_distillation_nears_the_teacher_and_leaves_it_as_it_is(packed, teacher, 
     recipe = {"steps": 60, "global_batch_size": 8, "dropout": 0.0, "schedule": {"lr": 0.01, "milestones": [40]}}
     # It sees flow as well, so that a few steps suffice.
     changes = {"modality": "flow", "model": teacher.model.model_dump(), "objective": objective}
-    specification = student(packed, teacher, recipe=recipe, **changes)
-    train(specification, packed.root, tmp_path / "d3d", 0)
+    spec = student(packed, teacher, recipe=recipe, **changes)
+    train(spec, packed.root, tmp_path / "d3d", 0)
     assert seen
     log = lines(tmp_path / "d3d")
     weighted = objective.get("distill_weight", 1.0) * log[0]["distillation"]
@@ -279,8 +279,8 @@ def test_fine_tuning_starts_from_the_sources_weights(packed, teacher, tmp_path):
     source = packed.layout.experiment("flow_tiny", "1", "0")
     changes: dict[str, object] = {"init_from": "flow_tiny/1-0", "experiment": "tuned", "stage": "finetune"}
     changes["model"] = teacher.model.model_dump()
-    specification = tiny_teacher(packed, **changes, recipe={"steps": 1, "schedule": {"lr": 1e-12}})
-    train(specification, packed.root, tmp_path / "tuned", 0)
+    spec = tiny_teacher(packed, **changes, recipe={"steps": 1, "schedule": {"lr": 1e-12}})
+    train(spec, packed.root, tmp_path / "tuned", 0)
     tuned, first = (
         load_weights(tmp_path / "tuned" / "weights.safetensors")[0],
         load_weights(source / "weights.safetensors")[0],
@@ -309,8 +309,8 @@ def test_logits_of_other_classes_teach_nobody(packed, teacher, tmp_path):
 def test_accumulated_passes_give_the_gradient_of_the_whole_batch(packed, tmp_path):
     whole = tiny_training(packed, recipe={"steps": 1, "dropout": 0.0, "global_batch_size": 8})
     parts = tiny_training(packed, recipe={"steps": 1, "dropout": 0.0, "global_batch_size": 8, "micro_batch_size": 2})
-    for name, specification in (("whole", whole), ("parts", parts)):
-        train(specification, packed.root, tmp_path / name, 0)
+    for name, spec in (("whole", whole), ("parts", parts)):
+        train(spec, packed.root, tmp_path / name, 0)
     # Batch normalization sees 8 clips in one and 2 in the other: close, and not equal.
     left, right = lines(tmp_path / "whole")[0], lines(tmp_path / "parts")[0]
     assert left["total"] == pytest.approx(right["total"], rel=0.2)
@@ -336,9 +336,9 @@ def test_a_non_finite_loss_names_the_videos(packed, tmp_path):
 
 def test_weights_that_are_not_finite_are_never_kept(packed, tmp_path):
     # The loss of the only step is still finite; what the rate makes of the weights is not.
-    specification = tiny_training(packed, recipe={"steps": 1, "schedule": {"lr": 1e39}})
+    spec = tiny_training(packed, recipe={"steps": 1, "schedule": {"lr": 1e39}})
     with pytest.raises(UserError, match=r"weights.*finite.*step 1\b"):
-        train(specification, packed.root, tmp_path / "run", 0)
+        train(spec, packed.root, tmp_path / "run", 0)
     assert not list((tmp_path / "run").rglob("*.pt"))
     assert not (tmp_path / "run" / "weights.safetensors").exists()
 
@@ -371,7 +371,7 @@ def test_a_compiled_network_learns_the_same(packed, tmp_path, monkeypatch):
 
 
 def test_skipped_steps_leave_no_trace(packed, tmp_path, monkeypatch):
-    specification = tiny_training(packed, recipe={"max_skipped_steps": 1, "steps": 4})
+    spec = tiny_training(packed, recipe={"max_skipped_steps": 1, "steps": 4})
     original = Trainer._forward
 
     def poisoned(self, batch):
@@ -380,7 +380,7 @@ def test_skipped_steps_leave_no_trace(packed, tmp_path, monkeypatch):
         return original(self, batch)
 
     monkeypatch.setattr(Trainer, "_forward", poisoned)
-    train(specification, packed.root, tmp_path / "run", 0)
+    train(spec, packed.root, tmp_path / "run", 0)
     assert ["total" in line for line in lines(tmp_path / "run")] == [True, True, False, True]
     tensors, _ = load_weights(tmp_path / "run" / "weights.safetensors")
     assert all(torch.isfinite(tensor).all() for tensor in tensors.values())
@@ -415,11 +415,11 @@ def test_a_training_on_a_few_videos_reads_no_other_one(packed, tmp_path, monkeyp
         return original(self, batch)
 
     monkeypatch.setattr(Trainer, "_forward", watched)
-    specification = tiny_training(packed, recipe={"steps": 5, "global_batch_size": 4})
-    assert train(specification, packed.root, tmp_path / "run", 0, overfit=3) == 0
+    spec = tiny_training(packed, recipe={"steps": 5, "global_batch_size": 4})
+    assert train(spec, packed.root, tmp_path / "run", 0, overfit=3) == 0
     assert seen == {0, 1, 2}
     # Another number is another training, not a finished one.
-    assert train(specification, packed.root, tmp_path / "run", 0, overfit=5) == 0
+    assert train(spec, packed.root, tmp_path / "run", 0, overfit=5) == 0
     assert seen == {0, 1, 2, 3, 4}
 
 
@@ -452,8 +452,8 @@ def test_no_flow_is_read_where_none_is_needed(packed, tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_the_command_reports_a_users_mistake_without_a_traceback(packed, tmp_path):
-    specification = tiny_training(packed, dataset="absent")
-    process = start(specification, packed, tmp_path / "run")
+    spec = tiny_training(packed, dataset="absent")
+    process = start(spec, packed, tmp_path / "run")
     error = end_of(process, tmp_path / "run")
     assert process.exitcode == 2
     assert error.startswith("error: ")
@@ -470,7 +470,7 @@ def test_deterministic_kernels_include_those_of_cublas(packed, tmp_path, monkeyp
     for deterministic in (False, True):
         hardware = {"device": "cpu", "num_threads": 1, "deterministic": deterministic}
         written = tiny_training(packed, recipe={"steps": 1}, hardware=hardware).model_dump_json()
-        assert main([*command, "--specification", written, "--output", str(tmp_path / str(deterministic))]) == 0
+        assert main([*command, "--spec", written, "--output", str(tmp_path / str(deterministic))]) == 0
         assert os.environ.get("CUBLAS_WORKSPACE_CONFIG") == (":4096:8" if deterministic else None)
 
 

@@ -36,7 +36,7 @@ from pipeline_lib.artifacts.layout import (
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.provenance import (
     Record,
-    check_beside,
+    check_companion,
     check_page,
     check_weights_file,
     code_label,
@@ -171,18 +171,18 @@ class Chain:
     def _built(self, name: str, paths: Sequence[Path]) -> Link:
         records = [self._record(path) for path in paths]
         first, record = paths[0], records[0]
-        carrier = self.layout.carrier(first)
+        provenance_file = self.layout.provenance_file(first)
         facts = _own_facts(first, record) + _counts(records)
         if "*" in name:
             name = f"{name} ({len(paths)} files)"
         else:
             digest = self._content(first)
             facts.insert(0, f"content {digest}" if "content" in record else f"sha256 {digest}")
-        if carrier is not None:
-            follows = [self._input({self._name(carrier): ""}, {})]
-            carrier_digest = self._record(carrier).get("digest")
-            other = "digest" in record and carrier_digest is not None and record["digest"] != carrier_digest
-            return Link(name, facts, f"not of this {carrier.name}" if other else "", follows, record)
+        if provenance_file is not None:
+            follows = [self._input({self._name(provenance_file): ""}, {})]
+            source_digest = self._record(provenance_file).get("digest")
+            other = "digest" in record and source_digest is not None and record["digest"] != source_digest
+            return Link(name, facts, f"not of this {provenance_file.name}" if other else "", follows, record)
         facts += _made(first, record)
         kinds = Counter((code_label(one), _versions(one)) for one in records)
         for (code, versions), count in list(kinds.items())[1:]:
@@ -307,8 +307,8 @@ class Verification:
 def root_of(folder: Path) -> Path:
     """Return the output root that is or contains ``folder``."""
     parts = folder.absolute().parts
-    inside = [position for position, name in enumerate(parts) if name in Layout.rooms() and position]
-    is_root = not inside or any((folder / room).is_dir() for room in Layout.rooms())
+    inside = [position for position, name in enumerate(parts) if name in Layout.top_folders() and position]
+    is_root = not inside or any((folder / room).is_dir() for room in Layout.top_folders())
     return folder if is_root else Path(*parts[: inside[-1]])
 
 
@@ -324,7 +324,7 @@ def _checker(root: Path, path: Path) -> Callable[[Path], object] | None:
         return check_predictions if room == "evaluations" else lambda place: Shard(place).verify()
     if name in (TRAINING_LOG, SPECIFICATION) and room in ("experiments", "trials"):
         weights = path.with_name(WEIGHTS)
-        return (lambda place: check_beside(weights, place, place.read_bytes())) if weights.is_file() else None
+        return (lambda place: check_companion(weights, place, place.read_bytes())) if weights.is_file() else None
     if path.suffix == ".json":
         return read_checked_json if room in ("media", "manifests", "evaluations", "downloads") else None
     return {".parquet": check_table, ".safetensors": check_weights_file, ".html": check_page}.get(path.suffix)
@@ -405,7 +405,7 @@ def verify(folder: Path, num_workers: int) -> Verification:
 def _is_artifact(root: Path, path: Path) -> bool:
     """Return whether a file is of a type that stages write, unlike, say, a downloaded checkpoint."""
     parts = path.absolute().relative_to(root.absolute()).parts
-    if parts[0] not in (*Layout.rooms(), "exports") or parts[:2] == ("imported", "downloads"):
+    if parts[0] not in (*Layout.top_folders(), "exports") or parts[:2] == ("imported", "downloads"):
         return False
     # The log in the folder of checkpoints is written again from the last of them.
     return not (path.parent.name == "checkpoints" and path.suffix != ".pt")
