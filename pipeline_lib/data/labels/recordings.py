@@ -202,7 +202,7 @@ def _open_recording(row: Row, file: str, others: Iterable[Recording]) -> Recordi
         probe = probe_safely(file)
     if not probe.usable or not probe.seconds:
         raise UserError(f"{row.path} cannot be used ({probe.problem or 'no duration'}).")
-    return Recording(row.path, file, row.group, row.subset, probe.late + probe.seconds)
+    return Recording(row.path, file, row.group, row.subset, probe.start_offset + probe.seconds)
 
 
 def _add_event(recording: Recording, row: Row) -> None:

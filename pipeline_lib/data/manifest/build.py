@@ -107,7 +107,7 @@ def _probe_all(
         try:
             identity = file_identity(Path(path))
         except OSError as error:
-            probes[path] = Probe(problem=unreadable(error), passing=True)
+            probes[path] = Probe(problem=unreadable(error), transient=True)
             continue
         cached_identity, probe = cache.entries.get(path, (None, Probe()))
         if cached_identity == identity:
@@ -123,7 +123,7 @@ def _probe_all(
             for path, probe in probe_each(list(waiting), num_workers, decode, dataset.probe_timeout_seconds):
                 probes[path] = probe
                 # What the machine may have caused is tried again by the next run.
-                if not probe.passing:
+                if not probe.transient:
                     cache.store(path, waiting[path], probe)
                 progress.advance()
     return probes, num_cached
@@ -284,7 +284,7 @@ def _shard_entry(video: ListedVideo, probe: Probe, dataset: DatasetConfig) -> di
     entry: dict[str, Any] = {"id": video.id, "path": video.path, "digest": probe.content_digest}
     entry |= {"num_frames": probe.num_frames, "fps": probe.fps or dataset.fps}
     entry |= {"height": probe.height, "width": probe.width}
-    entry |= {key: getattr(probe, key) for key in SOURCE_KEYS if getattr(probe, key)}
+    entry |= {key: value for key, value in probe.to_json().items() if key in SOURCE_KEYS and value}
     if images_per_second := dataset.fps or FORMATS[dataset.format].fps:
         entry["images_per_second"] = images_per_second
     if "train" not in video.subsets:
@@ -461,7 +461,11 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
             timing = {}
             for video in accepted:
                 probe = probes[video.path]
-                timing[video.id] = (max(probe.late, video.start or 0.0), probe.fps or dataset.fps, probe.num_frames)
+                timing[video.id] = (
+                    max(probe.start_offset, video.start or 0.0),
+                    probe.fps or dataset.fps,
+                    probe.num_frames,
+                )
             annotations, keyframe_counts = keyframe_tables(listing, timing)
         # A fusion has its own check for several labels.
         has_several = dataset.has_boxes or dataset.cross_validation is not None

@@ -143,7 +143,7 @@ def frames_digest(folder: Path) -> str:
     return hashlib.sha256(repr(listed).encode()).hexdigest()
 
 
-def content_digest(path: Path, size: int, whole: bool) -> str:
+def hash_file(path: Path, size: int, whole: bool) -> str:
     """Return the SHA-256 of the whole file, or of its size and first and last 64 KiB (prefix ``sampled-``)."""
     with open(path, "rb") as file:
         if whole:
@@ -157,7 +157,7 @@ def digest_as(recorded: str, path: Path) -> str:
     """Compute the current digest of a file or frame folder by the same method as ``recorded``."""
     if path.is_dir():
         return frames_digest(path)
-    return content_digest(path, path.stat().st_size, whole=not recorded.startswith(_SAMPLED))
+    return hash_file(path, path.stat().st_size, whole=not recorded.startswith(_SAMPLED))
 
 
 _NAME = re.compile(r"(?:(img|image|frame|flow_x|flow_y|x|y)_?)?(\d+)", re.IGNORECASE)

@@ -13,7 +13,7 @@ from typing import Any
 from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.config.data import Filter
 from pipeline_lib.data.datasets.annotation_files import composed, read_lines
-from pipeline_lib.data.manifest.content import content_digest
+from pipeline_lib.data.manifest.content import hash_file
 from pipeline_lib.data.manifest.schema import ListedVideo
 from pipeline_lib.utils.errors import UserError
 
@@ -92,7 +92,7 @@ def videos_fingerprint(roots: Sequence[str], folders: bool = False) -> str:
             status = os.stat(path)  # noqa: PTH116 (a Path would double the time of 500,000 files)
             identity = f"{status.st_size} {status.st_mtime_ns // 10**9} {status.st_mode}"
             if by_content and stat.S_ISREG(status.st_mode):
-                identity = content_digest(Path(path), status.st_size, whole)
+                identity = hash_file(Path(path), status.st_size, whole)
         except OSError:
             identity = "unreadable"
         hasher.update(os.fsencode(f"{path} {identity}\n"))

@@ -6,10 +6,10 @@ errors that the ffmpeg command ignores.
 
 import errno
 import io
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, Self, cast
 
 import av
 import av.logging
@@ -21,15 +21,15 @@ from av.video.reformatter import VideoReformatter
 from pipeline_lib.data.manifest.content import (
     HEAD_BYTES,
     JPEG_START,
-    content_digest,
     frames_digest,
+    hash_file,
     not_regular,
     read_frame_folder,
     read_through,
 )
 from pipeline_lib.data.manifest.corruption import asf_size, avi_repeats, ends_early, is_avi, is_mp4, mp4_boxes
 from pipeline_lib.data.manifest.signatures import SignatureBuilder
-from pipeline_lib.data.video.ffmpeg import FORMATS, PROTOCOLS, SQUARE_TOLERANCE
+from pipeline_lib.data.video.ffmpeg import FORMATS, PROTOCOLS, SQUARE_TOLERANCE, START_OFFSET_KEY
 from pipeline_lib.data.video.timing import THUMBNAIL_SIDE, distinct_frames, frame_change, measure_timing
 from pipeline_lib.utils.errors import NO_ANSWER
 
@@ -69,11 +69,11 @@ class Probe:
         problem: ``reason: detail``, or empty.
         usable: Whether any frame was decoded.
         stream: Index among the file's video streams, excluding cover art.
-        passing: Whether the problem may be transient (caused by the machine), so the file must be probed again.
+        transient: Whether the problem may be transient (caused by the machine), so the file must be probed again.
         num_flows: Number of flow fields in a frame directory.
         seconds: Duration of the decoded frames, or the duration in the header from the first frame on.
         sampled_digest: Digest of the size, head and tail, set if ``content_digest`` covers the whole file.
-        late: Offset in seconds of the first frame from the start of the file; 0 if below ``MIN_START_OFFSET``.
+        start_offset: Seconds from the start of the file to the first frame; 0 if below ``MIN_START_OFFSET``.
         min_fps: The lowest sustained rate if the frame rate or size is variable, else None.
         stated_fps: The rate in the header if it is more than 5% off, else None.
         pixel_aspect: Width of a pixel divided by its height.
@@ -93,11 +93,11 @@ class Probe:
     problem: str = ""
     usable: bool = False
     stream: int = 0
-    passing: bool = False
+    transient: bool = False
     num_flows: int | None = None
     seconds: float | None = None
     sampled_digest: str = ""
-    late: float = 0.0
+    start_offset: float = 0.0
     min_fps: float | None = None
     stated_fps: float | None = None
     pixel_aspect: float = 1.0
@@ -115,8 +115,16 @@ class Probe:
         return self.contrast is not None and self.contrast < FLAT_LEVELS
 
     def to_json(self) -> dict[str, Any]:
-        """Convert to a JSON-serializable dict."""
-        return asdict(self)
+        """Convert to a dict with the keys of a shard list entry."""
+        fields = dict(vars(self))
+        fields[START_OFFSET_KEY] = fields.pop("start_offset")
+        return fields
+
+    @classmethod
+    def from_json(cls, fields: Mapping[str, Any]) -> Self:
+        """Invert ``to_json``."""
+        arguments = dict(fields)
+        return cls(start_offset=arguments.pop(START_OFFSET_KEY), **arguments)
 
 
 class _FrameStats:
@@ -238,7 +246,7 @@ def _probe_frames(path: Path, decode: bool) -> Probe:
                 frame = _read_image(image)
             except (av.FFmpegError, StopIteration, IndexError, ValueError) as error:
                 problem = f"undecodable: {image.name}: {_first_line(error)}"
-                return Probe(problem=problem, passing=is_transient(error, image))
+                return Probe(problem=problem, transient=is_transient(error, image))
             size = size or (frame.height, frame.width)
             if (frame.height, frame.width) != size:
                 sizes = f"{image.name} is {frame.width}×{frame.height}, {folder.frames[0].name} is {size[1]}×{size[0]}"
@@ -265,7 +273,7 @@ def probe_file(path: Path, decode: bool) -> Probe:
     size = path.stat().st_size
     if size == 0:
         return Probe(problem="empty: the file has 0 bytes")
-    digest = content_digest(path, size, whole=decode)
+    digest = hash_file(path, size, whole=decode)
     return replace(_probe_video(path, size, decode), content_digest=digest)
 
 
@@ -276,7 +284,7 @@ def _probe_video(path: Path, size: int, decode: bool) -> Probe:
         # The file: prefix stops names like "a:b.mp4" or "-x.mp4" from being parsed as a protocol or an option.
         container = av.open(f"file:{path}", options=_READING, metadata_errors="replace")
     except (av.FFmpegError, OSError, ValueError, MemoryError) as error:
-        return Probe(problem=_why_unopened(path, size, head, error), passing=is_transient(error, path))
+        return Probe(problem=_why_unopened(path, size, head, error), transient=is_transient(error, path))
     with container:
         if _NO_VIDEO_FORMATS & set(container.format.name.split(",")):
             return Probe(problem=_why_unopened(path, size, head, ValueError(container.format.name)))
@@ -366,7 +374,7 @@ def _decode(container: "av.container.InputContainer", path: Path, size: int, hea
             problem = problem or f"damaged packet: {_first_line(error)} after {num_frames} frames"
     if first is None:
         detail = problem.partition(": ")[2] or "no frame could be decoded"
-        return Probe(problem=f"undecodable: {detail}", passing=transient)
+        return Probe(problem=f"undecodable: {detail}", transient=transient)
     tick = float(stream.time_base or 0)
     intervals = tick * (_frame_intervals(frame_ticks) if decode else _packet_intervals(packet_ticks, last_dts))
     if has_jumps:
@@ -387,9 +395,11 @@ def _decode(container: "av.container.InputContainer", path: Path, size: int, hea
         if not truncation and ends_early(path, size, container.format.name, frame_end):
             truncation = f"truncated: the file's end is missing, after {num_frames} frames"
         problem = truncation or problem or timing.problem
-    late = 0.0 if is_avi(head) or first.time is None else first.time - (container.start_time or 0) / av.time_base
-    late = round(late, 3) if late >= MIN_START_OFFSET else 0.0
-    seconds = container.duration / av.time_base - late if container.duration else None
+    start_offset = 0.0
+    if not is_avi(head) and first.time is not None:
+        start_offset = first.time - (container.start_time or 0) / av.time_base
+    start_offset = round(start_offset, 3) if start_offset >= MIN_START_OFFSET else 0.0
+    seconds = container.duration / av.time_base - start_offset if container.duration else None
     if decode and rate:
         seconds = round(float(intervals.sum()) + (num_frames - len(intervals)) / rate, 6)
     aspect = float(stream.sample_aspect_ratio or 1)
@@ -406,10 +416,10 @@ def _decode(container: "av.container.InputContainer", path: Path, size: int, hea
         problem=problem,
         usable=True,
         stream=stream_index,
-        passing=transient,
+        transient=transient,
         seconds=seconds,
-        sampled_digest=content_digest(path, size, whole=False) if decode else "",
-        late=late,
+        sampled_digest=hash_file(path, size, whole=False) if decode else "",
+        start_offset=start_offset,
         # ffmpeg counts frames anew after a change of size, so only the timestamps can select them.
         min_fps=(timing.min_fps or (rate if len(sizes) > 1 else None)) if decode else None,
         stated_fps=stated if stated and rate and not timing.min_fps and abs(stated / rate - 1) > 0.05 else None,

@@ -37,7 +37,7 @@ class ProbeCache:
     def __init__(self, path: Path, origin: str) -> None:
         self._path, self._origin = path, digest([origin, list(Probe().to_json())])
         self.entries = {
-            entry["path"]: (tuple(entry["identity"]), Probe(**entry["probe"]))
+            entry["path"]: (tuple(entry["identity"]), Probe.from_json(entry["probe"]))
             for entry in read_checked_lines(path)
             if entry["origin"] == self._origin
         }
@@ -90,7 +90,7 @@ class _Worker:
             if not self.pipe.poll(seconds):
                 seconds = max(seconds, min(_TIMEOUT_PER_VIDEO_SECOND * self._header_seconds(path), self.longest))
                 if not self.pipe.poll(seconds - self.seconds):
-                    return Probe(problem=f"{TIMED_OUT}: no answer within {seconds:g} s", passing=True), False
+                    return Probe(problem=f"{TIMED_OUT}: no answer within {seconds:g} s", transient=True), False
             return self.pipe.recv(), True
         except (EOFError, OSError):
             with _LOCK:
@@ -196,9 +196,9 @@ def _crashed(status: int) -> Probe:
     """Return the probe for a worker that died. It is marked transient because the cause may be the OOM killer."""
     if status == -signal.SIGALRM:
         # The worker's own alarm, which also fires if all processes were suspended for an hour.
-        return Probe(problem=f"{TIMED_OUT}: no answer within an hour", passing=True)
+        return Probe(problem=f"{TIMED_OUT}: no answer within an hour", transient=True)
     cause = f"signal {-status}" if status < 0 else f"exit status {status}"
-    return Probe(problem=f"undecodable: the decoder crashed ({cause})", passing=True)
+    return Probe(problem=f"undecodable: the decoder crashed ({cause})", transient=True)
 
 
 def limit_resources(memory_bytes: int) -> None:
@@ -212,12 +212,12 @@ def _guarded_probe(probe: ProbeFunction, path: str, decode: bool) -> Probe:
     try:
         return probe(Path(path), decode)
     except FileNotFoundError:
-        return Probe(problem="missing: it vanished while it was probed", passing=True)
+        return Probe(problem="missing: it vanished while it was probed", transient=True)
     except OSError as error:
-        return Probe(problem=unreadable(error), passing=True)
+        return Probe(problem=unreadable(error), transient=True)
     except (MemoryError, ValueError, ArithmeticError) as error:
         # Omit the message: libavformat includes the path, which differs between machines.
-        return Probe(problem=f"undecodable: {type(error).__name__}", passing=isinstance(error, MemoryError))
+        return Probe(problem=f"undecodable: {type(error).__name__}", transient=isinstance(error, MemoryError))
 
 
 def _answer_requests(pipe: Connection, decode: bool, seconds: float, probe: ProbeFunction) -> None:

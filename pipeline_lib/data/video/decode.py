@@ -25,6 +25,7 @@ from pipeline_lib.data.video.ffmpeg import (
     PROTOCOLS,
     SOURCE_KEYS,
     SQUARE_TOLERANCE,
+    START_OFFSET_KEY,
     ffmpeg_executable,
     limit_memory,
 )
@@ -89,7 +90,7 @@ class DecodingOptions:
         normalize_contrast: Whether to stretch the levels to the full range.
         show_errors: Whether ffmpeg prints its errors to standard error.
         source_fps: Frame rate of the video or image folder, or None if unknown.
-        stream, late, min_fps, interlaced, hdr_transfer, hdr_primaries, unused_bits: As in ``Probe``.
+        stream, start_offset, min_fps, interlaced, hdr_transfer, hdr_primaries, unused_bits: As in ``Probe``.
     """
 
     short_side: int
@@ -106,7 +107,7 @@ class DecodingOptions:
     show_errors: bool = False
     source_fps: float | None = None
     stream: int = 0
-    late: float = 0.0
+    start_offset: float = 0.0
     min_fps: float | None = None
     interlaced: bool = False
     hdr_transfer: int = 0
@@ -117,6 +118,7 @@ class DecodingOptions:
     def of(cls, video: Mapping[str, Any], frame_format: FrameFormat, **options: Any) -> Self:
         """Create the options for a shard list entry, or for a probe as a dict."""
         options |= {key: video[key] for key in (*SOURCE_KEYS, "start", "end", "max_frames") if key in video}
+        options["start_offset"] = options.pop(START_OFFSET_KEY, 0.0)
         options |= frame_format.model_dump(include={"short_side", "square", "fps", "normalize_contrast"})
         return cls(source_fps=video.get("images_per_second") or video.get("fps"), **options)
 
@@ -230,7 +232,7 @@ def _segment(path: Path, options: DecodingOptions) -> "ffmpeg.nodes.FilterableSt
     """
     assert options.end is not None
     # Audio often starts a few frames before the video. That must not shift the annotations.
-    origin = (_first_time(path, options) or 0.0) - options.late
+    origin = (_first_time(path, options) or 0.0) - options.start_offset
     margin = min(ROUNDING_SECONDS, 0.25 / (options.source_fps or 1))
     start, end = (origin + seconds - margin for seconds in (options.start or 0.0, options.end))
     lead = 0.0
@@ -244,7 +246,7 @@ def _segment(path: Path, options: DecodingOptions) -> "ffmpeg.nodes.FilterableSt
         seek = {}
     stream = _input(path, options, **seek).filter("settb", "AVTB")
     return stream.filter("trim", start=f"{start:.6f}", end=f"{end:.6f}").filter(
-        "setpts", f"PTS-({max(start, origin + options.late):.6f})/TB"
+        "setpts", f"PTS-({max(start, origin + options.start_offset):.6f})/TB"
     )
 
 

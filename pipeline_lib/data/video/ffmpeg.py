@@ -29,7 +29,9 @@ FORMATS = f"{_VIDEO},{_SOUND}"
 """Names of libavformat's demuxers that may open a file, with commas between; others are an error of opening."""
 SQUARE_TOLERANCE = 0.01
 """Pixels whose aspect ratio is this close to 1 count as square. Scaling to an even size leaves such ratios."""
-SOURCE_KEYS = ("stream", "late", "min_fps", "interlaced", "hdr_transfer", "hdr_primaries", "unused_bits")
+START_OFFSET_KEY = "late"
+"""The name under which ``start_offset`` is stored. It is part of the digests of existing shards."""
+SOURCE_KEYS = ("stream", START_OFFSET_KEY, "min_fps", "interlaced", "hdr_transfer", "hdr_primaries", "unused_bits")
 """What the decoder needs to know from a probe. Shard lists hold those that are not zero."""
 DECODER_BYTES = 6 << 30
 """A decoder's memory limit. A malicious file can declare gigabyte frames, and even 8K video needs far less."""

@@ -197,7 +197,7 @@ def detect_actions(
     if head.proposes_boxes:
         proposals = [Detections(frame, np.array([[0.0, 0.0, 1.0, 1.0]]), np.ones(1)) for frame in keyframes]
     elif Path(boxes).suffix == ".csv":
-        proposals = read_boxes(Path(boxes), path, video.fps, probe.fps or video.fps, probe.late)
+        proposals = read_boxes(Path(boxes), path, video.fps, probe.fps or video.fps, probe.start_offset)
         proposals = [proposal for proposal in proposals if 0 <= proposal.frame < video.num_frames]
     else:
         detector = load_detector(_person_detector(boxes), trained.device.type)
@@ -211,7 +211,7 @@ def detect_actions(
         writer.writerow(COLUMNS)
         for frame, *columns in detections:
             for box, score, probabilities in zip(*columns, strict=True):
-                row = [f"{frame / video.fps + probe.late:.3f}", *(f"{value:.4f}" for value in (*box, score))]
+                row = [f"{frame / video.fps + probe.start_offset:.3f}", *(f"{value:.4f}" for value in (*box, score))]
                 ranked = enumerate(top_classes(trained.classes, probabilities, k), 1)
                 writer.writerows([*row, rank, name, f"{probability:.4f}"] for rank, (name, probability) in ranked)
     return detections

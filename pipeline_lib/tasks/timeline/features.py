@@ -18,7 +18,7 @@ from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS
 from pipeline_lib.config.registry import streams
 from pipeline_lib.data.loading.dataset import ClipReader
-from pipeline_lib.data.manifest.content import content_digest, file_identity
+from pipeline_lib.data.manifest.content import file_identity, hash_file
 from pipeline_lib.evaluation.features import pooled_features
 from pipeline_lib.fit.config import find_model
 from pipeline_lib.fit.model import FusedPredictor, whole_frames
@@ -67,7 +67,7 @@ def load_parts(
 
 
 def _sampled_digest(video: Path) -> str:
-    return content_digest(video, video.stat().st_size, whole=False)
+    return hash_file(video, video.stat().st_size, whole=False)
 
 
 class Extractor:

@@ -110,14 +110,14 @@ def open_file(path: Path, formats: Callable[[float], Sequence[FrameFormat]], num
 
     def frames(first: int) -> Generator[bytes, None, None]:
         # A segment begins this much before its `start`.
-        start = probe.late + first / fps + min(ROUNDING_SECONDS, 0.25 / (options.source_fps or 1))
+        start = probe.start_offset + first / fps + min(ROUNDING_SECONDS, 0.25 / (options.source_fps or 1))
         try:
             with decode_video(file, replace(options, start=start, end=1e9) if first else options) as raw:
                 yield from (simplejpeg.encode_jpeg_yuv_planes(*planes, frame_format.jpeg_quality) for planes in raw)
         except DecodingError as error:
             raise UserError(f"{path}: {error}.") from None
 
-    return Source(str(path), frames, frame_format, fps, probe.seconds or 0.0, native_fps, probe.late)
+    return Source(str(path), frames, frame_format, fps, probe.seconds or 0.0, native_fps, probe.start_offset)
 
 
 def _converted(video: JpegVideo, source: FrameFormat, target: FrameFormat) -> JpegVideo:

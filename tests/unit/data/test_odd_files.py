@@ -204,7 +204,7 @@ def test_what_the_machine_caused_is_probed_again(tmp_path: Path, monkeypatch: py
     for problem in problems:
 
         def away(paths: Any, *_: Any, problem: str = problem) -> Any:
-            return iter([(path, Probe(problem=problem, passing=True)) for path in paths])
+            return iter([(path, Probe(problem=problem, transient=True)) for path in paths])
 
         monkeypatch.setattr(build, "probe_each", away)
         (output / "summary.json").unlink(missing_ok=True)
@@ -232,17 +232,17 @@ def test_a_video_whose_disk_was_away_is_looked_for_again(tmp_path: Path) -> None
 def test_a_worker_that_ends_and_a_file_without_rights_are_passing(tmp_path: Path) -> None:
     names = ["crash1", "exit1"]
     for _, probe in probe_each(names, 1, True, 5.0, hostile_probe):
-        assert probe.passing and probe.problem.startswith("undecodable: ")
+        assert probe.transient and probe.problem.startswith("undecodable: ")
     (_, probe), *_ = probe_each([str(tmp_path / "gone.mp4")], 1, True, 5.0)
-    assert probe.passing and probe.problem.startswith("missing")
+    assert probe.transient and probe.problem.startswith("missing")
     for text in (b"", b"text" * 9, bytes(range(256)) * 9):
         (tmp_path / "a.mp4").write_bytes(text)
         (_, probe), *_ = probe_each([str(tmp_path / "a.mp4")], 1, True, 5.0)
-        assert probe.problem and not probe.passing
+        assert probe.problem and not probe.transient
     if os.geteuid() != 0:
         (tmp_path / "a.mp4").chmod(stat.S_IWUSR)
         (_, probe), *_ = probe_each([str(tmp_path / "a.mp4")], 1, True, 5.0)
-        assert probe.passing and probe.problem == "unreadable: Permission denied"
+        assert probe.transient and probe.problem == "unreadable: Permission denied"
 
 
 @pytest.mark.slow

@@ -139,7 +139,7 @@ def test_cache_keeps_what_was_stored_before_an_interruption(tmp_path: Path) -> N
     script = (
         "import json, os, sys; from pathlib import Path; from pipeline_lib.data.manifest import probe, probe_pool\n"
         "cache = probe_pool.ProbeCache(Path(sys.argv[1]), 'code')\n"
-        "cache.store('a.mp4', (10, 20), probe.Probe(**json.loads(sys.argv[2]))); os._exit(9)\n"
+        "cache.store('a.mp4', (10, 20), probe.Probe.from_json(json.loads(sys.argv[2]))); os._exit(9)\n"
     )
     subprocess.run([sys.executable, "-c", script, str(path), json.dumps(probe.to_json())])
     assert ProbeCache(path, "code").entries == {"a.mp4": ((10, 20), probe)}
