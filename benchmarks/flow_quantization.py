@@ -12,7 +12,7 @@ from common import emit, say
 from tvl1 import MEDIA
 
 from pipeline_lib.config.data import Motion
-from pipeline_lib.inference.video import read_video
+from pipeline_lib.motion.in_memory import read_video
 from pipeline_lib.motion.quantize import decode_image, encode_image, stack_channels
 from pipeline_lib.motion.tvl1.method import create
 from pipeline_lib.motion.visualize import compute, endpoint_error

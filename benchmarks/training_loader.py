@@ -26,9 +26,10 @@ from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.columns import Labels, Texts
 from pipeline_lib.data.loading.dataset import Batch, ClipReader, TrainingClips, clip_loader
 from pipeline_lib.data.loading.index import ClipIndex
+from pipeline_lib.data.video.in_memory import decode_file
 from pipeline_lib.data.video.shards import Shard, ShardPart
-from pipeline_lib.inference.video import JpegFlow, decode_file
 from pipeline_lib.motion.base import create_method
+from pipeline_lib.motion.in_memory import JpegFlow
 
 MEDIA = Path(os.environ.get("PIPELINE_MEDIA", Path(__file__).resolve().parents[2] / "shared" / "media"))
 SAMPLING = SamplingConfig(num_frames=64, resize=(256, 256), crop=224)

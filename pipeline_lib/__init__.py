@@ -9,8 +9,8 @@ if TYPE_CHECKING:
     from pipeline_lib.data.loading.clip_dataset import ClipDataset
     from pipeline_lib.inference.load import create_model, load_model
     from pipeline_lib.inference.predictor import Prediction, Predictor
-    from pipeline_lib.inference.video import compute_flow
     from pipeline_lib.models.registry import list_models
+    from pipeline_lib.motion.in_memory import compute_flow
     from pipeline_lib.plugins import Video, register_dataset, register_distance, register_model, register_objective
     from pipeline_lib.tasks.timeline.model import predict_timeline
 
@@ -36,7 +36,7 @@ _MODULES = {
     "ClipDataset": "data.loading.clip_dataset",
     "Prediction": "inference.predictor",
     "Predictor": "inference.predictor",
-    "compute_flow": "inference.video",
+    "compute_flow": "motion.in_memory",
     "create_model": "inference.load",
     "list_models": "models.registry",
     "load_model": "inference.load",

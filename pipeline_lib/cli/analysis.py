@@ -129,7 +129,7 @@ class FlowOptions:
 
     def read(self, video: Path) -> tuple[Any, float]:
         """Return a video's frames and their rate."""
-        from pipeline_lib.inference.video import read_video
+        from pipeline_lib.motion.in_memory import read_video
 
         return read_video(video, self.short_side, self.max_frames, self.normalize_contrast)
 

@@ -20,7 +20,7 @@ from pipeline_lib.data.manifest.matching import FileIndex, match
 from pipeline_lib.data.manifest.probe_pool import TIMED_OUT, probe_each
 from pipeline_lib.data.manifest.schema import ListedVideo
 from pipeline_lib.data.video.extract_frames import motion_map, motion_square
-from pipeline_lib.inference.video import decode_file
+from pipeline_lib.data.video.in_memory import decode_file
 from pipeline_lib.models.pretrained import hub
 from pipeline_lib.orchestration.plan import shards_for
 from pipeline_lib.utils.cpu import cores

@@ -32,6 +32,7 @@ from pipeline_lib.data.loading.batches import input_clip, to_model_input
 from pipeline_lib.data.loading.dataset import ClipReader
 from pipeline_lib.data.loading.index import ClipIndex, build_index
 from pipeline_lib.data.loading.sampling import DEFAULT_FPS
+from pipeline_lib.data.video.in_memory import JpegVideo
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.evaluation.evaluate import TrainedNetwork, load_trained
 from pipeline_lib.fit.config import FusionSpec
@@ -47,9 +48,9 @@ from pipeline_lib.fit.stacking import (
     metrics,
     per_class,
 )
-from pipeline_lib.inference.video import JpegFlow, JpegVideo, memory_index
 from pipeline_lib.models.io import save_weights
 from pipeline_lib.motion.base import create_method
+from pipeline_lib.motion.in_memory import JpegFlow, memory_index
 from pipeline_lib.report.parts import MAX_MISTAKES, Clip, Mistake
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError

@@ -33,21 +33,15 @@ from pipeline_lib.data.loading.batches import normalize_rgb
 from pipeline_lib.data.loading.dataset import Batch, ClipReader
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import DEFAULT_FPS, ClipRequest, video_requests
+from pipeline_lib.data.video.in_memory import JpegVideo, decode_file, encode_frames, probe_video
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.fit.config import embedding_parameters
 from pipeline_lib.inference.predictor import Prediction
-from pipeline_lib.inference.video import (
-    JpegVideo,
-    Video,
-    check_fps,
-    decode_file,
-    encode_frames,
-    memory_index,
-    probe_video,
-)
+from pipeline_lib.inference.video import Video, check_fps
 from pipeline_lib.models.build import build_network, load_state, to_device
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.models.pretrained.hub import local_files
+from pipeline_lib.motion.in_memory import memory_index
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
 

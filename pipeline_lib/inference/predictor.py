@@ -18,24 +18,12 @@ from pipeline_lib.data.loading.batches import input_clip
 from pipeline_lib.data.loading.eval_clips import ProtocolClips
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import DEFAULT_FPS, StoredVideo, clip_span, stored_stride
+from pipeline_lib.data.video.in_memory import Frames, JpegVideo, decode_file, encode_frames, probe_video, stored_fps
 from pipeline_lib.evaluation.evaluate import TrainedNetwork
 from pipeline_lib.inference.gradcam.compute import GradCam, Over, grad_cam
-from pipeline_lib.inference.video import (
-    Frames,
-    JpegFlow,
-    JpegVideo,
-    StreamFrame,
-    Video,
-    check_fps,
-    decode_file,
-    encode_frames,
-    encode_stream,
-    memory_index,
-    probe_video,
-    sliding_windows,
-    stored_fps,
-)
+from pipeline_lib.inference.video import StreamFrame, Video, check_fps, encode_stream, sliding_windows
 from pipeline_lib.motion.base import MotionMethod, create_method
+from pipeline_lib.motion.in_memory import JpegFlow, memory_index
 from pipeline_lib.tasks.base import Forward, video_outputs
 from pipeline_lib.tasks.classification.metrics import softmax
 from pipeline_lib.tasks.classification.task import TASK

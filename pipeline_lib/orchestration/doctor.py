@@ -20,10 +20,11 @@ from pipeline_lib.data.loading.batches import to_model_input
 from pipeline_lib.data.loading.dataset import ClipReader, TrainingClips
 from pipeline_lib.data.synthetic.objects import pattern
 from pipeline_lib.data.video.ffmpeg import ffmpeg_version
-from pipeline_lib.inference.video import JpegFlow, encode_frames, memory_index
+from pipeline_lib.data.video.in_memory import encode_frames
 from pipeline_lib.models.build import autocast, build_network, to_device
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.extract import motion_images
+from pipeline_lib.motion.in_memory import JpegFlow, memory_index
 from pipeline_lib.objectives.base import Outputs, TrainModule
 from pipeline_lib.objectives.distillation import DistillationObjective
 from pipeline_lib.orchestration.plan import Plan

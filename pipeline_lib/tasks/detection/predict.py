@@ -19,9 +19,9 @@ from pipeline_lib.data.datasets.annotation_files import number, sniff_rows
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.keyframes import Keyframes, frame_of
 from pipeline_lib.data.manifest.matching import split_suffix
+from pipeline_lib.data.video.in_memory import JpegVideo
 from pipeline_lib.evaluation.evaluate import TrainedNetwork
 from pipeline_lib.inference.predictor import Predictor, top_classes
-from pipeline_lib.inference.video import JpegVideo
 from pipeline_lib.motion.visualize import write_video
 from pipeline_lib.tasks.base import video_outputs
 from pipeline_lib.tasks.detection.proposals import load_detector
@@ -167,7 +167,7 @@ def _render(video: JpegVideo, detections: Sequence[Detections], classes: Sequenc
     empty = Detections(0, np.zeros((0, 4)), np.zeros(0))
     for frame in range(video.num_frames):
         nearest = detections[int(np.abs(keyframes - frame).argmin())]
-        yield draw_boxes(video.rgb(frame), nearest if abs(nearest.frame - frame) <= max_distance else empty, classes, k)
+        yield draw_boxes(video[frame], nearest if abs(nearest.frame - frame) <= max_distance else empty, classes, k)
 
 
 def detect_actions(
@@ -201,7 +201,7 @@ def detect_actions(
         proposals = [proposal for proposal in proposals if 0 <= proposal.frame < video.num_frames]
     else:
         detector = load_detector(_person_detector(boxes), trained.device.type)
-        proposals = [Detections(frame, *detector.boxes([video.rgb(frame)])[0]) for frame in keyframes]
+        proposals = [Detections(frame, *detector.boxes([video[frame]])[0]) for frame in keyframes]
     if not any(len(proposal.boxes) for proposal in proposals):
         raise UserError(f"{path}: there are no boxes to classify.")
     detections = classify_boxes(trained, predictor.index(video), proposals)

@@ -34,7 +34,8 @@ from pipeline_lib.data.video.decode import (
     decode_video,
     with_packet_timing,
 )
-from pipeline_lib.inference.video import FrameEncoder, JpegVideo, memory_index, probe_video
+from pipeline_lib.data.video.in_memory import FrameEncoder, JpegVideo, probe_video
+from pipeline_lib.motion.in_memory import memory_index
 from pipeline_lib.tasks.base import Forward
 from pipeline_lib.utils.errors import UserError
 
@@ -125,7 +126,7 @@ def _converted(video: JpegVideo, source: FrameFormat, target: FrameFormat) -> Jp
     fps, jpeg = min(video.fps, target.fps or video.fps), video.jpeg
     if (source.short_side, source.square) != (target.short_side, target.square):
         encode = FrameEncoder(video.height, video.width, target.model_copy(update={"normalize_contrast": False}))
-        jpeg = cache(lambda position: encode(video.rgb(position)))
+        jpeg = cache(lambda position: encode(video[position]))
     height, width, _, _ = simplejpeg.decode_jpeg_header(jpeg(0))
     ratio, last = video.fps / fps, video.num_frames - 1
     return JpegVideo(lambda k: jpeg(min(round(k * ratio), last)), int(last / ratio) + 1, height, width, fps, target.fps)
@@ -205,7 +206,7 @@ def _scan(source: Source, tracks: Sequence[Track], journals: Sequence[Journal]) 
             if not jpegs:
                 raise UserError(f"{source.name}: no frame decodes after {offset / fps:.0f} s.")
             video = JpegVideo.from_jpegs(list(jpegs), fps, source.frame_format.fps)
-            contrast = max(contrast, *(int(np.ptp(video.rgb(len(jpegs) * k // 4))) for k in range(4)))
+            contrast = max(contrast, *(int(np.ptp(video[len(jpegs) * k // 4])) for k in range(4)))
             for number, (track, journal) in enumerate(zip(tracks, journals, strict=True)):
                 # A block has the windows whose step begins in it.
                 last = math.ceil(min(end, seconds) / track.step - 1e-6)

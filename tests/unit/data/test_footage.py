@@ -30,20 +30,14 @@ from pipeline_lib.data.manifest.data_checks import read_findings
 from pipeline_lib.data.manifest.probe import probe_file
 from pipeline_lib.data.video.extract_frames import extract_frames, extract_video
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.data.video.in_memory import JpegVideo, decode_file, encode_frames
 from pipeline_lib.data.video.shards import Shard, unstack_channels
 from pipeline_lib.data.video.timing import distinct_frames
 from pipeline_lib.evaluation.evaluate import load_trained
-from pipeline_lib.inference.video import (
-    JpegFlow,
-    JpegVideo,
-    decode_file,
-    encode_frames,
-    memory_index,
-    read_stdin,
-    read_video,
-)
+from pipeline_lib.inference.video import read_stdin
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.extract import decode_frame, extract_motion
+from pipeline_lib.motion.in_memory import JpegFlow, memory_index, read_video
 from pipeline_lib.utils.errors import UserError
 
 H264 = "-c:v libx264 -preset ultrafast -crf 12 -pix_fmt yuv420p"
@@ -275,7 +269,7 @@ def test_hdr_has_the_colors_of_the_same_scene_in_sdr(tmp_path: Path, transfer: s
     frames = np.tile(np.repeat(levels * 65535, 32, 0), (2, 32, 1, 1)).astype("<u2")
     tags = f"setparams=colorspace=bt2020nc:color_primaries=bt2020:color_trc={transfer}"
     options = f"-vf scale=out_color_matrix=bt2020:out_range=tv,format=yuv420p10le,{tags} -c:v libx264 -qp 0"
-    shown = stored(write(tmp_path / "a.mov", frames, 25, options, "rgb48le"), decode=False).rgb(0)[16, 16::32]
+    shown = stored(write(tmp_path / "a.mov", frames, 25, options, "rgb48le"), decode=False)[0][16, 16::32]
     np.testing.assert_allclose(shown[:4], colors[:4], atol=8)
     assert 240 <= shown[4].min() <= shown[4].max() < shown[5].min()
 

@@ -19,8 +19,8 @@ from pipeline_lib.config.data import Motion
 from pipeline_lib.config.objectives import Distillation, MotionDistillation
 from pipeline_lib.inference.gradcam.compute import class_activation, spatial_layers
 from pipeline_lib.inference.gradcam.plots import overlay, write_gradcam
-from pipeline_lib.inference.video import read_video
 from pipeline_lib.models.base import HookedNetwork, StagedNetwork, VideoNetwork
+from pipeline_lib.motion.in_memory import read_video
 from pipeline_lib.utils.errors import UserError
 
 

@@ -12,10 +12,11 @@ from pipeline_lib.__main__ import main
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.data.labels.scan import scan_dataset
 from pipeline_lib.data.video.extract_frames import crop_to_motion
+from pipeline_lib.data.video.in_memory import decode_file, encode_frames
 from pipeline_lib.fit.autoconfig import config_text, has_small_subject, is_centered, measure, motion_maps
 from pipeline_lib.fit.model import Branch, whole_frames
-from pipeline_lib.inference.video import JpegFlow, decode_file, encode_frames, memory_index
 from pipeline_lib.motion.base import create_method
+from pipeline_lib.motion.in_memory import JpegFlow, memory_index
 from pipeline_lib.motion.quantize import decode_image
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.utils.errors import UserError

@@ -1,0 +1,186 @@
+"""Hold one video in memory exactly as the frames stage would store it.
+
+Frames go through the same scaling and JPEG compression as the training data, so a prediction has the same scores as
+the evaluation stage. The frames of an array are encoded only when they are read.
+"""
+
+import logging
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from fractions import Fraction
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+import av
+import numpy as np
+import simplejpeg
+
+from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.config.job_specs import FramesSpec
+from pipeline_lib.data.manifest.content import is_utf8, printable
+from pipeline_lib.data.manifest.probe import Probe
+from pipeline_lib.data.manifest.probe_pool import probe_safely
+from pipeline_lib.data.video.decode import (
+    NEAREST,
+    DecodingError,
+    DecodingOptions,
+    expand_range,
+    image_filters,
+    yuv_planes,
+)
+from pipeline_lib.data.video.extract_frames import crop_to_motion, extract_video
+from pipeline_lib.utils.errors import UserError
+
+if TYPE_CHECKING:
+    import torch
+
+logger = logging.getLogger(__name__)
+
+Frames: TypeAlias = "np.ndarray | torch.Tensor"
+
+
+@dataclass(frozen=True)
+class JpegVideo(Sequence[np.ndarray]):
+    """JPEG frames, which ``ClipReader`` reads like a shard. It is also a sequence of uint8 (H, W, 3) RGB frames.
+
+    Attributes:
+        jpeg: Maps a frame index to its JPEG.
+        num_frames: Number of frames.
+        height: Height of the frames in pixels.
+        width: Width of the frames in pixels.
+        fps: Their rate.
+        format_fps: The rate of their frame format, if it has one.
+        source: Describes the file that they are from.
+    """
+
+    jpeg: Callable[[int], bytes]
+    num_frames: int
+    height: int
+    width: int
+    fps: float
+    format_fps: float | None = None
+    source: Probe | None = None
+
+    @classmethod
+    def from_jpegs(
+        cls, jpegs: Sequence[bytes], fps: float, format_fps: float | None = None, source: Probe | None = None
+    ) -> "JpegVideo":
+        """Wrap frames that are already encoded."""
+        height, width, _, _ = simplejpeg.decode_jpeg_header(jpegs[0])
+        return cls(jpegs.__getitem__, len(jpegs), height, width, fps, format_fps, source)
+
+    def __len__(self) -> int:
+        return self.num_frames
+
+    def __getitem__(self, position: int) -> np.ndarray:  # type: ignore[override]
+        jpeg = self.jpeg(range(self.num_frames)[position])
+        rgb: np.ndarray = simplejpeg.decode_jpeg(jpeg, colorspace="RGB", fastdct=False, fastupsample=False)
+        return rgb
+
+    def read_frames(self, positions: Sequence[int]) -> list[memoryview]:
+        """Return the JPEGs at the given frame indices."""
+        return [memoryview(self.jpeg(position)) for position in positions]
+
+
+def to_uint8(frames: Any, ndim: int = 4) -> np.ndarray:
+    """Convert a uint8 RGB video (``ndim=4``) or frame (``ndim=3``), array or tensor, to a channels-last array."""
+    if not hasattr(frames, "dtype"):
+        raise UserError(f"expected a NumPy array or a tensor, got {type(frames).__name__}.")
+    shape = tuple(frames.shape)
+    # Comparing names keeps torch out of the jobs that only decode.
+    is_uint8 = str(frames.dtype) in ("uint8", "torch.uint8")
+    if not is_uint8 or len(shape) != ndim or 0 in shape or 3 not in (shape[-1], shape[-3]):
+        time = "T, " if ndim == 4 else ""
+        raise UserError(f"expected uint8 RGB of shape ({time}H, W, 3) or ({time}3, H, W), got {frames.dtype} {shape}.")
+    array: np.ndarray = frames if isinstance(frames, np.ndarray) else frames.cpu().numpy()
+    return array if shape[-1] == 3 else np.moveaxis(array, -3, -1)
+
+
+class FrameEncoder:
+    """Scales and JPEG-encodes RGB frames of one size with the ffmpeg filters that the frames stage uses."""
+
+    def __init__(self, height: int, width: int, frame_format: FrameFormat) -> None:
+        graph = av.filter.Graph()
+        graph.threads = 1
+        nodes = [graph.add_buffer(width=width, height=height, format="rgb24", time_base=Fraction(1))]  # type: ignore[arg-type]
+        for name, options in image_filters(DecodingOptions.of({}, frame_format)):
+            nodes.append(graph.add(name, **options))
+        graph.link_nodes(*nodes, graph.add("buffersink")).configure()
+        self._graph = graph
+        self._quality = frame_format.jpeg_quality
+
+    def __call__(self, frame: np.ndarray) -> bytes:
+        """Encode one uint8 (H, W, 3) frame."""
+        self._graph.vpush(av.VideoFrame.from_numpy_buffer(np.ascontiguousarray(frame), format="rgb24"))
+        scaled = self._graph.vpull()
+        limited_range = []
+        for plane in scaled.planes:
+            padded = np.frombuffer(plane, np.uint8).reshape(-1, plane.line_size)  # type: ignore[call-overload]
+            limited_range.append(padded[: plane.height, : plane.width])
+        buffer = np.empty(sum(plane.size for plane in limited_range), np.uint8)
+        planes = yuv_planes(buffer, scaled.height, scaled.width)
+        expand_range(limited_range, planes)
+        jpeg: bytes = simplejpeg.encode_jpeg_yuv_planes(*planes, self._quality)
+        return jpeg
+
+
+def stored_fps(fps: float, frame_format: FrameFormat) -> float:
+    """Return the rate of evenly spaced frames after resampling, which never adds frames."""
+    return min(fps, frame_format.fps or fps)
+
+
+def is_kept(position: int, fps: float, frame_format: FrameFormat) -> bool:
+    """Return whether resampling keeps the frame at ``position``, as ``decoding_command`` decides it."""
+    ratio = stored_fps(fps, frame_format) / fps
+    return math.ceil((position + 1 - NEAREST) * ratio) > math.ceil((position - NEAREST) * ratio)
+
+
+def encode_frames(frames: Frames, fps: float, frame_format: FrameFormat) -> JpegVideo:
+    """Resample an array of frames to the frame format. Each frame is encoded when it is first read."""
+    array = to_uint8(frames)
+    encoder = FrameEncoder(array.shape[1], array.shape[2], frame_format)
+    sources = [source for source in range(len(array)) if is_kept(source, fps, frame_format)]
+    encode = cache(lambda position: encoder(array[sources[position]]))
+    if frame_format.motion_crop or frame_format.normalize_contrast:
+        # The crop depends on all frames, and the contrast of a frame on those before it.
+        jpegs = [encode(position) for position in range(len(sources))]
+        if frame_format.motion_crop:
+            jpegs = crop_to_motion(jpegs, frame_format.motion_crop, frame_format.jpeg_quality)
+        return JpegVideo.from_jpegs(jpegs, stored_fps(fps, frame_format), frame_format.fps)
+    height, width, _, _ = simplejpeg.decode_jpeg_header(encode(0))
+    return JpegVideo(encode, len(sources), height, width, stored_fps(fps, frame_format), frame_format.fps)
+
+
+def probe_video(path: Path, decode: bool = True) -> Probe:
+    """Check a video file as the manifest does. For a corrupt file of which some frames decode, log a warning."""
+    if not path.exists() or path.is_dir():
+        raise UserError(f"{path}: there is no such file.")
+    if not is_utf8(str(path)):
+        raise UserError(f"{printable(str(path))}: the file name is not valid UTF-8; rename it.")
+    probe = probe_safely(str(path.resolve()), decode)
+    if not probe.usable or probe.problem.startswith("clock gap"):
+        raise UserError(f"{path}: {probe.problem}.")
+    if probe.problem:
+        logger.warning("%s: %s. Using the frames that decode.", path, probe.problem)
+    return probe
+
+
+def decode_file(
+    path: Path, frame_format: FrameFormat, num_threads: int, probe: Probe | None = None, max_frames: int | None = None
+) -> JpegVideo:
+    """Decode a video file as the frames stage does. ``probe`` is the result of :func:`probe_video`, if it is known."""
+    probe = probe or probe_video(path)
+    if probe.is_flat and not frame_format.normalize_contrast:
+        logger.warning(
+            f"{path}: the frames are nearly flat ({probe.contrast:.0f} of 255 gray levels), so results are unreliable. "
+            "Train with `normalize_contrast: true` in the frame format, or visualize with --normalize-contrast."
+        )
+    spec = FramesSpec(dataset="", frame_format="", frames=frame_format, on_decode_error="keep")
+    entry = probe.to_json() | {"path": str(path.resolve()), "sampled_digest": "", "max_frames": max_frames}
+    try:
+        video = extract_video(entry, spec, num_threads)
+    except DecodingError as error:
+        raise UserError(f"{path}: {error}.") from None
+    return JpegVideo.from_jpegs(video.frames, video.fps, frame_format.fps, probe)
