@@ -9,10 +9,10 @@ if TYPE_CHECKING:
     from pipeline_lib.data.loading.clip_dataset import ClipDataset
     from pipeline_lib.inference.load import create_model, load_model
     from pipeline_lib.inference.predictor import Prediction, Predictor
+    from pipeline_lib.inference.timeline import predict_timeline
     from pipeline_lib.models.registry import list_models
     from pipeline_lib.motion.in_memory import compute_flow
     from pipeline_lib.plugins import Video, register_dataset, register_distance, register_model, register_objective
-    from pipeline_lib.tasks.timeline.model import predict_timeline
 
 __all__ = [
     "ClipDataset",
@@ -40,7 +40,7 @@ _MODULES = {
     "create_model": "inference.load",
     "list_models": "models.registry",
     "load_model": "inference.load",
-    "predict_timeline": "tasks.timeline.model",
+    "predict_timeline": "inference.timeline",
     "Video": "plugins",
     "register_dataset": "plugins",
     "register_distance": "plugins",

@@ -5,7 +5,6 @@ import glob
 import io
 import json
 import math
-import shutil
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from typer import Argument, Option
 
 from pipeline_lib.cli import common
+from pipeline_lib.cli.timelines import write_timelines
 from pipeline_lib.utils.errors import UserError
 
 if TYPE_CHECKING:
@@ -141,7 +141,7 @@ def predict(
         for path in filter(None, [*(outputs or ()), probabilities]):
             common.check_output(path, inputs=annotation_files(Path(run)))
         if timeline:
-            return _timelines(run, videos, outputs or [], probabilities, options)
+            return write_timelines(run, videos, outputs or [], probabilities, options)
         fused = options.load_any(run)
         if getattr(fused, "temporal", None):
             raise UserError(f"{run} was trained on recordings with events. Add --timeline.")
@@ -213,34 +213,6 @@ def _each_video(patterns: Sequence[str], work: Callable[[str], None]) -> int:
     return status
 
 
-def _timelines(
-    run: str, videos: Sequence[str], outputs: Sequence[Path], probabilities: Path | None, options: common.ModelOptions
-) -> int:
-    from pipeline_lib.tasks.timeline import write
-    from pipeline_lib.tasks.timeline.model import Timeline, predict_timeline
-
-    paths = [*outputs, *filter(None, [probabilities])]
-    for path in paths:
-        common.check_output(path, (".csv",) if path is probabilities else tuple(write.WRITERS))
-    if len({path.resolve() for path in paths}) < len(paths):
-        raise UserError("Give each --output and --probabilities its own file.")
-    if any(path.suffix == ".vtt" for path in paths) and len(set(expand_videos(videos))) > 1:
-        raise UserError("A .vtt file holds the subtitles of one video, but several were given.")
-    predictor, timelines = options.load_any(run), list[Timeline]()
-    # Finished windows stay here until the outputs are written, so that the same command resumes.
-    cache = paths[0].with_name(f".{paths[0].name}.part") if paths else None
-    status = _each_video(videos, lambda video: timelines.append(predict_timeline(predictor, video, cache)))  # type: ignore[arg-type]
-    if not paths:
-        write.write_events(sys.stdout, timelines, Path())
-    for path in paths if timelines else ():
-        write.write(path, timelines, write.write_probabilities if path is probabilities else None)
-    if cache and timelines:
-        print(f"{', '.join(map(str, paths))}: {sum(len(timeline.events) for timeline in timelines)} events")
-    if cache and not status:
-        shutil.rmtree(cache)
-    return status
-
-
 def features(
     model: Annotated[
         str, Argument(help="The output folder of `fit`, a trained or pretrained model, or a Hub backbone.")
@@ -262,7 +234,7 @@ def features(
     options: common.ModelOptions,
 ) -> int:
     """Write RGB and flow features over time, for ActionFormer, MS-TCN and others. The same command resumes."""
-    from pipeline_lib.tasks.timeline.features import Extractor, load_parts
+    from pipeline_lib.inference.features import Extractor, load_parts
 
     files = Counter(Path(video).stem for video, problem in set(expand_videos(videos)) if not problem)
     if repeated := [name for name, count in files.items() if count > 1]:

@@ -244,7 +244,7 @@ def embed(
 def fuse(spec: Json[FusionSpec], root: Path) -> None:
     """Evaluate a fusion of appearance and motion, and write its final model and its report."""
     from pipeline_lib.fit.fuse import Branches, fuse
-    from pipeline_lib.tasks.timeline.fuse import TimelineBranches
+    from pipeline_lib.fit.timelines import TimelineBranches
 
     fuse(spec, root, TimelineBranches if spec.window else Branches)
 

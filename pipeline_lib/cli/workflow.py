@@ -46,12 +46,12 @@ def fit(
     from pipeline_lib.artifacts.atomic import write_bytes
     from pipeline_lib.artifacts.layout import FUSION_REPORT
     from pipeline_lib.config.load import find_project
+    from pipeline_lib.data.labels.listing import check_single_label
     from pipeline_lib.data.manifest.data_checks import findings_text, read_findings
     from pipeline_lib.fit.config import HEADER, NAME
     from pipeline_lib.fit.report import next_commands, read_results, results_text
     from pipeline_lib.orchestration.plan import load_plan
     from pipeline_lib.orchestration.terminal import run_workflow
-    from pipeline_lib.tasks.timeline.events import check_single_label
 
     project, config = find_project().absolute(), output.absolute() / "config.yaml"
     options = [os.path.normpath(videos.absolute())]

@@ -77,7 +77,7 @@ FORMATS: dict[str, Format] = {
         is_custom=True,
     ),
     "events": Format(
-        "pipeline_lib.tasks.timeline.events:read_events",
+        "pipeline_lib.data.labels.listing:read_events",
         {"events": "a CSV with path,label,start,end[,group][,subset], or a BORIS project or export"},
         seconds_per_video=60.0,
         is_custom=True,

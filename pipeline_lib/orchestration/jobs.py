@@ -217,7 +217,7 @@ class Jobs:
             num_threads=hardware.num_threads,
         )
         inputs = self._listed(spec.dataset) + self._shards(runs["student"][0], spec.embedding_shards(self.layout))
-        modules = {"pipeline_lib.tasks.timeline.fuse" if spec.window else "pipeline_lib.fit.fuse"}
+        modules = {"pipeline_lib.fit.timelines" if spec.window else "pipeline_lib.fit.fuse"}
         for experiment, members in zip(fusion.members.values(), runs.values(), strict=True):
             self.plan.datasets_behind(experiment)
             inputs += self._shards(members[0], members[0].evaluation_shards)

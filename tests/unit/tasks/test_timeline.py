@@ -26,9 +26,11 @@ from pipeline_lib.data.manifest.data_checks import check_table
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.fit.autoconfig import config_text
 from pipeline_lib.fit.model import whole_frames
-from pipeline_lib.tasks.timeline import features, scan, write
-from pipeline_lib.tasks.timeline.metrics import segmentation_metrics
-from pipeline_lib.tasks.timeline.model import Timeline, fit_bias, posterior
+from pipeline_lib.inference import features
+from pipeline_lib.inference import windows as scan
+from pipeline_lib.inference.timeline import Timeline, fit_bias, posterior
+from pipeline_lib.metrics.segmentation import segmentation_metrics
+from pipeline_lib.report import timelines as write
 from pipeline_lib.utils.errors import UserError
 
 

@@ -16,8 +16,8 @@ from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.data.labels.events import BACKGROUND, Event
 from pipeline_lib.data.manifest.content import file_identity
 from pipeline_lib.fit.model import FusedPredictor, activation
-from pipeline_lib.tasks.timeline.metrics import segments
-from pipeline_lib.tasks.timeline.scan import Scan, Track, open_file
+from pipeline_lib.inference.windows import Scan, Track, open_file
+from pipeline_lib.metrics.segmentation import segments
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)

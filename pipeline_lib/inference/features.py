@@ -23,9 +23,9 @@ from pipeline_lib.evaluation.features import pooled_features
 from pipeline_lib.fit.config import find_model
 from pipeline_lib.fit.model import FusedPredictor, whole_frames
 from pipeline_lib.inference.predictor import Predictor
+from pipeline_lib.inference.windows import Scan, Track, open_file
 from pipeline_lib.models.backbone import Backbone
 from pipeline_lib.models.pretrained.sources import SOURCES
-from pipeline_lib.tasks.timeline.scan import Scan, Track, open_file
 from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError

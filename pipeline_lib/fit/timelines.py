@@ -17,17 +17,17 @@ from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.data.labels.events import BACKGROUND, Event, active
+from pipeline_lib.data.labels.listing import check_single_label
 from pipeline_lib.data.loading.index import ClipIndex, OpenShards
 from pipeline_lib.data.video.in_memory import JpegVideo
 from pipeline_lib.fit.config import FusionSpec
 from pipeline_lib.fit.fuse import Branches, Fused, Probe
 from pipeline_lib.fit.stacking import bootstrap_interval, choose_thresholds, per_class
+from pipeline_lib.inference.timeline import centers, decide, fit_bias, interpolate, posterior, smooth, time_step
+from pipeline_lib.inference.windows import Scan, Source, Track
+from pipeline_lib.metrics.segmentation import match_segments, segmentation_metrics, segments
 from pipeline_lib.report.parts import MAX_MISTAKES, Mistake
-from pipeline_lib.tasks.timeline.events import check_single_label
-from pipeline_lib.tasks.timeline.metrics import match_segments, segmentation_metrics, segments
-from pipeline_lib.tasks.timeline.model import centers, decide, fit_bias, interpolate, posterior, smooth, time_step
-from pipeline_lib.tasks.timeline.scan import Scan, Source, Track
-from pipeline_lib.tasks.timeline.write import ethogram
+from pipeline_lib.report.timelines import ethogram
 
 SMOOTHING_WIDTHS = (1, 3, 5, 9, 13, 17)
 """The moving averages, in steps, among which the sliding-window baseline chooses on the training folds."""

@@ -14,10 +14,10 @@ from markupsafe import Markup
 
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.data.labels.events import BACKGROUND, Event
-from pipeline_lib.tasks.timeline.model import Timeline
+from pipeline_lib.inference.timeline import Timeline
 from pipeline_lib.utils.text import templates
 
-DATA_FILES = ("timeline.html.j2", "../../report/base.html.j2", "../../report/page.css")
+DATA_FILES = ("timeline.html.j2", "base.html.j2", "page.css")
 
 
 def clock(seconds: float) -> str:
