@@ -1,19 +1,26 @@
 """Download pretrained weights from the Hugging Face Hub or a URL, without torch (the planner imports this)."""
 
 import http.client
+import json
 import logging
 import shutil
 import urllib.parse
 import urllib.request
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 import huggingface_hub
 import huggingface_hub.constants
+import huggingface_hub.utils
+from safetensors import SafetensorError, safe_open
 
-from pipeline_lib.artifacts.atomic import atomic_path
+from pipeline_lib.artifacts.atomic import atomic_path, write_bytes
+from pipeline_lib.artifacts.checksums import digest, file_digest
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.models.pretrained.sources import Source
+from pipeline_lib.utils.caches import private_folder
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.network import unreachable
 
@@ -24,6 +31,10 @@ EXCLUDE_FROM_FINGERPRINT = True
 
 WEIGHTS = "model.safetensors"
 """Name of a model's weights file."""
+_INDEX = "model.safetensors.index.json"
+_PROCESSORS = ("preprocessor_config.json", "video_preprocessor_config.json", "processor_config.json")
+_CONFIGS = ("config.json", *_PROCESSORS)
+_ALL_FILES = (*_CONFIGS, _INDEX, WEIGHTS, "model-*.safetensors")
 
 
 def host() -> str:
@@ -31,14 +42,101 @@ def host() -> str:
     return urllib.parse.urlsplit(huggingface_hub.constants.ENDPOINT).hostname or ""
 
 
+@dataclass(frozen=True)
+class PinnedModel:
+    """A model at one revision, whose weights may not have been downloaded yet.
+
+    Attributes:
+        name: ``OWNER/NAME@COMMIT`` or an absolute path, for ``fetch``.
+        folder: Holds at least the configs of the model and its processor.
+        download_bytes: What ``fetch`` still has to download.
+    """
+
+    name: str
+    folder: Path
+    download_bytes: int = 0
+
+
+def pin(model: str) -> PinnedModel:
+    """Resolve ``OWNER/NAME[@REVISION]`` or a folder to one revision, and download only its configs.
+
+    A revision that is in the cache wins over the Hub's latest, so a model cannot change between stages.
+
+    Raises:
+        UserError: If the Hub is needed and cannot be used, or the model's files are missing or damaged.
+    """
+    if _is_path(model):
+        folder = fetch(model).absolute()
+        return PinnedModel(str(folder), folder)
+    repository = model.partition("@")[0]
+    folder = cached(model)
+    download_bytes = 0
+    if folder is None:
+        with _download_errors(model), huggingface_hub.utils.disable_progress_bars():
+            folder = _download_snapshot(model, _CONFIGS)
+            files = huggingface_hub.snapshot_download(
+                repository, revision=folder.name, allow_patterns=list(_ALL_FILES), dry_run=True
+            )
+        download_bytes = sum(file.file_size for file in files if file.will_download)
+    if not download_bytes:
+        _check_files(model, folder)
+    return PinnedModel(f"{repository}@{folder.name}", folder, download_bytes)
+
+
+def fetch(model: str, expected_digest: str | None = None) -> Path:
+    """Return the folder of ``model`` (``OWNER/NAME[@REVISION]`` or a folder), and download the files that it lacks.
+
+    A cached model is completed at its cached revision, and never updated.
+
+    Args:
+        model: The model's name on the Hub, or its folder.
+        expected_digest: The ``weights_digest`` that the model must have.
+
+    Raises:
+        UserError: If the model cannot be downloaded, its files are missing or damaged, or its digest differs.
+    """
+    folder = Path(model).expanduser() if _is_path(model) else cached(model)
+    if folder is None:
+        logger.info(f"fetching {model}")
+        with _download_errors(model):
+            folder = _download_snapshot(model, _ALL_FILES)
+    _check_files(model, folder)
+    if expected_digest is not None and weights_digest(folder) != expected_digest:
+        raise UserError(
+            f"{model} is not the backbone that this model was trained with: its weights or configs differ. "
+            "Name a folder with the original files, or train again."
+        )
+    return folder
+
+
+def weights_digest(folder: Path) -> str:
+    """Return the SHA-256 of a fetched model's weights and configs. A copy or a moved folder has the same one.
+
+    Each file is hashed once on a machine, and again when it has been written to.
+    """
+    paths = [*_weights_files(folder), *(folder / name for name in _CONFIGS)]
+    return digest({path.name: _cached_file_digest(path) for path in paths if path.is_file()})
+
+
+def _cached_file_digest(path: Path) -> str:
+    cache = private_folder()
+    if cache is None:
+        return file_digest(path)
+    # Unlike the modification time, the change time cannot be set back.
+    status = path.stat()
+    entry = cache / "digests" / digest([str(path.resolve()), status.st_ino, status.st_size, status.st_ctime_ns])
+    with suppress(OSError):
+        return entry.read_text()
+    checksum = file_digest(path)
+    with suppress(OSError):
+        write_bytes(entry, checksum.encode())
+    return checksum
+
+
 def cached(model: str) -> Path | None:
-    """Return a model's folder in the Hub cache, or None. Raise ``ValueError`` for an invalid name."""
-    repository, _, revision = model.partition("@")
-    files = [
-        huggingface_hub.try_to_load_from_cache(repository, name, revision=revision or None)
-        for name in ("config.json", WEIGHTS)
-    ]
-    return Path(str(files[1])).parent if all(isinstance(file, str) for file in files) else None
+    """Return a model's folder in the Hub cache, or None unless all its files are there."""
+    folder = _cached_snapshot(model)
+    return None if folder is None or _missing_file(folder) else folder
 
 
 def local_files(model: str) -> list[Path]:
@@ -46,28 +144,91 @@ def local_files(model: str) -> list[Path]:
     return sorted(path for path in Path(model).expanduser().glob("*") if path.suffix in (".json", ".safetensors"))
 
 
-def fetch(model: str) -> Path:
-    """Return the folder of ``model`` (``OWNER/NAME[@REVISION]`` or a local folder), downloading it if necessary.
+def _is_path(model: str) -> bool:
+    repository = model.partition("@")[0]
+    return Path(model).expanduser().exists() or model.startswith(("/", ".", "~")) or repository.count("/") > 1
 
-    A cached model is never updated, so it cannot change between stages.
-    """
-    folder = Path(model).expanduser()
-    if folder.is_dir():
-        return folder
+
+def _cached_snapshot(model: str) -> Path | None:
+    """Return a model's folder in the Hub cache, which other programs may have filled only in part."""
+    repository, _, revision = model.partition("@")
+    for name in ("config.json", WEIGHTS):
+        # An invalid name is reported by the download.
+        with suppress(ValueError):
+            file = huggingface_hub.try_to_load_from_cache(repository, name, revision=revision or None)
+            if isinstance(file, str):
+                return Path(file).parent
+    return None
+
+
+def _download_snapshot(model: str, patterns: tuple[str, ...]) -> Path:
+    repository, _, revision = model.partition("@")
+    snapshot = _cached_snapshot(model)
+    if snapshot is not None:
+        revision = snapshot.name
+    return Path(huggingface_hub.snapshot_download(repository, revision=revision or None, allow_patterns=list(patterns)))
+
+
+@contextmanager
+def _download_errors(model: str) -> Iterator[None]:
     try:
-        if cached_folder := cached(model):
-            return cached_folder
-        logger.info(f"fetching {model}")
-        repository, _, revision = model.partition("@")
-        patterns = ["*.json", WEIGHTS, "model-*.safetensors"]
-        return Path(huggingface_hub.snapshot_download(repository, revision=revision or None, allow_patterns=patterns))
-    # The package's own errors are of these kinds: no connection, no such model, no valid name.
-    except (OSError, ValueError) as error:
-        reason = str(error).split("\n")[0][:200]
+        yield
+    # The errors of the Hub's client, its HTTP library, proxies and Xet have no common base class.
+    except Exception as error:
+        reason = str(error).strip().partition("\n")[0][:200].rstrip(".")
         raise UserError(
             f"The model {model} is not in the hub's cache and cannot be downloaded ({type(error).__name__}: {reason}). "
-            f"Elsewhere, run `hf download {model.partition('@')[0]} --local-dir FOLDER`, and give that folder."
+            f"Elsewhere, run `hf download {model.replace('@', ' --revision ')} --local-dir FOLDER`, and give that "
+            "folder."
         ) from error
+
+
+def _read_config(path: Path) -> dict:
+    try:
+        return dict(json.loads(path.read_bytes()))
+    except (ValueError, TypeError) as error:
+        raise UserError(f"{path} is damaged ({error}). Delete it and download the model again.") from error
+
+
+def _weights_files(folder: Path) -> list[Path]:
+    """List the files that hold a model's weights, whether or not they exist."""
+    if (folder / WEIGHTS).is_file() or not (folder / _INDEX).is_file():
+        return [folder / WEIGHTS]
+    shards = set(_read_config(folder / _INDEX).get("weight_map", {}).values())
+    return [folder / name for name in sorted(shards)]
+
+
+def _missing_file(folder: Path) -> str | None:
+    """Return the name of a file that a vision model needs and the folder lacks."""
+    for path in (folder / "config.json", *_weights_files(folder)):
+        if not path.is_file():
+            return path.name
+    # timm keeps its preprocessing in the model's config.
+    is_timm = "pretrained_cfg" in _read_config(folder / "config.json")
+    if is_timm or any((folder / name).is_file() for name in _PROCESSORS):
+        return None
+    return _PROCESSORS[0]
+
+
+def _check_files(model: str, folder: Path) -> None:
+    """Raise ``UserError`` if a model's folder is incomplete, or a weights file is truncated or of another format."""
+    if not folder.is_dir():
+        raise UserError(f"There is no folder {model}. Name the folder with the model's config.json and {WEIGHTS}.")
+    missing = _missing_file(folder)
+    if missing:
+        raise UserError(f"{model} has no {missing}. Name a timm or transformers vision model with safetensors weights.")
+    for name in _PROCESSORS:
+        if (folder / name).is_file():
+            _read_config(folder / name)
+    for path in _weights_files(folder):
+        try:
+            with safe_open(path, framework="numpy"):
+                pass
+        except (SafetensorError, OSError) as error:
+            raise UserError(
+                f"The weights of {model} are truncated, unreadable or only a Git LFS pointer ({error}). "
+                f"Delete {path.resolve()} and download the model again."
+            ) from error
 
 
 @dataclass(frozen=True)
@@ -156,6 +317,7 @@ def _download(url: str, path: Path) -> None:
         with urllib.request.urlopen(url, timeout=60) as response, temporary.open("wb") as file:
             shutil.copyfileobj(response, file)
             # urllib treats a dropped connection as EOF.
-            size, content_length = file.tell(), response.headers.get("Content-Length")
+            size = file.tell()
+            content_length = response.headers.get("Content-Length")
         if content_length is not None and size != int(content_length):
             raise OSError(f"the connection dropped after {size} of {content_length} bytes")
