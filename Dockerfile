@@ -20,6 +20,7 @@ COPY rules /opt/pipeline/rules
 COPY workflow /opt/pipeline/workflow
 COPY profiles /opt/pipeline/profiles
 COPY envs /opt/pipeline/envs
+COPY flowdistill /opt/pipeline/flowdistill
 COPY pipeline_lib /opt/pipeline/pipeline_lib
 
 # Any user may run it: what Snakemake, numba and matplotlib remember lies in folders that everybody may write to.

@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from common import emit, say
 
-from pipeline_lib import Predictor, create_model, load_model
+from flowdistill import Predictor, create_model, load_model
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.models.io import save_weights
 

@@ -1,4 +1,4 @@
-"""Train video models with motion distillation, and run them. See docs/using.md for the Python API."""
+"""The library behind the workflow. Its public names, listed here, are imported as ``flowdistill``."""
 
 import importlib
 from typing import TYPE_CHECKING, Any
@@ -13,11 +13,13 @@ if TYPE_CHECKING:
     from pipeline_lib.models.registry import list_models
     from pipeline_lib.motion.in_memory import compute_flow
     from pipeline_lib.plugins import Video, register_dataset, register_distance, register_model, register_objective
+    from pipeline_lib.utils.errors import UserError
 
 __all__ = [
     "ClipDataset",
     "Prediction",
     "Predictor",
+    "UserError",
     "Video",
     "compute_flow",
     "create_model",
@@ -41,6 +43,7 @@ _MODULES = {
     "list_models": "models.registry",
     "load_model": "inference.load",
     "predict_timeline": "inference.timeline",
+    "UserError": "utils.errors",
     "Video": "plugins",
     "register_dataset": "plugins",
     "register_distance": "plugins",

@@ -40,7 +40,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 1
     except Exception as error:
         mistake = _user_mistake(error)
-        if (message := mistake or machine_fault(error)) is None:
+        message = mistake or machine_fault(error)
+        if message is None:
             raise
         print(f"error: {message}", file=sys.stderr)
         return 2 if mistake else 1
@@ -63,7 +64,8 @@ def keep_freed_memory() -> None:
     if hasattr(allocator, "mallopt"):
         # Names of malloc.h. All blocks come from the heap, which keeps up to 2 GiB; an older glibc refuses more than
         # 32 MiB and maps larger blocks anew.
-        m_trim_threshold, m_mmap_threshold = -1, -3
+        m_trim_threshold = -1
+        m_mmap_threshold = -3
         for largest in (32 * 2**20, 2**31 - 1):
             allocator.mallopt(m_mmap_threshold, largest)
         allocator.mallopt(m_trim_threshold, 2**31 - 1)
@@ -119,7 +121,8 @@ def script() -> NoReturn:
     # Errors go to the log of the rule, which mostly lies on the disk that is full.
     log = io.BufferedWriter(_LossyFile(2, "wb", closefd=False))
     sys.stderr = io.TextIOWrapper(log, sys.stderr.encoding, "backslashreplace", line_buffering=True)
-    sys.excepthook, sys.unraisablehook = _print_uncaught, _repeat_interrupt
+    sys.excepthook = _print_uncaught
+    sys.unraisablehook = _repeat_interrupt
     status = main()
     # Python would search all of torch's objects for cycles before it ends, which costs every job most of a second.
     gc.freeze()

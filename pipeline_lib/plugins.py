@@ -60,7 +60,7 @@ def register_model(name: str, *, layers: Sequence[str], head: str | None = None)
 
     Examples:
         >>> from torchvision.models.video import r3d_18
-        >>> from pipeline_lib import register_model
+        >>> from flowdistill import register_model
         >>> @register_model("my_r3d", layers=["layer3", "layer4"], head="fc")  # doctest: +SKIP
         ... def my_r3d(num_classes: int, in_channels: int, zero_init_residual: bool = True):
         ...     return r3d_18(num_classes=num_classes, zero_init_residual=zero_init_residual)
@@ -71,9 +71,11 @@ def register_model(name: str, *, layers: Sequence[str], head: str | None = None)
         if isinstance(layers, str) or not layers:
             raise UserError(f"model `{name}`: layers must be a list with at least one submodule name.")
         options = _options(name, function, PluginOptions, ("num_classes", "in_channels"))
-        if required := [key for key, field in options.model_fields.items() if field.is_required()]:
-            raise UserError(f"model `{name}`: the argument `{required[0]}` needs a default.")
-        options.endpoints, options.head_name = tuple(layers), head
+        for key, field in options.model_fields.items():
+            if field.is_required():
+                raise UserError(f"model `{name}`: the argument `{key}` needs a default.")
+        options.endpoints = tuple(layers)
+        options.head_name = head
         options.takes_dropout = "dropout" in inspect.signature(function).parameters
         _add("model", name, NETWORKS, Plugin(module, function, options))
         NETWORKS[name] = ModelEntry(module, options, {})
@@ -100,7 +102,7 @@ def register_objective(
 
     Examples:
         >>> import torch.nn.functional as F
-        >>> from pipeline_lib import register_objective
+        >>> from flowdistill import register_objective
         >>> @register_objective("focal")  # doctest: +SKIP
         ... def focal(batch, student, gamma: float = 2.0):
         ...     loss = F.cross_entropy(student(batch)["logits"], batch["labels"], reduction="none")
@@ -111,7 +113,8 @@ def register_objective(
     def register(function: Function) -> Function:
         if not set(modalities) <= {"rgb", "flow"}:
             raise UserError(f"objective `{name}`: modalities must be a list of rgb and flow, not {modalities!r}.")
-        options = _options(name, function, Section, ("batch", "student", *["teacher"] * teacher))
+        inputs = ("batch", "student", "teacher") if teacher else ("batch", "student")
+        options = _options(name, function, Section, inputs)
         _add("objective", name, BUILTIN_OBJECTIVES, Plugin(module, function, options, tuple(modalities), teacher))
         return function
 
@@ -124,7 +127,7 @@ def register_distance(name: str) -> Callable[[Function], Function]:
     It maps float32 student and teacher outputs of equal shape, (B, C) or (B, C, T, H, W), to a scalar.
 
     Examples:
-        >>> from pipeline_lib import register_distance
+        >>> from flowdistill import register_distance
         >>> @register_distance("l1")  # doctest: +SKIP
         ... def l1(student, teacher):
         ...     return (student - teacher).abs().mean()
@@ -146,7 +149,7 @@ def register_dataset(name: str, *, annotations: Sequence[str] = ()) -> Callable[
         annotations: Required keys of the dataset's ``annotations``. Only edits to files named there are noticed.
 
     Examples:
-        >>> from pipeline_lib import Video, register_dataset
+        >>> from flowdistill import Video, register_dataset
         >>> @register_dataset("pairs", annotations=["list"])  # doctest: +SKIP
         ... def read_pairs(config):
         ...     for path, label in map(str.split, open(config.annotations["list"])):
@@ -170,7 +173,8 @@ def _caller() -> str:
 def _add(kind: str, name: str, taken: Iterable[str], plugin: Plugin) -> None:
     previous = PLUGINS[kind].get(name)
     # A module may register a name again, as when a notebook cell is rerun.
-    if previous.module != plugin.module if previous else name in taken:
+    is_repeated = previous is not None and previous.module == plugin.module
+    if (previous or name in taken) and not is_repeated:
         raise UserError(f"the {kind} `{name}` is already registered. Choose another name.")
     PLUGINS[kind][name] = plugin
 
@@ -178,21 +182,25 @@ def _add(kind: str, name: str, taken: Iterable[str], plugin: Plugin) -> None:
 def _options(name: str, function: Callable[..., Any], base: type[Options], inputs: Sequence[str]) -> type[Options]:
     """Build a config class from the arguments of ``function`` that are not ``inputs`` and that YAML can express."""
     parameters = inspect.signature(function, eval_str=True).parameters
-    if missing := [key for key in inputs if key not in parameters]:
-        raise UserError(f"`{name}` must take the arguments {', '.join(inputs)}; `{missing[0]}` is missing.")
+    for key in inputs:
+        if key not in parameters:
+            raise UserError(f"`{name}` must take the arguments {', '.join(inputs)}; `{key}` is missing.")
     fields: dict[str, Any] = {}
     for key, parameter in parameters.items():
         default = ... if parameter.default is parameter.empty else parameter.default
         is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
-        if not (key in inputs or key in base.model_fields or is_variadic or callable(default)):
-            inferred = Any if default is ... or default is None else type(default)
-            fields[key] = (inferred if parameter.annotation is parameter.empty else parameter.annotation, default)
+        if key in inputs or key in base.model_fields or is_variadic or callable(default):
+            continue
+        annotation = parameter.annotation
+        if annotation is parameter.empty:
+            annotation = Any if default is ... or default is None else type(default)
+        fields[key] = (annotation, default)
     return create_model(name, __base__=base, **fields)
 
 
 @cache
 def _installed() -> list[str]:
-    return sorted(entry.module for entry in entry_points(group="pipeline_lib.plugins"))
+    return sorted(entry.module for entry in entry_points(group="flowdistill.plugins"))
 
 
 def load_plugins(sources: Iterable[str | Path] = (), *, installed: bool = True) -> None:
@@ -200,12 +208,14 @@ def load_plugins(sources: Iterable[str | Path] = (), *, installed: bool = True) 
 
     Args:
         sources: Paths of ``.py`` files, or names of importable modules.
-        installed: Also import the entry points of the group ``pipeline_lib.plugins``.
+        installed: Also import the entry points of the group ``flowdistill.plugins``.
 
     Raises:
         UserError: If a plug-in is missing or fails to import.
     """
-    for source in map(str, [*(_installed() if installed else ()), *sources]):
+    if installed:
+        sources = [*_installed(), *sources]
+    for source in map(str, sources):
         try:
             _import(source)
         except Exception as error:

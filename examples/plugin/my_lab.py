@@ -6,7 +6,7 @@ from pathlib import Path
 import torch.nn.functional as F
 from torch import nn
 
-from pipeline_lib import Video, register_dataset, register_distance, register_model, register_objective
+from flowdistill import Video, register_dataset, register_distance, register_model, register_objective
 
 
 def conv_block(in_channels, out_channels):

@@ -164,7 +164,7 @@ class ModelOptions(WeightsOptions):
     threads: Threads = None
 
     def load_any(self, name: str) -> "Predictor | FusedPredictor":
-        """Load a model; see ``pipeline_lib.load_model``."""
+        """Load a model; see ``flowdistill.load_model``."""
         from pipeline_lib.inference.load import load_model
 
         runtime = {"device": self.device, "num_threads": self.threads or cores(), "plugins": self.plugins or ()}

@@ -49,7 +49,7 @@ def load_model(
         UserError: If the weights are missing, corrupt, from a newer version, or cannot be downloaded.
 
     Examples:
-        >>> from pipeline_lib import load_model
+        >>> from flowdistill import load_model
         >>> predictor = load_model("d3d_demo", device="cpu")
         >>> len(predictor.predict("video.mp4").topk(3))
         3
@@ -92,7 +92,7 @@ def create_model(
     """Create a trainable model on the CPU.
 
     Args:
-        name: One of :func:`pipeline_lib.list_models`.
+        name: One of :func:`flowdistill.list_models`.
         pretrained: Load Kinetics-400 weights, downloading them on first use. The classifier stays randomly
             initialized unless ``num_classes`` is 400.
         num_classes: Number of logits.
@@ -108,7 +108,7 @@ def create_model(
 
     Examples:
         >>> import torch
-        >>> from pipeline_lib import create_model
+        >>> from flowdistill import create_model
         >>> model = create_model("s3dg_slim", num_classes=10, depth_multiplier=0.25)
         >>> model(torch.zeros(2, 3, 8, 64, 64)).shape
         torch.Size([2, 10])

@@ -100,7 +100,7 @@ def average_predictions(predictions: Sequence[Prediction], average: Averaged = "
 
 
 class Predictor:
-    """A trained model together with its preprocessing. Create one with :func:`pipeline_lib.load_model`.
+    """A trained model together with its preprocessing. Create one with :func:`flowdistill.load_model`.
 
     ``video`` is the path of any file that ffmpeg decodes, or a uint8 RGB array or tensor of shape (T, H, W, 3) or
     (T, 3, H, W). It is preprocessed in memory exactly as the training data was, including optical flow if the model
@@ -141,7 +141,7 @@ class Predictor:
 
         Examples:
             >>> import torch
-            >>> from pipeline_lib import load_model
+            >>> from flowdistill import load_model
             >>> predictor = load_model("d3d_demo")
             >>> frames = torch.randint(0, 256, (16, 64, 64, 3), dtype=torch.uint8)
             >>> name, probability = predictor.predict(frames).topk(1)[0]
@@ -168,7 +168,7 @@ class Predictor:
             UserError: If the endpoint is unknown, the video is unreadable, or an argument is invalid.
 
         Examples:
-            >>> from pipeline_lib import load_model
+            >>> from flowdistill import load_model
             >>> features = load_model("d3d_demo").features("video.mp4", "Mixed_4f", num_clips=2)
             >>> len(features), features.ndim
             (2, 5)
@@ -208,7 +208,7 @@ class Predictor:
             UserError: If the model is not a classifier, the class or endpoint is invalid, or the video is unreadable.
 
         Examples:
-            >>> from pipeline_lib import load_model
+            >>> from flowdistill import load_model
             >>> cam = load_model("d3d_demo").gradcam("video.mp4")
             >>> cam.maps.shape == cam.frames.shape[:-1]
             True
@@ -259,7 +259,7 @@ class Predictor:
 
         Examples:
             >>> import numpy as np
-            >>> from pipeline_lib import load_model
+            >>> from flowdistill import load_model
             >>> camera = (np.zeros((64, 64, 3), np.uint8) for _ in range(24))
             >>> [prediction.last_frame for prediction in load_model("d3d_demo").stream(camera, every=8, window=8)]
             [7, 15, 23]

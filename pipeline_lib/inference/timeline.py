@@ -140,7 +140,7 @@ def predict_timeline(predictor: FusedPredictor, video: str | Path, cache: Path |
         UserError: If the video is unreadable, or the model does not come from ``flowdistill fit``.
 
     Examples:
-        >>> from pipeline_lib import load_model, predict_timeline
+        >>> from flowdistill import load_model, predict_timeline
         >>> predict_timeline(load_model("run"), "long.mp4").events[0]  # doctest: +SKIP
         Event(label='walking', start=0.0, end=3.6, score=0.93)
     """

@@ -132,7 +132,7 @@ def list_models(pattern: str = "*", *, pretrained: bool = False) -> list[str]:
         pretrained: List only models with downloadable pretrained weights.
 
     Examples:
-        >>> from pipeline_lib import list_models
+        >>> from flowdistill import list_models
         >>> list_models("r2plus1d*")
         ['r2plus1d_18', 'r2plus1d_34']
         >>> list_models("*s3d*", pretrained=True)

@@ -135,7 +135,7 @@ def compute_flow(
 
     Examples:
         >>> import torch
-        >>> from pipeline_lib import compute_flow
+        >>> from flowdistill import compute_flow
         >>> frames = torch.randint(0, 256, (5, 48, 64, 3), dtype=torch.uint8)
         >>> compute_flow(frames, "farneback").shape
         torch.Size([4, 2, 48, 64])

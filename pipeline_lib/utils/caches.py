@@ -38,11 +38,13 @@ def prepare_caches() -> None:
 
 
 def linked_package() -> Path:
-    """Return a folder that holds only a link to this package, to import it without the rest of site-packages."""
+    """Return a folder that holds only links to this package, to import it without the rest of site-packages."""
     folder = (private_folder() or Path(tempfile.mkdtemp())) / hashlib.sha256(bytes(PACKAGE)).hexdigest()[:16]
     folder.mkdir(exist_ok=True)
-    with suppress(FileExistsError):
-        (folder / PACKAGE.name).symlink_to(PACKAGE)
+    # Plug-ins import the public name.
+    for name in (PACKAGE.name, "flowdistill"):
+        with suppress(FileExistsError):
+            (folder / name).symlink_to(PACKAGE.with_name(name))
     return folder
 
 

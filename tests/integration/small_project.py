@@ -17,7 +17,17 @@ from typing import IO
 import forkserver
 import psutil
 
-SOURCES = ("Snakefile", "config.yaml", "rules", "workflow", "profiles", "envs", "pipeline_lib", "constraints.txt")
+SOURCES = (
+    "Snakefile",
+    "config.yaml",
+    "rules",
+    "workflow",
+    "profiles",
+    "envs",
+    "flowdistill",
+    "pipeline_lib",
+    "constraints.txt",
+)
 
 # `demo` stands for `demo_d3d` in small, which has more kinds of jobs: a network of the least width, a few steps.
 SMALL = """

@@ -29,7 +29,7 @@ from pipeline_lib.utils.errors import UserError
 
 Example = Callable[..., Plan]
 DISTANCE = """
-from pipeline_lib import register_distance
+from flowdistill import register_distance
 from lab_helpers import SCALE
 
 @register_distance("l1")

@@ -54,7 +54,7 @@ class ClipDataset(Dataset[tuple[torch.Tensor, int]]):
 
     Examples:
         >>> from torch.utils.data import DataLoader
-        >>> from pipeline_lib import ClipDataset
+        >>> from flowdistill import ClipDataset
         >>> dataset = ClipDataset("synthetic", modality="flow", num_frames=8, short_side=64, crop=56)
         >>> clips, labels = next(iter(DataLoader(dataset, batch_size=4, shuffle=True)))
         >>> clips.shape, labels.shape

@@ -262,7 +262,7 @@ def test_commands_stand_in_fences(path: Path) -> None:
         ("make tests", "sh", "no target `tests` of make"),
         ("wget somewhere", "sh", "no test knows the program `wget`"),
         ("a b", "", "neither run nor marked"),
-        ("from pipeline_lib import lode", "python", "pipeline_lib has no `lode`"),
+        ("from flowdistill import lode", "python", "flowdistill has no `lode`"),
         ("filter: {total: 3}", "yaml", "`filter` is no key of config.yaml"),
     ],
 )

@@ -14,8 +14,9 @@ import torch
 from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, training_spec, write_video
 from torch.utils.data import DataLoader
 
+import flowdistill
 import pipeline_lib
-from pipeline_lib import ClipDataset, compute_flow, create_model, load_model
+from flowdistill import ClipDataset, compute_flow, create_model, load_model
 from pipeline_lib.config.data import FrameFormat, Motion
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import FramesSpec, MotionSpec
@@ -64,9 +65,9 @@ def test_doctests(test: doctest.DocTest, root: Path, monkeypatch: pytest.MonkeyP
 
 
 def test_importing_the_package_does_not_import_torch() -> None:
-    code = "import sys, pipeline_lib; assert pipeline_lib.list_models() and 'torch' not in sys.modules"
+    code = "import sys, flowdistill; assert flowdistill.list_models() and 'torch' not in sys.modules"
     subprocess.run([sys.executable, "-c", code], check=True)
-    assert all(callable(getattr(pipeline_lib, name)) for name in pipeline_lib.__all__)
+    assert all(callable(getattr(flowdistill, name)) for name in flowdistill.__all__)
 
 
 @pytest.mark.parametrize(

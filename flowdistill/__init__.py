@@ -1,0 +1,23 @@
+"""Train video models with motion distillation, and run them. See docs/using.md for a tour.
+
+This is the public API. Its code, and all that is internal, is in ``pipeline_lib``.
+"""
+
+from typing import TYPE_CHECKING, Any
+
+import pipeline_lib
+from pipeline_lib import __all__ as __all__
+from pipeline_lib import __version__ as __version__
+
+if TYPE_CHECKING:
+    from pipeline_lib import *  # noqa: F403
+
+
+def __getattr__(name: str) -> Any:
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(pipeline_lib, name)
+
+
+def __dir__() -> list[str]:
+    return list(__all__)
