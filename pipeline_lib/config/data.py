@@ -100,6 +100,9 @@ class DatasetConfig(Section):
     replacements: list[PathText] = []
     """Directories with replacements for corrupt videos. A replacement takes precedence over the original. It is matched
     by name, or by the first 11 characters of the name (the YouTube ID) if they are unique."""
+    edits: PathText | None = Field(default=None, exclude_if=lambda path: path is None)
+    """The log of label edits that ``flowdistill review`` writes, which is applied over the annotations. It need not
+    exist yet."""
     filter: Filter = Filter()
     """Selects a part of the dataset. Changing it changes the manifest's digest."""
     validation_fraction: float = Field(default=0.2, ge=0.0, lt=1.0)
@@ -157,6 +160,12 @@ class DatasetConfig(Section):
             if self.num_splits not in (1, self.cross_validation + 2):
                 raise ValueError("num_splits: cross_validation sets the splits; remove one of the two")
             object.__setattr__(self, "num_splits", self.cross_validation + 2)
+        return self
+
+    @model_validator(mode="after")
+    def _check_edits(self) -> Self:
+        if self.edits and (self.cross_validation is None or self.probe == "none" or self.annotations.get("labels")):
+            raise ValueError("edits: they need `cross_validation`, probed videos and no fixed `annotations.labels`")
         return self
 
     @field_validator("format")

@@ -309,6 +309,8 @@ class Plan:
             if value is not None:
                 path = Path(value)
                 files += map(str, files_below(path)) if path.is_dir() else [value]
+        if dataset.edits and Path(dataset.edits).exists():
+            files.append(dataset.edits)
         return files
 
     def frames(self, dataset: str, frame_format: str) -> FramesSpec:

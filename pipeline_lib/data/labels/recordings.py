@@ -21,6 +21,7 @@ from pipeline_lib.data.datasets.annotation_files import (
     sniff_rows,
 )
 from pipeline_lib.data.datasets.custom import parse_interval, parse_subset
+from pipeline_lib.data.labels.edits import edit_recordings
 from pipeline_lib.data.labels.events import BACKGROUND, Event, Recording, Span, merge_spans
 from pipeline_lib.data.manifest.matching import FileIndex, split_suffix
 from pipeline_lib.data.manifest.probe_pool import probe_safely
@@ -245,7 +246,8 @@ def read_recordings(dataset: DatasetConfig) -> list[Recording]:
             if key not in recordings:
                 unusable.add(key)
     raise_bad_rows(problems)
-    return list(recordings.values())
+    listed = list(recordings.values())
+    return edit_recordings(listed, dataset.edits) if dataset.edits else listed
 
 
 def has_overlaps(rows: Iterable[Row]) -> bool:

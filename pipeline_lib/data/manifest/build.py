@@ -43,6 +43,7 @@ from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.config.registry import FORMATS
 from pipeline_lib.config.stage_modules import manifest_modules
 from pipeline_lib.data.datasets.annotation_files import composed, listed_inputs, read_listing
+from pipeline_lib.data.labels.edits import edit_clips, edit_findings
 from pipeline_lib.data.manifest.checks import check_flips, footage_findings, labeled_files, manifest_findings
 from pipeline_lib.data.manifest.content import digest_as, file_identity, printable, read_shard_list, write_shard_list
 from pipeline_lib.data.manifest.data_checks import (
@@ -373,7 +374,7 @@ def _group_and_split(
 
 def _parameters(spec: ManifestSpec) -> dict[str, Any]:
     """Return a manifest's provenance parameters. The filter's files enter as digests rather than paths."""
-    paths = {"dataset": {"annotations", "videos", "replacements", "filter"}}
+    paths = {"dataset": {"annotations", "videos", "replacements", "filter", "edits"}}
     parameters = spec.model_dump(mode="json", exclude=paths)
     return parameters | {"filter": filter_identity(spec.dataset.filter)}
 
@@ -426,6 +427,10 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
         probes = dict.fromkeys((video.path for video in videos), Probe()) | probed
         # Several videos may be parts of one source, but only one can be a file that was cut already.
         videos = list(_reject_same_files(_part_of_source(video, probes[video.path]) for video in videos))
+        edit_checks = []
+        if dataset.edits:
+            videos = edit_clips(videos, probes, dataset.edits)
+            edit_checks = edit_findings(videos, probes, dataset.edits)
         usable = {video.id: probes[video.path] for video in videos if not _reason(video, probes[video.path], dataset)}
         videos, grouping, origin = _group_and_split(listing, videos, usable, dataset, output)
         if listing.drawn and not dataset.cross_validation:
@@ -470,7 +475,7 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
         # A fusion has its own check for several labels.
         has_several = dataset.has_boxes or dataset.cross_validation is not None
         findings = manifest_findings(columns, dataset.num_splits, has_several, origin, grouping.doubt, listing.skipped)
-        findings += grouping.findings
+        findings += grouping.findings + edit_checks
         if has_events:
             findings = [finding.in_chunks() for finding in findings]
         footage = {video.names[0] if has_events else video.id: probes[video.path] for video in accepted}

@@ -1,0 +1,209 @@
+"""The log of label edits that ``flowdistill review`` writes, and how it applies over a dataset's own labels.
+
+The log is a plain CSV. Rows are only ever added, and later rows win. They name a video by its content, so they still
+apply after it is moved or renamed. docs/review.md describes the columns.
+"""
+
+import csv
+import io
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Literal, NamedTuple, Self
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
+
+from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.data.datasets.annotation_files import parse_rows
+from pipeline_lib.data.labels.events import BACKGROUND, Event, Recording, Span, merge_spans
+from pipeline_lib.data.manifest.content import hash_file
+from pipeline_lib.data.manifest.data_checks import Finding, first_few
+from pipeline_lib.data.manifest.probe import Probe
+from pipeline_lib.data.manifest.schema import TEST, UNLABELED, ListedVideo
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import as_path
+
+NO_CLASS = "-"
+"""The label of a clip that was seen and shows none of the classes."""
+
+
+class ClipKey(NamedTuple):
+    """Identifies a clip by its file's content digest and, if it is a part of that file, its times in seconds."""
+
+    content: str
+    start: float | None
+    end: float | None
+
+
+class Edit(BaseModel):
+    """A row of the log. The rows of one step, such as moving an event, share an ``id`` and are undone together."""
+
+    model_config = ConfigDict(allow_inf_nan=False)
+
+    id: int = 0
+    time: str = ""
+    action: Literal["label", "unlabel", "skip", "add", "delete", "reviewed", "undo"]
+    path: str = ""
+    """Where the video was at the time. It is only for people to read."""
+    label: str = Field(default="", pattern=r"^[^\x00-\x1f]*$")
+    start: float | None = Field(default=None, ge=0)
+    end: float | None = None
+    reason: str = ""
+    """Why the clip was shown: ``typical``, ``uncertain``, ``random`` or ``check``."""
+    content: str = ""
+
+    @model_validator(mode="after")
+    def _check_action(self) -> Self:
+        if self.action != "undo" and not self.content:
+            raise ValueError("`content` is empty")
+        if self.action in ("label", "add", "delete") and not all(map(str.strip, self.label.split("|"))):
+            raise ValueError(f"`{self.action}` needs a label")
+        if self.action in ("add", "delete", "reviewed") and self.span.start >= self.span.end:
+            raise ValueError(f"`{self.action}` needs a start before its end")
+        return self
+
+    @property
+    def key(self) -> ClipKey:
+        """The clip that this edit is about."""
+        return ClipKey(self.content, self.start, self.end)
+
+    @property
+    def span(self) -> Span:
+        """The time that this edit of a recording is about."""
+        return Span(self.start or 0.0, self.end or 0.0)
+
+    @property
+    def labels(self) -> tuple[str, ...]:
+        """The classes that this edit gives to a clip."""
+        return tuple(name.strip() for name in self.label.split("|") if name not in ("", NO_CLASS))
+
+
+def parse_edit(row: Mapping[str, object], origin: str) -> Edit:
+    """Validate a row, whose empty cells take their defaults. ``origin`` names it in the ``UserError``."""
+    try:
+        return Edit.model_validate({column: cell for column, cell in row.items() if cell != ""})
+    except ValidationError as error:
+        problem = error.errors()[0]
+        raise UserError(" ".join(map(str, [f"{origin}:", *problem["loc"], problem["msg"]]))) from None
+
+
+def read_log(path: Path) -> list[Edit]:
+    """Read all rows of a log, which need not exist yet."""
+    if not path.exists():
+        return []
+    return parse_rows(path, ("id", "action", "content"), lambda row, line: parse_edit(row, f"{path}:{line}"))
+
+
+def write_csv(path: Path, columns: Iterable[str], rows: Iterable[Mapping[str, object]]) -> None:
+    """Write a CSV atomically, and return once it is on the disk."""
+    text = io.StringIO()
+    writer = csv.DictWriter(text, list(columns), extrasaction="ignore", lineterminator="\n")
+    writer.writeheader()
+    writer.writerows(rows)
+    write_bytes(path, text.getvalue().encode())
+
+
+def without_undone(log: Sequence[Edit]) -> list[Edit]:
+    """Return the edits that are in effect. An ``undo`` row cancels the rows with its ``id``."""
+    undone = {edit.id for edit in log if edit.action == "undo"}
+    return [edit for edit in log if edit.id not in undone]
+
+
+def held_out_subset(subsets: Iterable[str]) -> str:
+    """Return which of a dataset's given subsets measures the model, so that edits must leave it alone."""
+    return TEST if TEST in subsets else "validation"
+
+
+def latest_labels(edits: Iterable[Edit]) -> dict[ClipKey, Edit]:
+    """Return the last ``label`` or ``unlabel`` of each clip."""
+    return {edit.key: edit for edit in edits if edit.action in ("label", "unlabel")}
+
+
+def edit_clips(videos: Sequence[ListedVideo], probes: Mapping[str, Probe], path: str) -> list[ListedVideo]:
+    """Apply the log at ``path`` to clips, given their probes by file. Newly labeled clips are trained on."""
+    latest = latest_labels(without_undone(read_log(Path(path))))
+    held_out = held_out_subset(video.subsets[0] for video in videos)
+    edited = []
+    for video in videos:
+        edit = latest.get(ClipKey(probes[video.path].content_digest, video.start, video.end))
+        if edit and video.subsets[0] != held_out:
+            if edit.action == "unlabel":
+                video = video._replace(labels=(), subsets=(UNLABELED,))
+            else:
+                video = video._replace(labels=edit.labels, subsets=("train",))
+        edited.append(video)
+    return edited
+
+
+def recording_content(recording: Recording) -> str:
+    """Return the digest that names a recording in the log. It reads only both ends of the file."""
+    file = as_path(recording.file)
+    return hash_file(file, file.stat().st_size, whole=False)
+
+
+def cut_out(events: Iterable[Event], label: str, span: Span) -> list[Event]:
+    """Remove ``span`` from the events of one class, which may shorten or divide them."""
+    kept = []
+    for event in events:
+        if event.label != label:
+            kept.append(event)
+            continue
+        if event.start < span.start:
+            kept.append(event._replace(end=min(event.end, span.start)))
+        if event.end > span.end:
+            kept.append(event._replace(start=max(event.start, span.end)))
+    return kept
+
+
+def edit_recording(recording: Recording, edits: Sequence[Edit]) -> Recording:
+    """Apply a recording's own edits. The reviewed spans and the time of each event count as annotated."""
+    events = recording.events
+    spans = list(recording.annotated)
+    for edit in edits:
+        if edit.action == "reviewed":
+            spans.append(edit.span)
+        else:
+            events = cut_out(events, edit.label, edit.span)
+        if edit.action == "add" and edit.label != BACKGROUND:
+            events.append(Event(edit.label, *edit.span))
+    spans += [Span(event.start, event.end) for event in events]
+    subset = "train" if spans and recording.subset == UNLABELED else recording.subset
+    events = sorted(events, key=lambda event: event.start)
+    return replace(recording, events=events, annotated=merge_spans(spans), subset=subset)
+
+
+def edit_recordings(recordings: Sequence[Recording], path: str) -> list[Recording]:
+    """Apply the log at ``path`` to recordings."""
+    by_content = defaultdict(list)
+    for edit in without_undone(read_log(Path(path))):
+        by_content[edit.content].append(edit)
+    held_out = held_out_subset(recording.subset for recording in recordings)
+    edited = []
+    for recording in recordings:
+        content = recording_content(recording)
+        if content in by_content and recording.subset != held_out:
+            recording = edit_recording(recording, by_content[content])
+        edited.append(recording)
+    return edited
+
+
+def edit_findings(videos: Sequence[ListedVideo], probes: Mapping[str, Probe], path: str) -> list[Finding]:
+    """Report how many videos the log at ``path`` changes, and name those whose edits cannot be applied."""
+    edits = without_undone(read_log(Path(path)))
+    names = {edit.content: edit.path for edit in edits if edit.action != "skip"}
+    held_out = held_out_subset(video.subsets[0] for video in videos)
+    editable = [probes[video.path] for video in videos if video.subsets[0] != held_out]
+    contents = {probe.content_digest for probe in editable} | {probe.sampled_digest for probe in editable}
+    unused = [name for content, name in names.items() if content not in contents]
+    findings = []
+    if len(names) > len(unused):
+        found = f"Labels were edited in {path}."
+        findings.append(Finding("edits", "info", found, len(names) - len(unused), "They replace your own."))
+    if unused:
+        found = f"{path} has edits of videos that are missing, re-encoded or held out."
+        advice = "They stay in that file, and apply again when the videos are back."
+        findings.append(
+            Finding("unused_edits", "warning", found, len(unused), "They are not applied.", advice, first_few(unused))
+        )
+    return findings
