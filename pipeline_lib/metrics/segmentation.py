@@ -4,34 +4,61 @@ Labels are bool arrays (T, C) without a background column. MS-TCN has one class 
 metrics. With overlaps, a frame is correct if all its classes are, and the edit score orders segments by their start.
 """
 
+import math
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
-from sklearn.metrics import f1_score
 
 OVERLAPS = {"f1_10": 0.1, "f1_25": 0.25, "f1_50": 0.5}
+
+
+class Matches(NamedTuple):
+    """Which predicted segments are correct and which true ones were found, as bool arrays."""
+
+    is_correct: np.ndarray
+    is_found: np.ndarray
 
 
 def segments(labels: np.ndarray) -> np.ndarray:
     """Return the (start, exclusive end, class) of each run of active frames, as int (N, 3) sorted by start."""
     changes = np.diff(labels.T.astype(np.int8), axis=1, prepend=0, append=0)
-    (classes, starts), (_, ends) = np.nonzero(changes > 0), np.nonzero(changes < 0)
+    classes, starts = np.nonzero(changes > 0)
+    _, ends = np.nonzero(changes < 0)
     return np.column_stack([starts, ends, classes])[np.lexsort((classes, starts))]
 
 
-def match_segments(predicted: np.ndarray, truth: np.ndarray, overlap: float) -> tuple[np.ndarray, np.ndarray]:
+def match_segments(predicted: np.ndarray, truth: np.ndarray, overlap: float) -> Matches:
     """Match each predicted segment to the true one of its class with the highest IoU, if that reaches ``overlap``.
 
-    Returns:
-        The starts of the predicted and then the true segments, and whether each has a match.
+    With an ``overlap`` of 0, all segments of a class that intersect match each other, as is usual for alarms.
     """
-    is_correct, is_found = np.zeros(len(predicted), bool), np.zeros(len(truth), bool)
+    is_correct = np.zeros(len(predicted), bool)
+    is_found = np.zeros(len(truth), bool)
     for row, (start, end, label) in enumerate(predicted if len(truth) else ()):
         intersection = np.minimum(end, truth[:, 1]) - np.maximum(start, truth[:, 0])
-        ious = intersection / (np.maximum(end, truth[:, 1]) - np.minimum(start, truth[:, 0])) * (truth[:, 2] == label)
-        if ious[best := ious.argmax()] >= overlap and not is_found[best]:
+        union = np.maximum(end, truth[:, 1]) - np.minimum(start, truth[:, 0])
+        ious = intersection / union * (truth[:, 2] == label)
+        best = ious.argmax()
+        if overlap == 0:
+            is_correct[row] = ious[best] > 0
+            is_found |= ious > 0
+        elif ious[best] >= overlap and not is_found[best]:
             is_correct[row] = is_found[best] = True
-    return np.concatenate([predicted[:, 0], truth[:, 0]]), np.concatenate([is_correct, is_found])
+    return Matches(is_correct, is_found)
+
+
+def match_recordings(predicted: Sequence[np.ndarray], truth: Sequence[np.ndarray], overlap: float) -> Matches:
+    """Match the segments of each recording's labels, and concatenate the results."""
+    pairs = zip(predicted, truth, strict=True)
+    matches = [match_segments(segments(first), segments(second), overlap) for first, second in pairs]
+    return Matches(*map(np.concatenate, zip(*matches, strict=True)))
+
+
+def segmental_f1(predicted: Sequence[np.ndarray], truth: Sequence[np.ndarray], overlap: float) -> float:
+    """Return 2 TP / (2 TP + FP + FN), which is the fraction of all segments that have a match."""
+    has_match = np.concatenate(match_recordings(predicted, truth, overlap))
+    return float(has_match.mean()) if len(has_match) else 1.0
 
 
 def edit_score(predicted: np.ndarray, truth: np.ndarray) -> float:
@@ -48,7 +75,7 @@ def segmentation_metrics(predicted: Sequence[np.ndarray], truth: Sequence[np.nda
 
     Returns:
         ``f1_10``, ``f1_25`` and ``f1_50``: segmental F1 at these IoUs, over all segments. ``edit``: the mean over
-        recordings. ``accuracy`` and ``macro_f1``: frame-wise, with background as a class.
+        recordings. ``accuracy``: of frames, with background as a class.
 
     Examples:
         >>> truth = np.repeat(np.eye(2, dtype=bool), 4, axis=0)
@@ -56,13 +83,43 @@ def segmentation_metrics(predicted: Sequence[np.ndarray], truth: Sequence[np.nda
         >>> metrics["accuracy"], metrics["f1_50"]
         (0.75, 0.8)
     """
-    pairs = [(segments(ours), segments(theirs)) for ours, theirs in zip(predicted, truth, strict=True)]
-    # F1 = 2 TP / (2 TP + FP + FN) is the fraction of all segments that have a match.
-    matched = {key: np.concatenate([match_segments(*pair, iou)[1] for pair in pairs]) for key, iou in OVERLAPS.items()}
-    frames = (np.concatenate(labels) for labels in (predicted, truth))
-    ours, theirs = (np.column_stack([labels, ~labels.any(axis=1)]) for labels in frames)
-    return {key: float(values.mean()) if len(values) else 1.0 for key, values in matched.items()} | {
-        "edit": float(np.mean([edit_score(first[:, 2], second[:, 2]) for first, second in pairs])),
-        "accuracy": float((ours == theirs).all(axis=1).mean()),
-        "macro_f1": float(f1_score(theirs, ours, labels=np.flatnonzero(theirs.any(axis=0)), average="macro")),
-    }
+    metrics = {name: segmental_f1(predicted, truth, overlap) for name, overlap in OVERLAPS.items()}
+    pairs = zip(predicted, truth, strict=True)
+    edit_scores = [edit_score(segments(first)[:, 2], segments(second)[:, 2]) for first, second in pairs]
+    is_right = (np.concatenate(predicted) == np.concatenate(truth)).all(axis=1)
+    return metrics | {"edit": float(np.mean(edit_scores)), "accuracy": float(is_right.mean())}
+
+
+class Agreement(NamedTuple):
+    """How well two raters agree on a measurement. What is undefined is NaN.
+
+    Attributes:
+        icc: The intraclass correlation ICC(2, 1), for absolute agreement (Shrout and Fleiss 1979).
+        bias: The mean of the first rater's values minus the second's.
+        margin: 95% of the differences are expected within this distance of the bias (Bland and Altman 1986).
+    """
+
+    icc: float
+    bias: float
+    margin: float
+
+
+def agreement(first: np.ndarray, second: np.ndarray) -> Agreement:
+    """Compare two raters' measurements (N,) of the same subjects. Pairs with a NaN are left out, and 3 are needed.
+
+    Examples:
+        >>> agreement(np.array([2.0, 3.0, 4.0]), np.array([1.0, 2.0, 3.0]))
+        Agreement(icc=0.6666666666666666, bias=1.0, margin=0.0)
+    """
+    is_known = ~np.isnan(first + second)
+    differences = (first - second)[is_known]
+    count = len(differences)
+    if count < 3:
+        return Agreement(math.nan, math.nan, math.nan)
+    # With two raters, the mean squares of the two-way ANOVA follow from the sums and the differences.
+    subjects = (first + second)[is_known].var(ddof=1) / 2
+    raters = count * differences.mean() ** 2 / 2
+    error = differences.var(ddof=1) / 2
+    total = subjects + error + 2 * (raters - error) / count
+    icc = (subjects - error) / total if total else math.nan
+    return Agreement(float(icc), float(differences.mean()), float(1.96 * differences.std(ddof=1)))
