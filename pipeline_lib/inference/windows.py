@@ -6,7 +6,6 @@ import math
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 from typing import NamedTuple
@@ -25,16 +24,10 @@ from pipeline_lib.data.loading.batches import to_model_input
 from pipeline_lib.data.loading.dataset import ClipReader
 from pipeline_lib.data.loading.eval_clips import PIXELS_PER_PASS
 from pipeline_lib.data.loading.index import ClipIndex
-from pipeline_lib.data.loading.sampling import DEFAULT_FPS, video_requests
+from pipeline_lib.data.loading.sampling import video_requests
 from pipeline_lib.data.manifest.probe import FLAT_LEVELS
-from pipeline_lib.data.video.decode import (
-    ROUNDING_SECONDS,
-    DecodingError,
-    DecodingOptions,
-    decode_video,
-    with_packet_timing,
-)
-from pipeline_lib.data.video.in_memory import FrameEncoder, JpegVideo, probe_video
+from pipeline_lib.data.video.in_memory import FrameEncoder, JpegVideo
+from pipeline_lib.data.video.recording import VideoReader
 from pipeline_lib.motion.in_memory import memory_index
 from pipeline_lib.tasks.base import Forward
 from pipeline_lib.utils.errors import UserError
@@ -43,9 +36,9 @@ logger = logging.getLogger(__name__)
 
 BLOCK_SECONDS = 30
 """The frames of this much time, and of a window on each side, are in memory at once."""
-# The decoder waits for the models, so it gets the longest timeout that poll() accepts.
-_MAX_SECONDS = 2e6
-_WINDOWS_PER_PASS, _MAX_BLOCK_FRAMES, _CENTER_CLIP = 8, 1800, EvalConfig(num_clips=1)
+_WINDOWS_PER_PASS = 8
+_MAX_BLOCK_FRAMES = 1800
+_CENTER_CLIP = EvalConfig(num_clips=1)
 
 
 class Source(NamedTuple):
@@ -88,53 +81,41 @@ class Track(NamedTuple):
 
 def open_file(path: Path, formats: Callable[[float], Sequence[FrameFormat]], num_threads: int) -> Source:
     """Open a video without decoding it. ``formats`` maps its frame rate to the frame formats that will be needed."""
-    probe, file = probe_video(path, decode=False), path.resolve()
-    limits = {"keep_corrupt": True, "show_errors": True, "total_seconds": _MAX_SECONDS, "num_threads": num_threads}
-    try:
-        native = with_packet_timing(file, DecodingOptions.of(probe.to_json(), FrameFormat(), num_threads=num_threads))
-    except DecodingError as error:
-        raise UserError(f"{path}: {error}.") from None
-    native_fps = native.min_fps or native.source_fps or DEFAULT_FPS
-    if probe.seconds and probe.fps and not 0.98 < probe.fps / native_fps < 1.02:
-        logger.warning(f"{path} has a variable frame rate. Frames are counted at a constant {native_fps:.5g} fps.")
-    needed = formats(native_fps)
+    reader = VideoReader(path, num_threads)
+    needed = formats(reader.fps)
     if any(frame_format.motion_crop for frame_format in needed):
         raise UserError("This model crops whole clips to their motion, so it cannot take windows of a recording.")
     if len({frame_format.normalize_contrast for frame_format in needed}) > 1:
         raise UserError(
             "These models differ in `normalize_contrast`, so they cannot share frames. Run them separately."
         )
-    fps = min(native_fps, max(frame_format.fps or native_fps for frame_format in needed))
+    fps = min(reader.fps, max(frame_format.fps or reader.fps for frame_format in needed))
     frame_format = max(needed, key=lambda frame_format: frame_format.short_side)
-    # Frames are selected by their timestamps, which gives the same ones after a seek.
-    options = replace(DecodingOptions.of(probe.to_json(), frame_format, **limits), fps=fps, min_fps=fps)
 
     def frames(first: int) -> Generator[bytes, None, None]:
-        # A segment begins this much before its `start`.
-        start = probe.start_offset + first / fps + min(ROUNDING_SECONDS, 0.25 / (options.source_fps or 1))
-        try:
-            with decode_video(file, replace(options, start=start, end=1e9) if first else options) as raw:
-                yield from (simplejpeg.encode_jpeg_yuv_planes(*planes, frame_format.jpeg_quality) for planes in raw)
-        except DecodingError as error:
-            raise UserError(f"{path}: {error}.") from None
+        for planes in reader.planes(fps, frame_format, first):
+            yield simplejpeg.encode_jpeg_yuv_planes(*planes, frame_format.jpeg_quality)
 
-    return Source(str(path), frames, frame_format, fps, probe.seconds or 0.0, native_fps, probe.start_offset)
+    return Source(str(path), frames, frame_format, fps, reader.duration, reader.fps, reader.start)
 
 
 def _converted(video: JpegVideo, source: FrameFormat, target: FrameFormat) -> JpegVideo:
     """Resample and scale frames to another format. Each is converted when it is first read."""
-    fps, jpeg = min(video.fps, target.fps or video.fps), video.jpeg
+    fps = min(video.fps, target.fps or video.fps)
+    jpeg = video.jpeg
     if (source.short_side, source.square) != (target.short_side, target.square):
         encode = FrameEncoder(video.height, video.width, target.model_copy(update={"normalize_contrast": False}))
         jpeg = cache(lambda position: encode(video[position]))
     height, width, _, _ = simplejpeg.decode_jpeg_header(jpeg(0))
-    ratio, last = video.fps / fps, video.num_frames - 1
+    ratio = video.fps / fps
+    last = video.num_frames - 1
     return JpegVideo(lambda k: jpeg(min(round(k * ratio), last)), int(last / ratio) + 1, height, width, fps, target.fps)
 
 
 def _outputs(track: Track, video: JpegVideo, centers: np.ndarray) -> Iterator[np.ndarray]:
     """Yield the outputs, batch by batch, for windows around these seconds of a block."""
-    starts, sampling = centers - track.span / 2, track.sampling
+    starts = centers - track.span / 2
+    sampling = track.sampling
     if sampling.spacing != "segments":
         # A clip with a fixed stride cannot shrink at the ends of a recording, so it moves inward.
         starts = starts.clip(0, max(0, video.num_frames / video.fps - track.span))
@@ -186,7 +167,8 @@ def _count(journal: Journal) -> int:
 
 def _scan(source: Source, tracks: Sequence[Track], journals: Sequence[Journal]) -> float:
     """Append the missing outputs to the journals, and return the duration in seconds."""
-    fps, done = source.fps, [_count(journal) for journal in journals]
+    fps = source.fps
+    done = [_count(journal) for journal in journals]
     length = min(BLOCK_SECONDS, _MAX_BLOCK_FRAMES / fps)
     margin = max(track.span + track.step for track in tracks)
     # From the last finished window, because the next one may lie past the end.
@@ -194,10 +176,12 @@ def _scan(source: Source, tracks: Sequence[Track], journals: Sequence[Journal]) 
     offset = max(0, int((first_block * length - 2 * margin) * fps))
     jpegs: deque[bytes] = deque()
     contrast = 0
-    total, resumed = max(1, round(source.seconds)), round(first_block * length)
+    total = max(1, round(source.seconds))
+    resumed = round(first_block * length)
     with closing(source.frames(offset)) as frames, Progress(source.name, total, "s", resumed) as progress:
         for block in itertools.count(first_block):
-            start, end = block * length, (block + 1) * length
+            start = block * length
+            end = (block + 1) * length
             jpegs.extend(itertools.islice(frames, math.ceil((end + margin) * fps) - offset - len(jpegs)))
             seconds = (offset + len(jpegs)) / fps
             while offset < int((start - margin) * fps) and len(jpegs) > 1:
@@ -220,6 +204,4 @@ def _scan(source: Source, tracks: Sequence[Track], journals: Sequence[Journal]) 
                 break
     if contrast < FLAT_LEVELS:
         logger.warning(f"{source.name}: the frames are nearly flat. Train with `normalize_contrast: true`.")
-    if seconds < 0.98 * source.seconds - 1:
-        logger.warning(f"{source.name}: only {seconds:.1f} of its {source.seconds:.1f} s decode.")
     return seconds

@@ -6,13 +6,17 @@ A model has up to four views of a video. ``motion`` and ``appearance`` show the 
 counterparts a square around what moves. Cross-validation chooses among them.
 """
 
+import itertools
 import math
-from collections.abc import Iterable, Sequence
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import cv2
 import numpy as np
+
+T = TypeVar("T")
 
 MOTION_VIEWS = ("motion", "motion_zoom")
 APPEARANCE_VIEWS = ("appearance", "appearance_zoom")
@@ -45,7 +49,7 @@ class Square(NamedTuple):
 
 def pair_positions(num_frames: int, fps: float) -> np.ndarray:
     """Return the frame indices (NUM_PAIRS, 2) of evenly spaced pairs. Short videos repeat pairs."""
-    gap = min(max(1, round(fps * PAIR_SECONDS)), num_frames - 1)
+    gap = min(frame_gap(fps), num_frames - 1)
     starts = np.linspace(0, num_frames - 1 - gap, NUM_PAIRS).round().astype(int)
     return np.stack([starts, starts + gap], axis=1)
 
@@ -166,3 +170,81 @@ def sample_views(
             images = [square.crop(image) for image in images]
         views[name] = np.stack([resize(image, height, width) for image in images]).reshape(shape)
     return views
+
+
+STEPS_PER_WINDOW = 4
+"""Windows along a recording overlap, so that this many cover each moment."""
+APPEARANCE_SECONDS = 1.0
+"""Time between two appearance views of a recording, which cost far more than motion."""
+
+
+def frame_gap(fps: float) -> int:
+    """Return the distance between the frames of a pair."""
+    return max(1, round(fps * PAIR_SECONDS))
+
+
+def _spaced_pairs(frames: Iterable[np.ndarray], fps: float, rate: float) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+    """Yield ``rate`` pairs of frames per second. Pair i is the one nearest to (i + 0.5) / ``rate`` seconds."""
+    gap = frame_gap(fps)
+    count = 0
+    for position, pair in enumerate(itertools.pairwise(itertools.islice(frames, 0, None, gap))):
+        # Each frame is shown for a while, so a pair covers `position` to `position + 2`. The last digit breaks ties.
+        while (count + 0.5) / rate * fps / gap < position + 1.499:
+            count += 1
+            yield pair
+
+
+def _padded(items: Iterable[T], before: int, after: int) -> Iterator[T]:
+    """Repeat the first and the last item."""
+    last: list[T] = []
+    for item in items:
+        yield from itertools.repeat(item, 1 if last else 1 + before)
+        last = [item]
+    yield from last * after
+
+
+def _prepare_pair(pair: tuple[np.ndarray, np.ndarray]) -> tuple[np.ndarray, tuple[np.ndarray, np.ndarray]]:
+    gray = [resize(cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY), MOTION_HEIGHT, MOTION_WIDTH) for frame in pair]
+    return np.stack(gray), pair
+
+
+def sliding_views(
+    frames: Iterable[np.ndarray], fps: float, window: float, side: int | None = None
+) -> Iterator[dict[str, np.ndarray]]:
+    """Yield the views of windows along a recording, each as soon as its frames have arrived.
+
+    Window i is centered at (i + 0.5) · ``window`` / 4 seconds after the first frame.
+
+    Args:
+        frames: uint8 RGB frames (H, W, 3). At least two are needed for a window.
+        fps: Their frame rate.
+        window: Seconds per window.
+        side: The size of the appearance view in pixels. None leaves it out.
+
+    Yields:
+        uint8 arrays. ``motion`` holds gray pairs (16, 2, 96, 128), of which only the last 4 are new. ``appearance`` is
+        one RGB pair (2, side, side, 3), and remains the same array for about a second.
+
+    Examples:
+        >>> windows = list(sliding_views(np.zeros((90, 48, 64, 3), np.uint8), 30.0, window=2.0))
+        >>> len(windows), windows[0]["motion"].shape
+        (6, (16, 2, 96, 128))
+    """
+    stride = NUM_PAIRS // STEPS_PER_WINDOW
+    margin = (NUM_PAIRS - stride) // 2
+    steps_per_appearance = math.ceil(APPEARANCE_SECONDS * STEPS_PER_WINDOW / window)
+    pairs = map(_prepare_pair, _spaced_pairs(frames, fps, NUM_PAIRS / window))
+    recent = deque[tuple[np.ndarray, tuple[np.ndarray, np.ndarray]]](maxlen=NUM_PAIRS)
+    views = {}
+    for count, pair in enumerate(_padded(pairs, margin, margin + stride - 1), 1):
+        recent.append(pair)
+        step, remainder = divmod(count - NUM_PAIRS, stride)
+        if step < 0 or remainder:
+            continue
+        views["motion"] = np.stack([gray for gray, _ in recent])
+        if side and step % steps_per_appearance == 0:
+            # Look ahead to the middle of the steps that share this view.
+            _, colors = recent[min(margin + stride * steps_per_appearance // 2, NUM_PAIRS - 1)]
+            images = np.stack([resize(frame, side, side) for frame in colors])
+            views["appearance"] = tone_curve(images)[images]
+        yield dict(views)
