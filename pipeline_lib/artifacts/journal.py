@@ -4,6 +4,7 @@ An HDF5 file that is open when its process is killed may be unreadable. An appen
 flushed, and the digest in each line detects corruption from a power failure.
 """
 
+import errno
 import hashlib
 import itertools
 import json
@@ -49,7 +50,11 @@ def new_hdf5(path: Path, num_bytes: int, num_later: int = 0) -> Iterator[h5py.Fi
     with open(path, "wb") as file:
         # The length alone takes no room, and shows the limits of a file's size.
         os.ftruncate(file.fileno(), num_bytes + num_later + _OVERHEAD_BYTES)
-        os.posix_fallocate(file.fileno(), 0, num_bytes + _OVERHEAD_BYTES)
+        if hasattr(os, "posix_fallocate"):
+            os.posix_fallocate(file.fileno(), 0, num_bytes + _OVERHEAD_BYTES)
+        elif shutil.disk_usage(path).free < num_bytes + _OVERHEAD_BYTES:
+            # macOS cannot reserve space this way.
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
         os.ftruncate(file.fileno(), 0)
     with h5py.File(path, "w", locking=False, meta_block_size=FIRST_BLOCK_BYTES) as opened:
         yield opened

@@ -16,7 +16,6 @@ from concurrent.futures import ProcessPoolExecutor, as_completed
 from concurrent.futures.process import BrokenProcessPool
 from dataclasses import dataclass, field, replace
 from functools import cache
-from multiprocessing import get_context
 from pathlib import Path
 from typing import Literal, TypeAlias
 
@@ -49,6 +48,7 @@ from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.artifacts.tables import check_table
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.tasks.files import check_predictions
+from pipeline_lib.utils.cpu import worker_context
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
 
@@ -417,7 +417,7 @@ def _results(
     """Check files in worker processes, because a library may crash on corrupt data."""
     waiting = set(paths)
     try:
-        with ProcessPoolExecutor(max(1, min(num_workers, len(paths))), get_context("forkserver")) as pool:
+        with ProcessPoolExecutor(max(1, min(num_workers, len(paths))), worker_context()) as pool:
             futures = {pool.submit(check_file, root, path, digests.get(path)): path for path in paths}
             for future in as_completed(futures):
                 yield futures[future], future.result()

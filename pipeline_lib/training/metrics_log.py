@@ -3,6 +3,7 @@
 import json
 import logging
 import resource
+import sys
 import time
 from collections import deque
 from collections.abc import Iterator, Mapping
@@ -90,8 +91,8 @@ def peak_gigabytes(device: torch.device) -> float:
     """Return this process's peak memory in GiB: reserved GPU memory on CUDA, otherwise RSS."""
     if device.type == "cuda":
         return torch.cuda.max_memory_reserved(device) / 2**30
-    # Linux reports ru_maxrss in KiB.
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20
+    unit_bytes = 1 if sys.platform == "darwin" else 1024
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit_bytes / 2**30
 
 
 class MetricsLog:

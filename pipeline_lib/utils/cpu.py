@@ -1,7 +1,11 @@
-"""Count the CPU cores that a process may use."""
+"""Count the CPU cores that a process may use, and choose how worker processes start."""
 
 import math
+import multiprocessing
 import os
+import sys
+from collections.abc import Sequence
+from multiprocessing.context import BaseContext
 from pathlib import Path
 
 # Where something is computed changes no artifact.
@@ -27,6 +31,20 @@ def visible_cores() -> int:
     if hasattr(os, "sched_getaffinity"):
         return len(os.sched_getaffinity(0))
     return os.cpu_count() or 1
+
+
+def worker_context(preload: Sequence[str] = ()) -> BaseContext:
+    """Return a ``multiprocessing`` context whose workers inherit no threads or locks.
+
+    On Linux they are forked from a server that has imported the modules in ``preload``. Elsewhere they are spawned,
+    because macOS's system libraries crash after a fork.
+    """
+    if sys.platform != "linux" or not hasattr(os, "fork"):
+        return multiprocessing.get_context("spawn")
+    context = multiprocessing.get_context("forkserver")
+    if preload:
+        context.set_forkserver_preload(list(preload))
+    return context
 
 
 def _container_quota() -> int | None:

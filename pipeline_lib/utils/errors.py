@@ -8,12 +8,11 @@ EXCLUDE_FROM_FINGERPRINT = True
 
 _AGAIN = "run the same command again: finished work is kept, and interrupted stages resume"
 NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
-NO_ANSWER = frozenset(
-    {
-        *(errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.ENOTCONN, errno.EREMOTEIO, errno.EHOSTDOWN, errno.ECONNRESET),
-        *(errno.ESHUTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENXIO, errno.ENODEV),
-    }
+_NO_ANSWER_NAMES = (
+    "EIO ESTALE ETIMEDOUT ENOTCONN EREMOTEIO EHOSTDOWN ECONNRESET ESHUTDOWN EHOSTUNREACH ENETDOWN ENXIO ENODEV"
 )
+# By name, because macOS has no EREMOTEIO.
+NO_ANSWER = frozenset(getattr(errno, name) for name in _NO_ANSWER_NAMES.split() if hasattr(errno, name))
 """The errno values with which file systems report an unreachable disk or server."""
 _FAULTS = {
     NO_ROOM: "no space left on the disk for {path} ({why}). Free some space and",
@@ -70,8 +69,10 @@ def gpu_is_full(error: BaseException) -> bool:
 
 def file_of(error: BaseException) -> str:
     """Return the file that an OS error names (the final name for a temporary file), or "" if none."""
-    place = getattr(error, "filename", None)
-    return _PARTIAL.sub(r"\1", os.fsdecode(place)) if isinstance(place, str | bytes | os.PathLike) else ""
+    filename = getattr(error, "filename", None)
+    if not isinstance(filename, str | bytes | os.PathLike):
+        return ""
+    return _PARTIAL.sub(r"\1", os.fsdecode(filename))
 
 
 def machine_fault(error: BaseException) -> str | None:
@@ -79,7 +80,8 @@ def machine_fault(error: BaseException) -> str | None:
     if gpu_is_full(error):
         summary = str(error).partition("\n")[0].partition(" GPU ")[0]
         return f"the GPU is out of memory ({summary}). Stop other processes on it (see nvidia-smi) and {_AGAIN}."
-    number, path = error_number(error), file_of(error) or "a file"
+    number = error_number(error)
+    path = file_of(error) or "a file"
     if number in NO_ROOM and path.startswith("/dev/shm"):
         return f"no space left for {path}. Increase the shared memory (docker run --shm-size=8g) and {_AGAIN}."
     for numbers, fault in _FAULTS.items():

@@ -42,6 +42,7 @@ from pipeline_lib.data.loading.sampling import (
     random_request,
 )
 from pipeline_lib.data.loading.transport import empty_clips, receive_batches, shared, use_shared_buffers
+from pipeline_lib.utils.cpu import worker_context
 from pipeline_lib.utils.errors import UserError
 
 Batch: TypeAlias = dict[str, Tensor]
@@ -334,7 +335,7 @@ def clip_loader(
         # Stop OpenCV's threads. A forked worker inherits their locks but not the threads, and would deadlock.
         cv2.setNumThreads(1)
     # Numba's threads have the same problem but cannot be stopped, so avoid forking from this process.
-    context = "forkserver" if num_workers and "numba" in sys.modules else None
+    context = worker_context() if num_workers and "numba" in sys.modules else None
     loader = DataLoader(
         _WholeBatches(dataset),
         batch_size=None,

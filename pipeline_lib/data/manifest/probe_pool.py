@@ -3,6 +3,7 @@
 import math
 import multiprocessing
 import os
+import pickle
 import resource
 import signal
 import subprocess
@@ -14,13 +15,14 @@ from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from queue import SimpleQueue
 from threading import Lock
-from typing import Any
+from typing import Any, cast
 
 from pipeline_lib.artifacts.checksums import append_checked_line, digest, read_checked_lines
 from pipeline_lib.data.manifest.content import read_through
 from pipeline_lib.data.manifest.probe import Probe, probe_file, unreadable
 from pipeline_lib.data.video.ffmpeg import DECODER_BYTES, limit_memory
 from pipeline_lib.utils.caches import PACKAGE
+from pipeline_lib.utils.cpu import worker_context
 
 
 class ProbeCache:
@@ -56,8 +58,7 @@ _TIMEOUT_PER_VIDEO_SECOND = 10
 _MAX_TIMEOUT_SECONDS = 3600.0
 TIMED_OUT = "probing timed out"
 # Fork workers from a server that has already imported the decoders, so that starting one takes milliseconds.
-_CONTEXT = multiprocessing.get_context("forkserver")
-_CONTEXT.set_forkserver_preload([__name__])
+_CONTEXT = worker_context([__name__])
 # Starting a process also reaps finished ones, so concurrent threads could lose an exit status.
 _LOCK = Lock()
 
@@ -169,16 +170,34 @@ def probe_each(
 def probe_safely(path: str, decode: bool = True) -> Probe:
     """Probe one file in a child process, so that a crash of the decoder does not end the caller.
 
-    The child is a plain fork, because the fork server would import the caller's main module again.
+    The fork server would import the caller's main module again. So the child is a plain fork on Linux, and elsewhere a
+    new interpreter, because macOS's system libraries crash after a fork.
     """
     if multiprocessing.current_process().daemon:
         # A DataLoader or Pool worker may not have children.
         return _guarded_probe(probe_file, path, decode)
+    if sys.platform != "linux" or not hasattr(os, "fork"):
+        return _probe_in_interpreter(path, decode)
     worker = _Worker(decode, _MAX_TIMEOUT_SECONDS, probe_file, context=multiprocessing.get_context("fork"))
     try:
         return worker.ask(path)[0]
     finally:
         worker.stop()
+
+
+_PROBE_SCRIPT = f"""
+import pickle, sys
+from {__name__} import _guarded_probe, probe_file
+sys.stdout.buffer.write(pickle.dumps(_guarded_probe(probe_file, sys.argv[1], sys.argv[2] == "True")))
+"""
+
+
+def _probe_in_interpreter(path: str, decode: bool) -> Probe:
+    try:
+        child = run_in_subprocess(_PROBE_SCRIPT, [path, str(decode)], _MAX_TIMEOUT_SECONDS)
+    except subprocess.TimeoutExpired:
+        return _crashed(-signal.SIGALRM)
+    return _crashed(child.returncode) if child.returncode else cast(Probe, pickle.loads(child.stdout))
 
 
 def run_in_subprocess(script: str, arguments: Sequence[str], seconds: float) -> "subprocess.CompletedProcess[bytes]":
@@ -207,6 +226,13 @@ def limit_resources(memory_bytes: int) -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
 
+def _address_space_bytes() -> int:
+    """Return the size of this process's address space, or 0 without ``/proc``, where no limit is enforced."""
+    with suppress(OSError):
+        return int(Path("/proc/self/statm").read_bytes().split()[0]) * resource.getpagesize()
+    return 0
+
+
 def _guarded_probe(probe: ProbeFunction, path: str, decode: bool) -> Probe:
     """Run ``probe``, converting exceptions to failed probes."""
     try:
@@ -223,7 +249,7 @@ def _guarded_probe(probe: ProbeFunction, path: str, decode: bool) -> Probe:
 def _answer_requests(pipe: Connection, decode: bool, seconds: float, probe: ProbeFunction) -> None:
     """Run the worker loop: receive paths and send probes until the pipe closes."""
     # A fork inherits its parent's address space, which is huge with CUDA.
-    limit_resources(DECODER_BYTES + int(Path("/proc/self/statm").read_bytes().split()[0]) * resource.getpagesize())
+    limit_resources(DECODER_BYTES + _address_space_bytes())
     # The alarm kills this worker if a decoder hangs after the parent has died.
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     while True:

@@ -39,7 +39,6 @@ Filter: TypeAlias = tuple[str, dict[str, str]]
 
 # Larger than the default 64 KiB, so the pipe buffers several frames and the decoder and encoder rarely block.
 _PIPE_BYTES = 1 << 20
-_F_SETPIPE_SZ = 1031
 # AV_NOPTS_VALUE, printed for packets without a timestamp.
 _NO_TIME = -(1 << 63)
 _MARKER = b"FRAME\n"
@@ -317,9 +316,9 @@ class _Pipe:
         self._deadline = time.monotonic() + options.total_seconds
         self._poll = select.poll()
         self._poll.register(descriptor, select.POLLIN)
-        # This fails harmlessly if the user's pipe memory limit is reached.
-        with suppress(OSError):
-            fcntl.fcntl(descriptor, _F_SETPIPE_SZ, _PIPE_BYTES)
+        # This fails harmlessly if the user's pipe memory limit is reached. Only Linux can resize a pipe.
+        with suppress(OSError, AttributeError):
+            fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
 
     def fill(self, buffer: bytearray) -> bool:
         """Fill the buffer, and return False if the output ends before. Raise ``FFmpegFailedError`` on timeout."""

@@ -44,6 +44,9 @@ def reading_arguments(formats: str = FORMATS) -> list[str]:
 
 def limit_memory(pid: int, num_bytes: int) -> None:
     """Limit a process's address space. A lower hard limit (ulimit -v, a cluster scheduler) cannot be raised."""
+    # macOS has no prlimit, and does not enforce a limit on the address space.
+    if not hasattr(resource, "prlimit"):
+        return
     hard = resource.prlimit(pid, resource.RLIMIT_AS)[1]
     soft = num_bytes if hard == resource.RLIM_INFINITY else min(num_bytes, hard)
     resource.prlimit(pid, resource.RLIMIT_AS, (soft, hard))

@@ -55,7 +55,8 @@ class TVL1OnCPU(MotionMethod):
             return
         height, width = frames.shape[1:]
         if getattr(self._local, "shape", None) != (height, width):
-            self._local.solver, self._local.shape = TVL1(height, width, self.settings), (height, width)
+            self._local.solver = TVL1(height, width, self.settings)
+            self._local.shape = (height, width)
         numba_solver: TVL1 = self._local.solver
         pyramids: dict[int, list[np.ndarray]] = {}
         for index, (first, second) in enumerate(pairs):
@@ -109,8 +110,12 @@ class TVL1OnGPU(MotionMethod):
 
 def _start_triton() -> None:
     """Initialize Triton's driver, which compiles its launcher once per user, or raise ``UserError``."""
-    from triton.runtime import driver
-
+    try:
+        from triton.runtime import driver
+    except ImportError as error:
+        raise UserError(
+            "TV-L1 on a GPU needs Triton. Run `pip install triton`, or set hardware.device: cpu."
+        ) from error
     try:
         driver.active.get_current_device()
     except (RuntimeError, CalledProcessError) as error:
