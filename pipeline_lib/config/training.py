@@ -282,7 +282,7 @@ class Recipe(Section):
     """Which weights to save. ``best`` selects the checkpoint with the lowest validation loss or, without validation,
     the lowest training loss."""
     max_skipped_steps: int = Field(default=0, ge=0, exclude=True)
-    """Number of steps with a non-finite loss to skip before aborting the run."""
+    """Number of steps with a non-finite loss or gradient to skip before aborting the run."""
 
     @property
     def runtime_options(self) -> dict[str, Any]:

@@ -60,7 +60,8 @@ class _TemporalConv(torch.autograd.Function):
 
 def _temporal_weight_grad(gradient_BTPC: Tensor, x_BTPC: Tensor, weight: Tensor, stride: int) -> Tensor:
     """Compute the weight gradient of ``_TemporalConv``, one temporal tap at a time."""
-    kernel, num_frames = weight.shape[2], x_BTPC.shape[1]
+    kernel = weight.shape[2]
+    num_frames = x_BTPC.shape[1]
     taps = []
     for offset in range(-(kernel // 2), kernel // 2 + 1):
         # Output t reads input frame t · stride + offset. Skip outputs that read padding.
@@ -80,7 +81,8 @@ class PaddedConv3d(nn.Conv3d):
     On CPU, temporal convolutions (k×1×1, 1×1×1) run as 2D convolutions over (T, H·W), and spatial ones (1×k×k) as
     per-frame 2D convolutions, because oneDNN's 2D kernels are up to 3× faster than its 3D ones
     (benchmarks/training_step.py). During training a 1×1×1 convolution runs as a matmul, because oneDNN's setup cost
-    dominates on small feature maps.
+    dominates on small feature maps. A strided one must: with few input channels, oneDNN's AVX2 kernel for its weight
+    gradient corrupts the heap or returns wrong values.
     """
 
     def __init__(
@@ -103,15 +105,15 @@ class PaddedConv3d(nn.Conv3d):
         # pass of a stride-2 7×1×1 convolution over five frames in channels_last_3d.
         self._over_time = kernel[1:] == (1, 1) and stride[1:] == (1, 1) and kernel[0] % 2 == 1 and not self._explicit
         self._over_space = kernel[0] == 1 and stride[0] == 1 and not self._explicit
-        self._pointwise = kernel == stride == (1, 1, 1)
+        self._pointwise = kernel == (1, 1, 1)
 
     def forward(self, input: Tensor) -> Tensor:
         # oneDNN has no float64 kernels.
         if input.device.type == "cpu" and input.dtype == torch.float32:
             # In other memory formats the matmul and per-frame paths would copy the input.
             channels_last = input.is_contiguous(memory_format=torch.channels_last_3d)
-            if self._pointwise and channels_last and torch.is_grad_enabled():
-                return F.linear(input.movedim(1, 4), self.weight.flatten(1), self.bias).movedim(4, 1)
+            if self._pointwise and torch.is_grad_enabled() and (channels_last or max(self.stride) > 1):
+                return self._subsample_and_multiply(input)
             if self._over_time:
                 return self._convolve_time(input)
             if self._over_space and channels_last:
@@ -132,9 +134,18 @@ class PaddedConv3d(nn.Conv3d):
         flat_pads = [n for pair in reversed(pads) for n in pair]
         return F.conv3d(F.pad(input, flat_pads), self.weight, self.bias, self.stride)
 
+    def _subsample_and_multiply(self, x_BCTHW: Tensor) -> Tensor:
+        x_BTHWC = x_BCTHW.movedim(1, 4)
+        if max(self.stride) > 1:
+            stride_t, stride_h, stride_w = self.stride
+            x_BTHWC = x_BTHWC[:, ::stride_t, ::stride_h, ::stride_w].contiguous()
+        return F.linear(x_BTHWC, self.weight.flatten(1), self.bias).movedim(4, 1)
+
     def _convolve_time(self, x_BCTHW: Tensor) -> Tensor:
         b, c, t, h, w = x_BCTHW.shape
-        x, weight, stride = x_BCTHW.reshape(b, c, t, h * w), self.weight.squeeze(4), self.stride[0]
+        x = x_BCTHW.reshape(b, c, t, h * w)
+        weight = self.weight.squeeze(4)
+        stride = self.stride[0]
         # Export runs without gradients and needs a plain convolution. For 1×1×1 both paths are equally fast.
         if self.kernel_size[0] > 1 and torch.is_grad_enabled():
             y = cast(Tensor, _TemporalConv.apply(x, weight, self.bias, stride))  # type: ignore[no-untyped-call]
@@ -281,4 +292,5 @@ def init_frame_diff_(weight: Tensor, tap: int, gain: float) -> None:
     """
     filters = gain * weight[:, :, 0]
     weight.zero_()
-    weight[:, :, tap], weight[:, :, tap + 1] = filters, -filters
+    weight[:, :, tap] = filters
+    weight[:, :, tap + 1] = -filters

@@ -1,6 +1,13 @@
-"""BatchNorm utilities: freezing, momentum, PreciseBN and cross-rank synchronization."""
+"""BatchNorm utilities: freezing, momentum, PreciseBN and cross-rank synchronization.
+
+Layers are converted by changing their class, as ``torch.nn.utils.parametrize`` does, so they keep their tensors, state
+dict keys and, in timm's models, their fused activation. timm's ``freeze_batch_norm_2d`` would drop a key and skip 3D
+layers, and its ``convert_sync_batchnorm`` can neither be undone nor run on a CPU.
+"""
 
 from collections.abc import Callable, Iterable
+from copy import deepcopy
+from functools import cache
 from typing import Any, Self, TypeVar
 
 import torch
@@ -8,42 +15,45 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
+from pipeline_lib.utils.errors import UserError
+
 Batch = TypeVar("Batch")
 
 
-class _FrozenStatsBN(_BatchNorm):
-    """BatchNorm that always uses its running statistics. The affine parameters remain trainable."""
+class _FrozenStats(nn.Module):
+    """Makes a BatchNorm layer always use its running statistics. The affine parameters remain trainable."""
 
     def train(self, mode: bool = True) -> Self:  # noqa: ARG002
         """Stay in eval mode."""
         return super().train(False)
 
 
-class FrozenStatsBN2d(_FrozenStatsBN, nn.BatchNorm2d):
-    """BatchNorm2d with frozen running statistics."""
-
-
-class FrozenStatsBN3d(_FrozenStatsBN, nn.BatchNorm3d):
-    """BatchNorm3d with frozen running statistics."""
+@cache
+def _combined_class(first: type[nn.Module], second: type[nn.Module]) -> Any:
+    return type(f"{first.__name__}_{second.__name__}".lstrip("_"), (first, second), {})
 
 
 def freeze_bn_stats(network: nn.Module) -> None:
     """Freeze the running statistics of all BatchNorm layers."""
-    _replace(network, nn.BatchNorm2d, FrozenStatsBN2d)
-    _replace(network, nn.BatchNorm3d, FrozenStatsBN3d)
+    for norm in batch_norms(network):
+        norm.__class__ = _combined_class(_FrozenStats, type(norm))
+        norm.eval()
 
 
-def freeze(network: nn.Module) -> None:
-    """Freeze the running statistics and affine parameters of all BatchNorm layers."""
-    for module in batch_norms(network):
-        module.requires_grad_(False)
+def freeze(network: nn.Module) -> int:
+    """Freeze the running statistics and affine parameters of all BatchNorm layers, and return their number."""
+    norms = batch_norms(network)
+    for norm in norms:
+        for parameter in norm.parameters(recurse=False):
+            parameter.requires_grad_(False)
     freeze_bn_stats(network)
+    return len(norms)
 
 
 def batch_norms(network: nn.Module) -> list[_BatchNorm]:
     """Return all BatchNorm layers whose statistics are not frozen."""
-    norms = [module for module in network.modules() if isinstance(module, _BatchNorm)]
-    return [module for module in norms if not isinstance(module, _FrozenStatsBN)]
+    unfrozen = [module for module in network.modules() if not isinstance(module, _FrozenStats)]
+    return [module for module in unfrozen if isinstance(module, _BatchNorm)]
 
 
 def set_momentum(network: nn.Module, momentum: float) -> None:
@@ -65,7 +75,7 @@ def reestimate(network: nn.Module, forward: Callable[[Batch], None], batches: It
     """
     norms = batch_norms(network)
     momenta = [module.momentum for module in norms]
-    saved_states = [{name: tensor.clone() for name, tensor in module.state_dict().items()} for module in norms]
+    saved_states = [deepcopy(module.state_dict()) for module in norms]
     was_training = network.training
     network.train()
     for module in norms:
@@ -97,26 +107,27 @@ class _AllReduce(torch.autograd.Function):
 _sum_over_ranks: Callable[[torch.Tensor], torch.Tensor] = _AllReduce.apply
 
 
-class CpuSyncBatchNorm3d(nn.BatchNorm3d):
+class CpuSyncBatchNorm(nn.SyncBatchNorm):
     """SyncBatchNorm for CPU tensors, which ``nn.SyncBatchNorm`` does not support.
 
     Uses differentiable all-reduce on gloo, and computes the variance in two passes to match single-process BatchNorm.
     """
 
     def forward(self, input: torch.Tensor) -> torch.Tensor:
-        """Normalize an input of shape (B, C, T, H, W)."""
+        """Normalize an input of shape (B, C, ...)."""
         if not self.training:
             return super().forward(input)
         values = input.float()
-        shape = (1, -1, 1, 1, 1)
+        dims = (0, *range(2, input.ndim))
+        shape = (-1, *[1] * (input.ndim - 2))
         # Ranks can have different batch sizes, so weight their means.
         local_count = values.numel() // values.shape[1]
         count = torch.tensor(local_count)
         dist.all_reduce(count)
         fraction = local_count / int(count)
-        mean = _sum_over_ranks(values.mean(dim=(0, 2, 3, 4)) * fraction)
+        mean = _sum_over_ranks(values.mean(dim=dims) * fraction)
         centered = values - mean.view(shape)
-        variance = _sum_over_ranks(centered.square().mean(dim=(0, 2, 3, 4)) * fraction)
+        variance = _sum_over_ranks(centered.square().mean(dim=dims) * fraction)
         if self.track_running_stats:
             self._update(mean.detach(), variance.detach(), int(count))
         normalized = centered * torch.rsqrt(variance + self.eps).view(shape)
@@ -134,28 +145,37 @@ class CpuSyncBatchNorm3d(nn.BatchNorm3d):
         self.running_var.lerp_(variance * (count / max(count - 1, 1)), momentum)
 
 
-def synchronize(network: nn.Module, device: torch.device) -> None:
-    """Convert all ``BatchNorm3d`` layers in place to ``SyncBatchNorm`` (CUDA) or ``CpuSyncBatchNorm3d`` (CPU)."""
-    _replace(network, nn.BatchNorm3d, nn.SyncBatchNorm if device.type == "cuda" else CpuSyncBatchNorm3d)
+def synchronize(network: nn.Module, device: torch.device) -> int:
+    """Make all unfrozen BatchNorm layers normalize over all ranks, and return their number.
+
+    Raises:
+        UserError: If a layer has a ``forward`` of its own, which the conversion would lose.
+    """
+    norms = batch_norms(network)
+    for norm in norms:
+        sync_class = _sync_class(norm, device)
+        vars(norm).setdefault("process_group", None)
+        vars(norm)["unsynchronized_class"] = type(norm)
+        norm.__class__ = sync_class
+    return len(norms)
+
+
+def _sync_class(norm: _BatchNorm, device: torch.device) -> Any:
+    sync_class = nn.SyncBatchNorm if device.type == "cuda" else CpuSyncBatchNorm
+    if type(norm).forward in (_BatchNorm.forward, nn.SyncBatchNorm.forward):
+        return sync_class
+    # Imported here, because timm takes seconds to load.
+    from timm.layers import BatchNormAct2d, SyncBatchNormAct
+
+    if type(norm).forward is BatchNormAct2d.forward:
+        return _combined_class(SyncBatchNormAct, sync_class)
+    raise UserError(
+        f"recipe.sync_bn: {type(norm).__name__} has a forward method of its own and cannot be synchronized. Use "
+        "torch's or timm's BatchNorm layers, or set sync_bn: false."
+    )
 
 
 def separate(network: nn.Module) -> None:
     """Revert ``synchronize`` so that the model can run on a single rank."""
-    for norm_type in (nn.SyncBatchNorm, CpuSyncBatchNorm3d):
-        _replace(network, norm_type, nn.BatchNorm3d)
-
-
-def _replace(network: nn.Module, old: type[_BatchNorm], new: type[_BatchNorm]) -> None:
-    for parent in list(network.modules()):
-        for name, child in list(parent.named_children()):
-            if type(child) is old:
-                replacement = new(
-                    child.num_features, child.eps, child.momentum, child.affine, child.track_running_stats
-                )
-                # Share the tensors instead of copying them, because an optimizer may already reference them.
-                replacement.__dict__["_parameters"] = child._parameters
-                replacement.__dict__["_buffers"] = child._buffers
-                # A fixed scale is a non-persistent buffer and must stay out of the state dict.
-                replacement._non_persistent_buffers_set = child._non_persistent_buffers_set
-                replacement.train(child.training)
-                setattr(parent, name, replacement)
+    for norm in batch_norms(network):
+        norm.__class__ = vars(norm).pop("unsynchronized_class", type(norm))

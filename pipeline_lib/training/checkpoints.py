@@ -22,6 +22,7 @@ import torch
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.training.metrics_log import AverageMeter
+from pipeline_lib.training.optimizers import divergence_advice
 from pipeline_lib.training.validation import Score
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
@@ -117,7 +118,8 @@ class Checkpoints:
         """Load the step and state of a checkpoint; None if it is corrupt."""
         try:
             with open(path, "rb") as file:
-                header, content = parse_json(file.readline(4096)), file.read()
+                header = parse_json(file.readline(4096))
+                content = file.read()
         # Any other error of reading says nothing about the file, which is kept.
         except (FileNotFoundError, ValueError):
             return None
@@ -158,7 +160,8 @@ class CheckpointPolicy:
         ``state`` is called only on the writing rank. ``score`` is the latest validation score, if any.
         """
         self._check_finite(step, weights)
-        previous_best, is_best = self._best, self._is_best(step, score)
+        previous_best = self._best
+        is_best = self._is_best(step, score)
         self._last = time.monotonic()
         if not self.writes:
             return
@@ -181,8 +184,7 @@ class CheckpointPolicy:
         if not bool(max_abs.isfinite().all()):
             raise UserError(
                 f"the weights are not finite after step {step}. Last good checkpoint: "
-                f"{self.checkpoints.last_path or 'none'}. "
-                "Lower recipe.schedule.lr or set recipe.optimizer.max_grad_norm."
+                f"{self.checkpoints.last_path or 'none'}. {divergence_advice(self.recipe)}."
             )
 
     def _is_best(self, step: int, score: Score | None) -> bool:

@@ -16,7 +16,7 @@ from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
 
-Made = TypeVar("Made")
+Result = TypeVar("Result")
 
 
 @dataclass(frozen=True)
@@ -33,7 +33,7 @@ class DistContext:
         """True on rank 0, which writes all files."""
         return self.rank == 0
 
-    def say(self, text: str) -> None:
+    def log(self, text: str) -> None:
         """Print a line to stderr on rank 0 only."""
         if self.is_main:
             logger.info(text)
@@ -88,7 +88,7 @@ class DistContext:
             for tensor in tensors:
                 dist.broadcast(tensor, src=0)
 
-    def once_per_node(self, make: Callable[[], Made]) -> Made:
+    def once_per_node(self, make: Callable[[], Result]) -> Result:
         """Call ``make`` on local rank 0 of each node and send the pickled result to the node's other ranks.
 
         Raises:
@@ -113,7 +113,7 @@ class DistContext:
         self.barrier()
         if any(failed for failed, _ in messages):
             raise (result if isinstance(result, UserError) else UserError("another node failed; see its log"))
-        return cast(Made, result)
+        return cast(Result, result)
 
     def broadcast_object(self, value: object) -> object:
         """Broadcast a picklable object from rank 0."""
@@ -125,7 +125,7 @@ class DistContext:
 
 
 @contextmanager
-def joined(device_type: str) -> Iterator[DistContext]:
+def init_distributed(device_type: str) -> Iterator[DistContext]:
     """Initialize the process group from torchrun's environment, with NCCL for ``cuda`` and gloo for ``cpu``.
 
     Without torchrun, yields a single-process context.

@@ -1,4 +1,4 @@
-"""Optimizers, learning rate schedules, weight averaging (EMA), and skipping of steps with a non-finite loss."""
+"""Optimizers, learning rate schedules, weight averaging (EMA), and skipping of non-finite steps."""
 
 import math
 
@@ -7,7 +7,7 @@ from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
-from pipeline_lib.config.training import OptimizerConfig, Schedule
+from pipeline_lib.config.training import OptimizerConfig, Recipe, Schedule
 
 
 def scaled(schedule: Schedule, global_batch_size: int) -> Schedule:
@@ -60,15 +60,23 @@ def _base_lr_at(schedule: Schedule, step: int, num_steps: int) -> float:
     return schedule.lr * schedule.gamma**num_decays
 
 
-class SkippedSteps:
-    """Rollback for up to ``allowed`` steps with a non-finite loss.
+def divergence_advice(recipe: Recipe) -> str:
+    """Name the settings that may keep a training from diverging, except those that are in use."""
+    if recipe.optimizer.max_grad_norm is None:
+        return "Lower recipe.schedule.lr or set recipe.optimizer.max_grad_norm"
+    return "Lower recipe.schedule.lr"
 
-    A non-finite loss is detected before the optimizer step, when only buffers (BatchNorm statistics) have changed.
-    Those are therefore backed up before every step.
+
+class SkippedSteps:
+    """Rollback for up to ``allowed`` steps with a non-finite loss or gradient.
+
+    Those are detected before the optimizer step, when only buffers (BatchNorm statistics) have changed.
+    The buffers are therefore backed up before every step.
     """
 
     def __init__(self, module: nn.Module, allowed: int) -> None:
-        self.allowed, self.count = allowed, 0
+        self.allowed = allowed
+        self.count = 0
         self._buffers = list(module.buffers()) if allowed else []
         self._copies = [buffer.clone() for buffer in self._buffers]
 
@@ -96,8 +104,8 @@ def parameter_groups(network: nn.Module, settings: OptimizerConfig) -> list[dict
     for module in network.modules():
         if isinstance(module, _BatchNorm | nn.LayerNorm | nn.GroupNorm):
             norm_and_bias.update(id(parameter) for parameter in module.parameters(recurse=False))
-        elif isinstance(bias := getattr(module, "bias", None), nn.Parameter):
-            norm_and_bias.add(id(bias))
+        elif isinstance(getattr(module, "bias", None), nn.Parameter):
+            norm_and_bias.add(id(module.bias))
     return [
         {"params": [p for p in params if id(p) not in norm_and_bias], "weight_decay": settings.weight_decay},
         {"params": [p for p in params if id(p) in norm_and_bias], "weight_decay": settings.weight_decay_norm},

@@ -43,7 +43,7 @@ from pipeline_lib.objectives.modist.views import PairedClips
 from pipeline_lib.tasks.base import load_task
 from pipeline_lib.training import batch_norm
 from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED, CheckpointPolicy, Checkpoints, stop_requests
-from pipeline_lib.training.distributed import DistContext, joined
+from pipeline_lib.training.distributed import DistContext, init_distributed
 from pipeline_lib.training.initialize import initialize, same_classes, summarize_keys
 from pipeline_lib.training.inputs import (
     BatchPlan,
@@ -147,7 +147,7 @@ def train(
     device = choose_device(spec.hardware.device)
     prepare_torch(spec.hardware, device)
     with (
-        joined(device.type) as ranks,
+        init_distributed(device.type) as ranks,
         Stage("train", training_modules(spec), output / WEIGHTS, exclusive=ranks.is_main) as stage,
     ):
         if device.type == "cuda":
@@ -176,9 +176,9 @@ def train(
             return 0
         plan = plan_batches(recipe, ranks.world_size, recipe.sync_bn)
         rate = describe_lr(recipe.schedule, recipe.global_batch_size)
-        ranks.say(f"{len(index)} videos of {len(index.classes)} classes; {rate}; {plan.arithmetic()}")
+        ranks.log(f"{len(index)} videos of {len(index.classes)} classes; {rate}; {plan.arithmetic()}")
         if recipe.schedule.warmup_steps >= recipe.num_steps:
-            ranks.say(
+            ranks.log(
                 f"warning: the warm-up takes all {recipe.steps} steps, so the learning rate never reaches its base "
                 "value"
             )
@@ -188,9 +188,10 @@ def train(
         module = objective.attach(network)
         for attribute, path in further_starts(spec, layout).items():
             initialize(getattr(network.aux_head, attribute), path)
-            ranks.say(f"{attribute} started from {path}")
+            ranks.log(f"{attribute} started from {path}")
         if recipe.frozen_batch_norm:
-            batch_norm.freeze(module)
+            num_frozen = batch_norm.freeze(module)
+            ranks.log(f"recipe.frozen_batch_norm: froze {num_frozen} BatchNorm layers")
         if recipe.batch_norm_momentum is not None:
             batch_norm.set_momentum(module, recipe.batch_norm_momentum)
         to_device(module, device)
@@ -200,7 +201,7 @@ def train(
         clips = training_clips(index, objective, spec)
         starts = clips.start_counts() if ranks.is_main and isinstance(clips, PairedClips) else None
         if starts is not None:
-            ranks.say(
+            ranks.log(
                 f"motion threshold: it allows {starts.starts_allowed} of {starts.starts} starts; "
                 f"{starts.none_allowed} of {starts.videos} videos have no start that it allows, and "
                 f"give their strongest clips; {starts.one_allowed} have one, which is both motion views"
@@ -212,7 +213,8 @@ def train(
             # Comparing a graph with eager mode needs the memory of two passes.
             cuda_graph = False
         if recipe.sync_bn and ranks.world_size > 1:
-            batch_norm.synchronize(module, device)
+            num_synchronized = batch_norm.synchronize(module, device)
+            ranks.log(f"recipe.sync_bn: synchronized {num_synchronized} BatchNorm layers")
             # With collectives inside a pass, a rank could not compare or fall back on its own.
             cuda_graph = False
         validation = None
@@ -238,7 +240,7 @@ def train(
             trainer = Trainer(module, losses, batches, index, recipe, spec.seed, runtime, metrics, saving, validation)
             trainer.resume()
             if trainer.step:
-                ranks.say(f"resuming after step {trainer.step}")
+                ranks.log(f"resuming after step {trainer.step}")
             try:
                 has_ended = trainer.run()
             except UserError as error:
@@ -250,11 +252,12 @@ def train(
                 ranks.barrier()
                 is_saved = checkpoints.path(trainer.step).is_file()
                 goes_on = "there" if is_saved else "the last good checkpoint, or from the beginning without one"
-                ranks.say(f"stopped after step {trainer.step}; the same command resumes from {goes_on}")
+                ranks.log(f"stopped after step {trainer.step}; the same command resumes from {goes_on}")
                 return EXIT_INTERRUPTED
             cpu_seconds = float(ranks.sum(torch.tensor(trainer.cpu_seconds, device=device)))
             if ranks.is_main:
-                network, seconds = trainer.final_network(), trainer.times.summary()
+                network = trainer.final_network()
+                seconds = trainer.times.summary()
                 measurements = {
                     "seconds": seconds,
                     "training_seconds": round(trainer.elapsed, 3),
@@ -265,7 +268,7 @@ def train(
                 }
                 clip_facts = {} if starts is None else {"motion_starts": starts._asdict()}
                 finish(stage, network, metrics.log, spec, index, clip_facts, measurements)
-                ranks.say(f"time in this run: {shares(seconds)}")
+                ranks.log(f"time in this run: {shares(seconds)}")
                 shutil.rmtree(checkpoints.folder, ignore_errors=True)
         ranks.barrier()
     return 0
@@ -320,9 +323,8 @@ def reuse_weights(
     """Set the training's provenance, and return whether matching weights already exist."""
     parameters = spec.identity | {name: index.digest for name, index in lists.items()}
     inputs = {}
-    further = further_starts(spec, layout).values()
-    teacher = teacher_path(spec, layout)
-    for path in (*([] if teacher is None else [teacher]), *start_paths(spec, layout).values(), *further):
+    paths = [teacher_path(spec, layout), *start_paths(spec, layout).values(), *further_starts(spec, layout).values()]
+    for path in filter(None, paths):
         if not path.is_file():
             raise UserError(f"{path} is missing: the experiment that makes it has to be trained first")
         inputs[path] = content_digest(path)
@@ -342,7 +344,7 @@ def teacher_path(spec: TrainingSpec, layout: Layout) -> Path | None:
 def start_paths(spec: TrainingSpec, layout: Layout) -> dict[str, Path]:
     """Return the initial weights of each stream by modality, omitting randomly initialized ones."""
     starts = zip(streams(spec.modality), (spec.init_from, spec.flow_init_from), strict=False)
-    return {seen: layout.start(init_from) for seen, init_from in starts if init_from not in (RANDOM, None)}
+    return {modality: layout.start(init_from) for modality, init_from in starts if init_from not in (RANDOM, None)}
 
 
 def further_starts(spec: TrainingSpec, layout: Layout) -> dict[str, Path]:
@@ -354,13 +356,15 @@ def first_network(spec: TrainingSpec, layout: Layout, classes: Sequence[str], ra
     """Build the model and load its initial weights, if the spec names any."""
     torch.manual_seed(int(generator(spec.seed, INITIALIZATION, 0).integers(2**62)))
     network = build_network(spec.model, len(classes), spec.modality, spec.recipe.dropout)
-    if spec.objective.copies_teacher and (path := teacher_path(spec, layout)):
+    path = teacher_path(spec, layout)
+    if spec.objective.copies_teacher and path is not None:
         shapes = {name: tensor.shape for name, tensor in network.state_dict().items()}
         tensors = {name: tensor for name, tensor in load_weights(path)[0].items() if shapes.get(name) == tensor.shape}
         network.load_state_dict(tensors, strict=False)
-    for seen, init_from in start_paths(spec, layout).items():
-        fresh = initialize(network.streams[seen] if isinstance(network, TwoStreams) else network, init_from, classes)
-        ranks.say(f"started from {init_from}; random: {summarize_keys(fresh) or 'nothing'}")
+    for modality, init_from in start_paths(spec, layout).items():
+        stream = network.streams[modality] if isinstance(network, TwoStreams) else network
+        fresh = initialize(stream, init_from, classes)
+        ranks.log(f"started from {init_from}; random: {summarize_keys(fresh) or 'nothing'}")
         if fresh and not spec.recipe.steps:
             raise UserError(
                 f"experiment {spec.experiment}: its recipe trains nothing (`steps: 0`), and {init_from} does "
@@ -403,9 +407,10 @@ def keeps_activations(
         with autocast(device, spec.recipe.precision):
             return losses(module, clips)["total"]
 
-    without_room = int(ranks.sum(torch.tensor(int(not fits_in_memory(module, total_loss, device)), device=device)))
+    is_too_large = not fits_in_memory(module, total_loss, device)
+    without_room = int(ranks.sum(torch.tensor(int(is_too_large), device=device)))
     if without_room:
-        ranks.say(
+        ranks.log(
             f"the activations of {batches.plan.micro_batch} clips do not fit in GPU memory: enabling activation "
             "checkpointing (same weights, about a third slower)"
         )
@@ -438,7 +443,8 @@ def finish(
     measurements: dict[str, Any],
 ) -> None:
     """Write the spec, the log, the weights, which mark the training as finished, and the sidecar."""
-    log_path, spec_path = stage.output.with_name(TRAINING_LOG), stage.output.with_name(SPECIFICATION)
+    log_path = stage.output.with_name(TRAINING_LOG)
+    spec_path = stage.output.with_name(SPECIFICATION)
     write_json(spec_path, spec.model_dump(mode="json"))
     write_bytes(log_path, log)
     config = InferenceConfig.from_training(spec, index.classes, index.frame_format, index.fps)

@@ -29,7 +29,14 @@ from pipeline_lib.training.checkpoints import CheckpointPolicy, StopRequest
 from pipeline_lib.training.distributed import DistContext
 from pipeline_lib.training.inputs import MicroBatches, Part
 from pipeline_lib.training.metrics_log import Metrics, PhaseTimes, cpu_seconds
-from pipeline_lib.training.optimizers import SkippedSteps, averaged, build_optimizer, learning_rate, scaled
+from pipeline_lib.training.optimizers import (
+    SkippedSteps,
+    averaged,
+    build_optimizer,
+    divergence_advice,
+    learning_rate,
+    scaled,
+)
 from pipeline_lib.training.validation import Validation
 from pipeline_lib.utils.errors import UserError
 
@@ -86,7 +93,8 @@ class GraphedPass:
     """
 
     def __init__(self, module: nn.Module, forward: Callable[[Outputs], Outputs]) -> None:
-        self._module, self._forward = module, forward
+        self._module = module
+        self._forward = forward
         self._weights = [weight for weight in module.parameters() if weight.requires_grad]
         self._graphs: dict[frozenset, _Graph] = {}
         # The graphs can share memory, because each result is used before the next replay.
@@ -112,12 +120,15 @@ class GraphedPass:
             raise GraphError(str(error.__context__ or error).partition("\n")[0]) from error
         torch.manual_seed(seed)
         losses, gradients = graph.replay(batch)
-        if started := [weight for weight in gradients if weight.grad is not None]:
-            sums = [weight.grad for weight in started if weight.grad is not None]
+        started = [weight for weight in gradients if weight.grad is not None]
+        fresh = [weight for weight in gradients if weight.grad is None]
+        if started:
+            sums = [cast(Tensor, weight.grad) for weight in started]
             torch._foreach_add_(sums, [gradients[weight] for weight in started], alpha=scale)
-        if fresh := [weight for weight in gradients if weight.grad is None]:
-            for weight, scaled in zip(fresh, torch._foreach_mul([gradients[w] for w in fresh], scale), strict=True):
-                weight.grad = scaled
+        if fresh:
+            scaled_gradients = torch._foreach_mul([gradients[weight] for weight in fresh], scale)
+            for weight, gradient in zip(fresh, scaled_gradients, strict=True):
+                weight.grad = gradient
         return losses
 
     def _run(self, batch: Outputs) -> _Result:
@@ -130,7 +141,8 @@ class GraphedPass:
         return _Result({name: loss.detach() for name, loss in losses.items()}, gradients)
 
     def _capture(self, batch: Outputs, seed: int) -> _Graph:
-        graph, inputs = torch.cuda.CUDAGraph(), {name: tensor.clone() for name, tensor in batch.items()}
+        graph = torch.cuda.CUDAGraph()
+        inputs = {name: tensor.clone() for name, tensor in batch.items()}
         with trial_pass(self._module):
             torch.manual_seed(seed)
             self._stream.wait_stream(torch.cuda.current_stream())
@@ -192,6 +204,14 @@ class Runtime:
     request: StopRequest
 
 
+class _StepOutcome(NamedTuple):
+    """A step's result over all ranks. ``not_finite`` is "loss" or "gradient" if the step must be skipped."""
+
+    mean_losses: dict[str, Tensor]
+    not_finite: str | None
+    stop: bool
+
+
 class Trainer:
     """Training loop with gradient accumulation, data parallelism, EMA, validation and checkpointing.
 
@@ -218,9 +238,16 @@ class Trainer:
         saving: CheckpointPolicy,
         validation: Validation | None,
     ) -> None:
-        self.module, self.losses, self.batches, self.index = module, losses, batches, index
-        self.recipe, self.seed, self.runtime = recipe, seed, runtime
-        self.metrics, self.saving, self.validation = metrics, saving, validation
+        self.module = module
+        self.losses = losses
+        self.batches = batches
+        self.index = index
+        self.recipe = recipe
+        self.seed = seed
+        self.runtime = runtime
+        self.metrics = metrics
+        self.saving = saving
+        self.validation = validation
         self.step = 0
         """Number of completed steps."""
         # A plug-in may initialize its model from a source of randomness that is not seeded.
@@ -233,7 +260,8 @@ class Trainer:
         self.average = None if recipe.ema_decay is None else averaged(module, recipe.ema_decay)
         self.skipped = SkippedSteps(module, recipe.max_skipped_steps)
         self.times = PhaseTimes(runtime.device)
-        self._earlier, self._began = 0.0, time.monotonic()
+        self._earlier_seconds = 0.0
+        self._start_time = time.monotonic()
         self._cpu_origin = cpu_seconds()
 
     def run(self) -> bool:
@@ -256,11 +284,11 @@ class Trainer:
         self._graphed = None
         return True
 
-    def _train_step(self, batches: Iterator[Batch], rate: float) -> bool:
+    def _train_step(self, batches: Iterator[Batch], lr: float) -> bool:
         """Run one optimizer step. Return True if any rank received a stop signal."""
         plan = self.batches.plan
         for group in self.optimizer.param_groups:
-            group["lr"] = rate
+            group["lr"] = lr
         self.skipped.remember()
         self.module.begin_step()
         sums: dict[str, torch.Tensor] = {}
@@ -274,14 +302,14 @@ class Trainer:
                 value = value.detach().double() * plan.weight(part)
                 sums[name] = sums[name] + value if name in sums else value
         with self.times.phase("communication"):
-            means, all_finite, stop = self._reduce(sums)
+            outcome = self._reduce(sums)
         with self.times.phase("optimizer"):
-            if all_finite:
-                self._update(means)
+            if outcome.not_finite is None:
+                self._update(outcome.mean_losses)
             elif not self.skipped.undo():
-                raise self._not_finite(videos)
+                raise self._not_finite_error(outcome.not_finite, videos)
             self.optimizer.zero_grad(set_to_none=True)
-        return stop
+        return outcome.stop
 
     def _accumulate(self, batch: Outputs, part: Part) -> Outputs:
         """Add a micro-batch's share of the step's gradients, and return its losses."""
@@ -306,21 +334,29 @@ class Trainer:
         with autocast(self.runtime.device, self.recipe.precision):
             return self.losses(self._model, batch)
 
-    def _reduce(self, sums: dict[str, torch.Tensor]) -> tuple[dict[str, torch.Tensor], bool, bool]:
-        """Sum the gradients over all ranks. Return (global mean losses, all finite, stop requested).
+    def _reduce(self, sums: dict[str, torch.Tensor]) -> _StepOutcome:
+        """Sum the losses and gradients over all ranks, and check that they are finite.
 
         This is a step's only host synchronization.
         """
-        ranks, names = self.runtime.ranks, sorted(sums)
-        flags = torch.tensor([self.runtime.request.signal > 0, *(weight.grad is None for weight in self.weights)])
+        ranks = self.runtime.ranks
+        names = sorted(sums)
         losses = torch.stack([sums[name] for name in names])
-        totals = ranks.sum(torch.cat([losses, flags.to(losses, non_blocking=True)]))
+        gradient_norm = nn.utils.get_total_norm([weight.grad for weight in self.weights if weight.grad is not None])
+        flags = torch.tensor([self.runtime.request.signal > 0, *(weight.grad is None for weight in self.weights)])
+        totals = ranks.sum(torch.cat([losses, gradient_norm.to(losses)[None], flags.to(losses, non_blocking=True)]))
         values = totals.tolist()
-        num_stops, *num_missing = values[len(names) :]
+        norm_sum, num_stops, *num_missing = values[len(names) :]
         # As in a single process, the optimizer skips the weights that no micro-batch has used.
-        ranks.sum_gradients([w for w, count in zip(self.weights, num_missing, strict=True) if count < ranks.world_size])
+        used = [weight for weight, count in zip(self.weights, num_missing, strict=True) if count < ranks.world_size]
+        ranks.sum_gradients(used)
         means = dict(zip(names, totals[: len(names)] / self.batches.plan.total_weight, strict=True))
-        return means, all(map(math.isfinite, values)), num_stops > 0.0
+        not_finite = None
+        if not all(map(math.isfinite, values[: len(names)])):
+            not_finite = "loss"
+        elif not math.isfinite(norm_sum):
+            not_finite = "gradient"
+        return _StepOutcome(means, not_finite, stop=num_stops > 0)
 
     def _update(self, means: dict[str, torch.Tensor]) -> None:
         """Clip gradients, step the optimizer, run the objective's hook, update the EMA and log the losses."""
@@ -333,13 +369,13 @@ class Trainer:
         self.metrics.losses.add(means)
         self.saving.losses.add({"total": means["total"]})
 
-    def _not_finite(self, videos: list[torch.Tensor]) -> UserError:
+    def _not_finite_error(self, quantity: str, videos: list[torch.Tensor]) -> UserError:
         ids = ", ".join(self.index.ids[row] for row in torch.cat(videos).tolist())
         return UserError(
-            f"the loss is not finite at step {self.step} (recipe.max_skipped_steps: {self.skipped.allowed}). Clips of "
-            f"the step are from {ids}. Last good checkpoint: {self.saving.checkpoints.last_path or 'none'}. Lower "
-            "recipe.schedule.lr, set recipe.optimizer.max_grad_norm, or inspect those videos. With a higher "
-            "max_skipped_steps, training resumes from that checkpoint."
+            f"the {quantity} is not finite at step {self.step} (recipe.max_skipped_steps: {self.skipped.allowed}). "
+            f"Clips of the step are from {ids}. Last good checkpoint: {self.saving.checkpoints.last_path or 'none'}. "
+            f"{divergence_advice(self.recipe)}, or inspect those videos. With a higher max_skipped_steps, training "
+            "resumes from that checkpoint."
         )
 
     def _validate(self) -> bool:
@@ -395,7 +431,7 @@ class Trainer:
         self.metrics.restore(state["metrics"])
         self.saving.restore(state["saving"])
         self.skipped.count = int(state["skipped"])
-        self._earlier = float(state["elapsed"])
+        self._earlier_seconds = float(state["elapsed"])
         self._cpu_origin -= float(state["cpu_seconds"])
 
     def _load_weights(self, state: dict[str, Any]) -> None:
@@ -406,7 +442,7 @@ class Trainer:
     @property
     def elapsed(self) -> float:
         """Training time in seconds, including earlier attempts up to their last checkpoint."""
-        return self._earlier + time.monotonic() - self._began
+        return self._earlier_seconds + time.monotonic() - self._start_time
 
     @property
     def cpu_seconds(self) -> float:
@@ -439,11 +475,11 @@ class Trainer:
         logger.info(f"the best weights are those of step {step}")
 
     def _precise_bn(self) -> None:
-        recipe, module = self.recipe, self.kept
+        module = self.kept
         # The other ranks have exited, so SyncBatchNorm cannot be used.
         batch_norm.separate(module)
         # Use batches past the last step, which have not contributed to the running statistics.
-        batches = self.batches.of_all_ranks(recipe.num_steps, recipe.precise_bn_batches)
+        batches = self.batches.of_all_ranks(self.recipe.num_steps, self.recipe.precise_bn_batches)
 
         def forward(batch: Batch) -> None:
             torch.manual_seed(0)

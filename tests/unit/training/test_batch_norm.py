@@ -1,7 +1,10 @@
 """Normalizations that several processes share: which kind runs where, and back to plain ones for one process alone."""
 
+import copy
+
 import pytest
 import torch
+from real_processes import start
 from torch import nn
 
 from pipeline_lib.config.models import ModelConfig
@@ -9,17 +12,18 @@ from pipeline_lib.models.build import build_network
 from pipeline_lib.models.layers import batch_norm
 from pipeline_lib.objectives.classification import LinearProbe
 from pipeline_lib.training.batch_norm import (
-    CpuSyncBatchNorm3d,
+    CpuSyncBatchNorm,
     batch_norms,
     freeze,
     reestimate,
     separate,
     synchronize,
 )
+from pipeline_lib.utils.errors import UserError
 
 
 @pytest.mark.parametrize("scale", [True, False])
-@pytest.mark.parametrize(("device", "kind"), [("cpu", CpuSyncBatchNorm3d), ("cuda", nn.SyncBatchNorm)])
+@pytest.mark.parametrize(("device", "kind"), [("cpu", CpuSyncBatchNorm), ("cuda", nn.SyncBatchNorm)])
 def test_synchronized_norms_hold_the_same_tensors_and_can_be_undone(device, kind, scale):
     network = nn.Sequential(nn.Conv3d(3, 4, 1), nn.Sequential(batch_norm(4, eps=0.01, momentum=0.3, scale=scale)))
     network.eval()
@@ -40,11 +44,76 @@ def test_synchronized_norms_hold_the_same_tensors_and_can_be_undone(device, kind
     assert torch.equal(network(clip), expected)
 
 
+def timm_network(name: str) -> nn.Module:
+    import timm
+
+    torch.manual_seed(0)
+    return timm.create_model(name, num_classes=3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "num_norms"), [("resnet18", 20), ("efficientnet_b0", 49)])
+def test_frozen_timm_networks_keep_their_activations_and_state(name, num_norms):
+    network = timm_network(name)
+    images = torch.randn(2, 3, 32, 32)
+    network(images)
+    before = copy.deepcopy(network.state_dict())
+    expected = network.eval()(images)
+    assert freeze(network) == num_norms
+    assert torch.equal(copy.deepcopy(network).train()(images), expected)
+    network.train()(images)
+    torch.testing.assert_close(network.state_dict(), before, rtol=0, atol=0)
+
+
+def forward_as_rank(rank: int, name: str, images: torch.Tensor, folder) -> None:
+    torch.distributed.init_process_group("gloo", f"file://{folder}/store", rank=rank, world_size=2)
+    network = timm_network(name)
+    synchronize(network, torch.device("cpu"))
+    logits = network(images.chunk(2)[rank])
+    separate(network)
+    torch.save((logits, network.eval()(images)), folder / f"{rank}.pt")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["resnet18", "efficientnet_b0"])
+def test_two_ranks_of_a_timm_network_normalize_as_one(name, tmp_path):
+    network = timm_network(name)
+    images = torch.randn(4, 3, 64, 64)
+    for process in [start(forward_as_rank, rank, name, images, tmp_path) for rank in range(2)]:
+        process.join(200)
+    first, second = (torch.load(tmp_path / f"{rank}.pt") for rank in range(2))
+    torch.testing.assert_close(torch.cat([first[0], second[0]]), network(images), rtol=1e-2, atol=1e-3)
+    torch.testing.assert_close(first[1], network.eval()(images), rtol=1e-2, atol=1e-3)
+
+
+@pytest.mark.slow
+def test_on_gpus_timm_networks_get_the_layers_that_timm_converts_them_to():
+    from timm.layers import convert_sync_batchnorm
+
+    network = timm_network("efficientnet_b0")
+    reference = convert_sync_batchnorm(copy.deepcopy(network))
+    assert synchronize(network, torch.device("cuda")) == 49
+    for norm, expected in zip(batch_norms(network), batch_norms(reference), strict=True):
+        assert type(norm).forward is type(expected).forward
+    images = torch.randn(2, 3, 32, 32)
+    assert torch.equal(network.eval()(images), reference.eval()(images))
+
+
+@pytest.mark.slow
+def test_a_norm_with_its_own_forward_is_not_replaced_silently():
+    class Doubled(nn.BatchNorm1d):
+        def forward(self, input):
+            return 2 * super().forward(input)
+
+    with pytest.raises(UserError, match="Doubled"):
+        synchronize(nn.Sequential(Doubled(3)), torch.device("cpu"))
+
+
 def test_a_standardized_classifier_sees_the_clips_of_all_processes():
     network = build_network(ModelConfig(name="slow_r50", options={"depth": 18, "width": 8}), 3, "rgb", 0.0)
     module = LinearProbe(network, normalize_features=True)
     synchronize(module, torch.device("cpu"))
-    assert [type(norm) for norm in batch_norms(module.network.head)] == [CpuSyncBatchNorm3d]
+    assert [type(norm) for norm in batch_norms(module.network.head)] == [CpuSyncBatchNorm]
 
 
 def test_frozen_norms_do_not_change_in_training():

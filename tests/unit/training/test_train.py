@@ -386,6 +386,27 @@ def test_skipped_steps_leave_no_trace(packed, tmp_path, monkeypatch):
     assert all(torch.isfinite(tensor).all() for tensor in tensors.values())
 
 
+def test_a_nan_gradient_under_a_finite_loss_is_skipped_too(packed, tmp_path, monkeypatch):
+    original = Trainer._forward
+
+    def poisoned(self, batch):
+        losses = original(self, batch)
+        if self.step == 1:
+            # The value is 0, and the gradient is 0 × ∞.
+            losses["total"] = losses["total"] + (0 * losses["total"]).sqrt()
+        return losses
+
+    monkeypatch.setattr(Trainer, "_forward", poisoned)
+    recipe = {"steps": 3, "optimizer": {"max_grad_norm": 1.0}}
+    with pytest.raises(UserError, match=r"gradient.*step 1") as error:
+        train(tiny_training(packed, recipe=recipe), packed.root, tmp_path / "run", 0)
+    assert "max_grad_norm" not in str(error.value)
+    train(tiny_training(packed, recipe=recipe | {"max_skipped_steps": 1}), packed.root, tmp_path / "run", 0)
+    assert ["total" in line for line in lines(tmp_path / "run")] == [True, False, True]
+    tensors, _ = load_weights(tmp_path / "run" / "weights.safetensors")
+    assert all(torch.isfinite(tensor).all() for tensor in tensors.values())
+
+
 @pytest.mark.slow
 def test_a_training_that_stopped_goes_on_when_more_steps_may_be_skipped(packed, tmp_path, monkeypatch):
     original, steps = Trainer._forward, []
