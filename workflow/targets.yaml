@@ -13,6 +13,9 @@ demo_d3d:
   compare: [[d3d_demo, baseline_demo]]
   notes:
     - Synthetic videos, quarter-width networks, minutes of training; nothing here compares with a number of the papers.
+motion_encoder:
+  description: The frozen motion encoder of `flowdistill fit`, from synthetic videos without labels
+  experiments: [motion_encoder_dead_leaves]
 distill_k400:
   description: D3D on Kinetics-400
   experiments: [d3d_k400, baseline_k400]

@@ -29,8 +29,9 @@ MAX_AUTO_SHARDS = 256
 class SyntheticConfig(Section):
     """Parameters of the synthetic dataset (pipeline_lib/data/synthetic/videos.py)."""
 
-    family: Literal["directions", "motions", "trajectories"] = "motions"
-    """Set of classes and textures."""
+    family: Literal["directions", "motions", "trajectories", "dead_leaves"] = "motions"
+    """Set of classes and textures. ``dead_leaves`` is random motion in square gray videos, for training without labels.
+    Its classes only say whether the camera moves."""
     num_train: int = Field(default=320, ge=1)
     num_validation: int = Field(default=160, ge=1)
     num_frames: int = Field(default=20, ge=4)
@@ -41,6 +42,12 @@ class SyntheticConfig(Section):
     misleading_fraction: float = Field(default=0.0, ge=0.0, le=1.0)
     """Fraction of training videos whose background hue is correlated with the class. Never applied to validation."""
     seed: int = 0
+
+    @model_validator(mode="after")
+    def _check_dead_leaves(self) -> Self:
+        if self.family == "dead_leaves" and (self.num_objects > 1 or self.misleading_fraction or self.short_side % 2):
+            raise ValueError("family: dead_leaves needs an even short_side, and no num_objects or misleading_fraction")
+        return self
 
 
 class Filter(Section):

@@ -312,6 +312,11 @@ class _Checks:
             return
         if objective.name == "flow_regression" and (motion.subtract_median or motion.compress):
             yield "motion", "flow regression needs flow in pixels, without `subtract_median` and `compress`."
+        if objective.name == "flow_histograms":
+            if self.model_name != "motion_encoder":
+                yield "model", "`flow_histograms` trains only the model `motion_encoder`."
+            if not motion.compress or motion.frame_offset != self.recipe.sampling.frame_offset:
+                yield "motion", "`flow_histograms` needs flow with `compress` and the `frame_offset` of the recipe."
         is_evaluated = experiment.protocols or experiment.retrieval or self.recipe.val_every
         evaluates_flow = "flow" in eval_modalities(objective.task or "classification", experiment.modality)
         if motion.training_videos_only and is_evaluated and evaluates_flow:

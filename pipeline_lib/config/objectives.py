@@ -17,6 +17,7 @@ BUILTIN_OBJECTIVES = (
     "distillation",
     "stem_distillation",
     "flow_regression",
+    "flow_histograms",
     "modist",
     "detection",
     "joint_detection",
@@ -198,6 +199,23 @@ class FlowRegression(ObjectiveSettings):
         return self.freeze_backbone
 
 
+class FlowHistograms(ObjectiveSettings):
+    """Train the model ``motion_encoder`` to regress histograms of optical flow, then fit its codebooks. No labels."""
+
+    name: Literal["flow_histograms"] = "flow_histograms"
+    module: ClassVar[str] = "pipeline_lib.objectives.flow_histograms"
+    task: ClassVar[None] = None
+    has_classifier: ClassVar[bool] = False
+    reads_motion: ClassVar[bool] = True
+    needs_flow: ClassVar[bool] = True
+    modalities: ClassVar[tuple[str, ...]] = ("rgb",)
+    unsuited: ClassVar[dict[str, str]] = dict.fromkeys(
+        ("random_erasing", "mixup"), "predicts the flow of one whole clip"
+    )
+    codebook_clips: int = Field(default=200, ge=4)
+    """Number of synthetic clips to which the codebooks of the Fisher vectors are fitted."""
+
+
 class MotionDistillation(ObjectiveSettings):
     """Self-supervised contrastive learning between a visual and a motion pathway (MoDist, section 3.1)."""
 
@@ -318,6 +336,7 @@ Objective = Annotated[
     | Annotated[Distillation, Tag("distillation")]
     | Annotated[StemDistillation, Tag("stem_distillation")]
     | Annotated[FlowRegression, Tag("flow_regression")]
+    | Annotated[FlowHistograms, Tag("flow_histograms")]
     | Annotated[MotionDistillation, Tag("modist")]
     | Annotated[Detection, Tag("detection")]
     | Annotated[JointDetection, Tag("joint_detection")]

@@ -428,6 +428,13 @@ class MotionNetOptions(NetworkOptions):
         return {"width": self.width}
 
 
+class MotionEncoderOptions(NetworkOptions):
+    """Options for the motion encoder (pipeline_lib/models/motion_encoder.py)."""
+
+    endpoints: ClassVar[tuple[str, ...]] = ("cells",)
+    takes_pairs: ClassVar[bool] = True
+
+
 class PretrainedOptions(NetworkOptions):
     """Options for a pretrained backbone with a new linear classifier (pipeline_lib/models/backbone.py)."""
 

@@ -7,6 +7,7 @@ from typing import Any
 from pipeline_lib.config.models import ModelEntry
 from pipeline_lib.models.options import (
     InceptionOptions,
+    MotionEncoderOptions,
     MotionNetOptions,
     MViTOptions,
     PredictedFlowOptions,
@@ -27,6 +28,7 @@ PREDICTED_FLOW = "pipeline_lib.tasks.flow_probe.model"
 MVIT = "pipeline_lib.models.mvit"
 SWIN = "pipeline_lib.models.swin3d"
 MOTION_NET = "pipeline_lib.models.motion_net"
+MOTION_ENCODER = "pipeline_lib.models.motion_encoder"
 BACKBONE = "pipeline_lib.models.backbone"
 
 # The two families of S3D-G, Figure 4. The stem spans seven frames (Figure 2). The separable family factorizes "each 3D
@@ -103,6 +105,7 @@ NETWORKS: dict[str, ModelEntry] = {
         (MVIT, MViTOptions, {"torchvision/mvit_v2_s": {}}),
         (SWIN, SwinOptions, {"torchvision/swin3d_t": {}}),
         (MOTION_NET, MotionNetOptions, {"motion_net_small": {}, "motion_net_large": {"width": 32}}),
+        (MOTION_ENCODER, MotionEncoderOptions, {"motion_encoder": {}}),
         (BACKBONE, PretrainedOptions, {"hub": {}}),
     )
     for name, options in family.items()

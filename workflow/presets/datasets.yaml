@@ -26,6 +26,14 @@ datasets:
     horizontal_flip: forbidden
     num_shards: 2
 
+  # Random motion, on which the motion encoder is trained.
+  dead_leaves:
+    format: synthetic
+    synthetic: {family: dead_leaves, num_train: 500, num_validation: 2, num_frames: 16, short_side: 96, seed: 1}
+    horizontal_flip: allowed
+    probe: headers
+    num_shards: 2
+
   # Videos with two or three objects, each with a motion and a box of its own: for action detection.
   synthetic_boxes:
     format: synthetic

@@ -6,6 +6,8 @@ motions:
   farneback: {method: farneback, frame_offset: 1, bound: 20.0, jpeg_quality: 95}
   # For two-phase distillation, as in `flowdistill fit`.
   dis_pairs: {method: dis, frame_offset: 2, subtract_median: true, compress: 0.05, bound: 16.0}
+  # The motion encoder's target. Its gradients count, so JPEG must not add noise.
+  dis_compressed: {method: dis, subtract_median: true, compress: 0.05, bound: 16.0, jpeg_quality: 100}
   # For videos of 64 px that move little. A bound of 8 px keeps 8 bits precise; a fifth of the work has the same error
   # against the synthetic videos' true flow.
   tvl1_small:

@@ -18,6 +18,7 @@ from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.provenance import distribution_versions
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.data import SyntheticConfig
+from pipeline_lib.data.synthetic import dead_leaves
 from pipeline_lib.data.synthetic.videos import HEADER, SUBSETS, keyframe_rows, render, sample_scene
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable, ffmpeg_version
 from pipeline_lib.utils.errors import UserError
@@ -27,7 +28,7 @@ MODULES = ("pipeline_lib.data.synthetic.stage",)
 
 # One thread and no version strings, so that the bytes depend only on the frames and the encoder.
 _ENCODE = (
-    *("-an", "-c:v", "libx264", "-preset", "veryfast", "-crf", "18", "-pix_fmt", "yuv420p", "-threads", "1"),
+    *("-an", "-c:v", "libx264", "-preset", "veryfast", "-pix_fmt", "yuv420p", "-threads", "1"),
     *("-map_metadata", "-1", "-fflags", "+bitexact", "-flags:v", "+bitexact", "-movflags", "+faststart", "-f", "mp4"),
 )
 
@@ -41,10 +42,13 @@ def _turn_display(video: bytes) -> bytes:
     return video[:matrix] + turned + video[matrix + len(turned) :]
 
 
-def encode(frames: npt.NDArray[np.uint8], fps: int, rotated: bool, path: Path, executable: str | Path) -> None:
+def encode(
+    frames: npt.NDArray[np.uint8], fps: int, rotated: bool, path: Path, executable: str | Path, crf: int = 18
+) -> None:
     """Encode (T, H, W, 3) RGB frames with even H and W atomically as an H.264 MP4.
 
-    With ``rotated``, they are stored rotated, with a display matrix that undoes the rotation.
+    With ``rotated``, they are stored rotated, with a display matrix that undoes the rotation. ``crf`` is x264's
+    constant rate factor: lower is better.
     """
     if rotated:
         frames = np.ascontiguousarray(np.rot90(frames, axes=(1, 2)))
@@ -53,7 +57,7 @@ def encode(frames: npt.NDArray[np.uint8], fps: int, rotated: bool, path: Path, e
     path.parent.mkdir(parents=True, exist_ok=True)
     source = ("-f", "rawvideo", "-pix_fmt", "rgb24", "-video_size", f"{width}x{height}")
     command = [str(executable), "-nostdin", "-v", "error", "-y", *source, "-framerate", str(fps)]
-    command += ["-i", "pipe:0", *_ENCODE, f"file:{temporary}"]
+    command += ["-i", "pipe:0", *_ENCODE, "-crf", str(crf), f"file:{temporary}"]
     result = subprocess.run(command, input=frames.tobytes(), capture_output=True, check=False)
     if result.returncode != 0:
         temporary.unlink(missing_ok=True)
@@ -89,11 +93,19 @@ def generate(name: str, synthetic: SyntheticConfig, output: Path, num_threads: i
     cv2.setNumThreads(1)
 
     def make(subset: str, index: int) -> list[str]:
-        scene, path = sample_scene(synthetic, subset, index), video_path(subset, index)
+        path = video_path(subset, index)
+        generator = np.random.default_rng([synthetic.seed, SUBSETS.index(subset), index])
+        if synthetic.family == "dead_leaves":
+            camera_moves = index % 2 == 1
+            gray = dead_leaves.render_dead_leaves(generator, synthetic.num_frames, synthetic.short_side, camera_moves)
+            # Nearly lossless, because compression artifacts would show in the flow.
+            encode(gray[..., None].repeat(3, axis=3), dead_leaves.FPS, False, output / path, executable, crf=4)
+            return [f"{path},{'moving_camera' if camera_moves else 'still_camera'}"]
+        scene = sample_scene(synthetic, subset, index)
         encode(render(scene), scene.fps, scene.rotated, output / path, executable)
         if synthetic.num_objects == 1:
             return [f"{path},{scene.label}"]
-        return keyframe_rows(scene, path, np.random.default_rng([synthetic.seed, SUBSETS.index(subset), index]))
+        return keyframe_rows(scene, path, generator)
 
     with Stage("generate", MODULES, output / SYNTHETIC, lists.values()) as stage:
         versions = {"ffmpeg": ffmpeg_version()} | distribution_versions(["numpy", "opencv-contrib-python-headless"])

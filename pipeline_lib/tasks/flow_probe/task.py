@@ -93,7 +93,7 @@ def stored_flow(synthetic: SyntheticConfig, id: str, num_frames: int, height: in
             video or the frames were stored at a different frame rate.
     """
     match = _ID.search(id)
-    if match is None or num_frames != synthetic.num_frames:
+    if match is None or num_frames != synthetic.num_frames or synthetic.family == "dead_leaves":
         return None
     scene = sample_scene(synthetic, match["subset"], int(match["number"]))
     fields = np.stack([displacement(scene, frame)[0] for frame in range(num_frames - 1)]).astype(np.float32)
