@@ -14,7 +14,7 @@ from sklearn.metrics import average_precision_score, f1_score, precision_recall_
 from sklearn.preprocessing import StandardScaler
 from sklearn.utils.class_weight import compute_sample_weight
 
-from pipeline_lib.tasks.classification.metrics import wilson_interval
+from pipeline_lib.metrics.intervals import wilson_interval
 
 Key = TypeVar("Key")
 Statistic = Callable[[np.ndarray], float]

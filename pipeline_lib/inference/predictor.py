@@ -22,10 +22,10 @@ from pipeline_lib.data.video.in_memory import Frames, JpegVideo, decode_file, en
 from pipeline_lib.evaluation.evaluate import TrainedNetwork
 from pipeline_lib.inference.gradcam.compute import GradCam, Over, grad_cam
 from pipeline_lib.inference.video import StreamFrame, Video, check_fps, encode_stream, sliding_windows
+from pipeline_lib.metrics.classification import softmax
 from pipeline_lib.motion.base import MotionMethod, create_method
 from pipeline_lib.motion.in_memory import JpegFlow, memory_index
 from pipeline_lib.tasks.base import Forward, video_outputs
-from pipeline_lib.tasks.classification.metrics import softmax
 from pipeline_lib.tasks.classification.task import TASK
 from pipeline_lib.tasks.flow_probe.predict import predict_flow
 from pipeline_lib.tasks.flow_probe.scores import PredictedFlow

@@ -105,12 +105,15 @@ class MotionFeatures(nn.Module):
         roots: Tensor = self.encoder(pairs.float())
         return roots.relu().square()
 
-    def describe(self, cells: Tensor) -> dict[str, Tensor]:
-        """Map the cells of 16 pairs to two float32 vectors (19584,).
+    def describe(self, cells: Tensor, mirrored: bool = True) -> dict[str, Tensor]:
+        """Map the cells of 16 pairs, or of another even number from 8, to float32 vectors (19584,).
 
         ``plain`` tells left from right. ``mirrored`` adds the vector of the mirrored cells to it, so it does not.
+        Leaving it out halves the time.
         """
         plain = self._fisher_vectors(cells)
+        if not mirrored:
+            return {"plain": plain}
         return {"plain": plain, "mirrored": plain + self._fisher_vectors(mirror(cells))}
 
     def _fisher_vectors(self, cells: Tensor) -> Tensor:

@@ -123,7 +123,7 @@ class FlowHistogramsObjective:
         network.remove_classifier()
         return TrainEncoder(network, self.settings.codebook_clips)
 
-    def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
+    def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:  # noqa: ARG002
         """Return the error as ``total``, and the fraction of the targets' variance that it is as ``unexplained``."""
         with torch.autocast(batch["flow"].device.type, enabled=False):
             compressed = batch["flow"].transpose(1, 2).flatten(0, 1).contiguous()

@@ -19,7 +19,7 @@ from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
 from pipeline_lib.data.manifest.data_checks import Finding, read_findings
 from pipeline_lib.data.video.shards import Shard
-from pipeline_lib.tasks.differences import MIN_RUNS, Difference
+from pipeline_lib.metrics.intervals import MIN_RUNS, Difference
 from pipeline_lib.tasks.files import read_metrics
 from pipeline_lib.tasks.results import Column, EvaluatedRun, Result, TaskResults, load_presentation, runs_by_split
 from pipeline_lib.utils.errors import UserError

@@ -14,7 +14,7 @@ from markupsafe import Markup
 
 from pipeline_lib.config.job_specs import ReportedExperiment
 from pipeline_lib.config.registry import task_package
-from pipeline_lib.tasks.differences import Difference
+from pipeline_lib.metrics.intervals import Difference
 from pipeline_lib.tasks.plotting import Plot
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.text import text_table

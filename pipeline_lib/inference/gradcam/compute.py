@@ -24,9 +24,9 @@ from pipeline_lib.data.loading.eval_clips import ProtocolClips
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import DEFAULT_FPS, PADDING
 from pipeline_lib.evaluation.evaluate import TrainedNetwork
+from pipeline_lib.metrics.classification import softmax
 from pipeline_lib.models.base import LOGITS, HookedNetwork, StagedNetwork, TwoStreams, VideoNetwork
 from pipeline_lib.tasks.base import video_outputs
-from pipeline_lib.tasks.classification.metrics import softmax
 from pipeline_lib.tasks.classification.task import TASK
 from pipeline_lib.utils.errors import UserError
 

@@ -5,61 +5,28 @@ multi-label video is correct if the prediction is any of its labels (Hit@k of Sp
 confusion matrix count such a video once per label.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from pipeline_lib.metrics.classification import (
+    balanced_accuracy,
+    confusion_matrix,
+    expected_calibration_error,
+    flatten_labels,
+    hits,
+    softmax,
+)
+from pipeline_lib.metrics.intervals import wilson_interval
 from pipeline_lib.tasks.classification.scores import ScoreFile, Scores, label_indices, pieces, video_chunks
 from pipeline_lib.tasks.files import manifest_hash, overflow_error
 from pipeline_lib.utils.errors import UserError
 
 # 15 equal-width bins, as in Guo et al., On Calibration of Modern Neural Networks, ICML 2017, section 5.
 NUM_CALIBRATION_BINS = 15
-
-
-def log_softmax(logits: np.ndarray) -> np.ndarray:
-    """Compute the log-softmax over the last axis in float64."""
-    shifted = logits.astype(np.float64) - logits.max(axis=-1, keepdims=True)
-    result: np.ndarray = shifted - np.log(np.exp(shifted).sum(axis=-1, keepdims=True))
-    return result
-
-
-def softmax(logits: np.ndarray) -> np.ndarray:
-    """Compute the softmax over the last axis in float64."""
-    result: np.ndarray = np.exp(log_softmax(logits))
-    return result
-
-
-def hits(probabilities: np.ndarray, labels: Sequence[Sequence[int]], k: int) -> np.ndarray:
-    """Return whether any label of each row is in its top k, bool (N,).
-
-    ``probabilities`` (N, num_classes) may also be logits. Ties are broken by class index, so the result does not depend
-    on a sorting algorithm.
-    """
-    rows = np.repeat(np.arange(len(labels)), [len(row) for row in labels])
-    indices = np.array([label for row in labels for label in row], dtype=np.int64)
-    scores, label_scores = probabilities[rows], probabilities[rows, indices][:, None]
-    ahead = (scores > label_scores) | ((scores == label_scores) & (np.arange(scores.shape[1]) < indices[:, None]))
-    return np.bincount(rows[ahead.sum(axis=1) < k], minlength=len(labels)) > 0
-
-
-def wilson_interval(num_correct: int, num_trials: int) -> tuple[float, float]:
-    """Return the 95% Wilson score interval of a proportion."""
-    # Lazy import: scipy.stats takes seconds to load, and most commands only read stored metrics.
-    from scipy.stats import binomtest
-
-    interval = binomtest(num_correct, num_trials).proportion_ci(0.95, method="wilson")
-    return float(interval.low), float(interval.high)
-
-
-def expected_calibration_error(confidence: np.ndarray, correct: np.ndarray, num_bins: int) -> float:
-    """Compute the ECE, in [0, 1], of N predictions. Bin m of M covers ((m − 1)/M, m/M] (Guo et al., equation 3)."""
-    bins = np.clip(np.ceil(confidence * num_bins).astype(int) - 1, 0, num_bins - 1)
-    gaps = np.abs(np.bincount(bins, correct, num_bins) - np.bincount(bins, confidence, num_bins))
-    return float(gaps.sum() / len(bins))
 
 
 def mean_probabilities(scores: Scores) -> Iterator[tuple[slice, np.ndarray]]:
@@ -139,22 +106,19 @@ class Evaluation:
     @cached_property
     def confusion(self) -> np.ndarray:
         """Confusion matrix, int64 (num_classes, num_classes). Rows are labels, columns are predictions."""
-        matrix = np.zeros((len(self.scores.classes),) * 2, np.int64)
-        for labels, prediction in zip(self.labels, self.predictions, strict=True):
-            np.add.at(matrix[:, prediction], labels, 1)
-        return matrix
+        rows, labels = flatten_labels(self.labels)
+        return confusion_matrix(labels, self.predictions[rows], len(self.scores.classes))
 
     def summary(self) -> dict[str, Any]:
         """Return the metrics for ``metrics.json``, rounded to 6 decimals. Accuracies are in [0, 1]."""
         low, high = wilson_interval(int(self.correct.sum()), len(self.correct))
-        totals = self.confusion.sum(axis=1)
         metrics = {
             "clip_top1": self.clip_top1,
             "video_top1": self.video_top1,
             "video_top1_interval_low": low,
             "video_top1_interval_high": high,
             "video_top5": self.top5_hits.mean(),
-            "mean_class_accuracy": np.mean(self.confusion.diagonal()[totals > 0] / totals[totals > 0]),
+            "mean_class_accuracy": balanced_accuracy(self.confusion),
             "calibration_error": expected_calibration_error(self.confidence, self.correct, NUM_CALIBRATION_BINS),
             "negative_log_likelihood": self.losses.mean(),
         }

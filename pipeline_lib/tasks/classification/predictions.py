@@ -14,7 +14,8 @@ import numpy as np
 
 from pipeline_lib.artifacts.provenance import Record
 from pipeline_lib.config.experiments import Averaged
-from pipeline_lib.tasks.classification.metrics import log_softmax, mean_probabilities
+from pipeline_lib.metrics.classification import log_softmax
+from pipeline_lib.tasks.classification.metrics import mean_probabilities
 from pipeline_lib.tasks.classification.scores import (
     Clips,
     LabeledVideo,

@@ -12,9 +12,10 @@ from markupsafe import Markup
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from pipeline_lib.tasks.classification.metrics import Evaluation, log_softmax
+from pipeline_lib.metrics.classification import log_softmax
+from pipeline_lib.metrics.intervals import Difference, ResampledGroups, difference_of_videos, unseen_fraction
+from pipeline_lib.tasks.classification.metrics import Evaluation
 from pipeline_lib.tasks.classification.scores import ScoreFile, Scores, on_common_videos, pieces, same_clips
-from pipeline_lib.tasks.differences import Difference, ResampledGroups, difference_of_videos
 from pipeline_lib.tasks.plotting import COLORS, MIN_POINTS, STYLE, Plot, RenderedPlot
 from pipeline_lib.tasks.results import (
     ClassDifference,
@@ -236,8 +237,7 @@ class ClassificationPresentation(Presentation):
         resampled = ResampledGroups.of(runs[0].ids, groups)
         difference = difference_of_videos(correct[: len(first)], correct[len(first) :], paired, resampled)
         if difference.mean == difference.below == difference.above == 0:
-            # The bootstrap has no width if the models never disagree. They still may on up to this fraction of videos.
-            bound = 1 - 0.05 ** (1 / difference.num_videos)
+            bound = unseen_fraction(difference.num_videos)
             return replace(difference, below=bound, above=bound)
         return difference
 

@@ -5,7 +5,6 @@ and integrate the precision-recall curve. Their differences (see :class:`Variant
 results of different variants are not comparable.
 """
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
 
@@ -13,6 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from pipeline_lib.config.registry import EXCLUDED, UNNAMED
+from pipeline_lib.metrics.intervals import NUM_RECOMPUTED, percentile_interval, resamples
 from pipeline_lib.tasks.detection.boxes import (
     MIN_IOU,
     Boxes,
@@ -24,10 +24,7 @@ from pipeline_lib.tasks.detection.boxes import (
     serve,
     sorting,
 )
-from pipeline_lib.tasks.differences import interval
 
-NUM_BOOTSTRAP = 200
-"""Fewer bootstrap resamples than for accuracy, because each one recomputes AP over all detections."""
 _BLOCK = 1 << 20
 """Number of detections whose IoUs are computed at once, to bound memory."""
 
@@ -105,27 +102,21 @@ class MatchedDetections:
             result[label] = _area(self.true[rows], count, num_truth[label], self.area)
         return result
 
-    def interval(self, video: npt.NDArray[np.integer], draws: int = NUM_BOOTSTRAP) -> tuple[float, float]:
+    def interval(self, video: npt.NDArray[np.integer], draws: int = NUM_RECOMPUTED) -> tuple[float, float]:
         """Compute the 95% CI of mAP by bootstrapping over videos, given the video index (K,) of each keyframe.
 
         Whole videos are resampled because their keyframes are correlated. We use the basic (reverse percentile)
         interval, which corrects for bias: resamples have fewer distinct videos and overestimate mAP by about as much as
         the sample overestimates the population value.
         """
-        low, high = interval([self.mean(counts[video]) for counts in resamples(int(video.max()) + 1, draws)])
+        values = [self.mean(counts[video]) for counts in resamples(int(video.max()) + 1, draws)]
+        low, high = percentile_interval(values)
         estimate = self.mean()
         return max(0.0, 2 * estimate - high), min(1.0, 2 * estimate - low)
 
     def mean(self, weights: npt.NDArray[np.integer] | None = None) -> float:
         """Compute mAP, optionally with integer keyframe ``weights`` (K,)."""
         return mean_average_precision(self.average_precisions(weights))
-
-
-def resamples(count: int, draws: int = NUM_BOOTSTRAP) -> Iterator[np.ndarray]:
-    """Yield the multiplicity of each of ``count`` items in each bootstrap resample, with a fixed seed."""
-    generator = np.random.default_rng(0)
-    for _ in range(draws):
-        yield np.bincount(generator.integers(count, size=count), minlength=count)
 
 
 def mean_average_precision(average_precisions: Doubles) -> float:

@@ -15,11 +15,10 @@ from matplotlib.figure import Figure
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.manifest_summary import frames_shards
 from pipeline_lib.data.video.shards import Shard
-from pipeline_lib.tasks.detection.average_precision import resamples
+from pipeline_lib.metrics.intervals import Difference, ResampledGroups, resamples
 from pipeline_lib.tasks.detection.boxes import MIN_IOU, overlap
 from pipeline_lib.tasks.detection.metrics import Evaluation
 from pipeline_lib.tasks.detection.scores import DetectionFile
-from pipeline_lib.tasks.differences import Difference, ResampledGroups
 from pipeline_lib.tasks.files import common_ids
 from pipeline_lib.tasks.plotting import COLORS, STYLE, Plot, RenderedPlot
 from pipeline_lib.tasks.results import (

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from pipeline_lib.tasks.differences import Difference, difference_of_videos
+from pipeline_lib.metrics.intervals import Difference, difference_of_videos
 from pipeline_lib.tasks.files import common_ids, manifest_hash
 from pipeline_lib.tasks.flow_probe.scores import FlowScores
 

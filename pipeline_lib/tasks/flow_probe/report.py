@@ -10,7 +10,7 @@ from markupsafe import Markup
 from matplotlib.figure import Figure
 
 from pipeline_lib.config.objectives import FlowRegression
-from pipeline_lib.tasks.differences import Difference, ResampledGroups, difference_of_videos
+from pipeline_lib.metrics.intervals import Difference, ResampledGroups, difference_of_videos
 from pipeline_lib.tasks.flow_probe.metrics import errors_of_runs, mean_error
 from pipeline_lib.tasks.plotting import COLORS, INK, MARKERS, STYLE, Plot, RenderedPlot
 from pipeline_lib.tasks.results import (

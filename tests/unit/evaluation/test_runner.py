@@ -21,8 +21,8 @@ from pipeline_lib.data.loading import eval_clips as protocol_clips
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.evaluation import evaluate as runner
 from pipeline_lib.evaluation.ensemble import evaluate_ensemble
+from pipeline_lib.metrics.classification import softmax
 from pipeline_lib.tasks import base
-from pipeline_lib.tasks.classification.metrics import softmax
 from pipeline_lib.tasks.classification.scores import ScoreFile
 from pipeline_lib.tasks.files import manifest_hash
 from pipeline_lib.utils.errors import UserError

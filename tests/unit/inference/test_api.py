@@ -26,11 +26,11 @@ from pipeline_lib.data.manifest.content import write_shard_list
 from pipeline_lib.data.video.extract_frames import extract_frames
 from pipeline_lib.data.video.in_memory import decode_file, encode_frames
 from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.metrics.classification import softmax
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.extract import extract_motion
 from pipeline_lib.motion.in_memory import JpegFlow
 from pipeline_lib.tasks.base import video_outputs
-from pipeline_lib.tasks.classification.metrics import softmax
 from pipeline_lib.tasks.classification.task import TASK
 from pipeline_lib.utils.errors import UserError
 

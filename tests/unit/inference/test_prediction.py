@@ -35,8 +35,8 @@ from pipeline_lib.data.video.extract_frames import extract_frames
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.evaluation.evaluate import load_trained
 from pipeline_lib.inference.predictor import Prediction, average_predictions
+from pipeline_lib.metrics.classification import softmax
 from pipeline_lib.motion.extract import extract_motion
-from pipeline_lib.tasks.classification.metrics import softmax
 from pipeline_lib.utils.errors import UserError
 
 FORMAT = FrameFormat(short_side=48, jpeg_quality=90)

@@ -20,6 +20,7 @@ from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
 from pipeline_lib.inference.gradcam.compute import GradCam
 from pipeline_lib.inference.gradcam.plots import images_at, overlay
+from pipeline_lib.metrics.intervals import Difference
 from pipeline_lib.report.build import plots
 from pipeline_lib.report.collect import Comparison, DatasetSummary, Report
 from pipeline_lib.report.paper_tables.complexity import count
@@ -29,7 +30,6 @@ from pipeline_lib.report.results_table import input_suffix
 from pipeline_lib.tasks.classification import report as of_classes
 from pipeline_lib.tasks.classification.report import class_accuracy, class_rows, counts
 from pipeline_lib.tasks.detection.report import class_rows as action_rows
-from pipeline_lib.tasks.differences import Difference
 from pipeline_lib.tasks.files import MAP
 from pipeline_lib.tasks.plotting import STYLE, svg
 from pipeline_lib.tasks.results import ClassDifference, EvaluatedRun, Result, TaskResults, class_tables

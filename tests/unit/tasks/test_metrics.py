@@ -13,16 +13,11 @@ from score_arrays import replaced, whole
 from sklearn import metrics as reference
 
 from pipeline_lib.config.experiments import Averaged
+from pipeline_lib.metrics.classification import expected_calibration_error, hits, log_softmax, softmax
+from pipeline_lib.metrics.intervals import Difference, difference_of_videos, wilson_interval
 from pipeline_lib.tasks.classification import predictions
 from pipeline_lib.tasks.classification import scores as score_files
-from pipeline_lib.tasks.classification.metrics import (
-    Evaluation,
-    expected_calibration_error,
-    hits,
-    log_softmax,
-    softmax,
-    wilson_interval,
-)
+from pipeline_lib.tasks.classification.metrics import Evaluation
 from pipeline_lib.tasks.classification.report import PRESENTATION, student_teacher_distance
 from pipeline_lib.tasks.classification.scores import (
     Clips,
@@ -34,7 +29,6 @@ from pipeline_lib.tasks.classification.scores import (
     pieces,
     same_clips,
 )
-from pipeline_lib.tasks.differences import Difference, difference_of_videos
 from pipeline_lib.utils.errors import UserError
 
 

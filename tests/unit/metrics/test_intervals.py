@@ -1,10 +1,17 @@
-"""Intervals of differences where videos come in groups, and where splits share videos."""
+"""Intervals of metrics and differences where videos come in groups, and where splits share videos."""
 
 import numpy as np
 import pytest
 from scipy import stats
 
-from pipeline_lib.tasks.differences import Difference, ResampledGroups, difference_of_videos
+from pipeline_lib.metrics.intervals import (
+    Difference,
+    Estimate,
+    ResampledGroups,
+    bootstrap,
+    difference_of_videos,
+    paired_interval,
+)
 
 
 def gained(gains: np.ndarray, sizes: np.ndarray | int, first: int = 0) -> Difference:
@@ -82,3 +89,51 @@ def test_videos_without_a_group_and_those_of_too_few_groups_are_drawn_alone() ->
     for groups in (None, dict.fromkeys(ids, "video"), {"a": "video", "b": "video", "c": "other", "d": "other"}):
         found = difference_of_videos(values, 0 * values, resampled=ResampledGroups.of(ids, groups))
         assert (found.low, found.high, found.over) == (alone.low, alone.high, "videos only; fewer than 3 seeds")
+
+
+def accuracy(correct: np.ndarray, groups: np.ndarray) -> Estimate:
+    return bootstrap(lambda weights: weights @ correct / weights.sum(), groups)
+
+
+@pytest.mark.parametrize("num_groups", [4, 40])
+def test_copies_of_a_source_give_students_interval_over_the_sources(num_groups: int) -> None:
+    values = np.linspace(0.4, 0.6, num_groups)
+    groups = np.repeat(np.arange(num_groups), 50)
+    interval = accuracy(values[groups], groups).interval()
+    expected = stats.ttest_1samp(values, 0).confidence_interval(0.95)
+    assert interval.high - interval.low == pytest.approx(expected.high - expected.low, rel=0.12)
+
+
+@pytest.mark.parametrize("num_videos", [10, 10_000])
+def test_models_that_always_agree_may_still_differ(num_videos: int) -> None:
+    estimate = accuracy(np.arange(num_videos) % 2, np.arange(num_videos) % 3)
+    interval = paired_interval(estimate, estimate)
+    assert not interval.is_significant
+    assert stats.binom.pmf(0, num_videos, interval.high) == pytest.approx(0.05)
+    low, high = map(float, interval.format(signed=True).split(" to "))
+    assert low < 0 < high
+
+
+def significant_fraction(sizes: list[int], spread: float, gain: float, num_trials: int) -> float:
+    """Simulate two models whose accuracy varies by ``spread`` between groups, and count significant differences."""
+    generator = np.random.default_rng(0)
+    groups = np.repeat(np.arange(len(sizes)), sizes)
+    num_significant = 0
+    for _ in range(num_trials):
+        estimates = []
+        for mean in (0.6 + gain, 0.6):
+            accuracies = generator.normal(mean, spread, len(sizes))
+            estimates.append(accuracy(generator.random(len(groups)) < accuracies[groups], groups))
+        num_significant += paired_interval(*estimates).is_significant
+    return num_significant / num_trials
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("sizes", "spread"), [([100] * 3, 0.2), ([20, 60, 220], 0.15), ([10] * 3, 0.0)])
+def test_equal_models_are_seldom_told_apart_by_three_groups(sizes: list[int], spread: float) -> None:
+    assert significant_fraction(sizes, spread, gain=0.0, num_trials=250) <= 0.08
+
+
+@pytest.mark.slow
+def test_a_true_gain_is_found() -> None:
+    assert significant_fraction([20] * 20, spread=0.05, gain=0.15, num_trials=30) >= 0.8

@@ -1,19 +1,118 @@
-"""The difference in a metric between two experiments, with its confidence interval."""
+"""95% confidence intervals of metrics and of their differences.
 
+Videos from one source have correlated errors, so the bootstrap resamples whole groups. ``Estimate`` is for one set of
+predictions, and ``Difference`` adds the variation between training runs and averages over splits.
+"""
+
+import itertools
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from scipy.special import ndtri, stdtrit
 
 NUM_RESAMPLES = 10_000
+"""Bootstrap resamples of a mean, which are cheap."""
+NUM_RECOMPUTED = 200
+"""Resamples of a metric that is computed again for each. That suffices for a standard error (Efron and Tibshirani, "An
+Introduction to the Bootstrap", section 6.4)."""
 MAX_CHUNK_ITEMS = 1 << 24
 MIN_GROUPS = 3
 """With only two groups, equal gains are common by chance and would give a zero-width interval."""
 MIN_RUNS = 3
 """Two runs say almost nothing about their variance: Student's interval would be ±12.7 standard errors."""
+
+Statistic = Callable[[np.ndarray], float]
+"""A metric as a function of how often each of N videos is counted, int (N,). NaN where it is undefined."""
+
+
+def resamples(count: int, draws: int = NUM_RECOMPUTED) -> Iterator[np.ndarray]:
+    """Yield the multiplicity of each of ``count`` items in each bootstrap resample, with a fixed seed."""
+    generator = np.random.default_rng(0)
+    for _ in range(draws):
+        yield np.bincount(generator.integers(count, size=count), minlength=count)
+
+
+def wilson_interval(num_correct: int, num_trials: int) -> tuple[float, float]:
+    """Return the 95% Wilson score interval of a proportion."""
+    # Lazy import: scipy.stats takes seconds to load, and most commands only read stored metrics.
+    from scipy.stats import binomtest
+
+    interval = binomtest(num_correct, num_trials).proportion_ci(0.95, method="wilson")
+    return float(interval.low), float(interval.high)
+
+
+def unseen_fraction(num_videos: int) -> float:
+    """Return how frequent a kind of video may be, at 95% confidence, if none of ``num_videos`` is of that kind.
+
+    This is the least half-width of an interval. The bootstrap has none if, say, two models never disagree.
+    """
+    return float(1 - 0.05 ** (1 / num_videos))
+
+
+class Interval(NamedTuple):
+    """A metric or a difference of metrics with its 95% CI, as fractions."""
+
+    value: float
+    low: float
+    high: float
+
+    @property
+    def is_significant(self) -> bool:
+        """Whether the interval excludes 0."""
+        return self.low > 0 or self.high < 0
+
+    def format(self, signed: bool = False) -> str:
+        """Format the ends in percent, such as ``-0.1 to +2.4``. They are rounded outward, so they never coincide."""
+        sign = "+" if signed else ""
+        low = math.floor(1000 * self.low) / 10
+        high = math.ceil(1000 * self.high) / 10
+        return f"{low:{sign}.1f} to {high:{sign}.1f}"
+
+
+@dataclass(frozen=True)
+class Estimate:
+    """A metric in [0, 1] with its bootstrap.
+
+    Attributes:
+        value: The metric on all videos.
+        draws: Its values in the resamples, by the number of resampled units: the groups, and the single videos.
+    """
+
+    value: float
+    draws: dict[int, np.ndarray]
+
+    def interval(self, lowest: float = 0.0) -> Interval:
+        """Return Student's interval with the bootstrap's standard error, cut to [``lowest``, 1].
+
+        It is the wider of those over groups and over videos, since a few groups can agree by chance. Percentiles would
+        not do for so few: they cannot reach beyond the best and the worst group.
+        """
+        margin = unseen_fraction(max(self.draws))
+        for num_units, draws in self.draws.items():
+            if num_units > 1:
+                error = np.nanstd(draws) * math.sqrt(num_units / (num_units - 1))
+                margin = max(margin, float(stdtrit(num_units - 1, 0.975) * error))
+        return Interval(self.value, max(lowest, self.value - margin), min(1.0, self.value + margin))
+
+
+def bootstrap(statistic: Statistic, groups: np.ndarray) -> Estimate:
+    """Evaluate a metric on N videos and on resamples of them. ``groups`` (N,) names the source of each video."""
+    names, group_of_video = np.unique(groups, return_inverse=True)
+    # If each video is a group, the two are one entry.
+    units = {len(names): group_of_video, len(groups): np.arange(len(groups))}
+    draws = {}
+    for num_units, unit_of_video in units.items():
+        draws[num_units] = np.array([statistic(counts[unit_of_video]) for counts in resamples(num_units)])
+    return Estimate(statistic(np.ones(len(groups), np.int64)), draws)
+
+
+def paired_interval(first: Estimate, second: Estimate) -> Interval:
+    """Return first − second of two models that were evaluated on the same videos, in the same order."""
+    draws = {num_units: draws - second.draws[num_units] for num_units, draws in first.draws.items()}
+    return Estimate(first.value - second.value, draws).interval(lowest=-1.0)
 
 
 @dataclass(frozen=True)
@@ -95,7 +194,8 @@ class Difference:
             paired: whether run k of both has the same seed (R1 = R2), so that seed effects cancel.
             resampled: bootstrap groups. None means single videos that no other split contains.
         """
-        mean, (low, high) = float(first.mean() - second.mean()), interval(draws)
+        mean = float(first.mean() - second.mean())
+        low, high = percentile_interval(draws)
         samples = [first - second] if paired else [first, second]
         variances = [(float(runs.var(ddof=1)) / len(runs), len(runs) - 1) for runs in samples if len(runs) >= MIN_RUNS]
         names = frozenset(resampled.names if resampled else ())
@@ -117,32 +217,33 @@ class Difference:
         )
 
     @classmethod
-    def of_splits(cls, found: "Sequence[Difference]") -> "Difference":
+    def of_splits(cls, splits: "Sequence[Difference]") -> "Difference":
         """Average over a dataset's splits, which are treated as fixed rather than sampled.
 
         Splits that share videos have correlated errors. We conservatively assume that a group has the same effect in
         every split that contains it.
         """
-        if len(found) == 1:
-            return found[0]
-        names = [split.resampled for split in found]
-        correlation = np.array([[len(a & b) / math.sqrt(len(a) * len(b) or 1) for a in names] for b in names])
-        np.fill_diagonal(correlation, 1.0)
-        degrees = _welch_dof([((split.below + split.above) ** 2, split.group_dof) for split in found])
-        below, above = np.array([[split.below, split.above] for split in found]).T / len(found)
+        if len(splits) == 1:
+            return splits[0]
+        names = [split.resampled for split in splits]
+        correlation = np.eye(len(splits))
+        for (i, first), (j, second) in itertools.permutations(enumerate(names), 2):
+            correlation[i, j] = len(first & second) / math.sqrt(len(first) * len(second) or 1)
+        degrees = _welch_dof([((split.below + split.above) ** 2, split.group_dof) for split in splits])
+        below, above = np.array([[split.below, split.above] for split in splits]).T / len(splits)
         return cls(
-            mean=float(np.mean([split.mean for split in found])),
+            mean=float(np.mean([split.mean for split in splits])),
             below=math.sqrt(below @ correlation @ below),
             above=math.sqrt(above @ correlation @ above),
-            num_videos=sum(split.num_videos for split in found),
-            num_first=min(split.num_first for split in found),
-            num_second=min(split.num_second for split in found),
-            paired=all(split.paired for split in found),
-            error=math.hypot(*(split.error for split in found)) / len(found),
-            degrees=_welch_dof([(split.error**2, split.degrees) for split in found]),
-            num_splits=len(found),
+            num_videos=sum(split.num_videos for split in splits),
+            num_first=min(split.num_first for split in splits),
+            num_second=min(split.num_second for split in splits),
+            paired=all(split.paired for split in splits),
+            error=math.hypot(*(split.error for split in splits)) / len(splits),
+            degrees=_welch_dof([(split.error**2, split.degrees) for split in splits]),
+            num_splits=len(splits),
             # Splits that share all their groups have the degrees of freedom of a single split.
-            group_dof=max(1.0, degrees * len(found) / correlation.sum()),
+            group_dof=max(1.0, degrees * len(splits) / correlation.sum()),
             resampled=frozenset().union(*names),
         )
 
@@ -190,14 +291,14 @@ class Difference:
         return {name: getattr(self, name) for name in names}
 
 
-def _welch_dof(known: Sequence[tuple[float, float]]) -> float:
+def _welch_dof(variances: Sequence[tuple[float, float]]) -> float:
     """Return the Welch-Satterthwaite degrees of freedom for (squared standard error, degrees of freedom) pairs."""
-    total = sum(variance for variance, _ in known)
-    denominator = sum(variance**2 / degrees for variance, degrees in known if variance)
-    return total**2 / denominator if denominator else float(sum(degrees for _, degrees in known))
+    total = sum(variance for variance, _ in variances)
+    denominator = sum(variance**2 / degrees for variance, degrees in variances if variance)
+    return total**2 / denominator if denominator else float(sum(degrees for _, degrees in variances))
 
 
-def interval(draws: np.ndarray | Sequence[float]) -> tuple[float, float]:
+def percentile_interval(draws: np.ndarray | Sequence[float]) -> tuple[float, float]:
     """Return the 95% percentile interval of bootstrap resamples, ignoring NaNs."""
     low, high = np.nanquantile(draws, [(1 - 0.95) / 2, (1 + 0.95) / 2])
     return float(low), float(high)
@@ -217,14 +318,13 @@ def _resampled_means(values: np.ndarray, of_videos: np.ndarray) -> np.ndarray:
     groups = np.stack([np.bincount(of_videos, values), np.bincount(of_videos)], axis=1)
     # Groups with the same sum and size are interchangeable, so keep only the distinct ones.
     distinct, counts = np.unique(groups, axis=0, return_counts=True)
-    rng, probs = np.random.default_rng(0), counts / len(groups)
+    generator = np.random.default_rng(0)
     # Work in chunks to bound memory: a continuous metric has a distinct value per video.
     chunk_size = max(1, MAX_CHUNK_ITEMS // len(distinct))
-    totals = np.concatenate(
-        [
-            rng.multinomial(len(groups), probs, size=min(chunk_size, NUM_RESAMPLES - done)) @ distinct
-            for done in range(0, NUM_RESAMPLES, chunk_size)
-        ]
-    )
+    chunks = []
+    for start in range(0, NUM_RESAMPLES, chunk_size):
+        size = min(chunk_size, NUM_RESAMPLES - start)
+        chunks.append(generator.multinomial(len(groups), counts / len(groups), size) @ distinct)
+    totals = np.concatenate(chunks)
     means: np.ndarray = totals[:, 0] / totals[:, 1]
     return means

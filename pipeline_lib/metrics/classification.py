@@ -1,0 +1,155 @@
+"""Classification metrics of arrays.
+
+``labels`` and ``decisions`` are int (N,) class indices or, for multi-label data, bool (N, num_classes).
+"""
+
+import itertools
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from pipeline_lib.metrics.intervals import Estimate, Interval, Statistic, bootstrap, wilson_interval
+
+
+def log_softmax(logits: np.ndarray) -> np.ndarray:
+    """Compute the log-softmax over the last axis in float64."""
+    shifted = logits.astype(np.float64) - logits.max(axis=-1, keepdims=True)
+    result: np.ndarray = shifted - np.log(np.exp(shifted).sum(axis=-1, keepdims=True))
+    return result
+
+
+def softmax(logits: np.ndarray) -> np.ndarray:
+    """Compute the softmax over the last axis in float64."""
+    result: np.ndarray = np.exp(log_softmax(logits))
+    return result
+
+
+def hits(probabilities: np.ndarray, labels: Sequence[Sequence[int]], k: int) -> np.ndarray:
+    """Return whether any label of each row is in its top k, bool (N,).
+
+    ``probabilities`` (N, num_classes) may also be logits. Ties are broken by class index, so the result does not depend
+    on a sorting algorithm.
+    """
+    rows, indices = flatten_labels(labels)
+    scores = probabilities[rows]
+    label_scores = probabilities[rows, indices][:, None]
+    wins_tie = np.arange(scores.shape[1]) < indices[:, None]
+    ahead = (scores > label_scores) | ((scores == label_scores) & wins_tie)
+    return np.bincount(rows[ahead.sum(axis=1) < k], minlength=len(labels)) > 0
+
+
+def flatten_labels(labels: Sequence[Sequence[int]]) -> tuple[np.ndarray, np.ndarray]:
+    """Return the row and the class of every label in lists of labels, both int64 (M,)."""
+    rows = np.repeat(np.arange(len(labels)), [len(row) for row in labels])
+    return rows, np.fromiter(itertools.chain.from_iterable(labels), np.int64)
+
+
+def expected_calibration_error(confidence: np.ndarray, correct: np.ndarray, num_bins: int) -> float:
+    """Compute the ECE, in [0, 1], of N predictions. Bin m of M covers ((m − 1)/M, m/M] (Guo et al., equation 3)."""
+    bins = np.clip(np.ceil(confidence * num_bins).astype(int) - 1, 0, num_bins - 1)
+    gaps = np.abs(np.bincount(bins, correct, num_bins) - np.bincount(bins, confidence, num_bins))
+    return float(gaps.sum() / len(bins))
+
+
+def confusion_matrix(labels: np.ndarray, decisions: np.ndarray, num_classes: int) -> np.ndarray:
+    """Count pairs of class indices in an int64 (num_classes, num_classes) matrix. Rows are labels."""
+    counts = np.bincount(labels * num_classes + decisions, minlength=num_classes**2)
+    return counts.reshape(num_classes, num_classes)
+
+
+def balanced_accuracy(confusion: np.ndarray) -> float:
+    """Return the mean recall of the classes that occur in a confusion matrix."""
+    totals = confusion.sum(axis=1)
+    return float(np.mean(confusion.diagonal()[totals > 0] / totals[totals > 0]))
+
+
+class _Ranking:
+    """One class's videos by falling score, sorted once so that each bootstrap resample takes linear time."""
+
+    def __init__(self, scores: np.ndarray, is_positive: np.ndarray) -> None:
+        order = np.argsort(-scores)
+        self.positives = order[is_positive[order]]
+        # Equal scores share the precision of the last of them.
+        self.last_rank = np.searchsorted(-scores[order], -scores[self.positives], "right") - 1
+        self.last_positive = np.searchsorted(self.last_rank, self.last_rank, "right") - 1
+        self.order = order[: self.last_rank[-1] + 1].astype(np.int32)
+
+    def average_precision(self, weights: np.ndarray) -> float:
+        """Compute scikit-learn's AP with videos counted ``weights`` times, or NaN if no positive is left."""
+        positive_weights = weights[self.positives]
+        if not positive_weights.any():
+            return float("nan")
+        true_positives = positive_weights.cumsum()[self.last_positive]
+        retrieved = weights.take(self.order).cumsum()[self.last_rank]
+        return float(np.average(true_positives / np.maximum(retrieved, 1), weights=positive_weights))
+
+
+def mean_average_precision(scores: np.ndarray, labels: np.ndarray) -> Statistic:
+    """Return the mAP over the classes that occur, as a function of how often each video is counted."""
+    rankings = [_Ranking(scores[:, label].copy(), labels[:, label]) for label in np.flatnonzero(labels.any(axis=0))]
+
+    def statistic(weights: np.ndarray) -> float:
+        values = np.array([ranking.average_precision(weights) for ranking in rankings])
+        return float("nan") if np.isnan(values).all() else float(np.nanmean(values))
+
+    return statistic
+
+
+def _f1(true_positives: np.ndarray, num_labeled: np.ndarray, num_predicted: np.ndarray) -> np.ndarray:
+    return np.asarray(2 * true_positives / np.maximum(num_labeled + num_predicted, 1))
+
+
+class ClassificationResult(NamedTuple):
+    """The metrics of one model, in [0, 1].
+
+    Attributes:
+        metrics: ``top1``, ``balanced_accuracy`` and ``macro_f1`` or, for multi-label data, ``map``, ``macro_f1`` and
+            ``micro_f1``. Macro averages cover the classes that occur in the labels.
+        interval: The first of them with its 95% CI.
+        estimate: Its bootstrap, for ``paired_interval``.
+    """
+
+    metrics: dict[str, float]
+    interval: Interval
+    estimate: Estimate
+
+
+def evaluate_predictions(
+    scores: np.ndarray, decisions: np.ndarray, labels: np.ndarray, groups: np.ndarray
+) -> ClassificationResult:
+    """Evaluate ``scores`` (N, num_classes) and the ``decisions`` made from them. ``groups`` (N,) names the sources."""
+    if labels.ndim == 2:
+        estimate = bootstrap(mean_average_precision(scores, labels), groups)
+        counts = np.stack([(decisions & labels).sum(axis=0), labels.sum(axis=0), decisions.sum(axis=0)])
+        macro_f1 = _f1(*counts)[labels.any(axis=0)].mean()
+        metrics = {"map": estimate.value, "macro_f1": float(macro_f1), "micro_f1": float(_f1(*counts.sum(axis=1)))}
+        return ClassificationResult(metrics, estimate.interval(), estimate)
+
+    correct = decisions == labels
+    estimate = bootstrap(lambda weights: float(np.average(correct, weights=weights)), groups)
+    confusion = confusion_matrix(labels, decisions, scores.shape[1])
+    totals = confusion.sum(axis=1)
+    macro_f1 = _f1(confusion.diagonal(), totals, confusion.sum(axis=0))[totals > 0].mean()
+    metrics = {"top1": estimate.value, "balanced_accuracy": balanced_accuracy(confusion), "macro_f1": float(macro_f1)}
+    # Near 0 and 100%, a symmetric interval is too short on the inner side, and Wilson's is not.
+    low, high = wilson_interval(int(correct.sum()), len(correct))
+    symmetric = estimate.interval()
+    interval = Interval(estimate.value, min(low, symmetric.low), max(high, symmetric.high))
+    return ClassificationResult(metrics, interval, estimate)
+
+
+def per_class(
+    classes: Sequence[str], scores: np.ndarray, decisions: np.ndarray, labels: np.ndarray
+) -> dict[str, dict[str, float]]:
+    """Compute the ``prevalence``, ``ap`` and ``f1`` of each class that occurs, from arrays (N, num_classes)."""
+    f1 = _f1((decisions & labels).sum(axis=0), labels.sum(axis=0), decisions.sum(axis=0))
+    results = {}
+    for label in np.flatnonzero(labels.any(axis=0)):
+        ranking = _Ranking(scores[:, label].copy(), labels[:, label])
+        results[classes[label]] = {
+            "prevalence": float(labels[:, label].mean()),
+            "ap": ranking.average_precision(np.ones(len(labels))),
+            "f1": float(f1[label]),
+        }
+    return results
