@@ -13,15 +13,26 @@ from typing import Annotated, Any, Literal, get_args, get_origin
 from pydantic import AfterValidator, BaseModel, ConfigDict, GetJsonSchemaHandler
 from pydantic_core import CoreSchema, to_jsonable_python
 
+from pipeline_lib.utils.storage import as_path, is_remote
+
 
 def _local_path(value: str) -> str:
     if re.match(r"[A-Za-z][\w+.-]*://", value):
-        raise ValueError(f"{value!r} is a URL, but only local paths are supported; mount the storage or copy the files")
+        # A URL may hold a secret, so it is not repeated.
+        raise ValueError("this URL cannot be read; only videos and annotations may lie in s3:// or gs://")
     return os.path.expanduser(value)  # noqa: PTH111 (Path would normalize the rest of the text)
 
 
 PathText = Annotated[str, AfterValidator(_local_path)]
 """A path in which ``~`` expands to the home directory."""
+
+
+def _source_path(value: str) -> str:
+    return str(as_path(value)) if is_remote(value) else _local_path(value)
+
+
+SourceText = Annotated[str, AfterValidator(_source_path)]
+"""A ``PathText``, or a URL in object storage (``s3://``, ``gs://``)."""
 
 
 class Section(BaseModel):

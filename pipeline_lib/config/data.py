@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Callable, Iterable, Mapping
-from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import (
@@ -16,11 +15,12 @@ from pydantic import (
 )
 from pydantic_core import PydanticCustomError
 
-from pipeline_lib.config.base import PathText, Section
+from pipeline_lib.config.base import PathText, Section, SourceText
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.motions import METHODS, FlowEdgesParameters, MotionMethodEntry, MotionParameters
 from pipeline_lib.config.registry import FORMATS
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import as_path, is_remote
 
 MAX_AUTO_SHARDS = 256
 """Upper bound on the number of shards when it is chosen automatically."""
@@ -100,11 +100,11 @@ class DatasetConfig(Section):
     shards."""
     format: Annotated[str, builtin_or_plugin(FORMATS)] = Field(default="", validate_default=True)
     """Annotation format. pipeline_lib/config/registry.py lists the annotations that each one requires."""
-    annotations: dict[str, PathText | None] = {}
+    annotations: dict[str, SourceText | None] = {}
     """Annotation files (or directories of split files) by name, e.g. ``train`` and ``validation``."""
-    videos: list[PathText] = []
-    """Directories to search for videos, in order."""
-    replacements: list[PathText] = []
+    videos: list[SourceText] = []
+    """Directories to search for videos, in order. They may lie in object storage (``s3://``, ``gs://``)."""
+    replacements: list[SourceText] = []
     """Directories with replacements for corrupt videos. A replacement takes precedence over the original. It is matched
     by name, or by the first 11 characters of the name (the YouTube ID) if they are unique."""
     edits: PathText | None = Field(default=None, exclude_if=lambda path: path is None)
@@ -207,6 +207,12 @@ class DatasetConfig(Section):
                 raise ValueError("max_seconds: frame folders cannot be trimmed; remove the key")
             if self.probe == "none":
                 raise ValueError("max_seconds: video durations are unknown with `probe: none`; set `probe: headers`")
+        return self
+
+    @model_validator(mode="after")
+    def _check_storage(self) -> Self:
+        if any(map(is_remote, self.videos)) and self.format and FORMATS[self.format].folders_of_frames:
+            raise ValueError("videos: folders of frames cannot be read from object storage; copy them to a disk")
         return self
 
     def shard_owner(self, name: str) -> str:
@@ -359,7 +365,7 @@ def missing_data(name: str, dataset: DatasetConfig) -> list[str]:
     key = f"datasets.{dataset.subset_of or name}"
 
     def absent(value: str) -> str:
-        return f"looked for {Path(value).absolute()}, which does not exist"
+        return f"looked for {as_path(value).absolute()}, which does not exist"
 
     format = FORMATS[dataset.format]
     required = format.lists if any(dataset.annotations.values()) else format.lists | format.any_list
@@ -369,17 +375,19 @@ def missing_data(name: str, dataset: DatasetConfig) -> list[str]:
         if value is None or not value.strip():
             if list_name in required:
                 problems.append(f"{key}.annotations.{list_name} is not set: the path of {required[list_name]}")
-        elif not Path(value).exists():
+        elif not as_path(value).exists():
             problems.append(f"{key}.annotations.{list_name} is {value!r}: {absent(value)}")
     for list_name, value in (("ids", dataset.filter.ids), ("classes", dataset.filter.classes)):
-        if value is not None and not Path(value).is_file():
+        if value is not None and not as_path(value).is_file():
             problems.append(f"datasets.{name}.filter.{list_name} is {value!r}: {absent(value)}")
     # With `probe: none` the manifest is built from the annotations alone.
     if not dataset.videos and dataset.probe != "none":
         problems.append(f"{key}.videos is empty: the folders that hold the videos (flat, or a folder per class)")
     for folders, values in (("videos", dataset.videos), ("replacements", dataset.replacements)):
         problems += [
-            f"{key}.{folders} has the folder {value!r}: {absent(value)}" for value in values if not Path(value).is_dir()
+            f"{key}.{folders} has the folder {value!r}: {absent(value)}"
+            for value in values
+            if not as_path(value).is_dir()
         ]
     return problems
 

@@ -185,6 +185,14 @@ def read_log(path: Path) -> TrainingLog:
         return {name: pd.Series(values, dtype=float) for name, values in logged.items()}
 
 
+def _frame_options(folder: Path) -> set[str]:
+    """Return the keys that are set in the frame format of the shards in a folder."""
+    for path in folder.glob("*.h5"):
+        frame_format = Shard(path).record.get("parameters", {}).get("frames", {})
+        return {key for key, value in frame_format.items() if value}
+    return set()
+
+
 def read_dataset(
     layout: Layout, name: str, formats: Collection[tuple[str, str | None]] = (), split: int = 1
 ) -> DatasetSummary:
@@ -197,6 +205,10 @@ def read_dataset(
     owner = shard_owner(layout, name)
     folders = [layout.frames(owner, frames, "x").parent for frames, _ in formats]
     folders += [layout.motion(owner, frames, motion, "x").parent for frames, motion in formats if motion]
+    findings = read_findings(layout.manifest_folder(name))
+    options_in_use = [_frame_options(folder) for folder in folders[: len(formats)]]
+    if options_in_use:
+        findings = [finding.given(set.intersection(*options_in_use)) for finding in findings]
     rejected: dict[str, str] = {}
     for folder in dict.fromkeys(folders):
         for path in sorted(folder.glob("*.h5")):
@@ -221,7 +233,7 @@ def read_dataset(
         rejects=rejects,
         split=split,
         groups={id: group for id, group in zip(table["id"], table["group"], strict=True) if group},
-        findings=read_findings(layout.manifest_folder(name)),
+        findings=findings,
     )
 
 

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from PIL import Image
 
-from pipeline_lib.data.manifest.data_checks import Finding
+from pipeline_lib.data.manifest.data_checks import SPLIT, SPLIT_CHECKS, Finding, counted
 
 MAX_MISTAKES, MAX_FRAMES = 12, 32
 
@@ -30,13 +30,15 @@ def verdict_tile(question: str, low: float, high: float, detail: str) -> Tile:
 
 def split_tile(findings: Sequence[Finding]) -> Tile:
     """Answer whether the split can be trusted, from the data checks of one or more datasets."""
-    split = max((finding for finding in findings if finding.check == "split"), key=lambda one: one.level == "warning")
-    others = sum(finding.level == "warning" and finding is not split for finding in findings)
-    detail = split.found
-    if others:
-        detail += f" The data checks below have {others} more warning{'s' * (others > 1)}."
-    answer, tone = ("With care", "bad") if split.level == "warning" else ("No leakage found", "good")
-    return Tile("Can I trust the split?", answer, detail, tone)
+    question = "Can I trust the split?"
+    warnings = [finding for finding in findings if finding.level == "warning"]
+    doubts = [finding.found for finding in warnings if finding.check in SPLIT_CHECKS]
+    others = len(warnings) - len(doubts)
+    note = f" The data checks below have {counted(others, 'other warning')}." if others else ""
+    if doubts:
+        return Tile(question, "With care", " ".join(dict.fromkeys(doubts)) + note, "bad")
+    split = next(finding for finding in findings if finding.check == SPLIT)
+    return Tile(question, "No leakage found", f"{split.found} {split.done}{note}", "" if others else "good")
 
 
 class Clip(NamedTuple):

@@ -38,14 +38,20 @@ from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.provenance import content_digest, distribution_versions
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import read_table, write_table
-from pipeline_lib.config.data import DatasetConfig, Filter, check_data
+from pipeline_lib.config.data import DatasetConfig, Filter, FrameFormat, check_data
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.config.registry import FORMATS
 from pipeline_lib.config.stage_modules import manifest_modules
 from pipeline_lib.data.datasets.annotation_files import composed, listed_inputs, read_listing
 from pipeline_lib.data.labels.edits import edit_clips, edit_findings
-from pipeline_lib.data.manifest.checks import check_flips, footage_findings, labeled_files, manifest_findings
-from pipeline_lib.data.manifest.content import digest_as, file_identity, printable, read_shard_list, write_shard_list
+from pipeline_lib.data.manifest.checks import (
+    SplitOrigin,
+    check_flips,
+    footage_findings,
+    labeled_files,
+    manifest_findings,
+)
+from pipeline_lib.data.manifest.content import file_identity, printable, read_shard_list, write_shard_list
 from pipeline_lib.data.manifest.data_checks import (
     Finding,
     check_fraction,
@@ -56,7 +62,7 @@ from pipeline_lib.data.manifest.data_checks import (
     first_few,
     read_findings,
 )
-from pipeline_lib.data.manifest.groups import Grouping, group_videos
+from pipeline_lib.data.manifest.groups import SAME_SCENE_DOUBT, Grouping, group_videos
 from pipeline_lib.data.manifest.matching import FileIndex, apply_filter, filter_identity, match, split_suffix
 from pipeline_lib.data.manifest.probe import Probe, unreadable
 from pipeline_lib.data.manifest.probe_pool import ProbeCache, probe_each
@@ -85,18 +91,10 @@ def shard_index(id: str, num_shards: int) -> int:
     return int.from_bytes(hashlib.sha256(id.encode()).digest(), "big") % num_shards
 
 
-def _is_unchanged(path: Path, probe: Probe) -> bool:
-    """Compare a copied or touched file with its probe, which is much faster than decoding it again."""
-    try:
-        return path.is_file() and digest_as(probe.content_digest, path) == probe.content_digest
-    except OSError:
-        return False
-
-
 def _probe_all(
-    videos: Sequence[ListedVideo], dataset: DatasetConfig, cache_file: Path, num_workers: int
+    files: Mapping[str, Path], dataset: DatasetConfig, cache_file: Path, num_workers: int
 ) -> tuple[dict[str, Probe], int]:
-    """Return the probes by path, and the number of cache hits."""
+    """Return the probes of ``files`` under the same keys, and the number of cache hits."""
     if dataset.probe == "none":
         return {}, 0
     decode = dataset.probe == "decode"
@@ -104,20 +102,16 @@ def _probe_all(
     cache = ProbeCache(cache_file, digest({"code": code, "decode": decode, "av": av.__version__}))
     probes: dict[str, Probe] = {}
     waiting: dict[str, tuple[int, int]] = {}
-    for path in dict.fromkeys(video.path for video in videos if video.path and not video.reason):
+    for path, file in files.items():
         try:
-            identity = file_identity(Path(path))
+            identity = file_identity(file)
+            cached = cache.find(path, identity)
         except OSError as error:
-            probes[path] = Probe(problem=unreadable(error), transient=True)
-            continue
-        cached_identity, probe = cache.entries.get(path, (None, Probe()))
-        if cached_identity == identity:
-            probes[path] = probe
-        elif probe.content_digest and _is_unchanged(Path(path), probe):
-            probes[path] = probe
-            cache.store(path, identity, probe)
-        else:
+            cached = Probe(problem=unreadable(error), transient=True)
+        if cached is None:
             waiting[path] = identity
+        else:
+            probes[path] = cached
     num_cached = len(probes)
     if waiting:
         with Progress("probing", num_cached + len(waiting), "videos", initial=num_cached) as progress:
@@ -144,7 +138,8 @@ def _reason(video: ListedVideo, probe: Probe, dataset: DatasetConfig) -> str:
     if probe.num_frames is not None and probe.num_frames < dataset.min_frames:
         return f"too short: {counted(probe.num_frames, 'frame')}, {dataset.min_frames} are needed"
     is_segment = video.trim and not FORMATS[dataset.format].often_pretrimmed
-    if is_segment and (reason := _short_part(video, probe, dataset.min_frames)):
+    reason = _short_part(video, probe, dataset.min_frames) if is_segment else ""
+    if reason:
         return reason
     if probe.usable and min(probe.height or 0, probe.width or 0) < dataset.min_short_side:
         return f"too small: {probe.width}×{probe.height}, the short side must be {dataset.min_short_side}"
@@ -179,9 +174,12 @@ def _middle(video: ListedVideo, probe: Probe, longest: float) -> ListedVideo:
     """Trim a video to its central ``longest`` seconds."""
     if probe.seconds is None:
         return video
-    first, last = 0.0, probe.seconds
+    first = 0.0
+    last = probe.seconds
     if video.trim:
-        first, last = video.start or 0.0, min(last, last if video.end is None else video.end)
+        first = video.start or 0.0
+        if video.end is not None:
+            last = min(last, video.end)
     if last - first <= longest:
         return video
     start = round((first + last - longest) / 2, 3)
@@ -226,7 +224,8 @@ def _columns(
     videos: Sequence[ListedVideo], probes: Mapping[str, Probe], dataset: DatasetConfig
 ) -> dict[str, list[Any]]:
     """Return the columns of ``manifest.parquet``. ``probes`` is by path."""
-    shards, subsets = shard_names(dataset.shards), subset_columns(dataset.num_splits)
+    shards = shard_names(dataset.shards)
+    subsets = subset_columns(dataset.num_splits)
     columns: dict[str, list[Any]] = {name: [] for name in manifest_schema(dataset.num_splits).names}
     for video in videos:
         probe = probes[video.path]
@@ -239,7 +238,8 @@ def _columns(
             columns[name].append(subset)
         columns["fps"].append(probe.fps or dataset.fps)
         columns["shard"].append(shards[shard_index(video.id, dataset.shards)])
-        columns["status"].append(ACCEPTED if not reason else REJECTED if video.path or video.reason else MISSING)
+        unusable_status = REJECTED if video.path or video.reason else MISSING
+        columns["status"].append(unusable_status if reason else ACCEPTED)
         columns["reason"].append(reason)
     return columns
 
@@ -261,7 +261,8 @@ def _mean_seconds(videos: Sequence[ListedVideo], probes: Mapping[str, Probe]) ->
     """Return the mean stored duration of the videos, or None if it is unknown."""
     durations = []
     for video in videos:
-        if (seconds := probes[video.path].seconds) is not None:
+        seconds = probes[video.path].seconds
+        if seconds is not None:
             if video.trim and video.start is not None and video.end is not None:
                 # Not counted from the start: a copy may have been cut to this part already.
                 seconds = min(seconds, video.end - video.start)
@@ -286,7 +287,8 @@ def _shard_entry(video: ListedVideo, probe: Probe, dataset: DatasetConfig) -> di
     entry |= {"num_frames": probe.num_frames, "fps": probe.fps or dataset.fps}
     entry |= {"height": probe.height, "width": probe.width}
     entry |= {key: value for key, value in probe.to_json().items() if key in SOURCE_KEYS and value}
-    if images_per_second := dataset.fps or FORMATS[dataset.format].fps:
+    images_per_second = dataset.fps or FORMATS[dataset.format].fps
+    if images_per_second:
         entry["images_per_second"] = images_per_second
     if "train" not in video.subsets:
         entry["eval_only"] = True
@@ -339,37 +341,49 @@ def list_videos(name: str, dataset: DatasetConfig) -> tuple[Listing, list[Listed
 
 def _group_and_split(
     listing: Listing, videos: list[ListedVideo], usable: Mapping[str, Probe], dataset: DatasetConfig, output: Path
-) -> tuple[list[ListedVideo], Grouping, str]:
-    """Set the final groups and subsets, given the usable videos' probes by id. Also say how the split was made."""
+) -> tuple[list[ListedVideo], SplitOrigin, list[Finding]]:
+    """Set the final groups and subsets, given the usable videos' probes by id. Also say how, and what was found."""
     pool = pool_ids(videos, listing.drawn, dataset)
     labeled = [video for video in videos if video.id in usable and UNLABELED not in video.subsets]
-    grouping = Grouping([], [], "", [])
+    grouping = Grouping()
     if labeled and (dataset.probe != "none" or dataset.infers_groups):
         in_pool = [video.id in pool for video in labeled]
         grouping = group_videos(labeled, [usable[video.id] for video in labeled], in_pool, dataset)
         groups = {video.id: group for video, group in zip(labeled, grouping.groups, strict=True)}
         videos = [video._replace(group=groups.get(video.id, video.group)) for video in videos]
     subsets = {subset for video in labeled for subset in video.subsets}
-    is_given = not pool or (dataset.cross_validation and "validation" in subsets)
-    origin = ["The split is as listed."] if is_given else []
+    summary = []
+    if not pool or (dataset.cross_validation and "validation" in subsets):
+        summary.append("The split is as listed.")
     if pool or dataset.cross_validation:
-        videos = split_videos(videos, pool, {video.id: video.group for video in labeled}, dataset, output)
+        given_groups = {video.id: video.group for video in labeled}
+        contents = {video.id: video.content_key(usable[video.id].content_digest) for video in labeled}
+        videos = split_videos(videos, pool, given_groups, contents, dataset, output)
         num_folds = dataset.cross_validation or dataset.num_splits
-        how = f"into {num_folds} folds" if num_folds > 1 else f"with about {dataset.validation_fraction:.0%} held out"
+        how = f"{num_folds} folds" if num_folds > 1 else f"{dataset.validation_fraction:.0%} held out"
         drawn = [video for video in videos if video.id in pool and video.id in usable]
         num_groups = len({video.group or video.id for video in drawn})
-        origin.append(f"{len(drawn)} videos in {num_groups} groups are split {how}, by class and keeping groups whole.")
+        summary.append(f"{counted(len(drawn), 'video')} in {counted(num_groups, 'group')}, {how}.")
         if num_groups < max(num_folds, 2) and (num_folds > 1 or dataset.validation_fraction):
-            grouping.doubt = "It is incomplete: there are too few groups to fill every validation subset."
-        if left_out := [video.id for video in drawn if not video.subsets[0]]:
-            found = "New videos belong to a group whose earlier videos lie on both sides of the split."
-            done, advice = "They are in no fold, so that no video moves.", f"Delete {SPLIT} beside the manifest."
-            grouping.findings.append(
-                Finding("left_out", "warning", found, len(left_out), done, advice, first_few(left_out))
+            grouping.doubt = f"There are too few groups to fill every validation subset. {grouping.doubt}".strip()
+        left_out = [video.id for video in drawn if not video.subsets[0]]
+        if left_out:
+            finding = Finding(
+                "left_out",
+                "warning",
+                "New videos belong to a group whose earlier videos lie on both sides of the split.",
+                len(left_out),
+                "They are in no fold, so that no video moves.",
+                f"Delete {SPLIT} beside the manifest.",
+                first_few(left_out),
             )
-    origin += ["The test set is kept apart."] * (TEST in subsets)
-    origin += [f"Groups come from {', '.join(grouping.evidence)}."] * bool(grouping.evidence)
-    return videos, grouping, " ".join(origin)
+            grouping.findings.append(finding)
+    details = []
+    if grouping.evidence:
+        details.append(f"Videos belong together if they share {' or '.join(grouping.evidence)}.")
+    if TEST in subsets:
+        details.append("The test set is kept apart.")
+    return videos, SplitOrigin(" ".join(summary), " ".join(details), grouping.doubt, bool(pool)), grouping.findings
 
 
 def _parameters(spec: ManifestSpec) -> dict[str, Any]:
@@ -386,22 +400,23 @@ def _write_files(
     annotations: Mapping[str, pa.Table],
     shard_lists: Iterable[list[dict[str, Any]]],
     summary: dict[str, Any],
-    figures: Mapping[str, int],
+    stats: Mapping[str, int],
 ) -> dict[str, Any]:
     """Write a manifest with its tables of ``annotations`` (by file name), and return the completed ``summary``."""
-    name, dataset, output = spec.name, spec.dataset, stage.output.parent
+    dataset = spec.dataset
+    output = stage.output.parent
     stage.begin()
     digests = [write_table(output / file, rows) for file, rows in annotations.items()]
     made = [output / MANIFEST, *(output / file for file in annotations), *output.glob(SPLIT)]
     for shard, entries in zip(shard_names(dataset.shards), shard_lists, strict=True):
         made.append(output / SHARD_LISTS / f"{shard}.json")
-        write_shard_list(made[-1], name, shard, entries)
+        write_shard_list(made[-1], spec.name, shard, entries)
     write_table(output / MANIFEST, pa.table(columns, schema=manifest_schema(dataset.num_splits)))
     identity = filter_identity(dataset.filter)
     content = rows_digest(columns, dataset.num_splits, [identity, *digests] if digests else identity)
     status = dict(sorted(Counter(columns["status"]).items()))
     summary |= {
-        "dataset": name,
+        "dataset": spec.name,
         "digest": content,
         "num_left_by_filter": len(columns["id"]),
         "status": status,
@@ -411,19 +426,21 @@ def _write_files(
         "provenance": stage.record | {"content": content, "counts": status},
     }
     write_checked_json(output / SUMMARY, summary)
-    stage.finish({"listed": len(columns["id"]), **figures}, made)
+    stage.finish({"listed": len(columns["id"]), **stats}, made)
     return summary
 
 
 def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[str, Any]:
     """Write a dataset's ``manifest.parquet``, ``summary.json`` and shard lists, and return the summary."""
-    name, dataset = spec.name, spec.dataset
+    name = spec.name
+    dataset = spec.dataset
     with Stage("manifest", manifest_modules(dataset), output / SUMMARY) as stage:
         # With `prefer_usable` the filter needs the status of every video.
         listed = dataset.model_copy(update={"filter": Filter()}) if dataset.filter.prefer_usable else dataset
         listing, videos = list_videos(name, listed)
         videos, index = _with_paths(videos, dataset)
-        probed, num_cached = _probe_all(videos, dataset, output / ".probes.jsonl", num_workers)
+        files = {video.path: index.file(video.path) for video in videos if video.path and not video.reason}
+        probed, num_cached = _probe_all(files, dataset, output / ".probes.jsonl", num_workers)
         probes = dict.fromkeys((video.path for video in videos), Probe()) | probed
         # Several videos may be parts of one source, but only one can be a file that was cut already.
         videos = list(_reject_same_files(_part_of_source(video, probes[video.path]) for video in videos))
@@ -432,15 +449,17 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
             videos = edit_clips(videos, probes, dataset.edits)
             edit_checks = edit_findings(videos, probes, dataset.edits)
         usable = {video.id: probes[video.path] for video in videos if not _reason(video, probes[video.path], dataset)}
-        videos, grouping, origin = _group_and_split(listing, videos, usable, dataset, output)
+        videos, origin, findings = _group_and_split(listing, videos, usable, dataset, output)
         if listing.drawn and not dataset.cross_validation:
             videos = apply_filter(videos, Filter(**dataset.filter.model_dump(include={"per_class", "total", "seed"})))
-        has_events = dataset.window is not None
-        is_flip_safe, file_findings = False, []
+        # `fit` neither flips clips nor has a frame format.
+        is_for_fit = dataset.cross_validation is not None
+        is_flip_safe = False
         if FORMATS[dataset.format].is_custom:
             trained = [video for video in videos if video.id in usable and "train" in video.subsets]
-            is_flip_safe, flips = check_flips(labeled_files(trained, probes), has_events)
-            file_findings.append(flips)
+            is_flip_safe, flips = check_flips(labeled_files(trained, probes), dataset.window is not None)
+            if dataset.horizontal_flip == "auto" and not is_for_fit:
+                findings.append(flips)
         if dataset.max_seconds is not None:
             videos = [_middle(video, probes[video.path], dataset.max_seconds) for video in videos]
         unusable = {video.id for video in videos if _reason(video, probes[video.path], dataset)}
@@ -472,14 +491,12 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
                     probe.num_frames,
                 )
             annotations, keyframe_counts = keyframe_tables(listing, timing)
-        # A fusion has its own check for several labels.
-        has_several = dataset.has_boxes or dataset.cross_validation is not None
-        findings = manifest_findings(columns, dataset.num_splits, has_several, origin, grouping.doubt, listing.skipped)
-        findings += grouping.findings + edit_checks
-        if has_events:
-            findings = [finding.in_chunks() for finding in findings]
-        footage = {video.names[0] if has_events else video.id: probes[video.path] for video in accepted}
-        findings += file_findings + footage_findings(footage)
+        expects_several = dataset.has_boxes or is_for_fit
+        findings = manifest_findings(columns, dataset.num_splits, expects_several, origin, listing.skipped) + findings
+        findings += edit_checks
+        findings += footage_findings({video.id: probes[video.path] for video in accepted})
+        if is_for_fit:
+            findings = [finding.given(FrameFormat.model_fields) for finding in findings]
         logger.info(findings_text(findings, f"Data checks of {name}"))
         # Official classes count without a video too, unless the filter is to leave some out.
         official = None if dataset.filter.classes or dataset.filter.largest_classes else listing.classes
@@ -495,9 +512,9 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
             **({"tables": list(listing.tables)} if listing.tables else {}),
             "mean_seconds": _mean_seconds(accepted, probes),
         }
-        figures = {"files_found": index.num_files, "probed": len(probed) - num_cached, "cached": num_cached}
+        stats = {"files_found": index.num_files, "probed": len(probed) - num_cached, "cached": num_cached}
         shard_lists = _shard_lists(accepted, probes, dataset)
-        return _write_files(stage, spec, columns, annotations | listing.tables, shard_lists, summary, figures)
+        return _write_files(stage, spec, columns, annotations | listing.tables, shard_lists, summary, stats)
 
 
 def _with_ids(table: pa.Table, ids: Iterable[str]) -> pa.Table:
@@ -506,11 +523,13 @@ def _with_ids(table: pa.Table, ids: Iterable[str]) -> pa.Table:
 
 def build_subset(spec: ManifestSpec, output: Path) -> dict[str, Any]:
     """Write the manifest of a ``subset_of`` dataset by filtering its parent's, which is in a sibling folder."""
-    name, dataset = spec.name, spec.dataset
+    name = spec.name
+    dataset = spec.dataset
     assert dataset.subset_of is not None
     whole = output.parent / dataset.subset_of
     with Stage("manifest", manifest_modules(dataset), output / SUMMARY) as stage:
-        parent, listed = read_summary(whole / SUMMARY), read_table(whole / MANIFEST)
+        parent = read_summary(whole / SUMMARY)
+        listed = read_table(whole / MANIFEST)
         names = ("id", "labels", *subset_columns(dataset.num_splits))
         rows = zip(*(listed[column].to_pylist() for column in names), strict=True)
         videos = [ListedVideo(id, tuple(labels), tuple(subsets), (id,)) for id, labels, *subsets in rows]
@@ -525,9 +544,10 @@ def build_subset(spec: ManifestSpec, output: Path) -> dict[str, Any]:
         if parent.keyframes:
             annotations = {file: _with_ids(read_table(whole / file), kept - unusable) for file in (KEYFRAMES, BOXES)}
             keyframes.update(annotations[KEYFRAMES]["status"].to_pylist())
-        origin = f"The split is that of {dataset.subset_of}."
-        findings = manifest_findings(columns, dataset.num_splits, bool(keyframes), origin)
-        findings += [finding for finding in read_findings(whole) if finding.check in ("flips", "one_scene")]
+        inherited = [finding for finding in read_findings(whole) if finding.check in ("flips", "one_scene")]
+        doubt = SAME_SCENE_DOUBT if any(finding.check == "one_scene" for finding in inherited) else ""
+        origin = SplitOrigin(f"The split is that of {dataset.subset_of}.", doubt=doubt)
+        findings = manifest_findings(columns, dataset.num_splits, bool(keyframes), origin) + inherited
         summary = {
             "format": parent.format,
             "subset_of": dataset.subset_of,
@@ -540,8 +560,9 @@ def build_subset(spec: ManifestSpec, output: Path) -> dict[str, Any]:
             "num_boxes": len(annotations.get(BOXES, ())),
             "mean_seconds": parent.mean_seconds,
         }
-        shard_lists = (
-            [entry for entry in read_shard_list(whole / SHARD_LISTS / f"{shard}.json") if entry["id"] in kept]
-            for shard in shard_names(dataset.shards)
-        )
+
+        def kept_entries(shard: str) -> list[dict[str, Any]]:
+            return [entry for entry in read_shard_list(whole / SHARD_LISTS / f"{shard}.json") if entry["id"] in kept]
+
+        shard_lists = map(kept_entries, shard_names(dataset.shards))
         return _write_files(stage, spec, columns, annotations, shard_lists, summary, {})

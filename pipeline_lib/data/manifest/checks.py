@@ -4,12 +4,12 @@ import difflib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from statistics import median_low
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
 from pipeline_lib.data.datasets.annotation_files import composed
-from pipeline_lib.data.manifest.data_checks import SPLIT, Finding, counted_reasons, first_few
+from pipeline_lib.data.manifest.data_checks import SPLIT, Finding, counted, first_few, reason_code
 from pipeline_lib.data.manifest.probe import Probe
 from pipeline_lib.data.manifest.schema import ACCEPTED, TEST, ListedVideo, subset_columns
 from pipeline_lib.data.manifest.signatures import MIRROR_VIEWS, decode_signatures
@@ -31,17 +31,18 @@ def mirrored_classes(signatures: np.ndarray, labels: Sequence[str]) -> list[tupl
         labels: The class of each video. Every class needs at least two videos.
     """
     classes, targets, counts = np.unique(labels, return_inverse=True, return_counts=True)
-    rows, is_pair = np.arange(len(targets)), np.zeros((len(classes),) * 2, bool)
+    rows = np.arange(len(targets))
+    is_pair = np.zeros((len(classes), len(classes)), bool)
     for view in MIRROR_VIEWS:
         original, mirrored = signatures[view].astype(np.float32).swapaxes(0, 1)
         sums = np.zeros((len(classes), original.shape[1]), np.float32)
         np.add.at(sums, targets, original)
         centroids = sums / counts[:, None].astype(np.float32)
-        own = (sums[targets] - original) / (counts[targets, None] - 1)
+        left_out_centroids = (sums[targets] - original) / (counts[targets, None] - 1)
         swapped = np.zeros(is_pair.shape)
         for sign, queries in ((1, mirrored), (-1, original)):
             distances = (centroids**2).sum(axis=1) - 2 * queries @ centroids.T
-            distances[rows, targets] = (own * (own - 2 * queries)).sum(axis=1)
+            distances[rows, targets] = (left_out_centroids * (left_out_centroids - 2 * queries)).sum(axis=1)
             np.add.at(swapped, (targets, distances.argmin(axis=1)), sign)
         is_pair |= np.minimum(swapped / counts[:, None], swapped.T / counts) > _MAX_SWAPPED
     return [(str(classes[a]), str(classes[b])) for a, b in np.argwhere(np.triu(is_pair, 1))]
@@ -69,13 +70,13 @@ def check_flips(videos: Sequence[tuple[Sequence[str], str]], has_events: bool = 
     off = "With `horizontal_flip: auto`, training clips are not flipped."
     allow = "Set `horizontal_flip: allowed` if a mirrored video keeps its label."
     if has_events:
-        found = "Flips are not checked for events in recordings."
-        return False, Finding("flips", "info", found, len(videos), off, allow)
+        return False, Finding("flips", "info", "Flips are not checked for events.", len(videos), off, allow)
     if few or not rows:
-        found = f"Flips could not be checked: that needs {_MIN_VIDEOS} whole, decoded training videos per class."
+        found = f"Checking flips needs {_MIN_VIDEOS} whole, decoded videos per class."
         return False, Finding("flips", "info", found, count(few), off, allow, first_few(sorted(few)))
     labels, signatures = zip(*rows, strict=True)
-    if pairs := mirrored_classes(decode_signatures(signatures), labels):
+    pairs = mirrored_classes(decode_signatures(signatures), labels)
+    if pairs:
         num_videos = count({label for pair in pairs for label in pair})
         found = "Mirrored videos of some classes look like another class."
         return False, Finding("flips", "info", found, num_videos, off, allow, first_few(map(" ↔ ".join, pairs)))
@@ -134,23 +135,43 @@ def _accepted(columns: Columns, *names: str) -> Iterator[tuple[Any, ...]]:
 def _class_findings(columns: Columns, num_splits: int) -> Iterator[Finding]:
     """Name the classes that the training or the validation subset of any split lacks."""
     by_split = [one_sided_classes(_accepted(columns, name, "labels")) for name in subset_columns(num_splits)]
+    where = " of a fold" if num_splits > 1 else ""
     for subset, effect in zip(_LISTS, ("learned", "evaluated"), strict=True):
-        nearest = {name: other for missing in by_split for name, other in missing.get(subset, {}).items()}
-        # Put likely misspellings first.
-        names = sorted(nearest, key=lambda name: (not nearest[name], name))
-        if names:
-            yield Finding(
-                f"classes_without_{subset}",
-                "warning",
-                f"Some classes have no video in the {subset} subset{' of a split' * (num_splits > 1)}.",
-                sum(any(label in nearest for label in labels) for (labels,) in _accepted(columns, "labels")),
-                f"They are kept, but cannot be {effect} there.",
-                "Check their spelling, or add videos from other recordings.",
-                first_few((name + (nearest[name] and f" (there is {nearest[name]})") for name in names), 10),
-            )
+        nearest: dict[str, str] = {}
+        for missing in by_split:
+            nearest |= missing.get(subset, {})
+        if not nearest:
+            continue
+        misspelled = sorted(f"{name} (there is {other})" for name, other in nearest.items() if other)
+        others = sorted(name for name, other in nearest.items() if not other)
+        yield Finding(
+            f"classes_without_{subset}",
+            "warning",
+            f"Some classes have no video in the {subset} subset{where}.",
+            sum(not nearest.keys().isdisjoint(labels) for (labels,) in _accepted(columns, "labels")),
+            f"They are kept, but cannot be {effect} there.",
+            "Check their spelling, or add videos from other recordings.",
+            first_few(misspelled + others, 10),
+        )
 
 
-def _split_finding(columns: Columns, num_splits: int, origin: str, doubt: str) -> Finding:
+class SplitOrigin(NamedTuple):
+    """How a split was made. All texts are whole sentences, or empty.
+
+    Attributes:
+        summary: How the videos were divided.
+        details: What keeps videos together.
+        doubt: Why the split may leak even if no group is divided.
+        is_automatic: Whether it was drawn here, and not given by the user.
+    """
+
+    summary: str
+    details: str = ""
+    doubt: str = ""
+    is_automatic: bool = False
+
+
+def _split_finding(columns: Columns, num_splits: int, origin: SplitOrigin) -> Finding:
     """Say how the split was made, and name the groups that have videos on both sides of it."""
     groups: set[str] = set()
     leaked: set[str] = set()
@@ -161,98 +182,100 @@ def _split_finding(columns: Columns, num_splits: int, origin: str, doubt: str) -
             if subset in ("validation", TEST) and any((group, other) in used for other in _LISTS if other != subset):
                 groups.add(group)
                 leaked.add(id)
-    if leaked:
-        return Finding(
-            SPLIT,
-            "warning",
-            f"{origin} It cannot be trusted: {len(leaked)} held-out video(s) of {len(groups)} group(s) share their "
-            "group with the other side, which inflates the metrics.",
-            len(leaked),
-            "No video is moved.",
-            "Move each group (the manifest's column `group`) to one side, or give no subsets. If added videos have "
-            "joined groups of an automatic split, delete split.json beside the manifest to split anew.",
-            first_few(sorted(groups), 10),
-        )
-    verdict = doubt or "No leakage was found."
-    return Finding(SPLIT, "warning" if doubt else "info", f"{origin} {verdict}", columns["status"].count(ACCEPTED), "")
+    if not leaked:
+        found = f"{origin.summary} {origin.doubt or 'No leakage was found.'}"
+        num_videos = columns["status"].count(ACCEPTED)
+        return Finding(SPLIT, "warning" if origin.doubt else "info", found, num_videos, origin.details)
+    found = (
+        f"{origin.summary} The metrics are inflated: the held-out side has {counted(len(leaked), 'video')} of "
+        f"{counted(len(groups), 'group')} that the other side has too."
+    )
+    advice = "Move each group to one side, or give no subsets."
+    if origin.is_automatic:
+        advice += " If new videos have joined earlier groups, delete split.json beside the manifest to split anew."
+    return Finding(SPLIT, "warning", found, len(leaked), origin.details, advice, first_few(sorted(groups), 10))
 
 
 def footage_findings(videos: Mapping[str, Probe]) -> list[Finding]:
     """Describe what is unusual in the timing and the pixels of the videos, given their probes by id."""
     findings = []
 
-    def add(check: str, level: Literal["info", "warning"], detail: Callable[[Probe], Any], *texts: str) -> None:
-        if examples := [f"{id} ({text})" for id, probe in videos.items() if (text := detail(probe))]:
-            found, done, advice = (*texts, "")[:3]
-            findings.append(Finding(check, level, found, len(examples), done, advice, first_few(examples, 3)))
+    def add(
+        check: str,
+        describe: Callable[[Probe], Any],
+        found: str,
+        done: str,
+        advice: str = "",
+        option: str = "",
+        level: Literal["info", "warning"] = "info",
+    ) -> None:
+        """Add a finding about the videos that ``describe`` has something to say about."""
+        examples = [f"{id} ({describe(probe)})" for id, probe in videos.items() if describe(probe)]
+        if examples:
+            findings.append(Finding(check, level, found, len(examples), done, advice, first_few(examples, 3), option))
 
     rates = sorted(probe.fps for probe in videos.values() if probe.fps) or [0.0]
     median = median_low(rates)
+    is_extreme = rates[-1] > 4 * rates[0]
     add(
         "frame_rates",
-        "warning" if rates[-1] > 4 * rates[0] else "info",
         lambda probe: probe.fps and not 0.9 < probe.fps / median < 1.1 and f"{probe.fps:.4g} fps",
-        f"The frame rates differ: {rates[0]:.4g} to {rates[-1]:.4g} fps, with a median of {median:.4g}.",
-        "A frame format with `fps` puts all on one time scale, and adds no frames to slower videos.",
-        "Use such a frame format, and check that no time-lapse or slow-motion video is included by mistake.",
+        f"The frame rates differ from {rates[0]:.4g} to {rates[-1]:.4g} fps.",
+        "`fit` puts all videos on one time scale, and so does a frame format with `fps`.",
+        "Check for time-lapse or slow-motion videos." if is_extreme else "Set `fps` in the frame format.",
+        option="" if is_extreme else "fps",
+        level="warning" if is_extreme else "info",
     )
     add(
         "wrong_frame_rate",
-        "info",
         lambda probe: probe.stated_fps and f"{probe.stated_fps:.4g} instead of {probe.fps:.4g} fps",
-        "Some headers state another frame rate than the timestamps show.",
+        "Some headers state a wrong frame rate.",
         "The timestamps are used.",
     )
     add(
         "variable_frame_rate",
-        "info",
         lambda probe: probe.min_fps and f"sustains {probe.min_fps:.4g} fps",
         "Some videos pause, or change their frame rate or size.",
-        "A frame format with `fps` samples them by time, at no more than the rate they sustain. A pause holds its "
-        "frame, as in a player.",
+        "`fit` and a frame format with `fps` sample them by time. A pause holds its frame, as in a player.",
     )
-    repeats = sum(probe.num_repeats for probe in videos.values())
-    total = sum(probe.num_frames or 0 for probe in videos.values())
+    num_repeats = sum(probe.num_repeats for probe in videos.values())
+    num_frames = sum(probe.num_frames or 0 for probe in videos.values())
     add(
         "duplicate_frames",
-        "info",
         lambda probe: probe.num_repeats and f"{probe.num_repeats} of {probe.num_frames}",
-        f"{repeats} frames ({repeats / max(total, 1):.1%}) are duplicates of the frame before.",
-        "Optical flow skips them, and spreads the motion over their time.",
+        f"{num_repeats / max(num_frames, 1):.1%} of the frames repeat the one before.",
+        "Where optical flow is computed, it skips them and spreads the motion over their time.",
         "If you have the original recordings, use those instead of exports at a higher frame rate.",
     )
     add(
         "flat_frames",
-        "warning",
         lambda probe: probe.is_flat and f"{probe.contrast:.0f} of 255 gray levels",
-        "Some videos are nearly flat, as thermal or very dark footage is, so their motion is hard to see.",
-        "They stay flat unless the frame format normalizes the contrast.",
-        "Set `normalize_contrast: true` in the frame format.",
+        "Some videos have very little contrast.",
+        "`fit` stretches their gray levels, and so does a frame format with `normalize_contrast`.",
+        "Set `normalize_contrast: true` in the frame format, or their motion is hard to see.",
+        option="normalize_contrast",
+        level="warning",
     )
     add(
         "unused_bits",
-        "info",
         lambda probe: probe.unused_bits and f"{16 - probe.unused_bits} bits",
         "Some videos use only the low bits of 16-bit samples.",
         "Each is scaled up from the smallest of 8, 10, 12 or 14 bits that holds its brightest pixel.",
     )
     add(
         "hdr",
-        "info",
         lambda probe: {16: "PQ", 18: "HLG"}.get(probe.hdr_transfer),
         "Some videos are HDR.",
         "They are tone-mapped to SDR.",
     )
     add(
         "pixel_aspect",
-        "info",
         lambda probe: probe.pixel_aspect != 1 and f"{probe.pixel_aspect:.3g}:1",
         "Some videos have non-square pixels.",
         "They are stretched as in a player.",
     )
     add(
         "interlaced",
-        "info",
         lambda probe: probe.interlaced and f"{probe.width}×{probe.height}",
         "Some videos are interlaced.",
         "They are deinterlaced.",
@@ -264,31 +287,35 @@ def manifest_findings(
     columns: Columns,
     num_splits: int,
     expects_several: bool,
-    origin: str,
-    doubt: str = "",
+    origin: SplitOrigin,
     skipped: Mapping[str, int] | None = None,
 ) -> list[Finding]:
     """Run the checks that need only the manifest's columns.
 
-    ``expects_several`` says that several labels need no warning. ``origin`` tells how the split was made, ``doubt`` why
-    it may leak even if no group is divided, and ``skipped`` counts the ignored files by reason.
+    ``expects_several`` says that several labels need no warning, and ``skipped`` counts the ignored files by reason.
     """
-    findings = [_split_finding(columns, num_splits, origin, doubt), *_class_findings(columns, num_splits)]
-    if several := [id for id, labels in _accepted(columns, "id", "labels") if len(labels) > 1 and not expects_several]:
+    findings = [_split_finding(columns, num_splits, origin), *_class_findings(columns, num_splits)]
+    several = [id for id, labels in _accepted(columns, "id", "labels") if len(labels) > 1]
+    if several and not expects_several:
         found = "Some videos have several labels."
         done = "Classification trains one softmax over all classes, and counts any of a video's labels as correct."
         advice = "`flowdistill fit` trains a sigmoid per class, and reports mAP and F1."
         findings.append(Finding("several_labels", "warning", found, len(several), done, advice, first_few(several)))
-    if reasons := counted_reasons(columns):
-        advice = "`flowdistill data check MANIFEST --reason REASON` lists them."
-        examples = first_few((f"{count} × {reason}" for reason, count in Counter(reasons).most_common()), 10)
-        found = "Some videos are missing or unusable."
-        findings.append(
-            Finding("unusable", "warning", found, sum(reasons.values()), "They are left out.", advice, examples)
+    ids_by_reason = defaultdict(list)
+    for id, reason in zip(columns["id"], columns["reason"], strict=True):
+        if reason:
+            ids_by_reason[reason_code(reason)].append(id)
+    if ids_by_reason:
+        examples = "; ".join(
+            f"{len(ids)} × {reason}, such as {ids[0]}" for reason, ids in sorted(ids_by_reason.items())
         )
+        found = "Some videos are missing or unusable."
+        advice = "`flowdistill data check` tells more, given the manifest's folder."
+        num_videos = sum(map(len, ids_by_reason.values()))
+        findings.append(Finding("unusable", "warning", found, num_videos, "They are left out.", advice, examples))
     if skipped:
-        found = f"{sum(skipped.values())} file(s) in the video folders are not listed as videos."
+        found = f"Ignoring {counted(sum(skipped.values()), 'other file')} in the video folders."
         examples = first_few((f"{count} × {reason}" for reason, count in skipped.items()), 10)
         advice = "If they are videos, put them directly into a class folder or list them in a CSV."
-        findings.append(Finding("skipped_files", "info", found, 0, "They are ignored.", advice, examples))
+        findings.append(Finding("skipped_files", "info", found, 0, "", advice, examples))
     return findings

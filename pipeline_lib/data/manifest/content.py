@@ -31,13 +31,12 @@ def videos_digest(videos: Sequence[Mapping[str, Any]]) -> str:
     Videos are identified by content, so moving files does not recompute their frames. Without probing there are no
     content digests, and paths are used instead.
     """
-    return digest(
-        [
-            [video["id"], video.get("digest") or video["path"], video.get("start"), video.get("end")]
-            + [{name: video[name]} for name in ("fps", "images_per_second", *SOURCE_KEYS) if name in video]
-            for video in videos
-        ]
-    )
+    rows = []
+    for video in videos:
+        row = [video["id"], video.get("digest") or video["path"], video.get("start"), video.get("end")]
+        row += [{name: video[name]} for name in ("fps", "images_per_second", *SOURCE_KEYS) if name in video]
+        rows.append(row)
+    return digest(rows)
 
 
 def eval_only(videos: Sequence[Mapping[str, Any]]) -> list[str]:
@@ -115,18 +114,17 @@ def is_utf8(text: str) -> bool:
 def printable(text: str) -> str:
     r"""Make a name valid UTF-8 by escaping invalid bytes, as in ``\xe9``."""
     # Python reads such a byte as the character U+DC00 + byte (PEP 383).
-    bytes_shown = re.sub("[\udc80-\udcff]", lambda found: f"\\x{ord(found[0]) - 0xDC00:02x}", text)
+    bytes_shown = re.sub("[\udc80-\udcff]", lambda match: f"\\x{ord(match[0]) - 0xDC00:02x}", text)
     return bytes_shown.encode("utf-8", "backslashreplace").decode()
 
 
 def image_files(folder: Path) -> list[Path]:
     """List a frame folder's images sorted by name, followed by those in its ``u`` and ``v`` subfolders."""
-    return [
-        image
-        for place in (folder, folder / "u", folder / "v")
-        if place == folder or place.is_dir()
-        for image in sorted(file for file in place.iterdir() if file.suffix.lower() in (".jpg", ".jpeg", ".png"))
-    ]
+    images = []
+    for directory in (folder, folder / "u", folder / "v"):
+        if directory == folder or directory.is_dir():
+            images += sorted(file for file in directory.iterdir() if file.suffix.lower() in (".jpg", ".jpeg", ".png"))
+    return images
 
 
 def read_through(path: Path) -> None:
@@ -145,7 +143,7 @@ def frames_digest(folder: Path) -> str:
 
 def hash_file(path: Path, size: int, whole: bool) -> str:
     """Return the SHA-256 of the whole file, or of its size and first and last 64 KiB (prefix ``sampled-``)."""
-    with open(path, "rb") as file:
+    with path.open("rb") as file:
         if whole:
             return hashlib.file_digest(file, "sha256").hexdigest()
         head = file.read(HEAD_BYTES)
@@ -161,7 +159,9 @@ def digest_as(recorded: str, path: Path) -> str:
 
 
 _NAME = re.compile(r"(?:(img|image|frame|flow_x|flow_y|x|y)_?)?(\d+)", re.IGNORECASE)
-_X, _Y, _FRAMES = "flow x", "flow y", "frames"
+_X = "flow x"
+_Y = "flow y"
+_FRAMES = "frames"
 _IMAGE_KINDS = {"flow_x": _X, "x": _X, "flow_y": _Y, "y": _Y}
 _FLOW_FOLDERS = {"u": _X, "v": _Y}
 
@@ -195,7 +195,9 @@ def read_frame_folder(folder: Path) -> FrameFolder:
             duplicate = by_stream[stream][number].name
             return FrameFolder(problem=f"unnumbered images: {duplicate} and {image.name} have the same number")
         by_stream[stream][number] = image
-    frames, flow_x, flow_y = by_stream[_FRAMES], by_stream[_X], by_stream[_Y]
+    frames = by_stream[_FRAMES]
+    flow_x = by_stream[_X]
+    flow_y = by_stream[_Y]
     if not frames:
         return FrameFolder(problem="empty: the folder holds no images" + (" but flow" if flow_x or flow_y else ""))
     for axis, (present, other) in {"y": (flow_x, flow_y), "x": (flow_y, flow_x)}.items():
@@ -207,7 +209,11 @@ def read_frame_folder(folder: Path) -> FrameFolder:
             if successor != number + 1:
                 return FrameFolder(problem=f"missing {description}: there is no number {number + 1}")
     if flow_x and min(flow_x) != min(frames):
-        first, first_flow = frames[min(frames)].name, flow_x[min(flow_x)].name
+        first = frames[min(frames)].name
+        first_flow = flow_x[min(flow_x)].name
         return FrameFolder(problem=f"unmatched flow: it begins with {first_flow}, the frames with {first}")
-    in_order = [[images[number] for number in sorted(images)] for images in (frames, flow_x, flow_y)]
-    return FrameFolder(in_order[0], in_order[1], in_order[2])
+    return FrameFolder(_in_order(frames), _in_order(flow_x), _in_order(flow_y))
+
+
+def _in_order(images: Mapping[int, Path]) -> list[Path]:
+    return [images[number] for number in sorted(images)]

@@ -55,7 +55,10 @@ def avi_repeats(path: Path, stream: int) -> int:
     num_empty = 0
     with open(path, "rb") as file:
         # Descend into chunk lists and skip everything else. Files over 1 GB have several RIFF parts.
-        while len(head := file.read(8)) == 8:
+        while True:
+            head = file.read(8)
+            if len(head) < 8:
+                break
             chunk_id, length = struct.unpack("<4sI", head)
             if chunk_id in (b"RIFF", b"LIST"):
                 list_type = file.read(4)
@@ -85,8 +88,8 @@ def asf_size(head: bytes) -> int:
 
 def _program_ends(tail: bytes) -> bool:
     """Return whether the last packet of an MPEG program stream is complete, according to its length field."""
-    *_, last = [None, *re.finditer(rb"\0\0\x01[\xbb-\xff](..)", tail, re.DOTALL)]
-    return last is None or last.end() + int.from_bytes(last[1], "big") <= len(tail)
+    headers = list(re.finditer(rb"\0\0\x01[\xbb-\xff](..)", tail, re.DOTALL))
+    return not headers or headers[-1].end() + int.from_bytes(headers[-1][1], "big") <= len(tail)
 
 
 def _ogg_ends(tail: bytes) -> bool:

@@ -1,9 +1,9 @@
 """Summarize a manifest: counts of usable and rejected videos, and data checks for the terminal and the report."""
 
-import re
+import shutil
 import textwrap
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from html import escape
 from pathlib import Path
@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 import pyarrow.compute as pc
 
-from pipeline_lib.artifacts.layout import EVENTS, MANIFEST, SUMMARY
+from pipeline_lib.artifacts.layout import MANIFEST, SUMMARY
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig
@@ -30,10 +30,9 @@ def count_by_subset(columns: dict[str, list[Any]], num_splits: int) -> dict[str,
     counts: dict[str, dict[str, dict[str, int]]] = {}
     for name in subset_columns(num_splits):
         tally = Counter(zip(columns[name], columns["status"], strict=True))
-        counts[name] = {
-            subset or "none": {status: tally[subset, status] for status in (ACCEPTED, REJECTED, MISSING)}
-            for subset in sorted({subset for subset, _ in tally})
-        }
+        counts[name] = {}
+        for subset in sorted(set(columns[name])):
+            counts[name][subset or "none"] = {status: tally[subset, status] for status in (ACCEPTED, REJECTED, MISSING)}
     return counts
 
 
@@ -44,7 +43,8 @@ def counted_reasons(columns: Mapping[str, Sequence[str]]) -> dict[str, int]:
 
 def check_fraction(name: str, dataset: DatasetConfig, columns: dict[str, list[Any]], there: str = "") -> None:
     """Check that at most ``max_reject_fraction`` of the videos are unusable and that no subset is entirely missing."""
-    total, accepted = len(columns["id"]), columns["status"].count(ACCEPTED)
+    total = len(columns["id"])
+    accepted = columns["status"].count(ACCEPTED)
     searched = ", ".join(dataset.videos) or "no folder"
     if accepted and dataset.max_reject_fraction < 1:
         # A small subset that is missing would stay below the threshold.
@@ -63,9 +63,8 @@ def check_fraction(name: str, dataset: DatasetConfig, columns: dict[str, list[An
         reason_code(reason): f"{id}: {reason}" for id, reason in zip(columns["id"], columns["reason"], strict=True)
     }
     lines = [f"  - {count} × {code}, e.g. {example[code]}" for code, count in reasons.most_common()]
-    noun = "videos" if dataset.window is None else "chunks"
     raise UserError(
-        f"{name}: {total - accepted} of {total} listed {noun} are unusable ({fraction:.0%}; "
+        f"{name}: {total - accepted} of {total} listed videos are unusable ({fraction:.0%}; "
         f"datasets.{name}.max_reject_fraction allows {dataset.max_reject_fraction:.0%}):\n"
         + "\n".join(lines)
         + f"\nLooked in {searched}{there and f': {there}'}. docs/manifests.md explains the reasons."
@@ -74,6 +73,9 @@ def check_fraction(name: str, dataset: DatasetConfig, columns: dict[str, list[An
 
 SPLIT = "split"
 """The check that says how the split was made. It comes first, and is a warning if the split cannot be trusted."""
+SPLIT_CHECKS = (SPLIT, "left_out", "classes_without_train", "classes_without_validation")
+"""The checks on which the verdict on a split rests. ``split`` itself repeats the doubts about groups and scenes."""
+_MAX_WIDTH = 120
 
 
 @dataclass(frozen=True)
@@ -82,12 +84,12 @@ class Finding:
 
     Attributes:
         check: Stable name of the check, such as ``duplicates``.
-        level: ``warning`` if results may be wrong unless the user acts.
+        level: ``warning`` if the user should act, or read the results with care.
         found: What was found, in ``num_videos`` videos.
         done: What the pipeline did about it.
         advice: What the user can do, or empty.
         examples: A few of the affected videos, groups or classes (see :func:`first_few`).
-        unit: What ``num_videos`` counts.
+        option: The key of a frame format that ``advice`` recommends, or empty.
     """
 
     check: str
@@ -97,17 +99,16 @@ class Finding:
     done: str
     advice: str = ""
     examples: str = ""
-    unit: Literal["video", "chunk"] = "video"
+    option: str = ""
 
     @property
     def count(self) -> str:
         """The number with its unit, such as ``3 videos``. Empty for 0."""
-        return counted(self.num_videos, self.unit) if self.num_videos else ""
+        return counted(self.num_videos, "video") if self.num_videos else ""
 
-    def in_chunks(self) -> "Finding":
-        """Reword a finding about the rows of a manifest for long recordings, whose rows are chunks."""
-        found, done = (re.sub(r"\bvideo(?=s?\b)", "chunk", text) for text in (self.found, self.done))
-        return replace(self, found=found, done=done, unit="chunk")
+    def given(self, options: Collection[str]) -> "Finding":
+        """Drop the advice and the warning if the frame format's ``options`` that are set have dealt with them."""
+        return replace(self, level="info", advice="") if self.option in options else self
 
 
 def counted(number: int, noun: str) -> str:
@@ -123,7 +124,11 @@ def first_few(names: Iterable[str], limit: int = 5) -> str:
 
 def read_findings(folder: Path) -> list[Finding]:
     """Return the findings of the manifest in ``manifests/{dataset}``: the split, then warnings, then the rest."""
-    findings = [Finding(**entry) for entry in read_summary(folder / SUMMARY).findings]
+    findings = []
+    for entry in read_summary(folder / SUMMARY).findings:
+        # An update does not rebuild a manifest whose videos are unchanged, so it may have fields that are gone.
+        fields = {key: value for key, value in entry.items() if key in Finding.__annotations__}
+        findings.append(Finding(**fields))
     return sorted(findings, key=lambda finding: (finding.check != SPLIT, finding.level != "warning"))
 
 
@@ -132,30 +137,37 @@ def one_line(text: str) -> str:
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
 
 
-def findings_text(findings: Sequence[Finding], title: str = "Data checks") -> str:
-    """Format findings for a terminal. Warnings are marked with ``!``."""
+def findings_text(findings: Sequence[Finding], title: str = "Data checks", in_full: bool = False) -> str:
+    """Format findings for the terminal's width.
+
+    A warning is a paragraph marked with ``!``. Any other finding is one line, unless ``in_full`` is set.
+    """
+    width = min(shutil.get_terminal_size().columns, _MAX_WIDTH)
     lines = [title]
     for finding in findings:
-        count = f" ({finding.count})" if finding.count else ""
-        parts = {
-            "  ! " if finding.level == "warning" else "  - ": finding.found + count,
-            "      Which: ": finding.examples,
-            "      Done: ": finding.done,
-            "      You can: ": finding.advice,
-        }
-        for head, text in parts.items():
-            wrapper = textwrap.TextWrapper(110, head, " " * len(head), break_long_words=False, break_on_hyphens=False)
-            lines += wrapper.wrap(one_line(text))
+        text = finding.found
+        if finding.count and finding.check != SPLIT:
+            text = f"{text.removesuffix('.')} ({finding.count})."
+        is_warning = finding.level == "warning"
+        wrapper = textwrap.TextWrapper(width, "  ! " if is_warning else "  - ", "    ", break_on_hyphens=False)
+        if is_warning or in_full:
+            if finding.examples:
+                text = f"{text.removesuffix('.')}: {finding.examples}."
+            text = " ".join(filter(None, [text, finding.done, finding.advice]))
+        else:
+            wrapper.max_lines = 1
+        lines += wrapper.wrap(one_line(text))
     return "\n".join(lines)
 
 
 def findings_html(findings: Sequence[Finding]) -> str:
     """Format findings as an HTML table with the report's CSS classes. All text is escaped."""
     rows = [
-        '<tr><th class="left">Found</th><th>Affects</th><th class="left">Done</th><th class="left">You can</th></tr>'
+        '<tr><th class="left">Found</th><th>Affects</th>'
+        '<th class="left">Consequence</th><th class="left">Advice</th></tr>'
     ]
     for finding in findings:
-        mark = '<b class="bad">Warning:</b> ' * (finding.level == "warning")
+        mark = '<b class="bad">Warning:</b> ' if finding.level == "warning" else ""
         examples = finding.examples and f'<br><span class="soft">{escape(finding.examples)}</span>'
         rows.append(
             f'<tr><td class="left">{mark}{escape(finding.found)}{examples}</td><td>{finding.count or "–"}</td>'
@@ -173,7 +185,8 @@ def check_table(folder: Path, reason: str | None = None, limit: int = 3) -> str:
     folder = folder.parent if folder.name == MANIFEST else folder
     if not (folder / SUMMARY).is_file():
         summaries = [*folder.glob(f"*/{SUMMARY}"), *folder.glob(f"manifests/*/{SUMMARY}")]
-        if nested := ", ".join(sorted(str(path.parent) for path in summaries)):
+        nested = ", ".join(sorted(str(path.parent) for path in summaries))
+        if nested:
             raise UserError(f"{folder} is not a manifest folder, but there are manifests below it: {nested}.")
     summary = read_summary(folder / SUMMARY)
     table = read_table(folder / MANIFEST, ["id", "path", "status", "reason"])
@@ -184,8 +197,7 @@ def check_table(folder: Path, reason: str | None = None, limit: int = 3) -> str:
             known = ", ".join(sorted(summary.reasons)) or "none"
             raise UserError(f"no video of {folder} has the reason {reason!r}; there are: {known}.")
         return "\n".join("\t".join(map(one_line, (row["id"], row["path"], row["reason"]))) for row in matching)
-    noun = "chunks" if EVENTS in summary.tables else "videos"
-    title = f"{summary.dataset} ({summary.format}): {table.num_rows} {noun} of {len(summary.classes)} classes"
+    title = f"{summary.dataset} ({summary.format}): {table.num_rows} videos of {len(summary.classes)} classes"
     lines = [title, f"digest {summary.digest}", ""]
     statuses = [ACCEPTED, REJECTED, MISSING]
     rows = []
@@ -196,10 +208,10 @@ def check_table(folder: Path, reason: str | None = None, limit: int = 3) -> str:
     if summary.keyframes:
         parts = [f"{count} {status.replace('_', ' ')}" for status, count in summary.keyframes.items() if count]
         lines += ["", f"keyframes: {', '.join(parts)}; {summary.num_boxes} boxes"]
-    lines += ["", findings_text(read_findings(folder))]
+    lines += ["", findings_text(read_findings(folder), in_full=True)]
     if unusable:
         reasons = [[code, str(count)] for code, count in summary.reasons.items()]
-        lines += ["", text_table(["reason", noun], reasons), ""]
+        lines += ["", text_table(["reason", "videos"], reasons), ""]
         num_examples: Counter[str] = Counter()
         for row in unusable:
             code = reason_code(row["reason"])

@@ -1,9 +1,11 @@
-"""Merge videos into groups that a split must not divide: by given group, file name, and content."""
+"""Merge videos into groups that a split must not divide: by given group, file name, and content.
+
+A *partition* is an int64 (N,) array that gives each video the index of the first video of its part.
+"""
 
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from itertools import compress
+from dataclasses import dataclass, field
 
 import numpy as np
 from scipy.sparse import coo_array
@@ -14,13 +16,17 @@ from pipeline_lib.data.manifest.data_checks import Finding, first_few
 from pipeline_lib.data.manifest.matching import split_suffix
 from pipeline_lib.data.manifest.probe import Probe
 from pipeline_lib.data.manifest.schema import ListedVideo
-from pipeline_lib.data.manifest.signatures import decode_signatures, similar_pairs
+from pipeline_lib.data.manifest.signatures import decode_signatures
+from pipeline_lib.data.manifest.similarity import Links, similar_pairs
 from pipeline_lib.data.manifest.split import SOURCE_PATTERNS, group_of
 
 # Cosine similarities of signatures. They favor precision over recall.
-_SAME_SCENE, _NEAR_IDENTICAL = 0.45, 0.96
+SAME_SCENE = 0.45
+_NEAR_IDENTICAL = 0.96
 # A group with more than this fraction of its classes leaves too little for the other side of the split.
-_MAX_FRACTION, _MAX_PIECE_FRACTION = 2 / 3, 1 / 4
+_MAX_FRACTION = 2 / 3
+_MAX_PIECE_FRACTION = 1 / 4
+SAME_SCENE_DOUBT = "The metrics may be optimistic: both sides of the split can show the same scene."
 
 
 @dataclass
@@ -29,30 +35,35 @@ class Grouping:
 
     Attributes:
         groups: Each video's group, or "" if it has no given group and resembles no other video.
-        evidence: What was compared, as nouns.
+        evidence: What the videos of a group share, as nouns.
         doubt: A sentence that says why even a split by these groups may leak, or empty.
-        findings: Duplicates, contradicting labels and shared scenes.
+        findings: Duplicates, contradicting labels, shared scenes and merged groups.
     """
 
-    groups: list[str]
-    evidence: list[str]
-    doubt: str
-    findings: list[Finding]
+    groups: list[str] = field(default_factory=list)
+    evidence: list[str] = field(default_factory=list)
+    doubt: str = ""
+    findings: list[Finding] = field(default_factory=list)
 
 
-def _codes(keys: Iterable[Hashable]) -> np.ndarray:
+def _partition_by(keys: Iterable[Hashable]) -> np.ndarray:
     """Partition the rows by key. A row with an empty key stays alone."""
     first: dict[Hashable, int] = {}
     return np.array([first.setdefault(key, row) if key else row for row, key in enumerate(keys)], np.int64)
 
 
-def _merge(*partitions: np.ndarray, pairs: np.ndarray | None = None) -> np.ndarray:
-    """Join partitions and linked pairs. A partition gives each row the first row of its part."""
-    rows = np.arange(len(partitions[0]))
-    edges = np.vstack([*(np.c_[rows, partition] for partition in partitions), *([] if pairs is None else [pairs])])
-    graph = coo_array((np.ones(len(edges), bool), edges.T), shape=(len(rows), len(rows)))
+def _merge(partition: np.ndarray, pairs: np.ndarray) -> np.ndarray:
+    """Join the parts that the (M, 2) pairs of rows link."""
+    edges = np.vstack([_pairs_of(partition), pairs])
+    graph = coo_array((np.ones(len(edges), bool), edges.T), shape=(len(partition), len(partition)))
     components = connected_components(graph, directed=False)[1]
-    return np.asarray(np.unique(components, return_index=True)[1][components])
+    first_rows = np.unique(components, return_index=True)[1]
+    return np.asarray(first_rows[components])
+
+
+def _pairs_of(partition: np.ndarray) -> np.ndarray:
+    """Pair each row with the first row of its part."""
+    return np.column_stack([np.arange(len(partition)), partition])
 
 
 def _sizes(partition: np.ndarray, weights: np.ndarray | None = None) -> np.ndarray:
@@ -60,11 +71,11 @@ def _sizes(partition: np.ndarray, weights: np.ndarray | None = None) -> np.ndarr
     return np.asarray(np.bincount(partition, weights)[partition])
 
 
-def _fractions(partition: np.ndarray, classes: np.ndarray, counted: np.ndarray) -> np.ndarray:
-    """Return how much of its classes each row's part holds, averaged over the part's ``counted`` rows."""
+def _fractions(partition: np.ndarray, classes: np.ndarray, is_counted: np.ndarray) -> np.ndarray:
+    """Return how much of its classes each row's part holds, averaged over the part's counted rows."""
     cells = np.unique(partition * len(classes) + classes, return_inverse=True)[1]
-    fractions = counted * _sizes(cells, counted) / np.maximum(_sizes(classes, counted), 1)
-    return np.asarray(_sizes(partition, fractions) / np.maximum(_sizes(partition, counted), 1))
+    fractions = is_counted * _sizes(cells, is_counted) / np.maximum(_sizes(classes, is_counted), 1)
+    return np.asarray(_sizes(partition, fractions) / np.maximum(_sizes(partition, is_counted), 1))
 
 
 def _members(partition: np.ndarray) -> list[list[int]]:
@@ -75,62 +86,73 @@ def _members(partition: np.ndarray) -> list[list[int]]:
     return list(members.values())
 
 
+def _given_group(video: ListedVideo) -> str:
+    """Return the group that the user chose, or "". The segments of a file get its name as their group without one."""
+    return "" if video.group == split_suffix(video.names[0])[0] else video.group
+
+
 def _duplicates(
     videos: Sequence[ListedVideo], probes: Sequence[Probe], signatures: np.ndarray | None
 ) -> tuple[np.ndarray, np.ndarray]:
     """Partition the videos into copies of one another: without and with mirrored copies."""
-    copies = _codes(
-        probe.content_digest and (probe.content_digest, video.trim and (video.start, video.end))
-        for video, probe in zip(videos, probes, strict=True)
+    identical = _partition_by(
+        video.content_key(probe.content_digest) for video, probe in zip(videos, probes, strict=True)
     )
     if signatures is None:
-        return copies, copies
+        return identical, identical
     # A signature describes the whole file, so it says nothing about a segment.
-    is_whole = np.array([not video.trim for video in videos] * 2)
-    parts = [np.concatenate([signatures[name], signatures[name][..., ::-1]]) for name in ("scene", "change")]
-    pairs = similar_pairs(parts, _NEAR_IDENTICAL)[0]
-    pairs = pairs[is_whole[pairs].all(axis=1)]
-    plain = _merge(np.r_[copies, copies + len(videos)], pairs=pairs)[: len(videos)]
-    return plain, _merge(copies, pairs=pairs % len(videos))
+    whole = np.flatnonzero([not video.trim for video in videos])
+    descriptors = [signatures["change"][whole], signatures["scene"][whole]]
+    mirrored = [descriptor[..., ::-1] for descriptor in descriptors]
+    plain = _merge(identical, whole[similar_pairs(descriptors, _NEAR_IDENTICAL).pairs])
+    return plain, _merge(plain, whole[similar_pairs(descriptors, _NEAR_IDENTICAL, mirrored).pairs])
 
 
 def _duplicate_findings(videos: Sequence[ListedVideo], plain: np.ndarray, copies: np.ndarray) -> Iterator[Finding]:
-    if sets := _members(copies):
+    duplicates = []
+    for rows in _members(copies):
+        ids = [videos[row].id for row in rows]
+        duplicates.append(ids)
+    if duplicates:
         yield Finding(
             "duplicates",
             "info",
-            "Some videos are identical or nearly so, such as re-encoded, resized or mirrored copies.",
-            sum(map(len, sets)),
-            "They form one group. Each of them counts in training and in the metrics.",
-            "Remove the copies.",
-            first_few(" = ".join(videos[row].id for row in rows[:3]) for rows in sets),
+            "Copies of one video stay on one side of the split.",
+            sum(map(len, duplicates)),
+            "They may be re-encoded, resized or mirrored. Each counts in training and in the metrics.",
+            examples=first_few(" = ".join(ids[:3]) for ids in duplicates),
         )
-    if sets := [rows for rows in _members(plain) if len({frozenset(videos[row].labels) for row in rows}) > 1]:
-        by_label = [{"|".join(videos[row].labels): videos[row].id for row in rows[::-1]} for rows in sets]
+    contradictions = []
+    num_videos = 0
+    for rows in _members(plain):
+        if len({frozenset(videos[row].labels) for row in rows}) > 1:
+            id_by_label = {"|".join(videos[row].labels): videos[row].id for row in reversed(rows)}
+            contradictions.append(" = ".join(f"{id} ({label})" for label, id in sorted(id_by_label.items())))
+            num_videos += len(rows)
+    if contradictions:
         yield Finding(
             "contradicting_labels",
             "warning",
             "Identical or nearly identical videos have different labels.",
-            sum(map(len, sets)),
+            num_videos,
             "Each copy keeps its label.",
             "Correct the labels, or remove the wrong copies.",
-            first_few((" = ".join(f"{ids[label]} ({label})" for label in sorted(ids)) for ids in by_label), 20),
+            first_few(contradictions, 20),
         )
 
 
 def _sources_by_name(videos: Sequence[ListedVideo], in_pool: np.ndarray) -> list[str]:
     """Return the source that each file name tells, or "". Videos with a given group have none."""
-    stems = [split_suffix(video.names[0])[0] for video in videos]
-    # The segments of a file have its name as their group, which is no choice of the user's.
-    stems = [stem if video.group in ("", stem) else "" for stem, video in zip(stems, videos, strict=True)]
-    strata = _codes((video.labels, drawn or video.subsets) for video, drawn in zip(videos, in_pool, strict=True))
+    stems = ["" if _given_group(video) else split_suffix(video.names[0])[0] for video in videos]
+    strata = _partition_by((video.labels, drawn or video.subsets) for video, drawn in zip(videos, in_pool, strict=True))
     sources = [""] * len(videos)
     for pattern in SOURCE_PATTERNS:
         keys = ["" if source else group_of(stem, pattern) for source, stem in zip(sources, stems, strict=True)]
-        partition = _codes(keys)
+        partition = _partition_by(keys)
         # What most names of a class or subset share (walk_01, walk_02, …) is no source.
         is_source = (_sizes(partition) > 1) & (_fractions(partition, strata, np.ones(len(keys))) <= _MAX_FRACTION)
-        sources = [key if ok else source for source, key, ok in zip(sources, keys, is_source, strict=True)]
+        for row in np.flatnonzero(is_source):
+            sources[row] = keys[row]
     return sources
 
 
@@ -139,23 +161,20 @@ def _shared_numbers(
 ) -> list[str]:
     """Return the numbers that end the names (up_07, down_07) as sources, unless they appear to be counters."""
     numbers = np.array([group_of(video.id, "([0-9]+)$") for video in videos])
-    agree = numbers[scene_pairs[:, 0]] == numbers[scene_pairs[:, 1]]
-    partition = _codes(numbers)
-    # Counters that start anew with every source (movie_0, movie_1, other_0) give much of a class the same number.
-    is_common = _fractions(partition, classes, np.ones(len(videos))).max() > _MAX_FRACTION / 2
-    if (_sizes(partition) > 1).mean() < 0.9 or (agree.mean() < 1 / 4 if len(agree) else is_common):
+    partition = _partition_by(numbers)
+    if len(scene_pairs):
+        are_counters = np.mean(numbers[scene_pairs[:, 0]] == numbers[scene_pairs[:, 1]]) < 1 / 4
+    else:
+        # Counters that start anew with every source (movie_0, movie_1, other_0) give much of a class the same number.
+        are_counters = _fractions(partition, classes, np.ones(len(videos))).max() > _MAX_FRACTION / 2
+    if are_counters or (_sizes(partition) > 1).mean() < 0.9:
         return []
     # This is too weak a hint to accuse a given split of leaking.
     return list(map(str, np.where(in_pool, numbers, "")))
 
 
 def _merge_scenes(
-    known: np.ndarray,
-    is_named: np.ndarray,
-    links: tuple[np.ndarray, np.ndarray],
-    classes: np.ndarray,
-    counted: np.ndarray,
-    needed: int,
+    known: np.ndarray, is_named: np.ndarray, links: Links, classes: np.ndarray, is_counted: np.ndarray, min_groups: int
 ) -> tuple[np.ndarray, np.ndarray]:
     """Merge the ``known`` groups that show one scene. Also return the rows whose scene was too large to stay whole.
 
@@ -164,21 +183,81 @@ def _merge_scenes(
     """
 
     def too_large(partition: np.ndarray, limit: float) -> np.ndarray:
-        are_too_few = len(np.unique(partition[counted > 0])) < needed
+        are_too_few = len(np.unique(partition[is_counted])) < min_groups
         is_merged = _sizes(partition) > _sizes(known)
-        return np.asarray(is_merged & (are_too_few | (_fractions(partition, classes, counted) > limit)))
+        return np.asarray(is_merged & (are_too_few | (_fractions(partition, classes, is_counted) > limit)))
 
-    pairs, similarities = links
-    partition = _merge(known, pairs=pairs)
+    partition = _merge(known, links.pairs)
     # A few similar scenes can chain many named sources together, so these get less room.
     are_named = _sizes(partition, is_named) > _sizes(partition) / 2
     is_divided = too_large(partition, _MAX_FRACTION) | (are_named & too_large(partition, _MAX_FRACTION / 2))
-    is_kept = ~(is_divided & is_named)[pairs].all(axis=1)
-    for threshold in np.arange(_SAME_SCENE, 1.05, 0.05):
-        partition = _merge(known, pairs=pairs[is_kept])
+    is_kept = ~(is_divided & is_named)[links.pairs].all(axis=1)
+    for threshold in np.arange(SAME_SCENE, 1.05, 0.05):
+        partition = _merge(known, links.pairs[is_kept])
         is_cut = is_divided & too_large(partition, _MAX_PIECE_FRACTION)
-        is_kept &= ~is_cut[pairs].any(axis=1) | (similarities >= threshold)
-    return _merge(known, pairs=pairs[is_kept]), is_divided
+        is_kept &= ~is_cut[links.pairs].any(axis=1) | (links.similarities >= threshold)
+    return _merge(known, links.pairs[is_kept]), is_divided
+
+
+def _scene_findings(
+    videos: Sequence[ListedVideo], partition: np.ndarray, known: np.ndarray, is_divided: np.ndarray
+) -> Iterator[Finding]:
+    divided = [videos[row] for row in np.flatnonzero(is_divided)]
+    if divided:
+        advice = "Add videos of other scenes to find out."
+        if not any(video.group for video in videos):
+            advice += " If you know each video's subject or session, name it in a CSV column `group`."
+        yield Finding(
+            "one_scene",
+            "warning",
+            "Too many videos look alike to keep them on one side of the split, as with one fixed camera.",
+            len(divided),
+            "Groups stay whole, but the metrics do not tell how the model does in another place.",
+            advice,
+            first_few(video.id for video in divided),
+        )
+    scenes = [rows for rows in _members(partition) if not is_divided[rows[0]] and len(set(known[rows])) > 1]
+    if scenes:
+        yield Finding(
+            "scenes",
+            "info",
+            "Videos of one scene stay on one side of the split.",
+            sum(map(len, scenes)),
+            "They probably come from one recording.",
+            "If they are unrelated, set `infer_groups: false`.",
+            first_few(f"{videos[rows[0]].id} (+{len(rows) - 1})" for rows in scenes),
+        )
+
+
+def _merged_group_findings(videos: Sequence[ListedVideo], partition: np.ndarray) -> Iterator[Finding]:
+    """Name the user's groups that have become one."""
+    merged = []
+    num_videos = 0
+    for rows in _members(partition):
+        groups = {_given_group(videos[row]) for row in rows} - {""}
+        if len(groups) > 1:
+            merged.append(" + ".join(sorted(groups)))
+            num_videos += len(rows)
+    if merged:
+        yield Finding(
+            "merged_groups",
+            "warning",
+            "Some of your groups share a scene or a copy of a video.",
+            num_videos,
+            "Each such set counts as one group.",
+            "Check that no video is filed under the wrong group.",
+            first_few(merged, 50),
+        )
+
+
+def _group_names(videos: Sequence[ListedVideo], names: Sequence[str], partition: np.ndarray) -> list[str]:
+    """Call each part by the first of its ``names``, which the user knows, or else by its first video."""
+    groups = list(names)
+    for rows in _members(partition):
+        name = min((names[row] for row in rows if names[row]), default=videos[rows[0]].id)
+        for row in rows:
+            groups[row] = name
+    return groups
 
 
 def group_videos(
@@ -189,75 +268,55 @@ def group_videos(
     ``videos`` are usable, labeled and sorted by id. Those ``in_pool`` are still to be split, so they must not collapse
     into too few groups. Without ``infers_groups``, only given groups and identical files count.
     """
+    grouping = Grouping()
     names = [video.group for video in videos]
-    # The chunks of a long recording are named after it, and so is their group unless the user gives one.
-    are_recordings = dataset.window is not None and all(one.id.rpartition("_")[0] == one.group for one in videos)
-    evidence = ["recordings" if are_recordings else "given groups"] * any(names)
-    evidence += ["identical files"] * any(probe.content_digest for probe in probes)
-    has_signatures = dataset.infers_groups and any(probe.signature for probe in probes)
-    signatures = decode_signatures([probe.signature for probe in probes]) if has_signatures else None
+    has_given_groups = any(map(_given_group, videos))
+    if has_given_groups:
+        grouping.evidence.append("their group")
+    if any(probe.content_digest for probe in probes):
+        grouping.evidence.append("their file")
+    signatures = None
+    links = Links(np.zeros((0, 2), np.int64), np.zeros(0))
+    if dataset.infers_groups and any(probe.signature for probe in probes):
+        signatures = decode_signatures([probe.signature for probe in probes])
+        links = similar_pairs([signatures["scene"]], SAME_SCENE)
+
     plain, copies = _duplicates(videos, probes, signatures)
-    findings, doubt = list(_duplicate_findings(videos, plain, copies)), ""
-    partition = _merge(_codes(video.group or video.id for video in videos), copies)
+    grouping.findings += _duplicate_findings(videos, plain, copies)
+    partition = _merge(_partition_by(video.group or video.id for video in videos), _pairs_of(copies))
+
     pool = np.array(in_pool)
-    classes, counted = _codes((video.labels,) for video in videos), (pool | ~pool.any()).astype(float)
-    needed = max(2, dataset.cross_validation or dataset.num_splits) if pool.any() else 0
-    uses_names = dataset.infers_groups and dataset.group_pattern is None
-    links = similar_pairs([np.zeros(0) if signatures is None else signatures["scene"]], _SAME_SCENE)
-    sources = _sources_by_name(videos, pool) if uses_names else []
-    if uses_names and not any(sources) and not any(names):
-        sources = _shared_numbers(videos, pool, classes, links[0])
+    classes = _partition_by((video.labels,) for video in videos)
+    is_counted = pool | ~pool.any()
+    min_groups = max(2, dataset.cross_validation or dataset.num_splits) if pool.any() else 0
+    sources = []
+    if dataset.infers_groups and dataset.group_pattern is None:
+        sources = _sources_by_name(videos, pool)
+        if not any(sources) and not any(names):
+            sources = _shared_numbers(videos, pool, classes, links.pairs)
     if any(sources):
-        merged = _merge(partition, _codes(sources))
-        if len(np.unique(merged[counted > 0])) >= min(needed, len(np.unique(partition[counted > 0]))):
-            partition, names = merged, [source or name for source, name in zip(sources, names, strict=True)]
-            evidence.append(f"file names (sources such as {max(sources)})")
+        merged = _merge(partition, _pairs_of(_partition_by(sources)))
+        if len(set(merged[is_counted])) >= min(min_groups, len(set(partition[is_counted]))):
+            partition = merged
+            names = [source or name for source, name in zip(sources, names, strict=True)]
+            grouping.evidence.append(f"a source in their name (such as {max(sources)})")
+
     if signatures is not None:
-        evidence += ["near-identical videos", "scenes"]
-        known, is_named = partition, np.array([bool(name) for name in names])
-        partition, is_divided = _merge_scenes(known, is_named, links, classes, counted, needed)
-        findings += _scene_findings(videos, partition, known, is_divided, is_named)
-        if any(finding.check == "one_scene" and finding.level == "warning" for finding in findings):
-            doubt = "It may be optimistic: both sides show the same scene."
-    elif dataset.infers_groups and not any(names):
-        doubt = "It may be optimistic: no groups are known, and only `probe: decode` compares the content."
-    elif are_recordings:
-        doubt = "Scenes were not compared. If recordings share a subject or a session, name it in the column `group`."
-    # Prefer a name that the user knows.
-    best: dict[int, tuple[bool, str]] = {}
-    for part, name, video in zip(partition.tolist(), names, videos, strict=True):
-        best[part] = min(best.get(part, (True, video.id)), (not name, name or video.id))
-    is_grouped = (_sizes(partition) > 1) | [bool(name) for name in names]
-    groups = [best[part][1] if ok else "" for part, ok in zip(partition.tolist(), is_grouped, strict=True)]
-    return Grouping(groups, evidence, doubt, findings)
-
-
-def _scene_findings(
-    videos: Sequence[ListedVideo],
-    partition: np.ndarray,
-    known: np.ndarray,
-    is_divided: np.ndarray,
-    is_named: np.ndarray,
-) -> Iterator[Finding]:
-    if is_divided.any():
-        yield Finding(
-            "one_scene",
-            "info" if is_named[is_divided].mean() > 0.5 else "warning",
-            "Shared scenes link too many videos to keep them on one side, as with one fixed camera. The metrics do not "
-            "tell how the model does in another place.",
-            int(is_divided.sum()),
-            "A scene may be on both sides of the split. Known groups and the most similar videos stay together.",
-            "Name each video's session or subject in a CSV column `group`, or add recordings of other scenes.",
-            first_few(sorted({label for video in compress(videos, is_divided) for label in video.labels})),
+        grouping.evidence.append("a scene")
+        known = partition
+        is_named = np.array(names) != ""
+        partition, is_divided = _merge_scenes(known, is_named, links, classes, is_counted, min_groups)
+        grouping.findings += _scene_findings(videos, partition, known, is_divided)
+        if is_divided.any():
+            grouping.doubt = SAME_SCENE_DOUBT
+    elif dataset.infers_groups and has_given_groups:
+        found = "Scenes were not compared, so the split relies on your groups."
+        grouping.findings.append(Finding("scenes", "info", found, 0, "", "`probe: decode` compares them."))
+    elif dataset.infers_groups:
+        grouping.doubt = (
+            "The metrics may be optimistic: scenes were not compared. If videos share a subject or a session, give "
+            "them the same `group` in a CSV."
         )
-    scenes = [rows for rows in _members(partition) if not is_divided[rows[0]] and len(set(known[rows])) > 1]
-    if scenes:
-        yield Finding(
-            "scenes",
-            "info",
-            f"{len(scenes)} scene(s) occur in several videos, which probably come from one recording.",
-            sum(map(len, scenes)),
-            "The videos of a scene form one group.",
-            "If they are unrelated, set `infer_groups: false`.",
-            first_few(f"{videos[rows[0]].id} (+{len(rows) - 1})" for rows in scenes),
-        )
+    grouping.findings += _merged_group_findings(videos, partition)
+    grouping.groups = _group_names(videos, names, partition)
+    return grouping

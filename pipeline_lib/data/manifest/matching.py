@@ -4,7 +4,8 @@ import hashlib
 import os
 import stat
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Sequence, Set
+from collections.abc import Callable, Iterator, Sequence, Set
+from contextlib import closing
 from itertools import takewhile
 from os.path import normpath
 from pathlib import Path
@@ -16,12 +17,16 @@ from pipeline_lib.data.datasets.annotation_files import composed, read_lines
 from pipeline_lib.data.manifest.content import hash_file
 from pipeline_lib.data.manifest.schema import ListedVideo
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import as_path, is_remote
 
 VIDEO_SUFFIXES = frozenset(
     [".mp4", ".mkv", ".webm", ".avi", ".mov", ".m4v", ".mpg", ".mpeg", ".flv", ".wmv", ".3gp", ".ts", ".mts", ".m2ts"]
 )
 YOUTUBE_ID_LENGTH = 11
-_MAX_FILES_READ, _MAX_BYTES_READ = 2000, 256 << 20
+_MAX_FILES_READ = 2000
+_MAX_BYTES_READ = 256 << 20
+
+_Entry = os.DirEntry[str] | Path
 
 
 def is_hidden(name: str) -> bool:
@@ -35,7 +40,7 @@ def split_suffix(name: str) -> tuple[str, str]:
     return (stem, dot + suffix.lower()) if stem and "/" not in suffix else (name, "")
 
 
-def _is_folder(entry: "os.DirEntry[str]") -> bool:
+def _is_folder(entry: _Entry) -> bool:
     """Like ``entry.is_dir()``, but return False for a symlink loop."""
     try:
         return entry.is_dir()
@@ -43,13 +48,13 @@ def _is_folder(entry: "os.DirEntry[str]") -> bool:
         return False
 
 
-def _is_no_frame(entry: "os.DirEntry[str]") -> bool:
+def _is_no_frame(entry: _Entry) -> bool:
     stem, suffix = split_suffix(entry.name)
     return suffix not in (".jpg", ".jpeg", ".png") or not stem[-1].isdecimal()
 
 
-def _walk(root: str, skip_frames: bool = False) -> Iterable[tuple[str, bool]]:
-    """Yield ``(path, is_folder)`` for the videos and folders below ``root``, sorted within each folder.
+def _walk(root: str, folders: bool, skip_frames: bool = False) -> Iterator[tuple[str, _Entry]]:
+    """Yield the path and the directory entry of the videos, or of the ``folders``, below ``root`` in sorted order.
 
     Links to folders are followed unless they form a cycle. ``skip_frames`` leaves a subfolder at its first numbered
     image, so that millions of frames are not listed. An unreadable folder is an error, as its videos would seem lost.
@@ -57,44 +62,53 @@ def _walk(root: str, skip_frames: bool = False) -> Iterable[tuple[str, bool]]:
     stack = [root]
     while stack:
         folder = stack.pop()
-        subfolders = []
         try:
-            with os.scandir(folder) as entries:
+            with closing(as_path(folder).iterdir() if is_remote(folder) else os.scandir(folder)) as entries:
                 listed = takewhile(_is_no_frame, entries) if skip_frames and folder != root else entries
-                children = sorted(
-                    (entry.name, _is_folder(entry), entry.is_symlink()) for entry in listed if not is_hidden(entry.name)
-                )
+                children = {entry.name: entry for entry in listed if not is_hidden(entry.name)}
         except OSError as error:
             raise UserError(f"{folder} cannot be searched for videos: {error.strerror}.") from error
-        for name, is_folder, is_link in children:
+        subfolders = []
+        for name in sorted(children):
+            entry = children[name]
             path = f"{folder}/{name}"
-            if is_folder:
-                if is_link and Path(folder).resolve().is_relative_to(Path(path).resolve()):
-                    continue
+            if not _is_folder(entry):
+                if not folders and split_suffix(name)[1] in VIDEO_SUFFIXES:
+                    yield path, entry
+            elif not entry.is_symlink() or not Path(folder).resolve().is_relative_to(Path(path).resolve()):
                 subfolders.append(path)
-                yield path, True
-            elif split_suffix(name)[1] in VIDEO_SUFFIXES:
-                yield path, False
+                if folders:
+                    yield path, entry
         stack.extend(reversed(subfolders))
 
 
 def videos_fingerprint(roots: Sequence[str], folders: bool = False) -> str:
     """Digest the videos below some folders, fast enough for every plan.
 
-    Up to 2,000 files count by their content (above 256 MiB in total, by size, head and tail). Larger datasets and
-    folders of frames count by size and modification time; a false alarm there only builds the manifest again.
+    Up to 2,000 local files count by their content (above 256 MiB in total, by size, head and tail). Larger datasets,
+    object storage and folders of frames count by size and modification time; a false alarm there only builds the
+    manifest again.
     """
-    paths = [path for root in roots for path, is_folder in _walk(root, folders) if is_folder == folders]
-    hasher, by_content = hashlib.sha256(), not folders and len(paths) <= _MAX_FILES_READ
-    whole = by_content and sum(Path(path).stat().st_size for path in filter(os.path.isfile, paths)) <= _MAX_BYTES_READ
-    for path in paths:
-        try:
-            status = os.stat(path)  # noqa: PTH116 (a Path would double the time of 500,000 files)
-            identity = f"{status.st_size} {status.st_mtime_ns // 10**9} {status.st_mode}"
-            if by_content and stat.S_ISREG(status.st_mode):
-                identity = hash_file(Path(path), status.st_size, whole)
-        except OSError:
-            identity = "unreadable"
+    identities = []
+    sizes = {}
+    for root in roots:
+        for path, entry in _walk(root, folders, skip_frames=folders):
+            try:
+                status = entry.stat()
+            except OSError:
+                identities.append((path, "unreadable"))
+                continue
+            identities.append((path, f"{status.st_size} {status.st_mtime_ns // 10**9} {status.st_mode}"))
+            if len(identities) <= _MAX_FILES_READ and stat.S_ISREG(status.st_mode) and not is_remote(root):
+                sizes[path] = status.st_size
+    whole = sum(sizes.values()) <= _MAX_BYTES_READ
+    hasher = hashlib.sha256()
+    for path, identity in identities:
+        if len(identities) <= _MAX_FILES_READ and path in sizes:
+            try:
+                identity = hash_file(Path(path), sizes[path], whole)
+            except OSError:
+                identity = "unreadable"
         hasher.update(os.fsencode(f"{path} {identity}\n"))
     return hasher.hexdigest()
 
@@ -108,22 +122,27 @@ class FileIndex:
     """Index of video files (with ``folders``, of frame directories) by path and by name. Earlier ``roots`` win."""
 
     def __init__(self, roots: Sequence[str], folders: bool = False) -> None:
-        self.roots = [str(Path(root)) for root in roots]
+        self.roots = [str(as_path(root)) for root in roots]
         self.folders = folders
         self._paths: dict[str, str] = {}
         self._by_stem: dict[str, list[str]] = defaultdict(list)
         self._by_prefix: dict[str, list[str]] | None = None
+        self._objects: dict[str, Path] = {}
         self.num_files = 0
         for root in self.roots:
-            for path, is_folder in _walk(root):
-                if is_folder != folders:
-                    continue
+            for path, entry in _walk(root, folders):
+                if isinstance(entry, Path):
+                    self._objects[path] = entry
                 self.num_files += 1
                 # Annotations and file systems may use different Unicode normal forms. An exact match wins.
                 self._paths[path] = path
                 self._paths.setdefault(composed(path), path)
                 name = composed(path.rsplit("/", 1)[1])
                 self._by_stem[name if folders else split_suffix(name)[0]].append(path)
+
+    def file(self, path: str) -> Path:
+        """Return a video's ``Path``. In object storage it has its status from the listing, which saves a request."""
+        return self._objects.get(path) or as_path(path)
 
     def about(self) -> str:
         """Describe the index for error messages: its size and an example path."""
@@ -139,6 +158,8 @@ class FileIndex:
         same name, prefer one in a directory named after one of ``labels``, then one with the given suffix, then root
         order.
         """
+        if is_remote(name):
+            return self._paths.get(str(as_path(name)))
         for root in self.roots:
             # Indexed paths keep any `..` or `.` in the root, so try both forms.
             paths = (
@@ -169,7 +190,8 @@ class FileIndex:
 
     def ending_in(self, parts: Sequence[str]) -> list[str]:
         """List the files whose paths end in these components. The suffix of the last one may be left out."""
-        tail, (stem, suffix) = composed("/".join(["", *parts])), split_suffix(composed(parts[-1]))
+        tail = composed("/".join(["", *parts]))
+        stem, suffix = split_suffix(composed(parts[-1]))
         if suffix in VIDEO_SUFFIXES:
             return [path for path in self._by_stem.get(stem, []) if composed(path).endswith(tail)]
         paths = self._by_stem.get(composed(parts[-1]), [])

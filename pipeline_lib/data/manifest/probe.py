@@ -49,7 +49,9 @@ MIN_START_OFFSET = 0.5
 next keyframe."""
 
 # ITU-T H.273 codes: the transfer functions PQ and HLG, and the primaries BT.709, BT.2020 and Display P3.
-_HDR_TRANSFERS, _HDR_PRIMARIES, _BT2020 = (16, 18), (1, 9, 12), 9
+_HDR_TRANSFERS = (16, 18)
+_HDR_PRIMARIES = (1, 9, 12)
+_BT2020 = 9
 # Without decoding, the frame rate comes from this many packets.
 _TIMED_PACKETS = 128
 # ffmpeg closes larger jumps in the clock of MPEG-TS and MPEG-PS (its option dts_delta_threshold).
@@ -135,7 +137,9 @@ class _FrameStats:
         self._signature = SignatureBuilder()
         self._previous: np.ndarray | None = None
         self._changes: list[float] = []
-        self._darkest, self._brightest, self._largest_sample = 255.0, 0.0, 0
+        self._darkest = 255.0
+        self._brightest = 0.0
+        self._largest_sample = 0
         self.has_16_bits = False
 
     def add(self, frame: av.VideoFrame) -> None:
@@ -155,7 +159,8 @@ class _FrameStats:
             # An exotic color space is no reason to reject the video.
             return
         gray = small.to_ndarray().astype(np.float32) / 257
-        self._darkest, self._brightest = min(self._darkest, gray.min()), max(self._brightest, gray.max())
+        self._darkest = min(self._darkest, gray.min())
+        self._brightest = max(self._brightest, gray.max())
         if self._previous is not None:
             self._changes.append(frame_change(gray, self._previous))
         self._previous = gray
@@ -268,7 +273,8 @@ def probe_file(path: Path, decode: bool) -> Probe:
     av.logging.set_level(None)
     if path.is_dir():
         return replace(_probe_frames(path, decode), content_digest=frames_digest(path))
-    if irregularity := not_regular(path):
+    irregularity = not_regular(path)
+    if irregularity:
         return Probe(problem=irregularity)
     size = path.stat().st_size
     if size == 0:
@@ -326,10 +332,12 @@ def _decode(container: "av.container.InputContainer", path: Path, size: int, hea
         declared = min(declared, int(stream.duration * stream.time_base * fps + 0.5))
     num_frames = num_packets = frame_end = 0
     problem = ""
-    last_end, last_dts = 0.0, None
+    last_end = 0.0
+    last_dts = None
     transient = False
     first: av.VideoFrame | None = None
-    stats, sizes = _FrameStats(), set()
+    stats = _FrameStats()
+    sizes = set()
     frame_ticks: list[int | None] = []
     packet_ticks: list[int | None] = []
     has_jumps = bool(container.format.flags & cast("int", av.format.Flags.ts_discont.value))
@@ -407,7 +415,10 @@ def _decode(container: "av.container.InputContainer", path: Path, size: int, hea
     size_shown = (round(first.height / min(aspect, 1)), round(first.width * max(aspect, 1)))
     height, width = size_shown[::-1] if round(first.rotation) % 180 else size_shown
     context = stream.codec_context
-    is_hdr = context.color_trc in _HDR_TRANSFERS
+    hdr_transfer = hdr_primaries = 0
+    if context.color_trc in _HDR_TRANSFERS:
+        hdr_transfer = int(context.color_trc)
+        hdr_primaries = int(context.color_primaries) if context.color_primaries in _HDR_PRIMARIES else _BT2020
     return Probe(
         num_frames=num_frames if decode else None,
         fps=rate,
@@ -425,8 +436,8 @@ def _decode(container: "av.container.InputContainer", path: Path, size: int, hea
         stated_fps=stated if stated and rate and not timing.min_fps and abs(stated / rate - 1) > 0.05 else None,
         pixel_aspect=aspect,
         interlaced=bool(first.interlaced_frame),
-        hdr_transfer=int(context.color_trc) * is_hdr,
-        hdr_primaries=int(context.color_primaries if context.color_primaries in _HDR_PRIMARIES else _BT2020) * is_hdr,
+        hdr_transfer=hdr_transfer,
+        hdr_primaries=hdr_primaries,
         **(stats.summary() if decode else {}),
     )
 

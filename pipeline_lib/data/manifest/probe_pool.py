@@ -18,15 +18,17 @@ from threading import Lock
 from typing import Any, cast
 
 from pipeline_lib.artifacts.checksums import append_checked_line, digest, read_checked_lines
-from pipeline_lib.data.manifest.content import read_through
+from pipeline_lib.data.manifest.content import digest_as, read_through
+from pipeline_lib.data.manifest.matching import split_suffix
 from pipeline_lib.data.manifest.probe import Probe, probe_file, unreadable
 from pipeline_lib.data.video.ffmpeg import DECODER_BYTES, limit_memory
 from pipeline_lib.utils.caches import PACKAGE
 from pipeline_lib.utils.cpu import worker_context
+from pipeline_lib.utils.storage import as_path, local_copy
 
 
 class ProbeCache:
-    """A log of probes by path. Use it while holding the manifest's ``artifact_lock``.
+    """A log of probes, found by path or by content. Use it while holding the manifest's ``artifact_lock``.
 
     Args:
         path: The log file.
@@ -37,14 +39,37 @@ class ProbeCache:
     """
 
     def __init__(self, path: Path, origin: str) -> None:
-        self._path, self._origin = path, digest([origin, list(Probe().to_json())])
-        self.entries = {
-            entry["path"]: (tuple(entry["identity"]), Probe.from_json(entry["probe"]))
-            for entry in read_checked_lines(path)
-            if entry["origin"] == self._origin
-        }
+        self._path = path
+        self._origin = digest([origin, list(Probe().to_json())])
+        self.entries = {}
+        # The suffix is part of the key because it can decide the container format.
+        self._by_size: dict[tuple[int, str], dict[str, Probe]] = {}
+        for entry in read_checked_lines(path):
+            if entry["origin"] == self._origin:
+                identity = tuple(entry["identity"])
+                probe = Probe.from_json(entry["probe"])
+                self.entries[entry["path"]] = (identity, probe)
+                if probe.content_digest:
+                    key = (identity[0], split_suffix(entry["path"])[1])
+                    self._by_size.setdefault(key, {})[probe.content_digest] = probe
         if not self.entries:
             path.unlink(missing_ok=True)
+
+    def find(self, path: str, identity: tuple[int, int]) -> Probe | None:
+        """Return the probe of an unchanged file, even if it was moved, renamed, copied or touched.
+
+        Such a file is recognized by its digest, which is much faster than decoding it.
+        """
+        if path in self.entries and self.entries[path][0] == identity:
+            return self.entries[path][1]
+        candidates = self._by_size.get((identity[0], split_suffix(path)[1]))
+        # The digest of a folder of frames does not cover its pixels.
+        if not candidates or not as_path(path).is_file():
+            return None
+        probe = candidates.get(digest_as(next(iter(candidates)), as_path(path)))
+        if probe is not None:
+            self.store(path, identity, probe)
+        return probe
 
     def store(self, path: str, identity: tuple[int, int], probe: Probe) -> None:
         """Add a probe to the log."""
@@ -57,6 +82,7 @@ _TIMEOUT_PER_VIDEO_SECOND = 10
 # Upper bound on the timeout, the same as in frame extraction.
 _MAX_TIMEOUT_SECONDS = 3600.0
 TIMED_OUT = "probing timed out"
+_VANISHED = Probe(problem="missing: it vanished while it was probed", transient=True)
 # Fork workers from a server that has already imported the decoders, so that starting one takes milliseconds.
 _CONTEXT = worker_context([__name__])
 # Starting a process also reaps finished ones, so concurrent threads could lose an exit status.
@@ -76,7 +102,10 @@ class _Worker:
         longest: float = _MAX_TIMEOUT_SECONDS,
         context: Any = _CONTEXT,
     ) -> None:
-        self.decode, self.seconds, self.probe, self.longest = decode, seconds, probe, longest
+        self.decode = decode
+        self.seconds = seconds
+        self.probe = probe
+        self.longest = longest
         self.pipe, other_end = context.Pipe()
         arguments = (other_end, decode, seconds, probe)
         self.process = context.Process(target=_answer_requests, args=arguments, daemon=True)
@@ -127,7 +156,7 @@ def probe_each(
     """Probe files in parallel and yield ``(path, probe)`` in completion order.
 
     Args:
-        paths: Video files or frame directories.
+        paths: Video files, URLs in object storage, or frame directories.
         num_workers: Number of worker processes.
         decode: Decode all frames instead of only the first.
         seconds: Timeout per file, extended to ten times the video's duration if that is longer. On timeout the worker
@@ -149,12 +178,16 @@ def probe_each(
         return result
 
     def probe_one(path: str) -> tuple[str, Probe]:
-        result = probe_once(path)
-        if result.problem.startswith(TIMED_OUT):
-            # The file server may have stalled rather than the decoder. The retry reports any read error.
-            with suppress(OSError):
-                read_through(Path(path))
-            result = probe_once(path)
+        try:
+            with local_copy(path) as file:
+                result = probe_once(str(file))
+                if result.problem.startswith(TIMED_OUT):
+                    # The file server may have stalled rather than the decoder. The retry reports any read error.
+                    with suppress(OSError):
+                        read_through(file)
+                    result = probe_once(str(file))
+        except FileNotFoundError:
+            result = _VANISHED
         return path, result
 
     try:
@@ -173,16 +206,17 @@ def probe_safely(path: str, decode: bool = True) -> Probe:
     The fork server would import the caller's main module again. So the child is a plain fork on Linux, and elsewhere a
     new interpreter, because macOS's system libraries crash after a fork.
     """
-    if multiprocessing.current_process().daemon:
-        # A DataLoader or Pool worker may not have children.
-        return _guarded_probe(probe_file, path, decode)
-    if sys.platform != "linux" or not hasattr(os, "fork"):
-        return _probe_in_interpreter(path, decode)
-    worker = _Worker(decode, _MAX_TIMEOUT_SECONDS, probe_file, context=multiprocessing.get_context("fork"))
-    try:
-        return worker.ask(path)[0]
-    finally:
-        worker.stop()
+    with local_copy(path) as file:
+        if multiprocessing.current_process().daemon:
+            # A DataLoader or Pool worker may not have children.
+            return _guarded_probe(probe_file, str(file), decode)
+        if sys.platform != "linux" or not hasattr(os, "fork"):
+            return _probe_in_interpreter(str(file), decode)
+        worker = _Worker(decode, _MAX_TIMEOUT_SECONDS, probe_file, context=multiprocessing.get_context("fork"))
+        try:
+            return worker.ask(str(file))[0]
+        finally:
+            worker.stop()
 
 
 _PROBE_SCRIPT = f"""
@@ -238,7 +272,7 @@ def _guarded_probe(probe: ProbeFunction, path: str, decode: bool) -> Probe:
     try:
         return probe(Path(path), decode)
     except FileNotFoundError:
-        return Probe(problem="missing: it vanished while it was probed", transient=True)
+        return _VANISHED
     except OSError as error:
         return Probe(problem=unreadable(error), transient=True)
     except (MemoryError, ValueError, ArithmeticError) as error:

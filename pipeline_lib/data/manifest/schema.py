@@ -51,6 +51,12 @@ class ListedVideo(NamedTuple):
     num_frames: int | None = None
     path: str = ""
 
+    def content_key(self, file_digest: str) -> str:
+        """Identify the video by its file's digest and its segment, whatever its name. Return "" without a digest."""
+        if file_digest and self.trim:
+            return f"{file_digest} {self.start} {self.end}"
+        return file_digest
+
 
 class Box(NamedTuple):
     """An annotated box with one action label at a keyframe.

@@ -1,11 +1,14 @@
-"""Summarize what a video shows in about a kilobyte, and find similar videos without comparing all pairs."""
+"""Summarize what a video shows in about a kilobyte."""
 
 import base64
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 import numpy as np
 
-_NUM_PAIRS, _NUM_PARTS, _GRID, _SCENE_SIDE = 16, 4, 8, 28
+_NUM_PAIRS = 16
+_NUM_PARTS = 4
+_GRID = 8
+_SCENE_SIDE = 28
 _VIEWS = {"direction": 4, "course": 2 * _NUM_PARTS, "place": 16, "turn": 1, "spin": 1, "layout": 16}
 SIGNATURE = np.dtype(
     [
@@ -17,7 +20,6 @@ SIGNATURE = np.dtype(
 """``scene`` holds the edges of the static background, and ``change`` how each quarter of the video differs from its
 mean. The other fields (``MIRROR_VIEWS``) describe the video in row 0 and its mirror image in row 1."""
 MIRROR_VIEWS = tuple(_VIEWS)
-_BUCKET_SIZE, _NUM_TREES = 2048, 4
 
 
 def _resample(images: np.ndarray, side: int, sigma: float = 0.4) -> np.ndarray:
@@ -57,10 +59,12 @@ def _scene(median: np.ndarray) -> np.ndarray:
 def _coarse_flow(pairs: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Estimate u and v on a (T, 8, 8) grid from (T, 2, H, W) frame pairs, by regularized Lucas-Kanade."""
     smooth = _resample(pairs, pairs.shape[-1], 1.5)
-    (dy, dx), dt = np.gradient(smooth.mean(axis=1), axis=(1, 2)), smooth[:, 1] - smooth[:, 0]
+    dy, dx = np.gradient(smooth.mean(axis=1), axis=(1, 2))
+    dt = smooth[:, 1] - smooth[:, 0]
     xx, yy, xy, xt, yt = (_pool(product, _GRID) for product in (dx * dx, dy * dy, dx * dy, dx * dt, dy * dt))
     ridge = 0.5 + 0.05 * (xx + yy)
-    xx, yy = xx + ridge, yy + ridge
+    xx += ridge
+    yy += ridge
     determinant = xx * yy - xy * xy
     return (xy * yt - yy * xt) / determinant, (xy * xt - xx * yt) / determinant
 
@@ -100,7 +104,8 @@ class SignatureBuilder:
             self._pairs[-1].append(gray)
         if len(self._coarse) % self._stride == 0:
             if len(self._pairs) == 2 * _NUM_PAIRS:
-                self._pairs, self._stride = self._pairs[::2], 2 * self._stride
+                self._pairs = self._pairs[::2]
+                self._stride *= 2
             self._pairs.append([gray])
         self._coarse.append(_pool(gray, _GRID))
 
@@ -112,14 +117,17 @@ class SignatureBuilder:
         pairs = np.array([complete[round(index)] for index in np.linspace(0, len(complete) - 1, _NUM_PAIRS)])
         # Thermal and 12-bit cameras use a small part of the range.
         pairs *= max(1.0, 128 / max(float(np.ptp(pairs)), 0.5))
-        median, (u, v) = np.median(pairs[:, 0], axis=0), _coarse_flow(pairs)
+        median = np.median(pairs[:, 0], axis=0)
+        u, v = _coarse_flow(pairs)
         # Repeat each frame, so that the parts have the same bounds at any frame rate.
         change = np.repeat(self._coarse, _NUM_PARTS, axis=0).reshape(_NUM_PARTS, -1, _GRID, _GRID).mean(axis=1)
         change -= change.mean(axis=0)
         change -= change.mean(axis=(1, 2), keepdims=True)
-        views = (_views(u, v, median), _views(-u[..., ::-1], v[..., ::-1], median[:, ::-1]))
+        original = _views(u, v, median)
+        mirrored = _views(-u[..., ::-1], v[..., ::-1], median[:, ::-1])
         fields = [_scene(median), change / max(abs(change).max(), 0.01)]
-        fields += [view[name] for name in MIRROR_VIEWS for view in views]
+        for name in MIRROR_VIEWS:
+            fields += [original[name], mirrored[name]]
         values = np.concatenate([field.ravel() for field in fields])
         return base64.b64encode(np.rint(127 * values).astype(np.int8).tobytes()).decode()
 
@@ -128,55 +136,3 @@ def decode_signatures(texts: Sequence[str]) -> np.ndarray:
     """Convert N encoded signatures to an (N,) array of dtype ``SIGNATURE``. An empty text gives zeros."""
     data = b"".join(base64.b64decode(text) or bytes(SIGNATURE.itemsize) for text in texts)
     return np.frombuffer(data, SIGNATURE)
-
-
-def similar_pairs(parts: Sequence[np.ndarray], threshold: float) -> tuple[np.ndarray, np.ndarray]:
-    """Link the rows whose cosine similarity, averaged over ``parts``, reaches ``threshold``.
-
-    Only a maximum spanning forest is returned, which has the same connected components at every threshold. Up to 2,048
-    rows the result is exact. More rows are compared within the leaves of four random projection trees (Dasgupta and
-    Freund, STOC 2008), which takes O(N log N) time and may miss weak links.
-
-    Args:
-        parts: Descriptors, each of shape (N, …).
-        threshold: Smallest similarity, above 0.
-
-    Returns:
-        The int64 (M, 2) row indices and the (M,) similarities.
-    """
-
-    def descriptors(rows: np.ndarray) -> np.ndarray:
-        blocks = [part[rows].reshape(len(rows), -1).astype(np.float32) for part in parts]
-        return np.hstack([block / (np.linalg.norm(block, axis=1, keepdims=True) + 1e-9) for block in blocks])
-
-    def buckets(rows: np.ndarray) -> Iterator[np.ndarray]:
-        if len(rows) <= _BUCKET_SIZE:
-            yield rows
-            return
-        direction = np.subtract(*descriptors(generator.choice(rows, 2, replace=False)))
-        chunks = np.array_split(rows, len(rows) // _BUCKET_SIZE)
-        order = np.concatenate([descriptors(chunk) @ direction for chunk in chunks]).argsort(kind="stable")
-        for half in np.array_split(rows[order], 2):
-            yield from buckets(half)
-
-    generator, num_rows = np.random.default_rng(0), len(parts[0])
-    pairs, similarities = [], []
-    for _ in range(_NUM_TREES if num_rows > _BUCKET_SIZE else min(num_rows, 1)):
-        for rows in buckets(np.arange(num_rows)):
-            vectors = descriptors(rows)
-            for first, second, similarity in _spanning_tree(vectors @ vectors.T / len(parts)):
-                if similarity >= threshold:
-                    pairs.append((rows[first], rows[second]))
-                    similarities.append(similarity)
-    return np.array(pairs, np.int64).reshape(-1, 2), np.array(similarities)
-
-
-def _spanning_tree(similarities: np.ndarray) -> Iterator[tuple[int, int, float]]:
-    """Yield the edges of the maximum spanning tree (Prim's algorithm), overwriting the matrix."""
-    best, source, node = np.full(len(similarities), -np.inf), np.zeros(len(similarities), np.int64), 0
-    for _ in range(len(similarities) - 1):
-        similarities[:, node] = best[node] = -np.inf
-        source[similarities[node] > best] = node
-        best = np.maximum(best, similarities[node])
-        node = int(best.argmax())
-        yield int(source[node]), node, float(best[node])

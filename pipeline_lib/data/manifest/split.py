@@ -76,7 +76,9 @@ def assign_folds(
     for video in videos:
         if _source(video) not in folds:
             counts[_source(video)][video.labels] += 1
-        elif (fold := previous.get(video.id, folds[_source(video)])) != LEFT_OUT:
+            continue
+        fold = previous.get(video.id, folds[_source(video)])
+        if fold != LEFT_OUT:
             fold_counts[fold][video.labels] += 1
     folds |= _holdout(counts, fold_counts, fraction) if num_folds == 1 else _balanced(counts, fold_counts)
     return {video.id: previous.get(video.id, folds[_source(video)]) for video in videos}
@@ -87,7 +89,8 @@ def _holdout(counts: Mapping[str, Counts], fold_counts: Sequence[Counts], fracti
 
     Every class keeps a training video. A class that is then still missing gives its smallest source.
     """
-    held, totals = fold_counts[0], fold_counts[0] + fold_counts[1]
+    held = fold_counts[0]
+    totals = fold_counts[0] + fold_counts[1]
     for source_counts in counts.values():
         totals.update(source_counts)
     ranked = sorted(counts, key=_rank)
@@ -113,15 +116,20 @@ def _balanced(counts: Mapping[str, Counts], fold_counts: list[Counts]) -> dict[s
     folds = {}
     for source in sorted(counts, key=lambda source: (-counts[source].total(), source)):
         # Minimizing this cost minimizes the increase in the sum of squared counts over folds and classes.
-        costs = [sum(fold[labels] * count for labels, count in counts[source].items()) for fold in fold_counts]
-        folds[source] = min(range(len(costs)), key=lambda fold: (costs[fold], fold_counts[fold].total()))
+        costs = []
+        for fold in fold_counts:
+            overlap = sum(fold[labels] * count for labels, count in counts[source].items())
+            costs.append((overlap, fold.total()))
+        folds[source] = costs.index(min(costs))
         fold_counts[folds[source]].update(counts[source])
     return folds
 
 
 def fold_subsets(fold: int, num_folds: int) -> tuple[str, ...]:
     """Return a video's subset in each split, given its fold."""
-    return tuple("" if fold == LEFT_OUT else "validation" if fold == split else "train" for split in range(num_folds))
+    if fold == LEFT_OUT:
+        return ("",) * num_folds
+    return tuple("validation" if fold == split else "train" for split in range(num_folds))
 
 
 def pool_ids(videos: Sequence[ListedVideo], drawn: set[str], dataset: DatasetConfig) -> set[str]:
@@ -133,28 +141,71 @@ def pool_ids(videos: Sequence[ListedVideo], drawn: set[str], dataset: DatasetCon
     return {video.id for video in videos if video.subsets[0] in pool}
 
 
+def _previous_folds(
+    videos: Sequence[ListedVideo],
+    record: Mapping[str, Any],
+    given_groups: Mapping[str, str],
+    contents: Mapping[str, str],
+) -> dict[str, int]:
+    """Return the folds that ``split.json`` records for the videos, also under an earlier name.
+
+    A video loses its fold if the user changes its group. A renamed one also does if its group now lies elsewhere.
+    """
+    id_by_content = {content: id for id, content in record["contents"].items() if content}
+    folds = {}
+    renamed = []
+    group_folds = defaultdict(set)
+    for video in videos:
+        earlier_id = video.id
+        if record["contents"].get(video.id) != contents[video.id]:
+            earlier_id = id_by_content.get(contents[video.id], video.id)
+        fold, group = record["videos"].get(earlier_id, (None, None))
+        if group == given_groups[video.id]:
+            folds[video.id] = fold
+            group_folds[_source(video)].add(fold)
+            if earlier_id != video.id:
+                renamed.append(video)
+    for video in renamed:
+        if len(group_folds[_source(video)]) > 1:
+            del folds[video.id]
+    return folds
+
+
 def split_videos(
-    videos: Sequence[ListedVideo], pool: set[str], given_groups: Mapping[str, str], dataset: DatasetConfig, folder: Path
+    videos: Sequence[ListedVideo],
+    pool: set[str],
+    given_groups: Mapping[str, str],
+    contents: Mapping[str, str],
+    dataset: DatasetConfig,
+    folder: Path,
 ) -> list[ListedVideo]:
     """Set the final subsets, and record them in ``split.json`` so that no later build moves a video.
 
-    The record is dropped if the split's settings change, and a video's entry if the user changes its group.
-    ``videos`` have their final groups, and ``given_groups`` holds the annotated group of each usable video by id. The
-    others take no part in the balance.
+    Args:
+        videos: All videos, with their final groups.
+        pool: The ids of those to divide into folds.
+        given_groups: The annotated group of each usable video by id. The others take no part in the balance.
+        contents: The ``content_key`` of each usable video by id.
+        dataset: The settings of the split. If they change, the record is dropped.
+        folder: The manifest's folder.
     """
     num_folds = dataset.cross_validation or dataset.num_splits
     settings = [num_folds, dataset.validation_fraction if num_folds == 1 else None, dataset.infers_groups]
-    entries: dict[str, list[Any]] = {}
+    record: dict[str, Any] = {"settings": settings, "videos": {}, "contents": {}}
     if (folder / SPLIT).is_file():
-        record = read_checked_json(folder / SPLIT)
-        entries = record["videos"] if record["settings"] == settings else {}
-    previous = {id: fold for id, (fold, group) in entries.items() if given_groups.get(id) == group}
+        stored = read_checked_json(folder / SPLIT)
+        if stored["settings"] == settings:
+            record = {key: stored.get(key, {}) for key in record}
     usable = [video for video in videos if video.id in pool and video.id in given_groups]
+    previous = _previous_folds(usable, record, given_groups, contents)
     folds = assign_folds(usable, num_folds, dataset.validation_fraction, previous)
     if pool:
         # Entries of absent videos stay, because they may come back.
-        entries |= {id: [fold, given_groups[id]] for id, fold in folds.items() if fold != LEFT_OUT}
-        write_checked_json(folder / SPLIT, {"settings": settings, "videos": entries})
+        for id, fold in folds.items():
+            if fold != LEFT_OUT:
+                record["videos"][id] = [fold, given_groups[id]]
+                record["contents"][id] = contents[id]
+        write_checked_json(folder / SPLIT, record)
 
     def subsets(video: ListedVideo) -> tuple[str, ...]:
         drawn = fold_subsets(folds.get(video.id, num_folds), num_folds) if video.id in pool else None

@@ -44,8 +44,10 @@ _NO_TIME = -(1 << 63)
 _MARKER = b"FRAME\n"
 # Converts limited range (ITU-R BT.601: luma 16…235, chroma 128 ± 112) to JPEG full range (0…255, 128 ± 127.5). Chroma
 # 16 maps to exactly 0.5, which rounds differently on CPUs with FMA. The last term breaks that tie.
-_LUMA_SCALE, _CHROMA_SCALE = 255 / 219, 255 / 224
-_LUMA_SHIFT, _CHROMA_SHIFT = -16 * _LUMA_SCALE, 128 - 128 * _CHROMA_SCALE - 1 / 512
+_LUMA_SCALE = 255 / 219
+_CHROMA_SCALE = 255 / 224
+_LUMA_SHIFT = -16 * _LUMA_SCALE
+_CHROMA_SHIFT = 128 - 128 * _CHROMA_SCALE - 1 / 512
 # ffmpeg requires a frame rate for image sequences. This placeholder has no effect when decoding at the native fps.
 _IMAGES_PER_SECOND = 25.0
 # Use accurate rounding below this short side. swscale's fast path darkens luma when converting the color matrix, by 1
@@ -58,7 +60,9 @@ ROUNDING_SECONDS = 0.0011
 NEAREST = 0.49
 """Resampling takes the source frame nearest in time: the last one up to this many frames later. 0.5 would give ties."""
 # HDR reference white in cd/m² (ITU-R BT.2408), and relative to it a typical peak and where highlights begin.
-_WHITE_NITS, _PEAK, _KNEE = 203, 1000 / 203, 0.8
+_WHITE_NITS = 203
+_PEAK = 1000 / _WHITE_NITS
+_KNEE = 0.8
 # Frames over which `normalize_contrast` averages the range, so that the brightness does not flicker.
 _CONTRAST_FRAMES = 50
 
@@ -155,7 +159,8 @@ def image_filters(options: DecodingOptions) -> list[Filter]:
     side = options.short_side
     # Non-square pixels are stretched, never squeezed. The probe computes the same size.
     aspect = f"if(lt(abs(sar-1),{SQUARE_TOLERANCE}),1,sar)"
-    width, height = f"(iw*max({aspect},1))", f"(ih/min({aspect},1))"
+    width = f"(iw*max({aspect},1))"
+    height = f"(ih/min({aspect},1))"
     short = f"max(min({width},{height}),{side})"
     size = {"w": f"round({width}*{side}/{short})", "h": f"round({height}*{side}/{short})"}
     if options.square:
@@ -213,7 +218,10 @@ def _timestamps(stream: "ffmpeg.nodes.FilterableStream", options: DecodingOption
             time_base = int(numerator) / int(denominator)
         elif line.startswith("0,"):
             # With B-frames, AVI and MPEG have no PTS for reference frames, so fall back to the DTS.
-            times += [time for time in map(int, line.split(",")[1:3]) if time != _NO_TIME][-1:]
+            dts, pts = map(int, line.split(",")[1:3])
+            timestamp = dts if pts == _NO_TIME else pts
+            if timestamp != _NO_TIME:
+                times.append(timestamp)
     return np.array(times) * time_base
 
 
@@ -263,7 +271,8 @@ def decoding_command(path: Path, options: DecodingOptions) -> list[str]:
     if options.interlaced:
         stream = stream.filter("yadif", deint="interlaced")
     timing: dict[str, object] = {"fps_mode": "passthrough"}
-    fps, source_fps = options.output_fps, options.source_fps
+    fps = options.output_fps
+    source_fps = options.source_fps
     if options.fps is not None and (options.min_fps or not source_fps):
         shift = NEAREST / source_fps if source_fps else ROUNDING_SECONDS
         if options.end is None and not path.is_fifo():
@@ -291,12 +300,13 @@ def decoding_command(path: Path, options: DecodingOptions) -> list[str]:
 
 def yuv_planes(data: np.ndarray, height: int, width: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Split one buffer into Y, U and V. They share it because libjpeg-turbo reads past a luma plane of odd size."""
-    rows, columns = (height + 1) // 2, (width + 1) // 2
-    luma, chroma = height * width, rows * columns
+    chroma_shape = ((height + 1) // 2, (width + 1) // 2)
+    luma = height * width
+    chroma = chroma_shape[0] * chroma_shape[1]
     return (
         data[:luma].reshape(height, width),
-        data[luma : luma + chroma].reshape(rows, columns),
-        data[luma + chroma :].reshape(rows, columns),
+        data[luma : luma + chroma].reshape(chroma_shape),
+        data[luma + chroma :].reshape(chroma_shape),
     )
 
 
@@ -312,7 +322,8 @@ class _Pipe:
     """ffmpeg's output, read with the per-frame and per-video timeouts."""
 
     def __init__(self, descriptor: int, options: DecodingOptions) -> None:
-        self._descriptor, self._options = descriptor, options
+        self._descriptor = descriptor
+        self._options = options
         self._deadline = time.monotonic() + options.total_seconds
         self._poll = select.poll()
         self._poll.register(descriptor, select.POLLIN)
@@ -322,7 +333,8 @@ class _Pipe:
 
     def fill(self, buffer: bytearray) -> bool:
         """Fill the buffer, and return False if the output ends before. Raise ``FFmpegFailedError`` on timeout."""
-        stall, total = self._options.stall_seconds, self._options.total_seconds
+        stall = self._options.stall_seconds
+        total = self._options.total_seconds
         view = memoryview(buffer)
         while view:
             remaining = self._deadline - time.monotonic()
@@ -337,7 +349,8 @@ class _Pipe:
 
     def read_header(self) -> dict[str, str]:
         """Parse the YUV4MPEG2 header into a dict keyed by tag letter or XNAME. Empty if ffmpeg wrote nothing."""
-        line, byte = bytearray(), bytearray(1)
+        line = bytearray()
+        byte = bytearray(1)
         while byte != b"\n":
             if not self.fill(byte):
                 return {}

@@ -38,6 +38,7 @@ from pipeline_lib.data.video.decode import (
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable, ffmpeg_version
 from pipeline_lib.data.video.shards import ShardPart
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import as_path, local_copy
 
 logger = logging.getLogger(__name__)
 
@@ -100,39 +101,22 @@ class EncodedVideo:
 def extract_video(video: Mapping[str, Any], spec: FramesSpec, num_threads: int = 1) -> EncodedVideo:
     """Decode one video and encode its frames. The number of decoder threads does not affect them.
 
-    ``video`` is a shard list entry with ``path`` and, optionally, ``digest``, ``start`` and ``end`` (seconds), ``fps``
+    ``video`` is a shard list entry with ``path`` (or a URL) and, optionally, ``digest``, ``start`` and ``end`` (seconds), ``fps``
     and the ``SOURCE_KEYS`` of its probe. Frame folders have ``images_per_second``. Segments of a file have
     ``sampled_digest``, which is checked instead of ``digest``.
 
     Raises:
         DecodingError: If the video is unusable or no longer matches its digest. The message is the rejection reason.
-        UserError: On an I/O error, which is not the video's fault.
+        UserError: On an I/O or network error, which is not the video's fault.
     """
     keep_corrupt = spec.on_decode_error == "keep"
     options = DecodingOptions.of(video, spec.frames, keep_corrupt=keep_corrupt, num_threads=num_threads)
-    path = Path(video["path"])
+    path = as_path(video["path"])
     try:
-        identity = _identity(path)
-        if unusual := not_regular(path):
-            raise DecodingError(unusual)
-        recorded = video.get("sampled_digest") or video.get("digest")
-        if recorded and digest_as(recorded, path) != recorded:
-            raise DecodingError("changed: its bytes are not those that the manifest found; build the manifest again")
-        if options.fps is not None and video.get("num_frames") is None and not path.is_dir():
-            # The manifest has counted no frames, so it has not seen the video's clock.
-            options = with_packet_timing(path, options)
-        encoded = _kept_images(read_frame_folder(path), options) if path.is_dir() else None
-        if encoded is None:
-            try:
-                encoded = _decoded(video, options, spec)
-            except FFmpegFailedError:
-                # The file server may have stalled or failed, and not the video: it is read, and decoded once more.
-                read_through(path)
-                encoded = _decoded(video, options, spec)
-        if _identity(path) != identity:
-            raise DecodingError("changed: the file was written while it was decoded; build the manifest again")
+        with local_copy(path) as file:
+            encoded = _extract_file(file, video, options, spec)
     except FileNotFoundError as error:
-        if not Path(os.fsdecode(error.filename or "")).is_relative_to(path):
+        if not as_path(os.fsdecode(error.filename or "")).is_relative_to(path):
             # ffmpeg's program is gone, or the folder that this process works in.
             raise
         if _is_away(path.parent):
@@ -160,19 +144,43 @@ def extract_video(video: Mapping[str, Any], spec: FramesSpec, num_threads: int =
     return encoded
 
 
-def _decoded(video: Mapping[str, Any], options: DecodingOptions, spec: FramesSpec) -> EncodedVideo:
-    with decode_video(Path(video["path"]), options) as raw:
+def _extract_file(path: Path, video: Mapping[str, Any], options: DecodingOptions, spec: FramesSpec) -> EncodedVideo:
+    """Extract a local file or folder of images, after checking that it is the one that the manifest found."""
+    identity = _identity(path)
+    irregularity = not_regular(path)
+    if irregularity:
+        raise DecodingError(irregularity)
+    recorded = video.get("sampled_digest") or video.get("digest")
+    if recorded and digest_as(recorded, path) != recorded:
+        raise DecodingError("changed: its bytes are not those that the manifest found; build the manifest again")
+    if options.fps is not None and video.get("num_frames") is None and not path.is_dir():
+        # The manifest has counted no frames, so it has not seen the video's clock.
+        options = with_packet_timing(path, options)
+    encoded = _kept_images(read_frame_folder(path), options) if path.is_dir() else None
+    if encoded is None:
+        try:
+            encoded = _decoded(path, options, spec)
+        except FFmpegFailedError:
+            # The file server may have stalled or failed, and not the video: it is read, and decoded once more.
+            read_through(path)
+            encoded = _decoded(path, options, spec)
+    if _identity(path) != identity:
+        raise DecodingError("changed: the file was written while it was decoded; build the manifest again")
+    return encoded
+
+
+def _decoded(path: Path, options: DecodingOptions, spec: FramesSpec) -> EncodedVideo:
+    with decode_video(path, options) as raw:
         frames = _encode(raw, spec)
     # ffmpeg makes up a rate for images.
-    fps = options.output_fps or (0.0 if Path(video["path"]).is_dir() else raw.fps)
+    fps = options.output_fps or (0.0 if path.is_dir() else raw.fps)
     return EncodedVideo(frames, raw.height, raw.width, fps)
 
 
 def _is_away(folder: Path) -> bool:
     """Return whether a folder is missing or empty, as an unmounted disk would be."""
     try:
-        with os.scandir(folder) as entries:
-            return next(entries, None) is None
+        return next(folder.iterdir(), None) is None
     except OSError:
         return True
 
@@ -306,13 +314,15 @@ def extract_frames(
         by_id = {video["id"]: video for video in videos}
         logger.info(f"frames {output.stem}: decoded by ffmpeg {ffmpeg_version()} ({ffmpeg_executable()})")
         with ShardPart(output, stage.record["digest"]) as part:
-            done, resumed = part.done, part.resumed
+            done = part.done
+            resumed = part.resumed
             left = [video for video in videos if video["id"] not in done]
             with Progress(f"frames {output.stem}", len(videos), "videos", initial=resumed) as progress:
                 for id, result in _results(left, spec, max(1, num_workers)):
                     if isinstance(result, EncodedVideo):
                         num_frames += len(result.frames)
-                        if odd := odd_length(by_id[id], result, spec.frames.fps):
+                        odd = odd_length(by_id[id], result, spec.frames.fps)
+                        if odd:
                             num_odd += 1
                             logger.info(f"{id}: {odd}; keyframes past the end are skipped")
                         part.append(id, result.frames, result.height, result.width, result.fps)

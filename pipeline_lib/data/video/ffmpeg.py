@@ -121,7 +121,8 @@ def ffmpeg_executable() -> str:
         executable: str = imageio_ffmpeg.get_ffmpeg_exe()
         problem = _problem(executable)
     except RuntimeError:
-        executable, problem = "ffmpeg", "there is none on this machine"
+        executable = "ffmpeg"
+        problem = "there is none on this machine"
     if problem:
         raise UserError(
             f"{executable} cannot be used: {problem}. Install ffmpeg {'.'.join(map(str, _MIN_VERSION))} or newer, and "

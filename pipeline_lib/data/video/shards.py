@@ -179,7 +179,8 @@ class ShardPart(Part):
             "width": np.array([item["width"] for item in items], dtype="i4"),
             "fps": np.array([item["fps"] for item in items], dtype="f8"),
         }
-        ids, checksums = [item["id"] for item in items], [entry.sha256 for entry in entries]
+        ids = [item["id"] for item in items]
+        checksums = [entry.sha256 for entry in entries]
         summary = {
             "content": _content(ids, checksums, [column.tolist() for column in table.values()], rejected, record),
             "counts": {"videos": len(ids), "rejected": len(rejected)},
@@ -213,7 +214,8 @@ class ShardPart(Part):
         stored = [entry for entry in self.journal.entries if entry.num_bytes]
         if stored == list(entries):
             return self.journal.blob
-        extents, path = self.places(), self.journal.folder / "ordered"
+        extents = self.places()
+        path = self.journal.folder / "ordered"
         with open(self.journal.blob, "rb") as blob, open(path, "wb") as file:
             position = self.num_reserved
             for entry in entries:
@@ -278,7 +280,7 @@ class Shard:
             yield file
 
     @cached_property
-    def _places(self) -> _Extents:
+    def _extents(self) -> _Extents:
         with self._hdf5() as file:
             offsets, checksums, blob = (file[name] for name in ("offsets", "checksums", "blob"))
             # Empty datasets have no offset.
@@ -289,8 +291,10 @@ class Shard:
     def _tables(self) -> _Tables:
         provenance = self.record
         with self._hdf5() as file:
-            table, rejected = file["videos"], file["rejected"]
-            ids, digests = table["id"].asstr()[:].tolist(), table["sha256"].asstr()[:].tolist()
+            table = file["videos"]
+            rejected = file["rejected"]
+            ids = table["id"].asstr()[:].tolist()
+            digests = table["sha256"].asstr()[:].tolist()
             columns = [table[name][:].tolist() for name in _COLUMNS]
             rejects = list(zip(rejected["id"].asstr()[:], rejected["reason"].asstr()[:], strict=True))
             rows = [ShardVideo(*row) for row in zip(ids, *columns, strict=True)]
@@ -336,7 +340,9 @@ class Shard:
 
         This loads neither the video table nor the full offset array (8 bytes per frame, 0.5 GB for Kinetics).
         """
-        layout, first, count = self._places, positions[0], positions[-1] + 1 - positions[0]
+        layout = self._extents
+        first = positions[0]
+        count = positions[-1] + 1 - first
         if first < 0 or first + count > layout.num_frames:
             raise self._damaged(first, f"the shard has {layout.num_frames} frames")
         bounds = np.frombuffer(self._bytes(layout.offsets + 8 * first, 8 * (count + 1)), dtype="<i8")
@@ -354,12 +360,12 @@ class Shard:
             frames.append(frame)
         return frames
 
-    def _bytes(self, place: int, length: int) -> bytes:
+    def _bytes(self, offset: int, length: int) -> bytes:
         """Read ``length`` bytes at a file offset."""
         with corruption_named(self.path, _HINT):
             if self._descriptor is None:
                 self._descriptor = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
-            data = os.pread(self._descriptor, length, place)
+            data = os.pread(self._descriptor, length, offset)
         if len(data) != length:
             raise CorruptFileError(self.path, "it ends before its frames do")
         return data

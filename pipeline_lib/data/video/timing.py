@@ -9,13 +9,16 @@ THUMBNAIL_SIDE = 64
 """Approximate size, in pixels, of the images that :func:`frame_change` compares."""
 
 # Resampling fills a pause with one frame, so a video is rejected if a pause exceeds both limits.
-_GAP_SECONDS, _GAP_FRAMES = 600.0, 1000
+_GAP_SECONDS = 600.0
+_GAP_FRAMES = 1000
 # An interval is a pause if it is this many times the upper quartile.
 _PAUSE = 4
 # A re-encoded repeat differs by coding noise: less than this fraction of the changes around it, which must be visible.
-_REPEAT_FRACTION, _VISIBLE_LEVELS = 0.25, 6.0
+_REPEAT_FRACTION = 0.25
+_VISIBLE_LEVELS = 6.0
 # Frames dropped here and there give short runs of repeats. A camera with 1 fps, exported at 60, gives the longest.
-_SHORT_RUN, _LONG_RUN = 2, 60
+_SHORT_RUN = 2
+_LONG_RUN = 60
 
 
 @dataclass(frozen=True)

@@ -2,6 +2,7 @@
 
 import csv
 import itertools
+import json
 import shutil
 import subprocess
 from collections import Counter
@@ -16,19 +17,24 @@ import pyarrow.parquet as pq
 import pytest
 from scipy.sparse import coo_array
 from scipy.sparse.csgraph import connected_components
+from scipy.spatial.distance import cdist
 
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.manifest_summary import read_summary
-from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.config.job_specs import ManifestSpec
-from pipeline_lib.data.manifest import signatures
+from pipeline_lib.config.data import DatasetConfig, FrameFormat
+from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec
+from pipeline_lib.data.manifest import signatures, similarity
 from pipeline_lib.data.manifest.build import build_manifest
 from pipeline_lib.data.manifest.checks import check_flips, labeled_files
-from pipeline_lib.data.manifest.data_checks import Finding, read_findings
+from pipeline_lib.data.manifest.data_checks import Finding, findings_text, read_findings
 from pipeline_lib.data.manifest.groups import group_videos
 from pipeline_lib.data.manifest.probe import Probe
 from pipeline_lib.data.manifest.schema import ListedVideo
 from pipeline_lib.data.manifest.split import LEFT_OUT, assign_folds
+from pipeline_lib.data.video.extract_frames import extract_frames
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.report.collect import read_dataset
+from pipeline_lib.report.parts import split_tile
 
 SPEEDS = {"rise": -2, "fall": 2}
 
@@ -213,19 +219,110 @@ def test_assigned_videos_stay_and_new_ones_restore_the_balance(num_folds: int) -
     assert assign_folds(joined, num_folds, 0.25, folds) == folds | {"bridge": LEFT_OUT}
 
 
-def test_similar_pairs_give_the_components_of_all_pairs(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("block_size", [2048, 47])
+@pytest.mark.parametrize("is_mirrored", [False, True])
+def test_similar_pairs_give_the_components_of_all_pairs(
+    monkeypatch: pytest.MonkeyPatch, block_size: int, is_mirrored: bool
+) -> None:
+    monkeypatch.setattr(similarity, "_BLOCK_SIZE", block_size)
     generator = np.random.default_rng(0)
-    vectors = np.repeat(generator.normal(size=(100, 64)), 3, axis=0) + generator.normal(0, 0.1, (300, 64))
-    unit = vectors / np.linalg.norm(vectors, axis=1, keepdims=True)
+    sources = generator.integers(100, size=300)
+    descriptors = [
+        generator.normal(size=(100, size))[sources] + generator.normal(0, 0.2, (300, size)) for size in (16, 48)
+    ]
+    for descriptor in descriptors:
+        descriptor[::2] = descriptor[::2, ::-1]
+    mirrored = [descriptor[:, ::-1] for descriptor in descriptors] if is_mirrored else None
+    expected = np.mean(
+        [1 - cdist(a, b, "cosine") for a, b in zip(descriptors, mirrored or descriptors, strict=True)], 0
+    )
+    for threshold in (0.1, 0.35, 0.95):
+        pairs, values = similarity.similar_pairs(descriptors, threshold, mirrored)
+        np.testing.assert_allclose(values, expected[tuple(pairs.T)], atol=1e-5)
+        for level in (threshold, max(threshold, 0.4), 0.97):
+            kept = pairs[values >= level]
+            components = connected_components(coo_array((np.ones(len(kept)), kept.T), (300, 300)), directed=False)[1]
+            assert list(components) == list(connected_components(expected >= level, directed=False)[1])
 
-    def components(threshold: float) -> list[int]:
-        pairs = signatures.similar_pairs([vectors], threshold)[0]
-        return list(connected_components(coo_array((np.ones(len(pairs)), pairs.T), (300, 300)), directed=False)[1])
 
-    for threshold in (0.35, 0.9, 0.99):
-        assert components(threshold) == list(connected_components(unit @ unit.T >= threshold, directed=False)[1])
-    monkeypatch.setattr(signatures, "_BUCKET_SIZE", 32)
-    assert components(0.9) == list(np.arange(300) // 3)
+@pytest.mark.slow
+def test_every_weak_link_is_found_among_many_videos() -> None:
+    generator = np.random.default_rng(0)
+    scenes = generator.normal(size=(10_000, 784))
+    planted = generator.permutation(len(scenes))[:1000].reshape(-1, 2)
+    scenes[planted[:, 1]] += 0.75 * scenes[planted[:, 0]]  # cosine 0.6
+    pairs = similarity.similar_pairs([scenes], 0.45).pairs
+    assert set(map(frozenset, pairs.tolist())) == set(map(frozenset, planted.tolist()))
+
+
+def test_moved_videos_keep_their_probe_and_fold_and_only_new_ones_are_decoded(tmp_path: Path) -> None:
+    def folds_and_num_decoded() -> tuple[dict[bytes, tuple[str, ...]], int]:
+        rows, _ = build(tmp_path / "videos", tmp_path / "out", cross_validation=3)
+        stats = json.loads((tmp_path / "out/summary.json.run.json").read_text())["figures"]
+        return {Path(row["path"]).read_bytes(): subsets(row) for row in rows.values()}, stats["probed"]
+
+    paths = fill(tmp_path / "videos", range(12))
+    before, num_decoded = folds_and_num_decoded()
+    assert num_decoded == 12
+    # Each video takes the name of the next, so all change their class, and every name has another fold on record.
+    paths[-1].rename(tmp_path / "spare")
+    for earlier, later in reversed(list(itertools.pairwise(paths))):
+        earlier.rename(later)
+    (tmp_path / "spare").rename(paths[0].with_stem("renamed"))
+    assert folds_and_num_decoded() == (before, 0)
+    fill(tmp_path / "videos", range(12, 17))
+    after, num_decoded = folds_and_num_decoded()
+    assert num_decoded == 5 and before.items() < after.items()
+
+
+def build_table(paths: list[Path], groups: list[str], folder: Path, **keys: Any) -> dict[str, Finding]:
+    rows = [f"{path},{path.parent.name},{group}" for path, group in zip(paths, groups, strict=True)]
+    (folder / "list.csv").write_text("\n".join(["path,label,group", *rows]))
+    return build(folder, folder / ".out", format="table", annotations={"all": str(folder / "list.csv")}, **keys)[1]
+
+
+def test_one_scene_in_given_groups_weakens_the_verdict_without_asking_for_groups(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    paths = fill(tmp_path, range(12), lambda _: 1000)
+    findings = build_table(paths, [f"rat{index // 2}" for index in range(12)], tmp_path, cross_validation=3)
+    assert split_tile(list(findings.values())).tone == "bad" and findings["split"].level == "warning"
+    assert "`group`" not in findings_text(list(findings.values()), in_full=True)
+    monkeypatch.setenv("COLUMNS", "60")
+    assert max(map(len, findings_text(list(findings.values())).splitlines())) <= 60
+    note = Finding("hdr", "info", "Some videos are HDR.", 2, "They are tone-mapped. " * 9, examples="a; b")
+    assert len(findings_text([note]).splitlines()) == 2
+
+
+def test_given_groups_that_share_a_scene_are_named(tmp_path: Path) -> None:
+    groups = ["ann", "bob", "cy", "dee", "eve", "fay"]
+    paths = fill(tmp_path, range(12), lambda seed: 1000 + max(seed // 2, 1))
+    findings = build_table(paths, [groups[index // 2] for index in range(12)], tmp_path, num_splits=2)
+    assert findings["merged_groups"].examples == "ann + bob" and "ann + bob" in findings_text(
+        [findings["merged_groups"]]
+    )
+    assert split_tile(list(findings.values())).tone != "bad"
+
+
+@pytest.mark.slow
+def test_no_option_is_advised_that_is_set_or_that_fit_does_not_have(tmp_path: Path) -> None:
+    fill(tmp_path / "videos", range(6))
+    dark = ["-v", "error", "-i", next((tmp_path / "videos/rise").iterdir()), "-vf", "lut=y=val/16+16"]
+    subprocess.run([ffmpeg_executable(), *dark, tmp_path / "videos/rise/dark.mp4"], check=True)
+    _, findings = build(tmp_path / "videos", tmp_path / "out")
+    assert findings["flips"].advice and "normalize_contrast" in findings["flat_frames"].advice
+    assert "flips" not in build(tmp_path / "videos", tmp_path / "out", horizontal_flip="forbidden")[1]
+    _, findings = build(tmp_path / "videos", tmp_path / "out", cross_validation=2)
+    assert "flips" not in findings and (findings["flat_frames"].level, findings["flat_frames"].advice) == ("info", "")
+
+    layout = Layout(tmp_path)
+    build(tmp_path / "videos", layout.manifest_folder("own"))
+    for name, is_set in (("plain", False), ("stretched", True)):
+        frames = FrameFormat(normalize_contrast=is_set)
+        spec = FramesSpec(dataset="own", frame_format=name, frames=frames, on_decode_error="reject")
+        extract_frames(spec, layout.shard_list("own", "000"), layout.frames("own", name, "000"), 1)
+        reported = read_dataset(layout, "own", [(name, None)]).findings
+        assert any("normalize_contrast" in finding.advice for finding in reported) != is_set
 
 
 MOTIONS: dict[str, tuple[bool, Callable[[int, int], np.ndarray]]] = {
