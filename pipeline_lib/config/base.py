@@ -18,8 +18,8 @@ from pipeline_lib.utils.storage import as_path, is_remote
 
 def _local_path(value: str) -> str:
     if re.match(r"[A-Za-z][\w+.-]*://", value):
-        # A URL may hold a secret, so it is not repeated.
-        raise ValueError("this URL cannot be read; only videos and annotations may lie in s3:// or gs://")
+        without_secrets = re.sub(r"(?<=://).*@|\?.*", "", value)
+        raise ValueError(f"{without_secrets!r} is a URL; only videos and annotations may be one, in s3:// or gs://")
     return os.path.expanduser(value)  # noqa: PTH111 (Path would normalize the rest of the text)
 
 

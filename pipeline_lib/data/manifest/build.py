@@ -61,6 +61,7 @@ from pipeline_lib.data.manifest.data_checks import (
     findings_text,
     first_few,
     read_findings,
+    sort_findings,
 )
 from pipeline_lib.data.manifest.groups import SAME_SCENE_DOUBT, Grouping, group_videos
 from pipeline_lib.data.manifest.matching import FileIndex, apply_filter, filter_identity, match, split_suffix
@@ -497,7 +498,7 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
         findings += footage_findings({video.id: probes[video.path] for video in accepted})
         if is_for_fit:
             findings = [finding.given(FrameFormat.model_fields) for finding in findings]
-        logger.info(findings_text(findings, f"Data checks of {name}"))
+        logger.info(findings_text(sort_findings(findings), f"Data checks of {name}"))
         # Official classes count without a video too, unless the filter is to leave some out.
         official = None if dataset.filter.classes or dataset.filter.largest_classes else listing.classes
         summary = {

@@ -123,12 +123,17 @@ def first_few(names: Iterable[str], limit: int = 5) -> str:
 
 
 def read_findings(folder: Path) -> list[Finding]:
-    """Return the findings of the manifest in ``manifests/{dataset}``: the split, then warnings, then the rest."""
+    """Return the findings of the manifest in ``manifests/{dataset}``, the most important first."""
     findings = []
     for entry in read_summary(folder / SUMMARY).findings:
         # An update does not rebuild a manifest whose videos are unchanged, so it may have fields that are gone.
         fields = {key: value for key, value in entry.items() if key in Finding.__annotations__}
         findings.append(Finding(**fields))
+    return sort_findings(findings)
+
+
+def sort_findings(findings: Iterable[Finding]) -> list[Finding]:
+    """Put the split first, then the warnings, then the rest."""
     return sorted(findings, key=lambda finding: (finding.check != SPLIT, finding.level != "warning"))
 
 

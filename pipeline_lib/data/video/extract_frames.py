@@ -101,7 +101,9 @@ class EncodedVideo:
 def extract_video(video: Mapping[str, Any], spec: FramesSpec, num_threads: int = 1) -> EncodedVideo:
     """Decode one video and encode its frames. The number of decoder threads does not affect them.
 
-    ``video`` is a shard list entry with ``path`` (or a URL) and, optionally, ``digest``, ``start`` and ``end`` (seconds), ``fps``
+    A video in object storage is downloaded to a temporary file first.
+
+    ``video`` is a shard list entry with ``path`` and, optionally, ``digest``, ``start`` and ``end`` (seconds), ``fps``
     and the ``SOURCE_KEYS`` of its probe. Frame folders have ``images_per_second``. Segments of a file have
     ``sampled_digest``, which is checked instead of ``digest``.
 

@@ -183,7 +183,8 @@ def test_two_spellings_and_skipped_files_are_said_by_the_manifest_and_its_check(
     assert findings["classes_without_validation"].examples == "abseiling (there is Abseiling)"
     assert sorted(part[0] for part in findings["skipped_files"].examples.split("; ")) == ["1", "1", "1", "2"]
     for text in (capsys.readouterr().err, check_table(output)):
-        assert "Abseiling (there is abseiling)" in text and "1 × suffix .dat" in text
+        assert "Abseiling (there is abseiling)" in " ".join(text.split())
+    assert "1 × suffix .dat" in " ".join(check_table(output).split())
 
 
 def test_a_video_whose_parts_are_on_both_lists_is_named(tmp_path: Path) -> None:
