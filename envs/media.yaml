@@ -18,6 +18,7 @@ dependencies:
   - pyarrow==26.0.1
   - pydantic==2.14.3
   - pydantic_core==2.50.4
+  - pympi-ling==1.71
   - scipy==1.17.1
   - simplejpeg==1.9.0
   - tabulate==0.10.0

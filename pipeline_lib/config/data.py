@@ -102,6 +102,8 @@ class DatasetConfig(Section):
     """Annotation format. pipeline_lib/config/registry.py lists the annotations that each one requires."""
     annotations: dict[str, SourceText | None] = {}
     """Annotation files (or directories of split files) by name, e.g. ``train`` and ``validation``."""
+    columns: dict[str, str] = Field(default={}, exclude_if=lambda columns: not columns)
+    """For the formats ``table`` and ``events``: the column for a role, as in ``{start: tmin}`` (docs/labels.md)."""
     videos: list[SourceText] = []
     """Directories to search for videos, in order. They may lie in object storage (``s3://``, ``gs://``)."""
     replacements: list[SourceText] = []
@@ -200,6 +202,8 @@ class DatasetConfig(Section):
     def _check_max_seconds(self) -> Self:
         if self.subset_of is None and (self.window is None) == (self.format == "events"):
             raise ValueError("window: the format `events` needs it, and no other format takes it")
+        if self.columns and self.format not in ("table", "events"):
+            raise ValueError("columns: only the formats `table` and `events` take it")
         if self.max_seconds is not None:
             if self.has_boxes or self.window:
                 raise ValueError("max_seconds: annotations may lie outside the middle of a video; remove the key")

@@ -78,7 +78,7 @@ FORMATS: dict[str, Format] = {
     ),
     "events": Format(
         "pipeline_lib.data.labels.listing:read_events",
-        {"events": "a CSV with path,label,start,end[,group][,subset], or a BORIS project or export"},
+        any_list={"events": "a CSV with path,label,start,end, or another file of time-stamped labels"},
         seconds_per_video=60.0,
         is_custom=True,
     ),

@@ -17,9 +17,10 @@ from typing import Any, TextIO, TypeVar
 from pipeline_lib.artifacts.checksums import digest, file_digest
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.registry import FORMATS
-from pipeline_lib.data.manifest.schema import TEST, Listing
+from pipeline_lib.data.manifest.schema import TEST, UNLABELED, Listing
 from pipeline_lib.data.manifest.split import assign_folds, fold_subsets
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import as_path
 
 Parsed = TypeVar("Parsed")
 
@@ -35,11 +36,11 @@ _MARKS = {
 @contextmanager
 def _open_text(path: Path, newline: str | None = None) -> Iterator[TextIO]:
     """Open a text file in UTF-8, or in UTF-16/32 with a byte order mark."""
-    with open(path, "rb") as binary:
+    with path.open("rb") as binary:
         start = binary.read(4)
     encoding = next((name for mark, name in _MARKS.items() if start.startswith(mark)), "utf-8-sig")
     try:
-        with open(path, encoding=encoding, newline=newline) as file:
+        with path.open(encoding=encoding, newline=newline) as file:
             yield file
     except UnicodeDecodeError as error:
         raise UserError(f"{path} is not text in UTF-8. Save it so; in Excel the file type is “CSV UTF-8”.") from error
@@ -72,10 +73,19 @@ WHOLE_NUMBER = r"\d{1,18}(?!\d)"
 """Regex for a non-negative integer. Length-limited because ``int`` rejects strings with thousands of digits."""
 CLASS_LIST = "labels"
 """Key in ``annotations`` of the optional class list."""
-SUBSET_NAMES = dict.fromkeys(("train", "training"), "train") | dict.fromkeys(
-    ("val", "valid", "validate", "validation"), "validation"
-)
-"""Maps the subset names found in annotations to their canonical names."""
+SUBSET_NAMES = {
+    **dict.fromkeys(("train", "training"), "train"),
+    **dict.fromkeys(("val", "valid", "validate", "validation"), "validation"),
+}
+"""Maps the subset names of published annotations to their canonical names."""
+SUBSET_ALIASES = {
+    **SUBSET_NAMES,
+    **dict.fromkeys(("eval", "evaluation", "dev"), "validation"),
+    **dict.fromkeys((TEST, "testing"), TEST),
+    UNLABELED: UNLABELED,
+    "": "",
+}
+"""Maps the subset names accepted in your own keys, columns and directories to their canonical names."""
 _MAX_SHOWN = 10
 
 
@@ -92,9 +102,11 @@ def raise_bad_rows(problems: Sequence[str]) -> None:
 
 def match_lines(path: Path, pattern: str | re.Pattern[str], expected: str) -> list[tuple[int, re.Match[str]]]:
     """Return ``(line number, match)`` of each non-empty line, or raise one error for all that are not ``expected``."""
-    matches, problems = [], []
+    matches = []
+    problems = []
     for line, text in enumerate(map(str.strip, read_text(path).splitlines()), 1):
-        if match := re.fullmatch(pattern, text):
+        match = re.fullmatch(pattern, text)
+        if match:
             matches.append((line, match))
         elif text:
             problems.append(f"{path}:{line}: {text!r:.200} is not {expected}; see {DOCUMENT}.")
@@ -102,10 +114,13 @@ def match_lines(path: Path, pattern: str | re.Pattern[str], expected: str) -> li
     return matches
 
 
-def parse_rows(path: Path, columns: Sequence[str], parse: Callable[[dict[str, str], int], Parsed]) -> list[Parsed]:
+def parse_rows(
+    path: Path, columns: Sequence[str], parse: Callable[[dict[str, str], int], Parsed], num_skipped: int = 0
+) -> list[Parsed]:
     """Apply ``parse(row, line number)`` to :func:`sniff_rows`, and raise one ``UserError`` for all rows that fail."""
-    parsed, problems = [], list[str]()
-    for line, row in _rows(path, columns, problems):
+    parsed = []
+    problems: list[str] = []
+    for line, row in _rows(path, columns, problems, num_skipped):
         try:
             parsed.append(parse(row, line))
         except UserError as error:
@@ -125,42 +140,60 @@ def sniff_rows(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, dict[s
     raise_bad_rows(problems)
 
 
-def _rows(path: Path, columns: Sequence[str], problems: list[str]) -> Iterator[tuple[int, dict[str, str]]]:
+def _reader(path: Path, num_skipped: int) -> Any:
+    """Return a CSV reader that starts at the header, after ``num_skipped`` lines."""
+    lines = itertools.islice(csv_lines(path), num_skipped, None)
+    header = next(lines, "")
+    # Spreadsheets use semicolons in many locales.
+    delimiter = max(",;\t", key=header.count)
+    return csv.reader(itertools.chain([header], lines), delimiter=delimiter)
+
+
+def read_header(path: Path, num_skipped: int = 0) -> list[str]:
+    """Return the names of a CSV's columns, in their original case."""
     try:
-        lines = csv_lines(path)
-        header = next(lines, "")
-        # Spreadsheets use semicolons in many locales.
-        delimiter = max(",;\t", key=header.count)
-        reader = csv.DictReader(itertools.chain([header], lines), delimiter=delimiter)
-        header_names = [column.strip().lower() for column in reader.fieldnames or []]
-        missing = [column for column in columns if column not in header_names]
-        if missing:
-            raise UserError(
-                f"{path}: column(s) {', '.join(missing)} are missing; found {', '.join(header_names) or 'no header'}. "
-                f"{DOCUMENT} shows the format."
-            )
-        reader.fieldnames = header_names
-        for row in reader:
-            extra_cells: Any = row.get(None)  # type: ignore[call-overload]
-            if any(map(str.strip, extra_cells or ())):
+        return [name.strip() for name in next(_reader(path, num_skipped), [])]
+    except (csv.Error, OSError) as error:
+        raise UserError(f"{path} is not a readable CSV ({error}); {DOCUMENT} shows the format.") from error
+
+
+def _rows(
+    path: Path, columns: Sequence[str], problems: list[str], num_skipped: int = 0
+) -> Iterator[tuple[int, dict[str, str]]]:
+    header = [name.lower() for name in read_header(path, num_skipped)]
+    missing = [column for column in columns if column not in header]
+    if missing:
+        raise UserError(
+            f"{path}: column(s) {', '.join(missing)} are missing; found {', '.join(header) or 'no header'}. "
+            f"{DOCUMENT} shows the format."
+        )
+    reader = _reader(path, num_skipped)
+    try:
+        for values in itertools.islice(reader, 1, None):
+            line = num_skipped + reader.line_num
+            extra_cells = values[len(header) :]
+            if any(map(str.strip, extra_cells)):
                 problems.append(
-                    f"{path}:{reader.line_num}: more cells than columns, from {extra_cells[0]!r:.200} on. A name with "
-                    f"{delimiter!r} in it needs quotation marks around it."
+                    f"{path}:{line}: more cells than columns, from {extra_cells[0]!r:.200} on. A name with "
+                    f"{reader.dialect.delimiter!r} in it needs quotation marks around it."
                 )
                 continue
-            cells = {key: (value or "").strip() for key, value in row.items() if key is not None}
+            cells = dict.fromkeys(header, "") | dict(zip(header, map(str.strip, values), strict=False))
             if "/" not in cells.get("path", "/"):
                 cells["path"] = cells["path"].replace("\\", "/")
             # Spreadsheets often export trailing empty rows.
             if any(cells.values()):
-                yield reader.line_num, cells
+                yield line, cells
     except csv.Error as error:
         raise UserError(f"{path} is not a readable CSV ({error}); {DOCUMENT} shows the format.") from error
 
 
 def files_below(folder: Path) -> list[Path]:
     """List all files under ``folder`` recursively, sorted, following symlinks."""
-    return sorted(Path(directory) / name for directory, _, names in os.walk(folder, followlinks=True) for name in names)
+    files = []
+    for directory, _, names in os.walk(folder, followlinks=True):
+        files += [Path(directory, name) for name in names]
+    return sorted(files)
 
 
 def named_sources(paths: Sequence[Path]) -> dict[str, Path]:
@@ -199,17 +232,17 @@ def annotation(dataset: DatasetConfig, key: str) -> Path:
     path = dataset.annotations[key]
     if path is None:
         raise UserError(f"annotations.{key} is not set; {DOCUMENT} says what it must name.")
-    return Path(path)
+    return as_path(path)
 
 
 def annotation_paths(dataset: DatasetConfig) -> dict[str, Path]:
     """Return the annotation files that list videos, keyed as in ``annotations``."""
-    return {key: Path(value) for key, value in dataset.annotations.items() if value and key != CLASS_LIST}
+    return {key: as_path(value) for key, value in dataset.annotations.items() if value and key != CLASS_LIST}
 
 
 def all_sources(dataset: DatasetConfig) -> dict[str, Path]:
     """Return all files in ``annotations``, keyed by their provenance names."""
-    return named_sources([Path(value) for value in dataset.annotations.values() if value])
+    return named_sources([as_path(value) for value in dataset.annotations.values() if value])
 
 
 def class_list(dataset: DatasetConfig) -> list[str] | None:
@@ -260,11 +293,14 @@ def read_listing(dataset: DatasetConfig) -> Listing:
 
 def _with_subsets(listing: Listing, dataset: DatasetConfig) -> Listing:
     """Split the videos without a subset, and the training videos if only a test set is held out."""
-    videos, given = listing.videos, {video.subsets for video in listing.videos}
+    videos = listing.videos
+    given = {video.subsets for video in videos}
     if any(TEST in subsets for subsets in given) and not any("validation" in subsets for subsets in given):
         if any({"train", TEST} <= set(subsets) for subsets in given):
             # Test sets that another split trains on are the folds of a cross-validation.
-            renamed = {old: tuple("validation" if name == TEST else name for name in old) for old in given}
+            renamed = {}
+            for old in given:
+                renamed[old] = tuple("validation" if name == TEST else name for name in old)
         else:
             renamed = {old: () if set(old) == {"train"} else old for old in given}
         videos = [video._replace(subsets=renamed[video.subsets]) for video in videos]

@@ -11,27 +11,22 @@ from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.errors import nearest
 from pipeline_lib.config.registry import PLUGINS
 from pipeline_lib.data.datasets.annotation_files import (
+    CLASS_LIST,
     DOCUMENT,
-    SUBSET_NAMES,
+    SUBSET_ALIASES,
     WHOLE_NUMBER,
     all_sources,
     annotation_paths,
     class_list,
     match_lines,
-    number,
-    parse_rows,
 )
+from pipeline_lib.data.labels.tables import NO_CLASS, SPLIT_ROLES, LabelTable, parse_subset, split_labels
 from pipeline_lib.data.manifest.content import printable
-from pipeline_lib.data.manifest.matching import VIDEO_SUFFIXES, is_hidden, split_suffix
-from pipeline_lib.data.manifest.schema import TEST, UNLABELED, ListedVideo, Listing, subset_columns
+from pipeline_lib.data.manifest.matching import VIDEO_SUFFIXES, FileIndex, is_hidden, split_suffix
+from pipeline_lib.data.manifest.schema import TEST, UNLABELED, LabelNotes, ListedVideo, Listing, subset_columns
 from pipeline_lib.data.manifest.split import group_of
 from pipeline_lib.utils.errors import UserError
-
-SUBSET_ALIASES = SUBSET_NAMES | dict.fromkeys(("eval", "evaluation", "dev"), "validation")
-SUBSET_ALIASES |= {TEST: TEST, "testing": TEST, UNLABELED: UNLABELED, "": ""}
-"""Maps the subset names accepted in keys, columns and directories to their canonical names."""
-_CLOCK = re.compile(r"(?:(\d{1,3}):)?(\d{1,3}):([0-5]?\d(?:\.\d+)?)", re.ASCII)
-"""Matches ``1:02:03.5`` or ``62:03.5``."""
+from pipeline_lib.utils.storage import as_path
 
 
 def in_all_splits(subset: str, dataset: DatasetConfig) -> tuple[str, ...]:
@@ -52,40 +47,8 @@ def subset_for_key(key: str, keys: Collection[str]) -> str:
     return SUBSET_ALIASES.get(key.lower(), "")
 
 
-def parse_subset(text: str, path: Path, line: int, column: str) -> str:
-    """Return the canonical name of a subset in a CSV."""
-    if text.lower() not in SUBSET_ALIASES:
-        valid = "train, validation (or val), test, unlabeled or empty"
-        raise UserError(f"{path}:{line}: {column} is {text!r:.200}; it must be {valid}.")
-    return SUBSET_ALIASES[text.lower()]
-
-
-def _seconds(text: str, path: Path, line: int, column: str) -> float:
-    """Parse a time in seconds, given as a number or as ``[hours:]minutes:seconds``."""
-    clock = _CLOCK.fullmatch(text)
-    if clock is not None:
-        return 3600 * int(clock[1] or 0) + 60 * int(clock[2]) + float(clock[3])
-    try:
-        return number(text, path, line, column)
-    except UserError as error:
-        raise UserError(f"{error} Write a time as 83.5, 1:23.5 or 0:01:23.5.") from None
-
-
-def parse_interval(row: dict[str, str], path: Path, line: int) -> tuple[float | None, float | None]:
-    """Return the segment's start and end in seconds, or ``(None, None)`` for the whole file."""
-    texts = {column: row[column] for column in ("start", "end") if row.get(column)}
-    if not texts:
-        return None, None
-    if len(texts) == 1:
-        raise UserError(f"{path}:{line}: {next(iter(texts))} is given alone; start and end belong together.")
-    start, end = (_seconds(texts[column], path, line, column) for column in ("start", "end"))
-    if not 0 <= start < end:
-        raise UserError(f"{path}:{line}: the part from {start:g} to {end:g} s is empty or begins before 0.")
-    return start, end
-
-
 def read_table(dataset: DatasetConfig) -> Listing:
-    """Read CSVs with the columns ``path`` and ``label`` (``|``-separated for multiple labels).
+    """Read CSVs with the columns ``path`` and ``label`` (docs/labels.md). A video without a label is unlabeled.
 
     Optional columns are ``subset`` (or ``split``) for a single split, ``subset_1``, … for several, ``group`` (the
     source), and ``start`` and ``end`` (seconds; each segment of a file is a separate video). Without a subset column,
@@ -93,43 +56,67 @@ def read_table(dataset: DatasetConfig) -> Listing:
     either, a fraction of each class is held out. Labels outside a class list in ``annotations.labels`` are unknown.
     """
     videos: list[ListedVideo] = []
+    notes = LabelNotes("list of clips")
     paths = annotation_paths(dataset)
+    roles = ("path", "label", "start", "end", *SPLIT_ROLES, *subset_columns(dataset.num_splits))
     for key, path in paths.items():
-        videos += parse_rows(path, ("path", "label"), partial(_table_video, dataset, paths, key))
-    return Listing(videos, all_sources(dataset), class_list(dataset))
+        table = LabelTable(path, roles, dataset.columns, notes)
+        if "path" not in table.columns:
+            raise table.missing("path")
+        videos += _join_rows(table.parse(partial(_table_video, dataset, table, key)), path, notes)
+    return Listing(videos, all_sources(dataset), class_list(dataset), notes=notes)
 
 
-def _table_video(
-    dataset: DatasetConfig, paths: dict[str, Path], key: str, row: dict[str, str], line: int
-) -> ListedVideo:
-    """Parse a row of the CSV in ``paths[key]``."""
-    path = paths[key]
-    if not row["path"]:
-        raise UserError(f"{path}:{line}: path is empty.")
-    labels = tuple(label.strip() for label in row["label"].split("|") if label.strip())
-    start, end = parse_interval(row, path, line)
+def _join_rows(videos: Sequence[ListedVideo], table: Path, notes: LabelNotes) -> list[ListedVideo]:
+    """Join the rows of one clip. Those that differ in their group or subset stay, and are rejected as duplicates."""
+    joined: dict[tuple[object, ...], ListedVideo] = {}
+    folder = str(table.parent)
+    for video in videos:
+        file = os.path.normpath(os.path.join(folder, video.names[0]))  # noqa: PTH118 (faster)
+        key = (file, video.start, video.end, video.group, video.subsets)
+        earlier = joined.setdefault(key, video)
+        if earlier is video:
+            continue
+        if set(video.labels) == set(earlier.labels):
+            notes.warn("Repeated rows count once", video.names[0])
+        else:
+            message = "Some clips get all labels of their several rows. If raters disagree, keep one row for each"
+            notes.warn(message, video.names[0])
+            joined[key] = earlier._replace(labels=tuple(dict.fromkeys(earlier.labels + video.labels)))
+    return list(joined.values())
+
+
+def _row_subsets(dataset: DatasetConfig, path: Path, key: str, row: dict[str, str], line: int) -> tuple[str, ...]:
     columns = subset_columns(dataset.num_splits)
-    subsets: tuple[str, ...] = ()
+    if dataset.num_splits == 1 and columns[0] not in row:
+        columns = ["subset"]
     if all(column in row for column in columns):
-        subsets = tuple(parse_subset(row[column], path, line, column) for column in columns)
-    elif dataset.num_splits == 1 and ("subset" in row or "split" in row):
-        column = "subset" if "subset" in row else "split"
-        subsets = (parse_subset(row[column], path, line, column),)
-    elif key_subset := subset_for_key(key, paths):
-        subsets = (key_subset,) * dataset.num_splits
-    elif present := [column for column in ("subset", "split", *columns) if column in row]:
+        return tuple(parse_subset(row[column], f"{path}:{line}: {column}") for column in columns)
+    subset = subset_for_key(key, [name for name, file in dataset.annotations.items() if file and name != CLASS_LIST])
+    present = [column for column in ("subset", *columns) if column in row]
+    if present and not subset:
         raise UserError(
             f"{path}: the column {present[0]} does not define {dataset.num_splits} splits (num_splits). Add the "
             f"columns {columns[0]} … {columns[-1]}, set num_splits: 1, or remove the column to split the videos into "
             "folds automatically."
         )
-    id, trim = split_suffix(row["path"])[0], start is not None
+    return in_all_splits(subset, dataset)
+
+
+def _table_video(dataset: DatasetConfig, table: LabelTable, key: str, row: dict[str, str], line: int) -> ListedVideo:
+    """Parse a row of the CSV in ``annotations[key]``."""
+    if not row["path"]:
+        raise UserError(f"{table.path}:{line}: path is empty.")
+    labels = tuple(label for label in dict.fromkeys(split_labels(row["label"])) if label != NO_CLASS)
+    subsets = _row_subsets(dataset, table.path, key, row, line) if row["label"] else in_all_splits(UNLABELED, dataset)
+    id = split_suffix(row["path"])[0]
     group = row.get("group") or group_of(id, dataset.group_pattern)
-    if trim:
-        # Keep all segments of a file in one group with the whole file, whose source is its ID.
-        group = group or id
-        id = f"{id}_{start:.2f}_{end:.2f}"
-    return ListedVideo(id, labels, subsets, (row["path"],), start, end, group, trim=trim)
+    span = table.span(row, line)
+    if span is None:
+        return ListedVideo(id, labels, subsets, (row["path"],), group=group)
+    # Keep all segments of a file in one group with the whole file, whose source is its ID.
+    segment_id = f"{id}_{span.start:.2f}_{span.end:.2f}"
+    return ListedVideo(segment_id, labels, subsets, (row["path"],), span.start, span.end, group or id, trim=True)
 
 
 def read_plugin(dataset: DatasetConfig) -> Listing:
@@ -142,7 +129,8 @@ def read_plugin(dataset: DatasetConfig) -> Listing:
                 f"the format `{dataset.format}` yielded {video}: labels must be a list, and subset must be train, "
                 "validation, test, unlabeled or empty."
             )
-        id, labels = video.id or split_suffix(str(video.path))[0], tuple(map(str, video.labels))
+        id = video.id or split_suffix(str(video.path))[0]
+        labels = tuple(map(str, video.labels))
         group = video.group or group_of(id, dataset.group_pattern)
         videos.append(ListedVideo(id, labels, in_all_splits(subset, dataset), (str(video.path),), group=group))
     return Listing(videos, all_sources(dataset), class_list(dataset))
@@ -169,33 +157,47 @@ def class_folders(root: Path) -> Iterator[tuple[Path, str]]:
             yield child, "train" if "validation" in nested else ""
 
 
+def _is_video(path: Path) -> bool:
+    return path.suffix.lower() in VIDEO_SUFFIXES and not is_hidden(path.name)
+
+
+def class_videos(root: Path) -> Iterator[tuple[Path, tuple[str, ...], str]]:
+    """Yield each video in a class directory under ``root``, with its labels and its subset."""
+    for folder, subset in class_folders(root):
+        labels = () if folder.parent == root and subset == UNLABELED else (folder.name,)
+        for file in filter(_is_video, sorted(folder.iterdir())):
+            yield file, labels, subset
+
+
 def read_folder(dataset: DatasetConfig) -> Listing:
     """List the ``class/video.ext`` files under each video root.
 
     Subset directories (see :func:`class_folders`) define the subsets. Otherwise a fraction of each class is held out.
-    Files at other depths or with unknown suffixes are counted as skipped.
+    Videos directly in a root are unlabeled, as are all of them if it has no class directory. Other files are counted
+    as skipped.
     """
     videos: list[ListedVideo] = []
     names: dict[str, str] = {}
-    for root in map(Path, dataset.videos):
-        for folder, subset in class_folders(root):
-            for file in sorted(folder.iterdir()):
-                if file.suffix.lower() not in VIDEO_SUFFIXES or is_hidden(file.name):
-                    continue
-                name = str(file.relative_to(root))
-                id = stem = split_suffix(name)[0]
-                group = group_of(id, dataset.group_pattern)
-                if names.setdefault(stem, name) != name:
-                    # Same stem (IMG_0001.MOV, IMG_0001.mp4): group them in case they are the same video.
-                    id, group = name, group or stem
-                labels = () if folder.parent == root and subset == UNLABELED else (folder.name,)
-                videos.append(ListedVideo(id, labels, in_all_splits(subset, dataset), (name,), group=group))
-    if not any(video.labels for video in videos):
+    for root in map(as_path, dataset.videos):
+        entries = list(class_videos(root))
+        loose = filter(_is_video, sorted(root.iterdir())) if entries else map(as_path, FileIndex([str(root)]).files())
+        entries += [(file, (), UNLABELED) for file in loose]
+        for file, labels, subset in entries:
+            name = str(file.relative_to(root))
+            id = stem = split_suffix(name)[0]
+            group = group_of(id, dataset.group_pattern)
+            if names.setdefault(stem, name) != name:
+                # Same stem (IMG_0001.MOV, IMG_0001.mp4): group them in case they are the same video.
+                id = name
+                group = group or stem
+            videos.append(ListedVideo(id, labels, in_all_splits(subset, dataset), (name,), group=group))
+    if not videos:
         raise UserError(
-            f"no class folder with videos was found in {', '.join(dataset.videos)}; looked for class/video with the "
-            f"extensions {' '.join(sorted(VIDEO_SUFFIXES))}. docs/manifests.md shows the layout."
+            f"no video was found in {', '.join(dataset.videos)}; looked for class/video with the extensions "
+            f"{' '.join(sorted(VIDEO_SUFFIXES))}. {DOCUMENT} shows the layout."
         )
-    return Listing(videos, {}, skipped=_skipped(dataset.videos, {video.names[0] for video in videos}))
+    skipped = _skipped(dataset.videos, {video.names[0] for video in videos})
+    return Listing(videos, {}, skipped=skipped, notes=LabelNotes("a folder per class"))
 
 
 def _skipped(roots: Sequence[str], chosen: set[str]) -> dict[str, int]:
@@ -248,7 +250,8 @@ def _listed(match: re.Match[str], classes: list[str] | None, subsets: tuple[str,
     folder = match["folder"].rstrip("/").removeprefix("./")
     numbers = [int(number) for number in match["labels"].split()]
     if classes is None:
-        labels, reason = tuple(map(str, numbers)), ""
+        labels = tuple(map(str, numbers))
+        reason = ""
     else:
         labels = tuple(classes[number] for number in numbers if number < len(classes))
         out_of_range = [number for number in numbers if number >= len(classes)]

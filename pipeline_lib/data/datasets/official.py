@@ -125,9 +125,11 @@ def read_something_v1(dataset: DatasetConfig) -> Listing:
     """
     videos = []
     for key in _LISTS:
-        path, problems = annotation(dataset, key), []
+        path = annotation(dataset, key)
+        problems = []
         for line, row in enumerate(csv.reader(csv_lines(path), delimiter=";"), 1):
-            if len(row) == 2 and (id := row[0].strip()):
+            if len(row) == 2 and row[0].strip():
+                id = row[0].strip()
                 videos.append(ListedVideo(id, (row[1].strip(),), (key,), (id,)))
             elif any(map(str.strip, row)):
                 problems.append(f"{path}:{line}: {';'.join(row)!r:.200} is not 'id;label'; see {DOCUMENT}.")
@@ -152,7 +154,7 @@ def read_something_v2(dataset: DatasetConfig) -> Listing:
     ``annotations.unlabeled`` may be ``something-something-v2-test.json``, whose entries have only an ID.
     """
     videos = []
-    subsets = [*_LISTS, *([UNLABELED] if dataset.annotations.get(UNLABELED) else [])]
+    subsets = (*_LISTS, UNLABELED) if dataset.annotations.get(UNLABELED) else _LISTS
     for key in subsets:
         path = annotation(dataset, key)
         try:
@@ -181,7 +183,8 @@ def official_group(label: str, name: str) -> str:
     Clips of one class from the same video are correlated, and the official splits keep them together. ``name`` is
     the file's stem, e.g. ``v_Class_g01_c01`` or ``TITLE_class_u_cm_np1_fr_med_0``.
     """
-    if match := _UCF101_GROUP.search(name):
+    match = _UCF101_GROUP.search(name)
+    if match:
         return f"{label}_g{match[1]}"
     title = name.rpartition(f"_{label}_")[0]
     return f"{label}/{title}" if title else ""
@@ -246,7 +249,8 @@ def read_hmdb51(dataset: DatasetConfig) -> Listing:
                 subsets.setdefault((label, match[1]), [""] * dataset.num_splits)[split - 1] = _HMDB51_FLAGS[match[2]]
     videos = []
     for (label, file), membership in sorted(subsets.items()):
-        stem, names = file.rsplit(".", 1)[0], (f"{label}/{file}", file)
+        stem = file.rsplit(".", 1)[0]
+        names = (f"{label}/{file}", file)
         videos.append(
             ListedVideo(f"{label}/{stem}", (label,), tuple(membership), names, group=official_group(label, stem))
         )

@@ -17,15 +17,13 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_valida
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.data.datasets.annotation_files import parse_rows
 from pipeline_lib.data.labels.events import BACKGROUND, Event, Recording, Span, merge_spans
+from pipeline_lib.data.labels.tables import NO_CLASS
 from pipeline_lib.data.manifest.content import hash_file
 from pipeline_lib.data.manifest.data_checks import Finding, first_few
 from pipeline_lib.data.manifest.probe import Probe
 from pipeline_lib.data.manifest.schema import TEST, UNLABELED, ListedVideo
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path
-
-NO_CLASS = "-"
-"""The label of a clip that was seen and shows none of the classes."""
 
 
 class ClipKey(NamedTuple):

@@ -6,12 +6,16 @@ starts before the picture, the first frame is later than 0.
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import numpy as np
 
 BACKGROUND = "background"
 """The class of annotated time without an event, named as in MS-TCN."""
+ANNOTATED = "annotated"
+"""The label that marks a span as annotated. A recording without such a span is annotated as a whole."""
+# An annotator's imprecision.
+_OVERLAP_SECONDS = 0.1
 
 
 class Event(NamedTuple):
@@ -30,13 +34,36 @@ class Span(NamedTuple):
     end: float
 
 
+class Row(NamedTuple):
+    """A statement of a label file about a recording. Without a label, it only lists the recording.
+
+    Attributes:
+        origin: Where it stands, for error messages.
+        rater: Who made it, if the file tells.
+        unit: The unit of ``span``. ``frames`` count from the first frame, and ``ticks`` from 0 s, at the frame rate.
+        is_foreign: Whether ``path`` may begin with the folders of another computer.
+        file_seconds: The duration that the file must have for the times to apply.
+    """
+
+    origin: str
+    path: str
+    label: str = ""
+    span: Span | None = None
+    group: str = ""
+    subset: str = ""
+    rater: str = ""
+    unit: Literal["seconds", "frames", "ticks"] = "seconds"
+    is_foreign: bool = False
+    file_seconds: float | None = None
+
+
 @dataclass
 class Recording:
     """An annotated video file.
 
     Attributes:
-        name: The path as the annotations give it.
-        file: The file that it was matched to.
+        name: Its path below the folder of videos.
+        file: Its whole path.
         group: The subject or source that it shares with other recordings, or empty.
         subset: ``train``, ``validation``, ``test``, ``unlabeled`` or empty.
         seconds: The time at which its last frame ends.
@@ -53,15 +80,27 @@ class Recording:
     annotated: list[Span] = field(default_factory=list)
 
 
-def merge_spans(spans: Iterable[Span]) -> list[Span]:
+def merge_spans(spans: Iterable[Span], join_adjacent: bool = True) -> list[Span]:
     """Return the union of ``spans`` as sorted, disjoint spans."""
     merged: list[Span] = []
     for span in sorted(spans):
-        if merged and span.start <= merged[-1].end:
+        if merged and (span.start < merged[-1].end or (join_adjacent and span.start == merged[-1].end)):
             merged[-1] = Span(merged[-1].start, max(span.end, merged[-1].end))
         else:
             merged.append(span)
     return merged
+
+
+def find_overlap(events: Iterable[Event]) -> tuple[Event, Event] | None:
+    """Return the first two events of different classes that overlap by more than an annotator's imprecision."""
+    running: list[Event] = []
+    for event in sorted(events, key=lambda event: event.start):
+        running = [other for other in running if other.end > event.start]
+        for other in running:
+            if other.label != event.label and min(other.end, event.end) - event.start > _OVERLAP_SECONDS:
+                return other, event
+        running.append(event)
+    return None
 
 
 def active(events: Iterable[Event], classes: Sequence[str], times: np.ndarray) -> np.ndarray:

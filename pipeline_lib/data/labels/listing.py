@@ -20,8 +20,8 @@ from pipeline_lib.data.datasets.annotation_files import (
     all_sources,
 )
 from pipeline_lib.data.datasets.custom import in_all_splits
-from pipeline_lib.data.labels.events import BACKGROUND, Event, Recording, active
-from pipeline_lib.data.labels.recordings import Row, has_overlaps, read_recordings
+from pipeline_lib.data.labels.events import BACKGROUND, Event, Recording, active, find_overlap
+from pipeline_lib.data.labels.recordings import read_recordings
 from pipeline_lib.data.manifest.matching import split_suffix
 from pipeline_lib.data.manifest.schema import ListedVideo, Listing
 from pipeline_lib.utils.errors import UserError
@@ -42,7 +42,10 @@ def _chunks(recording: Recording) -> Iterator[tuple[float, float]]:
 def check_single_label(layout: Layout, dataset: str) -> None:
     """Raise if the events of a manifest overlap, which a model with a softmax cannot learn."""
     table = read_table(layout.manifest_folder(dataset) / EVENTS).to_pylist()
-    if has_overlaps(Row("", row["id"], Event(row["label"], row["start"], row["end"])) for row in table):
+    events = defaultdict(list)
+    for row in table:
+        events[row.pop("id")].append(Event(**row))
+    if any(map(find_overlap, events.values())):
         raise UserError(
             f"Events of {dataset} overlap now, but the config trains one label at a time. Let `flowdistill fit "
             "--force` rewrite it."

@@ -1,262 +1,246 @@
-"""Read time-stamped labels, and match them to their recordings."""
+"""Match time-stamped labels to their recordings, and put them on the clock of a video player."""
 
-import gzip
-import itertools
-import json
-import logging
 import math
-import re
-from collections import Counter, defaultdict
+import os
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from os.path import normpath
-from pathlib import Path, PureWindowsPath
-from typing import Any, NamedTuple
+from pathlib import PureWindowsPath
+
+import av
+import numpy as np
 
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.data.datasets.annotation_files import (
-    annotation,
-    number,
-    parse_rows,
-    raise_bad_rows,
-    sniff_rows,
-)
-from pipeline_lib.data.datasets.custom import parse_interval, parse_subset
+from pipeline_lib.data.datasets.annotation_files import SUBSET_ALIASES, annotation_paths, raise_bad_rows
 from pipeline_lib.data.labels.edits import edit_recordings
-from pipeline_lib.data.labels.events import BACKGROUND, Event, Recording, Span, merge_spans
+from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, Event, Recording, Row, Span, merge_spans
+from pipeline_lib.data.labels.formats import read_rows
+from pipeline_lib.data.labels.tables import parse_subset
 from pipeline_lib.data.manifest.matching import FileIndex, split_suffix
+from pipeline_lib.data.manifest.probe import Probe
 from pipeline_lib.data.manifest.probe_pool import probe_safely
+from pipeline_lib.data.manifest.schema import UNLABELED, LabelNotes
 from pipeline_lib.utils.errors import UserError
-
-logger = logging.getLogger(__name__)
+from pipeline_lib.utils.storage import StorageError, as_path, is_remote, local_copy
 
 # Annotators round the end of the last event up.
 _TOLERANCE_SECONDS = 1.0
-_OVERLAP_SECONDS = 0.1
-_TIME_COLUMN = re.compile(r"(?<![a-z])(start|begin|onset|end|stop|offset)(time|frame|(?![a-z]))|^(from|to|duration)$")
+_MIN_TAIL_SECONDS = 10.0
 
 
-class Row(NamedTuple):
-    """An annotated event, or None for a recording without any. ``origin`` locates it for error messages.
+def _parts(name: str) -> list[str]:
+    path = PureWindowsPath(name)
+    return [part for part in path.parts if part not in (path.anchor, "..")]
 
-    ``observed`` is the part of the file that was annotated, in seconds.
+
+def _find_file(row: Row, index: FileIndex) -> tuple[str, bool]:
+    """Return the one file that a row names, and whether its path is exact.
+
+    A path from another computer is matched by its longest known end.
     """
-
-    origin: str
-    path: str
-    event: Event | None
-    group: str = ""
-    subset: str = ""
-    observed: tuple[float, float] = (0.0, math.inf)
-
-
-def _read_csv(path: Path) -> Iterator[Row]:
-    def parse(row: dict[str, str], line: int) -> list[Row]:
-        start, end = parse_interval(row, path, line)
-        labels = [label.strip() for label in row["label"].split("|") if label.strip()]
-        if not row["path"] or bool(labels) == (start is None):
-            raise UserError(
-                f"{path}:{line}: an event needs a path, a label, a start and an end. For a recording without any "
-                "event, give only its path."
-            )
-        subset = parse_subset(row.get("subset", row.get("split", "")), path, line, "subset")
-        events = [Event(label, start or 0.0, end or 0.0) if label else None for label in labels or [""]]
-        return [Row(f"{path}:{line}", row["path"], event, row.get("group", ""), subset) for event in events]
-
-    return itertools.chain.from_iterable(parse_rows(path, ("path", "label", "start", "end"), parse))
-
-
-def _boris_rows(
-    origin: str,
-    name: str,
-    files: Sequence[str],
-    lengths: Sequence[float],
-    event: Event,
-    interval: Sequence[float] = (0, math.inf),
-) -> Iterator[Row]:
-    """Divide an event among the files that an observation plays one after the other, and clip it to ``interval``."""
-    starts = [0.0, *itertools.accumulate(lengths[: len(files) - 1]), math.inf]
-    if not 0 <= event.start < event.end:
-        raise UserError(f"{origin}: {event.label} from {event.start:g} to {event.end:g} s is empty or begins before 0.")
-    for file, (start, end) in zip(files, itertools.pairwise(starts), strict=True):
-        first, last = max(start, interval[0]), min(end, interval[1])
-        part = Event(event.label, max(event.start, first) - start, min(event.end, last) - start)
-        group, observed = name if len(files) > 1 else "", (first - start, last - start)
-        yield Row(origin, file, part if part.start < part.end else None, group, observed=observed)
-
-
-def _join_groups(rows: Iterable[Row]) -> list[Row]:
-    """Give one group to all files that observations of several files link."""
-    rows, groups = list(rows), dict[str, str]()
-    for path, group in dict.fromkeys((row.path, row.group) for row in rows if row.group):
-        earlier = groups.setdefault(path, group)
-        groups |= {other: group for other in groups if groups[other] == earlier}
-    return [row._replace(group=groups.get(row.path, "")) for row in rows]
-
-
-def _warn_of_points(path: Path, labels: Iterable[str]) -> None:
-    if counts := Counter(labels):
-        names = ", ".join(sorted(counts))
-        logger.warning(f"{path}: {counts.total()} point events ({names}) have no duration and are left out.")
-
-
-def _read_boris_export(path: Path) -> Iterator[Row]:
-    """Read BORIS's "Export aggregated events" in CSV or TSV."""
-    points = []
-
-    def parse(row: dict[str, str], line: int) -> list[Row]:
-        if row["behavior type"] == "POINT":
-            points.append(row["behavior"])
-            return []
-        start, end = (number(row[column], path, line, column) for column in ("start (s)", "stop (s)"))
-        offset = number(row.get("time offset (s)") or "0", path, line, "time offset (s)")
-        # Before version 8 the file is in `Media file`, and since then in `Source`, as `player #1:a.mp4;b.mp4|player …`.
-        files = row.get("source", row.get("media file", "")).partition("|")[0].removeprefix("player #1:").split(";")
-        durations = row.get("media duration (s)", "").partition("|")[0].split(";")[: len(files) - 1]
-        lengths = [number(text, path, line, "media duration (s)") for text in durations]
-        event = Event(row["behavior"], start - offset, end - offset)
-        return list(_boris_rows(f"{path}:{line}", row["observation id"], files, lengths, event))
-
-    rows = parse_rows(path, ("observation id", "behavior", "behavior type", "start (s)", "stop (s)"), parse)
-    _warn_of_points(path, points)
-    return itertools.chain.from_iterable(rows)
-
-
-def _read_boris_project(path: Path) -> Iterator[Row]:
-    """Read the state events of a BORIS project. Two entries with one subject and behavior are its start and end."""
-    content, points = path.read_bytes(), []
-    project: Any = json.loads(gzip.decompress(content) if path.suffix == ".gz" else content)
-    states = {entry["code"] for entry in project["behaviors_conf"].values() if entry["type"].startswith("State")}
-    for name, observation in project["observations"].items():
-        origin, started = f"{path}: observation {name!r}", dict[tuple[str, ...], float]()
-        if observation["type"] != "MEDIA" or not observation["events"]:
-            logger.warning(f"{origin} has no video or no events, and is left out.")
-            continue
-        files, interval = observation["file"]["1"], observation.get("observation time interval") or (0, 0)
-        # The interval is in the player's time, without the offset. An end of 0 means no limit.
-        first, last, num_outside = float(interval[0]), float(interval[1]) or math.inf, 0
-        if not 0 <= first < last:
-            raise UserError(f"{origin}: its time interval from {first:g} to {last:g} s is empty or begins before 0.")
-        lengths = [observation["media_info"]["length"][file] for file in files[:-1]]
-        for time, subject, label, modifier, *_ in sorted(observation["events"], key=lambda entry: float(entry[0])):
-            key, second = (subject, label, modifier), float(time) - float(observation.get("time offset", 0))
-            if label not in states:
-                points.append(label)
-            elif key in started:
-                event = Event(label, started.pop(key), second)
-                num_outside += event.end <= first or event.start >= last
-                yield from _boris_rows(origin, name, files, lengths, event, (first, last))
-            else:
-                started[key] = second
-        for (_, label, _), second in started.items():
-            raise UserError(f"{origin}: {label} starts at {second:g} s and never stops. Fix unpaired events in BORIS.")
-        if num_outside:
-            logger.warning(f"{origin}: events outside its time interval are left out ({num_outside}).")
-    _warn_of_points(path, points)
-
-
-def read_rows(path: Path) -> list[Row] | None:
-    """Read a BORIS project or export, or a CSV with ``path,label,start,end``. Return None for any other CSV."""
-    if ".boris" in path.suffixes[-2:]:
-        try:
-            return _join_groups(_read_boris_project(path))
-        except (ValueError, LookupError, TypeError, AttributeError, OSError) as error:
-            raise UserError(f"{path} is not a BORIS project of version 7 or later ({error!r}).") from error
-    _, first = next(sniff_rows(path, ()), (0, {}))
-    if "observation id" in first:
-        if "start (s)" not in first:
-            raise UserError(f"{path}: in BORIS, choose Export events → Aggregated events, or give the .boris project.")
-        return _join_groups(_read_boris_export(path))
-    if {"start", "end"} & first.keys():
-        return list(_read_csv(path))
-    if len(times := [column for column in first if _TIME_COLUMN.search(column)]) > 1:
-        raise UserError(
-            f"{path}: the columns {', '.join(times)} would be ignored. Call them start and end, in seconds. If the "
-            "videos are already trimmed, remove them."
-        )
-    return None
-
-
-def _find_file(name: str, index: FileIndex, is_foreign: bool) -> str:
-    """Return the one file that a path names. A path from another computer is matched by its longest known end."""
-    path, found = PureWindowsPath(name), index.find(name)
-    if found and any(normpath(Path(root, name)) == normpath(found) for root in index.roots):
-        return found
-    parts = [part for part in path.parts[bool(path.anchor) :] if part != ".."]
-    for first in range(len(parts) if is_foreign or path.drive or "\\" in name else min(1, len(parts))):
+    file = index.find(row.path)
+    if file and any(os.path.normpath(as_path(root) / row.path) == os.path.normpath(file) for root in index.roots):
+        return file, True
+    parts = _parts(row.path)
+    is_foreign = row.is_foreign or PureWindowsPath(row.path).drive or "\\" in row.path
+    for first in range(len(parts) if is_foreign else min(1, len(parts))):
         # Roots may overlap.
-        if len(files := list(dict.fromkeys(index.ending_in(parts[first:])))) > 1:
-            raise UserError(f"{name} may be {' or '.join(files[:3])}. Give more of its path.")
+        files = list(dict.fromkeys(index.ending_in(parts[first:])))
+        if len(files) > 1:
+            raise UserError(f"{row.path} may be {' or '.join(files[:3])}. Give more of its path.")
         if files:
-            return files[0]
-    raise UserError(f"there is no file {name} in {', '.join(index.roots)}.")
+            return files[0], False
+    raise UserError(f"there is no file {row.path} in {', '.join(index.roots)}.")
 
 
-def _open_recording(row: Row, file: str, others: Iterable[Recording]) -> Recording:
-    """Return a recording without events, given the first row that names it and the file that matches it."""
-    for other in others:
-        if other.file == file:
-            raise UserError(f"{row.path} and {other.name} are both matched with {file}. Correct their paths.")
-        if split_suffix(other.name)[0] == split_suffix(row.path)[0]:
-            raise UserError(f"{row.path} and {other.name} differ only in their suffix. Rename one of them.")
+def _rows_by_file(rows: Iterable[Row], index: FileIndex, problems: list[str]) -> dict[str, list[Row]]:
+    """Group rows by the file that they name, however they spell its path."""
+    rows_by_path = defaultdict(list)
+    for row in rows:
+        rows_by_path[row.path].append(row)
+    rows_by_file: dict[str, list[Row]] = defaultdict(list)
+    files: dict[str, str] = {}
+    exact_paths = set()
+    for path, path_rows in rows_by_path.items():
+        try:
+            file, is_exact = _find_file(path_rows[0], index)
+            file = files.setdefault(file if is_remote(file) else os.path.realpath(file), file)
+            if is_exact:
+                exact_paths.add(path)
+            for other in {row.path for row in rows_by_file[file]}:
+                # C:/monday/cam.mp4 and C:/tuesday/cam.mp4 are two recordings, even if only one of them is here.
+                ends = zip(reversed(_parts(path)), reversed(_parts(other)), strict=False)
+                if not {path, other} <= exact_paths and any(first != second for first, second in ends):
+                    raise UserError(f"{path} and {other} are both matched with {file}. Correct their paths.")
+            rows_by_file[file] += path_rows
+        except StorageError:
+            raise
+        except UserError as error:
+            problems.append(f"{path_rows[0].origin}: {error}")
+    return rows_by_file
+
+
+def _probe(file: str) -> Probe:
     probe = probe_safely(file, decode=False)
     if probe.usable and not probe.seconds:
         probe = probe_safely(file)
-    if not probe.usable or not probe.seconds:
-        raise UserError(f"{row.path} cannot be used ({probe.problem or 'no duration'}).")
-    return Recording(row.path, file, row.group, row.subset, probe.start_offset + probe.seconds)
+    return probe
 
 
-def _add_event(recording: Recording, row: Row) -> None:
-    if (row.group, row.subset) != (recording.group, recording.subset):
-        raise UserError(f"{row.path} has another group or subset in an earlier line.")
-    start, end = row.observed
-    if start < end:
-        if start >= recording.seconds:
-            raise UserError(f"the time interval begins after the end of {row.path}, at {recording.seconds:.2f} s.")
-        recording.annotated = merge_spans([*recording.annotated, Span(start, min(end, recording.seconds))])
-    if (event := row.event) is None or event.label == BACKGROUND:
-        return
-    if event.start >= recording.seconds or event.end > recording.seconds + _TOLERANCE_SECONDS:
-        raise UserError(
-            f"{event.label} from {event.start:g} to {event.end:g} s lies outside {row.path}, which ends at "
-            f"{recording.seconds:.2f} s. Times are in seconds."
-        )
-    recording.events.append(event._replace(end=min(event.end, recording.seconds)))
+def _frame_times(file: str, probe: Probe) -> np.ndarray:
+    """Return the player time of each frame, from the timestamps, since the frame rate may vary."""
+    with local_copy(as_path(file)) as copy, av.open(str(copy), metadata_errors="ignore") as container:
+        stream = container.streams.best("video")
+        packets = container.demux(stream)
+        ticks = [packet.pts for packet in packets if packet.size and not packet.is_discard]
+    if None in ticks:
+        return probe.start_offset + np.arange(len(ticks)) / (probe.fps or 1)
+    times = np.sort(np.array(ticks)) * float(stream.time_base or 0)
+    return np.asarray(probe.start_offset + times - times[0])
 
 
-def read_recordings(dataset: DatasetConfig) -> list[Recording]:
-    """Read the annotations, and raise one error for all missing videos and all events outside their video."""
-    path = annotation(dataset, "events")
-    if not (rows := read_rows(path)):
-        raise UserError(f"{path} has no events. It needs the columns path,label,start,end (docs/timelines.md).")
-    # BORIS stores the paths of the computer on which the videos were annotated.
-    is_foreign = ".boris" in path.suffixes or "observation id" in next(sniff_rows(path, ()))[1]
-    index, recordings = FileIndex(dataset.videos), dict[str, Recording]()
-    problems, unusable = [], set[str]()
+def _in_seconds(rows: Sequence[Row], file: str, probe: Probe) -> Iterator[Row]:
+    times = _frame_times(file, probe) if any(row.unit == "frames" for row in rows) else np.zeros(1)
+
+    def seconds(position: float, unit: str) -> float:
+        known = times if unit == "frames" else np.zeros(1)
+        nearest = int(np.clip(position, 0, len(known) - 1))
+        return round(float(known[nearest] + (position - nearest) / (probe.fps or 1)), 6)
+
     for row in rows:
-        # A bad file is reported once, so that its many events do not hide the other problems.
-        if (key := normpath(row.path)) in unusable:
+        if row.span and row.unit != "seconds":
+            row = row._replace(span=Span(seconds(row.span.start, row.unit), seconds(row.span.end, row.unit)))
+        yield row
+
+
+def _only_value(rows: Sequence[Row], values: Iterable[str], role: str) -> str:
+    """Return the one group or subset that some of a recording's rows give."""
+    distinct = sorted(set(values) - {""})
+    if len(distinct) > 1:
+        raise UserError(f"{rows[0].origin}: {rows[0].path} is in more than one {role}: {', '.join(distinct)}.")
+    return distinct[0] if distinct else ""
+
+
+def _check_times(rows: Iterable[Row], seconds: float) -> list[str]:
+    """Describe the rows that do not fit a recording of ``seconds``."""
+    problems = []
+    for row in rows:
+        if row.file_seconds and abs(row.file_seconds - seconds) > _TOLERANCE_SECONDS:
+            problems.append(
+                f"{row.origin} lasts {row.file_seconds:g} s, but {row.path} lasts {seconds:.2f} s. If it plays "
+                "several files, give the .boris project."
+            )
+        if row.span is None:
             continue
+        start, end = row.span
+        is_too_long = end > seconds + _TOLERANCE_SECONDS and not (row.label == ANNOTATED and row.is_foreign)
+        if not 0 <= start < min(end, seconds) or is_too_long:
+            problems.append(
+                f"{row.origin}: {row.label} from {start:g} to {end:g} s is empty or lies outside {row.path}, which "
+                f"ends at {seconds:.2f} s."
+            )
+    return problems
+
+
+def _set_events(recording: Recording, rows: Sequence[Row], notes: LabelNotes) -> None:
+    """Join the overlapping events of each class, and cut them to the annotated spans."""
+    name = recording.name
+    if len({row.rater for row in rows}) > 1:
+        notes.warn(
+            "Some recordings have several observations or raters. Whatever any of them marked counts; keep one rater's "
+            "labels if they disagree",
+            name,
+        )
+    spans = defaultdict(list)
+    for row in rows:
+        if row.span and row.label not in (ANNOTATED, BACKGROUND):
+            spans[row.label].append(row.span)
+    for label, label_spans in spans.items():
+        if len(set(label_spans)) < len(label_spans):
+            notes.warn("Repeated events count once", f"{label} in {name}")
+        merged = merge_spans(label_spans, join_adjacent=False)
+        if len(merged) < len(set(label_spans)):
+            notes.warn(
+                "Events of one class overlap, as with several raters or subjects. They are joined, so whatever any of "
+                "them marked counts",
+                f"{label} in {name}",
+            )
+        for span in merged:
+            parts = [Event(label, max(span.start, start), min(span.end, end)) for start, end in recording.annotated]
+            parts = [part for part in parts if part.start < part.end]
+            if not parts:
+                notes.warn("Events outside the annotated time are left out", f"{label} at {span.start:g} s in {name}")
+            recording.events += parts
+    recording.events.sort(key=lambda event: event.start)
+
+
+def _warn_of_tails(recording: Recording, rows: Sequence[Row], notes: LabelNotes) -> None:
+    """Warn if the labels of a recording start late or stop early, compared with the gaps between them."""
+    spans = merge_spans(row.span for row in rows if row.span and row.label != ANNOTATED)
+    if not spans:
+        return
+    intervals = np.diff(np.ravel(spans))
+    limit = max(_MIN_TAIL_SECONDS, recording.seconds / 3, 3 * intervals.max())
+    message = (
+        "Long stretches have no event, and count as background. If nobody annotated them, give the span that was "
+        f"annotated in a row with the label `{ANNOTATED}`. Check that the times are in seconds"
+    )
+    if spans[0].start > limit:
+        notes.warn(message, f"no event before {spans[0].start:.0f} s of {recording.seconds:.0f} s in {recording.name}")
+    if recording.seconds - spans[-1].end > limit:
+        notes.warn(message, f"no event after {spans[-1].end:.0f} s of {recording.seconds:.0f} s in {recording.name}")
+
+
+def _read_recording(name: str, file: str, rows: Sequence[Row], notes: LabelNotes, problems: list[str]) -> Recording:
+    group = _only_value(rows, (row.group for row in rows), "group")
+    subset = _only_value(rows, (parse_subset(row.subset, f"{row.origin}: subset") for row in rows), "subset")
+    probe = _probe(file)
+    if not probe.usable or not probe.seconds:
+        raise UserError(f"{rows[0].origin}: {rows[0].path} cannot be used ({probe.problem or 'no duration'}).")
+    recording = Recording(name, file, group, subset, probe.start_offset + probe.seconds)
+    rows = list(_in_seconds(rows, file, probe))
+    problems += _check_times(rows, recording.seconds)
+    whole = Span(0.0, math.inf)
+    stated = [row.span for row in rows if row.label == ANNOTATED] or [whole]
+    if subset != UNLABELED:
+        spans = merge_spans(filter(None, stated))
+        recording.annotated = [Span(start, min(end, recording.seconds)) for start, end in spans]
+    _set_events(recording, rows, notes)
+    if whole in stated:
+        _warn_of_tails(recording, rows, notes)
+    return recording
+
+
+def read_recordings(dataset: DatasetConfig, notes: LabelNotes | None = None) -> list[Recording]:
+    """Read the annotations of a dataset in the format ``events``.
+
+    Args:
+        dataset: Its ``annotations`` are files in any format of docs/labels.md. A key such as ``test`` or
+            ``test/a.eaf`` gives the subset of the rows that have none.
+        notes: Receives how the files were read, and the warnings.
+
+    Raises:
+        UserError: One error for all missing videos and all events outside their video.
+    """
+    notes = notes or LabelNotes()
+    rows = []
+    for key, path in annotation_paths(dataset).items():
+        subset = SUBSET_ALIASES.get(key.partition("/")[0].lower(), "")
+        rows += [row._replace(subset=row.subset or subset) for row in read_rows(path, dataset.columns, notes)]
+    index = FileIndex(dataset.videos)
+    problems: list[str] = []
+    recordings: dict[str, Recording] = {}
+    for file, file_rows in _rows_by_file(rows, index, problems).items():
+        name = file.removeprefix(f"{index.roots[0]}/")
+        # The name without its suffix identifies a recording in the manifest.
+        stem = split_suffix(name)[0]
+        if stem in recordings:
+            problems.append(f"{file_rows[0].origin}: {name} and {recordings[stem].name} differ only in their suffix.")
         try:
-            if key not in recordings:
-                recordings[key] = _open_recording(row, _find_file(row.path, index, is_foreign), recordings.values())
-            _add_event(recordings[key], row)
+            recordings[stem] = _read_recording(name, file, file_rows, notes, problems)
+        except StorageError:
+            raise
         except UserError as error:
-            problems.append(f"{row.origin}: {error}")
-            if key not in recordings:
-                unusable.add(key)
+            problems.append(str(error))
     raise_bad_rows(problems)
     listed = list(recordings.values())
     return edit_recordings(listed, dataset.edits) if dataset.edits else listed
-
-
-def has_overlaps(rows: Iterable[Row]) -> bool:
-    """Return whether events of different classes overlap by more than an annotator's imprecision."""
-    ends: dict[str, dict[str, float]] = defaultdict(dict)
-    events = [(row.event, normpath(row.path)) for row in rows if row.event and row.event.label != BACKGROUND]
-    for event, path in sorted(events, key=lambda pair: pair[0].start):
-        other_ends = [end for label, end in ends[path].items() if label != event.label]
-        if any(min(end, event.end) - event.start > _OVERLAP_SECONDS for end in other_ends):
-            return True
-        ends[path][event.label] = max(event.end, ends[path].get(event.label, 0.0))
-    return False

@@ -1,43 +1,66 @@
 """Find out how a folder or a file of labels describes a dataset (docs/labels.md)."""
 
-import itertools
-import logging
 import os
 import re
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+import statistics
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
-import numpy as np
-import pandas as pd
-
-from pipeline_lib.artifacts.layout import WINDOWS
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.data.datasets.annotation_files import SUBSET_NAMES, read_listing, sniff_rows
-from pipeline_lib.data.labels.recordings import Row, has_overlaps, read_rows
-from pipeline_lib.data.manifest.matching import VIDEO_SUFFIXES, FileIndex, is_hidden
-from pipeline_lib.data.manifest.schema import ListedVideo
+from pipeline_lib.data.datasets.annotation_files import SUBSET_ALIASES, read_header, read_listing
+from pipeline_lib.data.datasets.custom import class_videos
+from pipeline_lib.data.labels import boris
+from pipeline_lib.data.labels.events import BACKGROUND, Recording, find_overlap
+from pipeline_lib.data.labels.formats import ROLES, TABLE_SUFFIXES, TIME_ROLES, read_rows, video_beside
+from pipeline_lib.data.labels.recordings import read_recordings
+from pipeline_lib.data.labels.tables import LabelTable, select_columns
+from pipeline_lib.data.manifest.matching import VIDEO_SUFFIXES, FileIndex, is_hidden, split_suffix
+from pipeline_lib.data.manifest.schema import UNLABELED, LabelNotes, ListedVideo
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import as_path
 
-logger = logging.getLogger(__name__)
-
-LISTS = SUBSET_NAMES | {"test": "test", "testing": "test"}
+_LABEL_SUFFIXES = (".csv", ".tsv", ".eaf", ".boris", ".json", ".xlsx")
+_TIME_COLUMN = re.compile(r"(?<![a-z])(start|begin|onset|end|stop|offset)(time|frame|(?![a-z]))|^(from|to|duration)$")
 
 
 @dataclass(frozen=True)
 class DatasetScan:
-    """A user's dataset: its inferred configuration, and its videos with the subsets that the user gave them."""
+    """A user's dataset as it was understood.
+
+    Attributes:
+        videos: The clips or recordings, with the subsets that the user gave them.
+        recordings: The recordings with their events. Empty for clips.
+    """
 
     dataset: DatasetConfig
     videos: tuple[ListedVideo, ...]
-    multi_label: bool = False
+    recordings: tuple[Recording, ...] = ()
+    notes: LabelNotes = field(default_factory=LabelNotes)
     num_windows: int = 0
-    """For recordings with events, the number of training windows."""
 
     @property
     def classes(self) -> list[str]:
         """The sorted class names."""
         return sorted({label for video in self.videos for label in video.labels})
+
+    @property
+    def multi_label_reason(self) -> str:
+        """The first clip or overlap that a model with one label at a time could not learn, or empty."""
+        for recording in self.recordings:
+            overlap = find_overlap(recording.events)
+            if overlap:
+                first, second = overlap
+                return f"{first.label} and {second.label} overlap at {second.start:g} s in {recording.name}"
+        for video in self.videos:
+            if not self.recordings and len(video.labels) != 1 and UNLABELED not in video.subsets:
+                return f"{video.names[0]} has {' and '.join(video.labels) or 'none of the classes'}"
+        return ""
+
+    @property
+    def multi_label(self) -> bool:
+        """Whether a clip or a moment may have several labels."""
+        return bool(self.multi_label_reason)
 
     @property
     def training_videos(self) -> list[ListedVideo]:
@@ -50,150 +73,239 @@ class DatasetScan:
         return sum(video.subsets[0] == subset for video in self.videos)
 
 
-def _is_list(path: Path) -> bool:
-    """Return whether a file's header has the columns ``path`` and ``label``, in any encoding."""
-    try:
-        with open(path, "rb") as file:
-            header = file.readline(1000)
-    except OSError:
-        return False
-    # Strip UTF-16's zero bytes and any byte order mark.
-    columns = re.split(rb"[,;\t]", header.replace(b"\0", b"").lower())
-    return {b"path", b"label"} <= {column.strip(b'\xef\xbb\xbf\xff\xfe "\r\n') for column in columns}
+def _refuse_joined_labels(scan: DatasetScan) -> None:
+    """Raise if a class name seems to list other classes, as ``walk, talk`` or ``walk+talk`` does."""
+    classes = set(scan.classes)
+    for name in scan.classes:
+        is_class = [part in classes for part in re.split(r"\s*[,+&/]\s*|\s+and\s+|\s+", name)]
+        has_class = "," in name and any(part.strip() in classes for part in name.split(","))
+        if len(is_class) > 1 and (all(is_class) or has_class):
+            raise UserError(
+                f"The label {name!r} looks like a list of classes. Separate several labels with |, as in walk|talk. "
+                "If it is one class, join its words with _."
+            )
 
 
-def _names_videos(path: Path, folder: Path) -> bool:
-    """Return whether the CSV ``path`` annotates the videos in ``folder``, based on its first rows.
+def _read_clips(dataset: DatasetConfig) -> DatasetScan:
+    # With the fraction set to 0, every validation video comes from the user's own split.
+    listing = read_listing(dataset.model_copy(update={"num_splits": 1, "validation_fraction": 0.0}))
+    return DatasetScan(dataset, tuple(listing.videos), notes=listing.notes)
 
-    A CSV inside the directory or named after it needs one matching path, and raises ``UserError`` if it is unusable.
+
+def _read_events(dataset: DatasetConfig) -> DatasetScan:
+    notes = LabelNotes()
+    recordings = read_recordings(dataset, notes)
+    videos = []
+    for recording in recordings:
+        id = split_suffix(recording.name)[0]
+        labels = tuple(sorted({BACKGROUND, *(event.label for event in recording.events)}))
+        subset = (recording.subset or "train") if recording.annotated else UNLABELED
+        videos.append(ListedVideo(id, labels, (subset,), (recording.file,), group=recording.group or id))
+    return DatasetScan(dataset, tuple(videos), tuple(recordings), notes)
+
+
+def read_dataset(dataset: DatasetConfig) -> DatasetScan:
+    """Read the labels of a configured dataset, without splitting it."""
+    scan = _read_events(dataset) if dataset.format == "events" else _read_clips(dataset)
+    if "label" in scan.notes.columns.values():
+        _refuse_joined_labels(scan)
+    return scan
+
+
+def label_files(folder: Path) -> Iterator[Path]:
+    """Yield the files below ``folder`` that may hold labels. Output folders and linked folders are skipped."""
+    children = sorted(child for child in folder.iterdir() if not is_hidden(child.name))
+    for child in children:
+        suffix = child.suffix.lower()
+        if suffix in _LABEL_SUFFIXES and child.is_file():
+            yield child
+        elif suffix in VIDEO_SUFFIXES or os.path.islink(child):  # noqa: PTH114 (it may be a URL)
+            continue
+        elif child.is_dir() and not (child / "config.yaml").exists():
+            yield from label_files(child)
+
+
+def _roles(table: Path, mapping: Mapping[str, str]) -> dict[str, str]:
+    """Return the column of each role in a table."""
+    header = [name.lower() for name in read_header(table)]
+    return select_columns(table, header, ROLES, mapping, LabelNotes())
+
+
+def _listed_paths(table: Path, mapping: Mapping[str, str]) -> list[str]:
+    return LabelTable(table, ROLES, mapping, LabelNotes()).parse(lambda row, _: row["path"])
+
+
+def _lists_videos(table: Path, folder: Path, index: FileIndex, mapping: Mapping[str, str]) -> bool:
+    """Return whether the CSV ``table`` annotates the videos in ``folder``, based on its first rows.
+
+    A CSV inside the folder or named after it needs one matching path, and raises ``UserError`` if it is unusable.
     Any other CSV needs a majority.
     """
-    if not _is_list(path):
-        return False
-    belongs = path.parent == folder or path.stem == folder.name
+    belongs = table.parent == folder or table.stem == folder.name
+    columns = {}
     try:
-        rows = [row["path"] for _, row in itertools.islice(sniff_rows(path, ("path", "label")), 20)]
+        columns = _roles(table, mapping)
+        paths = _listed_paths(table, mapping)[:20] if "path" in columns else []
     except UserError:
-        # Otherwise we would silently fall back to directory names as labels.
-        if belongs:
+        # Otherwise the names of the folders would silently become the labels.
+        if belongs and "label" in columns:
             raise
         return False
-    files = FileIndex([str(folder)])
-    missing = [row for row in rows if not files.find(row)]
-    if belongs and rows and len(missing) == len(rows):
+    missing = [path for path in paths if not index.find(path)]
+    if belongs and paths and len(missing) == len(paths):
         raise UserError(
-            f"{path} lists videos that are not in {folder}, such as {missing[0]}. Correct its paths, which are "
+            f"{table} lists videos that are not in {folder}, such as {missing[0]}. Correct its paths, which are "
             "relative to this folder, or move the file elsewhere to use one folder per class."
         )
-    return (1 if belongs else 2) * len(missing) < len(rows)
+    return len(missing) < (len(paths) if belongs else len(paths) / 2)
 
 
 def _has_classes(folder: Path) -> bool:
-    """Return whether ``folder`` has class directories with videos."""
-    try:
-        return bool(read_listing(DatasetConfig(format="folder", videos=[str(folder)])).videos)
-    except UserError:
-        return False
+    return any(class_videos(folder))
 
 
-def _lists_of(folder: Path) -> dict[str, str]:
-    """Find the annotation CSVs in or next to ``folder``, keyed by subset. Raise ``UserError`` if ambiguous.
+def _find_lists(folder: Path, index: FileIndex, mapping: Mapping[str, str]) -> dict[str, Path]:
+    """Find the CSVs in or next to ``folder`` that list its videos, keyed by subset.
 
-    If the directory has class directories, a sibling CSV must be named after it. Other siblings may describe different
-    directories with the same file names.
+    If there are class folders, a CSV next to it must be named after it. Others may describe different folders with the
+    same file names.
     """
-    for directory in (folder, folder.parent):
-        candidates = sorted(path for path in directory.glob("*.csv") if path.is_file() and not is_hidden(path.name))
-        if directory != folder and _has_classes(folder):
-            candidates = [path for path in candidates if path.stem == folder.name]
-        matches = [path for path in candidates[:20] if _names_videos(path, folder)]
+    for parent in (folder, folder.parent):
+        try:
+            tables = sorted(path for path in parent.iterdir() if path.suffix == ".csv" and not is_hidden(path.name))
+        except OSError:
+            continue
+        if parent != folder and _has_classes(folder):
+            tables = [table for table in tables if table.stem == folder.name]
+        matches = [table for table in tables[:20] if table.is_file() and _lists_videos(table, folder, index, mapping)]
         if len(matches) == 1:
-            return {"train": str(matches[0])}
+            return {"train": matches[0]}
         if matches:
-            by_subset = {LISTS[path.stem.lower()]: str(path) for path in matches if path.stem.lower() in LISTS}
-            if len(by_subset) < len(matches):
-                names = ", ".join(str(path) for path in matches)
+            by_subset = {SUBSET_ALIASES.get(table.stem.lower(), ""): table for table in matches}
+            if "" in by_subset or len(by_subset) < len(matches):
                 raise UserError(
-                    f"{folder}: several CSVs list its videos ({names}). Name them train.csv and validation.csv, or "
-                    "give one of them in place of the folder."
+                    f"{folder}: several CSVs list its videos ({', '.join(map(str, matches))}). Name them train.csv and "
+                    "validation.csv, or give one of them in place of the folder."
                 )
             return by_subset
     return {}
 
 
-def _dataset_in(folder: Path) -> DatasetConfig:
-    """Infer the dataset configuration of ``folder``."""
-    if lists := _lists_of(folder):
-        return DatasetConfig(format="table", annotations=dict(lists), videos=[str(folder)])
-    subdirs = sorted(child for child in folder.iterdir() if child.is_dir() and not is_hidden(child.name))
-    # Archives often unpack into an extra directory level, next to a README.
-    for root in (folder, *(subdirs if len(subdirs) == 1 else [])):
-        if _has_classes(root):
-            return DatasetConfig(format="folder", videos=[str(root)])
-    files = [path for path in folder.rglob("*") if path.suffix.lower() in VIDEO_SUFFIXES]
-    if files:
-        table = next(iter(sorted(folder.glob("*.csv"))), None)
-        hint = f" {table.name} does not list them; give it in place of the folder to see why." if table else ""
+def _annotates_one_video(path: Path, index: FileIndex, mapping: Mapping[str, str]) -> bool:
+    """Return whether a file is from ELAN, an export of BORIS, or a table of labels that is named after a video."""
+    if path.suffix.lower() not in TABLE_SUFFIXES:
+        return path.suffix.lower() == ".eaf"
+    try:
+        if boris.is_export(path):
+            return True
+        if not index.find(Path(video_beside(path)).name):
+            return False
+        LabelTable(path, ROLES, mapping, LabelNotes())
+    except UserError:
+        return False
+    return True
+
+
+def _roots(labels: Path, names: Sequence[str]) -> list[str]:
+    """Return the folders that hold the videos that a file names, by paths that start at its own folder."""
+    base = labels.parent
+    roots = [] if names and all(map(os.path.isabs, names)) else [base]
+    if names and not (base / names[0]).exists() and Path(names[0]).exists():
+        # `predict` writes paths as they were given on the command line.
+        base = Path.cwd()
+    outside = []
+    for folder in sorted({as_path(os.path.normpath(base / name)).parent for name in names}):
+        if folder.is_relative_to(labels.parent) or not folder.is_dir():
+            roots = [labels.parent]
+        else:
+            outside.append(folder)
+    common = as_path(os.path.commonpath(outside)) if outside else Path()
+    # Searching a whole disk would take too long.
+    roots += [common] if len(common.parts) > 2 else outside
+    return list(map(str, roots))
+
+
+def _scan_events(files: Mapping[str, Path], roots: list[str], mapping: Mapping[str, str]) -> DatasetScan:
+    """Read recordings with time-stamped labels. The window is the median duration of an event."""
+    annotations: dict[str, str | None] = {key: str(path) for key, path in files.items()}
+    dataset = DatasetConfig(format="events", annotations=annotations, videos=roots, columns=dict(mapping), window=1)
+    scan = read_dataset(dataset)
+    if not scan.recordings:
+        raise UserError(f"{next(iter(files.values()))} has no events with a start and an end in any video.")
+    durations = [event.end - event.start for recording in scan.recordings for event in recording.events]
+    window = round(min(max(statistics.median(durations or [1]), 0.5), 4.0), 1)
+    return DatasetScan(dataset.model_copy(update={"window": window}), scan.videos, scan.recordings, scan.notes)
+
+
+def _scan_clips(tables: Mapping[str, Path], roots: list[str], mapping: Mapping[str, str]) -> DatasetScan:
+    annotations: dict[str, str | None] = {key: str(path) for key, path in tables.items()}
+    scan = read_dataset(DatasetConfig(format="table", annotations=annotations, videos=roots, columns=dict(mapping)))
+    times = [column for column, role in scan.notes.columns.items() if not role and _TIME_COLUMN.search(column)]
+    if len(times) > 1 and not any(video.trim for video in scan.videos) and "start" not in mapping:
         raise UserError(
-            f"{folder}: it has {len(files)} videos, but no class folders. Put each video in a folder named after its "
-            f"class (walk/one.mp4), or add a CSV with the columns path,label.{hint}"
+            f"{next(iter(tables.values()))}: the columns {', '.join(times)} would be ignored. If they are seconds, "
+            "pass `--columns start=NAME,end=NAME`. If the videos are already trimmed, pass `--columns start=,end=`."
         )
-    raise UserError(
-        f"{folder}: there is no video in it. Looked for files that end in {' '.join(sorted(VIDEO_SUFFIXES))}, in a "
-        "folder per class, and for a CSV with the columns path,label."
-    )
+    return scan
 
 
-def _roots(table: Path, names: Sequence[str]) -> list[str]:
-    """Return the folders that hold the videos of a CSV, whose relative paths start at its own folder."""
-    folders = {Path(os.path.normpath(table.parent / name)).parent for name in names}
-    if outside := [folder for folder in folders if not folder.is_relative_to(table.parent) and folder.is_dir()]:
-        common = os.path.commonpath(outside)
-        # Searching a whole disk would take too long.
-        others = [common] if len(Path(common).parts) > 2 else sorted(map(str, outside))
-        return [str(table.parent)] * (not all(map(os.path.isabs, names)) or len(outside) < len(folders)) + others
-    return [str(table.parent)]
+def _has_events(path: Path, mapping: Mapping[str, str], clips: bool) -> bool:
+    """Return whether a file holds time-stamped labels, rather than a list of clips."""
+    if path.suffix.lower() not in TABLE_SUFFIXES or boris.is_export(path):
+        return True
+    columns = _roles(path, mapping)
+    return "path" not in columns or (not clips and not columns.keys().isdisjoint(TIME_ROLES))
 
 
-def _scan_events(path: Path, rows: Sequence[Row]) -> DatasetScan:
-    """List the chunks of recordings with time-stamped labels. The window is the median duration of an event."""
-    if not (durations := [row.event.end - row.event.start for row in rows if row.event]):
-        raise UserError(f"{path} has no events with a start and an end.")
-    roots, window = _roots(path, [row.path for row in rows]), round(float(np.clip(np.median(durations), 0.5, 4)), 1)
-    by_label = pd.Series(durations).groupby([row.event.label for row in rows if row.event]).median()
-    if brief := ", ".join(by_label.index[by_label < window / 8]):
-        logger.warning(f"Events of {brief} are brief for a window of {window} s, and may be missed. Lower `window`.")
-    dataset = DatasetConfig(format="events", annotations={"events": str(path)}, videos=roots, window=window)
-    listing = read_listing(dataset.model_copy(update={"validation_fraction": 0.0}))
-    return DatasetScan(dataset, tuple(listing.videos), has_overlaps(rows), len(listing.tables[WINDOWS]))
+def _scan_file(path: Path, mapping: Mapping[str, str], clips: bool) -> DatasetScan:
+    if not _has_events(path, mapping, clips):
+        return _scan_clips({"train": path}, _roots(path, _listed_paths(path, mapping)), mapping)
+    names = dict.fromkeys(row.path for row in read_rows(path, mapping, LabelNotes()))
+    return _scan_events({"events": path}, _roots(path, list(names)), mapping)
 
 
-def scan_dataset(path: Path, clips: bool = False) -> DatasetScan:
-    """List the labeled videos of a CSV (path,label[,group][,subset]), or of a folder with a CSV or class folders.
+def _scan_folder(folder: Path, mapping: Mapping[str, str], clips: bool) -> DatasetScan:
+    roots = [str(folder)]
+    index = FileIndex(roots)
+    if not index.num_files:
+        raise UserError(f"{folder}: there is no video in it. Looked for {' '.join(sorted(VIDEO_SUFFIXES))}.")
+    tables = _find_lists(folder, index, mapping)
+    if tables:
+        has_events = any(_has_events(table, mapping, clips) for table in tables.values())
+        return _scan_events(tables, roots, mapping) if has_events else _scan_clips(tables, roots, mapping)
+    files = [path for path in label_files(folder) if _annotates_one_video(path, index, mapping)]
+    if files:
+        return _scan_events({str(path).removeprefix(f"{folder}/"): path for path in files}, roots, mapping)
+    if mapping:
+        raise UserError(f"--columns: no table in {folder} has these columns. Give the table in place of the folder.")
+    # Archives often unpack into an extra folder, next to a README.
+    subfolders = [child for child in folder.iterdir() if child.is_dir() and not is_hidden(child.name)]
+    if len(subfolders) == 1 and not _has_classes(folder) and _has_classes(subfolders[0]):
+        roots = [str(subfolders[0])]
+    return read_dataset(DatasetConfig(format="folder", videos=roots))
 
-    A table with times holds the events of recordings, unless ``clips`` makes each row a trimmed video.
+
+def scan_dataset(path: Path, clips: bool = False, columns: Mapping[str, str] | None = None) -> DatasetScan:
+    """Infer the configuration of a dataset, and read its labels. Videos without one are in the subset ``unlabeled``.
+
+    Args:
+        path: A file of labels, or a folder of videos with class folders, with files of labels, or with neither.
+        clips: Whether the rows of a CSV with ``start`` and ``end`` are trimmed clips instead of events.
+        columns: The user's column for some roles, such as ``{"start": "tmin"}``.
+
+    Raises:
+        UserError: If the labels cannot be read, or could be read in more than one way.
     """
+    # Links are not resolved, because the paths in a CSV may go through them.
+    path = as_path(os.path.normpath(as_path(path).absolute()))
     if not path.exists():
         raise UserError(f"{path}: there is no such folder or file.")
-    if path.suffix.lower() in VIDEO_SUFFIXES and path.is_file():
-        raise UserError(f"{path} is one video. Give a folder with a subfolder per class, or a CSV of paths and labels.")
-    # Do not resolve symlinks, because the CSV's paths may go through them.
-    path = Path(os.path.normpath(path.absolute()))
     if path.is_dir():
-        dataset = _dataset_in(path)
-    elif not clips and (rows := read_rows(path)) is not None:
-        return _scan_events(path, rows)
+        scan = _scan_folder(path, columns or {}, clips)
+    elif path.suffix.lower() in VIDEO_SUFFIXES:
+        raise UserError(f"{path} is one video. Give a folder of videos, or a file of labels (docs/labels.md).")
     else:
-        names = [row["path"] for _, row in sniff_rows(path, ("path", "label"))]
-        dataset = DatasetConfig(format="table", annotations={"train": str(path)}, videos=_roots(path, names))
-    # With the fraction set to 0, every validation video comes from the user's own split.
-    scan = DatasetScan(dataset, tuple(read_listing(dataset.model_copy(update={"validation_fraction": 0.0})).videos))
-    if len(scan.classes) < 2:
-        classes = f"one class ({scan.classes[0]})" if scan.classes else "no class"
-        raise UserError(f"{path}: its {len(scan.videos)} videos have {classes}. Classification needs at least two.")
-    if any(video.trim for video in scan.videos) != clips:
-        if clips:
-            raise UserError(f"--clips applies to a CSV with the columns start and end, which {path} does not have.")
-        table = next(iter(dataset.annotations.values()))
-        raise UserError(f"{table} has times. Give it in place of the folder, or pass --clips if its rows are clips.")
-    return replace(scan, multi_label=any(len(video.labels) > 1 for video in scan.videos))
+        scan = _scan_file(path, columns or {}, clips)
+    if clips and not any(video.trim for video in scan.videos):
+        raise UserError(f"--clips applies to a CSV with the columns start and end, which {path} does not have.")
+    return scan

@@ -332,7 +332,9 @@ def list_videos(name: str, dataset: DatasetConfig) -> tuple[Listing, list[Listed
         raise UserError(f"{name}: the annotations list no video ({', '.join(listing.sources) or 'no file'}).")
     listed = [_with_printable_names(video) for video in listing.videos]
     has_keyframes = bool(listing.boxes or listing.keyframes)
-    videos = reject_unusable(listed, dataset.num_splits, listing.classes, needs_label=not has_keyframes)
+    # In a table, a video without a label is either unlabeled or marked as showing no class.
+    needs_label = not has_keyframes and dataset.format != "table"
+    videos = reject_unusable(listed, dataset.num_splits, listing.classes, needs_label)
     settings = dataset.filter
     if listing.drawn and not dataset.cross_validation:
         # These count by subset, so they wait for the final split.

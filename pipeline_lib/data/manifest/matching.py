@@ -197,6 +197,10 @@ class FileIndex:
         paths = self._by_stem.get(composed(parts[-1]), [])
         return [path for path in paths if split_suffix(composed(path))[0].endswith(tail)]
 
+    def files(self) -> list[str]:
+        """List all paths."""
+        return list(dict.fromkeys(self._paths.values()))
+
     def find_by_youtube_id(self, youtube_id: str) -> str | None:
         """Return the only file whose name starts with the 11-character YouTube ID, or None if not exactly one does."""
         if self._by_prefix is None:

@@ -86,6 +86,25 @@ class Keyframe(NamedTuple):
 
 
 @dataclass
+class LabelNotes:
+    """How a user's labels were read.
+
+    Attributes:
+        format: The kind of file, in the user's words.
+        columns: The role of each column, which is empty if it was ignored.
+        warnings: The distinct examples of each warning.
+    """
+
+    format: str = ""
+    columns: dict[str, str] = field(default_factory=dict)
+    warnings: dict[str, dict[str, None]] = field(default_factory=dict)
+
+    def warn(self, message: str, *examples: str) -> None:
+        """Record a warning, or add examples to it."""
+        self.warnings.setdefault(message, {}).update(dict.fromkeys(examples))
+
+
+@dataclass
 class Listing:
     """Output of an importer.
 
@@ -97,6 +116,7 @@ class Listing:
         skipped: Number of ignored files in the video directories, by reason.
         drawn: Ids of the videos that are split automatically. Their subsets are final only in the manifest.
         tables: Further annotations by file name, which are stored beside the manifest.
+        notes: How the user's own labels were read.
     """
 
     videos: list[ListedVideo]
@@ -108,6 +128,7 @@ class Listing:
     skipped: dict[str, int] = field(default_factory=dict)
     drawn: set[str] = field(default_factory=set)
     tables: dict[str, pa.Table] = field(default_factory=dict)
+    notes: LabelNotes = field(default_factory=LabelNotes)
 
 
 def subset_columns(num_splits: int) -> list[str]:

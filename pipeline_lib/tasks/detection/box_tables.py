@@ -12,6 +12,7 @@ from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.registry import EMPTY, EXCLUDED, UNNAMED
 from pipeline_lib.data.datasets.annotation_files import (
     DOCUMENT,
+    SUBSET_ALIASES,
     WHOLE_NUMBER,
     all_sources,
     annotation,
@@ -23,7 +24,7 @@ from pipeline_lib.data.datasets.annotation_files import (
     parse_rows,
     read_text,
 )
-from pipeline_lib.data.datasets.custom import SUBSET_ALIASES, subset_for_key
+from pipeline_lib.data.datasets.custom import subset_for_key
 from pipeline_lib.data.manifest.matching import split_suffix
 from pipeline_lib.data.manifest.schema import Box, Keyframe, ListedVideo, Listing
 from pipeline_lib.data.manifest.split import group_of

@@ -114,7 +114,15 @@ def test_manifests_know_neither_frames_nor_flow_nor_networks(closures: dict[str,
         "ava": "tasks.detection.box_tables",
     }
     for name, modules in of_kind(closures, "manifest").items():
-        assert packages(modules) <= {"artifacts", "data.manifest", "data.datasets", "data.video", "tasks", "utils"}
+        assert packages(modules) <= {
+            "artifacts",
+            "data.manifest",
+            "data.datasets",
+            "data.labels",
+            "data.video",
+            "tasks",
+            "utils",
+        }
         assert [module for module in modules if module.startswith("data.video")] == [
             "data.video.ffmpeg",
             "data.video.timing",

@@ -35,9 +35,8 @@ REASONS = {
     "small": "too small: 40×20, the short side must be 32",
     "endless": "probing timed out: no answer within 5 s",
     "other": "unknown label: fly",
-    "none": "unknown label: none is given",
 }
-LABELS = {"other": "fly", "none": ""}
+LABELS = {"other": "fly"}
 
 
 def _ffmpeg(*arguments: str) -> None:
@@ -50,7 +49,6 @@ def _make_files(folder: Path, media: Path) -> None:
         "good": "aBsEiLiNg01_000000_000010",
         "part": "aBsEiLiNg01_000010_000020",
         "other": "aBsEiLiNg01_000020_000030",
-        "none": "-AirDrum_02_000000_000010",
         "empty": "ZeRoBytes05_000000_000010",
         "page": "hTmLpAgE_06_000020_000030",
         "sound": "aUdIoOnLy08_000000_000010",

@@ -1,15 +1,11 @@
 """Time-stamped labels, the metrics of timelines, and sliding windows over long videos."""
 
 import itertools
-import json
-import re
-import shutil
 import subprocess
 from pathlib import Path
 
 import av
 import numpy as np
-import pandas as pd
 import pytest
 import simplejpeg
 import torch
@@ -19,10 +15,11 @@ from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.data.datasets.annotation_files import read_listing
 from pipeline_lib.data.labels.events import Event
-from pipeline_lib.data.labels.recordings import read_recordings, read_rows
+from pipeline_lib.data.labels.formats import read_rows
 from pipeline_lib.data.labels.scan import scan_dataset
 from pipeline_lib.data.manifest.build import build_manifest
 from pipeline_lib.data.manifest.data_checks import check_table
+from pipeline_lib.data.manifest.schema import LabelNotes
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.fit.autoconfig import config_text
 from pipeline_lib.fit.model import whole_frames
@@ -112,21 +109,6 @@ def test_windows_have_the_labels_at_their_centers_and_a_recording_is_one_group(f
     assert not scan_dataset(listed(folder, "long.mp4,walk,0,4", "long.mp4,talk,4,6", "short.mp4,talk,1,2")).multi_label
 
 
-@pytest.mark.parametrize(
-    "row", ["short.mp4,walk,8,14", "short.mp4,walk,5,3", "gone.mp4,walk,1,2", "short.mp4,walk,,", "short.mp4,walk,x,2"]
-)
-def test_a_bad_event_is_reported_with_its_line(folder: Path, row: str) -> None:
-    with pytest.raises(UserError, match=r"events\.csv:3: "):
-        scan_dataset(listed(folder, "long.mp4,walk,0,4", row))
-
-
-def test_missing_files_and_events_outside_their_video_are_reported_together(folder: Path) -> None:
-    rows = ("gone.mp4,walk,1,2", "gone.mp4,walk,3,4", "short.mp4,walk,8,14", "long.mp4,walk,0,4", "long.mp4,a,200,201")
-    with pytest.raises(UserError, match="3 rows cannot be used") as error:
-        scan_dataset(listed(folder, *rows))
-    assert re.findall(r"events\.csv:(\d): ", str(error.value)) == ["2", "4", "6"]
-
-
 def test_the_data_checks_tell_chunks_from_videos(folder: Path, tmp_path: Path) -> None:
     dataset = scan_dataset(listed(folder, "long.mp4,walk,0,4", "short.mp4,walk,1,2")).dataset
     build_manifest(ManifestSpec(name="a", dataset=dataset), tmp_path / "manifests" / "a", 1)
@@ -159,117 +141,14 @@ def test_a_video_that_does_not_decode_leaves_no_part_folder(
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("columns", ["start_time,end_time", "from,to", "onset,duration"])
-def test_times_under_other_names_are_not_ignored(folder: Path, columns: str) -> None:
-    (folder / "other.csv").write_text(f"path,label,{columns}\nlong.mp4,walk,0,4")
-    with pytest.raises(UserError, match=columns.replace(",", ", ")):
-        scan_dataset(folder / "other.csv")
-
-
-@pytest.fixture
-def days(folder: Path, tmp_path: Path) -> Path:
-    """Make a folder in which several recordings are called `cam`."""
-    for name in ("day1/cam.mp4", "day1/cam.mov", "day2/cam.mp4", "day2/door.mp4"):
-        (tmp_path / name).parent.mkdir(exist_ok=True)
-        shutil.copyfile(folder / "short.mp4", tmp_path / name)
-    return tmp_path
-
-
-def test_paths_from_another_computer_match_by_their_longest_end(days: Path, tmp_path: Path) -> None:
-    dataset = scan_dataset(listed(days, "C:/study/day2/cam.mp4,fall,0,4", "C:\\study\\day1\\cam.mp4,walk,0,4")).dataset
-    build_manifest(ManifestSpec(name="a", dataset=dataset), tmp_path / "manifests" / "a", 1)
-    videos = pd.read_parquet(tmp_path / "manifests/a/manifest.parquet")
-    assert {path: set(labels) - {"background"} for path, labels in videos[["path", "labels"]].to_numpy()} == {
-        str(days / "day1/cam.mp4"): {"walk"},
-        str(days / "day2/cam.mp4"): {"fall"},
-    }
-
-
-@pytest.mark.parametrize("name", ["cam.mp4", "door.avi", "day1/door.mp4", "day1/cam.mov", "C:/day3/door.mp4"])
-def test_events_never_go_to_another_video(days: Path, name: str) -> None:
-    with pytest.raises(UserError, match=r"events\.csv:4: "):
-        scan_dataset(listed(days, "day1/cam.mp4,walk,0,4", "C:/day2/door.mp4,walk,0,4", f"{name},fall,0,4"))
-
-
-def test_a_brief_event_gets_a_window_and_a_warning(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
-    scanned = scan_dataset(listed(folder, "short.mp4,walk,0,4", "long.mp4,walk,0,4", "long.mp4,blink,70,70.1"))
-    windows = read_listing(scanned.dataset).tables["windows.parquet"].to_pylist()
-    (window,) = [window for window in windows if window["labels"] == ["blink"]]
-    assert 62 + (window["start"] + window["end"]) / 2 == pytest.approx(70.05) and "blink" in caplog.text
-
-
-def test_a_video_that_starts_late_ends_with_its_file(folder: Path, tmp_path: Path) -> None:
-    inputs = ["-f", "lavfi", "-i", "sine=d=13", "-itsoffset", "3", "-i", folder / "short.mp4"]
-    subprocess.run([ffmpeg_executable(), "-v", "error", *inputs, "-c:v", "copy", tmp_path / "late.mkv"], check=True)
-    (recording,) = read_recordings(scan_dataset(listed(tmp_path, "late.mkv,walk,4,6")).dataset)
-    assert recording.seconds == pytest.approx(13, abs=0.2)
-
-
 def test_fewer_recordings_than_folds_are_refused(folder: Path) -> None:
     with pytest.raises(UserError, match="--folds"):
         config_text(listed(folder, "long.mp4,walk,0,4", "short.mp4,walk,1,2"), None, None, False, False)
 
 
-def test_time_outside_the_intervals_of_boris_observations_is_not_background(
-    folder: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    def observation(files: list[str], interval: list[float], *times: float) -> dict:
-        events = [[time + 100, "", "walk", "", ""] for time in times]
-        media = {"type": "MEDIA", "file": {"1": files}, "media_info": {"length": {"short.mp4": 10}}}
-        return media | {"time offset": 100, "observation time interval": interval, "events": events}
-
-    def chunks(*observations: dict) -> tuple[list, list]:
-        behaviors = {"0": {"code": "walk", "type": "State event"}}
-        project = {"behaviors_conf": behaviors, "observations": dict(enumerate(observations))}
-        (folder / "b.boris").write_text(json.dumps(project))
-        build_manifest(
-            ManifestSpec(name="a", dataset=scan_dataset(folder / "b.boris").dataset), tmp_path / "manifests/a", 1
-        )
-        videos, events = (pd.read_parquet(tmp_path / f"manifests/a/{name}.parquet") for name in ("manifest", "events"))
-        return sorted(videos[["start", "end"]].to_numpy().tolist()), events[["start", "end"]].to_numpy().tolist()
-
-    first, second = observation(["long.mp4"], [10.5, 30], 2, 4, 8, 12), observation(["long.mp4"], [20, 40], 25, 27)
-    assert chunks(first, second, observation(["long.mp4"], [100, 0], 110, 112)) == (
-        [[10.5, 40], [100, 125]],
-        [[10.5, 12], [25, 27], [110, 112]],
-    )
-    assert chunks(observation(["short.mp4", "long.mp4"], [15, 35], 20, 22)) == ([[5, 25]], [[10, 12]])
-    assert "outside its time interval" in caplog.text
-    both, one = observation(["short.mp4", "long.mp4"], [0, 15], 2, 4), observation(["long.mp4"], [5.5, 9], 6, 7)
-    assert chunks(both, one)[0] == [[0, 5], [0, 10], [5.5, 9]]
-    assert len({video.group for video in scan_dataset(folder / "b.boris").videos}) == 1
-    for interval in ([8, 2], [60, 120]):
-        with pytest.raises(UserError, match=r"observation '1'.*time interval"):
-            chunks(one, observation(["short.mp4"], interval, 1, 2))
-
-
 def test_an_ethogram_shows_the_times_of_the_file() -> None:
     html = write.ethogram(["walk"], [[Event("walk", 0, 2)]], 8.0, 3598.0)
     assert "00:59:58.0 to 01:00:00.0" in html and "01:00:06" in html
-
-
-def test_boris_times_count_from_the_offset_and_across_consecutive_files(folder: Path) -> None:
-    files = ["C:\\videos\\short.mp4", "C:\\videos\\long.mp4"]
-    events = [[103, "a", "walk", "", ""], [105, "a", "peck", "", ""], [108, "b", "walk", "", ""]]
-    events += [[109, "a", "walk", "", ""], [113, "b", "walk", "", ""]]
-    observation = {"type": "MEDIA", "file": {"1": files}, "time offset": 100, "events": events}
-    observation["media_info"] = {"length": dict(zip(files, (10, 125), strict=True))}
-    behaviors = {"0": {"code": "walk", "type": "State event"}, "1": {"code": "peck", "type": "Point event"}}
-    (folder / "a.boris").write_text(json.dumps({"behaviors_conf": behaviors, "observations": {"day": observation}}))
-    lines = [
-        "Observation id\tSource\tTime offset (s)\tMedia duration (s)\tBehavior\tBehavior type\tStart (s)\tStop (s)"
-    ]
-    rows = ("walk\tSTATE\t103\t109", "peck\tPOINT\t105\t105", "walk\tSTATE\t108\t113")
-    lines += [f"day\tplayer #1:{';'.join(files)}\t100\t10.000;125.000\t{row}" for row in rows]
-    (folder / "a.tsv").write_text("\n".join(lines))
-    for name in ("a.boris", "a.tsv"):
-        first, second = read_recordings(scan_dataset(folder / name).dataset)
-        assert first.events == [Event("walk", 3, 9), Event("walk", 8, 10)] and second.events == [Event("walk", 0, 3)]
-        assert first.group == second.group == "day"
-    del events[-1]
-    (folder / "a.boris").write_text(json.dumps({"behaviors_conf": behaviors, "observations": {"day": observation}}))
-    with pytest.raises(UserError, match="never stops"):
-        read_rows(folder / "a.boris")
 
 
 def test_the_outputs_hold_the_merged_events(tmp_path: Path) -> None:
@@ -279,7 +158,10 @@ def test_the_outputs_hold_the_merged_events(tmp_path: Path) -> None:
     assert [event[:3] for event in timeline.events] == [("<a>", 0.5, 2.0), ("b", 1.5, 4.0)]
     for suffix in write.WRITERS:
         write.write(tmp_path / f"out{suffix}", [timeline])
-    assert [row.event[:3] for row in read_rows(tmp_path / "out.boris")] == [event[:3] for event in timeline.events]
+    rows = read_rows(tmp_path / "out.boris", {}, LabelNotes())
+    assert [(row.label, *row.span) for row in rows if row.label != "annotated"] == [
+        event[:3] for event in timeline.events
+    ]
     assert (tmp_path / "out.csv").read_text().splitlines()[1:] == ["a.mp4,<a>,0.5,2.0,0.8000", "a.mp4,b,1.5,4.0,0.4000"]
     with av.open(tmp_path / "out.vtt") as subtitles:
         cues = [(packet.pts, packet.duration) for packet in subtitles.demux() if packet.size]

@@ -1,0 +1,210 @@
+"""Read the state events of BORIS (Friard and Gamba, 2016): its projects, and its aggregated and tabular exports."""
+
+import csv
+import gzip
+import itertools
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from pipeline_lib.data.datasets.annotation_files import csv_lines, number, parse_rows, read_header
+from pipeline_lib.data.labels.events import ANNOTATED, Event, Row, Span
+from pipeline_lib.data.labels.tables import SPLIT_ROLES, select_columns
+from pipeline_lib.data.manifest.schema import LabelNotes
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.safe_load import parse_json
+
+_OFFSET = "time offset (s)"
+# Exports name the files and the kind of a row differently from version to version.
+_FILE_COLUMNS = ("source", "media file", "media file path")
+_KIND_COLUMNS = ("behavior type", "status")
+
+
+@dataclass
+class _Observation:
+    """The events of files that are played one after the other.
+
+    Attributes:
+        lengths: The seconds of each file but the last.
+        offset: The seconds that BORIS has added to every event.
+        variables: The group and the subset, if given.
+        interval: The annotated part, without the offset.
+        total_seconds: The duration of all files, if that is the only way to tell that there is just one.
+        started: The start of each event that has not stopped yet, by its behavior, subject and modifiers.
+    """
+
+    origin: str
+    name: str
+    files: list[str]
+    lengths: list[float]
+    offset: float
+    variables: dict[str, str]
+    interval: Span = Span(0.0, math.inf)  # noqa: RUF009
+    total_seconds: float | None = None
+    events: list[Event] = field(default_factory=list)
+    started: dict[tuple[str, ...], float] = field(default_factory=dict)
+
+    def toggle(self, key: tuple[str, ...], time: float) -> None:
+        """Start or stop the behavior ``key[0]``."""
+        if key in self.started:
+            self.events.append(Event(key[0], self.started.pop(key), time))
+        else:
+            self.started[key] = time
+
+    def rows(self, group: str) -> Iterator[Row]:
+        """Divide the interval and the events among the files."""
+        starts = [0.0, *itertools.accumulate(self.lengths), math.inf]
+        for file, (start, end) in zip(self.files, itertools.pairwise(starts), strict=True):
+            row = Row(self.origin, file, group=group, subset=self.variables.get("subset", ""), rater=self.name)
+            row = row._replace(is_foreign=True, file_seconds=self.total_seconds)
+            if self.interval.start >= end or self.interval.end <= start:
+                yield row._replace(label=ANNOTATED)
+            else:
+                span = Span(max(0.0, self.interval.start - start), self.interval.end - start)
+                yield row._replace(label=ANNOTATED, span=span)
+            for event in self.events:
+                # An event before the first file stays negative, so that it is reported.
+                first = max(event.start - self.offset, start or -math.inf)
+                last = min(event.end - self.offset, end)
+                if first < last:
+                    yield row._replace(label=event.label, span=Span(first - start, last - start))
+
+
+def _rows(observations: Sequence[_Observation], notes: LabelNotes) -> Iterator[Row]:
+    """List the rows of all observations. Files without a group get one with the files that they are played with."""
+    links: dict[str, str] = {}
+    for observation in observations:
+        if len(observation.files) > 1:
+            linked = {links.get(file) for file in observation.files}
+            others = [file for file, name in links.items() if name in linked]
+            links |= dict.fromkeys([*observation.files, *others], observation.name)
+    for observation in observations:
+        for key, time in observation.started.items():
+            raise UserError(f"{observation.origin}: {key[0]} starts at {time:g} s and never stops. Fix it in BORIS.")
+        if observation.events:
+            yield from observation.rows(observation.variables.get("group") or links.get(observation.files[0], ""))
+        else:
+            notes.warn("Observations without a video or without state events are left out", observation.name)
+
+
+def _note_point(label: str, notes: LabelNotes) -> None:
+    notes.warn("Point events have no duration, and are left out", label)
+
+
+def read_project(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> Iterator[Row]:
+    """Read a project. Its independent variables take the place of columns."""
+    notes.format = "BORIS project"
+    content = path.read_bytes()
+    project: Any = parse_json(gzip.decompress(content) if path.suffix == ".gz" else content)
+    behaviors = project["behaviors_conf"].values()
+    points = {behavior["code"] for behavior in behaviors if not behavior["type"].startswith("State")}
+    codes = {behavior["code"] for behavior in behaviors}
+    names = []
+    for entry in project["observations"].values():
+        names += map(str.lower, entry.get("independent_variables", ()))
+    columns = select_columns(path, dict.fromkeys(names), SPLIT_ROLES, mapping, notes)
+    observations = []
+    for name, entry in project["observations"].items():
+        origin = f"{path}: observation {name!r}"
+        files = entry["file"]["1"] if entry["type"] == "MEDIA" else []
+        lengths = [entry["media_info"]["length"][file] for file in files[:-1]]
+        values = {key.lower(): str(value).strip() for key, value in entry.get("independent_variables", {}).items()}
+        variables = {role: values.get(column, "") for role, column in columns.items()}
+        observation = _Observation(origin, name, files, lengths, float(entry.get("time offset", 0)), variables)
+        observations.append(observation)
+        if not files:
+            continue
+        if entry.get("media_info", {}).get("offset", {}).get("1"):
+            raise UserError(f"{origin}: player 1 has an offset, which is not supported.")
+        start, end = entry.get("observation time interval") or (0, 0)
+        # An end of 0 means no limit.
+        observation.interval = Span(float(start), float(end) or math.inf)
+        for time, subject, label, modifiers, *_ in sorted(entry["events"], key=lambda event: float(event[0])):
+            if label in points:
+                _note_point(label, notes)
+            elif label in codes:
+                observation.toggle((label, subject, modifiers), float(time))
+            else:
+                notes.warn("Behaviors that are not in the ethogram are left out", label)
+    return _rows(observations, notes)
+
+
+def is_export(path: Path) -> bool:
+    """Return whether a table was exported by BORIS."""
+    return "observation id" in map(str.lower, read_header(path))
+
+
+def _preamble(path: Path) -> tuple[dict[str, str], int]:
+    """Return the settings above the header of a tabular export of version 7, and the number of their lines."""
+    if len(list(filter(None, read_header(path)))) > 2:
+        return {}, 0
+    settings = {}
+    reader = csv.reader(csv_lines(path), delimiter="\t" if "\t" in next(csv_lines(path)) else ",")
+    for cells in reader:
+        if "Behavior" in cells:
+            return settings, reader.line_num - 1
+        if len(cells) > 1 and cells[0] and cells[1]:
+            settings[cells[0].lower()] = cells[1]
+    return {}, 0
+
+
+def read_export(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> Iterator[Row]:
+    """Read an aggregated export, with one row per event, or a tabular one, with a row for each start and stop."""
+    notes.format = "BORIS export"
+    settings, num_skipped = _preamble(path)
+    header = [*settings, *map(str.lower, read_header(path, num_skipped))]
+    file_column = next((name for name in _FILE_COLUMNS if name in header), "")
+    kind_column = next((name for name in _KIND_COLUMNS if name in header), "")
+    times = ("start (s)", "stop (s)") if "start (s)" in header else ("time",)
+    needed = {"behavior", file_column, kind_column, *times}
+    if not needed <= set(header):
+        raise UserError(f"{path}: this export of BORIS cannot be read. Give the .boris project.")
+    columns = select_columns(path, header, SPLIT_ROLES, mapping, notes)
+    notes.columns |= {name: name for name in header if name in (*needed, "observation id", _OFFSET)}
+    if _OFFSET not in header:
+        notes.warn(
+            "This export does not record the time offset, which BORIS adds to every event. It is taken as 0. If an "
+            "observation has one, its labels are shifted: give the .boris project instead."
+        )
+    observations: dict[tuple[str, ...], _Observation] = {}
+
+    def parse(cells: dict[str, str], line: int) -> None:
+        cells = settings | cells
+
+        def seconds(column: str) -> float:
+            return number(cells[column], path, line, column)
+
+        name = cells["observation id"]
+        variables = {role: cells[column] for role, column in columns.items()}
+        key = (name, cells[file_column], *variables.values())
+        if key not in observations:
+            # Since version 8: `player #1:a.mp4;b.mp4|player #2:c.mp4`, with the durations `10.0;20.0|30.0`.
+            playlist = cells[file_column].partition("|")[0].removeprefix("player #1:")
+            files = [file.strip() for file in playlist.split(";")]
+            durations = cells.get("media duration (s)", "").partition("|")[0].split(";")
+            if len(durations) < len(files):
+                raise UserError(f"{path}: {name} plays several files of unknown duration. Give the .boris project.")
+            lengths = [number(text, path, line, "media duration (s)") for text in durations[: len(files) - 1]]
+            offset = seconds(_OFFSET) if cells.get(_OFFSET) else 0.0
+            observations[key] = _Observation(f"{path}: observation {name!r}", name, files, lengths, offset, variables)
+            if cells.get("total length"):
+                observations[key].total_seconds = seconds("total length")
+        observation = observations[key]
+        label = cells["behavior"]
+        if cells[kind_column] == "POINT":
+            _note_point(label, notes)
+        elif cells[file_column] in ("", "NA", "LIVE"):
+            return
+        elif len(times) == 2:
+            observation.events.append(Event(label, seconds("start (s)"), seconds("stop (s)")))
+        else:
+            modifiers = [text for column, text in cells.items() if column.startswith("modifier")]
+            behavior = (label, cells.get("subject", ""), *modifiers)
+            if (cells[kind_column] == "STOP") != (behavior in observation.started):
+                raise UserError(f"{path}:{line}: the {cells[kind_column]} of {label} is unpaired. Fix it in BORIS.")
+            observation.toggle(behavior, seconds("time"))
+
+    parse_rows(path, (), parse, num_skipped)
+    return _rows(list(observations.values()), notes)

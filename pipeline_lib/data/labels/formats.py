@@ -1,0 +1,212 @@
+"""Read time-stamped labels from a CSV of events or frames, from ELAN, or from Label Studio."""
+
+import itertools
+import os
+import re
+import statistics
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+from urllib.parse import unquote
+
+from pipeline_lib.data.datasets.annotation_files import finite, number, read_header, read_text, sniff_rows
+from pipeline_lib.data.labels import boris
+from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, Row, Span
+from pipeline_lib.data.labels.tables import NO_CLASS, SPLIT_ROLES, LabelTable, select_columns, split_labels
+from pipeline_lib.data.manifest.matching import VIDEO_SUFFIXES, split_suffix
+from pipeline_lib.data.manifest.schema import UNLABELED, LabelNotes
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.safe_load import parse_json
+from pipeline_lib.utils.storage import local_copy
+
+TABLE_SUFFIXES = (".csv", ".tsv", ".txt", "")
+TIME_ROLES = ("start", "end", "first_frame", "last_frame", "frame")
+ROLES = ("path", "label", *TIME_ROLES, "rater", *SPLIT_ROLES)
+"""What a column of a table can stand for."""
+
+
+def video_beside(path: Path) -> str:
+    """Return the path, without a suffix, of the video that ``NAME.csv`` or ``NAME_labels.csv`` is named after."""
+    return str(path.with_name(path.stem.removesuffix("_labels")))
+
+
+def _row(origin: str, video: str, cells: Mapping[str, str], is_foreign: bool) -> Row:
+    """Return the row that lists a recording with its group, subset and rater."""
+    group, subset, rater = (cells.get(role, "") for role in ("group", "subset", "rater"))
+    return Row(origin, video, group=group, subset=subset, rater=rater, is_foreign=is_foreign)
+
+
+def _read_table(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> list[Row]:
+    """Read a table with one row per event or per frame. Without a column ``path``, it is named after its video."""
+    table = LabelTable(path, ROLES, mapping, notes)
+    _, first_row = next(sniff_rows(path, ()), (0, {}))
+    if "path" not in table.columns and any(split_suffix(cell)[1] in VIDEO_SUFFIXES for cell in first_row.values()):
+        raise table.missing("path")
+    has_seconds = "start" in table.columns or "end" in table.columns
+    if not has_seconds and "first_frame" not in table.columns:
+        return _read_frames(table, notes)
+    notes.format = "events"
+    default_video = video_beside(path)
+
+    def parse(cells: dict[str, str], line: int) -> list[Row]:
+        span = table.span(cells, line)
+        if not has_seconds and cells["first_frame"]:
+            first = number(cells["first_frame"], path, line, "first_frame")
+            last = number(cells.get("last_frame", ""), path, line, "last_frame")
+            span = Span(first, last + 1)
+        labels = split_labels(cells["label"])
+        video = cells.get("path", default_video)
+        if not video or bool(labels) != bool(span):
+            raise UserError(
+                f"{path}:{line}: an event needs a path, a label, a start and an end. For a recording without any "
+                "event, give only its path."
+            )
+        row = _row(f"{path}:{line}", video, cells, is_foreign="path" not in cells)
+        row = row._replace(unit="seconds" if has_seconds else "frames")
+        return [row._replace(label=label, span=span) for label in labels] or [row]
+
+    return list(itertools.chain.from_iterable(table.parse(parse)))
+
+
+def _read_frames(table: LabelTable, notes: LabelNotes) -> list[Row]:
+    """Join the rows of a per-frame table into events. Only the frames that it lists count as annotated."""
+    path = table.path
+    if "frame" not in table.columns:
+        header = read_header(path)
+        if header[0] == "":
+            # pandas writes its index without a name.
+            table.columns["frame"] = ""
+        elif any(not notes.columns[name.lower()] for name in header):
+            # Rows are frames only if no other column could say what they are.
+            raise table.missing("path")
+    notes.format = "labels per frame"
+    default_video = video_beside(path)
+    frames: dict[Row, dict[float, list[str]]] = defaultdict(dict)
+    positions = itertools.count()
+
+    def parse(cells: dict[str, str], line: int) -> None:
+        frame = number(cells["frame"], path, line, "frame") if "frame" in cells else next(positions)
+        if frame % 1:
+            raise UserError(f"{path}: the frames must be whole numbers, counted from 0.")
+        video = cells.get("path", default_video)
+        recording = _row(str(path), video, cells, is_foreign="path" not in cells)
+        frames[recording].setdefault(frame, []).extend(split_labels(cells["label"]))
+
+    table.parse(parse)
+    rows = []
+    for recording, labels in frames.items():
+        row = recording._replace(unit="frames")
+        indices = sorted(labels)
+        # A table may list only every nth frame.
+        step = statistics.mode([second - first for first, second in itertools.pairwise(indices)] or [1])
+        spans: dict[str, list[Span]] = defaultdict(list)
+        for frame in indices:
+            if not labels[frame] and table.is_one_hot:
+                continue
+            for label in dict.fromkeys([ANNOTATED, *labels[frame]]):
+                continues = spans[label] and spans[label][-1].end >= frame
+                start = spans[label].pop().start if continues else frame
+                spans[label].append(Span(start, frame + step))
+        rows += [row._replace(label=label, span=span) for label in spans for span in spans[label]]
+        if not spans:
+            rows.append(row._replace(subset=UNLABELED))
+    return rows
+
+
+def _read_elan(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> Iterator[Row]:
+    """Read the annotations of an ELAN file, whose tiers take the place of columns."""
+    from pympi.Elan import Eaf
+
+    notes.format = "ELAN"
+    with local_copy(path) as file:
+        try:
+            document = Eaf(file, suppress_version_warning=True)
+        except Exception as error:  # pympi raises no narrower type.
+            raise ValueError(error) from error
+    videos = [media for media in document.media_descriptors if split_suffix(media["MEDIA_URL"])[1] in VIDEO_SUFFIXES]
+    if not videos:
+        raise UserError(f"{path} is linked to no video. Add one in ELAN, under Edit → Linked Files.")
+    relative = unquote(videos[0].get("RELATIVE_MEDIA_URL", "")).removeprefix("file:/")
+    video = os.path.normpath(path.parent / relative) if relative else unquote(videos[0]["MEDIA_URL"])
+    # The milliseconds of the video that lie before the start of ELAN's timeline.
+    offset = int(videos[0].get("TIME_ORIGIN", 0))
+    tiers = {name.lower(): name for name in document.get_tier_names()}
+    columns = select_columns(path, tiers, ("label", *SPLIT_ROLES), mapping, notes)
+    label_tiers = [columns["label"]] if "label" in columns else []
+    for name, tier in tiers.items():
+        is_dependent = document.get_parameters_for_tier(tier).get("PARENT_REF")
+        if "label" not in columns and name not in columns.values() and not is_dependent:
+            label_tiers.append(name)
+    values = {}
+    for role in columns.keys() & SPLIT_ROLES:
+        for annotation in document.get_annotation_data_for_tier(tiers[columns[role]]):
+            values[role] = annotation[2].strip()
+    row = _row(str(path), video, values, is_foreign=True)._replace(rater=path.name)
+    yield row
+    for name in label_tiers:
+        notes.columns[name] = "label"
+        for start, end, text, *_ in document.get_annotation_data_for_tier(tiers[name]):
+            span = Span((start + offset) / 1000, (end + offset) / 1000)
+            # A common way to annotate is one tier per class, with empty annotations.
+            for label in split_labels(text) or [tiers[name]]:
+                yield row._replace(label=label, span=span)
+
+
+def _read_label_studio(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> Iterator[Row]:
+    """Read the ``TimelineLabels`` of Label Studio's JSON export. The keys of a task's data are its columns."""
+    notes.format = "Label Studio"
+    tasks: Any = parse_json(read_text(path))
+    for task in tasks:
+        fields = {key.lower(): str(value) for key, value in task["data"].items()}
+        columns = select_columns(path, fields, ("path", "fps", *SPLIT_ROLES), mapping, notes)
+        cells = {role: fields[column] for role, column in columns.items()}
+        if "path" not in cells:
+            raise UserError(f"{path}: say which of {', '.join(fields)} is the video, with `--columns path=NAME`.")
+        # Uploads get a random prefix, local files are in the query, and a link to storage may be signed.
+        video = re.sub(r".*/upload/\d+/([0-9a-f]{8}-)?|.*\?d=|\?.*", "", cells["path"])
+        row = _row(f"{path}: task {task.get('id', video)}", unquote(video), cells, is_foreign=True)
+        annotations = [annotation for annotation in task["annotations"] if not annotation.get("was_cancelled")]
+        if not annotations:
+            yield row._replace(subset=UNLABELED)
+        if "fps" not in cells:
+            notes.warn(
+                "Label Studio does not export its `frameRate`, which is 24 unless you set it. It is taken to be the "
+                "video's own rate. If it was not, add `fps` to the data of each task (docs/labels.md)."
+            )
+        fps = finite(cells.get("fps", 1))
+        for index, annotation in enumerate(annotations):
+            row = row._replace(rater=f"annotation {index + 1}", unit="seconds" if "fps" in cells else "ticks")
+            yield row
+            for region in annotation["result"]:
+                value = region["value"] if region["type"] == "timelinelabels" else {}
+                for frames, label in itertools.product(value.get("ranges", ()), value.get("timelinelabels", ())):
+                    # Frames count from 1, and the last one is included.
+                    yield row._replace(label=label, span=Span((frames["start"] - 1) / fps, frames["end"] / fps))
+
+
+_READERS = {
+    ".boris": ("a BORIS project", boris.read_project),
+    ".eaf": ("an ELAN file with aligned annotations", _read_elan),
+    ".json": ("a JSON export of Label Studio", _read_label_studio),
+}
+
+
+def read_rows(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> list[Row]:
+    """Read a file of time-stamped labels in any format. ``mapping`` gives the user's column for some roles."""
+    suffix = split_suffix(path.name.replace(".boris.gz", ".boris"))[1]
+    if suffix in _READERS:
+        description, read = _READERS[suffix]
+        try:
+            return list(read(path, mapping, notes))
+        except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, OSError, EOFError) as error:
+            raise UserError(f"{path} is not {description} ({error!r}). docs/labels.md shows the formats.") from error
+    if suffix not in TABLE_SUFFIXES:
+        raise UserError(
+            f"{path}: labels cannot be read from {suffix} files. Give a CSV, a BORIS project (.boris), an ELAN file "
+            "(.eaf) or a JSON export of Label Studio; docs/labels.md shows the formats."
+        )
+    if boris.is_export(path):
+        return list(boris.read_export(path, mapping, notes))
+    rows = _read_table(path, mapping, notes)
+    return [row._replace(label=BACKGROUND) if row.label == NO_CLASS else row for row in rows]

@@ -1,0 +1,107 @@
+"""Tell the user how their labels were read, and what looks wrong in them."""
+
+import re
+import shutil
+import textwrap
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from pathlib import Path
+
+from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, Span, merge_spans
+from pipeline_lib.data.labels.scan import DatasetScan, label_files
+from pipeline_lib.data.manifest.data_checks import counted, first_few
+from pipeline_lib.data.manifest.schema import UNLABELED
+
+_MAX_CLASSES = 60
+
+
+def _spelling(name: str) -> str | float:
+    """Return what the spellings of one class have in common, such as ``Fall down`` and ``fall_down``, or 1 and 01."""
+    if re.fullmatch(r"-?\d+(\.\d*)?", name):
+        return float(name)
+    return re.sub(r"[\s_.'\"-]", "", name.casefold())
+
+
+def _spellings(names: Iterable[str]) -> list[str]:
+    variants = defaultdict(list)
+    for name in sorted(set(names)):
+        variants[_spelling(name)].append(repr(name))
+    return [" and ".join(names) for names in variants.values() if len(names) > 1]
+
+
+def _warnings(scan: DatasetScan, source: Path) -> list[str]:
+    warnings = {message: list(examples) for message, examples in scan.notes.warnings.items()}
+    reserved = [BACKGROUND, ANNOTATED] if scan.recordings else []
+    for noun, names in (("classes", scan.classes + reserved), ("groups", [video.group for video in scan.videos])):
+        spellings = _spellings(filter(None, names))
+        if spellings:
+            warnings[f"These count as different {noun}. If they are one, spell them alike"] = spellings
+    if source.is_dir():
+        unread = [path.name for path in label_files(source) if str(path) not in scan.dataset.annotations.values()]
+        if unread:
+            message = "Some files are not read. If one holds labels, give it in place of the folder (with --force)"
+            warnings[message] = unread
+    return [f"{message}: {first_few(examples)}." if examples else message for message, examples in warnings.items()]
+
+
+def _seconds(spans: Iterable[Span]) -> float:
+    return sum(end - start for start, end in merge_spans(spans))
+
+
+def _class_sizes(scan: DatasetScan) -> list[str]:
+    if not scan.recordings:
+        counts = Counter(label for video in scan.videos for label in video.labels)
+        return [f"{label} ({counts[label]})" for label in scan.classes]
+    durations = defaultdict(list)
+    background = 0.0
+    for recording in scan.recordings:
+        background += _seconds(recording.annotated) - _seconds(Span(*event[1:3]) for event in recording.events)
+        for event in recording.events:
+            durations[event.label].append(event.end - event.start)
+    sizes = []
+    for label, seconds in sorted(durations.items()):
+        sizes.append(f"{label} ({counted(len(seconds), 'event')}, {sum(seconds):,.1f} s)")
+    return [*sizes, f"{BACKGROUND} ({background:,.1f} s)"]
+
+
+def _annotated_time(scan: DatasetScan) -> str:
+    """Describe the annotated time of all recordings, and of the least annotated ones."""
+    ranked = sorted(scan.recordings, key=lambda recording: _seconds(recording.annotated) / recording.seconds)
+    times = [f"{one.name} {_seconds(one.annotated):,.0f} of {one.seconds:,.0f} s" for one in ranked]
+    annotated = sum(_seconds(recording.annotated) for recording in scan.recordings)
+    total = sum(recording.seconds for recording in scan.recordings)
+    return f"{annotated:,.0f} of {total:,.0f} s: {first_few(times)}"
+
+
+def describe_labels(scan: DatasetScan, source: Path) -> str:
+    """Return a few lines for the terminal: classes, columns, groups, subsets, annotated time and warnings.
+
+    Args:
+        scan: The dataset as it was read.
+        source: The file or folder that the user gave.
+    """
+    noun = "recording" if scan.recordings else "clip"
+    lines = [("Labels", f"{counted(len(scan.videos), noun)} in {source.name} ({scan.notes.format})")]
+    lines.append(("Classes", first_few(_class_sizes(scan), _MAX_CLASSES) or "none"))
+    used = [name if name == role else f"{name} as {role}" for name, role in scan.notes.columns.items() if role]
+    if used:
+        lines.append(("Columns", ", ".join(used)))
+    ignored = [name for name, role in scan.notes.columns.items() if name and not role]
+    if ignored:
+        hint = "To use one, pass --columns ROLE=NAME; roles are group, subset and others in docs/labels.md"
+        lines.append(("Ignored", f"{', '.join(ignored)}. {hint}."))
+    given = [recording.group for recording in scan.recordings] or [video.group for video in scan.videos]
+    groups = [f"{group} ({count})" for group, count in Counter(filter(None, given)).most_common()]
+    lines.append(("Groups", f"{len(groups)}: {first_few(groups)}" if groups else "none given"))
+    subsets = [
+        f"{name} ({scan.count(name)})" for name in ("train", "validation", "test", UNLABELED) if scan.count(name)
+    ]
+    lines.append(("Subsets", "; ".join(subsets)))
+    if scan.recordings:
+        lines.append(("Annotated", _annotated_time(scan)))
+    if scan.multi_label:
+        lines.append(("Multi-label", f"because {scan.multi_label_reason}"))
+    lines += [("Warning", warning) for warning in _warnings(scan, source)]
+    wrapper = textwrap.TextWrapper(shutil.get_terminal_size().columns, break_on_hyphens=False, break_long_words=False)
+    wrapper.subsequent_indent = " " * 13
+    return "\n".join(wrapper.fill(f"{title + ':':<13}{text}") for title, text in lines)

@@ -1,0 +1,153 @@
+"""Read tables of labels: choose their columns, and parse their labels, times and subsets."""
+
+import re
+from collections.abc import Callable, Collection, Mapping, Sequence
+from pathlib import Path
+from typing import TypeVar
+
+from pipeline_lib.data.datasets.annotation_files import SUBSET_ALIASES, number, parse_rows, read_header, sniff_rows
+from pipeline_lib.data.labels.events import Span
+from pipeline_lib.data.manifest.schema import LabelNotes
+from pipeline_lib.utils.errors import UserError
+
+Parsed = TypeVar("Parsed")
+
+NO_CLASS = "-"
+"""The label of a clip that was seen and shows none of the classes."""
+SPLIT_ROLES = ("group", "subset")
+"""The roles that every format has."""
+
+_SYNONYMS = {"path": "video", "subset": "split"}
+_LABEL_COLUMN = re.compile(r"labels?[ _]?\d*")
+# 1:02:03.5 or 62:03.5
+_CLOCK = re.compile(r"(?:(\d{1,3}):)?(\d{1,3}):([0-5]?\d(?:\.\d+)?)", re.ASCII)
+_PRESENT = frozenset(["1", "1.0", "true"])
+_ABSENT = frozenset(["0", "0.0", "false", ""])
+# DeepEthogram marks the frames that nobody has labeled with -1.
+_UNKNOWN = frozenset(["-1", "-1.0"])
+
+
+def select_columns(
+    path: Path, header: Collection[str], roles: Sequence[str], mapping: Mapping[str, str], notes: LabelNotes
+) -> dict[str, str]:
+    """Return the column of each role that has one, and record in ``notes`` which columns there are.
+
+    A role takes the column that the user's ``mapping`` names, or else the column of its own name.
+    """
+    for role, column in mapping.items():
+        if column and role not in roles:
+            raise UserError(f"--columns: {path} has no use for `{role}`, only for {', '.join(roles)}.")
+        if column and column.lower() not in header:
+            raise UserError(f"--columns: {path} has no `{column}`, only {', '.join(header)}.")
+    columns = {role: column.lower() for role, column in mapping.items() if column}
+    for role in roles:
+        names = [name for name in (role, _SYNONYMS.get(role)) if name in header and name not in columns.values()]
+        if names and role not in mapping:
+            columns[role] = names[0]
+    notes.columns |= dict.fromkeys(header, "") | {column: role for role, column in columns.items()}
+    return columns
+
+
+def split_labels(text: str) -> list[str]:
+    """Split ``a|b``, ``a;b`` or ``['a', 'b']`` into its labels."""
+    if re.fullmatch(r"\[[^][]*\]", text):
+        labels = [item.strip(" '\"") for item in text[1:-1].split(",")]
+        return [label for label in labels if label] or [NO_CLASS]
+    return [label.strip() for label in re.split(r"[|;]", text) if label.strip()]
+
+
+def parse_subset(text: str, origin: str) -> str:
+    """Return the canonical name of a subset. ``origin`` locates it for the error message."""
+    if text.lower() not in SUBSET_ALIASES:
+        valid = "train, validation (or val), test, unlabeled or empty"
+        raise UserError(f"{origin} is {text!r:.200}; it must be {valid}.")
+    return SUBSET_ALIASES[text.lower()]
+
+
+class LabelTable:
+    """A CSV whose labels are in the columns ``label``, ``label_2``, … or in one column of 0 and 1 per class.
+
+    Attributes:
+        columns: The column of each role that the table has.
+    """
+
+    def __init__(self, path: Path, roles: Sequence[str], mapping: Mapping[str, str], notes: LabelNotes) -> None:
+        self.path = path
+        header = read_header(path)
+        names = [name.lower() for name in header]
+        for name in names:
+            if name and names.count(name) > 1:
+                raise UserError(f"{path} has several columns called {name}. Number them, as in label_1, label_2.")
+        self.columns = select_columns(path, names, roles, mapping, notes)
+        unused = [name for name in names if name not in self.columns.values()]
+        self._label_columns = [self.columns["label"]] if "label" in self.columns else []
+        if "label" not in mapping:
+            self._label_columns += filter(_LABEL_COLUMN.fullmatch, unused)
+        self._classes = [] if self._label_columns else self._binary_columns(header)
+        if not self._label_columns and not self._classes:
+            raise self.missing("label")
+        for column in (*self._label_columns, *self._classes):
+            notes.columns[column.lower()] = "label"
+
+    @property
+    def is_one_hot(self) -> bool:
+        """Whether each class has a column."""
+        return bool(self._classes)
+
+    def missing(self, role: str) -> UserError:
+        """Return the error for a required column that the table lacks."""
+        return UserError(
+            f"{self.path}: the column {role} is missing; found {', '.join(read_header(self.path)) or 'no header'}. "
+            f"Rename a column, or map it with `--columns {role}=NAME`. docs/labels.md shows the formats."
+        )
+
+    def _binary_columns(self, header: Sequence[str]) -> list[str]:
+        flags = _PRESENT | _ABSENT | _UNKNOWN
+        names = [name for name in header if name and name.lower() not in self.columns.values()]
+        filled: set[str] = set()
+        for _, row in sniff_rows(self.path, ()):
+            names = [name for name in names if row[name.lower()].lower() in flags]
+            filled.update(name for name in names if row[name.lower()])
+        return [name for name in names if name in filled]
+
+    def parse(self, parse_row: Callable[[dict[str, str], int], Parsed]) -> list[Parsed]:
+        """Apply ``parse_row(cells by role, line number)`` to each row. The cell ``label`` holds ``a|b``."""
+
+        def parse_cells(cells: dict[str, str], line: int) -> Parsed:
+            row = {role: cells[column] for role, column in self.columns.items()}
+            row["label"] = "|".join(self._labels(cells))
+            if "/" not in row.get("path", "/"):
+                row["path"] = row["path"].replace("\\", "/")
+            return parse_row(row, line)
+
+        return parse_rows(self.path, (), parse_cells)
+
+    def _labels(self, cells: Mapping[str, str]) -> list[str]:
+        if self._label_columns:
+            return [label for column in self._label_columns for label in split_labels(cells[column])]
+        flags = [cells[name.lower()].lower() for name in self._classes]
+        if not any(flags) or not _UNKNOWN.isdisjoint(flags):
+            return []
+        return [name for name, flag in zip(self._classes, flags, strict=True) if flag in _PRESENT] or [NO_CLASS]
+
+    def _seconds(self, row: Mapping[str, str], role: str, line: int) -> float:
+        clock = _CLOCK.fullmatch(row[role])
+        if clock is not None:
+            return 3600 * int(clock[1] or 0) + 60 * int(clock[2]) + float(clock[3])
+        try:
+            return number(row[role], self.path, line, role)
+        except UserError as error:
+            raise UserError(f"{error} Write a time as 83.5, 1:23.5 or 0:01:23.5.") from None
+
+    def span(self, row: Mapping[str, str], line: int) -> Span | None:
+        """Return a row's start and end in seconds, or None if it has neither."""
+        given = [role for role in ("start", "end") if row.get(role)]
+        if not given:
+            return None
+        if len(given) == 1:
+            raise UserError(f"{self.path}:{line}: {given[0]} is given alone; start and end belong together.")
+        start = self._seconds(row, "start", line)
+        end = self._seconds(row, "end", line)
+        if not 0 <= start < end:
+            raise UserError(f"{self.path}:{line}: the part from {start:g} to {end:g} s is empty or begins before 0.")
+        return Span(start, end)

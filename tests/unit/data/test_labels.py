@@ -1,0 +1,371 @@
+"""How a user's labels are found, read and described."""
+
+import json
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import av
+import pandas as pd
+import pytest
+from pympi.Elan import Eaf
+
+from pipeline_lib.config.job_specs import ManifestSpec
+from pipeline_lib.data.labels.events import Event, Recording
+from pipeline_lib.data.labels.scan import read_dataset, scan_dataset
+from pipeline_lib.data.labels.summary import describe_labels
+from pipeline_lib.data.manifest.build import build_manifest
+from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.utils.errors import UserError
+
+
+def ffmpeg(*arguments: object) -> None:
+    subprocess.run([ffmpeg_executable(), "-v", "error", *map(str, arguments)], check=True)
+
+
+@pytest.fixture(scope="module")
+def originals(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Make videos at 10 fps, whose frames 20 to 39 are white and the others black."""
+    folder = tmp_path_factory.mktemp("originals")
+    for name, seconds in (("short", 10), ("long", 125)):
+        source = f"color=s=32x32:r=10:d={seconds},drawbox=c=white:t=fill:enable='between(n,20,39)'"
+        ffmpeg("-f", "lavfi", "-i", source, "-preset", "veryfast", folder / f"{name}.mp4")
+    sound = ("-f", "lavfi", "-t", 13, "-i", "anullsrc=r=8000:cl=mono")
+    ffmpeg(*sound, "-itsoffset", 3, "-i", folder / "short.mp4", "-c:v", "copy", folder / "late.mp4")
+    # The frame rate halves after the first second.
+    slower = ("-vf", "setpts='if(lt(N,10),PTS,2*PTS-1/TB)'", "-fps_mode", "passthrough")
+    ffmpeg("-i", folder / "short.mp4", *slower, folder / "variable.mkv")
+    return folder
+
+
+@pytest.fixture
+def folder(originals: Path, tmp_path: Path) -> Path:
+    return Path(shutil.copytree(originals, tmp_path / "videos"))
+
+
+def write(path: Path, *lines: str) -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text("\n".join(lines) + "\n")
+    return path
+
+
+def events_csv(folder: Path, *rows: str) -> Path:
+    return write(folder / "events.csv", "path,label,start,end", *rows)
+
+
+def summary(path: Path, **columns: str) -> dict[str, str]:
+    """Return the text that `fit` prints, by the title of each line."""
+    lines: dict[str, str] = {}
+    for entry in re.split(r"\n(?! )", describe_labels(scan_dataset(path, columns=columns), path)):
+        title, _, text = entry.partition(":")
+        lines[title] = " ".join([lines.get(title, ""), *text.split()]).strip()
+    return lines
+
+
+def assert_labels_the_white_frames(recording: Recording) -> None:
+    """Decode the video, and compare each frame with the label that a player would show in the middle of it."""
+    with av.open(recording.file) as container:
+        start = container.start_time / av.time_base
+        for frame in container.decode(video=0):
+            time = frame.time - start + 0.05
+            labels = [event.label for event in recording.events if event.start <= time < event.end]
+            assert labels == (["white"] if frame.to_ndarray(format="gray").mean() > 128 else []), time
+
+
+# Clips
+
+
+def test_a_folder_without_labels_reaches_the_manifest(folder: Path, tmp_path: Path) -> None:
+    (folder / "long.mp4").unlink()
+    scan = scan_dataset(folder)
+    assert (scan.classes, scan.count("unlabeled"), scan.multi_label) == ([], 3, False)
+    dataset = scan.dataset.model_copy(update={"cross_validation": 3, "num_splits": 5})
+    build_manifest(ManifestSpec(name="a", dataset=dataset), tmp_path / "manifests/a", 1)
+    manifest = pd.read_parquet(tmp_path / "manifests/a/manifest.parquet")
+    assert manifest[["subset_1", "status"]].to_numpy().tolist() == [["unlabeled", "accepted"]] * 3
+
+
+def test_videos_beside_class_folders_or_deep_in_a_folder_without_any_are_unlabeled(tmp_path: Path) -> None:
+    write(tmp_path / "own/2024/may/a.mp4")
+    write(tmp_path / "own/2025/may/b.mp4")
+    assert scan_dataset(tmp_path / "own").count("unlabeled") == 2
+    write(tmp_path / "own/walk/c.mp4")
+    write(tmp_path / "own/d.mp4")
+    videos = scan_dataset(tmp_path / "own").videos
+    assert [(video.labels, video.subsets) for video in videos] == [(("walk",), ("train",)), ((), ("unlabeled",))]
+
+
+def test_no_label_differs_from_no_class(folder: Path, tmp_path: Path) -> None:
+    scan = scan_dataset(write(folder / "a.csv", "path,label", "short.mp4,walk", "late.mp4,-", "variable.mkv,"))
+    assert scan.multi_label
+    dataset = scan.dataset.model_copy(update={"validation_fraction": 0.0})
+    build_manifest(ManifestSpec(name="a", dataset=dataset), tmp_path / "manifests/a", 1)
+    manifest = pd.read_parquet(tmp_path / "manifests/a/manifest.parquet")
+    assert set(manifest["status"]) == {"accepted"}
+    assert list(map(list, manifest["labels"])) == [[], ["walk"], []]
+    assert list(manifest["subset_1"]) == ["train", "train", "unlabeled"]
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ("path,label", "a.mp4,walk|talk", "b.mp4,walk"),
+        ("path,label", "a.mp4,walk; talk", "b.mp4,walk"),
+        ("path,labels", "a.mp4,\"['walk', 'talk']\"", "b.mp4,['walk']"),
+        ("path,label", "a.mp4,walk", "b.mp4,walk", "./a.mp4,talk"),
+        ("path,label1,label2", "a.mp4,walk,talk", "b.mp4,walk,"),
+        ("path,walk,talk,note", "a.mp4,1,1,x", "b.mp4,1,0,y"),
+    ],
+)
+def test_several_labels_are_read(lines: tuple[str, ...], tmp_path: Path) -> None:
+    table = write(tmp_path / "a.csv", *lines)
+    assert [video.labels for video in scan_dataset(table).videos] == [("walk", "talk"), ("walk",)]
+    assert "a.mp4" in summary(table)["Multi-label"]
+
+
+@pytest.mark.parametrize("label", ["walk, talk", "walk,sing", "walk+talk", "walk talk", "walk/talk", "walk and talk"])
+def test_other_lists_of_labels_are_refused(label: str, tmp_path: Path) -> None:
+    with pytest.raises(UserError, match=re.escape(label)):
+        scan_dataset(write(tmp_path / "a.csv", "path,label", "a.mp4,walk", "b.mp4,talk", f'c.mp4,"{label}"'))
+
+
+def test_two_columns_of_one_name_are_refused(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="several columns"):
+        scan_dataset(write(tmp_path / "a.csv", "path,label,label", "a.mp4,walk,talk"))
+
+
+@pytest.mark.parametrize("pair", [("Rise", "rise"), ("fall down", "fall_down"), ("0", "0.0"), ("01", "1")])
+def test_two_spellings_of_a_class_are_named(pair: tuple[str, str], tmp_path: Path) -> None:
+    rows = (f"a.mp4,{pair[0]}", f"b.mp4,{pair[1]}", f"c.mp4,{pair[1]}", "d.mp4,1.5", "e.mp4,15")
+    text = summary(write(tmp_path / "a.csv", "path,label", *rows))
+    assert re.findall("'(.*?)'", text["Warning"]) == list(pair)
+    assert f"{pair[1]} (2)" in text["Classes"]
+
+
+def test_ignored_columns_are_named_and_can_be_mapped(folder: Path) -> None:
+    table = write(folder / "a.csv", "path,label,tmin,tmax,Site,set", "short.mp4,white,2,4,north,test")
+    assert summary(table)["Ignored"].startswith("tmin, tmax, site, set")
+    columns = {"start": "tmin", "end": "tmax", "group": "Site", "subset": "set"}
+    assert "Ignored" not in summary(table, **columns)
+    for clips in (True, False):
+        # The config alone must be enough to read the table again.
+        scan = read_dataset(scan_dataset(table, clips, columns).dataset)
+        assert (scan.videos[0].group, scan.videos[0].subsets) == ("north", ("test",))
+    assert_labels_the_white_frames(scan.recordings[0])
+    for wrong in ({"group": "place"}, {"place": "site"}):
+        with pytest.raises(UserError, match="place"):
+            scan_dataset(table, columns=wrong)
+
+
+@pytest.mark.parametrize("columns", ["start_time,end_time", "from,to", "onset,duration"])
+def test_times_under_other_names_are_refused(tmp_path: Path, columns: str) -> None:
+    table = write(tmp_path / "a.csv", f"path,label,{columns}", "a.mp4,walk,0,4")
+    with pytest.raises(UserError, match=columns.replace(",", ", ")):
+        scan_dataset(table)
+    assert scan_dataset(table, columns={"start": "", "end": ""}).classes == ["walk"]
+
+
+@pytest.mark.parametrize(("name", "expected"), [("a.xlsx", r"\.xlsx"), ("a.json", "Label Studio"), ("a.eaf", "ELAN")])
+def test_a_file_of_another_format_is_named_as_such(name: str, expected: str, folder: Path) -> None:
+    with pytest.raises(UserError, match=expected):
+        scan_dataset(write(folder / name, '{"images": []}'))
+
+
+def test_a_folder_names_the_files_that_it_does_not_read(folder: Path) -> None:
+    write(folder / "scores.xlsx")
+    assert "scores.xlsx" in summary(folder)["Warning"]
+
+
+# Events
+
+
+def test_all_bad_events_are_reported_with_their_lines(folder: Path) -> None:
+    rows = ("gone.mp4,walk,1,2", "gone.mp4,walk,3,4", "short.mp4,walk,8,14", "long.mp4,walk,0,4", "long.mp4,a,200,201")
+    with pytest.raises(UserError) as error:
+        scan_dataset(events_csv(folder, *rows))
+    assert re.findall(r"events\.csv:(\d): ", str(error.value)) == ["2", "4", "6"]
+    with pytest.raises(UserError, match="3 rows"):
+        scan_dataset(events_csv(folder, "short.mp4,walk,5,3", "short.mp4,walk,,", "short.mp4,walk,x,2"))
+
+
+def test_only_the_stated_spans_are_annotated(folder: Path) -> None:
+    rows = ("long.mp4,walk,3,6", "long.mp4,walk,13,16", "long.mp4,walk,0:38,0:42", "short.mp4,,,")
+    assert "no event after 42 s of 125 s in long.mp4" in summary(events_csv(folder, *rows))["Warning"]
+    table = events_csv(folder, *rows, "long.mp4,annotated,0,40", "long.mp4,annotated,100,110")
+    long, short = scan_dataset(table).recordings
+    assert (long.annotated, short.annotated) == ([(0, 40), (100, 110)], [(0, 10)])
+    assert long.events[-1] == Event("walk", 38, 40)
+    text = summary(table)
+    assert "Warning" not in text
+    assert text["Classes"] == "walk (3 events, 8.0 s); background (52.0 s)"
+    assert "long.mp4 50 of 125 s" in text["Annotated"]
+
+
+def test_raters_repeats_and_overlaps_are_reported(folder: Path) -> None:
+    header = "path,label,start,end,rater"
+    rows = ("short.mp4,rise,2,4,A", "short.mp4,fall,4,6,A", "short.mp4,Background,6,7,A")
+    text = summary(write(folder / "a.csv", header, *rows, rows[0]))
+    assert "Multi-label" not in text
+    assert "rise in short.mp4" in text["Warning"]
+    assert "'Background' and 'background'" in text["Warning"]
+    table = write(folder / "a.csv", header, *rows[:2], "short.mp4,rise,2.3,4.3,B")
+    assert scan_dataset(table).recordings[0].events == [Event("rise", 2, 4.3), Event("fall", 4, 6)]
+    text = summary(table)
+    assert "raters" in text["Warning"]
+    assert "rise and fall overlap at 4 s in short.mp4" in text["Multi-label"]
+
+
+def test_one_recording_under_several_paths_is_one(folder: Path) -> None:
+    (folder / "link.mp4").symlink_to(folder / "short.mp4")
+    paths = ("short.mp4", "./short.mp4", folder / "short.mp4", "link.mp4")
+    table = events_csv(folder, *(f"{path},walk,{start},{start + 1}" for start, path in enumerate(paths)))
+    (recording,) = scan_dataset(table).recordings
+    assert len(recording.events) == 4
+
+
+@pytest.mark.parametrize("name", ["cam.mp4", "door.avi", "day1/door.mp4", "day1/cam.mov", "C:/day3/door.mp4"])
+def test_events_never_go_to_another_video(originals: Path, tmp_path: Path, name: str) -> None:
+    for file in ("day1/cam.mp4", "day1/cam.mov", "day2/cam.mp4", "day2/door.mp4"):
+        shutil.copyfile(originals / "short.mp4", write(tmp_path / file))
+    rows = ("C:\\study\\day1\\cam.mp4,walk,0,4", "C:/day2/door.mp4,walk,0,4")
+    recordings = scan_dataset(events_csv(tmp_path, *rows)).recordings
+    assert [recording.name for recording in recordings] == ["day1/cam.mp4", "day2/door.mp4"]
+    with pytest.raises(UserError, match=r"events\.csv:4: "):
+        scan_dataset(events_csv(tmp_path, *rows, f"{name},fall,0,4"))
+
+
+def test_a_predicted_csv_is_read_as_it_is(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(folder.parent)
+    table = write(folder.parent / "out/a.csv", "video,label,start,end,score", "videos/late.mp4,white,5,7,0.9")
+    (recording,) = scan_dataset(table).recordings
+    assert recording.seconds == pytest.approx(13, abs=0.2)
+    assert_labels_the_white_frames(recording)
+
+
+@pytest.mark.parametrize("video", ["late.mp4", "variable.mkv"])
+@pytest.mark.parametrize("layout", ["ranges", "names", "every_fifth", "one_hot"])
+def test_frame_numbers_become_player_time(folder: Path, video: str, layout: str) -> None:
+    frames = pd.DataFrame({"path": video, "frame": range(100), "label": ""})
+    frames.loc[20:39, "label"] = "white"
+    source = folder / "a.csv"
+    if layout == "ranges":
+        write(source, "path,label,first_frame,last_frame", f"{video},white,20,39")
+    elif layout == "one_hot":
+        # As DeepEthogram writes it: one file per video, and -1 for frames without a label.
+        is_white = frames["label"] == "white"
+        flags = pd.DataFrame({"background": ~is_white, "white": is_white}).astype(int)
+        flags.loc[80:] = -1
+        flags.to_csv(folder / f"{Path(video).stem}_labels.csv")
+        source = folder
+    else:
+        frames[:: 5 if layout == "every_fifth" else 1].to_csv(source, index=False)
+    (recording,) = scan_dataset(source).recordings
+    assert_labels_the_white_frames(recording)
+    if layout == "one_hot":
+        assert recording.annotated[0] == pytest.approx((3, 11) if video == "late.mp4" else (0, 15), abs=0.01)
+
+
+def test_a_folder_of_elan_files(folder: Path) -> None:
+    for name, origin, start in (("test/a", 500, 4500), ("train/b", 0, 2000)):
+        video = "late.mp4" if origin else "short.mp4"
+        document = Eaf()
+        document.add_linked_file(f"file:///C:/my%20study/{video}", mimetype="video/mp4", time_origin=origin or None)
+        for tier, text in (("color", "white"), ("Animal", "ant")):
+            document.add_tier(tier)
+            document.add_annotation(tier, start, start + 2000, text)
+        document.to_file(write(folder / f"{name}.eaf"))
+    recordings = scan_dataset(folder, columns={"group": "animal"}).recordings
+    assert [(recording.group, recording.subset) for recording in recordings] == [("ant", "test"), ("ant", "train")]
+    for recording in recordings:
+        assert_labels_the_white_frames(recording)
+
+
+def test_label_studio_counts_frames_from_one_at_its_own_rate(folder: Path) -> None:
+    def task(video: str, start: int, end: int, **data: object) -> dict:
+        value = {"ranges": [{"start": start, "end": end}], "timelinelabels": ["white"]}
+        annotations = [{"result": [{"type": "timelinelabels", "value": value}]}]
+        return {"data": {"video": video, **data}, "annotations": annotations}
+
+    tasks = [task("/data/upload/3/0a1b2c3d-short.mp4", 21, 40), task("/data/local-files/?d=x%2Flate.mp4", 51, 70)]
+    tasks.append(task("https://example.org/long.mp4?token=1", 49, 96, fps=24, group="ant"))
+    tasks.append({"data": {"video": "variable.mkv"}, "annotations": []})
+    export = write(folder / "export.json", json.dumps(tasks))
+    *annotated, unlabeled = scan_dataset(export).recordings
+    for recording in annotated:
+        assert_labels_the_white_frames(recording)
+    assert (annotated[2].group, unlabeled.annotated) == ("ant", [])
+    assert "frameRate" in summary(export)["Warning"]
+
+
+# BORIS
+
+
+def observation(files: list[str], *times: float, **settings: object) -> dict:
+    """Return an observation of `white` with a time offset of 100 s."""
+    events = [[time + 100, "", "white", "", ""] for time in times]
+    lengths = {file: 10 if "short" in file else 125 for file in files}
+    entry = {"type": "MEDIA", "file": {"1": files}, "media_info": {"length": lengths}, "events": events}
+    return entry | {"time offset": 100} | {key.replace("_", " "): value for key, value in settings.items()}
+
+
+def project(folder: Path, *observations: dict) -> Path:
+    behaviors = {"0": {"code": "white", "type": "State event"}, "1": {"code": "peck", "type": "Point event"}}
+    content = {"behaviors_conf": behaviors, "observations": dict(enumerate(observations))}
+    return write(folder / "a.boris", json.dumps(content))
+
+
+def test_boris_times_count_from_the_offset_and_across_consecutive_files(folder: Path) -> None:
+    files = ["C:\\videos\\short.mp4", "C:\\videos\\long.mp4"]
+    header = "Observation id\tSource\tTime offset (s)\tMedia duration (s)\tBehavior\tBehavior type"
+    prefix = f"0\tplayer #1:{';'.join(files)}|player #2:b.mp4\t100\t10.000;125.000|9"
+    rows = [f"{prefix}\twhite\tSTATE\t108\t113", f"{prefix}\tpeck\tPOINT\t105\t105"]
+    aggregated = write(folder / "a.tsv", f"{header}\tStart (s)\tStop (s)", *rows)
+    rows = [f"{prefix}\twhite\tSTART\t108", f"{prefix}\tpeck\tPOINT\t109", f"{prefix}\twhite\tSTOP\t113"]
+    tabular = write(folder / "b.tsv", f"{header}\tTime", *rows)
+    for path in (project(folder, observation(files, 8, 13)), aggregated, tabular):
+        first, second = scan_dataset(path).recordings
+        assert (first.events, second.events) == ([Event("white", 8, 10)], [Event("white", 0, 3)])
+        assert first.group == second.group == "0"
+    assert "peck" in summary(tabular)["Warning"]
+    with pytest.raises(UserError, match="never stops"):
+        scan_dataset(project(folder, observation(files, 8)))
+    with pytest.raises(UserError, match="unpaired"):
+        scan_dataset(write(tabular, f"{header}\tTime", rows[2], rows[0]))
+
+
+def test_time_outside_the_intervals_of_boris_observations_is_not_annotated(folder: Path) -> None:
+    both = observation(["short.mp4", "long.mp4"], 2, 4, 20, 22, observation_time_interval=[15, 35])
+    path = project(folder, both, observation(["long.mp4"], 110, 112, observation_time_interval=[100, 0]))
+    short, long = scan_dataset(path).recordings
+    assert (short.annotated, short.events) == ([], [])
+    assert long.annotated == [(5, 25), (100, 125)]
+    assert long.events == [Event("white", 10, 12), Event("white", 110, 112)]
+    assert "white at 2 s in short.mp4" in summary(path)["Warning"]
+    for interval in ([8, 2], [60, 120]):
+        with pytest.raises(UserError, match="observation '0'"):
+            scan_dataset(project(folder, observation(["short.mp4"], 1, 2, observation_time_interval=interval)))
+
+
+def test_groups_and_subsets_count_in_boris(folder: Path) -> None:
+    entry = observation(["short.mp4"], 2, 4) | {"independent_variables": {"Group": "cow", "subset": "test"}}
+    header = "Observation id,Source,group,subset,Behavior,Behavior type,Start (s),Stop (s)"
+    export = write(folder / "a.csv", header, "a,player #1:short.mp4,cow,test,white,STATE,2,4")
+    for path in (project(folder, entry), export):
+        (recording,) = scan_dataset(path).recordings
+        assert (recording.group, recording.subset) == ("cow", "test")
+        assert_labels_the_white_frames(recording)
+        assert ("offset" in summary(path).get("Warning", "")) == (path == export)
+
+
+def test_exports_of_boris_7(folder: Path) -> None:
+    preamble = ("Observation id,a,,,", ",,,,", "Time offset (s),5.0,,,", "variable,value,,,", "group,cow,,,")
+    rows = ("7.000,short.mp4,10.0,white,START", "9.000,short.mp4,10.0,white,STOP")
+    tabular = write(folder / "a.csv", *preamble, "Time,Media file path,Total length,Behavior,Status", *rows)
+    (recording,) = scan_dataset(tabular).recordings
+    assert recording.group == "cow"
+    assert_labels_the_white_frames(recording)
+    # The times count from the start of an earlier file, which this export does not name.
+    header = "Observation id,Media file,Total length,Behavior,Behavior type,Start (s),Stop (s)"
+    with pytest.raises(UserError, match=r"\.boris"):
+        scan_dataset(write(folder / "a.csv", header, "a,long.mp4,135.0,white,STATE,12,14"))
