@@ -48,8 +48,13 @@ format: $(STAMP) ## format Python and Snakemake files
 	$(BIN)/snakefmt Snakefile rules
 
 .PHONY: lock
-lock: $(STAMP) ## declare that the code gives the same results as before (docs/reruns.md); needed before a commit
+lock: $(STAMP) ## for maintainers: run the golden tests, then declare that the code gives the same results (docs/reruns.md)
+	$(BIN)/python -m pytest --quiet tests/unit/test_golden_*.py tests/unit/orchestration/test_job_keys.py
 	$(BIN)/python -m pipeline_lib.artifacts.fingerprint
+
+.PHONY: check-lock
+check-lock: $(STAMP) ## fail if stages.lock is out of date; required on main, not of a pull request
+	$(BIN)/python -m pipeline_lib.artifacts.fingerprint --check
 
 .PHONY: lint
 lint: $(STAMP) ## format, lint, import order, types, snakemake --lint, Dockerfile

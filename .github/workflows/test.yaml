@@ -26,5 +26,8 @@ jobs:
       - run: make install
         env:
           PIP_COMPILE: "0"
+      # Users pull main, so its lock has to be current. That of a pull request need not be.
+      - run: make check-lock
+        if: github.event_name == 'push'
       # The tests that need real media are skipped here, and say so.
       - run: make test --jobs 2

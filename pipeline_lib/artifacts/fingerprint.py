@@ -3,17 +3,24 @@
 ``stages.lock`` holds a version for each stage and the hash of each source as it was shipped. A stage's code identity is
 its version plus the hashes of those of its sources that differ from the lock. ``make lock`` refreshes the hashes.
 
+Further versions reach only some jobs of a stage, so that a fix to one objective or option keeps all other results:
+
+- ``pipeline_lib.objectives.distillation``: the jobs with this entry module;
+- ``train:class_weights``: the trainings that turn this option on;
+- ``train:optimizer.name=adamw``: the trainings that set this option to this value, which is not its default.
+
 A stage's sources are its entry modules, everything they import inside the package, and the files that a module lists in
 ``DATA_FILES``. Hashes cover syntax trees without docstrings, and are the same under every Python version.
 """
 
+import argparse
 import ast
 import hashlib
 import json
 import os
 import re
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
 from importlib.util import resolve_name
@@ -43,14 +50,18 @@ _HASH_LENGTH = 16
 def module_file(module: str) -> Path | None:
     """Return the source file of a module of this package, or None for any other name."""
     package, *parts = module.split(".")
+    if package != PACKAGE.name:
+        return None
     base = PACKAGE.joinpath(*parts)
-    candidates = (base.with_suffix(".py"), base / "__init__.py") if package == PACKAGE.name else ()
+    candidates = (base.with_suffix(".py"), base / "__init__.py")
     return next((path for path in candidates if path.is_file()), None)
 
 
 def _is_inert(node: Any) -> bool:
-    is_docstring = isinstance(node, ast.Expr) and isinstance(getattr(node.value, "value", None), str)
-    return isinstance(node, ast.Pass) or (is_docstring and isinstance(node.value, ast.Constant))
+    """Return whether a node is ``pass`` or a docstring."""
+    if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
+        return isinstance(node.value.value, str)
+    return isinstance(node, ast.Pass)
 
 
 def _canonical(node: Any) -> Any:
@@ -73,8 +84,10 @@ def _imports(tree: ast.AST, path: Path) -> Iterator[tuple[str, str]]:
             raise ValueError(f"{path}:{node.lineno}: relative imports are not tracked; write the full module name")
         if isinstance(node, ast.Import | ast.ImportFrom):
             prefix = f"{node.module}:" if isinstance(node, ast.ImportFrom) else ""
-            origins = ((alias.asname or alias.name, prefix + alias.name) for alias in node.names)
-            yield from ((name, origin) for name, origin in origins if origin.startswith(PACKAGE.name))
+            for alias in node.names:
+                origin = prefix + alias.name
+                if origin.startswith(PACKAGE.name):
+                    yield alias.asname or alias.name, origin
 
 
 def _defined_name(statement: ast.stmt) -> str:
@@ -126,21 +139,25 @@ def source_hashes(modules: Iterable[str]) -> dict[str, str]:
 
     @cache
     def analyze(module: str) -> dict[str, Any] | None:
-        path, package = module_file(module), module.rpartition(".")[0]
+        path = module_file(module)
         if path is None:
             raise ValueError(f"{module} is not a module of {PACKAGE.name}")
         analysis = _analysis(module, path, path.read_bytes())
+        package = module.rpartition(".")[0]
         return None if analysis["marked"] or (package and analyze(package) is None) else analysis
 
     hashes: dict[str, str] = {}
     # Reading the version does not make a stage depend on the public API that ``__init__`` imports lazily.
-    queue, visited = list(modules), {f"{PACKAGE.name}:__version__"}
+    visited = {f"{PACKAGE.name}:__version__"}
+    queue = list(modules)
     while queue:
-        if (origin := queue.pop()) in visited:
+        origin = queue.pop()
+        if origin in visited:
             continue
         visited.add(origin)
         module, _, name = origin.partition(":")
-        if (analysis := analyze(module)) is None:
+        analysis = analyze(module)
+        if analysis is None:
             continue
         sources = analysis["sources"]
         if name and name not in sources:
@@ -183,24 +200,45 @@ def plugin_hashes(module: str) -> dict[str, str]:
 
 
 def read_lock() -> dict[str, dict[str, Any]]:
-    """Read ``stages.lock``: ``versions`` by stage or entry module, and the hashes of the shipped ``sources``."""
+    """Read ``stages.lock``: ``versions`` by stage, module or option, and the hashes of the shipped ``sources``."""
     lock: dict[str, dict[str, Any]] = json.loads(LOCK.read_text(encoding="utf-8"))
     return lock
 
 
-def code_identity(stage: str, modules: Iterable[str]) -> dict[str, Any]:
-    """Return a stage's ``version`` and its ``edits``, the hashes of the sources that differ from the lock.
+def _set_options(parameters: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
+    """Yield ``.section.key=value`` for each option, and ``.section.key`` for those that are turned on."""
+    for key, value in parameters.items():
+        option = f"{prefix}.{key}"
+        if value:
+            yield option
+        if isinstance(value, Mapping):
+            yield from _set_options(value, option)
+        else:
+            yield f"{option}={value if isinstance(value, str) else json.dumps(value)}"
 
-    An entry module can have a version of its own, which is added: a fix to one objective then keeps the others' runs.
+
+def code_identity(stage: str, modules: Iterable[str], parameters: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    """Return a job's ``version`` and its ``edits``, the hashes of the sources that differ from the lock.
+
+    The version is the sum of those of the stage, of its entry ``modules`` and of the options in ``parameters``.
     Plug-ins are not in the lock, so their files always count as edits.
     """
-    lock, modules = read_lock(), tuple(modules)
+    lock = read_lock()
+    modules = tuple(modules)
     hashes = source_hashes(module for module in modules if not module.startswith(PLUGIN_PREFIX))
     for module in modules:
         if module.startswith(PLUGIN_PREFIX):
             hashes |= plugin_hashes(module.removeprefix(PLUGIN_PREFIX))
     edits = {name: value for name, value in hashes.items() if lock["sources"].get(name) != value}
-    return {"version": sum(lock["versions"].get(name, 0) for name in {stage, *modules}), "edits": edits}
+
+    version = 0
+    for name, number in lock["versions"].items():
+        scope, _, option = name.partition(":")
+        if scope != stage and scope not in modules:
+            continue
+        if not option or any(key.endswith(f".{option}") for key in _set_options(parameters or {})):
+            version += number
+    return {"version": version, "edits": edits}
 
 
 def package_hashes() -> dict[str, str]:
@@ -209,5 +247,19 @@ def package_hashes() -> dict[str, str]:
     return source_hashes(".".join(path.parts).removesuffix(".__init__") for path in paths)
 
 
+def main() -> None:
+    """Refresh the hashes in the lock, or check them."""
+    parser = argparse.ArgumentParser(description=main.__doc__)
+    parser.add_argument("--check", action="store_true", help="write nothing, and fail if the lock is out of date")
+    is_check = parser.parse_args().check
+    lock = read_lock()
+    hashes = package_hashes()
+    if not is_check:
+        write_json(LOCK, lock | {"sources": hashes})
+    elif hashes != lock["sources"]:
+        edited = sorted({name for name, _ in hashes.items() ^ lock["sources"].items()})
+        sys.exit(f"{LOCK.name} is out of date: a maintainer has to run `make lock`. Edited: {', '.join(edited)}")
+
+
 if __name__ == "__main__":
-    write_json(LOCK, read_lock() | {"sources": package_hashes()})
+    main()

@@ -103,7 +103,7 @@ def make_record(
         These parts, the project's ``version`` and ``commit``, ``python`` and ``digest``. The digest covers only the
         stage, its code, the parameters and the inputs. Results and checkpoints with the same digest are reused.
     """
-    code = code_identity(stage, modules)
+    code = code_identity(stage, modules, parameters)
     identity = {"stage": stage, "code": code, "parameters": dict(parameters), "inputs": dict(inputs)}
     software = {"version": __version__, "commit": project_commit(), "python": platform.python_version()}
     return (
@@ -115,9 +115,10 @@ def make_record(
 
 def code_label(record: Record) -> str:
     """Say which code made an artifact, as in ``0.1.0 (3f2a9c1), stage version 1, edited: pipeline_lib.motion.raft``."""
-    code, commit = record.get("code"), f" ({record['commit'][:7]})" if record.get("commit") else ""
+    code = record.get("code")
     if not isinstance(code, dict):
         return "unknown"
+    commit = f" ({record['commit'][:7]})" if record.get("commit") else ""
     edits = f", edited: {', '.join(code['edits'])}" if code["edits"] else ""
     return f"{record['version']}{commit}, stage version {code['version']}{edits}"
 
@@ -197,9 +198,10 @@ def _embedded_record(path: Path) -> Any:
         # A shard's list has only a content digest; its record is in the manifest's summary.
         return with_checksum({"content": value["content"]}) if "content" in value else None
     if path.suffix == ".html":
-        if match := _PAGE_RECORD.search(path.read_text("utf-8")):
-            return with_checksum(parse_json(match[1]))
-        raise ValueError("it holds no record")
+        match = _PAGE_RECORD.search(path.read_text("utf-8"))
+        if match is None:
+            raise ValueError("it holds no record")
+        return with_checksum(parse_json(match[1]))
     return read_metadata(path).get("provenance")
 
 
@@ -277,7 +279,8 @@ def with_placeholder(record: Record) -> Record:
 def _with_page_digest(page: bytes) -> bytes:
     """Set a page's digest to the SHA-256 of the page with the placeholder."""
     start = page.rindex(b'"page": "') + len(b'"page": "')
-    before, after = page[:start], page[start + 64 :]
+    before = page[:start]
+    after = page[start + 64 :]
     return before + hashlib.sha256(before + b"0" * 64 + after).hexdigest().encode() + after
 
 

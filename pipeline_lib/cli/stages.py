@@ -321,7 +321,7 @@ def _run_and_record(layout: Layout, fields: dict, token: str, words: list[str]) 
 
     job = ledger.Job(**fields | {"inputs": tuple(ledger.Input(*source) for source in fields["inputs"])})
     artifact, state = layout.root / job.name, ledger.read_state(layout, job.name)
-    code = code_identity(job.stage, job.modules)
+    code = code_identity(job.stage, job.modules, job.parameters)
     description = ledger.describe(job, code, state, lambda name: ledger.read_state(layout, name).parts)
     # The current token exists, so Snakemake asks for it only under --forcerun or --forceall.
     is_forced = token == state.token

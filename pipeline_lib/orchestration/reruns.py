@@ -79,7 +79,8 @@ class Reruns:
         """The artifacts that the targets ask for."""
         self.scheduled: dict[str, Path] = {}
         """Artifact → token, of the jobs that Snakemake has been told to run."""
-        self.build, self._code = cache(self.jobs.build), cache(code_identity)
+        self.build = cache(self.jobs.build)
+        self._identities: dict[str, dict[str, Any]] = {}
         self.upstream, self.manifests = cache(self._upstream), cache(self._manifests)
         self._decisions: dict[str, Decision] = {}
         self._built: set[str] = set()
@@ -113,9 +114,16 @@ class Reruns:
             self._decisions[name] = self._decide(self.job(name))
         return self._decisions[name]
 
+    def _code(self, job: Job) -> dict[str, Any]:
+        # The shards of a stage share theirs.
+        key = digest([job.stage, job.modules, job.parameters])
+        if key not in self._identities:
+            self._identities[key] = code_identity(job.stage, job.modules, job.parameters)
+        return self._identities[key]
+
     def _decide(self, job: Job) -> Decision:
         state, path = read_state(self.layout, job.name), self.layout.root / job.name
-        code = self._code(job.stage, job.modules)
+        code = self._code(job)
         results = {name: self.decide(name).result for name in self.upstream(job.name)}
         if None in results.values():
             # Its inputs may come out equal. Then the job starts, finds its result finished and ends.

@@ -17,6 +17,9 @@ from typing import IO
 import forkserver
 import psutil
 
+from pipeline_lib.artifacts.atomic import write_json
+from pipeline_lib.artifacts.fingerprint import package_hashes, read_lock
+
 SOURCES = (
     "Snakefile",
     "config.yaml",
@@ -200,6 +203,9 @@ def copy_sources(repository: Path, folder: Path) -> Project:
             shutil.copytree(source, folder / name, ignore=shutil.ignore_patterns("__pycache__"))
         else:
             shutil.copy2(source, folder / name)
+    # As on main, also where the tests run on a contributor's branch.
+    lock = read_lock() | {"sources": package_hashes()}
+    write_json(folder / "pipeline_lib" / "stages.lock", lock)
     return Project(folder)
 
 

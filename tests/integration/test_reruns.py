@@ -215,6 +215,15 @@ def test_a_new_stage_version_reruns_that_stage(project: Project) -> None:
     assert project.plan("demo").folders == STUDENT_AND_FOLLOWERS
 
 
+@pytest.mark.slow
+def test_the_version_of_an_option_recomputes_only_the_jobs_that_set_it(project: Project) -> None:
+    lock = json.loads((project.folder / "pipeline_lib/stages.lock").read_text())
+    lock["versions"] |= {"train:class_weights": 1, "train:objective.distill_weight": 1}
+    (project.folder / "pipeline_lib/stages.lock").write_text(json.dumps(lock))
+    assert project.plan("demo").folders == STUDENT_AND_FOLLOWERS
+    assert computed(project, STUDENT) == {STUDENT}
+
+
 def test_a_code_edit_reruns_its_stage_and_equal_content_stops_there(project: Project) -> None:
     append(project, "pipeline_lib/motion/quantize.py", "\nEDITED = 1\n")
     outcome = project.plan("demo")

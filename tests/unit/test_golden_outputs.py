@@ -66,9 +66,9 @@ Output = dict[str, Any]
 
 
 def stage_version(stage: str) -> int:
-    """Sum the stage's own version and those of all modules (dotted keys)."""
+    """Sum the stage's own version, those of its options and those of all modules."""
     versions = json.loads(LOCK.read_text())["versions"]
-    return versions[stage] + sum(version for key, version in versions.items() if "." in key)
+    return sum(number for key, number in versions.items() if f"{key}:".startswith((f"{stage}:", "pipeline_lib.")))
 
 
 def sketch(arrays: Iterable[Any]) -> list[float]:

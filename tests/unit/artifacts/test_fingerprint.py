@@ -149,6 +149,39 @@ def test_an_edit_to_a_data_file_changes_the_fingerprint_of_those_that_read_it(pa
     assert source_hashes(["pipeline_lib.other"]) == other
 
 
+@pytest.mark.usefixtures("package")
+@pytest.mark.parametrize(
+    ("scope", "expected"),
+    [
+        ("train:class_weights", [2, 1, 1]),
+        ("train:optimizer.name=adamw", [1, 2, 1]),
+        ("train:sync_bn=false", [1, 1, 2]),
+        ("train:weights", [1, 1, 1]),
+        ("evaluate:class_weights", [1, 1, 1]),
+    ],
+)
+def test_the_version_of_an_option_concerns_the_jobs_that_set_it(scope: str, expected: list[int]) -> None:
+    jobs = [
+        {"objective": {"name": "adamw", "class_weights": "balanced"}},
+        {"objective": {"class_weights": None}, "recipe": {"optimizer": {"name": "adamw"}}},
+        {"recipe": {"sync_bn": False, "optimizer": {"name": "sgd"}}},
+    ]
+    write_lock({"train": 1, scope: 1})
+    assert [code_identity("train", STAGE, parameters)["version"] for parameters in jobs] == expected
+
+
+def test_checking_the_lock_fails_after_an_edit_and_writes_nothing(
+    package: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sys.argv", ["fingerprint", "--check"])
+    fingerprint.main()
+    before = read_lock()
+    (package / "deep.py").write_text("EDITED = 1\n")
+    with pytest.raises(SystemExit, match=r"pipeline_lib\.deep"):
+        fingerprint.main()
+    assert read_lock() == before
+
+
 def test_every_file_of_the_package_that_is_no_module_is_a_data_file_of_one() -> None:
     folder = fingerprint.PACKAGE
     named = {

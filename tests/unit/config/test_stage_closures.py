@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from golden_recipes import trained_names
 
-from pipeline_lib.artifacts.fingerprint import module_file, package_hashes, read_lock, source_hashes
+from pipeline_lib.artifacts.fingerprint import module_file, read_lock, source_hashes
 from pipeline_lib.config.data import DatasetConfig, Motion
 from pipeline_lib.config.motions import METHODS
 from pipeline_lib.config.stage_modules import (
@@ -88,15 +88,12 @@ def of_kind(closures: dict[str, list[str]], kind: str) -> dict[str, list[str]]:
     return found
 
 
-def test_the_lock_is_up_to_date() -> None:
-    stale = sorted({name for name, _ in package_hashes().items() ^ read_lock()["sources"].items()})
-    assert not stale, f"Run `make lock`, and raise the version of each stage whose results change. Edited: {stale}"
-
-
 def test_every_stage_has_a_version_and_every_version_names_a_stage_or_module() -> None:
     text = "".join(path.read_text(encoding="utf-8") for path in PACKAGE.rglob("*.py"))
     stages, versions = set(re.findall(r'\bStage\(\s*"(\w+)"', text)), read_lock()["versions"]
-    assert {"train", "report"} <= stages == {name for name in versions if module_file(name) is None}
+    assert {"train", "report"} <= stages == {name for name in versions if ":" not in name and not module_file(name)}
+    # Only these stages name their options alike in a job's key and in the provenance of its result.
+    assert {name.partition(":")[0] for name in versions if ":" in name} <= {"train", "extract_frames", "extract_motion"}
     assert all(isinstance(version, int) and version >= 1 for version in versions.values())
 
 

@@ -54,7 +54,7 @@ def job_keys(repository: Path) -> dict[str, str]:
     for name in sorted(reruns.closure(["report/distill_k400.html"])[1:]):
         job = reruns.job(name)
         # Local edits are left out, as they are once the lock is current.
-        code = fingerprint.code_identity(job.stage, job.modules) | {"edits": {}}
+        code = fingerprint.code_identity(job.stage, job.modules, job.parameters) | {"edits": {}}
         keys[name] = digest(ledger.describe(job, code, ledger.State(), parts))
     return keys
 
