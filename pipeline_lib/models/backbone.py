@@ -5,10 +5,11 @@ V-JEPA 2) embed the clip. Image models and X-CLIP also give motion-pooled featur
 no code from a repository is run.
 """
 
-import json
 import math
+from contextlib import nullcontext
+from operator import itemgetter
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -20,10 +21,11 @@ from pipeline_lib.config.errors import parsed
 from pipeline_lib.models.base import ClipInput, PooledHead, StagedNetwork
 from pipeline_lib.models.options import PretrainedOptions
 from pipeline_lib.models.pretrained.hub import fetch
+from pipeline_lib.models.quantization import quantize_linear_layers
 from pipeline_lib.utils.errors import UserError
 
-IMAGE_MODEL_FRAMES = 8
-"""Frames per video for the frozen features of an image model."""
+VIEW_FRAMES = 4
+"""Frames per view for the frozen features of an image model or X-CLIP. ``fit`` has two views of each video."""
 # Families whose own pooling is used, and the parameters that the others' features do not depend on.
 _POOLED = ("xclip", "timm_wrapper", "clip", "siglip")
 _UNUSED = ("pooler.", "mask_token", "predictor.")
@@ -79,19 +81,11 @@ def motion_pool(features: Tensor, video_BTCHW: Tensor) -> Tensor:
     return torch.sum(torch.unflatten(patches, 0, video_BTCHW.shape[:2]).mean(dim=1) * weights[..., None], dim=1)
 
 
-def embeds_frames(folder: Path) -> bool:
-    """Return whether a model embeds frames one by one, as image models and X-CLIP do, rather than in tubelets."""
-    config = json.loads((folder / "config.json").read_text())
-    return not {"num_frames", "frames_per_clip"} & set(config)
-
-
 class Backbone(nn.Module):
     """Maps float clips (B, 3, T, H, W) in [-1, 1] to pooled features (B, D), using pretrained weights.
 
     Args:
         name: ``OWNER/NAME[@REVISION]`` on the Hub, or a folder with the model's files.
-        motion_frames: The frames over which image models and X-CLIP append the middle layer's ``motion_pool`` to the
-            global features. None leaves it out.
 
     Attributes:
         input: The clip length and size that the model needs. Image models take any length.
@@ -102,12 +96,13 @@ class Backbone(nn.Module):
     Examples:
         >>> backbone = Backbone("timm/resnet18.a1_in1k").eval()  # doctest: +SKIP
         >>> backbone(torch.zeros(1, 3, 8, 224, 224)).shape  # doctest: +SKIP
-        torch.Size([1, 640])
+        torch.Size([1, 512])
     """
 
-    def __init__(self, name: str, motion_frames: slice | None = slice(None)) -> None:
+    def __init__(self, name: str) -> None:
         super().__init__()
-        folder, device = fetch(name), torch.get_default_device()
+        folder = fetch(name)
+        device = torch.get_default_device()
         with torch.device("cpu"):
             side, black, white = preprocessing(folder)
         try:
@@ -125,17 +120,18 @@ class Backbone(nn.Module):
             reason = str(error).partition("\n")[0][:300]
             raise UserError(f"{name} is not a timm or transformers vision model with safetensors: {reason}") from error
         # Classification checkpoints have no pooler, and it is not used here.
-        if missing := sorted(key for key in loaded["missing_keys"] if not key.startswith("pooler.")):
+        missing = sorted(key for key in loaded["missing_keys"] if not key.startswith("pooler."))
+        if missing:
             raise UserError(f"{name}: the checkpoint lacks {missing[0]}, which would stay random.")
         self.family = model.config.model_type
         # Of a vision-language model only the vision tower is kept.
         self.model = getattr(model, "vision_model", model)
         if self.family == "xclip":
-            self.projection, self.temporal = model.visual_projection, model.mit
+            self.projection = model.visual_projection
+            self.temporal = model.mit
         config = self.model.config
         # Not every timm model exposes its intermediate layers.
-        is_opaque = self.family == "timm_wrapper" and not hasattr(model.timm_model, "forward_intermediates")
-        self.motion_frames = None if is_opaque else motion_frames
+        self.has_intermediates = self.family != "timm_wrapper" or hasattr(model.timm_model, "forward_intermediates")
         self.input = ClipInput(3, getattr(config, "num_frames", getattr(config, "frames_per_clip", None)), side)
         self.scale: Tensor
         self.shift: Tensor
@@ -144,19 +140,31 @@ class Backbone(nn.Module):
         self.to(device).train()
 
     @property
-    def clip_shape(self) -> tuple[int, int, int, int]:
-        """The (3, T, H, W) of the clips that frozen features are computed from."""
-        assert self.input.side is not None
-        return 3, self.input.num_frames or IMAGE_MODEL_FRAMES, self.input.side, self.input.side
+    def embeds_frames(self) -> bool:
+        """Whether the model takes any number of frames, as image models and X-CLIP do."""
+        return self.family == "xclip" or not self.input.num_frames
 
-    def pooled(self, clip_BCTHW: Tensor) -> list[Tensor]:
-        """Return the global features (B, D) of a batch of clips, then any motion-pooled ones."""
+    @property
+    def view_shape(self) -> tuple[int, int]:
+        """The number of frames and their side in pixels that frozen features are computed from."""
+        assert self.input.side is not None
+        num_frames = VIEW_FRAMES if self.embeds_frames else self.input.num_frames
+        return cast(int, num_frames), self.input.side
+
+    def pooled(self, clip_BCTHW: Tensor, pools_motion: bool) -> dict[str, Tensor]:
+        """Return the ``global`` features (B, D) of a batch of clips and, if asked for and possible, ``moving`` ones."""
         video = (clip_BCTHW.transpose(1, 2) * self.scale + self.shift).contiguous()
+        batch_size, num_frames = video.shape[:2]
         if self.family == "vjepa2":
-            return [self.model(video, skip_predictor=True).last_hidden_state.mean(dim=1)]
-        if self.family != "xclip" and self.input.num_frames:
-            return [self.model(pixel_values=video).last_hidden_state.mean(dim=1)]
-        output = self.model(pixel_values=video.flatten(0, 1), output_hidden_states=self.motion_frames is not None)
+            return {"global": self.model(video, skip_predictor=True).last_hidden_state.mean(dim=1)}
+        if not self.embeds_frames:
+            return {"global": self.model(pixel_values=video).last_hidden_state.mean(dim=1)}
+        if self.family == "xclip":
+            # Its attention across frames has no position embedding, so it takes any number of them.
+            for layer in self.model.encoder.layers:
+                layer.num_frames = num_frames
+        pools_motion = pools_motion and self.has_intermediates
+        output = self.model(pixel_values=video.flatten(0, 1), output_hidden_states=pools_motion)
         if self.family in _POOLED:
             features = output.pooler_output
         elif output.last_hidden_state.ndim == 4:
@@ -164,19 +172,60 @@ class Backbone(nn.Module):
         else:
             # The class token and the mean token, as in DINOv2's linear probe (Oquab et al. 2023, appendix B.3).
             features = torch.cat([output.last_hidden_state[:, 0], output.last_hidden_state.mean(dim=1)], dim=1)
-        frames = features.view(video.shape[0], video.shape[1], -1)
-        features = frames.mean(dim=1)
+        frames = features.view(batch_size, num_frames, -1)
+        pooled = {"global": frames.mean(dim=1)}
         if self.family == "xclip":
-            features = torch.cat([features, self.temporal(self.projection(frames)).pooler_output], dim=1)
-        if self.motion_frames is None:
-            return [features]
-        # Later layers have traded local shape, such as a posture, for the categories of their pretraining.
-        middle = torch.unflatten(output.hidden_states[len(output.hidden_states) // 2], 0, video.shape[:2])
-        return [features, motion_pool(middle[:, self.motion_frames].flatten(0, 1), video[:, self.motion_frames])]
+            # Its temporal transformer has a fixed length, which repeated frames fill.
+            length = cast(int, self.input.num_frames)
+            tokens = self.projection(frames)[:, [step * num_frames // length for step in range(length)]]
+            pooled["global"] = torch.cat([pooled["global"], self.temporal(tokens).pooler_output], dim=1)
+        if pools_motion:
+            # Later layers have traded local shape, such as a posture, for the categories of their pretraining.
+            pooled["moving"] = motion_pool(output.hidden_states[len(output.hidden_states) // 2], video)
+        return pooled
 
     def forward(self, clip_BCTHW: Tensor) -> Tensor:
         """Embed a batch of clips."""
-        return torch.cat(self.pooled(clip_BCTHW), dim=1)
+        return self.pooled(clip_BCTHW, pools_motion=False)["global"]
+
+
+class FrozenBackbone(nn.Module):
+    """Computes the frozen appearance features of ``flowdistill fit``.
+
+    Args:
+        name: As for ``Backbone``.
+        int8: Quantize the linear layers, which run on the CPU then. Otherwise a GPU computes in half precision.
+
+    Attributes:
+        num_frames: The length of a view.
+        side: Its height and width in pixels.
+    """
+
+    def __init__(self, name: str, int8: bool) -> None:
+        super().__init__()
+        self.backbone = Backbone(name).eval().requires_grad_(False)
+        self.num_frames, self.side = self.backbone.view_shape
+        self.int8 = int8
+        if int8:
+            quantize_linear_layers(self.backbone.model)
+
+    def embed(self, clips: Tensor) -> dict[str, Tensor]:
+        """Map uint8 clips (B, T, H, W, 3) to float32 features (B, D) by kind: ``global`` and, for most, ``moving``.
+
+        A clip's features do not depend on the others in the batch.
+        """
+        if self.int8 and len(clips) > 1:
+            # A batch would share the scales of its activations.
+            rows = [self.embed(clip) for clip in clips.split(1)]
+            return {kind: torch.cat(list(map(itemgetter(kind), rows))) for kind in rows[0]}
+        normalized = clips.permute(0, 4, 1, 2, 3).float() / 127.5 - 1
+        with torch.autocast("cuda", torch.float16) if clips.is_cuda and not self.int8 else nullcontext():
+            pooled = self.backbone.pooled(normalized, pools_motion=True)
+        return {kind: features.float() for kind, features in pooled.items()}
+
+    def forward(self, clip: Tensor) -> dict[str, Tensor]:
+        """Map one uint8 clip (T, H, W, 3) to float32 features (D,) by kind."""
+        return {kind: features[0] for kind, features in self.embed(clip[None]).items()}
 
 
 def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwork:
@@ -188,9 +237,10 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
     config = parsed(PretrainedOptions, options, "model.options")
     if in_channels != 3:
         raise UserError(f"{config.backbone} takes RGB; choose another model for flow.")
-    backbone = Backbone(config.backbone, motion_frames=None)
+    backbone = Backbone(config.backbone)
+    num_frames, side = backbone.view_shape
     with torch.no_grad():
-        width = backbone.eval()(torch.zeros(1, *backbone.clip_shape)).shape[1]
+        width = backbone.eval()(torch.zeros(1, 3, num_frames, side, side)).shape[1]
     # These never get a gradient.
     for name, parameter in backbone.model.named_parameters():
         if backbone.family not in _POOLED and any(part in name for part in _UNUSED):

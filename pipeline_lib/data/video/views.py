@@ -27,7 +27,7 @@ PAIR_SECONDS = 1 / 14
 MOTION_HEIGHT = 96
 MOTION_WIDTH = 128
 
-MIN_ZOOM_SIDE = 0.3
+MIN_ZOOM_SIDE = 0.35
 """Smallest side of a zoom, as a fraction of the short side of the frame."""
 _MAP_SIDE = 96
 _MIN_LEVELS = 160
@@ -55,11 +55,12 @@ def pair_positions(num_frames: int, fps: float) -> np.ndarray:
 
 
 def tone_curve(images: np.ndarray) -> np.ndarray:
-    """Return a lookup table, uint8 (256,), that stretches flat and brightens dark uint8 images.
+    """Return a lookup table, uint8 (256,), that stretches flat and brightens dark gray images (N, H, W).
 
     It is the identity for normally exposed video.
     """
-    histogram = np.bincount(images.ravel(), minlength=256) / images.size
+    histogram = cv2.calcHist(list(images.reshape(1, -1, images.shape[-1])), [0], None, [256], [0, 256]).ravel()
+    histogram = histogram.astype(float) / images.size
     # These quantiles leave out single hot pixels, but not a distant subject.
     low, high = np.searchsorted(histogram.cumsum(), [1e-4, 1 - 1e-4])
     gain = np.clip(_MIN_LEVELS / max(high - low, 1), 1, _MAX_GAIN)
@@ -166,7 +167,7 @@ def sample_views(
             shape = (num_frames, side, side, 3)
             height = width = side
         if is_zoom:
-            square = square or motion_square(gray.reshape(NUM_PAIRS, 2, *gray.shape[1:]))
+            square = square or motion_square(gray.reshape(NUM_PAIRS, 2, *gray.shape[1:])[::2])
             images = [square.crop(image) for image in images]
         views[name] = np.stack([resize(image, height, width) for image in images]).reshape(shape)
     return views

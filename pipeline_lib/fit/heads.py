@@ -1,0 +1,331 @@
+"""Linear heads on frozen features, and the weights that fuse them.
+
+A head is a ridge regression on one-hot labels, so that it is one linear solve. Its penalty and the fusion weights are
+chosen on inner folds of the training samples, which keep groups whole.
+
+``labels`` are int (N,) class indices or, for multi-label data, bool (N, num_classes).
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Generic, NamedTuple, TypeVar
+
+import numpy as np
+import scipy.linalg
+from scipy.optimize import minimize
+from scipy.special import expit, log_expit, log_softmax, softmax
+from sklearn.metrics import precision_recall_curve
+from sklearn.model_selection import GroupKFold
+from sklearn.utils.class_weight import compute_sample_weight
+
+Key = TypeVar("Key")
+
+PENALTIES = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0)
+"""The ridge penalties that are tried, for features whose mean squared norm is 1."""
+NUM_INNER_FOLDS = 10
+MAX_DUAL_SAMPLES = 3000
+"""The dual solve is cubic in the samples. Above this number, the primal one takes over, which is linear in them."""
+MAX_PRIMAL_FEATURES = 2048
+"""The primal solve projects wider features on this many principal components."""
+MAX_VALIDATION_SAMPLES = 5000
+"""The primal solve stops evaluating inner folds once it has this many samples."""
+_BLOCK_SIZE = 2048
+
+
+@dataclass(frozen=True)
+class Head:
+    """A linear classifier for raw features.
+
+    Attributes:
+        weight: float32 (num_classes, D).
+        bias: float32 (num_classes,).
+        validation_rows: The rows of the features that inner folds have held out.
+        validation_scores: Their scores (len(validation_rows), num_classes), from heads that did not see their group.
+    """
+
+    weight: np.ndarray
+    bias: np.ndarray
+    validation_rows: np.ndarray
+    validation_scores: np.ndarray
+
+    def scores(self, features: np.ndarray, rows: np.ndarray) -> np.ndarray:
+        """Return the uncalibrated float32 scores (len(rows), num_classes) of some rows of ``features`` (N, D)."""
+        blocks = [features[block].astype(np.float32) @ self.weight.T for block in _blocks(rows)]
+        return np.asarray(np.concatenate(blocks) + self.bias)
+
+
+class Calibration(NamedTuple, Generic[Key]):
+    """The weight of each head's scores in the logits, and the resulting loss (N,) of each sample."""
+
+    weights: dict[Key, float]
+    losses: np.ndarray
+
+
+class _Problem(NamedTuple):
+    """A weighted ridge regression. ``folds`` are the positions that each inner fold holds out."""
+
+    targets: np.ndarray
+    sample_weights: np.ndarray
+    folds: list[np.ndarray]
+
+
+class _Solution(NamedTuple):
+    """``coefficients`` (M, num_classes) for one penalty, and the scores of the inner folds in their order."""
+
+    coefficients: np.ndarray
+    validation_scores: np.ndarray
+
+
+def _blocks(rows: np.ndarray) -> list[np.ndarray]:
+    return np.array_split(rows, 1 + len(rows) // _BLOCK_SIZE)
+
+
+def evenly_spaced(rows: np.ndarray, count: int) -> np.ndarray:
+    """Return at most ``count`` of the rows."""
+    return np.asarray(rows[np.linspace(0, len(rows) - 1, min(count, len(rows))).round().astype(int)])
+
+
+def normalization(features: np.ndarray, standardize: bool) -> tuple[np.ndarray, np.ndarray]:
+    """Return the mean and scale (D,) that center float32 ``features`` (N, D) and make their mean squared norm 1.
+
+    ``standardize`` also gives each dimension the same variance.
+    """
+    variance = features.var(axis=0)
+    # The floor keeps dimensions that are constant but for rounding from being amplified.
+    floor = 1e-4 * variance.mean() + 1e-12
+    scale = 1 / np.sqrt(variance + floor) if standardize else np.ones_like(variance)
+    return features.mean(axis=0), scale / np.sqrt(variance @ scale**2 + 1e-12)
+
+
+def _sample_weights(labels: np.ndarray, class_weights: bool) -> np.ndarray:
+    if class_weights and labels.ndim == 1:
+        return np.asarray(compute_sample_weight("balanced", labels))
+    return np.ones(len(labels))
+
+
+def _inner_folds(groups: np.ndarray) -> list[np.ndarray]:
+    num_groups = len(np.unique(groups))
+    if num_groups == 1:
+        # Neighbors are the most alike, so they stay together.
+        return np.array_split(np.arange(len(groups)), min(NUM_INNER_FOLDS, len(groups)))
+    splitter = GroupKFold(min(NUM_INNER_FOLDS, num_groups))
+    return [held_out for _, held_out in splitter.split(groups, groups=groups)]
+
+
+def _solve_dual(inputs: np.ndarray, problem: _Problem) -> Iterator[_Solution]:
+    """Solve for one coefficient per sample. Blocks of the inverse give exact held-out scores (An et al. 2007)."""
+    # The constant stands for the bias.
+    kernel = (inputs @ inputs.T).astype(np.float64) + 1
+    for penalty in PENALTIES:
+        inverse = scipy.linalg.inv(kernel + np.diag(penalty / problem.sample_weights))
+        coefficients = inverse @ problem.targets
+        scores = []
+        for fold in problem.folds:
+            residuals = np.linalg.solve(inverse[np.ix_(fold, fold)], coefficients[fold])
+            scores.append(problem.targets[fold] - residuals)
+        yield _Solution(coefficients, np.concatenate(scores))
+
+
+def _moments(inputs: np.ndarray, problem: _Problem, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return the weighted sums of x xᵀ and of x yᵀ over some samples, in float64."""
+    covariance = np.zeros((inputs.shape[1], inputs.shape[1]))
+    correlation = np.zeros((inputs.shape[1], problem.targets.shape[1]))
+    for block in _blocks(rows):
+        roots = np.sqrt(problem.sample_weights[block, None]).astype(np.float32)
+        weighted = roots * inputs[block]
+        covariance += weighted.T @ weighted
+        correlation += weighted.T @ (roots * problem.targets[block])
+    return covariance, correlation
+
+
+def _solve_primal(inputs: np.ndarray, problem: _Problem) -> Iterator[_Solution]:
+    """Solve for one coefficient per feature. An inner fold's moments are subtracted from those of all samples."""
+
+    def solve(covariance: np.ndarray, correlation: np.ndarray, penalty: float) -> np.ndarray:
+        factor = scipy.linalg.cho_factor(covariance + penalty * np.eye(len(covariance)))
+        return np.asarray(scipy.linalg.cho_solve(factor, correlation))
+
+    covariance, correlation = _moments(inputs, problem, np.arange(len(inputs)))
+    fold_moments = [_moments(inputs, problem, fold) for fold in problem.folds]
+    for penalty in PENALTIES:
+        scores = []
+        for fold, (fold_covariance, fold_correlation) in zip(problem.folds, fold_moments, strict=True):
+            coefficients = solve(covariance - fold_covariance, correlation - fold_correlation, penalty)
+            scores.append(inputs[fold] @ coefficients.astype(np.float32))
+        yield _Solution(solve(covariance, correlation, penalty), np.concatenate(scores))
+
+
+def _principal_components(sample: np.ndarray) -> np.ndarray:
+    """Return an orthonormal basis (D, at most ``MAX_PRIMAL_FEATURES``) for normalized features (N, D)."""
+    if sample.shape[1] <= MAX_PRIMAL_FEATURES:
+        return np.eye(sample.shape[1], dtype=np.float32)
+    values, vectors = np.linalg.eigh(sample @ sample.T)
+    largest = np.flatnonzero(values > 1e-5 * values[-1])[-MAX_PRIMAL_FEATURES:]
+    return np.asarray(sample.T @ (vectors[:, largest] / np.sqrt(values[largest])))
+
+
+def fit_head(
+    features: np.ndarray,
+    labels: np.ndarray,
+    groups: np.ndarray,
+    rows: np.ndarray,
+    num_classes: int,
+    *,
+    standardize: bool,
+    class_weights: bool = True,
+) -> Head:
+    """Fit a head with the penalty whose held-out scores have the lowest calibrated cross-entropy.
+
+    Args:
+        features: (N, D) of any float type. They are read in blocks, so they may be a memory map.
+        labels: The labels of all N samples.
+        groups: (N,) The source of each sample.
+        rows: The samples to train on. Nothing else is read.
+        num_classes: Classes without a sample get low scores.
+        standardize: Give each feature the same variance. That suits a backbone's features, but not Fisher vectors.
+        class_weights: Weight each class by the inverse of its number of samples. Multi-label data is not weighted.
+
+    Examples:
+        >>> features, labels, rows = np.eye(2)[[0, 1] * 5], np.array([0, 1] * 5), np.arange(10)
+        >>> head = fit_head(features, labels, rows, rows, 2, standardize=False)
+        >>> head.scores(features, rows[:2]).argmax(axis=1).tolist()
+        [0, 1]
+    """
+    train_labels = labels[rows]
+    if labels.ndim == 2:
+        targets = train_labels.astype(np.float32) - 0.5
+    else:
+        targets = np.eye(num_classes, dtype=np.float32)[train_labels] - 1 / num_classes
+    sample = features[evenly_spaced(rows, MAX_DUAL_SAMPLES)].astype(np.float32)
+    mean, scale = normalization(sample, standardize)
+    sample -= mean
+    sample *= scale
+    folds = _inner_folds(groups[rows])
+    sample_weights = _sample_weights(train_labels, class_weights)
+
+    is_dual = len(rows) <= MAX_DUAL_SAMPLES
+    if is_dual:
+        basis = sample.T
+        solutions = _solve_dual(sample, _Problem(targets, sample_weights, folds))
+    else:
+        basis = _principal_components(sample)
+        inputs = np.ones((len(rows), basis.shape[1] + 1), np.float32)
+        for block in _blocks(np.arange(len(rows))):
+            inputs[block, :-1] = ((features[rows[block]] - mean) * scale) @ basis
+        num_folds = 1 + np.searchsorted(np.cumsum([len(fold) for fold in folds]), MAX_VALIDATION_SAMPLES)
+        folds = folds[:num_folds]
+        solutions = _solve_primal(inputs, _Problem(targets, sample_weights, folds))
+
+    validation_rows = rows[np.concatenate(folds)]
+
+    def loss(solution: _Solution) -> float:
+        return float(calibrate({0: solution.validation_scores}, labels[validation_rows], class_weights).losses.mean())
+
+    best = min(solutions, key=loss)
+    coefficients = best.coefficients.astype(np.float32)
+    intercept = coefficients.sum(axis=0) if is_dual else coefficients[-1]
+    weight = (basis @ coefficients[: basis.shape[1]]).T * scale
+    return Head(weight, intercept - weight @ mean, validation_rows, best.validation_scores.astype(np.float32))
+
+
+def probabilities(logits: np.ndarray, multi_label: bool) -> np.ndarray:
+    """Convert logits (N, num_classes) to probabilities."""
+    return np.asarray(expit(logits) if multi_label else softmax(logits, axis=1))
+
+
+def calibrate(scores: Mapping[Key, np.ndarray], labels: np.ndarray, class_weights: bool) -> Calibration[Key]:
+    """Find the non-negative weights of heads' scores (N, num_classes) that minimize the cross-entropy of their sum."""
+    stacked = np.stack(list(scores.values())).astype(np.float64)
+    num_heads, num_samples, num_classes = stacked.shape
+    multi_label = labels.ndim == 2
+    # Smoothed as in Platt scaling, so that a head without mistakes gets a finite weight.
+    error = 1 / (num_samples + 2)
+    if multi_label:
+        targets = np.where(labels, 1 - error, error)
+    else:
+        targets = np.where(np.arange(num_classes) == labels[:, None], 1 - error, error / (num_classes - 1))
+    sample_weights = _sample_weights(labels, class_weights)
+
+    def losses_and_residuals(weights: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        logits = np.tensordot(weights, stacked, 1)
+        log_probabilities = log_expit(logits) if multi_label else log_softmax(logits, axis=1)
+        losses = -targets * log_probabilities
+        if multi_label:
+            losses -= (1 - targets) * (log_probabilities - logits)
+        residuals = np.exp(log_probabilities) - targets
+        return losses.sum(axis=1) * sample_weights, residuals * sample_weights[:, None]
+
+    def objective(weights: np.ndarray) -> tuple[float, np.ndarray]:
+        losses, residuals = losses_and_residuals(weights)
+        return losses.mean(), np.tensordot(stacked, residuals, 2) / num_samples
+
+    # A single head keeps a positive weight, so that its ranking survives however poor it is.
+    bounds = [(0.0 if num_heads > 1 else 0.01, None)] * num_heads
+    weights = minimize(objective, np.full(num_heads, 5 / num_heads), jac=True, bounds=bounds, tol=1e-6).x
+    return Calibration(dict(zip(scores, weights.tolist(), strict=True)), losses_and_residuals(weights)[0])
+
+
+def fusion_weights(
+    scores: Mapping[Key, np.ndarray], labels: np.ndarray, class_weights: bool, rows_per_sample: int = 1
+) -> dict[Key, float]:
+    """Choose heads and their weights from held-out scores, by forward selection.
+
+    It starts with the best head, and adds the next best while that lowers the loss by more than one standard error.
+    For that error, ``rows_per_sample`` consecutive rows count as one. Heads that are left out are absent from the
+    result.
+    """
+    samples = np.arange(len(labels)) // rows_per_sample
+    chosen: Calibration[Key] = Calibration({}, np.zeros(len(labels)))
+    while len(chosen.weights) < len(scores):
+        selected = {key: scores[key] for key in chosen.weights}
+        unused = [key for key in scores if key not in selected]
+        trials = [calibrate(selected | {key: scores[key]}, labels, class_weights) for key in unused]
+        best = min(trials, key=lambda trial: trial.losses.mean())
+        gains = np.bincount(samples, chosen.losses - best.losses) / rows_per_sample
+        standard_error = gains.std() / np.sqrt(len(gains))
+        if selected and gains.mean() <= max(standard_error, 1e-3):
+            break
+        chosen = best
+    return {key: weight for key, weight in chosen.weights.items() if weight > 0}
+
+
+def choose_thresholds(probabilities: np.ndarray, labels: np.ndarray) -> tuple[float, ...]:
+    """Return for each class the threshold with the highest F1, halfway to the next lower score. 0.5 if it is absent."""
+    thresholds = []
+    for scores, column in zip(probabilities.T, labels.T, strict=True):
+        if not column.any():
+            thresholds.append(0.5)
+            continue
+        precision, recall, values = precision_recall_curve(column, scores)
+        best = np.argmax((precision * recall / np.maximum(precision + recall, 1e-12))[:-1])
+        thresholds.append(float(values[best] + (values[best - 1] if best else 0.0)) / 2)
+    return tuple(thresholds)
+
+
+class Neighbors(NamedTuple):
+    """Training samples that tell familiar from unfamiliar inputs, as ``models.fused.Familiarity`` stores them.
+
+    Attributes:
+        references: float16 (M, D), features of unit length.
+        threshold: The cosine to the nearest reference below which an input is unfamiliar.
+    """
+
+    references: np.ndarray
+    threshold: float
+
+
+_MAX_REFERENCE_VALUES = 4_000_000
+
+
+def fit_neighbors(features: np.ndarray, groups: np.ndarray, rows: np.ndarray) -> Neighbors:
+    """Choose references among ``rows``, and a threshold that nearly all rows reach with references of other groups."""
+    rows = evenly_spaced(rows, MAX_DUAL_SAMPLES)
+    sample = features[rows].astype(np.float32)
+    sample /= np.linalg.norm(sample, axis=1, keepdims=True) + 1e-12
+    kept = evenly_spaced(np.arange(len(rows)), _MAX_REFERENCE_VALUES // sample.shape[1])
+    similarities = sample @ sample[kept].T
+    sources = groups[rows] if len(np.unique(groups[rows[kept]])) > 1 else rows
+    nearest = np.where(sources[:, None] == sources[kept], -1, similarities).max(axis=1)
+    low, median = np.quantile(nearest, [0.01, 0.5])
+    # The margin keeps false alarms rare when a few samples estimate the quantile.
+    return Neighbors(sample[kept].astype(np.float16), float(low - 0.25 * (median - low)))

@@ -1,0 +1,109 @@
+"""The model of ``flowdistill fit``: frozen encoders on several views of a video, whose linear heads are summed."""
+
+from collections.abc import Mapping
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from pipeline_lib.config.fusions import FusedConfig
+from pipeline_lib.models.motion_encoder import load_motion_features
+from pipeline_lib.models.pretrained.hub import fetch
+
+
+class Familiarity(nn.Module):
+    """Compares features with those of training videos, as in nearest-neighbor outlier detection (Sun et al. 2022).
+
+    Args:
+        references: Features (M, D) of unit length.
+        threshold: A scalar: the cosine to the nearest reference that nearly all held-out videos reach.
+    """
+
+    references: Tensor
+    threshold: Tensor
+
+    def __init__(self, references: Tensor, threshold: Tensor) -> None:
+        super().__init__()
+        self.register_buffer("references", references.float())
+        self.register_buffer("threshold", threshold)
+
+    def forward(self, features: Tensor) -> Tensor:
+        """Map features (…, D) to the cosine to the nearest reference minus the threshold. Negative is unfamiliar."""
+        return (F.normalize(features, dim=-1) @ self.references.T).amax(dim=-1) - self.threshold
+
+
+class FrozenBranch(nn.Module):
+    """Classifies one view of a video: a frozen encoder, and a linear head for each kind of feature that is used.
+
+    Args:
+        encoder: Maps the view, a uint8 array of ``sample_views``, to float32 features (D,) by kind.
+        tensors: ``KIND.weight`` (num_classes, D) and ``KIND.bias`` (num_classes,), which include the fusion weights.
+    """
+
+    def __init__(self, encoder: nn.Module, tensors: Mapping[str, Tensor]) -> None:
+        super().__init__()
+        self.encoder = encoder
+        self.heads = nn.ModuleDict()
+        for kind in sorted(name.removesuffix(".weight") for name in tensors if name.endswith(".weight")):
+            num_classes, width = tensors[f"{kind}.weight"].shape
+            self.heads[kind] = nn.Linear(width, num_classes)
+        self.heads.load_state_dict(tensors)
+
+    def features(self, view: Tensor) -> dict[str, Tensor]:
+        """Return float32 features (D,) by kind, rounded as ``fit`` stores them."""
+        return {kind: features.half().float() for kind, features in self.encoder(view).items()}
+
+    def classify(self, features: Mapping[str, Tensor]) -> Tensor:
+        """Return this branch's term (num_classes,) of the logits."""
+        return torch.stack([head(features[kind]) for kind, head in self.heads.items()]).sum(dim=0)
+
+    def forward(self, view: Tensor) -> Tensor:
+        """Return this branch's term (num_classes,) of the logits."""
+        return self.classify(self.features(view))
+
+
+class FusedModel(nn.Module):
+    """Classifies a video from its views, and tells whether it is like the training videos.
+
+    Args:
+        config: The model's configuration.
+        tensors: The tensors of its weights file. The encoders' weights are not among them.
+        backbone: Where the backbone is now, if not at ``config.backbone``.
+
+    Attributes:
+        branches: A ``FrozenBranch`` for each of ``config.views``.
+
+    Raises:
+        UserError: If an encoder is unavailable, or is not the one that the heads were fitted on.
+    """
+
+    def __init__(self, config: FusedConfig, tensors: Mapping[str, Tensor], backbone: str | None = None) -> None:
+        super().__init__()
+        self.config = config
+        encoders: dict[str, nn.Module] = {}
+        if config.motion_digest is not None:
+            encoders["motion"] = load_motion_features()
+        if config.backbone is not None:
+            # transformers takes seconds to import.
+            from pipeline_lib.models.backbone import FrozenBackbone
+
+            folder = fetch(backbone or config.backbone, config.backbone_digest)
+            encoders["appearance"] = FrozenBackbone(str(folder), config.int8)
+        self.branches = nn.ModuleDict()
+        for view in config.views:
+            heads = {name.partition(".")[2]: value for name, value in tensors.items() if name.startswith(f"{view}.")}
+            self.branches[view] = FrozenBranch(encoders[view.removesuffix("_zoom")], heads)
+        self.familiarity = Familiarity(tensors["familiarity.references"], tensors["familiarity.threshold"])
+        self.eval().requires_grad_(False)
+
+    def forward(self, *views: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the probabilities (num_classes,) and the ``Familiarity``, a scalar, given ``config.views``."""
+        features = {}
+        terms = []
+        for (name, branch), view in zip(self.branches.items(), views, strict=True):
+            features[name] = branch.features(view)
+            terms.append(branch.classify(features[name]))
+        logits = torch.stack(terms).sum(dim=0)
+        probabilities = logits.sigmoid() if self.config.multi_label else logits.softmax(dim=0)
+        view_name, kind = self.config.familiarity.split(".")
+        return probabilities, self.familiarity(features[view_name][kind])
