@@ -29,11 +29,11 @@ from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
 from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.config.fusions import Fusion
 from pipeline_lib.data.loading.batches import to_model_input
 from pipeline_lib.data.loading.dataset import ClipReader
 from pipeline_lib.data.loading.index import ClipIndex, build_index
 from pipeline_lib.evaluation.evaluate import load_trained
-from pipeline_lib.fit.config import Fusion
 from pipeline_lib.fit.model import read_clips
 
 FLOWDISTILL = [sys.executable, "-m", "pipeline_lib"]

@@ -15,9 +15,10 @@ KEYFRAMES, BOXES = "keyframes.parquet", "boxes.parquet"
 EVENTS, WINDOWS = "events.parquet", "windows.parquet"
 SYNTHETIC = "synthetic.json"
 FUSION, FUSION_RESULTS, FUSION_REPORT = "model.safetensors", "results.json", "report.html"
+FUSION_PREDICTIONS = "predictions.parquet"
 
 COMPANIONS = {
-    FUSION: (FUSION_RESULTS, FUSION_REPORT),
+    FUSION: (FUSION_RESULTS, FUSION_PREDICTIONS, FUSION_REPORT),
     WEIGHTS: (TRAINING_LOG, SPECIFICATION, "tensorboard"),
     SCORES: (METRICS, PREDICTIONS),
 }
@@ -172,8 +173,12 @@ class Layout:
         return self.root / "proposals" / dataset / frame_format / proposals / f"{shard}.parquet"
 
     def embeddings(self, dataset: str, frame_format: str, fusion: str, shard: str) -> Path:
-        """Return the path of a shard's frozen features from a fusion's backbone."""
+        """Return the path of the table that names the ``video_features`` of a shard's videos."""
         return self.root / "embeddings" / dataset / frame_format / fusion / f"{shard}.parquet"
+
+    def video_features(self, key: str) -> Path:
+        """Return the path of one video's frozen features. ``key`` is a digest of its content and of the encoder."""
+        return self.root / "embeddings" / ".videos" / key[:2] / f"{key}.npz"
 
     def fusion(self, name: str) -> Path:
         """Return the path of a fusion's final model. Its results and its report lie next to it."""

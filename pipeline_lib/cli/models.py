@@ -58,8 +58,8 @@ def export(
     """Export a trained model as safetensors and ONNX, with a model card."""
     from pipeline_lib.artifacts.atomic import write_bytes
     from pipeline_lib.artifacts.provenance import read_metadata
+    from pipeline_lib.config.fusions import find_model
     from pipeline_lib.evaluation.evaluate import load_trained
-    from pipeline_lib.fit.config import find_model
     from pipeline_lib.inference.export import export_onnx, model_card
     from pipeline_lib.inference.load import find_weights
     from pipeline_lib.models.io import save_weights

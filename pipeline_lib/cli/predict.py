@@ -129,7 +129,7 @@ def predict(
         common.check_output(output, (".csv", ".json") if boxes is None else (".mp4",))
         common.reject_options("--output, whose suffix selects the format", json=as_json)
     if not models:
-        from pipeline_lib.fit.config import annotation_files, find_model
+        from pipeline_lib.config.fusions import annotation_files, find_model
 
         run, *videos = videos
         if find_model(Path(run)) is None:

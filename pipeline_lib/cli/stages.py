@@ -29,7 +29,7 @@ from pipeline_lib.artifacts.progress import publish
 from pipeline_lib.artifacts.provenance import content_digest, require_record
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.config import job_specs as specs
-from pipeline_lib.fit.config import FusionSpec
+from pipeline_lib.config.fusions import EmbeddingSpec, FusionSpec
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
@@ -226,27 +226,18 @@ def features(
     print(f"{output}: {', '.join(f'{name} ({width})' for name, width in widths.items())}")
 
 
-def embed(
-    backbone: str,
-    frames: Path,
-    output: Path,
-    device: str = "auto",
-    threads: PositiveInt = 1,
-    window: float | None = None,
-    center_crops: bool = False,
-) -> None:
-    """Compute a pretrained backbone's frozen features of one frames shard."""
-    from pipeline_lib.fit.model import embed
+def embed(spec: Json[EmbeddingSpec], videos: Path, output: Path, max_failed_fraction: float = 1.0) -> None:
+    """Compute the frozen features that the videos of one shard lack."""
+    from pipeline_lib.fit.embed import embed
 
-    embed(backbone, frames, output, device, threads, window, center_crops)
+    embed(spec, videos, output, max_failed_fraction)
 
 
 def fuse(spec: Json[FusionSpec], root: Path) -> None:
-    """Evaluate a fusion of appearance and motion, and write its final model and its report."""
-    from pipeline_lib.fit.fuse import Branches, fuse
-    from pipeline_lib.fit.timelines import TimelineBranches
+    """Fit and evaluate linear heads on frozen features, and write the final model and its report."""
+    from pipeline_lib.fit.clips import fuse_clips
 
-    fuse(spec, root, TimelineBranches if spec.window else Branches)
+    fuse_clips(spec, root)
 
 
 def report(spec: Json[specs.ReportSpec], root: Path, output: Path | None = None) -> None:

@@ -3,10 +3,7 @@
 import argparse
 import logging
 import os
-import shlex
-from contextlib import chdir
 from dataclasses import asdict, replace
-from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -20,85 +17,6 @@ if TYPE_CHECKING:
     from pipeline_lib.orchestration.plan import Plan
 
 logger = logging.getLogger(__name__)
-
-
-def fit(
-    videos: Annotated[
-        Path,
-        Argument(help="A folder per class, a CSV (path, label; optional: start, end, group, subset), or a BORIS file."),
-    ],
-    output: Annotated[Path, common.output_option("Folder for the config, the model and the report.")],
-    backbone: Annotated[
-        str | None,
-        Option(help="A timm or transformers model on the Hub, its folder, or `none`.", show_default="X-CLIP B/32"),
-    ] = None,
-    folds: Annotated[
-        int | None, Option(min=2, max=20, help="Cross-validation folds.", show_default="3; 2 beside a held-out set")
-    ] = None,
-    crop_to_motion: Annotated[bool, Option("--crop-to-motion", help="For a fixed camera and a small subject.")] = False,
-    large: Annotated[bool, Option("--large", help="Use the large motion network at 112 px; for a GPU.")] = False,
-    clips: Annotated[bool, Option("--clips", help="Take rows with start and end as clips, not as events.")] = False,
-    force: Annotated[bool, Option("--force", help="Rewrite the config. Results that still apply are reused.")] = False,
-    dry_run: Annotated[bool, Option("--dry-run", "-n", help="Only write the config and check the data.")] = False,
-    cores: Annotated[int | None, Option(min=1, help="CPU cores to use.", show_default="all")] = None,
-) -> int:
-    """Train and evaluate a model on your own clips or long recordings. The same command resumes."""
-    from pipeline_lib.artifacts.atomic import write_bytes
-    from pipeline_lib.artifacts.layout import FUSION_REPORT
-    from pipeline_lib.config.load import find_project
-    from pipeline_lib.data.labels.listing import check_single_label
-    from pipeline_lib.data.manifest.data_checks import findings_text, read_findings
-    from pipeline_lib.fit.config import HEADER, NAME
-    from pipeline_lib.fit.report import next_commands, read_results, results_text
-    from pipeline_lib.orchestration.plan import load_plan
-    from pipeline_lib.orchestration.terminal import run_workflow
-
-    project, config = find_project().absolute(), output.absolute() / "config.yaml"
-    options = [os.path.normpath(videos.absolute())]
-    for option, value in (("--backbone", backbone), ("--folds", folds)):
-        options += [option, str(value)] if value else []
-    flags = {"--crop-to-motion": crop_to_motion, "--large": large, "--clips": clips}
-    options += [flag for flag, is_set in flags.items() if is_set]
-    header = (HEADER + shlex.join(options)).encode("unicode_escape").decode()
-    previous = config.read_text("utf-8").partition("\n")[0] if config.is_file() else header
-    if output.is_file() or not previous.startswith(HEADER):
-        raise UserError(
-            f"--output {output} is not a folder that `fit` made, whose config.yaml begins with `{HEADER}`. Choose "
-            "another one, or restore that line."
-        )
-    if previous != header and not force:
-        raise UserError(f"{output} was made by `{previous[2:]}`. Repeat that, or pass --force to rewrite its config.")
-    if force or not config.is_file():
-        from pipeline_lib.fit.autoconfig import config_text
-        from pipeline_lib.models.options import DEFAULT_BACKBONE
-
-        backbone = None if backbone == "none" else backbone or DEFAULT_BACKBONE
-        content = f"{header}\n{config_text(videos, backbone, folds, crop_to_motion, large, clips)}".encode()
-        if config.is_file() and (old := config.read_bytes()) != content:
-            backup = next(path for n in count(1) if not (path := output / f"config.{n}.yaml").exists())
-            write_bytes(backup, old)
-            logger.warning(f"The previous config is now {backup}. Copy any edits of yours from there.")
-        write_bytes(config, content)
-        logger.info(f"Wrote {output / config.name}")
-    with chdir(output):
-        plan = load_plan(project, [config], requested=())
-        if NAME not in plan.configuration.fusions:
-            raise UserError(f"{config}: fusions.{NAME} is missing. Restore it, or pass --force to rewrite the config.")
-        student = plan.runs(plan.configuration.fusions[NAME].student)[0]
-        dataset, model = student.dataset, plan.layout.fusion(NAME)
-        arguments = ["--configfile", str(config), *["--cores", str(cores)] * bool(cores)]
-        if status := run_workflow(project, [str(plan.layout.summary(dataset))], arguments):
-            return status
-        print(findings_text(read_findings(plan.layout.manifest_folder(dataset))), end="\n\n", flush=True)
-        if plan.configuration.datasets[dataset].window and not getattr(student.objective, "multi_label", False):
-            check_single_label(plan.layout, dataset)
-        if dry_run or (status := run_workflow(project, ["fit"], arguments)):
-            return status
-        results, milliseconds = read_results(model)
-        print(f"\n{results_text(results, milliseconds)}")
-    print(f"\nReport: {output / model.with_name(FUSION_REPORT)}")
-    print(f"Next:   {next_commands(results, shlex.quote(str(output)))[0]}")
-    return 0
 
 
 def run(

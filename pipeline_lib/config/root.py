@@ -22,9 +22,9 @@ from pipeline_lib.config.experiments import (
     Target,
     qualify_weights_name,
 )
+from pipeline_lib.config.fusions import Fusion
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.data.download.config import Download
-from pipeline_lib.fit.config import Fusion
 from pipeline_lib.report.paper_tables.config import PaperTable
 from pipeline_lib.tasks.detection.proposals_config import Proposals
 

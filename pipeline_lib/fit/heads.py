@@ -317,14 +317,14 @@ class Neighbors(NamedTuple):
 _MAX_REFERENCE_VALUES = 4_000_000
 
 
-def fit_neighbors(features: np.ndarray, groups: np.ndarray, rows: np.ndarray) -> Neighbors:
-    """Choose references among ``rows``, and a threshold that nearly all rows reach with references of other groups."""
-    rows = evenly_spaced(rows, MAX_DUAL_SAMPLES)
-    sample = features[rows].astype(np.float32)
+def fit_neighbors(features: np.ndarray, groups: np.ndarray) -> Neighbors:
+    """Choose references among ``features`` (N, D), and a threshold that nearly all reach with other groups' ones."""
+    sample = features.astype(np.float32)
     sample /= np.linalg.norm(sample, axis=1, keepdims=True) + 1e-12
-    kept = evenly_spaced(np.arange(len(rows)), _MAX_REFERENCE_VALUES // sample.shape[1])
+    rows = np.arange(len(sample))
+    kept = evenly_spaced(rows, _MAX_REFERENCE_VALUES // sample.shape[1])
     similarities = sample @ sample[kept].T
-    sources = groups[rows] if len(np.unique(groups[rows[kept]])) > 1 else rows
+    sources = groups if len(np.unique(groups[kept])) > 1 else rows
     nearest = np.where(sources[:, None] == sources[kept], -1, similarities).max(axis=1)
     low, median = np.quantile(nearest, [0.01, 0.5])
     # The margin keeps false alarms rare when a few samples estimate the quantile.

@@ -2,9 +2,7 @@
 
 import json
 import logging
-import math
 import os
-import time
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -12,17 +10,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
-import pyarrow as pa
 import torch
 from torch import Tensor, nn
 
 from pipeline_lib.artifacts.atomic import atomic_path
-from pipeline_lib.artifacts.checksums import file_digest
-from pipeline_lib.artifacts.journal import Journal
-from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.artifacts.provenance import content_digest, distribution_versions, torch_versions
-from pipeline_lib.artifacts.stage import Stage
-from pipeline_lib.artifacts.tables import write_table
+from pipeline_lib.artifacts.provenance import content_digest
 from pipeline_lib.config.base import Section
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.errors import parsed
@@ -33,14 +25,11 @@ from pipeline_lib.data.loading.batches import normalize_rgb
 from pipeline_lib.data.loading.dataset import Batch, ClipReader
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import DEFAULT_FPS, ClipRequest, video_requests
-from pipeline_lib.data.video.in_memory import JpegVideo, decode_file, encode_frames, probe_video
-from pipeline_lib.data.video.shards import Shard
-from pipeline_lib.fit.config import embedding_parameters
+from pipeline_lib.data.video.in_memory import decode_file, encode_frames, probe_video
 from pipeline_lib.inference.predictor import Prediction
 from pipeline_lib.inference.video import Video, check_fps
 from pipeline_lib.models.build import build_network, load_state, to_device
 from pipeline_lib.models.io import load_weights
-from pipeline_lib.models.pretrained.hub import local_files
 from pipeline_lib.motion.in_memory import memory_index
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
@@ -246,54 +235,3 @@ class FusedPredictor:
             if not error < 1e-3:
                 raise UserError(f"Cannot write {path}: onnxruntime's probabilities differ by {error:.1e}.")
         return error
-
-
-def embed(
-    name: str, frames: Path, output: Path, device: str, num_threads: int, window: float | None, center_crops: bool
-) -> None:
-    """Write a table with each video's ``id`` and float32 ``features``, resuming after the last finished video.
-
-    Args:
-        name: The backbone, as ``Backbone`` takes it.
-        frames: A frames shard.
-        output: The ``.parquet`` file.
-        device: ``auto``, ``cpu`` or ``cuda``.
-        num_threads: CPU threads, which determine the rounding.
-        window: Divide each video into windows of this many seconds, with one row each.
-        center_crops: Read clips with ``CenterCropReader``.
-    """
-    torch.set_num_threads(num_threads)
-    torch_device, shard = choose_device(device), Shard(frames)
-    inputs = {frames: content_digest(frames)} | {path: file_digest(path) for path in local_files(name)}
-    versions = torch_versions(torch_device.type) | distribution_versions(["transformers", "timm"])
-    with Stage("embed", [__name__], output) as stage:
-        if stage.reuse(embedding_parameters(name, window, center_crops), inputs, versions):
-            return
-        backbone = frozen_backbone(name, center_crops).to(torch_device)
-        _, num_frames, side, _ = backbone.clip_shape
-        frame_format, sampling = shard.record["parameters"]["frames"], whole_frames(num_frames, side)
-        branch, seconds = Branch(frame_format=frame_format, sampling=sampling, center_crops=center_crops), []
-        with (
-            Journal(output, stage.record["digest"]) as journal,
-            Progress(f"features {output.stem}", len(shard.videos), "videos", journal.num_resumed) as progress,
-            torch.inference_mode(),
-        ):
-            for position, video in list(enumerate(shard.videos))[journal.num_resumed :]:
-                start = time.perf_counter()
-                jpegs = [bytes(jpeg) for jpeg in shard.read(position, 0, video.num_frames)]
-                index = memory_index(JpegVideo.from_jpegs(jpegs, video.fps))
-                if window:
-                    starts = window * np.arange(math.ceil(video.num_frames / video.fps / window - 1e-6))
-                    index = index.windows(np.zeros(len(starts), int), starts, starts + window)
-                clips = (branch.clips(index, row) for row in range(len(index)))
-                rows = (backbone(normalize_rgb(clip.to(torch_device))).cpu().numpy().tobytes() for clip in clips)
-                journal.append({"id": video.id, "rows": len(index)}, rows)
-                seconds.append(time.perf_counter() - start)
-                progress.advance()
-            ids = [entry.item["id"] for entry in journal.entries for _ in range(entry.item["rows"])]
-            features = np.split(np.fromfile(journal.blob, np.float32), len(ids)) if ids else []
-            table = pa.table({"id": pa.array(ids, pa.string()), "features": pa.array(features, pa.list_(pa.float32()))})
-            widths = [part.shape[1] for part in backbone.pooled(torch.zeros(1, *backbone.clip_shape).to(torch_device))]
-            write_table(output, table, stage.record | {"branch": branch.model_dump(mode="json"), "widths": widths})
-            journal.remove()
-        stage.finish({"videos": len(ids), "seconds_per_video": float(np.median(seconds)) if seconds else None})

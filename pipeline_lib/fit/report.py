@@ -1,23 +1,34 @@
-"""Present a fusion's results: in the terminal, as an HTML report and as a model card."""
+"""Present a fusion's results: in the terminal, as an HTML report and as a table of held-out predictions."""
 
+import base64
+import html
 import json
-from collections.abc import Mapping, Sequence
+import re
+import shutil
+import textwrap
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import pandas as pd
 from markupsafe import Markup
 
-from pipeline_lib.artifacts.layout import FUSION_RESULTS
+from pipeline_lib.artifacts.atomic import atomic_path, write_bytes
+from pipeline_lib.artifacts.layout import FUSION_PREDICTIONS, FUSION_REPORT, FUSION_RESULTS
 from pipeline_lib.artifacts.provenance import check_companion
-from pipeline_lib.artifacts.stage import read_sidecar
+from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.data.manifest.data_checks import findings_html, read_findings
-from pipeline_lib.report.parts import Mistake, Tile, split_tile, verdict_tile
+from pipeline_lib.metrics.intervals import Interval
+from pipeline_lib.report.parts import Tile, split_tile, verdict_tile
 from pipeline_lib.utils.text import templates, text_table
 
-DATA_FILES = ("report.html.j2", "model_card.md.j2", "../report/base.html.j2", "../report/page.css")
+if TYPE_CHECKING:
+    from pipeline_lib.fit.embed import Embeddings
 
+DATA_FILES = ("report.html.j2", "../report/base.html.j2", "../report/page.css")
+
+HELD_OUT = "held_out.csv"
 METRICS = {
     "top1": "top-1",
     "map": "mAP",
@@ -31,123 +42,211 @@ METRICS = {
     "macro_f1": "macro-F1",
     "micro_f1": "micro-F1",
 }
-NAMES = {"teacher": "flow teacher", "baseline": "RGB baseline", "student": "distilled student"}
-ORDER = ("appearance", *NAMES, "appearance + student", "appearance + teacher", "sliding windows")
-MAX_MATRIX_CLASSES = 30
-# What the final model's gain over each of these is due to.
-_CAUSES = {
-    "appearance": ("motion", "appearance alone"),
-    "baseline": ("distillation", "the RGB baseline"),
-    "teacher": ("distillation", "the flow teacher"),
-    "sliding windows": ("the temporal model", "sliding windows"),
+VIEWS = {
+    "appearance": "appearance of the whole frame",
+    "appearance_zoom": "appearance of the moving region",
+    "motion": "motion of the whole frame",
+    "motion_zoom": "motion of the moving region",
 }
+MAX_MATRIX_CLASSES = 30
+MAX_PREVIEWS = 300
+"""Further mistakes are listed without a preview, which takes 30 kB."""
+NUM_EXAMPLES = 6
 
 
-def read_results(model: Path) -> tuple[dict[str, Any], dict[str, float]]:
-    """Read the results next to a fusion's weights, and each branch's inference time in ms."""
+class Mistake(NamedTuple):
+    """A wrong held-out prediction. ``preview`` is a data URL of its frames side by side, or empty."""
+
+    video: str
+    label: str
+    prediction: str
+    confidence: float
+    preview: str
+
+
+def read_results(model: Path) -> dict[str, Any]:
+    """Read the results next to a fusion's weights."""
     path = model.with_name(FUSION_RESULTS)
     content = path.read_bytes()
     check_companion(model, path, content)
-    return json.loads(content), read_sidecar(model).get("figures", {}).get("milliseconds", {})
+    results: dict[str, Any] = json.loads(content)
+    return results
 
 
-def table(results: Mapping[str, Any], milliseconds: Mapping[str, float]) -> tuple[list[str], list[list[str]]]:
-    """Format the header, and one row per model. Metrics are percentages."""
-    keys, rows = [key for key in METRICS if key in results["models"][results["final"]]], []
-    for name in sorted(results["models"], key=ORDER.index):
-        values = (100 * np.atleast_1d(results["models"][name][key]) for key in keys)
-        row = [" to ".join(f"{number:.1f}" for number in numbers) for numbers in values]
-        # The final model skips a branch with weight 0.
-        parts = [part for part in name.split(" + ") if name != results["final"] or results["weights"][part]]
-        cost = [f"{sum(milliseconds.get(part, np.nan) for part in parts):,.0f}"] * bool(milliseconds)
-        rows.append([NAMES.get(name, name) + " *" * (name == results["final"]), *row, *cost])
-    return ["model", *(METRICS[key] for key in keys), *["ms per video"] * bool(milliseconds)], rows
+def _unit(results: Mapping[str, Any]) -> str:
+    return "recordings" if results["metric"] == "f1_50" else "videos"
+
+
+def table(results: Mapping[str, Any]) -> tuple[list[str], list[list[str]]]:
+    """Format the header, and one row per model with the final one last. Metrics are percentages."""
+    final = results["final"]
+    keys = [key for key in METRICS if key in results["models"][final]]
+    rows = []
+    for name in sorted(results["models"], key=lambda name: name == final):
+        metrics = results["models"][name]
+        row = [f"{name} *" if name == final else name]
+        for key in keys:
+            row.append(Interval(0, *metrics[key]).format() if key == "interval" else f"{100 * metrics[key]:.1f}")
+        rows.append(row)
+    return ["model", *(METRICS[key] for key in keys)], rows
+
+
+def _motion_sentence(gain: Mapping[str, Any]) -> str:
+    interval = Interval(gain["mean"], *gain["interval"])
+    verdict = "made no significant difference"
+    if interval.is_significant:
+        verdict = "helped" if interval.value > 0 else "hurt"
+    difference = f"{100 * interval.value:+.1f} points over appearance alone"
+    return f"Motion {verdict}: {difference} (95% CI {interval.format(signed=True)})."
+
+
+def _views_sentence(weights: Mapping[str, float]) -> str:
+    used = {name.partition(".")[0] for name, weight in weights.items() if weight}
+    unused = {name.partition(".")[0] for name in weights} - used
+    sentence = f"It uses the {', and the '.join(VIEWS.get(view, view) for view in sorted(used))}."
+    if unused:
+        left_out = ", ".join(VIEWS.get(view, view) for view in sorted(unused))
+        sentence += f" Left out, because they added no accuracy: {left_out}."
+    return sentence
 
 
 def sentences(results: Mapping[str, Any]) -> dict[str, str]:
-    """Say whether motion helped, how the models were evaluated, and what the final model is."""
-    gain, weights, count = results["gain"], results["weights"], results["num_evaluated"]
-    low, high = (100 * bound for bound in gain["interval"])
-    (subject, other), unit = _CAUSES[gain["over"]], "videos" if "videos" in results else "recordings"
-    verdict = "helped" if low > 0 else "hurt" if high < 0 else "made no significant difference"
-    difference = f"{100 * gain['mean']:+.1f} points over {other} (95% CI {low:+.1f} to {high:+.1f})"
-    held_out = {
-        "folds": f"by {results['num_folds']}-fold cross-validation on {count} {unit}, split by source",
-        "validation": f"on the {count} validation {unit}",
-        "test": f"on the {count} test {unit}",
-    }[results["held_out"]]
-    if results["held_out"] == "test":
-        final = (
-            f"This is the evaluated model, trained on all {results['num_train']} labeled {unit} outside the test set."
-        )
+    """Say whether ``motion`` helped, what the ``evaluation`` was, and what the ``final`` model is."""
+    unit = _unit(results)
+    count = results["num_evaluated"]
+    text = {}
+    if results["gain"]:
+        text["motion"] = _motion_sentence(results["gain"])
+    if results["held_out"] == "folds":
+        folds = results["num_folds"]
+        text["evaluation"] = f"Evaluated by {folds}-fold cross-validation on {count} {unit}, split by source."
     else:
-        final = f"After the evaluation it was refitted on all {results['num_train']} labeled {unit}."
+        text["evaluation"] = f"Evaluated on the {count} {results['held_out']} {unit}."
+    if results.get("rejected"):
+        id, reason = next(iter(results["rejected"].items()))
+        text["evaluation"] += f" Left out as undecodable: {len(results['rejected'])}, such as {id} ({reason})."
+    if results["held_out"] == "test":
+        training = f"It was trained on all {results['num_train']} labeled {unit} outside the test set."
+    else:
+        training = f"After the evaluation it was refitted on all {results['num_train']} labeled {unit}."
+    text["final"] = f"* `predict` uses this model. {training} {_views_sentence(results['weights'])}"
     if not results["models"][results["final"]][results["metric"]]:
-        final += " Do not use it: it got nothing right, and needs more labels or a longer training."
-    branches = ", ".join(
-        f"{name} {weight:.2f}" if weight else f"{name} 0 (it did not help and is not computed)"
-        for name, weight in weights.items()
-    )
-    return {
-        "motion": f"{subject.capitalize()} {verdict}: {difference}.",
-        "evaluation": f"Evaluated {held_out}."
-        + " Times exclude decoding and include optical flow." * (unit == "videos"),
-        "final": f"* `predict` uses this model. {final} Weights from out-of-fold predictions: {branches}.",
-    }
+        text["final"] += " Do not use it: it got nothing right, and needs more labels."
+    return text
 
 
-def results_text(results: Mapping[str, Any], milliseconds: Mapping[str, float]) -> str:
+def results_text(results: Mapping[str, Any]) -> str:
     """Format the table and the sentences for a terminal."""
-    return "\n".join([text_table(*table(results, milliseconds)), "", *sentences(results).values()])
-
-
-def render(template: str, results: Mapping[str, Any], milliseconds: Mapping[str, float], **context: Any) -> str:
-    """Render one of ``DATA_FILES``."""
-    header, rows = table(results, milliseconds)
-    context |= {"results": results, "header": header, "rows": rows}
-    return templates(__package__, DATA_FILES).get_template(template).render(text=sentences(results), **context)
+    width = min(shutil.get_terminal_size().columns, 120)
+    paragraphs = [textwrap.fill(sentence, width) for sentence in sentences(results).values()]
+    return "\n".join([text_table(*table(results)), "", *paragraphs])
 
 
 def next_commands(results: Mapping[str, Any], run: str = "RUN") -> list[str]:
-    """Return the commands that use the model."""
-    if "videos" not in results:
-        return [f"flowdistill predict {run} long.mp4 --timeline -o predicted.csv -o timeline.html"]
-    return [f"flowdistill predict {run} new.mp4 -o predictions.csv", f"flowdistill export {run}"]
+    """Return the commands that use and improve the model."""
+    if _unit(results) == "recordings":
+        predict = f"flowdistill predict {run} long.mp4 --timeline -o predicted.csv -o timeline.html"
+    else:
+        predict = f"flowdistill predict {run} new.mp4 -o predictions.csv"
+    return [predict, f"flowdistill review {run}", f"flowdistill export {run}"]
 
 
-def report_html(
-    results: Mapping[str, Any],
-    milliseconds: Mapping[str, float],
-    manifest: Path,
-    mistakes: Sequence[Mistake],
-    ethograms: Sequence[tuple[str, Markup]] = (),
-) -> str:
-    """Render the self-contained report. ``manifest`` is the folder with the data checks."""
-    findings, final, matrix = read_findings(manifest), results["models"][results["final"]], None
-    classes = list(results["per_class"] or results["classes"])
-    if results["per_class"] is None:
-        videos = results["videos"]
-        matrix = pd.crosstab(np.array(videos["label"]), np.array(videos[results["final"]])).reindex(
-            columns=classes, fill_value=0
-        )
-    low, high = (100 * bound for bound in final["interval"])
+def page_context(results: Mapping[str, Any], manifest: Path) -> dict[str, Any]:
+    """Return what the reports on clips and on recordings share. ``manifest`` is the folder with the data checks."""
+    findings = read_findings(manifest)
+    final = results["models"][results["final"]]
+    text = sentences(results)
     score = f"{100 * final[results['metric']]:.1f}% {METRICS[results['metric']]}"
-    question, gain = f"Did {_CAUSES[results['gain']['over']][0]} help?", results["gain"]["interval"]
-    tiles = [
-        Tile("How good is my model?", score, f"95% CI {low:.1f} to {high:.1f}; macro-F1 {100 * final['macro_f1']:.1f}"),
-        verdict_tile(question, gain[0], gain[1], sentences(results)["motion"]),
-        split_tile(findings),
-    ]
-    return render(
-        "report.html.j2",
-        results,
-        milliseconds,
-        title=f"Your model: {len(classes)} classes, {results['num_train']} {'recordings' if ethograms else 'videos'}",
-        tiles=tiles,
-        commands=next_commands(results),
-        checks=Markup(findings_html(findings)),
-        mistakes=mistakes,
-        ethograms=ethograms,
+    tiles = [Tile("How good is my model?", score, f"95% CI {Interval(0, *final['interval']).format()}")]
+    if results["gain"]:
+        low, high = results["gain"]["interval"]
+        tiles.append(verdict_tile("Did motion help?", low, high, text["motion"]))
+    tiles.append(split_tile(findings))
+    header, rows = table(results)
+    return {
+        "results": results,
+        "title": f"Your model: {len(results['classes'])} classes, {results['num_train']} {_unit(results)}",
+        "tiles": tiles,
+        "commands": next_commands(results),
+        "header": header,
+        "rows": rows,
+        "text": text,
+        "checks": Markup(findings_html(findings)),
+    }
+
+
+def _reported(predictions: pd.DataFrame, results: Mapping[str, Any]) -> pd.DataFrame:
+    """Select the predictions that the metrics are computed from."""
+    subset = "train" if results["held_out"] == "folds" else results["held_out"]
+    return predictions[predictions["subset"] == subset].reset_index(drop=True)
+
+
+def _data_url(jpeg: bytes) -> str:
+    return f"data:image/jpeg;base64,{base64.b64encode(jpeg).decode()}"
+
+
+def _mistakes(predictions: pd.DataFrame, classes: list[str], embeddings: "Embeddings") -> list[Mistake]:
+    """List all wrong predictions, the most confident first."""
+    wrong = predictions[predictions["label"] != predictions["prediction"]]
+    index = {name: position for position, name in enumerate(classes)}
+    mistakes = []
+    for id, label, prediction, probabilities in wrong[["id", "label", "prediction", "probabilities"]].to_numpy():
+        predicted = {prediction} if prediction in index else set(prediction.split("|"))
+        labeled = {label} if label in index else set(label.split("|"))
+        confidences = [probabilities[index[name]] for name in predicted - labeled if name]
+        # A multi-label prediction may be wrong only in what it misses.
+        confidences = confidences or [1 - probabilities[index[name]] for name in labeled - predicted if name]
+        mistakes.append(Mistake(id, label or "nothing", prediction or "nothing", float(max(confidences)), ""))
+    mistakes.sort(key=lambda mistake: -mistake.confidence)
+    for position, mistake in enumerate(mistakes[:MAX_PREVIEWS]):
+        mistakes[position] = mistake._replace(preview=_data_url(embeddings.preview(mistake.video)))
+    return mistakes
+
+
+def clips_report(
+    results: Mapping[str, Any], predictions: pd.DataFrame, embeddings: "Embeddings", manifest: Path
+) -> str:
+    """Render the self-contained report of a model of clips. ``manifest`` is the folder with the data checks."""
+    predictions = _reported(predictions, results)
+    matrix = None
+    if results["per_class"] is None:
+        matrix = pd.crosstab(predictions["label"].to_numpy(), predictions["prediction"].to_numpy())
+        matrix = matrix.reindex(columns=results["classes"], fill_value=0)
+    ids = predictions["id"]
+    examples = list(ids.iloc[np.unique(np.linspace(0, len(ids) - 1, NUM_EXAMPLES).astype(int))])
+    thumbnails = {}
+    for view in sorted({name.partition(".")[0] for name in embeddings.names}):
+        thumbnails[VIEWS[view]] = [_data_url(embeddings.thumbnail(id, view)) for id in examples]
+    template = templates(__package__, DATA_FILES).get_template("report.html.j2")
+    return template.render(
+        **page_context(results, manifest),
+        mistakes=_mistakes(predictions, results["classes"], embeddings),
         matrix=matrix,
-        shows_matrix=len(classes) <= MAX_MATRIX_CLASSES,
+        shows_matrix=len(results["classes"]) <= MAX_MATRIX_CLASSES,
+        examples=examples,
+        thumbnails=thumbnails,
     )
+
+
+def publish(model: Path, folder: Path, run: str) -> dict[str, str]:
+    """Write the report and, for clips, the held-out predictions into a run's folder, which commands call ``run``.
+
+    Returns:
+        The names of the files by title.
+    """
+    # The stage's own report names no path, so that the run can be moved.
+    page = model.with_name(FUSION_REPORT).read_text("utf-8")
+    page = re.sub(r"(<code>flowdistill \w+) RUN\b", lambda match: f"{match[1]} {html.escape(run)}", page)
+    write_bytes(folder / FUSION_REPORT, page.encode("utf-8", "backslashreplace"))
+    results = read_results(model)
+    if _unit(results) == "recordings":
+        return {"Report": FUSION_REPORT}
+
+    predictions = _reported(read_table(model.with_name(FUSION_PREDICTIONS)).to_pandas(), results)
+    times = ["start", "end"] if predictions["start"].notna().any() else []
+    columns = [f"probability_{name}" for name in results["classes"]]
+    probabilities = pd.DataFrame(np.stack(predictions["probabilities"].tolist()).round(5), columns=columns)
+    held_out = predictions[["video", *times, "group", "label", "prediction"]].join(probabilities)
+    with atomic_path(folder / HELD_OUT) as temporary:
+        held_out.to_csv(temporary, index=False)
+    return {"Report": FUSION_REPORT, "Held out": HELD_OUT}

@@ -16,11 +16,11 @@ from pipeline_lib.artifacts.layout import EVENTS, Layout
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.config.fusions import FusionSpec
 from pipeline_lib.data.labels.events import BACKGROUND, Event, active
 from pipeline_lib.data.labels.listing import check_single_label
 from pipeline_lib.data.loading.index import ClipIndex, OpenShards
 from pipeline_lib.data.video.in_memory import JpegVideo
-from pipeline_lib.fit.config import FusionSpec
 from pipeline_lib.fit.fuse import Branches, Fused, Probe
 from pipeline_lib.fit.stacking import bootstrap_interval, choose_thresholds, per_class
 from pipeline_lib.inference.timeline import centers, decide, fit_bias, interpolate, posterior, smooth, time_step

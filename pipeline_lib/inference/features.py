@@ -16,11 +16,11 @@ from pipeline_lib.artifacts.layout import FUSION_RESULTS, Layout
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS
+from pipeline_lib.config.fusions import find_model
 from pipeline_lib.config.registry import streams
 from pipeline_lib.data.loading.dataset import ClipReader
 from pipeline_lib.data.manifest.content import file_identity, hash_file
 from pipeline_lib.evaluation.features import pooled_features
-from pipeline_lib.fit.config import find_model
 from pipeline_lib.fit.model import FusedPredictor, whole_frames
 from pipeline_lib.inference.predictor import Predictor
 from pipeline_lib.inference.windows import Scan, Track, open_file

@@ -6,9 +6,9 @@ from typing import Any
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, check_not_imported
+from pipeline_lib.config.fusions import find_model
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.evaluation.evaluate import load_trained
-from pipeline_lib.fit.config import find_model
 from pipeline_lib.fit.model import FusedPredictor
 from pipeline_lib.inference.predictor import Predictor
 from pipeline_lib.models.base import VideoNetwork

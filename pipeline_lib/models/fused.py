@@ -7,8 +7,12 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from pipeline_lib.config.fusions import FusedConfig
-from pipeline_lib.models.motion_encoder import load_motion_features
+from pipeline_lib.models.motion_encoder import MotionFeatures
 from pipeline_lib.models.pretrained.hub import fetch
+
+
+def _with_prefix(tensors: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:
+    return {name.removeprefix(prefix): value for name, value in tensors.items() if name.startswith(prefix)}
 
 
 class Familiarity(nn.Module):
@@ -67,22 +71,24 @@ class FusedModel(nn.Module):
 
     Args:
         config: The model's configuration.
-        tensors: The tensors of its weights file. The encoders' weights are not among them.
+        tensors: The tensors of its weights file. They include the motion encoder, but not the backbone.
         backbone: Where the backbone is now, if not at ``config.backbone``.
 
     Attributes:
         branches: A ``FrozenBranch`` for each of ``config.views``.
 
     Raises:
-        UserError: If an encoder is unavailable, or is not the one that the heads were fitted on.
+        UserError: If the backbone is unavailable, or is not the one that the heads were fitted on.
     """
 
     def __init__(self, config: FusedConfig, tensors: Mapping[str, Tensor], backbone: str | None = None) -> None:
         super().__init__()
         self.config = config
         encoders: dict[str, nn.Module] = {}
-        if config.motion_digest is not None:
-            encoders["motion"] = load_motion_features()
+        motion_state = _with_prefix(tensors, "motion_encoder.")
+        if motion_state:
+            encoders["motion"] = MotionFeatures()
+            encoders["motion"].load_state_dict(motion_state)
         if config.backbone is not None:
             # transformers takes seconds to import.
             from pipeline_lib.models.backbone import FrozenBackbone
@@ -91,7 +97,7 @@ class FusedModel(nn.Module):
             encoders["appearance"] = FrozenBackbone(str(folder), config.int8)
         self.branches = nn.ModuleDict()
         for view in config.views:
-            heads = {name.partition(".")[2]: value for name, value in tensors.items() if name.startswith(f"{view}.")}
+            heads = _with_prefix(tensors, f"{view}.")
             self.branches[view] = FrozenBranch(encoders[view.removesuffix("_zoom")], heads)
         self.familiarity = Familiarity(tensors["familiarity.references"], tensors["familiarity.threshold"])
         self.eval().requires_grad_(False)

@@ -14,11 +14,10 @@ from pipeline_lib.config.base import Section, non_default
 from pipeline_lib.config.data import check_data
 from pipeline_lib.config.errors import nearest
 from pipeline_lib.config.experiments import Ensemble
+from pipeline_lib.config.fusions import MOTION_WEIGHTS
 from pipeline_lib.config.registry import FORMATS, PLUGINS, plugin_sources
 from pipeline_lib.data.manifest.matching import videos_fingerprint
-from pipeline_lib.fit.config import FusionSpec, embedding_parameters
 from pipeline_lib.models.pretrained.hub import local_files
-from pipeline_lib.models.registry import resolve
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.run import Run
 from pipeline_lib.tasks.detection.proposals_config import BoxFile, TorchvisionDetector
@@ -185,46 +184,29 @@ class Jobs:
         spec, manifest = self.plan.proposals(dataset, frame_format, proposals), self.layout.manifest_folder(dataset)
         return job, _command("propose", spec, frames=frames, manifest=manifest, output=self.layout.root / name)
 
-    def _embed(self, name: str, dataset: str, frame_format: str, fusion: str, shard: str) -> Planned:
-        _require(fusion, [key for key, entry in self.config.fusions.items() if entry.backbone is not None])
-        backbone, hardware = str(self.config.fusions[fusion].backbone), self.config.hardware
-        frames = self.layout.frames(dataset, frame_format, shard)
-        files = {f"fusions.{fusion}.backbone/{path.name}": str(path) for path in local_files(backbone)}
-        window = self.config.datasets[dataset].window
-        parameters = embedding_parameters(backbone, window, self.config.fusions[fusion].center_crops)
-        job = Job(name, "embed", ("pipeline_lib.fit.model",), parameters, self._inputs([frames]), files)
-        options = {"frames": frames, "output": self.layout.root / name, "device": hardware.device}
-        return job, _command("embed", None, **parameters, **options, threads=hardware.num_threads)
+    def _embed(self, name: str, dataset: str, frame_format: str, fusion_name: str, shard: str) -> Planned:
+        _require(fusion_name, self.config.fusions)
+        fusion = self.config.fusions[fusion_name]
+        _require(f"{dataset}/{frame_format}", [f"{fusion.dataset}/{fusion.frame_format}"])
+        spec = self.plan.embedding(fusion_name)
+        files = {"motion_encoder": str(MOTION_WEIGHTS)}
+        for path in local_files(fusion.backbone) if fusion.backbone else ():
+            files[f"fusions.{fusion_name}.backbone/{path.name}"] = str(path)
+        inputs = self._listed(dataset, f"videos of {shard}")
+        job = Job(name, "embed", ("pipeline_lib.fit.embed",), spec.identity, inputs, files)
+        options = {
+            "videos": self.layout.shard_list(dataset, shard),
+            "output": self.layout.root / name,
+            "max_failed_fraction": self.config.datasets[dataset].max_failed_fraction,
+        }
+        return job, _command("embed", spec, **options)
 
     def _fuse(self, name: str, fusion_name: str) -> Planned:
-        fusion, hardware = self.config.fusions[fusion_name], self.config.hardware
-        runs = {role: self.plan.runs(experiment) for role, experiment in fusion.members.items()}
-        dataset = self.config.datasets[runs["student"][0].dataset]
-        spec = FusionSpec(
-            name=fusion_name,
-            fusion=fusion,
-            dataset=runs["student"][0].dataset,
-            num_shards=dataset.shards,
-            num_folds=dataset.cross_validation,
-            runs={role: (first.seed, first.trained.splits) for role, (first, *_) in runs.items()},
-            frames={
-                role: (first.trained.frame_format, first.motion if first.trained.modality != "rgb" else None)
-                for role, (first, *_) in runs.items()
-            },
-            window=dataset.window,
-            multi_label=getattr(runs["student"][0].objective, "multi_label", False),
-            device=hardware.device,
-            num_threads=hardware.num_threads,
-        )
-        inputs = self._listed(spec.dataset) + self._shards(runs["student"][0], spec.embedding_shards(self.layout))
-        modules = {"pipeline_lib.fit.timelines" if spec.window else "pipeline_lib.fit.fuse"}
-        for experiment, members in zip(fusion.members.values(), runs.values(), strict=True):
-            self.plan.datasets_behind(experiment)
-            inputs += self._shards(members[0], members[0].evaluation_shards)
-            inputs += self._inputs(run.weights for run in members)
-            modules.add(resolve(members[0].model.name)[0])
-        job = Job(name, "fuse", tuple(sorted(modules)), spec.identity, tuple(dict.fromkeys(inputs)))
-        return job, _command("fuse", spec, root=self.layout.root)
+        spec = self.plan.fusion(fusion_name)
+        pattern = spec.embedding_shards(self.layout)[0].with_stem("*")
+        inputs = (*self._listed(spec.fusion.dataset, EVERYTHING), Input(self.name(pattern), CONTENT, spec.num_shards))
+        module = "pipeline_lib.fit.timelines" if spec.window else "pipeline_lib.fit.clips"
+        return Job(name, "fuse", (module,), spec.identity, inputs), _command("fuse", spec, root=self.layout.root)
 
     def _train(self, name: str, run: Run) -> Planned:
         spec = run.training

@@ -19,6 +19,7 @@ from pipeline_lib.artifacts.provenance import read_record
 from pipeline_lib.config.data import MAX_AUTO_SHARDS, DatasetConfig, missing_data
 from pipeline_lib.config.errors import nearest
 from pipeline_lib.config.experiments import Ensemble, Experiment, Target, check_not_imported, member_name
+from pipeline_lib.config.fusions import EmbeddingSpec, FusionSpec
 from pipeline_lib.config.job_specs import (
     DownloadSpec,
     FramesSpec,
@@ -353,6 +354,30 @@ class Plan:
         check_experiments(self.configuration, self._sources, names, compatibility=True)
         check_starts(runs)
         return list(dict.fromkeys(run.dataset for run in runs))
+
+    def embedding(self, fusion_name: str) -> EmbeddingSpec:
+        """Return the spec of the jobs that compute a fusion's frozen features."""
+        fusion = self.configuration.fusions[fusion_name]
+        return EmbeddingSpec(
+            frames=self.frames(fusion.dataset, fusion.frame_format),
+            backbone=fusion.backbone,
+            int8=fusion.int8,
+            device=self.configuration.hardware.device,
+            num_threads=self.configuration.hardware.num_threads,
+        )
+
+    def fusion(self, name: str) -> FusionSpec:
+        """Return the spec of a fusion job."""
+        fusion = self.configuration.fusions[name]
+        dataset = self.configuration.datasets[fusion.dataset]
+        return FusionSpec(
+            name=name,
+            fusion=fusion,
+            num_shards=dataset.shards,
+            num_folds=dataset.cross_validation,
+            window=dataset.window,
+            num_threads=self.configuration.hardware.num_threads,
+        )
 
     def fusions(self) -> list[Path]:
         """List the final models of all fusions. Raise ``UserError`` if none is configured."""

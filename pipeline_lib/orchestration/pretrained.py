@@ -130,7 +130,7 @@ def fetch_named_weights(config: Config, artifacts: Iterable[str]) -> None:
         match artifact.split("/"):
             case ["motion", _, _, name, _] if named := config.motions[name].parsed_parameters.named_weights:
                 keys.setdefault(named, f"motions.{name}")
-            case ["embeddings", _, _, name, _]:
+            case ["embeddings", _, _, name, _] if config.fusions[name].backbone:
                 keys.setdefault((str(config.fusions[name].backbone),), f"fusions.{name}.backbone")
             case ["experiments", name, *_] if isinstance(entry := config.experiments[name], Experiment):
                 if entry.model.name == "hub":
