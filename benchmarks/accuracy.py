@@ -1,9 +1,10 @@
 """Compare `flowdistill fit` with its defaults against frozen X-CLIP features + logistic regression, on the same splits.
 
-    python benchmarks/accuracy.py --media FOLDER --output RUNS [--controls] [DATASET ...]
+    python benchmarks/accuracy.py --media FOLDER --output RUNS [--backbone none] [DATASET ...]
 
-FOLDER holds jhmdb, egogestar, rodents and surveillance_fights (docs/results.md). All four take hours on 2 cores.
-The runs and the reference's features are kept in RUNS, so the same command resumes; CPU times count only this call.
+FOLDER holds the eight datasets of docs/results.md, which take about 70 CPU minutes together. Each split is one call of
+`fit` with a test set. They share a folder in RUNS, so the first one pays for the features, and the others are refits.
+The same command resumes; the CPU times of `fit` count only this call.
 """
 
 import argparse
@@ -13,7 +14,7 @@ import re
 import subprocess
 import sys
 import time
-from collections.abc import Iterable, Iterator
+from functools import partial
 from pathlib import Path
 
 import av
@@ -21,54 +22,63 @@ import cv2
 import numpy as np
 import pandas as pd
 import torch
-import yaml
 from common import emit, say
 from sklearn.linear_model import LogisticRegression
-from sklearn.model_selection import GridSearchCV, GroupKFold
+from sklearn.model_selection import GridSearchCV, GroupKFold, StratifiedGroupKFold
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
-from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.config.fusions import Fusion
-from pipeline_lib.data.loading.batches import to_model_input
-from pipeline_lib.data.loading.dataset import ClipReader
-from pipeline_lib.data.loading.index import ClipIndex, build_index
-from pipeline_lib.evaluation.evaluate import load_trained
-from pipeline_lib.fit.model import read_clips
+from pipeline_lib.metrics.intervals import bootstrap, paired_interval
 
 FLOWDISTILL = [sys.executable, "-m", "pipeline_lib"]
 MEDIA = Path(os.environ.get("PIPELINE_MEDIA", Path(__file__).resolve().parents[2] / "shared" / "media"))
-DATASETS = ("jhmdb", "egogestar", "rodents", "surveillance_fights")
+DATASETS = (
+    *("jhmdb", "egogestar", "rodents", "surveillance_fights"),
+    *("arid_dark", "grid_lips", "tennis_strokes", "ir_flying"),
+)
 
 
-def listings(media: Path, dataset: str) -> list[pd.DataFrame]:
-    """Return one table per run of `fit`, with path, label, group, and either a subset or a fold."""
+def jhmdb_split(folder: Path, split: int) -> pd.DataFrame:
+    """List one of JHMDB's official splits. A clip's group is the video that it was cut from."""
+    rows = []
+    for subset in ("train", "test"):
+        for name in (folder / "splits" / f"{subset}{split}.txt").read_text().split():
+            label, stem = name.split("/")
+            rows.append((str(folder / "videos" / f"{name}.mp4"), label, stem.rpartition(f"_{label}_")[0], subset))
+    return pd.DataFrame(rows, columns=["path", "label", "group", "subset"])
+
+
+def folds_table(media: Path, dataset: str) -> pd.DataFrame:
+    """List the path, label, group and fold of each video of a dataset without official splits."""
     folder = media / dataset
-    if dataset == "jhmdb":
-        tables = []
-        for split in (1, 2, 3):
-            rows = []
-            for subset in ("train", "test"):
-                for name in (folder / "splits" / f"{subset}{split}.txt").read_text().split():
-                    label, stem = name.split("/")
-                    rows.append(
-                        (str(folder / "videos" / f"{name}.mp4"), label, stem.rpartition(f"_{label}_")[0], subset)
-                    )
-            tables.append(pd.DataFrame(rows, columns=["path", "label", "group", "subset"]))
-        return tables
     if dataset == "egogestar":
         paths = sorted(folder.glob("videos/*/*.mp4"))
         rounds = np.array([int(re.findall(r"\d+", path.stem)[-1]) for path in paths])
         table = pd.DataFrame({"path": map(str, paths), "label": [path.parent.name for path in paths], "group": rounds})
-        return [table.assign(fold=pd.qcut(rounds, 4, labels=False) + 1)]
-    table = pd.read_csv(folder / ("rodents.csv" if dataset == "rodents" else "manifest.csv"))
+        return table.assign(fold=pd.qcut(rounds, 4, labels=False) + 1)
+    name = {"rodents": "rodents.csv", "surveillance_fights": "manifest.csv"}.get(dataset, "labels.csv")
+    table = pd.read_csv(folder / name, dtype=str)[["path", "label", "group"]]
     table["path"] = [str(folder / path) for path in table["path"]]
     if dataset == "rodents":
         table = table[table["group"] != "unnamed"].reset_index(drop=True)
         folds = {"6_20_22_56": 1, "6_23_17_5": 1, "6_22_0_29": 2, "6_27_23_12": 2}
-    else:
+    elif dataset == "surveillance_fights":
         folds = {group: rank % 3 + 1 for rank, group in enumerate(sorted(set(table["group"])))}
-    return [table.assign(fold=[folds.get(group, 3) for group in table["group"]])]
+    else:
+        splitter = StratifiedGroupKFold(3, shuffle=True, random_state=0)
+        folds = {}
+        for fold, (_, rows) in enumerate(splitter.split(table, table["label"], table["group"]), 1):
+            folds |= dict.fromkeys(table["group"][rows], fold)
+    return table.assign(fold=[folds.get(group, 3) for group in table["group"]])
+
+
+def listings(media: Path, dataset: str) -> list[pd.DataFrame]:
+    """Return one table per split, with path, label, group and subset (train or test)."""
+    if dataset == "jhmdb":
+        return [jhmdb_split(media / dataset, split) for split in (1, 2, 3)]
+    table = folds_table(media, dataset)
+    folds = table.pop("fold")
+    return [table.assign(subset=np.where(folds == fold, "test", "train")) for fold in sorted(set(folds))]
 
 
 def reference_features(paths: list[str], cache: Path) -> tuple[dict[str, np.ndarray], float]:
@@ -99,95 +109,52 @@ def reference_features(paths: list[str], cache: Path) -> tuple[dict[str, np.ndar
 
 
 def reference_predictions(table: pd.DataFrame, features: dict[str, np.ndarray]) -> pd.Series:
-    """Predict the held-out videos by logistic regression, with C chosen by grouped folds of the training videos."""
-    inputs, labels = np.stack([features[path] for path in table["path"]]), {}
-    held_out = [table["subset"] == "test"] if "subset" in table else [table["fold"] == k for k in set(table["fold"])]
-    for test in held_out:
-        model = make_pipeline(StandardScaler(), LogisticRegression(max_iter=1000))
-        search = GridSearchCV(model, {"logisticregression__C": [0.001, 0.01, 0.1, 1.0]}, cv=GroupKFold(3))
-        search.fit(inputs[~test], table["label"][~test], groups=table["group"][~test])
-        labels |= dict(zip(table["path"][test], search.predict(inputs[test]), strict=True))
-    return pd.Series(labels)
+    """Predict the test videos by logistic regression, with C chosen by grouped folds of the training videos."""
+    inputs = np.stack([features[path] for path in table["path"]])
+    test = (table["subset"] == "test").to_numpy()
+    groups = table["group"][~test]
+    model = make_pipeline(StandardScaler(), LogisticRegression(max_iter=1000))
+    folds = GroupKFold(min(3, groups.nunique()))
+    search = GridSearchCV(model, {"logisticregression__C": [0.001, 0.01, 0.1, 1.0]}, cv=folds)
+    search.fit(inputs[~test], table["label"][~test], groups=groups)
+    return pd.Series(search.predict(inputs[test]), table["path"][test])
 
 
-def run_fit(table: pd.DataFrame, run: Path) -> tuple[pd.DataFrame, float]:
-    """Run `fit`. Return each model's predictions of the held-out videos, by path, and the CPU seconds."""
-    listing, options, before = run.with_suffix(".csv"), [], sum(os.times()[2:4])
-    if "fold" in table:
-        # With as many sources as folds, each fold is one of them.
-        table, options = table.assign(group=table["fold"]), ["--folds", str(table["fold"].nunique())]
+def run_fit(table: pd.DataFrame, run: Path, options: list[str]) -> tuple[pd.Series, dict, float]:
+    """Run `fit`. Return its predictions of the test videos by path, its results, and the CPU seconds."""
+    listing = run.with_suffix(".csv")
     table.to_csv(listing, index=False)
+    before = sum(os.times()[2:4])
     subprocess.run([*FLOWDISTILL, "fit", listing, "-o", run, *options], check=True, stdout=sys.stderr)
-    videos = pd.DataFrame(json.loads((run / "output/fusions/model/results.json").read_text())["videos"])
-    return videos.set_index(videos["id"] + ".mp4"), sum(os.times()[2:4]) - before
+    seconds = sum(os.times()[2:4]) - before
+    predictions = pd.read_csv(run / "held_out.csv", dtype=str, index_col="video")["prediction"]
+    return predictions, json.loads((run / "output/fusions/model/results.json").read_text()), seconds
 
 
-def evaluate(weights: Path, index: ClipIndex, rows: Iterable[int]) -> Iterator[bool]:
-    """Yield whether a small network is right about each video, from the clips that `fit` evaluates on."""
-    trained, views = load_trained(weights, "cpu"), Fusion(student="student", teacher="teacher")
-    reader = ClipReader(index, [trained.config.modality])
-    for row in rows:
-        clips = read_clips(reader, row, trained.sampling, views.num_clips, views.zoom)
-        with torch.inference_mode():
-            logits = trained.network(to_model_input(clips, trained.device)[trained.config.modality])
-        yield int(logits.mean(dim=0).argmax()) in index.labels[row]
-
-
-def run_controls(run: Path) -> pd.DataFrame:
-    """Train a second seed of the small networks, and a baseline with twice the steps, on the splits that are reported.
-
-    Returns:
-        Whether each network (a column) is right about each held-out video (the index), averaged over its seeds.
-    """
-    config = yaml.safe_load((run / "config.yaml").read_text())
-    experiments, names = config["experiments"], ["teacher", "student", "baseline", "long_baseline"]
-    for experiment in experiments.values():
-        experiment |= {"splits": list(experiments["baseline"]["splits"]), "seeds": [0, 1]}
-    epochs = 2 * experiments["baseline"]["overrides"]["epochs"]
-    longer = {"epochs": epochs, "schedule": {"warmup_epochs": 0.05 * epochs}}
-    experiments["long_baseline"] = {"extends": "baseline", "seeds": [0], "overrides": longer}
-    config |= {"fusions": {}, "targets": {"controls": {"description": "Does distillation help?", "experiments": names}}}
-    (run / "controls.yaml").write_text(yaml.safe_dump(config))
-    command = [*FLOWDISTILL, "run", "controls", "--configfile", "controls.yaml"]
-    subprocess.run(command, check=True, cwd=run, stdout=sys.stderr)
-    layout, num_shards, rows = Layout(run / "output"), config["datasets"]["videos"]["num_shards"], []
-    for split in experiments["baseline"]["splits"]:
-        index = build_index(layout, "videos", "for_motion", "pair_flow", num_shards, split, "validation")
-        for name in names:
-            for seed in experiments[name]["seeds"]:
-                correct = evaluate(layout.weights(name, split, seed), index, range(len(index)))
-                rows += [(f"{id}.mp4", name, value) for id, value in zip(index.ids, correct, strict=True)]
-    return pd.DataFrame(rows, columns=["path", "name", "correct"]).pivot_table("correct", "path", "name")
-
-
-def interval(differences: pd.Series, groups: pd.Series) -> list[float]:
-    """Return the 95% interval of a mean in percentage points, from a bootstrap over sources."""
-    sums = differences.groupby(groups.to_numpy()).agg(["sum", "count"]).to_numpy(float)
-    samples = sums[np.random.default_rng(0).integers(len(sums), size=(2000, len(sums)))].sum(axis=1)
-    return np.quantile(100 * samples[:, 0] / samples[:, 1], [0.025, 0.975]).round(1).tolist()
-
-
-def measure(media: Path, dataset: str, output: Path, controls: bool) -> dict:
-    """Return the top-1 accuracy of the reference and of every model of `fit`, and their CPU seconds."""
-    tables, parts, seconds = listings(media, dataset), [], []
+def measure(media: Path, dataset: str, output: Path, options: list[str]) -> dict:
+    """Return the top-1 accuracy of `fit`, of its branches and of the reference, and their CPU seconds."""
+    tables = listings(media, dataset)
     features, reference_seconds = reference_features(sorted(tables[0]["path"]), output / f"{dataset}.npz")
+    parts = []
+    branches = []
+    seconds = []
     for table in tables:
-        # The splits share a folder, so that only the first one pays for frames, flow and features.
-        videos, spent = run_fit(table, output / dataset)
-        videos = videos.assign(reference=reference_predictions(table, features))
-        correct = videos.drop(columns=["id", "label", "group"]).eq(videos["label"], axis=0).astype(int)
-        if controls:
-            correct = correct.join(run_controls(output / dataset).add_prefix("control: "))
-        say(f"{dataset}, {spent:.0f} CPU seconds: {(100 * correct.mean()).round(1).to_dict()}")
-        parts.append(correct.assign(group=table.set_index("path")["group"]))
+        predictions, results, spent = run_fit(table, output / "_".join([dataset, *options[1:]]), options)
+        test = table[table["subset"] == "test"].set_index("path")
+        # A video that `fit` rejects counts as a mistake.
+        parts.append(test.assign(fit=predictions, reference=reference_predictions(table, features)))
+        branches.append({name: len(test) * metrics["top1"] for name, metrics in results["models"].items()})
         seconds.append(round(spent))
-    correct = pd.concat(parts, ignore_index=True)
-    groups = correct.pop("group")
-    pairs = [("appearance + student", "reference"), ("appearance + student", "appearance"), ("student", "baseline")]
-    pairs += [("control: student", f"control: {name}") for name in ("teacher", "baseline", "long_baseline") if controls]
+    videos = pd.concat(parts)
+    top1 = (pd.DataFrame(branches).sum() / len(videos)).to_dict()
+    estimates = {}
+    for name in ("fit", "reference"):
+        correct = (videos[name] == videos["label"]).to_numpy()
+        estimates[name] = bootstrap(partial(np.average, correct, None), videos["group"].to_numpy(str))
+        top1[name] = estimates[name].value
     return {
-        "top1": (100 * correct.mean()).round(1).to_dict(),
-        "intervals": {f"{one} - {other}": interval(correct[one] - correct[other], groups) for one, other in pairs},
+        "top1": {name: round(100 * value, 1) for name, value in top1.items()},
+        "fit - reference": paired_interval(estimates["fit"], estimates["reference"]).format(signed=True),
         "cpu_seconds": seconds,
         "reference_cpu_seconds": round(reference_seconds),
     }
@@ -199,18 +166,16 @@ def main() -> None:
     parser.add_argument("datasets", nargs="*", default=DATASETS)
     parser.add_argument("--media", type=Path, default=MEDIA)
     parser.add_argument("--output", type=Path, default=Path("output/accuracy"))
-    parser.add_argument("--controls", action="store_true", help="also train a second seed, and a longer baseline")
+    parser.add_argument("--backbone", choices=["none"], help="measure `fit --backbone none`")
     arguments = parser.parse_args()
     arguments.output.mkdir(parents=True, exist_ok=True)
+    options = ["--backbone", arguments.backbone] if arguments.backbone else []
     results = {}
     for dataset in arguments.datasets:
-        results[dataset] = measure(arguments.media.absolute(), dataset, arguments.output, arguments.controls)
+        results[dataset] = measure(arguments.media.absolute(), dataset, arguments.output, options)
         say(f"{dataset}: {results[dataset]}")
-    ours, reference = (
-        float(np.mean([result["top1"][name] for result in results.values()]))
-        for name in ("appearance + student", "reference")
-    )
-    emit("accuracy", ours, "% top-1", reference, conditions=results)
+    means = pd.DataFrame([result["top1"] for result in results.values()]).mean()
+    emit("accuracy", float(means["fit"]), "% top-1", float(means["reference"]), conditions=results)
 
 
 if __name__ == "__main__":

@@ -19,15 +19,16 @@ from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.provenance import companion_digests, content_digest, distribution_versions, require_record
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import read_table, write_table
-from pipeline_lib.config.fusions import MOTION_WEIGHTS, FusedConfig, FusionSpec
+from pipeline_lib.config.fusions import FusedConfig, FusionSpec
 from pipeline_lib.data.manifest.schema import ACCEPTED
 from pipeline_lib.data.video.views import APPEARANCE_VIEWS, MOTION_VIEWS
 from pipeline_lib.fit import heads
 from pipeline_lib.fit.embed import Embeddings, encoder_of
-from pipeline_lib.fit.report import clips_report
+from pipeline_lib.fit.report import clips_report, evaluations
 from pipeline_lib.metrics.classification import ClassificationResult, evaluate_predictions, per_class
 from pipeline_lib.metrics.intervals import paired_interval
-from pipeline_lib.models.io import load_weights, save_weights
+from pipeline_lib.models.io import save_weights
+from pipeline_lib.models.motion_encoder import load_motion_features
 from pipeline_lib.utils.errors import UserError
 
 FAMILIARITY_FEATURES = ("appearance.global", "appearance_zoom.global", "motion.mirrored", "motion_zoom.mirrored")
@@ -228,7 +229,7 @@ def summarize(validation: CrossValidation, names: tuple[str, ...]) -> dict[str, 
         models[encoder] = tuple(name for name in names if encoder_of(name) == encoder)
     final = " + ".join(models)
     models[final] = names
-    evaluations = {model: validation.evaluate(validation.predict(models[model])) for model in models}
+    scored = {model: validation.evaluate(validation.predict(models[model])) for model in models}
 
     videos = validation.videos
     predictions = validation.predict(names)
@@ -245,10 +246,10 @@ def summarize(validation: CrossValidation, names: tuple[str, ...]) -> dict[str, 
         "classes": videos.classes,
         "weights": dict.fromkeys(names, 0.0) | validation.final.fuse(names).weights,
     }
-    for model, evaluation in evaluations.items():
+    for model, evaluation in scored.items():
         results["models"][model] = evaluation.metrics | {"interval": evaluation.interval[1:]}
-    if "appearance" in evaluations:
-        gain = paired_interval(evaluations[final].estimate, evaluations["appearance"].estimate)
+    if "appearance" in scored:
+        gain = paired_interval(scored[final].estimate, scored["appearance"].estimate)
         results["gain"] = {"over": "appearance", "mean": gain.value, "interval": [gain.low, gain.high]}
     if videos.multi_label:
         labels = videos.labels[predictions.rows]
@@ -319,8 +320,7 @@ def _final_model(
         "thresholds": fused.thresholds,
     }
     if used & set(MOTION_VIEWS):
-        for name, tensor in load_weights(MOTION_WEIGHTS)[0].items():
-            tensors[f"motion_encoder.{name}"] = tensor
+        tensors |= load_motion_features().state_dict(prefix="motion_encoder.")
     if used & set(APPEARANCE_VIEWS):
         fields["backbone"] = spec.fusion.backbone
         fields["backbone_digest"] = parameters["encoders"]["appearance"]["digest"]
@@ -360,5 +360,6 @@ def fuse_clips(spec: FusionSpec, root: Path) -> None:
         write_table(predictions_path, predictions)
         write_bytes(report_path, clips_report(results, predictions.to_pandas(), embeddings, summary.parent).encode())
         provenance = stage.record | companion_digests([results_path, predictions_path])
-        save_weights(output, tensors, {"config": config.model_dump(mode="json"), "provenance": provenance})
+        metadata = {"config": config.model_dump(mode="json"), "evaluations": evaluations(results)}
+        save_weights(output, tensors, metadata | {"provenance": provenance})
         stage.finish()

@@ -86,7 +86,10 @@ def table(results: Mapping[str, Any]) -> tuple[list[str], list[list[str]]]:
         metrics = results["models"][name]
         row = [f"{name} *" if name == final else name]
         for key in keys:
-            row.append(Interval(0, *metrics[key]).format() if key == "interval" else f"{100 * metrics[key]:.1f}")
+            if key == "interval":
+                row.append(Interval(0, *metrics[key]).format())
+            else:
+                row.append(f"{100 * metrics[key]:.1f}")
         rows.append(row)
     return ["model", *(METRICS[key] for key in keys)], rows
 
@@ -133,6 +136,16 @@ def sentences(results: Mapping[str, Any]) -> dict[str, str]:
     if not results["models"][results["final"]][results["metric"]]:
         text["final"] += " Do not use it: it got nothing right, and needs more labels."
     return text
+
+
+def evaluations(results: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the final model's metrics as a weights file stores them for its model card."""
+    metrics = dict(results["models"][results["final"]])
+    metrics[f"{results['metric']}_low"], metrics[f"{results['metric']}_high"] = metrics.pop("interval")
+    protocol = f"{results['held_out']} set"
+    if results["held_out"] == "folds":
+        protocol = f"{results['num_folds']}-fold cross-validation by source"
+    return {protocol: {"num_videos": results["num_evaluated"], "metrics": metrics}}
 
 
 def results_text(results: Mapping[str, Any]) -> str:
