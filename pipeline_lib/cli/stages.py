@@ -29,7 +29,8 @@ from pipeline_lib.artifacts.progress import publish
 from pipeline_lib.artifacts.provenance import content_digest, require_record
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.config import job_specs as specs
-from pipeline_lib.config.fusions import EmbeddingSpec, FusionSpec
+from pipeline_lib.config.fusions import FusionSpec
+from pipeline_lib.config.job_specs import EmbeddingSpec
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)

@@ -8,7 +8,6 @@ from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.base import Section, non_default
 from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.config.job_specs import FramesSpec
 from pipeline_lib.config.merge import read_yaml
 from pipeline_lib.utils.caches import PACKAGE
 from pipeline_lib.utils.errors import UserError
@@ -76,21 +75,6 @@ class Fusion(Section):
             yield "dataset", f"set datasets.{self.dataset}.cross_validation, which gives the folds."
         elif dataset.probe == "none":
             yield "dataset", f"features are kept by content, which datasets.{self.dataset}.probe: none does not read."
-
-
-class EmbeddingSpec(Section):
-    """Spec of a job that computes the frozen features of one shard."""
-
-    frames: FramesSpec
-    backbone: str | None = None
-    int8: bool = True
-    device: str
-    num_threads: int
-
-    @property
-    def identity(self) -> dict[str, Any]:
-        """The settings that determine the result."""
-        return non_default(self, {"device", "num_threads"})
 
 
 class FusionSpec(Section):

@@ -24,7 +24,8 @@ from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.provenance import content_digest, distribution_versions
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import read_table, write_table
-from pipeline_lib.config.fusions import MOTION_WEIGHTS, EmbeddingSpec, FusionSpec
+from pipeline_lib.config.fusions import MOTION_WEIGHTS, FusionSpec
+from pipeline_lib.config.job_specs import EmbeddingSpec
 from pipeline_lib.data.manifest.content import read_shard_list, videos_digest
 from pipeline_lib.data.video.decode import DecodingError
 from pipeline_lib.data.video.extract_frames import extract_video
