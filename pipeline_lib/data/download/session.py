@@ -62,13 +62,16 @@ class Session:
     """State shared by the workers of one download. ``ended`` is why it stopped, ``refusals`` counts those in a row."""
 
     def __init__(self, settings: Download, stop: threading.Event) -> None:
-        self.settings, self.stop, self.root = settings, stop, Path(settings.destination)
+        self.settings = settings
+        self.stop = stop
+        self.root = Path(settings.destination)
         self.root.mkdir(parents=True, exist_ok=True)
         self._pools: dict[str | None, urllib3.PoolManager] = {}
         self.rates = {"requests": settings.requests_per_second, "bytes": (settings.megabytes_per_second or 0) * 1e6}
         self._free_at = dict.fromkeys(self.rates, 0.0)
         self._lock = threading.Lock()
-        self.ended, self.refusals = "", 0
+        self.ended = ""
+        self.refusals = 0
 
     def pool(self, url: str) -> urllib3.PoolManager:
         """Return the connection pool for a URL, honoring the proxy environment variables."""
@@ -91,7 +94,8 @@ class Session:
 
     def spend(self, unit: str, amount: int = 1) -> None:
         """Block until the shared rate limit allows ``amount`` more ``requests`` or ``bytes``."""
-        rate, now = self.rates[unit], time.monotonic()
+        rate = self.rates[unit]
+        now = time.monotonic()
         with self._lock:
             begin = max(now, self._free_at[unit])
             self._free_at[unit] = begin + amount / rate if rate else now
@@ -99,7 +103,8 @@ class Session:
 
     def require_space(self, num_bytes: int = 0) -> None:
         """Check that ``num_bytes`` fit on the disk while keeping ``min_free_gigabytes`` free."""
-        disk, reserve = shutil.disk_usage(self.root), int(self.settings.min_free_gigabytes * 1e9)
+        disk = shutil.disk_usage(self.root)
+        reserve = int(self.settings.min_free_gigabytes * 1e9)
         space_info = f"{disk.free / 1e9:.2f} GB are free, {reserve / 1e9:.2f} GB are kept free (`min_free_gigabytes`)"
         if disk.free < reserve:
             raise StoppedError(f"{self.root}: {space_info}. Free some space")
@@ -108,7 +113,7 @@ class Session:
         if num_bytes > disk.free - reserve:
             raise DeferredError(f"{num_bytes / 1e9:.2f} GB are needed, {space_info}. Free some space")
 
-    def place(self, path: PurePosixPath) -> Path:
+    def target_path(self, path: PurePosixPath) -> Path:
         """Return the absolute path for an item or archive member, creating its parent directory."""
         folder = Path(os.path.realpath(self.root)) / path.parent
         # An archive could have planted a link.
@@ -174,7 +179,7 @@ class Item:
 
 def _listed(row: dict[str, str]) -> Item:
     url = (row["url"] or "").strip()
-    expected = {name: value.lower() for name in ("sha256", "md5", "size") if (value := row.get(name))}
+    expected = {name: row[name].lower() for name in ("sha256", "md5", "size") if row.get(name)}
     if re.fullmatch(WHOLE_NUMBER, expected.get("size", "0")) is None:
         raise ValueError(f"size {expected['size']!r:.200} is not a number of bytes")
     return Item(relative_path(row.get("path") or unquote(urlsplit(url).path.rpartition("/")[2])), url, {}, expected)
@@ -188,28 +193,31 @@ def _annotated(row: dict[str, str], split: str, download: Download) -> Item:
     texts = {"id": id, "label": row.get("label") or "", "split": row.get("split") or split}
     times: dict[str, float] = {}
     for name in ("start", "end"):
-        if text := row.get(f"time_{name}"):
+        text = row.get(f"time_{name}")
+        if text:
             times[name] = int(float(text)) if float(text).is_integer() else float(text)
     # Percent-encode the fields so that spaces and slashes cannot alter the URL structure.
     quoted = {name: quote(text, safe="") for name, text in texts.items()}
-    path = download.path or (CLIP_PATH if len(times) == 2 else "{id}.mp4")
-    template, fields = path, texts | times
+    template = download.path or (CLIP_PATH if len(times) == 2 else "{id}.mp4")
     try:
-        path = path.format(**fields)
-        template, fields = download.template or WATCH_PAGE, quoted | times
-        return Item(relative_path(path), template.format(**fields), times)
+        path = template.format(**texts, **times)
+        template = download.template or WATCH_PAGE
+        return Item(relative_path(path), template.format(**quoted, **times), times)
     except ValueError as error:
         # Kinetics file names require integer seconds.
         raise ValueError(f"{template!r} cannot hold the times {times} ({error}): set `path` and `template`") from error
     except (LookupError, AttributeError) as error:
-        raise ValueError(f"{template!r} cannot be filled ({error}); its fields are {', '.join(fields)}") from error
+        raise ValueError(
+            f"{template!r} cannot be filled ({error}); its fields are {', '.join([*texts, *times])}"
+        ) from error
 
 
 def read_items(download: Download, read_text: Callable[[str], str]) -> dict[str, Item]:
     """Return the items of a download keyed by path, in file order. ``read_text`` reads a list's path or URL."""
     items: dict[str, Item] = {}
     for source in download.annotations if download.urls is None else [download.urls]:
-        lines, location = read_text(source).splitlines(), source
+        lines = read_text(source).splitlines()
+        location = source
         rows: Any = csv.DictReader(lines)
         if download.urls is not None:
             lines = [line for line in lines if line.strip() and not line.lstrip().startswith("#")]
@@ -219,7 +227,8 @@ def read_items(download: Download, read_text: Callable[[str], str]) -> dict[str,
             for number, row in enumerate(rows, start=1):
                 location = f"{source}, entry {number}"
                 item = _annotated(row, Path(source).stem, download) if download.urls is None else _listed(row)
-                if (existing := items.setdefault(str(item.path), item)).url != item.url:
+                existing = items.setdefault(str(item.path), item)
+                if existing.url != item.url:
                     raise ValueError(f"{item.url} and {existing.url} would both become {item.path}: give each a `path`")
         except (ValueError, FailedError, csv.Error) as error:
             raise UserError(f"{location}: {error}.") from error

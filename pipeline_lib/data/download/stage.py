@@ -35,7 +35,8 @@ MAX_SERVERS = 8
 
 
 def _fetch(item: Item, session: Session, ffmpeg: Callable[[], str]) -> dict[str, Any]:
-    settings, target = session.settings, session.place(item.path)
+    settings = session.settings
+    target = session.target_path(item.path)
     if settings.kind == "youtube":
         return {"bytes": fetch_clip(item, target, session, ffmpeg())}
     # An existing file is an archive that a previous run did not finish extracting.
@@ -68,7 +69,8 @@ def _process_item(
     item: Item, session: Session, ffmpeg: Callable[[], str], servers: Sequence[tuple[str, int]]
 ) -> dict[str, Any]:
     """Download an item and return its outcome. Only ``done`` and ``failed`` outcomes go into the ledger."""
-    status, details = "done", {}
+    status = "done"
+    details = {}
     try:
         session.wait()
         details = _fetch(item, session, ffmpeg)
@@ -77,17 +79,20 @@ def _process_item(
         advice = ". No server of the list can be reached: look at the network" if status == "stopped" else ""
         details = {"cause": f"{error}{advice}"}
     except OutcomeError as error:
-        status, details = error.status, {"cause": str(error)}
+        status = error.status
+        details = {"cause": str(error)}
     except OSError as error:
         status = "failed" if error.errno in ITEM_ERRNOS else "stopped"
         details = {"cause": f"{error}{'. Free some space' if is_full(error) else ''}"}
     if status == "failed" and session.stop.is_set():
         # A process-group signal also kills ffmpeg, which does not mean the video is bad.
-        status, details = "stopped", {"cause": "It was stopped"}
+        status = "stopped"
+        details = {"cause": "It was stopped"}
     session.refusals = session.refusals + 1 if status == "refused" else 0
     if session.refusals >= REFUSALS_BEFORE_STOP:
         advice = "Wait some hours, set `requests_per_second` and fewer `workers`"
-        status, details = "stopped", {"cause": f"The site refuses further downloads ({details['cause']}). {advice}"}
+        status = "stopped"
+        details = {"cause": f"The site refuses further downloads ({details['cause']}). {advice}"}
     if status == "stopped":
         session.ended = session.ended or details["cause"]
         session.stop.set()

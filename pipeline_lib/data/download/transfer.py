@@ -14,6 +14,7 @@ import shutil
 import subprocess
 import tarfile
 from contextlib import suppress
+from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import IO, Any, Self
 
@@ -37,7 +38,8 @@ from pipeline_lib.utils.errors import NO_ROOM, UserError, is_full
 COMPRESSIONS: dict[bytes, Any] = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ": lzma.open}
 # Extended header types (GNU long names, PAX), which tarfile reads fully into memory.
 DESCRIPTIONS = b"LKxgX"
-MAX_HEADER_BYTES, MAX_FILE_BYTES = 1 << 20, 1 << 40
+MAX_HEADER_BYTES = 1 << 20
+MAX_FILE_BYTES = 1 << 40
 
 
 class _Member(tarfile.TarInfo):
@@ -66,7 +68,7 @@ def _read_to_end(
     stream.seek(tar.offset)
     if stream.read(2 * tarfile.BLOCKSIZE) != bytes(2 * tarfile.BLOCKSIZE) or not files:
         raise tarfile.ReadError("a header or the end is missing, cut or damaged")
-    while block := stream.read(1 << 20):
+    for block in iter(partial(stream.read, 1 << 20), b""):
         session.wait()
         if block.strip(b"\0"):
             raise tarfile.ReadError("something follows its end")
@@ -93,7 +95,7 @@ def extract(archive: Path, session: Session) -> list[str]:
             raise FailedError(f"no sound tar archive: {error}") from error
         session.require_space(sum(member.size for _, member in files))
         try:
-            for target, member in [(session.place(path), member) for path, member in files]:
+            for target, member in [(session.target_path(path), member) for path, member in files]:
                 session.wait()
                 content = tar.extractfile(member)
                 assert content is not None
@@ -139,7 +141,8 @@ class _Part:
     """
 
     def __init__(self, target: Path) -> None:
-        self.path, self.note = (target.with_name(f".{target.name}.{end}") for end in ("part", "part.note"))
+        self.path = target.with_name(f".{target.name}.part")
+        self.note = target.with_name(f".{target.name}.part.note")
 
     def size(self) -> int:
         return self.path.stat().st_size if self.path.exists() else 0
@@ -147,7 +150,8 @@ class _Part:
     def resumable(self, url: str) -> tuple[int, str]:
         """Truncate the file to its trusted length and return (resume offset, validator)."""
         lines = self.note.read_text(errors="replace").split("\n") if self.note.exists() else []
-        offset, version = 0, ""
+        offset = 0
+        version = ""
         if len(lines) == 4 and lines[0] == url and lines[1] and lines[3].isdecimal():
             version = lines[1]
             offset = self.size() if lines[2] and lines[2] == _boot() else min(self.size(), int(lines[3]))
@@ -166,7 +170,9 @@ class _Part:
 
 def fetch(item: Item, target: Path, session: Session) -> int:
     """Download a file to ``target`` with retries and return its size in bytes. An interrupted download resumes."""
-    part, settings, attempts = _Part(target), session.settings, 0
+    part = _Part(target)
+    settings = session.settings
+    attempts = 0
     max_size = part.size()
     while True:
         try:
@@ -208,7 +214,8 @@ def _attempt(item: Item, part: _Part, session: Session) -> None:
 
 
 def _receive(response: urllib3.BaseHTTPResponse, item: Item, part: _Part, have: int, session: Session) -> None:
-    status, headers = response.status, response.headers
+    status = response.status
+    headers = response.headers
     if status in TRANSIENT_STATUSES:
         error = _TransientError(f"HTTP {status}", RefusedError if status == 429 else FailedError)
         with suppress(exceptions.InvalidHeader):
@@ -226,7 +233,8 @@ def _receive(response: urllib3.BaseHTTPResponse, item: Item, part: _Part, have: 
         raise FailedError("the server answered with a web page instead of the file")
     have = have if status == 206 else 0
     remaining: int | None = getattr(response, "length_remaining", None)
-    total, expected = have + (remaining or 0), item.expected.get("size")
+    total = have + (remaining or 0)
+    expected = item.expected.get("size")
     if remaining is not None and expected is not None and total != int(expected):
         raise FailedError(f"the server has {total} bytes, the list says {expected}")
     session.require_space(total - have)
@@ -238,7 +246,10 @@ def _receive(response: urllib3.BaseHTTPResponse, item: Item, part: _Part, have: 
         file.seek(have)
         synced = have
         # Unlike read, read1 does not lose buffered data when the connection is reset.
-        while chunk := response.read1(CHUNK_BYTES, decode_content=False):
+        while True:
+            chunk = response.read1(CHUNK_BYTES, decode_content=False)
+            if not chunk:
+                break
             file.write(chunk)
             session.spend("bytes", len(chunk))
             if file.tell() - synced >= SYNC_BYTES:
@@ -303,7 +314,9 @@ def arguments(folder: Path, session: Session, ffmpeg: str) -> list[str]:
 
     `--download-archive` is not used because it tracks source videos, and several items may come from one source.
     """
-    settings, rates, workers = session.settings, session.rates, session.settings.workers
+    settings = session.settings
+    rates = session.rates
+    workers = settings.workers
     height = f"[height<={settings.max_height}]"
     backoff = f"exp={settings.backoff_seconds}:{MAX_BACKOFF_SECONDS}"
     return [

@@ -143,7 +143,8 @@ def mix(clips: torch.Tensor, partners: torch.Tensor, mixture: Mixture) -> torch.
 
     ``partners`` (B,) indexes ``clips``, whose last E come from other micro-batches.
     """
-    inputs, partner_clips = clips[: len(partners)], clips[partners]
+    inputs = clips[: len(partners)]
+    partner_clips = clips[partners]
     if mixture.box is None:
         mixed = partner_clips.mul_(1.0 - mixture.share).add_(inputs * mixture.share)
     else:

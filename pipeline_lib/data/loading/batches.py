@@ -56,7 +56,8 @@ def flip_clips(clips: torch.Tensor, flip: torch.Tensor) -> torch.Tensor:
         return torch.where(flip.view(-1, 1, 1, 1, 1), clips.flip(3), clips)
     # torch does not vectorize this for so few channels, and would spend a fifth of a small network's step on it.
     flipped = clips.clone(memory_format=torch.contiguous_format)
-    for rows in (flipped[position].flatten(0, 1).numpy() for position in flip.nonzero()[:, 0].tolist()):
+    for index in flip.nonzero()[:, 0].tolist():
+        rows = flipped[index].flatten(0, 1).numpy()
         cv2.flip(rows, 1, rows)
     return flipped
 
@@ -75,7 +76,9 @@ def to_model_input(batch: dict[str, torch.Tensor], device: torch.device) -> dict
     """
     on_cpu = ("erased", "flow_stored", "colors")
     inputs = {name: tensor.to(device, non_blocking=True) for name, tensor in batch.items() if name not in on_cpu}
-    mixup, partners, flip = inputs.pop("mixup", None), inputs.pop("partners", None), inputs.pop("flip")
+    mixup = inputs.pop("mixup", None)
+    partners = inputs.pop("partners", None)
+    flip = inputs.pop("flip")
     flow_flip = inputs.pop("flow_flip", flip)
     if "rgb" in inputs:
         clip = augment_colors(inputs["rgb"], batch["colors"]) if "colors" in batch else inputs["rgb"]
@@ -90,7 +93,8 @@ def to_model_input(batch: dict[str, torch.Tensor], device: torch.device) -> dict
             u_scale, v_scale = inputs["flow_scale"].unbind(1)
             inputs["flow"] = normalize_flow(clip, torch.stack([torch.where(flow_flip, -u_scale, u_scale), v_scale], 1))
     for name in CHANNELS.keys() & inputs.keys():
-        if (padding := inputs.pop(f"{name}_padding", None)) is not None:
+        padding = inputs.pop(f"{name}_padding", None)
+        if padding is not None:
             # This must follow normalization, because zero in normalized RGB is 127.5, which uint8 cannot represent.
             inputs[name].masked_fill_(padding.view(len(padding), 1, -1, 1, 1), 0.0)
         if "erased" in batch:

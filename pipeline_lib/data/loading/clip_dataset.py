@@ -79,7 +79,8 @@ class ClipDataset(Dataset[tuple[torch.Tensor, int]]):
         flip: bool = False,
         transform: Callable[[torch.Tensor], torch.Tensor] | None = None,
     ) -> None:
-        self.modality, self.transform = modality, transform
+        self.modality = modality
+        self.transform = transform
         self.augment = subset == "train" if augment is None else augment
         if modality not in ("rgb", "flow", "rgb+flow"):
             raise UserError(f"modality must be 'rgb', 'flow' or 'rgb+flow', got {modality!r}.")
@@ -108,14 +109,17 @@ class ClipDataset(Dataset[tuple[torch.Tensor, int]]):
 
     def __getitem__(self, index: int) -> tuple[torch.Tensor, int]:
         row = range(len(self))[index]
-        video, labels = self._reader.index.video(row), self._reader.index.labels[row]
+        video = self._reader.index.video(row)
+        labels = self._reader.index.labels[row]
         if self.augment:
             uniform = torch.rand(num_uniform(self._sampling), dtype=torch.float64).numpy()
             request = random_request(self._sampling, uniform, video, sample=row, label=-1, mirrored=True)
         else:
             (request,) = video_requests(EvalConfig(num_clips=1), self._sampling, video)
         clip = input_clip(to_model_input(self._reader.read([request]), torch.device("cpu")), self.modality)[0]
-        return clip if self.transform is None else self.transform(clip), labels[0] if labels else -1
+        if self.transform is not None:
+            clip = self.transform(clip)
+        return clip, labels[0] if labels else -1
 
 
 def _only_match(argument: str, pattern: Path) -> str:

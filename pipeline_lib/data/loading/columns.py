@@ -32,7 +32,8 @@ class Ragged(Sequence[Item]):
     """Variable-length rows concatenated into one array. Row n is ``values[offsets[n] : offsets[n + 1]]``."""
 
     def __init__(self, values: np.ndarray, offsets: np.ndarray) -> None:
-        self.values, self.offsets = values, offsets
+        self.values = values
+        self.offsets = offsets
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.values!r}, {self.offsets!r})"

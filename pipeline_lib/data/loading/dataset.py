@@ -112,12 +112,11 @@ class ClipReader:
 
     def _pixels(self, name: str, num_channels: int, requests: Sequence[ClipRequest], padding: np.ndarray) -> Tensor:
         """Read one modality, and fill in ``padding``."""
-        index, num_frames, size = self.index, requests[0].num_frames, requests[0].size
-        paths, first = index.frames_paths, index.frames_first
-        if name == "flow":
-            assert index.motion_first is not None, "the index was built without motion"
-            paths, first = index.motion_paths, index.motion_first
-        tensor = empty_clips((len(requests), num_frames, *size, num_channels))
+        index = self.index
+        paths = index.motion_paths if name == "flow" else index.frames_paths
+        first = index.motion_first if name == "flow" else index.frames_first
+        assert first is not None, "the index was built without motion"
+        tensor = empty_clips((len(requests), requests[0].num_frames, *requests[0].size, num_channels))
         pixels = tensor.numpy()
         # Each worker would hold its own copy.
         cache = None if get_worker_info() else self.cache
@@ -126,9 +125,11 @@ class ClipReader:
         for position, request in enumerate(requests):
             by_video.setdefault(request.video, []).append(position)
         for video, batch_indices in by_video.items():
-            path, video_requests = paths[index.shards[video]], [requests[i] for i in batch_indices]
+            path = paths[index.shards[video]]
+            video_requests = [requests[i] for i in batch_indices]
             clips = read_encoded(self._shards[path], int(first[video]), int(index.video_frames[video]), video_requests)
-            padding[batch_indices] = [[frame is None for frame in clip] for clip in clips]
+            for batch_index, clip in zip(batch_indices, clips, strict=True):
+                padding[batch_index] = [frame is None for frame in clip]
             source = f"{path}: {index.ids[video]}"
             out = [pixels[i] for i in batch_indices]
             if name == "flow":
@@ -154,7 +155,8 @@ class EpochOrders:
     """
 
     def __init__(self, seed: int, num_videos: int) -> None:
-        self.seed, self.num_videos = seed, num_videos
+        self.seed = seed
+        self.num_videos = num_videos
         self._folder = shared_folder(self) if num_videos >= _MMAP_MIN_VIDEOS else None
         self._orders: dict[int, np.ndarray] = {}
 
@@ -200,11 +202,16 @@ class TrainingClips(Dataset[Batch]):
         mixup: MixupConfig | None = None,
         global_batch_size: int = 1,
     ) -> None:
-        self.reader, self.sampling, self.seed = reader, sampling, seed
-        self.mixup, self.global_batch_size = mixup, global_batch_size
-        self.horizontal_flip, self.no_flip_labels = horizontal_flip, no_flip_labels
+        self.reader = reader
+        self.sampling = sampling
+        self.seed = seed
+        self.mixup = mixup
+        self.global_batch_size = global_batch_size
+        self.horizontal_flip = horizontal_flip
+        self.no_flip_labels = no_flip_labels
         self.orders = EpochOrders(seed, len(reader.index))
-        index, num_channels = reader.index, sum(3 if name == "rgb" else 2 for name in reader.modalities)
+        index = reader.index
+        num_channels = sum(3 if name == "rgb" else 2 for name in reader.modalities)
         if num_channels * (index.video_frames * index.heights * index.widths).sum() <= _CACHED_BYTES:
             reader.cache = {}
         self.class_weights: torch.Tensor | None = None
@@ -246,11 +253,14 @@ class TrainingClips(Dataset[Batch]):
                     clip[:] = rand_augment(clip, sampling.rand_augment, self.seed, sample)
                 if sampling.color_mixing:
                     clip[:] = mix_colors(clip, generator(self.seed, COLOR_MIXING, sample))
-            if (jitter := sampling.color_jitter) is not None:
+            jitter = sampling.color_jitter
+            if jitter is not None:
                 colors = [sample_colors(generator(self.seed, COLORS, sample), jitter) for sample in to_read]
                 batch["colors"] = torch.tensor(colors, dtype=torch.float32)
-        if (erasing := sampling.random_erasing) is not None:
-            rectangles = [sample_erasing(erasing, sampling.crop, self.seed, sample) for sample in to_read]
+        if sampling.random_erasing is not None:
+            rectangles = [
+                sample_erasing(sampling.random_erasing, sampling.crop, self.seed, sample) for sample in to_read
+            ]
             batch["erased"] = torch.tensor(rectangles, dtype=torch.int64)
         if self.multi_label:
             index = self.reader.index

@@ -76,7 +76,7 @@ def cut(image: np.ndarray, request: ClipRequest) -> np.ndarray:
     return _cropped(_scaled(image, geometry, shape), geometry, request.size)
 
 
-Place: TypeAlias = tuple[int, int]
+Destination: TypeAlias = tuple[int, int]
 """(clip index, frame position within the clip)."""
 
 
@@ -96,20 +96,21 @@ def _decode_size(height: int, width: int, requests: Sequence[ClipRequest]) -> tu
 def _decoded(
     clips: Sequence[Encoded],
     color: str,
-    what: str,
+    source: str,
     requests: Sequence[ClipRequest] = (),
     cache: FrameCache | None = None,
-) -> Iterator[tuple[list[Place], np.ndarray, tuple[int, int]]]:
+) -> Iterator[tuple[list[Destination], np.ndarray, tuple[int, int]]]:
     """Yield (destinations, image, stored shape) per unique frame. The image buffer is reused between frames.
 
     If ``requests`` are given, frames are decoded only at the resolution they need.
     """
-    frames: dict[int, tuple[memoryview, list[Place]]] = {}
+    frames: dict[int, tuple[memoryview, list[Destination]]] = {}
     for clip, encoded in enumerate(clips):
         for position, jpeg in enumerate(encoded):
             if jpeg is not None:
                 frames.setdefault(id(jpeg), (jpeg, []))[1].append((clip, position))
-    scratch, shape, min_size = None, (0, 0), (0, 0)
+    scratch = None
+    shape = min_size = (0, 0)
     try:
         for jpeg, destinations in frames.values():
             if scratch is None:
@@ -120,7 +121,8 @@ def _decoded(
                 # Reuse one buffer to avoid page faults from per-frame allocation.
                 scratch = np.empty((rows, columns, 3 if color == "RGB" else 1), dtype=np.uint8)
             key = None if cache is None else (bytes(jpeg), color, min_size)
-            if cache is None or (image := cache.get(key)) is None:
+            image = None if cache is None else cache.get(key)
+            if image is None:
                 image = simplejpeg.decode_jpeg(
                     jpeg, colorspace=color, min_height=min_size[0], min_width=min_size[1], buffer=scratch
                 )
@@ -129,22 +131,23 @@ def _decoded(
             yield destinations, image, shape
     except ValueError as error:
         raise UserError(
-            f"{what}: a stored frame is not a valid JPEG ({error}). Delete the shard and run the same target again to "
-            "rebuild it."
+            f"{source}: a stored frame is not a valid JPEG ({error}). Delete the shard and run the same target again "
+            "to rebuild it."
         ) from error
 
 
 def _write(
-    frames: Iterable[tuple[list[Place], Sequence[np.ndarray], tuple[int, int]]],
+    frames: Iterable[tuple[list[Destination], Sequence[np.ndarray], tuple[int, int]]],
     requests: Sequence[ClipRequest],
     out: Sequence[np.ndarray],
 ) -> None:
     """Interleave each frame's planes into its destinations, resizing once for clips that differ only in their crop."""
-    cuts, size = None, requests[0].size
-    for places, planes, shape in frames:
+    cuts = None
+    size = requests[0].size
+    for destinations, planes, shape in frames:
         cuts = cuts or [request.cut(*shape) for request in requests]
         scaled: dict[tuple[object, ...], list[np.ndarray]] = {}
-        for clip, position in places:
+        for clip, position in destinations:
             geometry = cuts[clip]
             key = geometry.rectangle, geometry.resized
             if key not in scaled:
@@ -161,16 +164,16 @@ def decode_frames(
     clips: Sequence[Encoded],
     requests: Sequence[ClipRequest],
     out: Sequence[np.ndarray],
-    what: str,
+    source: str,
     cache: FrameCache | None = None,
 ) -> None:
     """Decode, resize and crop the RGB clips of one video into ``out``, one uint8 (T, H, W, 3) array per request.
 
     A JPEG that occurs repeatedly (looping, overlapping clips, multi-crop) is decoded once. Padded frames are left
-    untouched. ``what`` names the video in error messages.
+    untouched. ``source`` names the video in error messages.
     """
-    frames = _decoded(clips, "RGB", what, requests, cache)
-    _write(((places, [image], shape) for places, image, shape in frames), requests, out)
+    frames = _decoded(clips, "RGB", source, requests, cache)
+    _write(((destinations, [image], shape) for destinations, image, shape in frames), requests, out)
 
 
 def decode_motion(
@@ -179,7 +182,7 @@ def decode_motion(
     width: int,
     requests: Sequence[ClipRequest],
     out: Sequence[np.ndarray],
-    what: str,
+    source: str,
     cache: FrameCache | None = None,
 ) -> None:
     """Decode motion clips like ``decode_frames``, into contiguous uint8 (T, H, W, C) arrays.
@@ -191,8 +194,8 @@ def decode_motion(
 
     def planes(image: np.ndarray) -> list[np.ndarray]:
         if image.shape != expected:
-            raise UserError(f"{what}: a motion frame has the shape {image.shape[:2]}, {expected[:2]} was expected")
+            raise UserError(f"{source}: a motion frame has the shape {image.shape[:2]}, {expected[:2]} was expected")
         return list(unstack_channels(image[..., 0], height))
 
-    frames = _decoded(clips, "GRAY", what, cache=cache)
-    _write(((places, planes(image), (height, width)) for places, image, _ in frames), requests, out)
+    frames = _decoded(clips, "GRAY", source, cache=cache)
+    _write(((destinations, planes(image), (height, width)) for destinations, image, _ in frames), requests, out)

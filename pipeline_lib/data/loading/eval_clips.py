@@ -19,7 +19,7 @@ from pipeline_lib.data.loading.sampling import ClipRequest, video_requests
 PIXELS_PER_PASS = 8 * 64 * 224 * 224
 CLIPS_PER_PASS = 64
 
-Place = tuple[int, int]
+ClipId = tuple[int, int]
 """(video row in the index, clip index within the video)."""
 
 
@@ -29,16 +29,16 @@ def first_duplicates(requests: Sequence[ClipRequest], height: int, width: int) -
     Duplicates occur when the video is barely longer than a clip or the resized frame is no larger than the crop.
     ``requests`` must differ only in frames and crop position. ``height`` and ``width`` are the stored frame size.
     """
-    seen: dict[object, int] = {}
+    first_index: dict[object, int] = {}
     keys = [(request.start, request.frames, request.cut(height, width).corner) for request in requests]
-    return [seen.setdefault(key, i) for i, key in enumerate(keys)]
+    return [first_index.setdefault(key, i) for i, key in enumerate(keys)]
 
 
-def split_evenly(places: Sequence[Place], limit: int) -> list[Sequence[Place]]:
+def split_evenly(clip_ids: Sequence[ClipId], limit: int) -> list[Sequence[ClipId]]:
     """Split into the fewest consecutive chunks of at most ``limit`` items, with sizes differing by at most one."""
-    count = math.ceil(len(places) / limit)
-    ends = [len(places) * part // count for part in range(count + 1)]
-    return [places[start:end] for start, end in itertools.pairwise(ends)]
+    count = math.ceil(len(clip_ids) / limit)
+    ends = [len(clip_ids) * part // count for part in range(count + 1)]
+    return [clip_ids[start:end] for start, end in itertools.pairwise(ends)]
 
 
 class ProtocolClips(Dataset[Batch]):
@@ -62,7 +62,9 @@ class ProtocolClips(Dataset[Batch]):
         rows: Sequence[int] | None = None,
         clips_per_pass: int = CLIPS_PER_PASS,
     ) -> None:
-        self.index, self.protocol, self.sampling = index, protocol, sampling
+        self.index = index
+        self.protocol = protocol
+        self.sampling = sampling
         self.rows = range(len(index)) if rows is None else rows
         self.clips_per_pass = clips_per_pass
         self.num_crops = protocol.num_crops
@@ -94,57 +96,60 @@ class ProtocolClips(Dataset[Batch]):
         request = self.of(row)[clip]
         return max(1, min(self.clips_per_pass, PIXELS_PER_PASS // (request.num_frames * math.prod(request.size))))
 
-    def reads(self, is_done: Callable[[int], bool] = lambda _: False) -> Iterator[list[Place]]:
+    def reads(self, is_done: Callable[[int], bool] = lambda _: False) -> Iterator[list[ClipId]]:
         """Yield groups of unique clips to read together, with equal length and within the size limits.
 
         Videos whose clips fit in one forward pass may share it. A group is skipped only if all its videos are done, so
         a resumed evaluation uses the same batches as an uninterrupted one.
         """
-        group: list[Place] = []
+        group: list[ClipId] = []
         group_key: tuple[int, ...] = ()
         for row in self.rows:
             requests, firsts = self._of(row)
             clips = [(row, clip) for clip in dict.fromkeys(firsts)]
             if not clips:
                 continue
-            limit, key = self._limit(*clips[0]), self.kind(requests[0])
+            limit = self._limit(*clips[0])
+            key = self.kind(requests[0])
             if group and (group_key != key or len(group) + len(clips) > limit):
                 if not all(is_done(video) for video, _ in group):
                     yield group
                 group = []
             if len(clips) <= limit:
-                group, group_key = group + clips, key
+                group = group + clips
+                group_key = key
             elif not is_done(row):
                 yield from map(list, split_evenly(clips, limit * self.passes_per_read))
         if group and not all(is_done(video) for video, _ in group):
             yield group
 
-    def passes(self, places: Sequence[Place], read: Batch) -> Iterator[tuple[Sequence[Place], Batch]]:
-        """Split a group from ``reads`` and its batch into (places, batch) pairs, one per forward pass."""
-        parts, first = split_evenly(places, self._limit(*places[0])), 0
+    def passes(self, clip_ids: Sequence[ClipId], read: Batch) -> Iterator[tuple[Sequence[ClipId], Batch]]:
+        """Split a group from ``reads`` and its batch into (clip_ids, batch) pairs, one per forward pass."""
+        parts = split_evenly(clip_ids, self._limit(*clip_ids[0]))
         if len(parts) == 1:
-            yield places, read
+            yield clip_ids, read
             return
+        first = 0
         for part in parts:
             batch_slice = slice(first, first + len(part))
             # `flow_stored` has no batch dimension.
             yield part, {name: value if name == "flow_stored" else value[batch_slice] for name, value in read.items()}
             first += len(part)
 
-    def __getitem__(self, place: Place) -> Batch:
-        return self.__getitems__([place])
+    def __getitem__(self, clip_id: ClipId) -> Batch:
+        return self.__getitems__([clip_id])
 
-    def __getitems__(self, places: Sequence[Place]) -> Batch:
+    def __getitems__(self, clip_ids: Sequence[ClipId]) -> Batch:
         """Load all clips at once, which avoids a collation copy."""
-        return self._reader.read([self.of(row)[clip] for row, clip in places])
+        return self._reader.read([self.of(row)[clip] for row, clip in clip_ids])
 
     def loader(
         self, num_workers: int, device: torch.device, is_done: Callable[[int], bool]
-    ) -> Iterable[tuple[list[Place], Batch]]:
-        """Return a loader over (places, batch) pairs. With ``num_workers=0`` it decodes in the main process."""
+    ) -> Iterable[tuple[list[ClipId], Batch]]:
+        """Return a loader over (clip_ids, batch) pairs. With ``num_workers=0`` it decodes in the main process."""
         if self.index.in_memory:
             # For a single video, setting up a DataLoader would be a large part of the latency.
-            return ((places, self.__getitems__(places)) for places in self.reads(is_done))
+            return ((clip_ids, self.__getitems__(clip_ids)) for clip_ids in self.reads(is_done))
         reads, sampler = itertools.tee(self.reads(is_done))
         max_batch_bytes = 3 * PIXELS_PER_PASS * self.passes_per_read
         return zip(reads, clip_loader(self, sampler, num_workers, device.type == "cuda", max_batch_bytes), strict=True)

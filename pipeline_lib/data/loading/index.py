@@ -42,7 +42,8 @@ _COLUMNS = {
 _ROW = np.dtype([("listed", np.int64), *_COLUMNS.items()])
 _DIGEST_ROWS = 10_000
 # Frames and motion of 4,096 shards, and what else a process opens.
-_OPEN_FILES, _OTHER_FILES = 8192 + 256, 256
+_OTHER_FILES = 256
+_OPEN_FILES = 8192 + _OTHER_FILES
 
 
 class FrameSource(Protocol):
@@ -217,15 +218,19 @@ def build_index(
     labeled windows of its videos gives an index of those.
     """
     summary = read_summary(layout.summary(dataset))
-    classes, below = tuple(summary.classes), summary.shard_owner or dataset
+    classes = tuple(summary.classes)
+    owner = summary.shard_owner or dataset
     class_index = {name: position for position, name in enumerate(classes)}
     listed = _listed(layout, dataset, split, subset)
     names = shard_names(num_shards)
-    frames_paths = tuple(layout.frames(below, frame_format, name) for name in names)
-    motion_paths = tuple(layout.motion(below, frame_format, motion, name) for name in names) if motion else ()
+    frames_paths = tuple(layout.frames(owner, frame_format, name) for name in names)
+    motion_paths = tuple(layout.motion(owner, frame_format, motion, name) for name in names) if motion else ()
 
-    parts, origins = [np.empty(0, _ROW)], []
-    bound, stored, frames_parameters = 0.0, FLOW_STORED, None
+    parts = [np.empty(0, _ROW)]
+    origins = []
+    bound = 0.0
+    stored = FLOW_STORED
+    frames_parameters = None
     for name, group in listed.groupby(listed["shard"].astype(str), sort=True):
         if name not in names:
             raise UserError(
@@ -239,10 +244,11 @@ def build_index(
             quantization = shards[1].record["parameters"]["quantization"]
             bound = float(quantization["bound"])
             stored = (len(quantization["channels"]), int(quantization["zero"]), int(quantization["scale"]))
-        parts.append(_rows_of_shard(position, group, shards))
+        rows = _rows_of_shard(position, group, shards)
+        parts.append(rows)
         # Only the listed videos count, so that a new validation video in the same shard restarts no training.
-        video_digests = [[shard.video_digest(id) for shard in shards] for id in listed["id"].iloc[parts[-1]["listed"]]]
-        origins.append(digest([video_digests, parts[-1]["fps"].tolist(), bound, stored]))
+        video_digests = [_video_digests(id, shards) for id in listed["id"].iloc[rows["listed"]]]
+        origins.append(digest([video_digests, rows["fps"].tolist(), bound, stored]))
         for shard in shards:
             shard.close()
     rows = np.concatenate(parts)
@@ -254,29 +260,33 @@ def build_index(
             f"{layout.summary(dataset)} for the rejection reasons."
         )
     chosen = listed.iloc[rows["listed"]]
-    ids, labels = chosen["id"].tolist(), []
+    ids = chosen["id"].tolist()
+    labels = []
     for id, video_labels in zip(ids, chosen["labels"], strict=True):
-        if unknown := [label for label in video_labels if label not in class_index]:
+        unknown = [label for label in video_labels if label not in class_index]
+        if unknown:
             raise UserError(f"{layout.manifest(dataset)}: video {id} has the class {unknown[0]!r}, not in summary.json")
         labels.append(tuple(class_index[label] for label in video_labels))
     if share < 1.0:
         kept = kept_fraction(ids, labels, share)
         is_kept = [id in kept for id in ids]
-        rows, ids, labels = rows[is_kept], list(compress(ids, is_kept)), list(compress(labels, is_kept))
-    inputs = _described(layout, frames_paths) | _described(layout, motion_paths)
+        rows = rows[is_kept]
+        ids = list(compress(ids, is_kept))
+        labels = list(compress(labels, is_kept))
+    inputs = _provenance_inputs(layout, frames_paths) | _provenance_inputs(layout, motion_paths)
     strengths = keyframes = None
     if motion and with_strengths:
-        tables = [layout.strength(below, frame_format, motion, name) for name in names]
+        tables = [layout.strength(owner, frame_format, motion, name) for name in names]
         strengths, digests = read_strengths(tables, ids, rows["shards"], rows["video_frames"])
         origins += digests
-        inputs |= _described(layout, tables)
+        inputs |= _provenance_inputs(layout, tables)
     if with_keyframes:
-        tables = [layout.proposals(below, frame_format, proposals, name) for name in names] if proposals else []
+        tables = [layout.proposals(owner, frame_format, proposals, name) for name in names] if proposals else []
         keyframes, content = read_keyframes(
             layout, dataset, ids, class_index, rows["video_frames"], rows["fps"], tables or None
         )
         origins.append(content)
-        inputs |= _described(layout, tables)
+        inputs |= _provenance_inputs(layout, tables)
     columns: dict[str, Any] = {name: rows[name].copy() for name in _COLUMNS}
     if not motion:
         columns["motion_first"] = None
@@ -305,13 +315,18 @@ def build_index(
     )
 
 
+def _video_digests(id: str, shards: Sequence[Shard]) -> list[str]:
+    return [shard.video_digest(id) for shard in shards]
+
+
 def _rows_of_shard(position: int, group: pd.DataFrame, shards: Sequence[Shard]) -> np.ndarray:
     """Return a ``_ROW`` for each listed video that is in the frame shard and, if given, in its motion shard."""
     rows = []
     for listed, id in group["id"].items():
         if all(id in shard.index for shard in shards):
             videos = [shard.videos[shard.index[id]] for shard in shards]
-            video, firsts = videos[0], (videos[0].first_frame, videos[-1].first_frame)
+            video = videos[0]
+            firsts = (video.first_frame, videos[-1].first_frame)
             rows.append((listed, position, *firsts, video.num_frames, video.height, video.width, video.fps))
     return np.array(rows, _ROW)
 
@@ -334,16 +349,16 @@ def _digest(
     return hasher.hexdigest()
 
 
-def _described(layout: Layout, paths: Sequence[Path]) -> dict[Path | str, str]:
+def _provenance_inputs(layout: Layout, paths: Sequence[Path]) -> dict[Path | str, str]:
     """Describe a folder's shards for provenance."""
-    there = [path for path in paths if path.is_file()]
-    if not there:
+    existing = [path for path in paths if path.is_file()]
+    if not existing:
         return {}
-    pattern = there[0].with_name("*" + "".join(there[0].suffixes))
-    return {layout.key(pattern) or pattern.name: contents_digest(there)}
+    pattern = existing[0].with_name("*" + "".join(existing[0].suffixes))
+    return {layout.key(pattern) or pattern.name: contents_digest(existing)}
 
 
-def _most_open_files() -> int:
+def _max_open_shards() -> int:
     """Raise the open-file limit as far as allowed, and return how many shards may be open at once."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     allowed = _OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _OPEN_FILES)
@@ -363,7 +378,7 @@ class OpenShards:
     def __getitem__(self, path: Path) -> Shard:
         if path not in self._open:
             self._open[path] = Shard(path)
-            self.limit = self.limit or _most_open_files()
+            self.limit = self.limit or _max_open_shards()
             if len(self._open) > self.limit:
                 self._open.popitem(last=False)[1].close()
         self._open.move_to_end(path)

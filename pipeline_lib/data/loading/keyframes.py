@@ -125,12 +125,13 @@ def window(frame: int, num_frames: int, stride: float, video_frames: int) -> tup
     Matches PySlowFast's ``get_sequence`` (slowfast/datasets/utils.py): range(center − T·τ/2, center + T·τ/2, τ). The
     stride τ is in stored frames, and fractional positions are rounded to the nearest frame.
     """
-    before, after = num_frames // 2, num_frames - num_frames // 2
+    before = num_frames // 2
+    after = num_frames - before
     offsets = np.concatenate([-frame_offsets(before + 1, stride)[:0:-1], frame_offsets(after, stride)])
     return tuple(np.clip(frame + offsets, 0, video_frames - 1).tolist())
 
 
-def _first(rows: np.ndarray, count: int) -> np.ndarray:
+def _offsets(rows: np.ndarray, count: int) -> np.ndarray:
     """Convert group indices to int64 (count + 1,) offsets."""
     return np.concatenate([[0], np.cumsum(np.bincount(rows, minlength=count))]).astype(np.int64)
 
@@ -164,19 +165,19 @@ def read_keyframes(
     table = table[table["frame"].to_numpy() < num_frames[rows]].sort_values(["row", "time"], kind="stable")
     table["keyframe"] = np.arange(len(table))
 
-    def placed(found: pd.DataFrame, order: list[str]) -> pd.DataFrame:
+    def join_keyframes(rows: pd.DataFrame, order: list[str]) -> pd.DataFrame:
         """Select the rows that match these keyframes, add the keyframe index and sort deterministically."""
-        joined = found.merge(table[["id", "time", "keyframe"]], on=["id", "time"])
+        joined = rows.merge(table[["id", "time", "keyframe"]], on=["id", "time"])
         return joined.sort_values(["keyframe", *order], ascending=[True, *(name != "score" for name in order)])
 
-    boxes = placed(read_table(layout.boxes(dataset), None, _HINT).to_pandas(), [*_CORNERS, "label"])
+    boxes = join_keyframes(read_table(layout.boxes(dataset), None, _HINT).to_pandas(), [*_CORNERS, "label"])
     status = {name: position for position, name in enumerate(KEYFRAME_STATUSES)}
     columns = {
-        "first": _first(table["row"].to_numpy(), len(ids)),
+        "first": _offsets(table["row"].to_numpy(), len(ids)),
         "frames": table["frame"].to_numpy(),
         "times": table["time"].to_numpy(np.float64),
         "statuses": table["status"].map(status).to_numpy(np.int8),
-        "box_first": _first(boxes["keyframe"].to_numpy(), len(table)),
+        "box_first": _offsets(boxes["keyframe"].to_numpy(), len(table)),
         "flat_corners": boxes[_CORNERS].to_numpy(np.float64).reshape(-1),
         "labels": boxes["label"].map(classes).fillna(-1).to_numpy(np.int32),
         "persons": boxes["person"].to_numpy(np.int32),
@@ -187,10 +188,10 @@ def read_keyframes(
     }
     if proposals is not None:
         parts = [read_table(path, None, "the rule propose makes it").to_pandas() for path in proposals]
-        found = placed(pd.concat(parts, ignore_index=True), ["score", *_CORNERS])
-        columns["proposal_first"] = _first(found["keyframe"].to_numpy(), len(table))
-        columns["flat_proposals"] = found[_CORNERS].to_numpy(np.float64).reshape(-1)
-        columns["proposal_scores"] = found["score"].to_numpy(np.float64)
+        candidates = join_keyframes(pd.concat(parts, ignore_index=True), ["score", *_CORNERS])
+        columns["proposal_first"] = _offsets(candidates["keyframe"].to_numpy(), len(table))
+        columns["flat_proposals"] = candidates[_CORNERS].to_numpy(np.float64).reshape(-1)
+        columns["proposal_scores"] = candidates["score"].to_numpy(np.float64)
     content = ContentDigest()
     for name, column in columns.items():
         content.add(name, np.ascontiguousarray(column).tobytes())

@@ -15,8 +15,19 @@ from pipeline_lib.config.training import PadMode, SamplingConfig
 from pipeline_lib.utils.errors import UserError
 
 # RNG stream IDs. Each gives an independent stream for the same seed.
-ORDER, AUGMENTATION, DROPOUT, INITIALIZATION, COLORS, VALIDATION, MOTION_VIEW = 1, 2, 3, 4, 5, 6, 7
-RAND_AUGMENT, ERASING, MIXUP, BOX_JITTER, ANCHORS, COLOR_MIXING = 8, 9, 10, 11, 12, 13
+ORDER = 1
+AUGMENTATION = 2
+DROPOUT = 3
+INITIALIZATION = 4
+COLORS = 5
+VALIDATION = 6
+MOTION_VIEW = 7
+RAND_AUGMENT = 8
+ERASING = 9
+MIXUP = 10
+BOX_JITTER = 11
+ANCHORS = 12
+COLOR_MIXING = 13
 
 # Attempts before falling back to a center crop, as in torchvision's RandomResizedCrop.
 CROP_ATTEMPTS = 10
@@ -145,7 +156,8 @@ def segment_frames(num_frames: int, video_frames: int, uniform: np.ndarray | Non
     (video_frames − 1) / num_frames and ties rounded to even.
     """
     bounds = np.round(np.arange(num_frames + 1) * ((video_frames - 1) / num_frames)).astype(np.int64)
-    first, last = bounds[:-1], bounds[1:]
+    first = bounds[:-1]
+    last = bounds[1:]
     indices = (first + last) // 2 if uniform is None else first + (uniform * (last - first + 1)).astype(np.int64)
     return tuple(indices.tolist())
 
@@ -272,11 +284,12 @@ def random_rectangle(
     is uniform and width / height log-uniform. After ten failed attempts, fall back to the largest center crop with an
     aspect ratio in range.
     """
-    low, high = math.log(aspect[0]), math.log(aspect[1])
+    low, high = map(math.log, aspect)
     for u_area, u_aspect in uniform[6:NUM_UNIFORM].reshape(CROP_ATTEMPTS, 2).tolist():
         target_area = height * width * (area[0] + (area[1] - area[0]) * u_area)
         ratio = math.exp(low + (high - low) * u_aspect)
-        new_height, new_width = round(math.sqrt(target_area / ratio)), round(math.sqrt(target_area * ratio))
+        new_height = round(math.sqrt(target_area / ratio))
+        new_width = round(math.sqrt(target_area * ratio))
         if 0 < new_height <= height and 0 < new_width <= width:
             top = int(uniform[2] * (height - new_height + 1))
             left = int(uniform[3] * (width - new_width + 1))
@@ -297,9 +310,11 @@ def random_request(
     if sampling.spacing == "segments":
         num_starts = max(1, video.num_frames - (pair_offset(sampling, video) or 0))
         frames = segment_frames(sampling.num_frames, num_starts, uniform[NUM_UNIFORM:])
-        start, stride = frames[0], 1.0
+        start = frames[0]
+        stride = 1.0
     else:
-        frames, stride = None, stored_stride(sampling.stride, sampling.fps, video)
+        frames = None
+        stride = stored_stride(sampling.stride, sampling.fps, video)
         start = int(uniform[0] * (latest_start(sampling.num_frames, stride, video.num_frames) + 1))
     short_side = None
     if sampling.short_side is not None:

@@ -73,7 +73,8 @@ def frame_change(first: np.ndarray, second: np.ndarray) -> float:
 
     A mean over the whole image would miss a small subject.
     """
-    rows, columns = first.shape[0] // 4, first.shape[1] // 4
+    rows = first.shape[0] // 4
+    columns = first.shape[1] // 4
     difference = np.abs(first.astype(np.float32) - second)[: 4 * rows, : 4 * columns]
     return float(difference.reshape(rows, 4, columns, 4).sum(axis=(1, 3)).max(initial=0)) / 16
 

@@ -11,7 +11,7 @@ from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.registry import EXCLUDED, KEYFRAME_STATUSES
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.dataset import Batch, ClipReader, EpochOrders, TrainingClips
-from pipeline_lib.data.loading.eval_clips import Place, ProtocolClips
+from pipeline_lib.data.loading.eval_clips import ClipId, ProtocolClips
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.keyframes import Keyframes, People, window
 from pipeline_lib.data.loading.sampling import (
@@ -239,7 +239,7 @@ class KeyframeClips(ProtocolClips):
         """Return the batching key. Only clips of the same video share a batch."""
         return (request.video,)
 
-    def __getitems__(self, places: Sequence[Place]) -> Batch:
+    def __getitems__(self, places: Sequence[ClipId]) -> Batch:
         """Load a batch, with ``boxes`` in the format of ``TrainingKeyframes``."""
         requests = [self.of(row)[clip] for row, clip in places]
         frames = np.array([request.frames for request in requests])

@@ -18,7 +18,7 @@ from pipeline_lib.artifacts.provenance import Record
 from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.data.loading.dataset import Batch
 from pipeline_lib.data.loading.decoding import cut
-from pipeline_lib.data.loading.eval_clips import Place, ProtocolClips
+from pipeline_lib.data.loading.eval_clips import ClipId, ProtocolClips
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import DEFAULT_FPS, PADDING, ClipRequest
 from pipeline_lib.data.synthetic.videos import displacement, sample_scene
@@ -112,7 +112,7 @@ class TrueFlowClips(ProtocolClips):
         self.synthetic = synthetic
         self._flow: tuple[int, np.ndarray | None] = (-1, None)
 
-    def __getitems__(self, places: Sequence[Place]) -> Batch:
+    def __getitems__(self, places: Sequence[ClipId]) -> Batch:
         """Load a batch and add ``true_flow``."""
         batch = super().__getitems__(places)
         clips = [self._true(self.of(row)[clip]) for row, clip in places]
