@@ -78,9 +78,9 @@ def _join_rows(videos: Sequence[ListedVideo], table: Path, notes: LabelNotes) ->
         if earlier is video:
             continue
         if set(video.labels) == set(earlier.labels):
-            notes.warn("Repeated rows count once", video.names[0])
+            notes.warn("Repeated rows count once: {}.", video.names[0])
         else:
-            message = "Some clips get all labels of their several rows. If raters disagree, keep one row for each"
+            message = "Some clips get all labels of their several rows: {}. If raters disagree, keep one row each."
             notes.warn(message, video.names[0])
             joined[key] = earlier._replace(labels=tuple(dict.fromkeys(earlier.labels + video.labels)))
     return list(joined.values())
@@ -197,7 +197,8 @@ def read_folder(dataset: DatasetConfig) -> Listing:
             f"{' '.join(sorted(VIDEO_SUFFIXES))}. {DOCUMENT} shows the layout."
         )
     skipped = _skipped(dataset.videos, {video.names[0] for video in videos})
-    return Listing(videos, {}, skipped=skipped, notes=LabelNotes("a folder per class"))
+    notes = LabelNotes("a folder per class" if any(video.labels for video in videos) else "no labels")
+    return Listing(videos, {}, skipped=skipped, notes=notes)
 
 
 def _skipped(roots: Sequence[str], chosen: set[str]) -> dict[str, int]:

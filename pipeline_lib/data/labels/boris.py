@@ -69,7 +69,7 @@ class _Observation:
                 first = max(event.start - self.offset, start or -math.inf)
                 last = min(event.end - self.offset, end)
                 if first < last:
-                    yield row._replace(label=event.label, span=Span(first - start, last - start))
+                    yield row._replace(label=event.label, span=Span(round(first - start, 6), round(last - start, 6)))
 
 
 def _rows(observations: Sequence[_Observation], notes: LabelNotes) -> Iterator[Row]:
@@ -86,11 +86,11 @@ def _rows(observations: Sequence[_Observation], notes: LabelNotes) -> Iterator[R
         if observation.events:
             yield from observation.rows(observation.variables.get("group") or links.get(observation.files[0], ""))
         else:
-            notes.warn("Observations without a video or without state events are left out", observation.name)
+            notes.warn("Observations without a video or without state events are left out: {}.", observation.name)
 
 
 def _note_point(label: str, notes: LabelNotes) -> None:
-    notes.warn("Point events have no duration, and are left out", label)
+    notes.warn("Point events have no duration, and are left out: {}.", label)
 
 
 def read_project(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> Iterator[Row]:
@@ -127,7 +127,7 @@ def read_project(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> I
             elif label in codes:
                 observation.toggle((label, subject, modifiers), float(time))
             else:
-                notes.warn("Behaviors that are not in the ethogram are left out", label)
+                notes.warn("Behaviors that are not in the ethogram are left out: {}.", label)
     return _rows(observations, notes)
 
 
@@ -162,7 +162,9 @@ def read_export(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> It
     if not needed <= set(header):
         raise UserError(f"{path}: this export of BORIS cannot be read. Give the .boris project.")
     columns = select_columns(path, header, SPLIT_ROLES, mapping, notes)
-    notes.columns |= {name: name for name in header if name in (*needed, "observation id", _OFFSET)}
+    notes.columns |= {
+        name: name for name in header if name in (*needed, "observation id", "media duration (s)", _OFFSET)
+    }
     if _OFFSET not in header:
         notes.warn(
             "This export does not record the time offset, which BORIS adds to every event. It is taken as 0. If an "

@@ -146,8 +146,8 @@ def _set_events(recording: Recording, rows: Sequence[Row], notes: LabelNotes) ->
     name = recording.name
     if len({row.rater for row in rows}) > 1:
         notes.warn(
-            "Some recordings have several observations or raters. Whatever any of them marked counts; keep one rater's "
-            "labels if they disagree",
+            "Some recordings have several observations or raters: {}. Whatever any of them marked counts, so keep one "
+            "rater's labels if they disagree.",
             name,
         )
     spans = defaultdict(list)
@@ -156,19 +156,20 @@ def _set_events(recording: Recording, rows: Sequence[Row], notes: LabelNotes) ->
             spans[row.label].append(row.span)
     for label, label_spans in spans.items():
         if len(set(label_spans)) < len(label_spans):
-            notes.warn("Repeated events count once", f"{label} in {name}")
+            notes.warn("Repeated events count once: {}.", f"{label} in {name}")
         merged = merge_spans(label_spans, join_adjacent=False)
         if len(merged) < len(set(label_spans)):
             notes.warn(
-                "Events of one class overlap, as with several raters or subjects. They are joined, so whatever any of "
-                "them marked counts",
+                "Events of one class overlap, as with several raters or subjects, and are joined: {}.",
                 f"{label} in {name}",
             )
         for span in merged:
             parts = [Event(label, max(span.start, start), min(span.end, end)) for start, end in recording.annotated]
             parts = [part for part in parts if part.start < part.end]
             if not parts:
-                notes.warn("Events outside the annotated time are left out", f"{label} at {span.start:g} s in {name}")
+                notes.warn(
+                    "Events outside the annotated time are left out: {}.", f"{label} at {span.start:g} s in {name}"
+                )
             recording.events += parts
     recording.events.sort(key=lambda event: event.start)
 
@@ -181,8 +182,8 @@ def _warn_of_tails(recording: Recording, rows: Sequence[Row], notes: LabelNotes)
     intervals = np.diff(np.ravel(spans))
     limit = max(_MIN_TAIL_SECONDS, recording.seconds / 3, 3 * intervals.max())
     message = (
-        "Long stretches have no event, and count as background. If nobody annotated them, give the span that was "
-        f"annotated in a row with the label `{ANNOTATED}`. Check that the times are in seconds"
+        "Long stretches count as background: {}. If nobody annotated them, give the annotated span in a row with the "
+        f"label `{ANNOTATED}`. Check also that the times are in seconds."
     )
     if spans[0].start > limit:
         notes.warn(message, f"no event before {spans[0].start:.0f} s of {recording.seconds:.0f} s in {recording.name}")

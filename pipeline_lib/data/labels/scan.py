@@ -77,9 +77,10 @@ def _refuse_joined_labels(scan: DatasetScan) -> None:
     """Raise if a class name seems to list other classes, as ``walk, talk`` or ``walk+talk`` does."""
     classes = set(scan.classes)
     for name in scan.classes:
-        is_class = [part in classes for part in re.split(r"\s*[,+&/]\s*|\s+and\s+|\s+", name)]
-        has_class = "," in name and any(part.strip() in classes for part in name.split(","))
-        if len(is_class) > 1 and (all(is_class) or has_class):
+        others = classes - {name}
+        words = re.split(r"\s*[&/]\s*|\s+and\s+|\s+", name)
+        items = re.split(r"\s*[,+]\s*", name)
+        if others.issuperset(words) or not others.isdisjoint(items):
             raise UserError(
                 f"The label {name!r} looks like a list of classes. Separate several labels with |, as in walk|talk. "
                 "If it is one class, join its words with _."
@@ -135,6 +136,15 @@ def _listed_paths(table: Path, mapping: Mapping[str, str]) -> list[str]:
     return LabelTable(table, ROLES, mapping, LabelNotes()).parse(lambda row, _: row["path"])
 
 
+def _is_for_labels(table: Path, mapping: Mapping[str, str]) -> bool:
+    """Return whether a table that the user did not name holds labels, rather than predictions or measurements."""
+    notes = LabelNotes()
+    labels = LabelTable(table, ROLES, mapping, notes)
+    is_predicted = labels.columns.get("path") == "video" and not mapping
+    has_other_columns = any(column and not role for column, role in notes.columns.items())
+    return not is_predicted and not (labels.is_one_hot and has_other_columns)
+
+
 def _lists_videos(table: Path, folder: Path, index: FileIndex, mapping: Mapping[str, str]) -> bool:
     """Return whether the CSV ``table`` annotates the videos in ``folder``, based on its first rows.
 
@@ -145,7 +155,9 @@ def _lists_videos(table: Path, folder: Path, index: FileIndex, mapping: Mapping[
     columns = {}
     try:
         columns = _roles(table, mapping)
-        paths = _listed_paths(table, mapping)[:20] if "path" in columns else []
+        if "path" not in columns or not _is_for_labels(table, mapping):
+            return False
+        paths = _listed_paths(table, mapping)[:20]
     except UserError:
         # Otherwise the names of the folders would silently become the labels.
         if belongs and "label" in columns:
@@ -198,12 +210,9 @@ def _annotates_one_video(path: Path, index: FileIndex, mapping: Mapping[str, str
     try:
         if boris.is_export(path):
             return True
-        if not index.find(Path(video_beside(path)).name):
-            return False
-        LabelTable(path, ROLES, mapping, LabelNotes())
+        return bool(index.find(Path(video_beside(path)).name)) and _is_for_labels(path, mapping)
     except UserError:
         return False
-    return True
 
 
 def _roots(labels: Path, names: Sequence[str]) -> list[str]:

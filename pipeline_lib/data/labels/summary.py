@@ -1,5 +1,6 @@
 """Tell the user how their labels were read, and what looks wrong in them."""
 
+import copy
 import re
 import shutil
 import textwrap
@@ -30,18 +31,18 @@ def _spellings(names: Iterable[str]) -> list[str]:
 
 
 def _warnings(scan: DatasetScan, source: Path) -> list[str]:
-    warnings = {message: list(examples) for message, examples in scan.notes.warnings.items()}
-    reserved = [BACKGROUND, ANNOTATED] if scan.recordings else []
-    for noun, names in (("classes", scan.classes + reserved), ("groups", [video.group for video in scan.videos])):
-        spellings = _spellings(filter(None, names))
-        if spellings:
-            warnings[f"These count as different {noun}. If they are one, spell them alike"] = spellings
-    if source.is_dir():
-        unread = [path.name for path in label_files(source) if str(path) not in scan.dataset.annotations.values()]
-        if unread:
-            message = "Some files are not read. If one holds labels, give it in place of the folder (with --force)"
-            warnings[message] = unread
-    return [f"{message}: {first_few(examples)}." if examples else message for message, examples in warnings.items()]
+    notes = copy.deepcopy(scan.notes)
+    classes = [*scan.classes, ANNOTATED] if scan.recordings else scan.classes
+    groups = [video.group for video in scan.videos if video.group]
+    for names in _spellings(classes):
+        notes.warn("These count as different classes: {}. If they are one, spell them alike.", names)
+    for names in _spellings(groups):
+        notes.warn("These count as different groups: {}. If they are one, spell them alike.", names)
+    for path in label_files(source) if source.is_dir() else ():
+        if str(path) not in scan.dataset.annotations.values():
+            message = "Some files are not read: {}. If they hold labels, pass --force, or one in place of the folder."
+            notes.warn(message, path.name)
+    return notes.messages()
 
 
 def _seconds(spans: Iterable[Span]) -> float:
@@ -81,15 +82,18 @@ def describe_labels(scan: DatasetScan, source: Path) -> str:
         source: The file or folder that the user gave.
     """
     noun = "recording" if scan.recordings else "clip"
-    lines = [("Labels", f"{counted(len(scan.videos), noun)} in {source.name} ({scan.notes.format})")]
+    files = [Path(path).name for path in scan.dataset.annotations.values() if path]
+    lines = [
+        ("Labels", f"{counted(len(scan.videos), noun)} in {first_few(files, 3) or source.name} ({scan.notes.format})")
+    ]
     lines.append(("Classes", first_few(_class_sizes(scan), _MAX_CLASSES) or "none"))
     used = [name if name == role else f"{name} as {role}" for name, role in scan.notes.columns.items() if role]
     if used:
         lines.append(("Columns", ", ".join(used)))
     ignored = [name for name, role in scan.notes.columns.items() if name and not role]
     if ignored:
-        hint = "To use one, pass --columns ROLE=NAME; roles are group, subset and others in docs/labels.md"
-        lines.append(("Ignored", f"{', '.join(ignored)}. {hint}."))
+        roles = ", ".join(role for role in scan.notes.free_roles if role != "subset_1") or "label"
+        lines.append(("Ignored", f"{', '.join(ignored)}. To use one, pass --columns ROLE=NAME (roles: {roles})."))
     given = [recording.group for recording in scan.recordings] or [video.group for video in scan.videos]
     groups = [f"{group} ({count})" for group, count in Counter(filter(None, given)).most_common()]
     lines.append(("Groups", f"{len(groups)}: {first_few(groups)}" if groups else "none given"))
@@ -101,6 +105,8 @@ def describe_labels(scan: DatasetScan, source: Path) -> str:
         lines.append(("Annotated", _annotated_time(scan)))
     if scan.multi_label:
         lines.append(("Multi-label", f"because {scan.multi_label_reason}"))
+    if scan.dataset.edits and not scan.recordings and Path(scan.dataset.edits).exists():
+        lines.append(("Edits", f"those in {scan.dataset.edits} apply over these labels"))
     lines += [("Warning", warning) for warning in _warnings(scan, source)]
     wrapper = textwrap.TextWrapper(shutil.get_terminal_size().columns, break_on_hyphens=False, break_long_words=False)
     wrapper.subsequent_indent = " " * 13

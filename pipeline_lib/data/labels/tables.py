@@ -45,6 +45,7 @@ def select_columns(
         if names and role not in mapping:
             columns[role] = names[0]
     notes.columns |= dict.fromkeys(header, "") | {column: role for role, column in columns.items()}
+    notes.free_roles = tuple(role for role in roles if role not in columns)
     return columns
 
 

@@ -332,8 +332,8 @@ def list_videos(name: str, dataset: DatasetConfig) -> tuple[Listing, list[Listed
         raise UserError(f"{name}: the annotations list no video ({', '.join(listing.sources) or 'no file'}).")
     listed = [_with_printable_names(video) for video in listing.videos]
     has_keyframes = bool(listing.boxes or listing.keyframes)
-    # In a table, a video without a label is either unlabeled or marked as showing no class.
-    needs_label = not has_keyframes and dataset.format != "table"
+    # Only a fusion can learn from a clip that a table marks as showing no class.
+    needs_label = not has_keyframes and not (dataset.format == "table" and dataset.cross_validation)
     videos = reject_unusable(listed, dataset.num_splits, listing.classes, needs_label)
     settings = dataset.filter
     if listing.drawn and not dataset.cross_validation:
@@ -500,6 +500,8 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
         findings += footage_findings({video.id: probes[video.path] for video in accepted})
         if is_for_fit:
             findings = [finding.given(FrameFormat.model_fields) for finding in findings]
+        for warning in listing.notes.messages():
+            logger.warning(warning)
         logger.info(findings_text(sort_findings(findings), f"Data checks of {name}"))
         # Official classes count without a video too, unless the filter is to leave some out.
         official = None if dataset.filter.classes or dataset.filter.largest_classes else listing.classes

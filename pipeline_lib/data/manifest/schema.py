@@ -92,16 +92,26 @@ class LabelNotes:
     Attributes:
         format: The kind of file, in the user's words.
         columns: The role of each column, which is empty if it was ignored.
+        free_roles: The roles that no column has.
         warnings: The distinct examples of each warning.
     """
 
     format: str = ""
     columns: dict[str, str] = field(default_factory=dict)
+    free_roles: tuple[str, ...] = ()
     warnings: dict[str, dict[str, None]] = field(default_factory=dict)
 
     def warn(self, message: str, *examples: str) -> None:
-        """Record a warning, or add examples to it."""
+        """Record a warning, or add examples to it. They take the place of ``{}`` in the message."""
         self.warnings.setdefault(message, {}).update(dict.fromkeys(examples))
+
+    def messages(self) -> list[str]:
+        """Return the warnings, each with its first examples."""
+        messages = []
+        for message, examples in self.warnings.items():
+            more = f"; and {len(examples) - 5} more" if len(examples) > 5 else ""
+            messages.append(message.format("; ".join(list(examples)[:5]) + more))
+        return messages
 
 
 @dataclass

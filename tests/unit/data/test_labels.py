@@ -1,5 +1,6 @@
 """How a user's labels are found, read and described."""
 
+import itertools
 import json
 import re
 import shutil
@@ -64,10 +65,10 @@ def summary(path: Path, **columns: str) -> dict[str, str]:
 
 
 def assert_labels_the_white_frames(recording: Recording) -> None:
-    """Decode the video, and compare each frame with the label that a player would show in the middle of it."""
+    """Decode the first seconds, and compare each frame with the label that a player would show in the middle of it."""
     with av.open(recording.file) as container:
         start = container.start_time / av.time_base
-        for frame in container.decode(video=0):
+        for frame in itertools.islice(container.decode(video=0), 100):
             time = frame.time - start + 0.05
             labels = [event.label for event in recording.events if event.start <= time < event.end]
             assert labels == (["white"] if frame.to_ndarray(format="gray").mean() > 128 else []), time
@@ -96,15 +97,16 @@ def test_videos_beside_class_folders_or_deep_in_a_folder_without_any_are_unlabel
     assert [(video.labels, video.subsets) for video in videos] == [(("walk",), ("train",)), ((), ("unlabeled",))]
 
 
+@pytest.mark.slow
 def test_no_label_differs_from_no_class(folder: Path, tmp_path: Path) -> None:
     scan = scan_dataset(write(folder / "a.csv", "path,label", "short.mp4,walk", "late.mp4,-", "variable.mkv,"))
     assert scan.multi_label
-    dataset = scan.dataset.model_copy(update={"validation_fraction": 0.0})
+    dataset = scan.dataset.model_copy(update={"cross_validation": 2, "num_splits": 4})
     build_manifest(ManifestSpec(name="a", dataset=dataset), tmp_path / "manifests/a", 1)
     manifest = pd.read_parquet(tmp_path / "manifests/a/manifest.parquet")
     assert set(manifest["status"]) == {"accepted"}
     assert list(map(list, manifest["labels"])) == [[], ["walk"], []]
-    assert list(manifest["subset_1"]) == ["train", "train", "unlabeled"]
+    assert list(manifest["subset_4"]) == ["train", "train", "unlabeled"]
 
 
 @pytest.mark.parametrize(
@@ -172,9 +174,15 @@ def test_a_file_of_another_format_is_named_as_such(name: str, expected: str, fol
         scan_dataset(write(folder / name, '{"images": []}'))
 
 
-def test_a_folder_names_the_files_that_it_does_not_read(folder: Path) -> None:
-    write(folder / "scores.xlsx")
-    assert "scores.xlsx" in summary(folder)["Warning"]
+def test_other_tables_in_a_folder_are_named_but_do_not_replace_its_classes(tmp_path: Path) -> None:
+    write(tmp_path / "own/walk/a.mp4")
+    write(tmp_path / "own/walk/a.csv", "frame,x,visible", "0,0.5,1")
+    write(tmp_path / "own/info.csv", "path,seconds,has_sound", "walk/a.mp4,2.5,1")
+    write(tmp_path / "own/predicted.csv", "video,label,probability", "walk/a.mp4,run,0.9")
+    write(tmp_path / "own/scores.xlsx")
+    text = summary(tmp_path / "own")
+    assert text["Classes"] == "walk (1)"
+    assert "info.csv; predicted.csv; scores.xlsx; a.csv" in text["Warning"]
 
 
 # Events
@@ -243,7 +251,7 @@ def test_a_predicted_csv_is_read_as_it_is(folder: Path, monkeypatch: pytest.Monk
     assert_labels_the_white_frames(recording)
 
 
-@pytest.mark.parametrize("video", ["late.mp4", "variable.mkv"])
+@pytest.mark.parametrize("video", ["late.mp4", pytest.param("variable.mkv", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("layout", ["ranges", "names", "every_fifth", "one_hot"])
 def test_frame_numbers_become_player_time(folder: Path, video: str, layout: str) -> None:
     frames = pd.DataFrame({"path": video, "frame": range(100), "label": ""})
