@@ -47,12 +47,12 @@ def make_predictor(depth_multiplier: float, sampling: dict[str, Any]) -> Predict
 def measure(predictor: Predictor, frames: np.ndarray, num_clips: int, seconds: float) -> dict[str, float]:
     batches: list[torch.Tensor] = []
     with predictor.model.register_forward_pre_hook(lambda _, inputs: batches.append(inputs[0])):
-        predictor.predict(frames, num_clips)
+        predictor.predict(frames, num_clips=num_clips)
     predict_times, forward_times = [], []
     deadline = time.perf_counter() + seconds
     while len(predict_times) < 3 or time.perf_counter() < deadline:
         start = time.perf_counter()
-        predictor.predict(frames, num_clips)
+        predictor.predict(frames, num_clips=num_clips)
         middle = time.perf_counter()
         with torch.inference_mode():
             for batch in batches:

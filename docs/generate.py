@@ -13,7 +13,7 @@ from pipeline_lib.cli.app import app
 from pipeline_lib.orchestration.plan import load_plan
 
 ROOT = Path(__file__).parents[1]
-RETURNED = ("fit.model.FusedPredictor", "inference.timeline.Timeline", "data.labels.events.Event")
+RETURNED = ("inference.timeline.Timeline", "data.labels.events.Event")
 
 
 def _table(header: list[str], rows: list[list[str]]) -> str:

@@ -8,7 +8,8 @@ from pipeline_lib.utils.caches import prepare_caches
 if TYPE_CHECKING:
     from pipeline_lib.data.loading.clip_dataset import ClipDataset
     from pipeline_lib.inference.load import create_model, load_model
-    from pipeline_lib.inference.predictor import Prediction, Predictor
+    from pipeline_lib.inference.prediction import Prediction
+    from pipeline_lib.inference.predictor import Predictor
     from pipeline_lib.inference.timeline import predict_timeline
     from pipeline_lib.models.registry import list_models
     from pipeline_lib.motion.in_memory import compute_flow
@@ -36,7 +37,7 @@ __version__ = "0.1.0"
 # These are imported on first use: torch takes seconds to import, and most commands do not need it.
 _MODULES = {
     "ClipDataset": "data.loading.clip_dataset",
-    "Prediction": "inference.predictor",
+    "Prediction": "inference.prediction",
     "Predictor": "inference.predictor",
     "compute_flow": "motion.in_memory",
     "create_model": "inference.load",

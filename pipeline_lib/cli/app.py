@@ -26,6 +26,7 @@ for panel, commands in _PANELS.items():
             settings = {"allow_interspersed_args": command is not workflow.run}
             app.command(rich_help_panel=panel, context_settings=settings)(command)
 app.command(hidden=True)(maintenance.schema)
+app.command(hidden=True)(predict.infer_shard)
 
 
 @app.callback(invoke_without_command=True)

@@ -16,7 +16,6 @@ from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError
 
 if TYPE_CHECKING:
-    from pipeline_lib.fit.model import FusedPredictor
     from pipeline_lib.inference.predictor import Predictor
     from pipeline_lib.orchestration.plan import Plan
     from pipeline_lib.orchestration.run import Run
@@ -42,6 +41,7 @@ Protocol = Annotated[str | None, Option(help="Evaluation protocol.", show_defaul
 
 Root = Annotated[Path, Option(help="Output root.")]
 Plugins = Annotated[list[Path] | None, Option("--plugin", help="Plug-in file that defines the model. Repeatable.")]
+Backbone = Annotated[Path | None, Option(help="Folder to which the backbone of a `fit` has moved.")]
 Device = Annotated[Literal["auto", "cpu", "cuda"], Option(help="Device to run on.")]
 Threads = Annotated[int | None, Option(min=1, help="CPU threads.", show_default="all")]
 AsJson = Annotated[bool, Option("--json", help="Print JSON instead of text.")]
@@ -162,21 +162,22 @@ class ModelOptions(WeightsOptions):
     device: Device = "auto"
     plugins: Plugins = None
     threads: Threads = None
+    backbone: Backbone = None
 
-    def load_any(self, name: str) -> "Predictor | FusedPredictor":
+    def load(self, name: str) -> "Predictor":
         """Load a model; see ``flowdistill.load_model``."""
         from pipeline_lib.inference.load import load_model
 
-        runtime = {"device": self.device, "num_threads": self.threads or cores(), "plugins": self.plugins or ()}
-        return load_model(name, self.root, split=self.split, seed=self.seed, **runtime)  # type: ignore[arg-type]
-
-    def load(self, name: str) -> "Predictor":
-        """Load a model that is not fused."""
-        from pipeline_lib.inference.predictor import Predictor
-
-        if not isinstance(predictor := self.load_any(name), Predictor):
-            raise UserError(f"{name} is a fused model, which only `predict {name} VIDEO` and `export {name}` take.")
-        return predictor
+        return load_model(
+            name,
+            self.root,
+            split=self.split,
+            seed=self.seed,
+            device=self.device,
+            num_threads=self.threads or cores(),
+            plugins=self.plugins or (),
+            backbone=self.backbone,
+        )
 
 
 def print_json(value: Any) -> None:

@@ -6,14 +6,12 @@ from typing import Annotated, Literal
 
 from typer import Argument, Option
 
-from pipeline_lib.artifacts.layout import FUSION_RESULTS, Layout
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.cli import common
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
 weights = common.App(name="weights", help="List or import pretrained weights.")
-
-_CARD_FOOTER = b"\n<!-- Written by `flowdistill export`. Remove this line to keep it from replacing the file. -->\n"
 
 
 def train(
@@ -30,7 +28,8 @@ def train(
     options.plan, name = common.plan_experiment(
         options.experiment, options.project, options.configfiles or (), options.settings or ()
     )
-    run, layout = options.plan.run(name, options.split, options.seed), options.layout
+    run = options.plan.run(name, options.split, options.seed)
+    layout = options.layout
     folder = layout.trial if options.settings or overfit else layout.experiment
     output = options.output or folder(options.experiment, *run.path_parts[1:])
     logger.info(f"{run} → {output}")
@@ -46,7 +45,7 @@ def evaluate(options: common.RunOptions, protocol: common.Protocol = None) -> No
 
 
 def export(
-    experiment: Annotated[str, Argument(help="The output folder of `fit`, or a trained experiment.")],
+    model: Annotated[str, Argument(help="The output folder of `fit`, a trained experiment, or a .safetensors file.")],
     output: Annotated[
         Path | None, common.output_option("Folder to write, instead of RUN/export or ROOT/exports.")
     ] = None,
@@ -54,68 +53,21 @@ def export(
     *,
     options: common.WeightsOptions,
     plugins: common.Plugins = None,
+    backbone: common.Backbone = None,
 ) -> None:
-    """Export a trained model as safetensors and ONNX, with a model card."""
-    from pipeline_lib.artifacts.atomic import write_bytes
-    from pipeline_lib.artifacts.provenance import read_metadata
+    """Export a trained model as ONNX and safetensors, with a model card."""
     from pipeline_lib.config.fusions import find_model
-    from pipeline_lib.evaluation.evaluate import load_trained
-    from pipeline_lib.inference.export import export_onnx, model_card
-    from pipeline_lib.inference.load import find_weights
-    from pipeline_lib.models.io import save_weights
-    from pipeline_lib.plugins import load_plugins
 
-    load_plugins(plugins or ())
-    if (fused := find_model(Path(experiment))) is not None:
-        given = {name: value != getattr(common.WeightsOptions, name) for name, value in vars(options).items()}
-        common.reject_options(experiment, no_onnx=not onnx, **given)
-        folder = Path(experiment) if Path(experiment).is_dir() else fused.parent
-        return _export_fused(fused, output or folder / "export")
-    layout, run = Layout(options.root), (experiment, options.split, options.seed)
-    path = find_weights(layout, *run)
-    trained, metadata = load_trained(path, "cpu"), read_metadata(path)
-    output = output or layout.export(*run)
-    _check_folder(output)
-    files, static_axes = "model.safetensors, README.md", None
-    if onnx:
-        sampling = trained.sampling
-        num_frames = sampling.num_frames * (1 + trained.network.input.takes_pairs)
-        error, static_axes = export_onnx(trained.network, num_frames, sampling.crop, output / "model.onnx")
-        files += f", model.onnx (max relative error {error:.1e})"
+    predictor = common.ModelOptions(**vars(options), device="cpu", plugins=plugins, backbone=backbone).load(model)
+    path = Path(model)
+    if path.is_file():
+        output = output or path.parent / "export"
+    elif find_model(path):
+        output = output or path / "export"
     else:
-        # That of an earlier export may have other weights.
-        (output / "model.onnx").unlink(missing_ok=True)
-    save_weights(output / "model.safetensors", trained.network.state_dict(), metadata)
-    write_bytes(
-        output / "README.md", model_card(layout, run, trained.config, metadata, static_axes).encode() + _CARD_FOOTER
-    )
-    print(f"{output}: {files}")
-    for axis, reason in (static_axes or {}).items():
-        print(f"model.onnx has static {axis}: {reason}")
-    return None
-
-
-def _check_folder(output: Path) -> None:
-    names = [name for name in ("README.md", "model.onnx", "model.safetensors") if (output / name).exists()]
-    if names and not ("README.md" in names and _CARD_FOOTER.strip() in (output / "README.md").read_bytes()):
-        raise UserError(f"{output} holds {', '.join(names)}, but no earlier export. Choose another --output.")
-
-
-def _export_fused(path: Path, output: Path) -> None:
-    from pipeline_lib.artifacts.atomic import write_bytes
-    from pipeline_lib.fit.model import FusedPredictor
-    from pipeline_lib.fit.report import read_results, render
-
-    _check_folder(output)
-    if not path.with_name(FUSION_RESULTS).exists():
-        raise UserError(f"{path} is a copy without the results for its model card. Give the output folder of `fit`.")
-    predictor = FusedPredictor(path, "cpu")
-    if predictor.temporal:
-        raise UserError(f"A model of timelines has no ONNX export. To share it, copy {path}, which `predict` takes.")
-    model_card = render("model_card.md.j2", *read_results(path), config=predictor.config)
-    error = predictor.export(output / "model.onnx")
-    write_bytes(output / "README.md", model_card.encode() + _CARD_FOOTER)
-    print(f"{output}: model.onnx (max error {error:.1e}), README.md")
+        output = output or Layout(options.root).export(model, options.split, options.seed)
+    predictor.export(output, onnx=onnx)
+    print(f"{output}: {'model.onnx, ' if onnx else ''}model.safetensors, and README.md, which says how to run it")
 
 
 @weights.command("list")

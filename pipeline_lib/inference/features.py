@@ -18,10 +18,10 @@ from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS
 from pipeline_lib.config.fusions import find_model
 from pipeline_lib.config.registry import streams
+from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.dataset import ClipReader
 from pipeline_lib.data.manifest.content import file_identity, hash_file
 from pipeline_lib.evaluation.features import pooled_features
-from pipeline_lib.fit.model import FusedPredictor, whole_frames
 from pipeline_lib.inference.predictor import Predictor
 from pipeline_lib.inference.windows import Scan, Track, open_file
 from pipeline_lib.models.backbone import Backbone
@@ -36,9 +36,12 @@ _ROWS_PER_WRITE = 4096
 Part = Predictor | Backbone
 
 
-def load_parts(
-    name: str, flow: str | None, load: Callable[[str], Predictor | FusedPredictor]
-) -> tuple[list[Part], float]:
+def whole_frames(num_frames: int, side: int) -> SamplingConfig:
+    """Return the sampling of a frozen backbone: evenly spaced frames, resized to a square without cropping."""
+    return SamplingConfig(num_frames=num_frames, spacing="segments", crop=side, resize=(side, side), short_side=None)
+
+
+def load_parts(name: str, flow: str | None, load: Callable[[str], Predictor]) -> tuple[list[Part], float]:
     """Load the RGB models that ``name`` stands for, then the flow model. Also return their seconds per window."""
     parts: list[Part] = []
     window, path = 1.0, find_model(Path(name))
@@ -93,7 +96,7 @@ class Extractor:
         device: str,
         num_threads: int | None,
     ) -> None:
-        if window and all(isinstance(one, Predictor) and one.trained.sampling.spacing == "stride" for one in models):
+        if window and all(isinstance(one, Predictor) and one.config.sampling.spacing == "stride" for one in models):
             raise UserError("--window does not apply to a model whose clips have a fixed length.")
         self.models, self.stride, self.window, self.transpose = models, stride, window or default_window, transpose
         self.device, self.num_threads = choose_device(device), num_threads or cores()
@@ -105,7 +108,7 @@ class Extractor:
             hasher, network = hashlib.sha256(), model.model
             for tensor in network.state_dict().values():
                 hasher.update(tensor.cpu().numpy().tobytes())
-            name = model.trained.name if isinstance(model, Predictor) else model.family
+            name = model.adapter.name if isinstance(model, Predictor) else model.family
             models.append({"name": name, "sha256": hasher.hexdigest()})
         layout = "(D, T)" if self.transpose else "(T, D)"
         settings = {"models": models, "stride": self.stride, "window": self.window, "layout": layout}
@@ -125,13 +128,13 @@ class Extractor:
             normalize = any(frame_format.normalize_contrast for frame_format in formats)
             frames = FrameFormat(short_side=side, jpeg_quality=90, normalize_contrast=normalize)
             return Track(self.window, step, frames, sampling, lambda batch: backbone(batch["rgb"]), self.device)
-        trained, frames, span = model.trained, model.config.frame_format_for(fps), self.window
+        trained, frames, span = model.adapter.trained, model.config.frame_format_for(fps), self.window
         if trained.sampling.spacing != "segments":
             rate = min(fps, frames.fps or fps)
-            span = model.clip_span(rate, frames) / rate
+            span = model.adapter.window(rate, frames) / rate
         forward = trained.computed(pooled_features(model.model, model.config.modality))
         reader = partial(ClipReader, modalities=streams(model.config.modality))
-        return Track(span, step, frames, trained.sampling, forward, trained.device, reader, model.index)
+        return Track(span, step, frames, trained.sampling, forward, trained.device, reader, model.adapter.index)
 
     def write(self, video: Path, output: Path) -> str:
         """Write a float32 array unless one is newer than the video, and describe it.

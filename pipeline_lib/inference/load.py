@@ -5,15 +5,18 @@ from pathlib import Path
 from typing import Any
 
 from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, check_not_imported
-from pipeline_lib.config.fusions import find_model
+from pipeline_lib.config.fusions import FusedConfig, find_model
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.evaluation.evaluate import load_trained
-from pipeline_lib.fit.model import FusedPredictor
+from pipeline_lib.inference.adapters import ClipAdapter, ViewAdapter
 from pipeline_lib.inference.predictor import Predictor
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.build import build_model
-from pipeline_lib.models.pretrained.hub import fetched, unfetchable
+from pipeline_lib.models.fused import FusedModel
+from pipeline_lib.models.io import load_weights
+from pipeline_lib.models.pretrained.hub import fetch, fetched, unfetchable
 from pipeline_lib.models.pretrained.importer import import_checkpoint
 from pipeline_lib.models.pretrained.sources import find_source
 from pipeline_lib.models.registry import list_models
@@ -32,7 +35,8 @@ def load_model(
     device: str = "auto",
     num_threads: int = 1,
     plugins: Iterable[str | Path] = (),
-) -> Predictor | FusedPredictor:
+    backbone: str | Path | None = None,
+) -> Predictor:
     """Load a trained or pretrained model for inference.
 
     Args:
@@ -44,9 +48,11 @@ def load_model(
         device: ``auto``, ``cpu`` or ``cuda``.
         num_threads: CPU threads for video decoding and optical flow.
         plugins: Plug-in files or modules to import first. A weights file only names its model and imports nothing.
+        backbone: The folder of the backbone of a model from ``fit``, if it is no longer where it was in the training.
 
     Raises:
-        UserError: If the weights are missing, corrupt, from a newer version, or cannot be downloaded.
+        UserError: If the weights are missing, corrupt, from a newer version, or cannot be downloaded, or if
+            the backbone is not the one that the model was trained with.
 
     Examples:
         >>> from flowdistill import load_model
@@ -57,13 +63,17 @@ def load_model(
         False
     """
     load_plugins([plugins] if isinstance(plugins, str | Path) else plugins)
-    layout, path = Layout(Path(root)), Path(name)
-    is_file, is_pretrained = path.suffix == ".safetensors", str(name).startswith((*PUBLISHERS, IMPORTED))
+    layout = Layout(Path(root))
+    path = Path(name)
+    is_file = path.suffix == ".safetensors"
+    is_pretrained = str(name).startswith((*PUBLISHERS, IMPORTED))
     fused = find_model(path)
     if (is_file or is_pretrained or fused) and (split, seed) != (1, 0):
         raise UserError(f"split and seed select a run of an experiment; they do not apply to {name}.")
     if fused is not None:
-        return FusedPredictor(fused, device, num_threads)
+        return Predictor(ViewAdapter(_load_fused_model(fused, backbone), str(name), device), num_threads, fused)
+    if backbone is not None:
+        raise UserError(f"backbone applies only to a model from `fit`, not to {name}.")
     if is_file:
         if not path.is_file():
             raise UserError(f"{path} is missing.")
@@ -72,12 +82,33 @@ def load_model(
             f"{path} is not a .safetensors file. Convert a third-party checkpoint with `flowdistill "
             "weights import SOURCE FILE` (docs/models.md); `weights list` shows the sources."
         )
+    elif is_pretrained:
+        path = find_imported(layout, str(name))
     else:
-        path = find_imported(layout, str(name)) if is_pretrained else find_weights(layout, str(name), split, seed)
+        path = find_weights(layout, str(name), split, seed)
     trained = load_trained(path, device)
     if trained.config.frame_format is None:
         raise UserError(f"{path} does not record its frame format. Train the model again.")
-    return Predictor(trained, num_threads)
+    return Predictor(ClipAdapter(trained, num_threads), num_threads, path)
+
+
+def _load_fused_model(path: Path, backbone: str | Path | None) -> FusedModel:
+    """Load a model from ``fit`` with the backbone that it was trained with, which may have moved to ``backbone``."""
+    tensors, metadata = load_weights(path)
+    try:
+        config = parsed(FusedConfig, metadata.get("config"), "config")
+    except UserError:
+        raise UserError(f"{path} was saved by another version of flowdistill. Run `flowdistill fit` again.") from None
+    if config.backbone is None:
+        if backbone is not None:
+            raise UserError(f"{path} uses no backbone, so it cannot take {backbone}.")
+        return FusedModel(config, tensors)
+    try:
+        folder = fetch(str(backbone or config.backbone), config.backbone_digest)
+    except UserError as error:
+        hint = "If the backbone is in another folder, pass it as --backbone, or as `backbone` to load_model."
+        raise UserError(str(error) if backbone else f"{error} {hint}") from None
+    return FusedModel(config, tensors, str(folder.absolute()))
 
 
 def create_model(
@@ -116,7 +147,8 @@ def create_model(
     load_plugins()
     model = build_model(ModelConfig(name=name, options=options), num_classes, in_channels)
     if pretrained:
-        if name not in (available := list_models(pretrained=True)):
+        available = list_models(pretrained=True)
+        if name not in available:
             raise UserError(f"{name} has no pretrained weights. These models do: {', '.join(available)}.")
         initialize(model, find_imported(Layout(Path(root)), name))
     return model
@@ -152,7 +184,8 @@ def find_imported(layout: Layout, name: str) -> Path:
     if not name.startswith(PUBLISHERS):
         raise UserError(f"{path} is missing. Create it with `flowdistill weights import SOURCE FILE --output {path}`.")
     source = find_source(name)
-    if (problem := unfetchable(name, source, layout)) is not None:
+    problem = unfetchable(name, source, layout)
+    if problem is not None:
         remedies = problem.with_workarounds(
             f"pass a file of your own (a .safetensors path or imported/NAME) instead of {name}",
             "load a trained experiment by its name",

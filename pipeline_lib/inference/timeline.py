@@ -15,7 +15,7 @@ from scipy.special import logit, softmax
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.data.labels.events import BACKGROUND, Event
 from pipeline_lib.data.manifest.content import file_identity
-from pipeline_lib.fit.model import FusedPredictor, activation
+from pipeline_lib.inference.predictor import Predictor
 from pipeline_lib.inference.windows import Scan, Track, open_file
 from pipeline_lib.metrics.segmentation import segments
 from pipeline_lib.utils.errors import UserError
@@ -41,7 +41,13 @@ def fit_bias(logits: np.ndarray, targets: np.ndarray, label: int, multi_label: b
 
     bias = np.zeros(logits.shape[1], np.float32)
     for _ in range(30):
-        bias[label] += log_odds(targets) - log_odds(activation(torch.from_numpy(logits + bias), multi_label).numpy())
+        bias[label] += log_odds(targets) - log_odds(
+            (
+                torch.from_numpy(logits + bias).sigmoid()
+                if multi_label
+                else torch.from_numpy(logits + bias).softmax(dim=-1)
+            ).numpy()
+        )
     return bias
 
 
@@ -79,7 +85,9 @@ def interpolate(values: np.ndarray, times: np.ndarray, new_times: np.ndarray) ->
 
 def smooth(logits: np.ndarray, width: int, multi_label: bool) -> np.ndarray:
     """Return the probabilities (T, C) of sliding windows, averaged over ``width`` steps."""
-    probabilities = activation(torch.from_numpy(logits), multi_label).numpy()
+    probabilities = (
+        torch.from_numpy(logits).sigmoid() if multi_label else torch.from_numpy(logits).softmax(dim=-1)
+    ).numpy()
     return np.asarray(uniform_filter1d(probabilities, width, axis=0, mode="nearest"))
 
 
@@ -125,7 +133,7 @@ class Timeline:
         return [event for event in events if event.label != BACKGROUND]
 
 
-def predict_timeline(predictor: FusedPredictor, video: str | Path, cache: Path | None = None) -> Timeline:
+def predict_timeline(predictor: Predictor, video: str | Path, cache: Path | None = None) -> Timeline:
     """Find the events in a video of any length, decoding each frame once.
 
     A model that was trained on trimmed clips has no temporal model and no background class. Its sliding windows are
@@ -144,7 +152,7 @@ def predict_timeline(predictor: FusedPredictor, video: str | Path, cache: Path |
         >>> predict_timeline(load_model("run"), "long.mp4").events[0]  # doctest: +SKIP
         Event(label='walking', start=0.0, end=3.6, score=0.93)
     """
-    if not isinstance(predictor, FusedPredictor):
+    if not isinstance(predictor, Predictor):
         raise UserError("A timeline needs a model from `flowdistill fit`.")
     config, step = predictor.config, time_step(predictor.config.window)
     tracks = [

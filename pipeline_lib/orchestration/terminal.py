@@ -106,7 +106,9 @@ def find_profile(project: Path, name: Path) -> Path:
     return shipped if not name.exists() and shipped.is_dir() and str(name.parent) in (".", "profiles") else name
 
 
-def snakemake_command(project: Path, targets: Sequence[str], options: Sequence[str]) -> list[str]:
+def snakemake_command(
+    project: Path, targets: Sequence[str], options: Sequence[str], snakefile: str = "Snakefile"
+) -> list[str]:
     """Build the command that runs the project's workflow in the current folder, on all cores unless told otherwise."""
     words = list(options)
     for position, word in enumerate(words[1:], 1):
@@ -114,7 +116,7 @@ def snakemake_command(project: Path, targets: Sequence[str], options: Sequence[s
             words[position] = str(find_profile(project, Path(word)))
     has_cores = any(word.startswith(("-c", "--cores", "-j", "--jobs", "--profile")) for word in words)
     cores = [] if has_cores else ["--cores", "all"]
-    snakemake = [sys.executable, "-m", "snakemake", "--snakefile", str(project / "Snakefile")]
+    snakemake = [sys.executable, "-m", "snakemake", "--snakefile", str(project / snakefile)]
     return [*snakemake, *cores, *words, "--", *targets]
 
 
@@ -173,11 +175,11 @@ class JobDisplay:
             self.print(f"{'running':10} {status['job']}  {_describe(status)}")
 
 
-def run_workflow(project: Path, targets: Sequence[str], options: Sequence[str]) -> int:
+def run_workflow(project: Path, targets: Sequence[str], options: Sequence[str], snakefile: str = "Snakefile") -> int:
     """Run Snakemake and return its exit status. Show each job's progress instead of Snakemake's bookkeeping."""
     if not runs_jobs(options):
-        return subprocess.call(snakemake_command(project, targets, options))
-    command = snakemake_command(project, targets, ["--quiet", "rules", "progress", *options])
+        return subprocess.call(snakemake_command(project, targets, options, snakefile))
+    command = snakemake_command(project, targets, ["--quiet", "rules", "progress", *options], snakefile)
     # In the working folder, because the nodes of a cluster share that one.
     with tempfile.TemporaryDirectory(prefix=".progress-", dir=Path.cwd(), ignore_cleanup_errors=True) as folder:
         display = JobDisplay(Path(folder), Console(stderr=True))

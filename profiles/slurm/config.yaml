@@ -35,6 +35,7 @@ set-threads:
   evaluate_run: 8
   retrieve: 8
   features: 8
+  infer: 8
   embed: 8
   fuse: 8
   train_teacher: 64                           # the cores of a node, which decode for all its GPUs
@@ -55,6 +56,7 @@ set-resources:
   evaluate_run: {runtime: "480 * min(attempt, 3)", mem_mb: "32000 * min(attempt, 3)", gpu: 1}
   retrieve: {runtime: "480 * min(attempt, 3)", mem_mb: "32000 * min(attempt, 3)", gpu: 1}
   features: {runtime: "480 * min(attempt, 3)", mem_mb: "32000 * min(attempt, 3)", gpu: 1}
+  infer: {runtime: "240 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", gpu: 1}   # predict and features with --profile
   embed: {runtime: "240 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   fuse: {runtime: "240 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   # Training memory does not grow with retries: most of them follow a time limit, and SLURM refuses more than a node has.

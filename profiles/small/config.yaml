@@ -34,6 +34,7 @@ set-threads:
   evaluate_run: 4
   retrieve: 4
   features: 4
+  infer: 4
   embed: 4
   fuse: 4
   train_teacher: 8                            # they decode for the GPU
@@ -53,6 +54,7 @@ set-resources:
   evaluate_run: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   retrieve: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   features: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
+  infer: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}   # predict and features with --profile
   embed: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   fuse: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   # Training memory does not grow with retries: most of them follow a time limit, and SLURM refuses more than a node has.

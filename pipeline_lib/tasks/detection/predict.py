@@ -21,7 +21,8 @@ from pipeline_lib.data.loading.keyframes import Keyframes, frame_of
 from pipeline_lib.data.manifest.matching import split_suffix
 from pipeline_lib.data.video.in_memory import JpegVideo
 from pipeline_lib.evaluation.evaluate import TrainedNetwork
-from pipeline_lib.inference.predictor import Predictor, top_classes
+from pipeline_lib.inference.prediction import top_classes
+from pipeline_lib.inference.predictor import Predictor
 from pipeline_lib.motion.visualize import write_video
 from pipeline_lib.tasks.base import video_outputs
 from pipeline_lib.tasks.detection.proposals import load_detector
@@ -184,7 +185,9 @@ def detect_actions(
         every: Seconds between keyframes, unless the boxes come from a CSV.
         k: Number of classes per box.
     """
-    trained, head = predictor.trained, predictor.config.head_settings
+    clips = predictor.clip_adapter("--boxes")
+    trained = clips.trained
+    head = trained.config.head_settings
     if head is None or predictor.config.task != TASK.name:
         raise UserError(f"{trained.name} is not an action detector (docs/detection.md). Remove --boxes.")
     if head.proposes_boxes and boxes != PERSONS:
@@ -204,7 +207,7 @@ def detect_actions(
         proposals = [Detections(frame, *detector.boxes([video[frame]])[0]) for frame in keyframes]
     if not any(len(proposal.boxes) for proposal in proposals):
         raise UserError(f"{path}: there are no boxes to classify.")
-    detections = classify_boxes(trained, predictor.index(video), proposals)
+    detections = classify_boxes(trained, clips.index(video), proposals)
     write_video(output, _render(video, detections, trained.classes, k), video.fps)
     with atomic_path(output.with_suffix(".csv")) as partial, open(partial, "w", encoding="utf-8", newline="") as file:
         writer = csv.writer(file)

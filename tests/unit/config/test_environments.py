@@ -57,7 +57,7 @@ def _training() -> list[str]:
         *evaluation_modules("s3dg_slim", "classification"),
         *ensemble_modules("classification"),
         *features_modules("s3dg_slim", "classification"),
-        "pipeline_lib.fit.model",
+        "pipeline_lib.fit.embed",
         "pipeline_lib.fit.fuse",
         INCEPTION,
         RESNET,

@@ -34,7 +34,8 @@ from pipeline_lib.data.video.in_memory import JpegVideo, decode_file, encode_fra
 from pipeline_lib.data.video.shards import Shard, unstack_channels
 from pipeline_lib.data.video.timing import distinct_frames
 from pipeline_lib.evaluation.evaluate import load_trained
-from pipeline_lib.inference.video import read_stdin
+from pipeline_lib.inference.adapters import ClipAdapter
+from pipeline_lib.inference.streams import open_stream
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.extract import decode_frame, extract_motion
 from pipeline_lib.motion.in_memory import JpegFlow, memory_index, read_video
@@ -216,7 +217,7 @@ def predictor(tmp_path_factory: pytest.TempPathFactory) -> Predictor:
     layout, spec = Layout(tmp_path_factory.mktemp("footage")), training_spec("b")
     make_run(layout, spec)
     config = InferenceConfig.from_training(spec, CLASSES, NATIVE.model_dump(), [25.0] * 19 + [75.0])
-    return Predictor(replace(load_trained(layout.weights("b", "1", "0"), "cpu"), config=config))
+    return Predictor(ClipAdapter(replace(load_trained(layout.weights("b", "1", "0"), "cpu"), config=config)))
 
 
 def test_every_way_of_predicting_resamples_to_the_rate_of_the_training(predictor: Predictor, tmp_path: Path) -> None:
@@ -342,16 +343,10 @@ def test_files_pipes_and_the_flow_command_read_the_same_frames(predictor: Predic
     assert (video.num_frames, video.height, video.width) == (20, 64, 128)
     frames, fps = read_video(path, 64)
     assert fps == pytest.approx(75) and np.abs(frames[::3, ..., 1].astype(int) - grays(video)).mean() < 2
-    stdin = os.dup(0)
-    with subprocess.Popen(["cat", str(path)], stdout=subprocess.PIPE) as camera, open(path, "rb") as file:
-        for source in (camera.stdout, file):
-            os.dup2(source.fileno(), 0)  # type: ignore[union-attr]
-            try:
-                with read_stdin(predictor.config) as (jpegs, fps, _):
-                    assert [jpeg for _, jpeg in jpegs] == video.read_frames(range(20)) and fps == 25
-            finally:
-                os.dup2(stdin, 0)
-    os.close(stdin)
+    with subprocess.Popen(["cat", str(path)], stdout=subprocess.PIPE) as pipe, open(path, "rb") as file:
+        for source in (pipe.stdout, file, path):
+            with open_stream(source, 0, predictor.config.frame_format_for) as stream:
+                assert list(stream.jpegs) == video.read_frames(range(20)) and stream.fps == 25
 
 
 @SLOW

@@ -108,12 +108,12 @@ def test_predict_equals_evaluation_for_paths_arrays_and_tensors(tmp_path: Path) 
     predictor, path = load_model("b", tmp_path, device="cpu"), tmp_path / "x.mkv"
     write_video(FRAMES, 25.0, path)
     write_shard_list(tmp_path / "list.json", "tiny", "000", [{"id": "v04", "path": str(path)}])
-    spec = FramesSpec(dataset="tiny", frame_format="f", frames=predictor.frame_format, on_decode_error="reject")
+    spec = FramesSpec(dataset="tiny", frame_format="f", frames=predictor.config.frame_format, on_decode_error="reject")
     for shard in ("000", "001"):
         extract_frames(spec, tmp_path / "list.json", layout.frames("tiny", "f", shard), 1)
     index = build_index(layout, "tiny", "f", None, 2, 1, "validation")
-    clips = ProtocolClips(index, EvalConfig(num_clips=2, num_crops=3), predictor.trained.sampling, ["rgb"])
-    forward = predictor.trained.computed(TASK.forward(predictor.model, "rgb"))
+    clips = ProtocolClips(index, EvalConfig(num_clips=2, num_crops=3), predictor.adapter.trained.sampling, ["rgb"])
+    forward = predictor.adapter.trained.computed(TASK.forward(predictor.model, "rgb"))
     (result,) = video_outputs(clips, forward, torch.device("cpu"))
     expected = softmax(torch.stack(result.outputs).numpy()).mean(axis=0)
     assert expected.max() < 0.999

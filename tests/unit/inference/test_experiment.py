@@ -1,6 +1,7 @@
 """A trained experiment in Python: frames give what a file of these frames gives."""
 
 import dataclasses
+import io
 import weakref
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,6 +13,7 @@ from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, t
 
 from pipeline_lib import Predictor, load_model
 from pipeline_lib.config.data import FrameFormat, Motion
+from pipeline_lib.inference.adapters import ClipAdapter
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.utils.errors import UserError
 
@@ -49,12 +51,17 @@ def test_frames_and_a_file_of_them_are_seen_alike(tmp_path: Path) -> None:
     np.testing.assert_array_equal(from_frames.probabilities, from_file.probabilities)
     assert from_frames.classes == CLASSES and from_frames.num_frames == 20 and from_frames.num_clips == 2
     assert from_frames.probabilities.sum() == pytest.approx(1)
+    content = (tmp_path / "x.mkv").read_bytes()
+    for video in (content, io.BytesIO(content)):
+        np.testing.assert_array_equal(experiment.predict(video, num_clips=2).probabilities, from_file.probabilities)
+    with pytest.raises(UserError, match=r"^the video: not a video"):
+        experiment.predict(b"<html>not found</html>")
 
 
 @pytest.mark.slow
 def test_features_are_the_networks_activations_of_the_center(tmp_path: Path) -> None:
     experiment, network = trained(tmp_path / "output", "baseline")
-    found = experiment.features(FRAMES, "logits", num_clips=3)
+    found = experiment.features(FRAMES, layer="logits", num_clips=3)
     assert found.shape == (3, len(CLASSES)) and found.dtype == torch.float32
     # Frames as high as the recipe's short side: a clip is a plain cut. JPEG changes them a little.
     top, left = round((HEIGHT - 32) / 2), round((WIDTH - 32) / 2)
@@ -62,9 +69,11 @@ def test_features_are_the_networks_activations_of_the_center(tmp_path: Path) -> 
     with torch.no_grad():
         expected = network(cut)
     torch.testing.assert_close(found[:1], expected, atol=0.1 * float(expected.abs().max()), rtol=0)
-    endpoint = experiment.endpoints[2]
-    assert experiment.features(FRAMES, endpoint).shape[:1] == (1,)
-    assert experiment.features(FRAMES, endpoint).ndim == 5
+    endpoint = experiment.model.endpoints[2]
+    assert experiment.features(FRAMES, layer=endpoint).shape[:1] == (1,)
+    assert experiment.features(FRAMES, layer=endpoint).ndim == 5
+    last = experiment.features(FRAMES, layer=experiment.model.endpoints[-2], num_clips=2)
+    torch.testing.assert_close(experiment.features(FRAMES, num_clips=2), last.mean(dim=(0, 2, 3, 4)))
 
 
 @pytest.mark.slow
@@ -79,7 +88,7 @@ def test_an_array_of_frames_is_read_at_its_rate(tmp_path: Path) -> None:
 
     # Eight frames a tenth of a second apart: every second frame of 20 a second, every frame of an array of no rate.
     for rate, frames in ((20.0, [*range(2, 18, 2)]), (None, [*range(6, 14)])):
-        found = experiment.features(FRAMES, "logits", fps=rate)
+        found = experiment.features(FRAMES, layer="logits", fps=rate)
         tolerance = 0.1 * float(found.abs().max())
         torch.testing.assert_close(found, expected(frames), atol=tolerance, rtol=0)
     write_video(FRAMES, 20.0, tmp_path / "x.mkv")
@@ -92,9 +101,9 @@ def test_an_array_of_frames_is_read_at_its_rate(tmp_path: Path) -> None:
 def test_a_flow_network_gets_its_flow(tmp_path: Path) -> None:
     experiment, _ = trained(tmp_path / "output", "teacher", "flow")
     # It is made on the device that the caller has chosen for the network.
-    assert experiment.trained.device.type == "cpu"
-    moving = experiment.features(FRAMES, "logits")
-    still = experiment.features(np.repeat(FRAMES[:1], 20, axis=0), "logits")
+    assert experiment.adapter.trained.device.type == "cpu"
+    moving = experiment.features(FRAMES, layer="logits")
+    still = experiment.features(np.repeat(FRAMES[:1], 20, axis=0), layer="logits")
     assert not torch.equal(moving, still)
 
 
@@ -102,19 +111,18 @@ def test_a_flow_network_gets_its_flow(tmp_path: Path) -> None:
 def test_a_stream_is_evaluated_window_by_window_as_its_frames_are(tmp_path: Path, modality: str) -> None:
     # Names under which random networks are not sure of one class.
     experiment, _ = trained(tmp_path / "output", {"rgb": "b", "flow": "t"}[modality], modality)
-    found = list(experiment.stream(iter(FRAMES), every=6))
+    found = list(experiment.stream(iter(FRAMES), every=6 / 25))
     # Clips of 8 frames.
-    assert [one.last_frame for one in found] == [7, 13, 19] and found[0].num_frames == 8
+    assert [one.second for one in found] == [8 / 25, 14 / 25, 20 / 25] and found[0].num_frames == 8
     for one in found:
-        assert one.last_frame is not None
-        alone = experiment.predict(FRAMES[one.last_frame - 7 : one.last_frame + 1], num_clips=1)
+        end = round(25 * one.second)
+        alone = experiment.predict(FRAMES[end - 8 : end], num_clips=1)
         np.testing.assert_array_equal(one.probabilities, alone.probabilities)
     assert np.ptp([one.probabilities for one in found], axis=0).max() > 0.01
-    # Half a window lies between two predictions unless something else is said; a short stream is evaluated at its end.
-    assert [one.last_frame for one in experiment.stream(iter(FRAMES))] == [7, 11, 15, 19]
+    # A short stream is evaluated at its end.
     (short,) = experiment.stream(iter(FRAMES[:3]))
-    assert (short.last_frame, short.num_frames) == (2, 3)
-    assert [one.num_frames for one in experiment.stream(FRAMES, every=50, window=12)] == [12]
+    assert (short.second, short.num_frames) == (3 / 25, 3)
+    assert [one.num_frames for one in experiment.stream(FRAMES, window=12 / 25)] == [12]
 
 
 def test_a_stream_keeps_no_frame_that_it_has_left(tmp_path: Path) -> None:
@@ -128,17 +136,17 @@ def test_a_stream_keeps_no_frame_that_it_has_left(tmp_path: Path) -> None:
             yield frame
             assert sum(one() is not None for one in alive) <= 3
 
-    assert len(list(experiment.stream(camera(), every=100))) == 2
+    assert len(list(experiment.stream(camera(), every=4))) == 2
 
 
 def test_a_stream_is_taken_at_the_rate_of_the_trainings_frames(tmp_path: Path) -> None:
     experiment, _ = trained(tmp_path / "output", "baseline")
     config = experiment.config.model_copy(update={"frame_format": FrameFormat(short_side=HEIGHT, fps=5.0)})
-    slow = Predictor(dataclasses.replace(experiment.trained, config=config))
+    slow = Predictor(ClipAdapter(dataclasses.replace(experiment.adapter.trained, config=config)))
     # Eight frames at 5 a second are the first sixteen at 10, every second of them.
     first = next(slow.stream(FRAMES, fps=10.0))
     expected = next(experiment.stream(FRAMES[0::2]))
-    assert first.last_frame in (14, 15)
+    assert first.second == 1.6
     np.testing.assert_allclose(first.probabilities, expected.probabilities, atol=0.05)
 
 
@@ -200,4 +208,4 @@ def test_what_is_no_video_is_refused(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="no such file"):
         experiment.predict("absent.mp4")
     with pytest.raises(UserError, match="Mixed_9z"):
-        experiment.features(FRAMES, "Mixed_9z")
+        experiment.features(FRAMES, layer="Mixed_9z")

@@ -17,6 +17,7 @@ from pipeline_lib import Predictor, load_model
 from pipeline_lib.__main__ import main
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.objectives import Distillation, MotionDistillation
+from pipeline_lib.inference.adapters import ClipAdapter
 from pipeline_lib.inference.gradcam.compute import class_activation, spatial_layers
 from pipeline_lib.inference.gradcam.plots import overlay, write_gradcam
 from pipeline_lib.models.base import HookedNetwork, StagedNetwork, VideoNetwork
@@ -146,7 +147,7 @@ def test_a_video_gets_its_maps_beside_the_frames_that_were_seen(root: Path, vide
     assert found.shares.max() == 1 and found.class_name == CLASSES[1]
     # What the network saw is what is shown: the same clips give the same activation.
     clip = torch.from_numpy(found.frames).permute(0, 4, 1, 2, 3).float() / 127.5 - 1
-    coarse = class_activation(student.trained.network, clip, "Mixed_3c", 1, "space")
+    coarse = class_activation(student.adapter.trained.network, clip, "Mixed_3c", 1, "space")
     expected = F.interpolate(coarse[:, None], (8, CROP, CROP), mode="trilinear")[:, 0]
     assert_equal_maps(torch.from_numpy(found.maps), expected)
     # The first eight and the last eight of 24 frames.
@@ -220,8 +221,8 @@ def test_what_cannot_be_explained_is_refused_in_one_sentence(root: Path, video: 
             student.gradcam(video, name, endpoint)
     # The second has a classifier, which nothing trained.
     for objective in (MotionDistillation(), Distillation(endpoint="Mixed_4f", ce_weight=0.0)):
-        config = student.trained.config.model_copy(update={"task": objective.task})
-        pretrained = Predictor(replace(student.trained, config=config))
+        config = student.adapter.trained.config.model_copy(update={"task": objective.task})
+        pretrained = Predictor(ClipAdapter(replace(student.adapter.trained, config=config)))
         with pytest.raises(UserError, match="student has no trained classifier"):
             pretrained.gradcam(video)
 

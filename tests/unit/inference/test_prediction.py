@@ -34,7 +34,8 @@ from pipeline_lib.data.manifest.probe import probe_file
 from pipeline_lib.data.video.extract_frames import extract_frames
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.evaluation.evaluate import load_trained
-from pipeline_lib.inference.predictor import Prediction, average_predictions
+from pipeline_lib.inference.adapters import ClipAdapter
+from pipeline_lib.inference.prediction import Prediction, average_predictions
 from pipeline_lib.metrics.classification import softmax
 from pipeline_lib.motion.extract import extract_motion
 from pipeline_lib.utils.errors import UserError
@@ -48,9 +49,11 @@ def predict(video: Path, weights: list[Path], protocol: EvalConfig, formats: lis
     for path, frame_format in zip(weights, formats, strict=True):
         trained = load_trained(path)
         networks.append(
-            Predictor(replace(trained, config=trained.config.model_copy(update={"frame_format": frame_format})))
+            Predictor(
+                ClipAdapter(replace(trained, config=trained.config.model_copy(update={"frame_format": frame_format})))
+            )
         )
-    return average_predictions([one.predict(video, protocol.num_clips) for one in networks])
+    return average_predictions([one.predict(video, num_clips=protocol.num_clips) for one in networks])
 
 
 def flow_training(name: str = "teacher"):
@@ -161,7 +164,7 @@ def test_the_command_prints_a_table_or_json(clip: Path, tmp_path: Path, capsys: 
     assert shares == sorted(shares, reverse=True)
     assert main(arguments) == 0
     shown = capsys.readouterr().out
-    assert record["classes"][0]["label"] in shown.splitlines()[2]
+    assert record["classes"][0]["label"] in shown.splitlines()[3]
 
 
 @pytest.mark.slow
@@ -254,13 +257,14 @@ def test_one_bad_file_of_a_folder_ends_no_other(
     out = tmp_path / "predictions.csv"
     assert main(["predict", str(videos), *common(layout.root), "--output", str(out), "--top", "2"]) == 1
     printed = capsys.readouterr()
-    assert "2 predictions, 1 failed" in printed.out and "bad.mp4: not a video" in printed.err
+    assert "2 done, 1 failed" in printed.out and "bad.mp4: not a video" in printed.err
     lines = list(csv.DictReader(io.StringIO(out.read_text())))
     names = [str(videos / name) for name in ("a.mkv", "bad.mp4", "more/b.mkv")]
     assert [line["video"] for line in lines] == [names[0], names[0], names[1], names[2], names[2]]
     assert [line["rank"] for line in lines] == ["1", "2", "", "1", "2"]
-    assert list(lines[0]) == ["video", "rank", "label", "probability"] and not lines[2]["label"]
-    alone = Predictor(load_trained(layout.weights("baseline", "1", "0")))
+    assert list(lines[0]) == ["video", "rank", "label", "probability", "unfamiliar", "problem"]
+    assert not lines[2]["label"] and lines[2]["problem"].startswith("not a video")
+    alone = Predictor(ClipAdapter(load_trained(layout.weights("baseline", "1", "0"))))
     name, share = alone.predict(names[0]).topk(1)[0]
     assert (lines[0]["label"], float(lines[0]["probability"])) == (name, pytest.approx(share, abs=1e-6))
     as_json = tmp_path / "predictions.json"
@@ -271,36 +275,6 @@ def test_one_bad_file_of_a_folder_ends_no_other(
     assert [entry["video"] for entry in found] == [names[0], names[2], words[2]]
     assert found[0]["classes"][0] == {"label": name, "probability": pytest.approx(share, abs=1e-6)}
     assert found[2]["problem"] == "no file matches this pattern"
-
-
-@pytest.mark.slow
-def test_a_list_that_was_interrupted_does_not_pass_for_a_whole_one(
-    videos: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    layout = Layout(tmp_path / "output")
-    make_run(layout, training_spec("baseline"))
-    out, original = tmp_path / "predictions.csv", Predictor.predict
-    command = ["predict", f"{videos}/**/*.mkv", *common(layout.root), "--output", str(out), "--top", "1"]
-
-    def interrupted_at(name: str) -> None:
-        def predict(self: Predictor, video: str, *more: int) -> Prediction:
-            if Path(video).name == name:
-                raise KeyboardInterrupt
-            return original(self, video, *more)
-
-        monkeypatch.setattr(Predictor, "predict", predict)
-
-    interrupted_at("b.mkv")
-    assert main(command) == 130 and not out.exists()
-    out = tmp_path / "predictions.incomplete.csv"
-    assert "interrupted" in capsys.readouterr().err
-    assert [Path(row["video"]).name for row in csv.DictReader(io.StringIO(out.read_text()))] == ["a.mkv"]
-    # Before the first one is evaluated, an earlier list stays.
-    interrupted_at("a.mkv")
-    before = out.read_text()
-    with pytest.raises(KeyboardInterrupt):
-        main(command)
-    assert out.read_text() == before
 
 
 @pytest.mark.slow
@@ -317,23 +291,26 @@ def test_what_comes_through_a_pipe_is_evaluated_window_by_window(videos: Path, t
     assert [entry["second"] for entry in found] == [8 / 25, 14 / 25, 20 / 25]
     # The first window's pixels are those of a file of these frames.
     write_video(frames_of(5, 20, HEIGHT, WIDTH)[:8], 25.0, tmp_path / "first.mkv")
-    alone = Predictor(load_trained(layout.weights("baseline", "1", "0")))
+    alone = Predictor(ClipAdapter(load_trained(layout.weights("baseline", "1", "0"))))
     expected = alone.predict(tmp_path / "first.mkv", num_clips=1).topk(3)
     assert [(one["label"], one["probability"]) for one in found[0]["classes"]] == [
         (name, pytest.approx(share, abs=1e-6)) for name, share in expected
     ]
     refused = subprocess.run(command, input=b"no video", capture_output=True, check=False)
-    assert refused.returncode == 2 and b"error: standard input: not a video" in refused.stderr
+    assert refused.returncode == 2 and b"error: the stream: not a video" in refused.stderr
 
 
 def test_words_that_do_not_fit_are_refused(videos: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for words, message in (
         ([], "--experiment"),
-        (["--experiment", "a", "--output", "x.txt"], "must end in .csv or .json"),
+        (["--experiment", "a", "--output", "x.txt"], "must end in .csv or .parquet or .json"),
         (["--experiment", "a", "--every", "0"], "--every 0"),
         (["--experiment", "a", "--every", "2"], "--every does not apply"),
         (["--experiment", "a", "--window", "8"], "--window does not apply"),
         (["--experiment", "a", "--boxes", "persons", "--crops", "3"], "--crops does not apply"),
+        (["--experiment", "a", "--profile", "slurm"], "--profile needs --output"),
+        (["--experiment", "a", "--average", "logits"], "--average does not apply"),
+        (["--experiment", "a", "--backbone", "folder"], "only to a model from `fit`"),
         (["--experiment", "a", "--json", "--output", "x.csv"], "--json"),
         (["--weights", "torchvision/s3d", "--seed", "1"], "split and seed"),
         (["--weights", str(tmp_path / "absent.safetensors")], "absent.safetensors is missing"),

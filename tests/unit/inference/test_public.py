@@ -55,7 +55,7 @@ def test_a_public_network_predicts_as_its_publishers_code_does(
     public = load_model(NAME, root, device="cpu")
     names = torchvision.models.video.R2Plus1D_18_Weights.DEFAULT.meta["categories"]
     assert public.classes == tuple(names)
-    found = public.features(frames, "logits", fps=15.0)
+    found = public.features(frames, layer="logits", fps=15.0)
     preset = torchvision.models.video.R2Plus1D_18_Weights.DEFAULT.transforms()
     with torch.no_grad():
         expected = network(preset(torch.from_numpy(frames).permute(0, 3, 1, 2))[None])

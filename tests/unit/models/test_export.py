@@ -20,8 +20,8 @@ from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objectives import MotionDistillation
-from pipeline_lib.inference.export import window_weights
 from pipeline_lib.inference.load import find_weights
+from pipeline_lib.inference.tracing import window_weights
 from pipeline_lib.models.build import build_network
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.utils.errors import UserError
@@ -108,7 +108,7 @@ def test_an_axis_that_the_network_fixes_is_named_with_the_reason(
     spec = spec.model_copy(update={"model": model})
     make_run(layout, spec)
     assert main(["export", "r2d", "--root", str(tmp_path)]) == 0
-    assert "8 frames" in capsys.readouterr().out
+    assert "8 frames" in capsys.readouterr().err
     out = tmp_path / "exports" / "r2d" / "1-0"
     session = onnxruntime.InferenceSession(str(out / "model.onnx"), providers=["CPUExecutionProvider"])
     assert session.get_inputs()[0].shape == ["batch", 3, 8, "height", "width"]
@@ -149,7 +149,7 @@ def test_the_model_card_of_a_network_without_a_classifier_shows_what_it_can(tmp_
     (call,) = re.findall(r"^print\((model\..*)\)$", model_card, re.MULTILINE)
     found = load_model(out / "model.safetensors")
     write_video(frames_of(1, 12, HEIGHT, WIDTH), 25.0, tmp_path / "video.mkv")
-    assert eval(call.replace("video.mp4", str(tmp_path / "video.mkv")), {"model": found})[0] == 1
+    assert eval(call.replace("video.mp4", str(tmp_path / "video.mkv")), {"model": found})[0] > len(CLASSES)
 
 
 @pytest.mark.slow

@@ -184,7 +184,7 @@ def test_a_resumed_training_ends_with_the_same_bytes_and_its_file_has_boxes_of_i
     experiment = load_model(packed.layout.weights("tiny", "1", "0"))
     monkeypatch.setattr(detection, "MIN_ACTION_SCORE", float(np.median(own.proposal)))
     whole_frames = [detection.Detections(frame, np.array([[0.0, 0.0, 1.0, 1.0]]), np.ones(1)) for frame in (1, 3, 5)]
-    shown = detection.classify_boxes(experiment.trained, index, whole_frames)
+    shown = detection.classify_boxes(experiment.adapter.trained, index, whole_frames)
     assert [one.frame for one in shown] == [1, 3, 5]
     assert sum(len(one.boxes) for one in shown) > 0
     for _, boxes, scores, probabilities in shown:

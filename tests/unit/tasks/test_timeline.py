@@ -22,9 +22,9 @@ from pipeline_lib.data.manifest.data_checks import check_table
 from pipeline_lib.data.manifest.schema import LabelNotes
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.fit.autoconfig import config_text
-from pipeline_lib.fit.model import whole_frames
 from pipeline_lib.inference import features
 from pipeline_lib.inference import windows as scan
+from pipeline_lib.inference.features import whole_frames
 from pipeline_lib.inference.timeline import Timeline, fit_bias, posterior
 from pipeline_lib.metrics.segmentation import segmentation_metrics
 from pipeline_lib.report import timelines as write

@@ -1,0 +1,263 @@
+"""Run `predict` and `features` over files, folders and globs, and report their results."""
+
+import glob
+import os
+import shutil
+import sys
+import time
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Annotated, ClassVar, Literal
+
+from pydantic import BaseModel, Field
+
+from pipeline_lib.artifacts.atomic import atomic_path, write_bytes
+from pipeline_lib.artifacts.checksums import digest
+from pipeline_lib.artifacts.journal import part_folder
+from pipeline_lib.artifacts.ledger import artifact_lock
+from pipeline_lib.artifacts.progress import publish
+from pipeline_lib.cli.common import ModelOptions
+from pipeline_lib.data.manifest.content import printable
+from pipeline_lib.data.manifest.matching import VIDEO_SUFFIXES, is_hidden
+from pipeline_lib.inference.prediction import Prediction, average_predictions
+from pipeline_lib.inference.results import WRITERS, RankedClass, Result
+from pipeline_lib.orchestration.batch import Batch, Worker
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import as_path, is_remote
+
+_JOB_FILE = "job.json"
+
+
+def _videos_below(folder: Path, parents: tuple[Path, ...] = ()) -> Iterator[str]:
+    """Yield the videos in a folder and its subfolders. Links are followed, unless they lead in a circle."""
+    if folder.resolve() in parents:
+        return
+    for child in sorted(folder.iterdir()):
+        if is_hidden(child.name):
+            continue
+        if child.is_dir():
+            yield from _videos_below(child, (*parents, folder.resolve()))
+        elif child.suffix.lower() in VIDEO_SUFFIXES:
+            yield str(child)
+
+
+def expand_videos(patterns: Iterable[str]) -> dict[str, str]:
+    """Expand folders, globs and text files with one path per line.
+
+    Returns:
+        Each distinct video with the value "", and each pattern that matches nothing with the reason.
+    """
+    videos = {}
+    for pattern in patterns:
+        path = as_path(pattern)
+        matches = [pattern]
+        problem = "no file matches this pattern"
+        if path.is_dir():
+            matches = list(_videos_below(path))
+            problem = f"the folder has no video files ({', '.join(sorted(VIDEO_SUFFIXES))})"
+        elif path.suffix == ".txt" and path.is_file():
+            matches = [os.fsdecode(line) for line in path.read_bytes().splitlines() if line.strip()]
+            problem = "the list is empty"
+        elif not path.exists() and glob.has_magic(pattern):
+            if is_remote(pattern):
+                raise UserError(f"{pattern}: object storage has no globs. Give a folder, or a .txt file of URLs.")
+            matches = sorted(name for name in glob.glob(pattern, recursive=True) if not Path(name).is_dir())  # noqa: PTH207
+        videos |= dict.fromkeys(matches, "") or {pattern: problem}
+    return videos
+
+
+def to_result(video: str, prediction: Prediction, top: int | None) -> Result:
+    """Keep the ``top`` classes of a prediction: by default 5 or, of a model with thresholds, those that are present."""
+    ranked = prediction.labels if top is None and prediction.thresholds else prediction.topk(top or 5)
+    return Result(
+        video=video,
+        second=prediction.second and round(prediction.second, 3),
+        classes=[RankedClass(label=label, probability=round(value, 6)) for label, value in ranked],
+        unfamiliar=prediction.unfamiliar,
+        num_frames=prediction.num_frames,
+        num_clips=prediction.num_clips,
+    )
+
+
+class Classify(BaseModel):
+    """The settings of `predict` for video files."""
+
+    columns: ClassVar = ("video", "rank", "label", "probability", "unfamiliar", "problem")
+    kind: Literal["classify"] = "classify"
+    models: list[str]
+    average: Literal["scores", "logits"]
+    num_clips: int | Literal["all_frames"] | None
+    num_crops: Literal[1, 3] | None
+    top: int | None
+
+    def start(self, options: ModelOptions) -> Worker:
+        """Load the models."""
+        predictors = [options.load(name) for name in self.models]
+        for name, predictor in zip(self.models, predictors, strict=True):
+            predictor.adapter.check_classifier()
+            predictor.adapter.protocol(self.num_clips, self.num_crops, default_clips=1)
+            if predictor.classes != predictors[0].classes:
+                raise UserError(f"{name} and {self.models[0]} have different classes, so they cannot be averaged.")
+
+        def run(video: str) -> Result:
+            predictions = [
+                predictor.predict(video, num_clips=self.num_clips, num_crops=self.num_crops) for predictor in predictors
+            ]
+            return to_result(video, average_predictions(predictions, self.average), self.top)
+
+        return Worker(run, digest([predictor.digest for predictor in predictors]))
+
+
+class Embed(BaseModel):
+    """The settings of `features` with one vector per video."""
+
+    columns: ClassVar = ("video", "problem", "features")
+    kind: Literal["embed"] = "embed"
+    model: str
+
+    def start(self, options: ModelOptions) -> Worker:
+        """Load the model."""
+        predictor = options.load(self.model)
+
+        def run(video: str) -> Result:
+            return Result(video=video, features=predictor.features(video).numpy().tobytes())
+
+        return Worker(run, predictor.digest)
+
+
+class Extract(BaseModel):
+    """The settings of `features` with one array over time per video."""
+
+    columns: ClassVar = ("video", "file", "problem")
+    kind: Literal["extract"] = "extract"
+    model: str
+    flow: str | None
+    stride: int
+    window: float | None
+    transpose: bool
+    folder: Path
+
+    def start(self, options: ModelOptions) -> Worker:
+        """Load the models, and claim the folder for them."""
+        from pipeline_lib.inference.features import Extractor, load_parts
+
+        models, default_window = load_parts(self.model, self.flow, options.load)
+        extractor = Extractor(
+            models, self.stride, self.window, default_window, self.transpose, options.device, options.threads
+        )
+        extractor.claim(self.folder)
+
+        def run(video: str) -> Result:
+            path = as_path(video)
+            file = self.folder / f"{path.stem}.npy"
+            print(extractor.write(path, file), flush=True)
+            return Result(video=video, file=file.name)
+
+        return Worker(run, "")
+
+
+Task = Classify | Embed | Extract
+
+
+class Job(BaseModel):
+    """All that a process on another node needs to run a shard."""
+
+    task: Annotated[Task, Field(discriminator="kind")]
+    options: ModelOptions
+    directory: Path
+    model_digest: str
+
+
+class Tally:
+    """Counts results as they pass, and prints the problems."""
+
+    def __init__(self) -> None:
+        self.num_done = 0
+        self.num_failed = 0
+        self.num_unfamiliar = 0
+
+    def count(self, results: Iterable[Result]) -> Iterator[Result]:
+        """Yield the results."""
+        for result in results:
+            if result.problem:
+                print(f"{result.video}: {result.problem}", file=sys.stderr, flush=True)
+                self.num_failed += 1
+            else:
+                self.num_done += 1
+                self.num_unfamiliar += bool(result.unfamiliar)
+            yield result
+
+    def __str__(self) -> str:
+        counts = {"failed": self.num_failed, "unlike the training videos": self.num_unfamiliar}
+        return ", ".join([f"{self.num_done} done", *(f"{count} {what}" for what, count in counts.items() if count)])
+
+    @property
+    def status(self) -> int:
+        """The exit status."""
+        return 0 if self.num_done and not self.num_failed else 1
+
+
+def iterate_results(task: Task, options: ModelOptions, videos: Mapping[str, str]) -> Iterator[Result]:
+    """Yield the results of ``expand_videos`` one by one, without storing them."""
+    worker = task.start(options)
+    for video, problem in videos.items():
+        yield Result(video=printable(video), problem=problem) if problem else worker.try_video(video)
+
+
+def write_results(
+    task: Task, options: ModelOptions, videos: Mapping[str, str], output: Path, profile: Path | None
+) -> int:
+    """Process the result of ``expand_videos`` in resumable shards, write the table, and return the exit status."""
+    # With a profile, this process only checks the model, perhaps on a login node without a GPU.
+    worker = task.start(replace(options, device="cpu") if profile else options)
+    work_folder = part_folder(output)
+    batch = Batch(work_folder / digest([task.model_dump(mode="json"), worker.digest])[:16])
+    tally = Tally()
+    with artifact_lock(work_folder / "batch", wait_seconds=0):
+        shards = batch.add_shards(video for video, problem in videos.items() if not problem)
+        if profile and shards:
+            job = Job(task=task, options=options, directory=Path.cwd(), model_digest=worker.digest)
+            write_bytes(batch.folder / _JOB_FILE, job.model_dump_json().encode())
+            batch.submit(shards, profile)
+        else:
+            batch.run(shards, worker)
+        stored = batch.stored()
+        first = next((stored[video].read() for video in videos if video in stored and stored[video].identity), None)
+        results = tally.count(
+            Result(video=printable(video), problem=problem) if problem else stored[video].read()
+            for video, problem in videos.items()
+        )
+        if first is None and output.exists():
+            deque(results, maxlen=0)
+            print(f"No video has a result, so {output} is left as it was.", file=sys.stderr)
+        else:
+            num_features = len(first.features or b"") // 4 if first else 0
+            with atomic_path(output) as temporary:
+                WRITERS[output.suffix](temporary, results, task.columns, num_features)
+            print(f"{output}: {tally}")
+    shutil.rmtree(work_folder, ignore_errors=True)
+    return tally.status
+
+
+def run_shard(shard: str, log: Path, threads: int) -> None:
+    """Process one shard of the batch in the current folder, as a Snakemake job."""
+    batch = Batch(Path.cwd())
+    job = Job.model_validate_json((batch.folder / _JOB_FILE).read_bytes())
+    publish(job=f"shard {int(shard)}", log=str(log.absolute()))
+    os.chdir(job.directory)
+    start = time.monotonic()
+    outcome = "failed"
+    try:
+        worker = job.task.start(replace(job.options, threads=threads))
+        if worker.digest != job.model_digest:
+            raise UserError("The model has changed since this run began. Run the same command again.")
+        batch.run([shard], worker)
+        outcome = "done"
+    except UserError as error:
+        # The log is shown as soon as the outcome is published.
+        print(f"error: {error}", file=sys.stderr, flush=True)
+        sys.exit(2)
+    finally:
+        publish(outcome=outcome, seconds=time.monotonic() - start)

@@ -1,0 +1,77 @@
+"""The result of classifying a video."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from pipeline_lib.config.experiments import Averaged
+from pipeline_lib.metrics.classification import softmax
+from pipeline_lib.utils.errors import UserError
+
+
+@dataclass(frozen=True)
+class Prediction:
+    """Class probabilities for one video, or for one window of a stream.
+
+    Attributes:
+        classes: Class names.
+        probabilities: float64 array of shape (num_classes,), averaged over clips.
+        num_clips: Number of clips, counting each crop, or the number of views of a model from ``fit``.
+        num_frames: Number of frames in the video or window, after resampling.
+        second: When the window ends, in seconds from the start of the stream. None for a whole video.
+        thresholds: The probability from which each class is present, for a multi-label model from ``fit``.
+        unfamiliar: Whether the video is unlike all training videos, so that the probabilities mean little, however
+            high they are. None if the model cannot tell: only those from ``fit`` can.
+    """
+
+    classes: tuple[str, ...]
+    probabilities: np.ndarray
+    num_clips: int
+    num_frames: int
+    second: float | None = None
+    thresholds: tuple[float, ...] | None = None
+    unfamiliar: bool | None = None
+
+    @property
+    def labels(self) -> list[tuple[str, float]]:
+        """The (class name, probability) pairs above their thresholds or, without thresholds, the most probable one."""
+        if self.thresholds is None:
+            return self.topk(1)
+        thresholds = dict(zip(self.classes, self.thresholds, strict=True))
+        return [(name, value) for name, value in self.topk(len(self.classes)) if value >= thresholds[name]]
+
+    def topk(self, k: int = 5) -> list[tuple[str, float]]:
+        """Return up to ``k`` (class name, probability) pairs, most probable first.
+
+        Raises:
+            UserError: If ``k`` is less than 1.
+
+        Examples:
+            >>> import numpy as np
+            >>> Prediction(("run", "sit", "wave"), np.array([0.2, 0.1, 0.7]), num_clips=1, num_frames=16).topk(2)
+            [('wave', 0.7), ('run', 0.2)]
+        """
+        return top_classes(self.classes, self.probabilities, k)
+
+
+def top_classes(classes: Sequence[str], probabilities: np.ndarray, k: int) -> list[tuple[str, float]]:
+    """Return the ``k`` most probable classes. Ties keep the class order."""
+    if k < 1:
+        raise UserError(f"k must be at least 1, got {k}.")
+    return [(classes[label], float(probabilities[label])) for label in np.argsort(-probabilities, kind="stable")[:k]]
+
+
+def average_predictions(predictions: Sequence[Prediction], average: Averaged = "scores") -> Prediction:
+    """Average the predictions of models with the same classes. The counts are those of the last one.
+
+    ``logits`` averages log probabilities per video. An ensemble's evaluation does so per clip, so with several clips
+    its scores differ slightly.
+    """
+    scores = np.stack([prediction.probabilities for prediction in predictions])
+    if average == "logits":
+        mean = softmax(np.log(np.maximum(scores, np.finfo(np.float64).tiny)).mean(axis=0))
+    else:
+        mean = scores.mean(axis=0)
+    verdicts = [prediction.unfamiliar for prediction in predictions if prediction.unfamiliar is not None]
+    return replace(predictions[-1], probabilities=mean, unfamiliar=max(verdicts, default=None))

@@ -1,0 +1,141 @@
+"""Apply a model to many videos in resumable shards, in this process or as Snakemake jobs.
+
+Each shard appends its finished videos to a journal in a hidden folder beside the output. A new run reads all journals
+and makes new shards of the videos that are left, so a kill loses nothing, even if the list of videos has changed since.
+"""
+
+import json
+import math
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.journal import Journal
+from pipeline_lib.artifacts.ledger import artifact_lock
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.config.load import find_project
+from pipeline_lib.data.manifest.content import printable
+from pipeline_lib.inference.results import Result
+from pipeline_lib.orchestration.estimate import Limits
+from pipeline_lib.orchestration.terminal import find_profile, run_workflow
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import StorageError, as_path
+
+MAX_SHARDS = 200
+MIN_SHARD_VIDEOS = 25
+"""A job takes seconds to start, which this many videos make up for."""
+
+
+class Worker(NamedTuple):
+    """A loaded model. ``run`` processes one video, and ``digest`` covers all else that its result depends on."""
+
+    run: Callable[[str], Result]
+    digest: str
+
+    def try_video(self, video: str) -> Result:
+        """Process a video. If it is unreadable, the result says why."""
+        name = printable(video)
+        try:
+            return self.run(video)
+        except StorageError:
+            raise
+        except (UserError, OSError) as error:
+            return Result(video=name, problem=printable(str(error)).removeprefix(f"{name}: ").rstrip("."))
+
+
+class Stored(NamedTuple):
+    """Where a video's result lies, and the ``identity`` of the file that it is from. That is None after a failure."""
+
+    blob: Path
+    offset: int
+    size: int
+    identity: list[int] | None
+
+    def read(self) -> Result:
+        """Read the result."""
+        with open(self.blob, "rb") as file:
+            file.seek(self.offset)
+            return Result.model_validate_json(file.read(self.size))
+
+
+def _identity(video: str) -> list[int] | None:
+    """Return what changes when a file is replaced, and is the same on all nodes of a cluster."""
+    try:
+        status = as_path(video).stat()
+    except OSError:
+        return None
+    return [status.st_size, status.st_mtime_ns]
+
+
+class Batch:
+    """The shards of one model and its settings, in ``folder``."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+
+    def _list(self, shard: str) -> Path:
+        return self.folder / f"{shard}.videos.json"
+
+    def shards(self) -> list[str]:
+        """Return the names of the shards of all runs so far, the oldest first."""
+        return sorted(path.name.partition(".")[0] for path in self.folder.glob("*.videos.json"))
+
+    def stored(self) -> dict[str, Stored]:
+        """Find the latest result of each video. This waits for the jobs of a killed run that are still going on."""
+        stored = {}
+        for shard in self.shards():
+            with artifact_lock(self.folder / shard), Journal(self.folder / shard, self.folder.name) as journal:
+                offset = 0
+                for entry in journal.entries:
+                    video = json.loads(entry.item["video"])
+                    stored[video] = Stored(journal.blob, offset, entry.num_bytes, entry.item["identity"])
+                    offset += entry.num_bytes
+        return stored
+
+    def add_shards(self, videos: Iterable[str]) -> list[str]:
+        """Divide the videos that have no current result into new shards, and return the names of those."""
+        stored = self.stored()
+        pending = []
+        for video in videos:
+            identity = stored[video].identity if video in stored else None
+            if identity is None or identity != _identity(video):
+                pending.append(video)
+        size = max(MIN_SHARD_VIDEOS, math.ceil(len(pending) / MAX_SHARDS))
+        shards = []
+        for number, start in enumerate(range(0, len(pending), size), len(self.shards())):
+            shards.append(f"{number:06d}")
+            write_bytes(self._list(shards[-1]), json.dumps(pending[start : start + size]).encode())
+        return shards
+
+    def videos(self, shard: str) -> list[str]:
+        """Return the videos of a shard."""
+        videos: list[str] = json.loads(self._list(shard).read_bytes())
+        return videos
+
+    def run(self, shards: Sequence[str], worker: Worker) -> None:
+        """Process shards in this process, each from the video at which an earlier attempt stopped."""
+        total = sum(len(self.videos(shard)) for shard in shards)
+        with Progress("inference", total, "videos") as progress:
+            for shard in shards:
+                with artifact_lock(self.folder / shard), Journal(self.folder / shard, self.folder.name) as journal:
+                    progress.advance(journal.num_resumed)
+                    for video in self.videos(shard)[journal.num_resumed :]:
+                        identity = _identity(video)
+                        result = worker.try_video(video)
+                        # JSON's escapes keep names that are not UTF-8.
+                        item = {"video": json.dumps(video), "identity": None if result.problem else identity}
+                        journal.append(item, [result.model_dump_json().encode()])
+                        progress.advance()
+
+    def submit(self, shards: Sequence[str], profile: Path) -> None:
+        """Process each shard in a Snakemake job, where and with the resources that the profile says."""
+        project = find_project().absolute()
+        profile = find_profile(project, profile).absolute()
+        options = ["--profile", str(profile), "--directory", str(self.folder.absolute())]
+        # The shards have locks of their own, which a killed process does not leave behind.
+        options += ["--nolock"]
+        if Limits.of_profile(profile).jobs is None:
+            options += ["--cores", "all"]
+        if run_workflow(project, [f"{shard}.done" for shard in shards], options, "rules/batch.smk"):
+            raise UserError("Not all videos have finished. Those that have are kept, and the same command resumes.")

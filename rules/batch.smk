@@ -1,0 +1,39 @@
+"""The jobs of `flowdistill predict --profile` and `flowdistill features --profile`.
+
+This is a workflow of its own. It runs in the folder of shards that `pipeline_lib/orchestration/batch.py` has prepared.
+"""
+
+import signal
+import sys
+
+from pipeline_lib.orchestration.terminal import end_jobs_on_interrupt
+from pipeline_lib.utils.gpu import visible_gpus
+
+# The profiles' warning of the time limit is for trainings. These jobs lose nothing, whenever they end.
+signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+
+
+resource_scopes:
+    gpu_permille="local",
+
+
+rule infer:
+    """apply a model to a shard of videos"""
+    input:
+        "{shard}.videos.json",
+    output:
+        touch("{shard}.done"),
+    log:
+        "logs/{shard}.log",
+    threads: 2
+    resources:
+        # On one machine, several jobs share a GPU, because decoding takes most of their time.
+        gpu_permille=250 if visible_gpus() else 0,
+    params:
+        python=sys.executable,
+    shell:
+        "{params.python:q} -m pipeline_lib infer-shard {wildcards.shard} {log} --threads {threads} >> {log} 2>&1"
+
+
+onstart:
+    end_jobs_on_interrupt()

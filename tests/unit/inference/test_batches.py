@@ -1,0 +1,115 @@
+"""``predict`` and ``features`` over many videos: shards, a kill, Snakemake, and the formats of their tables."""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+import tracemalloc
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pyarrow.parquet as pq
+import pytest
+from many_videos import BAD, NUM_VIDEOS, PREDICT, check_rows, make_videos
+
+from flowdistill import Predictor, load_model
+from pipeline_lib.__main__ import main
+from pipeline_lib.inference.results import WRITERS, Result
+from pipeline_lib.orchestration.batch import Batch, Worker
+from pipeline_lib.utils.storage import StorageError
+
+COMMAND = [sys.executable, "-m", "flowdistill"]
+
+
+@pytest.fixture(scope="module")
+def prepared(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict]:
+    folder = tmp_path_factory.mktemp("many")
+    return folder, make_videos(folder)
+
+
+@pytest.fixture
+def expected(prepared: tuple[Path, dict], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict:
+    shutil.copytree(prepared[0], tmp_path / "my work")
+    monkeypatch.chdir(tmp_path / "my work")
+    return dict(prepared[1])
+
+
+def journal_lines() -> int:
+    return sum(path.read_bytes().count(b"\n") for path in Path().rglob("journal"))
+
+
+@pytest.mark.slow
+def test_a_kill_loses_no_video_and_a_replaced_one_is_predicted_again(
+    expected: dict, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with subprocess.Popen([*COMMAND, *PREDICT, "-o", "out.csv"], start_new_session=True) as process:
+        while journal_lines() < 8 and process.poll() is None:
+            time.sleep(0.01)
+        os.killpg(process.pid, signal.SIGKILL)
+    num_finished = journal_lines() - 1
+    assert num_finished < NUM_VIDEOS and not Path("out.csv").exists()
+    assert abs(expected["videos/00.mkv"][1] - expected["videos/20.mkv"][1]) > 1e-3
+    for name in ("videos/00.mkv", "videos/00_new.mkv"):
+        shutil.copy("videos/20.mkv", name)
+        expected[name] = expected["videos/20.mkv"]
+    read, videos = Predictor.read, []
+    monkeypatch.setattr(Predictor, "read", lambda self, video, fps: videos.append(video) or read(self, video, fps))
+    assert main([*PREDICT, "-o", "out.csv"]) == 1
+    assert videos[:3] == ["videos/00.mkv", "videos/00_new.mkv", BAD]
+    assert len(videos) == 3 + NUM_VIDEOS - num_finished
+    check_rows(pd.read_csv("out.csv"), expected)
+    assert sorted(path.name for path in Path().iterdir()) == ["out.csv", "output", "videos"]
+
+
+@pytest.mark.slow
+def test_a_profile_runs_the_shards_as_snakemake_jobs(expected: dict) -> None:
+    command = [*COMMAND, *PREDICT, "-o", "out.parquet", "--profile", "default"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 1 and "shard 0" in done.stderr and "shard 1" in done.stderr, done.stderr
+    check_rows(pd.read_parquet("out.parquet"), expected)
+
+
+@pytest.mark.slow
+def test_features_of_a_list_of_videos_as_parquet_and_csv(expected: dict) -> None:
+    videos = [BAD, "videos/07.mkv", "videos/gone.mkv", "videos/01.mkv"]
+    Path("list.txt").write_text("\n".join(videos))
+    for name in ("out.parquet", "out.csv"):
+        assert main(["features", "b", "list.txt", "-o", name]) == 1
+    parquet, csv = pd.read_parquet("out.parquet"), pd.read_csv("out.csv")
+    assert list(parquet["video"]) == list(csv["video"]) == videos
+    assert list(parquet["problem"].notna()) == list(csv["feature_0"].isna()) == [True, False, True, False]
+    features = load_model("b").features(videos[3]).numpy()
+    np.testing.assert_array_equal(parquet["features"][3], features)
+    np.testing.assert_array_equal(csv.filter(like="feature_").to_numpy(np.float32)[3], features)
+
+
+def test_a_failure_of_the_storage_ends_the_shard_and_rejects_no_video(tmp_path: Path) -> None:
+    videos = [str(tmp_path / name) for name in "abc"]
+    for video in videos:
+        Path(video).touch()
+
+    def run(video: str) -> Result:
+        if video == videos[1]:
+            raise StorageError("no answer")
+        return Result(video=video)
+
+    batch = Batch(tmp_path / "digest")
+    with pytest.raises(StorageError):
+        batch.run(batch.add_shards(videos), Worker(run, ""))
+    assert list(batch.stored()) == videos[:1]
+    assert [batch.videos(shard) for shard in batch.add_shards(videos)] == [videos[1:]]
+
+
+@pytest.mark.slow
+def test_a_parquet_table_is_not_held_in_memory(tmp_path: Path) -> None:
+    count, width = 2000, 20_000
+    results = (Result(video=str(row), features=np.full(width, row, np.float32).tobytes()) for row in range(count))
+    tracemalloc.start()
+    WRITERS[".parquet"](tmp_path / "a.parquet", results, ["video", "features"], width)
+    peak = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert peak < 4 * count * width / 2
+    assert pq.read_metadata(tmp_path / "a.parquet").num_rows == count
