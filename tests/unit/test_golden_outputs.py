@@ -4,12 +4,13 @@ Finished results are reused as long as a stage's version is unchanged. After an 
 run ``UPDATE_GOLDEN=1 pytest tests/unit/test_golden_outputs.py``.
 
 One record serves all CPUs, so nothing here may amplify rounding errors: losses and gradients are taken at fixed
-weights, and optimizer updates at fixed gradients. No stage reads another stage's output, so a change to one stage never
-forces a version bump of the next.
+weights, optimizer updates at fixed gradients, and TV-L1's flow by medians. Stages get fixed inputs where they can, so
+that a change to one stage does not force a version bump of the next.
 """
 
 import json
 import os
+import re
 import subprocess
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -40,12 +41,18 @@ from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig, FrameFormat, Motion, SyntheticConfig
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import (
+    EnsembleSpec,
     EvaluationSpec,
+    FeaturesSpec,
     FramesSpec,
     ManifestSpec,
     MotionSpec,
+    ProposalsSpec,
+    ReportedExperiment,
+    ReportSpec,
     TrainingSpec,
 )
+from pipeline_lib.config.motions import TVL1Parameters
 from pipeline_lib.config.training import Colors
 from pipeline_lib.data.loading.augmentations import augment_colors, sample_colors
 from pipeline_lib.data.manifest.build import build_manifest
@@ -54,9 +61,16 @@ from pipeline_lib.data.synthetic.videos import render, sample_scene
 from pipeline_lib.data.video.extract_frames import extract_frames
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.data.video.shards import Shard, ShardPart
+from pipeline_lib.evaluation.ensemble import evaluate_ensemble
 from pipeline_lib.evaluation.evaluate import evaluate
+from pipeline_lib.evaluation.features import retrieve, store_features
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.motion.extract import extract_motion
+from pipeline_lib.motion.tvl1.cpu import TVL1
+from pipeline_lib.motion.tvl1.pyramid import iteration_bounds
+from pipeline_lib.report.build import write_report
+from pipeline_lib.tasks.detection.proposals import propose
+from pipeline_lib.tasks.detection.proposals_config import JitteredBoxes
 from pipeline_lib.training.train import train
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "stage_outputs.json"
@@ -289,13 +303,100 @@ def test_evaluate(case, packed, boxes, teacher, tmp_path):
         )
         make_seeded_run(training, data)
     spec = EvaluationSpec(task=task, training=training, protocol_name=case, protocol=PROTOCOLS[case])
-    metrics = evaluate(spec, data.root, tmp_path, 0)["metrics"]
-    output = {f"metric {name}": [value] for name, value in metrics.items() if isinstance(value, float)}
+    output = float_metrics(evaluate(spec, data.root, tmp_path, 0))
     with h5py.File(tmp_path / "scores.h5") as file:
         scores = file["boxes/scores" if case == "detection" else "clips/logits"][:]
     # Most of a score is the same for all clips, which would hide a change of the input.
     output |= {"scores": sketch([scores]), "centered": sketch([scores - scores.mean(axis=0)])}
     check_golden("evaluate", case, output, metric=1e-4, scores=1e-4, centered=1e-3)
+
+
+# ensemble, features, retrieve, report, propose
+
+TWO_CLIPS: dict[str, Any] = {"protocol_name": "two_clips", "protocol": EvalConfig(num_clips=2)}
+
+
+@pytest.fixture(scope="module")
+def evaluated(packed: PackedSet, teacher: TrainingSpec) -> list[TrainingSpec]:
+    """Evaluate an RGB and a flow network with seeded weights."""
+    baseline = tiny_training(packed, experiment="baseline", model=RESNET, recipe={"steps": 1})
+    make_seeded_run(baseline, packed)
+    for training in (baseline, teacher):
+        folder = packed.layout.evaluation(training.experiment, "1", str(training.seed), "two_clips")
+        evaluate(EvaluationSpec(training=training, **TWO_CLIPS), packed.root, folder, 0)
+    return [baseline, teacher]
+
+
+def float_metrics(record: dict[str, Any]) -> Output:
+    return {f"metric {name}": [value] for name, value in record["metrics"].items() if isinstance(value, float)}
+
+
+@pytest.mark.parametrize("average", ["scores", "logits"])
+def test_ensemble(average, packed, evaluated, tmp_path):
+    members = [f"{training.experiment}/1-{training.seed}" for training in evaluated]
+    spec = EnsembleSpec(experiment="both", split=1, seed=0, members=members, average=average, **TWO_CLIPS)
+    check_golden("ensemble", average, float_metrics(evaluate_ensemble(spec, packed.root, tmp_path)), metric=1e-4)
+
+
+def test_features(packed, evaluated, tmp_path):
+    spec = FeaturesSpec(training=evaluated[0], endpoints=["conv2_x", "conv5_x"], **TWO_CLIPS)
+    store_features(spec, packed.root, tmp_path / "features.parquet", 0)
+    table = read_table(tmp_path / "features.parquet").to_pydict()
+    # t-SNE amplifies rounding errors, so its maps have no record.
+    output = {"id": table["id"], "labels": table["labels"]}
+    for endpoint in spec.endpoints:
+        features = np.array(table[endpoint])
+        output[f"features {endpoint}"] = sketch([features])
+        output[f"centered {endpoint}"] = sketch([features - features.mean(axis=0)])
+    check_golden("features", "endpoints", output, features=1e-4, centered=1e-3)
+
+
+def test_retrieve(packed, evaluated, tmp_path):
+    record = retrieve(EvaluationSpec(training=evaluated[0], **TWO_CLIPS), packed.root, tmp_path / "retrieval.json", 0)
+    sizes = {name: record[name] for name in ("num_queries", "num_gallery", "num_features")}
+    check_golden("retrieve", "two_clips", sizes | float_metrics(record), metric=1e-4)
+
+
+@pytest.mark.slow
+def test_report(packed, evaluated, tmp_path):
+    """Record the accuracies and intervals in the report's tables, but not its wording or plots."""
+    experiments = [
+        ReportedExperiment(
+            name=training.experiment,
+            description="",
+            stage=training.stage,
+            dataset=packed.name,
+            modality=training.modality,
+            splits=[1],
+            seeds=[training.seed],
+            protocols=["two_clips"],
+        )
+        for training in evaluated
+    ]
+    pair = (experiments[0].name, experiments[1].name)
+    spec = ReportSpec(name="golden", title="Golden", experiments=experiments, compare=[pair])
+    write_report(spec, packed.root, tmp_path / "report.html")
+    results, differences, *_ = re.findall(r"<table\b.*?</table>", (tmp_path / "report.html").read_text(), re.DOTALL)
+    text = re.sub(r"<[^>]+>", " ", results + differences)
+    percentages = sorted({float(number) for number in re.findall(r"\b\d+\.\d\b", text)})
+    assert percentages
+    check_golden("report", "tables", {"percentages": percentages}, percentages=2e-3)
+
+
+def test_propose(boxes, tmp_path):
+    settings = JitteredBoxes(source="jittered", shift=0.3)
+    spec = ProposalsSpec(dataset=boxes.name, frame_format="short36", name="jittered", proposals=settings, device="cpu")
+    frames = boxes.layout.frames(boxes.name, "short36", "000")
+    stats = propose(spec, frames, boxes.layout.manifest_folder(boxes.name), tmp_path / "proposals.parquet")
+    table = read_table(tmp_path / "proposals.parquet").to_pydict()
+    corners = sketch(table[name] for name in ("x1", "y1", "x2", "y2"))
+    output = {"id": table["id"], "time": table["time"], "recall": stats["recall"], "corners": corners}
+    check_golden("propose", "jittered", output, corners=1e-5)
+
+
+def test_every_stage_has_a_record():
+    stages = {name for name in json.loads(LOCK.read_text())["versions"] if name.isidentifier()}
+    assert stages - {"embed", "fuse"} <= {name.partition("/")[0] for name in json.loads(GOLDEN.read_text())}
 
 
 # generate
@@ -389,27 +490,71 @@ def test_extract_frames(case, fps, videos, tmp_path):
 # extract_motion, motion_strength
 
 MOTIONS = {
-    "tvl1": Motion(method="tvl1", bound=4.0),
     "farneback": Motion(method="farneback", frame_offset=2, bound=4.0),
     "flow_edges": Motion(method="flow_edges", frame_offset=-2, bound=1.0, parameters={"source": "farneback"}),
     "frame_difference": Motion(method="frame_difference", frame_offset=-1, bound=255.0),
 }
 
 
-@pytest.mark.parametrize("case", [*MOTIONS, pytest.param("raft", marks=pytest.mark.media)])
-def test_extract_motion(case, weights, tmp_path):
-    height, width = (128, 136) if case == "raft" else (48, 64)
+def extract_waves_motion(motion: Motion, height: int, width: int, folder: Path) -> Path:
+    """Run the stage on four frames whose left half moves, and return the shard."""
     frames = moving_waves(4, height, width)
     # A static right half gives the flow an edge.
     frames[:, :, width // 2 :] = frames[0, :, width // 2 :]
-    with ShardPart(tmp_path / "frames.h5", "test") as part:
+    with ShardPart(folder / "frames.h5", "test") as part:
         part.append("waves", [simplejpeg.encode_jpeg(frame, 95) for frame in frames], height, width, 25.0)
         part.finish({"digest": "test", "parameters": {}}, ["waves"])
+    spec = MotionSpec(dataset="golden", frame_format="small", motion="golden", motion_kind=motion, device="cpu")
+    extract_motion(spec, folder / "frames.h5", folder / "motion.h5", 1, 0.0)
+    return folder / "motion.h5"
+
+
+@pytest.mark.parametrize("case", [*MOTIONS, pytest.param("raft", marks=pytest.mark.media)])
+def test_extract_motion(case, weights, tmp_path):
+    height, width = (128, 136) if case == "raft" else (48, 64)
     raft = {"model": "small", "weights": str(weights / "raft-small.pth")}
     motion = MOTIONS.get(case) or Motion(method="raft", bound=4.0, parameters=raft)
-    spec = MotionSpec(dataset="golden", frame_format="small", motion=case, motion_kind=motion, device="cpu")
-    extract_motion(spec, tmp_path / "frames.h5", tmp_path / "motion.h5", 1, 0.0)
-    check_golden("extract_motion", case, describe_shard(tmp_path / "motion.h5", "GRAY"), bytes=0.02, pixels=0.02)
+    shard = extract_waves_motion(motion, height, width, tmp_path)
+    check_golden("extract_motion", case, describe_shard(shard, "GRAY"), bytes=0.02, pixels=0.02)
+
+
+def tvl1_medians(folder: Path, **parameters: Any) -> Output:
+    """Describe TV-L1's stored flow by the median of each column of each frame and channel, away from the borders.
+
+    Where a pixel has no match, TV-L1 is chaotic: a change in the last bit of a parameter moves 1 to 3% of the vectors
+    here, by up to 7 px. The approximate reciprocals that Numba's fastmath may use differ between CPUs by as much.
+    """
+    folder.mkdir()
+    shard = Shard(extract_waves_motion(Motion(method="tvl1", bound=4.0, parameters=parameters), 48, 64, folder))
+    images = np.stack([simplejpeg.decode_jpeg(jpeg, "GRAY") for jpeg in shard.read(0, 0, 4)])
+    shard.close()
+    flow = images.reshape(4, 2, 48, 64) - 128.0
+    return {"medians": sketch([np.median(flow[:, :, 8:-8, 8:-8], axis=2)])}
+
+
+def test_tvl1(tmp_path):
+    output = tvl1_medians(tmp_path / "default")
+    # Medians hardly react to the parameters, so those are recorded too.
+    defaults = {"parameters": TVL1Parameters().model_dump(), "iterations": iteration_bounds(TVL1Parameters())}
+    check_golden("extract_motion", "tvl1", output | defaults, medians=0.02)
+    # Errors as large as another CPU's use at most half of the tolerance.
+    for number in range(1, 5):
+        perturbed = tvl1_medians(tmp_path / str(number), tau=0.25 * (1 - number * 1e-6))
+        assert not differing_keys(perturbed, output, {"medians": 0.01})
+
+
+def test_tvl1_before_it_amplifies_rounding():
+    """Compare every vector after a few iterations, which pass through all of the solver's steps."""
+
+    def solve(**changes: Any) -> Output:
+        solver = TVL1(48, 64, TVL1Parameters(**{"num_scales": 2, "num_warps": 2, "iterations": 3, **changes}))
+        first, second = (solver.pyramid(frame) for frame in moving_waves(2, 48, 64)[..., 0])
+        return {"flow": sketch([solver.flow(first, second)])}
+
+    check_golden("extract_motion", "tvl1_few_iterations", solve(), flow=1e-3)
+    assert not differing_keys(solve(tau=0.25 * (1 - 1e-6), theta=0.3 * (1 + 1e-6)), solve(), {"flow": 1e-4})
+    for changes in ({"theta": 0.31}, {"median_size": 1}, {"iterations": 4}):
+        assert differing_keys(solve(**changes), solve(), {"flow": 1e-3})
 
 
 def test_motion_strength(packed):
