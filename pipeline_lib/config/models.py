@@ -67,7 +67,7 @@ class NetworkOptions(Section):
         return None
 
     @property
-    def trunk(self) -> "tuple[NetworkOptions, str] | None":
+    def inner_backbone(self) -> "tuple[NetworkOptions, str] | None":
         """Options and modality of an inner backbone that can be initialized from another model, or None."""
         return None
 
@@ -105,7 +105,9 @@ def _differences(
 
 def incompatibilities(own: Start, source: Start) -> list[str]:
     """Return the reasons why ``own`` cannot load the weights of ``source``; empty if they are compatible."""
-    candidates = [(own.options, own.modality), *([] if own.options.trunk is None else [own.options.trunk])]
+    candidates = [(own.options, own.modality)]
+    if own.options.inner_backbone is not None:
+        candidates.append(own.options.inner_backbone)
     reasons = [f"{source.name} is not in the same model family as {own.name}"]
     for options, modality in candidates:
         if type(options) is type(source.options):
@@ -117,7 +119,8 @@ def incompatibilities(own: Start, source: Start) -> list[str]:
 
 def inflation_incompatibilities(own: Start, source: Start) -> list[str]:
     """Return the reasons why ``own`` cannot be inflated from the 2D model ``source``; empty if it can."""
-    shapes, source_shapes = own.options.image_shapes, source.options.image_shapes
+    shapes = own.options.image_shapes
+    source_shapes = source.options.image_shapes
     if shapes is None or source_shapes is None or shapes["image network"] != source_shapes["image network"]:
         return [f"{own.name} cannot be inflated from a 2D model of type {(source_shapes or {}).get('image network')}"]
     return _differences(source.options, own.options, source_shapes, shapes)

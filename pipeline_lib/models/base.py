@@ -99,7 +99,8 @@ class VideoNetwork(nn.Module, ABC):
         for name, identity in (("input_scale", torch.ones), ("input_shift", torch.zeros)):
             state_dict.setdefault(prefix + name, identity(self.input.channels, dtype=buffers[name].dtype))
         super()._load_from_state_dict(state_dict, prefix, *others)
-        scale, shift = state_dict[prefix + "input_scale"], state_dict[prefix + "input_shift"]
+        scale = state_dict[prefix + "input_scale"]
+        shift = state_dict[prefix + "input_shift"]
         self._rescales = not scale.is_meta and bool((scale != 1).any() or (shift != 0).any())
 
     @abstractmethod

@@ -68,8 +68,8 @@ def load_network(path: Path) -> tuple[VideoNetwork, InferenceConfig]:
     network = build_network(config.model, config.num_classes, config.modality)
     if not config.has_classifier:
         network.remove_classifier()
-    if (head := config.head_settings) is not None:
-        importlib.import_module(str(head.aux_head)).complete(network, config)
+    if config.head_settings is not None:
+        importlib.import_module(str(config.head_settings.aux_head)).complete(network, config)
     load_state(network, tensors, path)
     network.eval().requires_grad_(False)
     return network, config

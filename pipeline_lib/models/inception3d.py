@@ -110,7 +110,8 @@ class SpatioTemporalLayer(nn.Module):
     ) -> None:
         super().__init__()
         is_stem = stride != (1, 1, 1)
-        norm, padding = _norm(c_out, config), config.padding_mode
+        norm = _norm(c_out, config)
+        padding = config.padding_mode
         self.temporal: ConvNorm | None = None
         if t > 1 and (config.separable_stem if is_stem else config.convolution == "separable"):
             self.spatial = ConvNorm(c_in, c_out, (1, k, k), (1, *stride[1:]), norm=norm, padding=padding)
@@ -143,7 +144,8 @@ class Mixed(nn.Module):
     def __init__(self, in_channels: int, widths: list[int], t: int, config: InceptionOptions) -> None:
         super().__init__()
         w0, w1_reduce, w1, w2_reduce, w2, w3 = widths
-        separable, gated = config.convolution == "separable", config.gates == "branches"
+        separable = config.convolution == "separable"
+        gated = config.gates == "branches"
         # Footnote 5: the two 1×1×1 branches may also be followed by a temporal convolution.
         t_pointwise = t if config.temporal_branches == 4 and separable else 1
         t2 = t if config.branch_2_kernel > 1 or separable else 1
@@ -214,23 +216,28 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
     def add_pool_before(name: str) -> None:
         pool, kernel, stride = POOLS[name]
         if not config.temporal_stride:
-            kernel, stride = (1, *kernel[1:]), (1, *stride[1:])
+            kernel = (1, *kernel[1:])
+            stride = (1, *stride[1:])
         stages[pool] = PaddedMaxPool3d(kernel, stride, config.padding_mode)
 
     stem_time = config.stem_kernel if "Conv2d_1a_7x7" in temporal else 1
     stem_stride = (2 if config.temporal_stride else 1, 2, 2)
-    stem_width, channels = config.scaled(64), config.scaled(192)
+    stem_width = config.scaled(64)
+    channels = config.scaled(192)
     stages["Conv2d_1a_7x7"] = stem = SpatioTemporalLayer(in_channels, stem_width, stem_time, 7, config, stem_stride)
     add_pool_before("Conv2d_2b_1x1")
     stages["Conv2d_2b_1x1"] = SpatioTemporalLayer(stem_width, stem_width, 1, 1, config)
-    t, gated = 3 if "Conv2d_2c_3x3" in temporal else 1, config.gates in ("branches", "blocks")
+    t = 3 if "Conv2d_2c_3x3" in temporal else 1
+    gated = config.gates in ("branches", "blocks")
     stages["Conv2d_2c_3x3"] = SpatioTemporalLayer(stem_width, channels, t, 3, config, gated=gated)
     for name, widths in MIXED.items():
         if name in POOLS:
             add_pool_before(name)
         if config.non_local and name in ("Mixed_5b", "Mixed_5c"):
             stages[name.replace("Mixed", "NonLocal")] = NonLocal(channels)
-        stages[name] = block = Mixed(channels, list(map(config.scaled, widths)), 3 if name in temporal else 1, config)
+        scaled_widths = [config.scaled(width) for width in widths]
+        block = Mixed(channels, scaled_widths, 3 if name in temporal else 1, config)
+        stages[name] = block
         channels = block.out_channels
     # Figure 2: average pooling spans two time steps if the last blocks are 3D, and one if they are 2D.
     head = InceptionHead(channels, num_classes, config.dropout or 0.0, 2 if "Mixed_5c" in temporal else 1)

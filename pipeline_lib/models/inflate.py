@@ -104,5 +104,6 @@ def average_stem(state: Mapping[str, Tensor], in_channels: int, stem: str) -> di
     adapted = dict(state)
     kernel = adapted[stem].mean(1, keepdim=True)
     adapted[stem] = kernel.expand(-1, in_channels, *kernel.shape[2:]).contiguous()
-    adapted[INPUT[0]], adapted[INPUT[1]] = torch.ones(in_channels), torch.zeros(in_channels)
+    adapted[INPUT[0]] = torch.ones(in_channels)
+    adapted[INPUT[1]] = torch.zeros(in_channels)
     return adapted

@@ -29,7 +29,8 @@ def save_weights(path: Path, tensors: Mapping[str, torch.Tensor], metadata: Mapp
     content = safetensors.torch.save(plain)
     # The library writes metadata in an order that differs between processes, so the header is written here.
     length = int.from_bytes(content[:8], "little")
-    header, data = parse_json(content[8 : 8 + length]), memoryview(content)[8 + length :]
+    header = parse_json(content[8 : 8 + length])
+    data = memoryview(content)[8 + length :]
     stored = {**metadata, "format_version": FORMAT_VERSION}
     if "provenance" in stored:
         # Downstream jobs rerun when this digest changes, so it must not cover the training spec.

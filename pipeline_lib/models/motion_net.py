@@ -52,7 +52,8 @@ class PairStem(nn.Module):
 
     def forward(self, clip_BCTHW: Tensor) -> Tensor:
         """Map (B, 3, 2T, H, W) to (B, 3 · width, T, H / 4, W / 4)."""
-        first, second = clip_BCTHW[:, :, 0::2], clip_BCTHW[:, :, 1::2]
+        first = clip_BCTHW[:, :, 0::2]
+        second = clip_BCTHW[:, :, 1::2]
         x = self.encoder(torch.cat([first + second, 8 * (second - first)], dim=1))
         # Averaged with the channels last, so that the gradient has the memory format of the others.
         context = self.context(x.movedim(1, -1).mean(dim=(2, 3), keepdim=True).movedim(-1, 1))
@@ -63,7 +64,8 @@ class PairStem(nn.Module):
 def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwork:
     """Build the network for frame pairs (``in_channels=3``) or flow. See ``MotionNetOptions`` for ``options``."""
     config = parsed(MotionNetOptions, options, "model.options")
-    width, takes_pairs = config.width, in_channels == 3
+    width = config.width
+    takes_pairs = in_channels == 3
     stages = {
         "stem": PairStem(width) if takes_pairs else nn.Sequential(HalfSize(), *_spatial(in_channels, 3 * width, 4, 2)),
         # The stem's output is distilled before this ReLU, so it must not be in place.

@@ -202,7 +202,7 @@ class PredictedFlowOptions(NetworkOptions):
         return {**self.stream.shapes, "endpoint": self.endpoint, "decoder": self.decoder}
 
     @property
-    def trunk(self) -> tuple[NetworkOptions, str]:
+    def inner_backbone(self) -> tuple[NetworkOptions, str]:
         """Options and modality of the temporal stream."""
         return self.stream, "flow"
 

@@ -74,7 +74,8 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
     """Build a video ResNet with endpoints conv1 and conv2_x … conv5_x (Table 1) from ``ResNetOptions``."""
     config = parsed(ResNetOptions, options, "model.options")
     norm = partial(batch_norm, eps=config.batch_norm_eps, momentum=config.batch_norm_momentum)
-    channels, midplanes = config.width, max(STEM_MIDPLANES * config.width // 64, 1)
+    channels = config.width
+    midplanes = max(STEM_MIDPLANES * config.width // 64, 1)
     stem = Convolution(
         in_channels * (config.clip_frames or 1), midplanes, channels, 7, (1, 2, 2), config.kinds[0], norm
     )
@@ -86,7 +87,8 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
         stages[f"conv{index + 2}_x"] = blocks = nn.Sequential()
         for _ in range(num_blocks):
             blocks.append(BasicBlock(channels, out_channels, stride, kind, config.width_rule, norm))
-            channels, stride = out_channels, (1, 1, 1)
+            channels = out_channels
+            stride = (1, 1, 1)
     kaiming_init(stages.values())
     head = PooledHead(channels, num_classes, config.dropout or 0.0)
     clip = ClipInput(in_channels, config.clip_frames)

@@ -72,7 +72,8 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
         for _ in range(num_blocks):
             block = ResidualBlock(channels, config.width * 2**index, t, stride, dilation, config)
             blocks.append(block)
-            channels, stride = block.out_channels, 1
+            channels = block.out_channels
+            stride = 1
     kaiming_init(stages.values())
     if config.stem_init == "differences":
         # The gain cancels the Kaiming std. With stride 2, this tap and the next never read padding on even-length

@@ -31,7 +31,8 @@ class MotionMethod(ABC):
     """Packages whose version can affect the output."""
 
     def __init__(self, kind: Motion, device: torch.device, num_threads: int = 1) -> None:
-        self.device, self.num_threads = device, num_threads
+        self.device = device
+        self.num_threads = num_threads
         self.settings: Any = kind.parsed_parameters
         self.parameters: dict[str, object] = self.settings.model_dump(by_alias=True)
         self.quantization = Quantization.of(kind)
@@ -117,11 +118,15 @@ class FramePairs:
 
         ``speed`` is its frame rate divided by that of the frame format.
         """
-        changes, reach = [frame_change(*pair) for pair in pairwise(thumbnails)], abs(frame_offset)
-        frames, every_frame = distinct_frames(changes), np.arange(len(changes) + 1)
-        frames = frames if len(frames) > reach else every_frame
+        reach = abs(frame_offset)
+        changes = [frame_change(*pair) for pair in pairwise(thumbnails)]
+        every_frame = np.arange(len(changes) + 1)
+        frames = distinct_frames(changes)
+        if len(frames) <= reach:
+            frames = every_frame
+        scales = speed * reach / (frames[reach:] - frames[:-reach])
         rows = np.searchsorted(frames, every_frame, "right") - 1 + min(frame_offset, 0)
-        return cls(frames, speed * reach / (frames[reach:] - frames[:-reach]), rows.clip(0, len(frames) - reach - 1))
+        return cls(frames, scales, rows.clip(0, len(frames) - reach - 1))
 
 
 def pair_indices(num_frames: int, frame_offset: int) -> list[tuple[int, int]]:

@@ -23,7 +23,7 @@ def flow_to_rgb(flow: np.ndarray, maximum: float | None = None) -> np.ndarray:
 
     ``maximum`` is the magnitude at full saturation, by default the largest in the field. Larger flow is darkened.
     """
-    u, v = flow[0].astype(np.float32), flow[1].astype(np.float32)
+    u, v = flow.astype(np.float32)
     magnitude = np.hypot(u, v)
     scale = float(magnitude.max()) if maximum is None else maximum
     radius = magnitude / max(scale, 1e-6)

@@ -27,7 +27,9 @@ class FlowEdges(MotionMethod):
 
     def __init__(self, kind: Motion, source: MotionMethod) -> None:
         super().__init__(kind, source.device)
-        self._source, self.color, self.versions = source, source.color, source.versions
+        self._source = source
+        self.color = source.color
+        self.versions = source.versions
         self.parameters = kind.parameters | {"source_parameters": source.parameters}
         self.quantization = Quantization(kind.channels, kind.bound, zero=0, scale=255, unit="px/px")
 

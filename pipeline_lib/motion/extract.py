@@ -94,7 +94,8 @@ def thumbnail(jpeg: bytes | memoryview) -> np.ndarray:
 
 def _chunks(shard: Shard, positions: list[int], targets: Sequence[_Target], pool: Executor) -> Iterator[_Chunk]:
     """Decode the videos at ``positions`` of a shard, in chunks that overlap by the frame offset."""
-    method, frame_offset = targets[0].method, targets[0].kind.frame_offset
+    method = targets[0].method
+    frame_offset = targets[0].kind.frame_offset
     reach = abs(frame_offset)
     format_fps = shard.record.get("parameters", {}).get("frames", {}).get("fps")
     for position in positions:
@@ -255,7 +256,8 @@ def extract_motion(
         num_repeated = abs(kind.frame_offset)
         parameters = shard_parameters(kind, method.parameters, method.quantization, num_repeated, eval_only or ())
         inputs: dict[Path | str, str] = {frames: content_digest(frames)}
-        if (weights := kind.parsed_parameters.weights_file) is not None:
+        weights = kind.parsed_parameters.weights_file
+        if weights is not None:
             inputs[stage.key(weights, "weights")] = file_digest(weights)
         return parameters, inputs, torch_versions(device.type) | distribution_versions(["simplejpeg", *method.versions])
 
@@ -271,7 +273,8 @@ def extract_motion(
         part = parts.enter_context(ShardPart(output, stage.record["digest"]))
         targets = [target(kind, method, output, part)]
         for other in beside:
-            other_kind, path = other.motion_kind, output.parent.with_name(other.motion) / output.name
+            other_kind = other.motion_kind
+            path = output.parent.with_name(other.motion) / output.name
             if _begun(path) or (other_kind.training_videos_only and eval_only is None):
                 continue
             other_method = with_flow_of(method, other_kind)
@@ -294,12 +297,14 @@ def extract_motion(
 def _run(shard: Shard, targets: Sequence[_Target], spec: MotionSpec, num_threads: int) -> dict[str, Any]:
     """Compute and store the remaining videos, and return the throughput. The first target is the job's own."""
     kind, method, _, part, _ = targets[0]
-    positions = [i for i, video in enumerate(shard.videos) if any(video.id not in target.done for target in targets)]
+    done = set.intersection(*(set(target.done) for target in targets))
+    positions = [position for position, video in enumerate(shard.videos) if video.id not in done]
     total_pairs = sum(max(shard.videos[i].num_frames - abs(kind.frame_offset), 0) for i in positions)
     label = f"{spec.motion} {spec.dataset}"
     # What the thread that feeds the device has waited for.
     seconds = dict.fromkeys(("decode", "device", "encode"), 0.0)
-    num_pairs, start = 0, time.perf_counter()
+    num_pairs = 0
+    start = time.perf_counter()
 
     @contextmanager
     def timed(phase: str) -> Iterator[None]:
@@ -348,7 +353,8 @@ def _run(shard: Shard, targets: Sequence[_Target], spec: MotionSpec, num_threads
             store_encoded(_VIDEOS_BEHIND)
         store_encoded(0)
     total = time.perf_counter() - start
-    rate, bottleneck = round(num_pairs / total, 2), max(seconds, key=lambda phase: seconds[phase])
+    rate = round(num_pairs / total, 2)
+    bottleneck = max(seconds, key=lambda phase: seconds[phase])
     logger.info(f"{label}: {num_pairs} pairs, {rate} pairs/s, bound by {bottleneck}")
     rounded = {phase: round(value, 3) for phase, value in (seconds | {"total": total}).items()}
     return {"pairs": num_pairs, "pairs_per_second": rate, "bound_by": bottleneck, "seconds": rounded}

@@ -121,7 +121,8 @@ def pack_motion(
             distribution_versions(["torch", "simplejpeg", "opencv-contrib-python-headless"]),
         ):
             return {}
-        start, num_rows = time.perf_counter(), 0
+        start = time.perf_counter()
+        num_rows = 0
         by_id = {video["id"]: video for video in entries}
 
         def row(files: tuple[Path, Path], video: ShardVideo) -> bytes:

@@ -50,14 +50,19 @@ class Quantization:
 
     def attributes(self) -> dict[str, Any]:
         """Return the parameters as a JSON-serializable dict."""
-        return {
+        attributes = {
             "channels": list(self.channels),
             "bound": self.bound,
             "zero": self.zero,
             "scale": self.scale,
             "unit": self.unit,
             "rule": "byte = round(scale * clip(value / bound)) + zero; channels stacked, each padded to 8 rows",
-        } | {name: value for name in ("subtract_median", "compress") if (value := getattr(self, name))}
+        }
+        if self.subtract_median:
+            attributes["subtract_median"] = self.subtract_median
+        if self.compress:
+            attributes["compress"] = self.compress
+        return attributes
 
     @classmethod
     def from_record(cls, record: Mapping[str, Any]) -> Self:

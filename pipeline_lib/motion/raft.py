@@ -94,10 +94,12 @@ def from_original(state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
 
 def load_weights(network: torch.nn.Module, parameters: RAFTParameters) -> str:
     """Load pretrained weights into torchvision's ``raft_large`` or ``raft_small`` and return the file's SHA-256."""
-    path, sha256 = parameters.weights_file, parameters.sha256
+    path = parameters.weights_file
+    sha256 = parameters.sha256
     if path is None:
         path = fetch(f"raft_{parameters.model}", parameters.weights)
-        state, digest = torch.load(path, map_location="cpu", weights_only=True), file_digest(path)
+        state = torch.load(path, map_location="cpu", weights_only=True)
+        digest = file_digest(path)
     elif not path.is_file():
         raise UserError(f"motion method raft: parameter `weights` names {path}, which does not exist")
     else:
@@ -145,11 +147,17 @@ def _look_up(level, points, scale, radius, out, offset):  # type: ignore[no-unty
             for i in range(side + 1):
                 inside = 0 <= top + j < height and 0 <= left + i < width
                 patch[i, j] = level[n, top + j, left + i] if inside else np.float32(0)
-        a, b, c, d = (one - fx) * (one - fy), fx * (one - fy), (one - fx) * fy, fx * fy
+        top_left = (one - fx) * (one - fy)
+        top_right = fx * (one - fy)
+        bottom_left = (one - fx) * fy
+        bottom_right = fx * fy
         for i in range(side):
             for j in range(side):
                 out[n, offset + i * side + j] = (
-                    a * patch[i, j] + b * patch[i + 1, j] + c * patch[i, j + 1] + d * patch[i + 1, j + 1]
+                    top_left * patch[i, j]
+                    + top_right * patch[i + 1, j]
+                    + bottom_left * patch[i, j + 1]
+                    + bottom_right * patch[i + 1, j + 1]
                 )
 
 
@@ -233,7 +241,8 @@ class UpdateStep(nn.Module):
 
     def __init__(self, block: Any, num_context: int) -> None:
         super().__init__()
-        self.motion_encoder, self.flow_head = block.motion_encoder, block.flow_head
+        self.motion_encoder = block.motion_encoder
+        self.flow_head = block.flow_head
         # The small model has one GRU, and torchvision puts a plain function in place of the second.
         grus = (block.recurrent_block.convgru1, block.recurrent_block.convgru2)
         self.units = nn.ModuleList(_Unit(unit, num_context) for unit in grus if isinstance(unit, nn.Module))
@@ -309,11 +318,13 @@ class RAFT:
             message = "this CPU has no native bfloat16; `autocast_cpu: float32` is about eight times as fast"
             logger.warning(f"warning: {message}")
         self._num_hidden = int(model.update_block.hidden_state_size)
-        self._encode, self._context = self.network.feature_encoder, self.network.context_encoder
+        self._encode = self.network.feature_encoder
+        self._context = self.network.context_encoder
         if device.type == "cpu":
             _norm_frames(self._encode)
         step: Any = UpdateStep(self.network.update_block, self._context.output_dim - self._num_hidden)
-        self._fixed, self._update = step.fixed, step
+        self._fixed = step.fixed
+        self._update = step
         # Parallelize over pairs on the CPU, since intra-op threads would synchronize after every small op. This also
         # makes results independent of the thread count. torch.compile requires a single thread.
         self._has_threads = device.type == "cpu" and not parameters.compile
@@ -346,7 +357,8 @@ class RAFT:
         with self._reduced():
             encoded = self._context(frames.contiguous(memory_format=torch.channels_last))
             hidden, context = torch.split(encoded, [self._num_hidden, encoded.shape[1] - self._num_hidden], dim=1)
-            hidden, context_terms = torch.tanh(hidden), self._fixed(F.relu(context))
+            hidden = torch.tanh(hidden)
+            context_terms = self._fixed(F.relu(context))
         height, width = first.shape[-2:]
         coords0 = make_coords_grid(len(first), height, width).to(self._device)
         coords1 = coords0

@@ -112,7 +112,8 @@ def write_video(path: Path, frames: Iterator[np.ndarray], fps: float) -> None:
 
 def side_by_side(frames: np.ndarray, fields: np.ndarray, frame_offset: int) -> Iterator[np.ndarray]:
     """Yield each frame next to its motion visualization."""
-    maximum, signed = largest(fields), bool((fields < 0).any())
+    maximum = largest(fields)
+    signed = bool((fields < 0).any())
     for (first, _), field in zip(pair_indices(len(frames), frame_offset), fields, strict=True):
         yield np.concatenate([frames[first], field_to_rgb(field, maximum, signed)], axis=1)
 

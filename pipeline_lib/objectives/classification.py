@@ -61,7 +61,8 @@ class ClassificationObjective:
     views = None
 
     def __init__(self, settings: Classification, modality: str) -> None:
-        self.settings, self.modality = settings, modality
+        self.settings = settings
+        self.modality = modality
         self.modalities = streams(modality)
 
     def attach(self, network: nn.Module) -> TrainModule:

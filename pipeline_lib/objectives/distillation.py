@@ -27,7 +27,8 @@ def distance(kind: str, student: torch.Tensor, teacher: torch.Tensor, temperatur
     convolutional layers only does so with ``mse``. ``kl`` is T² · KL(teacher ‖ student) with a softmax at temperature T
     over dimension 1, averaged over the other dimensions (Hinton et al. 2015, equation 1 and section 2).
     """
-    student, teacher = student.float(), teacher.detach().float()
+    student = student.float()
+    teacher = teacher.detach().float()
     if kind in PLUGINS["distance"]:
         loss: torch.Tensor = PLUGINS["distance"][kind].function(student, teacher)
         return loss
@@ -80,7 +81,8 @@ class AdaptedModule(TrainModule):
 
     def __init__(self, network: nn.Module, endpoint: str, adapter: Adapter) -> None:
         super().__init__(network)
-        self.endpoint, self.adapter = endpoint, adapter
+        self.endpoint = endpoint
+        self.adapter = adapter
 
     def forward(self, clip: torch.Tensor, names: tuple[str, ...]) -> Outputs:
         """Return features by endpoint name, with the distilled endpoint adapted to the teacher's shape."""
@@ -106,9 +108,11 @@ class DistillationObjective:
         target: tuple[int, ...] | None = None,
     ) -> None:
         self.settings = settings
-        self.student_modality, self.teacher_modality = student_modality, teacher_modality
+        self.student_modality = student_modality
+        self.teacher_modality = teacher_modality
         self.modalities = tuple(dict.fromkeys((student_modality, *streams(teacher_modality))))
-        self.clip, self.target = clip, target
+        self.clip = clip
+        self.target = target
 
     def attach(self, network: nn.Module) -> TrainModule:
         """Wrap the student, adding an adapter if its feature shape differs from the teacher's."""
@@ -138,7 +142,8 @@ class DistillationObjective:
             target = teacher(input_clip(batch, self.teacher_modality), (teacher_endpoint,))[teacher_endpoint]
         features = outputs[settings.endpoint]
         if settings.pooled and features.dim() == 5:
-            features, target = features.float().mean(dim=(2, 3, 4)), target.float().mean(dim=(2, 3, 4))
+            features = features.float().mean(dim=(2, 3, 4))
+            target = target.float().mean(dim=(2, 3, 4))
         if features.shape != target.shape:
             raise UserError(
                 _unequal(settings, tuple(features.shape[1:]), tuple(target.shape[1:]))
@@ -174,9 +179,11 @@ def check_endpoint(network: nn.Module, endpoint: str, who: str) -> None:
 
 def build(spec: TrainingSpec) -> DistillationObjective:
     """Build the objective from a training spec."""
-    settings, teacher, target = spec.objective, spec.teacher, None
+    settings = spec.objective
+    teacher = spec.teacher
     assert isinstance(settings, Distillation) and teacher is not None
     clip = (spec.recipe.sampling.num_frames, spec.recipe.sampling.crop)
+    target = None
     if settings.endpoint != LOGITS:
         with torch.device("meta"):
             meta_teacher = build_network(teacher.model, 1, teacher.modality)

@@ -22,7 +22,8 @@ class FunctionObjective:
     views = None
 
     def __init__(self, spec: TrainingSpec) -> None:
-        self.spec, self.plugin = spec, PLUGINS["objective"][spec.objective.name]
+        self.spec = spec
+        self.plugin = PLUGINS["objective"][spec.objective.name]
         self.options = dict(self.plugin.options.model_validate(spec.objective.model_extra))
         teacher_streams = () if spec.teacher is None else streams(spec.teacher.modality)
         self.modalities = tuple(dict.fromkeys((*streams(spec.modality), *teacher_streams, *self.plugin.modalities)))

@@ -45,7 +45,9 @@ class Checkpoints:
     """
 
     def __init__(self, folder: Path, digest: str, keep: int) -> None:
-        self.folder, self.digest, self.keep = folder, digest, keep
+        self.folder = folder
+        self.digest = digest
+        self.keep = keep
 
     def path(self, step: int) -> Path:
         """Return the path of the checkpoint after ``step`` steps."""
@@ -138,7 +140,10 @@ class CheckpointPolicy:
     """
 
     def __init__(self, recipe: Recipe, checkpoints: Checkpoints, device: torch.device, writes: bool) -> None:
-        self.recipe, self.checkpoints, self.device, self.writes = recipe, checkpoints, device, writes
+        self.recipe = recipe
+        self.checkpoints = checkpoints
+        self.device = device
+        self.writes = writes
         self._best: Score | None = None
         self.losses = AverageMeter()
         """Mean training loss since the last comparison with the best checkpoint."""

@@ -16,8 +16,11 @@ from pipeline_lib.utils.errors import UserError
 
 def same_classes(first: Sequence[str], second: Sequence[str]) -> bool:
     """Return True if two class lists match in names and order, ignoring how words are separated."""
-    names = [[as_words(name).replace("_", " ") for name in classes] for classes in (first, second)]
-    return names[0] == names[1]
+
+    def normalize(name: str) -> str:
+        return as_words(name).replace("_", " ")
+
+    return list(map(normalize, first)) == list(map(normalize, second))
 
 
 def initialize(network: nn.Module, path: Path, classes: Sequence[str] = ()) -> list[str]:

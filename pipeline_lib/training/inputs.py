@@ -107,7 +107,7 @@ class BatchPlan:
                 f"global batch {self.global_batch_size} = {self.micro_batch} clips per forward pass × {processes} × "
                 f"{self.accum_steps} accumulated passes; {bn_summary}"
             )
-        num_passes = Counter(sum(part.counts for part in parts) for parts in self.parts)
+        num_passes = Counter(len(parts) if parts[0].counts else 0 for parts in self.parts)
         breakdown = ", ".join(f"{count} × {passes}" for passes, count in sorted(num_passes.items(), reverse=True))
         return (
             f"global batch {self.global_batch_size} in {len(self.groups)} groups; processes × forward passes of up to "
@@ -122,11 +122,12 @@ def plan_batches(recipe: Recipe, world_size: int, synchronized: bool = False) ->
     If that is None, the global batch is divided evenly among the ranks. Group k goes to rank k % ``world_size``. With
     ``synchronized`` (SyncBatchNorm), every group is split across all ranks instead.
     """
-    total, size = recipe.global_batch_size, recipe.micro_batch_size
+    total = recipe.global_batch_size
+    size = recipe.micro_batch_size
     if size is None:
         groups = [total] if synchronized else _even(total, min(world_size, total))
     else:
-        groups = [size] * (total // size) + ([total % size] if total % size else [])
+        groups = [min(size, total - first) for first in range(0, total, size)]
     if synchronized and min(groups) < world_size:
         raise UserError(
             f"recipe.sync_bn: {world_size} processes cannot share a batch normalization of "
@@ -183,7 +184,8 @@ def open_val_index(spec: TrainingSpec, layout: Layout) -> ClipIndex | None:
 
     Returns None if the run does not validate, or if it only wants a validation curve and the subset is unavailable.
     """
-    recipe, task = spec.recipe, spec.objective.task
+    recipe = spec.recipe
+    task = spec.objective.task
     if task is None or not (recipe.val_every or curve_videos(recipe)):
         return None
     reads_motion = "flow" in eval_modalities(task, spec.modality)
@@ -223,7 +225,8 @@ def stage_shards(index: ClipIndex, modalities: Sequence[str], local_disk: str) -
             copies[shard] = copy
         except OSError as error:
             logger.warning(f"{shard} is read in place, because it cannot be copied to {folder} ({error})")
-    frames_paths, motion_paths = (tuple(copies.get(path, path) for path in paths) for paths in by_modality.values())
+    frames_paths = tuple(copies.get(path, path) for path in index.frames_paths)
+    motion_paths = tuple(copies.get(path, path) for path in index.motion_paths)
     return replace(index, frames_paths=frames_paths, motion_paths=motion_paths)
 
 
@@ -240,7 +243,8 @@ def training_clips(index: ClipIndex, objective: TrainingObjective, spec: Trainin
 
     Each sample is one clip, or two views of a video for contrastive objectives.
     """
-    sampling, seed = spec.recipe.sampling, spec.seed
+    sampling = spec.recipe.sampling
+    seed = spec.seed
     if spec.hardware.local_disk is not None:
         index = stage_shards(index, objective.modalities, spec.hardware.local_disk)
     reader = ClipReader(index, objective.modalities)

@@ -103,7 +103,8 @@ class MetricsLog:
     """
 
     def __init__(self, path: Path, tensorboard: Path | None, content: bytes, step: int) -> None:
-        self._path, self.content = path, bytearray(content)
+        self._path = path
+        self.content = bytearray(content)
         write_bytes(path, content)
         self._writer: Any = None
         if tensorboard is not None:
@@ -152,7 +153,8 @@ class AverageMeter:
     def take(self) -> dict[str, float]:
         """Return the averages and reset."""
         means = {name: float(value) / self.count for name, value in self.sums.items()}
-        self.sums, self.count = {}, 0
+        self.sums = {}
+        self.count = 0
         return means
 
     def state(self) -> dict[str, Any]:
@@ -170,9 +172,13 @@ class Metrics:
     """Logger for mean training losses, throughput and the progress bar. ``log`` is None except on rank 0."""
 
     def __init__(self, recipe: Recipe, label: str, device: torch.device, log: Path | None, tensorboard: Path) -> None:
-        self.recipe, self.label, self.device = recipe, label, device
+        self.recipe = recipe
+        self.label = label
+        self.device = device
         self.losses = AverageMeter()
-        self._path, self._tensorboard, self.log = log, tensorboard, b""
+        self._path = log
+        self._tensorboard = tensorboard
+        self.log = b""
         """The log before and after ``shown``: that of the resumed checkpoint, then the whole one."""
         self._log: MetricsLog | None = None
         self._progress: Progress | None = None
@@ -181,7 +187,8 @@ class Metrics:
     @contextmanager
     def shown(self, step: int) -> Iterator[None]:
         """Open the log and progress bar for the duration of the context, starting at ``step``."""
-        self._last_time, self._last_step = time.monotonic(), step
+        self._last_time = time.monotonic()
+        self._last_step = step
         if self._path is None:
             yield
             return
@@ -200,9 +207,11 @@ class Metrics:
             # Reset on every rank, because all ranks resume from rank 0's checkpoint.
             values = {"lr": lr, **self.losses.take()}
             if self._log is not None:
-                now, num_clips = time.monotonic(), (step - self._last_step) * self.recipe.global_batch_size
+                now = time.monotonic()
+                num_clips = (step - self._last_step) * self.recipe.global_batch_size
                 rate = num_clips / max(now - self._last_time, 1e-9)
-                self._last_time, self._last_step = now, step
+                self._last_time = now
+                self._last_step = step
                 self._log.write(step, values, {"clips_per_second": rate, "gigabytes": peak_gigabytes(self.device)})
                 # There is no loss if every step since the last line was skipped.
                 loss = f"loss {values['total']:.4g}, " if "total" in values else ""
@@ -215,7 +224,8 @@ class Metrics:
         if self._log is not None:
             self._log.write(step, values, {})
         # Each task lists its main metric right after the loss.
-        for name in [name for name in values if name != "validation_loss"][:1]:
+        name = next((name for name in values if name != "validation_loss"), None)
+        if name is not None:
             self._validation = f"{name.replace('validation_', 'val ')} {values[name]:.3g}, "
 
     def state(self) -> dict[str, Any]:

@@ -77,8 +77,11 @@ class Validation:
         ranks: DistContext,
         num_workers: int,
     ) -> None:
-        self.index, self.task, self.modality = index, task, modality
-        self.ranks, self.num_workers = ranks, num_workers
+        self.index = index
+        self.task = task
+        self.modality = modality
+        self.ranks = ranks
+        self.num_workers = num_workers
         self.steps = recipe.val_every or max(1, recipe.num_steps // CURVE_CHECKS)
         self.precision = recipe.precision
         self.score: Score | None = None

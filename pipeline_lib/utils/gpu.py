@@ -82,17 +82,17 @@ def outdated_driver() -> str | None:
 
 def _lock(uuid: str) -> int | None:
     """Try to lock a GPU; return the socket that holds it, or None if another job has it."""
-    taken = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    lock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     try:
         # The leading zero makes it a name in the kernel, which only one socket can have, whoever's it is. A file would
         # lie in the folder for temporary files, of which each user or job may have another.
-        taken.bind(f"\0pipeline_lib-gpu-{uuid}")
+        lock.bind(f"\0pipeline_lib-gpu-{uuid}")
     except OSError as error:
-        taken.close()
+        lock.close()
         if error.errno != errno.EADDRINUSE:
             raise
         return None
-    return taken.detach()
+    return lock.detach()
 
 
 def hold(count: int, of: Mapping[str, str], max_count: int = 0) -> list[str]:
@@ -106,11 +106,15 @@ def hold(count: int, of: Mapping[str, str], max_count: int = 0) -> list[str]:
             f"a job needs {count} GPUs, but {len(of)} can be used here ({', '.join(of) or 'none'}): "
             "lower hardware.gpus_per_training"
         )
-    began, has_logged = time.monotonic(), False
+    began = time.monotonic()
+    has_logged = False
     while True:
         held: dict[str, int] = {}
         for gpu, uuid in of.items():
-            if len(held) < max(count, max_count) and (descriptor := _lock(uuid)) is not None:
+            if len(held) == max(count, max_count):
+                break
+            descriptor = _lock(uuid)
+            if descriptor is not None:
                 held[gpu] = descriptor
         if len(held) >= count:
             for descriptor in held.values():
@@ -127,10 +131,13 @@ def hold(count: int, of: Mapping[str, str], max_count: int = 0) -> list[str]:
 
 def main(words: Sequence[str]) -> NoReturn:
     """Lock the number of GPUs given by the first argument, then exec the remaining arguments."""
-    if len(words) < 2 or not (counts := re.fullmatch(r"([1-9]\d*)(?:-(\d+))?", words[0])):
+    counts = re.fullmatch(r"([1-9]\d*)(?:-(\d+))?", words[0]) if len(words) >= 2 else None
+    if counts is None:
         print("usage: python -m pipeline_lib.utils.gpu COUNT[-MAX] COMMAND [ARGUMENT …]", file=sys.stderr)
         sys.exit(2)
-    count, max_count, command = int(counts[1]), int(counts[2] or 0), list(words[1:])
+    count = int(counts[1])
+    max_count = int(counts[2] or 0)
+    command = list(words[1:])
     visible = visible_gpus()
     idle = idle_gpus(visible) if max_count else {}
     try:

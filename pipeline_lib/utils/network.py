@@ -32,9 +32,11 @@ def unreachable(host: str) -> str | None:
 @functools.lru_cache(maxsize=100)
 def _unreachable(host: str, _moment: int) -> str | None:
     port = 443
-    if proxy := proxy_of(f"https://{host}"):
+    proxy = proxy_of(f"https://{host}")
+    if proxy:
         parts = urllib.parse.urlsplit(proxy)
-        host, port = parts.hostname or host, parts.port or 80
+        host = parts.hostname or host
+        port = parts.port or 80
     try:
         socket.create_connection((host, port), timeout=TIMEOUT).close()
     except OSError as error:

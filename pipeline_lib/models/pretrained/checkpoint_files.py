@@ -36,7 +36,8 @@ EXPORT_TO_NPZ = (
     "and import weights.npz."
 )
 
-_TABLE_MAGIC, _TABLE_FOOTER_BYTES = bytes.fromhex("57fb808b247547db"), 48
+_TABLE_MAGIC = bytes.fromhex("57fb808b247547db")
+_TABLE_FOOTER_BYTES = 48
 # DataType in tensorflow/core/framework/types.proto.
 _TF_DTYPES = {1: "<f4", 2: "<f8", 3: "<i4", 9: "<i8", 19: "<f2"}
 
@@ -145,19 +146,23 @@ def _tensor_bundle(path: Path) -> Iterator[tuple[str, np.ndarray]]:
 
 def _table_block(table: bytes, handle: io.BytesIO) -> Iterator[tuple[bytes, bytes]]:
     """Yield the keys and values of the block at ``handle``. Each key is stored as a change to the previous one."""
-    start, key = _varint(handle), b""
+    start = _varint(handle)
+    key = b""
     end = start + _varint(handle)
     num_restarts = int.from_bytes(table[end - 4 : end], "little")
     block = io.BytesIO(table[start : end - 4 * (num_restarts + 1)])
     while block.tell() < len(block.getvalue()):
-        num_kept, num_added, num_value_bytes = _varint(block), _varint(block), _varint(block)
+        num_kept = _varint(block)
+        num_added = _varint(block)
+        num_value_bytes = _varint(block)
         key = key[:num_kept] + block.read(num_added)
         yield key, block.read(num_value_bytes)
 
 
 def _protobuf_fields(message: bytes) -> dict[int, list[Any]]:
     """Return the values of each field number: integers for varints, and bytes otherwise."""
-    stream, fields = io.BytesIO(message), defaultdict[int, list[Any]](list)
+    stream = io.BytesIO(message)
+    fields = defaultdict[int, list[Any]](list)
     while stream.tell() < len(message):
         number, wire_type = divmod(_varint(stream), 8)
         value = _varint(stream) if wire_type in (0, 2) else stream.read(4 if wire_type == 5 else 8)
@@ -184,9 +189,12 @@ def _flatten(loaded: Any) -> dict[str, Tensor]:
             tensors[str(name)] = value.detach()
         elif isinstance(value, np.ndarray) and value.dtype.kind in "fiu":
             tensors[str(name)] = torch.from_numpy(np.array(value, order="C"))
-    # Wrappers can be nested, e.g. a compiled model inside a Lightning module.
-    while wrapper := next(
-        (prefix for prefix in WRAPPERS if tensors and all(name.startswith(prefix) for name in tensors)), None
-    ):
-        tensors = {name.removeprefix(wrapper): tensor for name, tensor in tensors.items()}
+    return _without_wrappers(tensors)
+
+
+def _without_wrappers(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Strip the prefixes that all keys share. They can be nested, e.g. a compiled model inside a Lightning module."""
+    for prefix in WRAPPERS:
+        if tensors and all(name.startswith(prefix) for name in tensors):
+            return _without_wrappers({name.removeprefix(prefix): tensor for name, tensor in tensors.items()})
     return tensors

@@ -65,7 +65,8 @@ def fit(
     returned. Raise one ``UserError`` that lists all missing, unexpected and misshaped keys.
     """
     model_state = network.state_dict()
-    missing, misshaped = [], []
+    missing = []
+    misshaped = []
     state: dict[str, Tensor] = {}
     for name, reference in model_state.items():
         if not needs_head and name.startswith("head."):
@@ -181,7 +182,8 @@ def convert(
     if not is_flow:
         mean, std = (torch.tensor(values) for values in source.normalization)
         # Our inputs are in [-1, 1]: ((x + 1) / 2 − mean) / std = x · 1/(2 std) + (1/2 − mean) / std.
-        state["input_scale"], state["input_shift"] = 0.5 / std, (0.5 - mean) / std
+        state["input_scale"] = 0.5 / std
+        state["input_shift"] = (0.5 - mean) / std
     if modality == "flow" and not is_flow:
         stem = next(key for key, tensor in state.items() if tensor.dim() == 5)
         state = average_stem(state, 2, stem)
@@ -207,7 +209,8 @@ def import_checkpoint(
 
     Return the metadata from ``convert`` plus the number of ``tensors``, and the total number of elements.
     """
-    source, file = find_source(name), checkpoint_file(file)
+    source = find_source(name)
+    file = checkpoint_file(file)
     check_digest(file)
     state, model_info = convert(source, read_checkpoint(file), model=model, options=options, modality=modality)
     bad_keys = [key for key, tensor in state.items() if not bool(tensor.isfinite().all())]

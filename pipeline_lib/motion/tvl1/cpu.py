@@ -87,7 +87,8 @@ def resize_level(source, height, width, target, scale_y, scale_x, factor):  # ty
         for x in range(columns):
             left = lefts[x]
             right = min(left + 1, width - 1)
-            a, b = source[top, left], source[bottom, left]
+            a = source[top, left]
+            b = source[bottom, left]
             a += (source[top, right] - a) * weights[x]
             b += (source[bottom, right] - b) * weights[x]
             target[y, x] = (a + (b - a) * down) * factor
@@ -121,7 +122,8 @@ def _sample(_typing, packed, row, column, along_y, along_x, samples, x):  # type
 
     def generate(context: Any, builder: Any, _signature: Any, arguments: Any) -> None:
         source, top, left, row_weights, col_weights, target, out_index = arguments
-        pixel, index = ir.VectorType(ir.FloatType(), 4), cgutils.intp_t
+        pixel = ir.VectorType(ir.FloatType(), 4)
+        index = cgutils.intp_t
 
         def address(kind: Any, array: Any, *indices: Any) -> Any:
             array = context.make_array(kind)(context, builder, array)
@@ -136,9 +138,12 @@ def _sample(_typing, packed, row, column, along_y, along_x, samples, x):  # type
                 total = builder.fadd(total, builder.fmul(values, splat, flags=["fast"]), flags=["fast"])
             return total
 
-        rows, columns = ([builder.add(first, index(step)) for step in range(4)] for first in (top, left))
-        window = [[builder.load(address(packed, source, i, j), align=4) for j in columns] for i in rows]
-        total = weighted([weighted(pixels, col_weights) for pixels in window], row_weights)
+        row_sums = []
+        for i in range(4):
+            image_row = builder.add(top, index(i))
+            pointers = [address(packed, source, image_row, builder.add(left, index(j))) for j in range(4)]
+            row_sums.append(weighted([builder.load(pointer, align=4) for pointer in pointers], col_weights))
+        total = weighted(row_sums, row_weights)
         builder.store(total, address(samples, target, out_index), align=4)
 
     return signature, generate
@@ -180,7 +185,10 @@ def _primal_row(u, px, py, constants, y, width, limit, theta):  # type: ignore[n
     """Apply the thresholding step and primal update to one row, and return the squared change in u."""
     change = np.float32(0)
     for x in range(width):
-        u0, u1, ix, iy = u[0, y, x], u[1, y, x], constants[0, y, x], constants[1, y, x]
+        u0 = u[0, y, x]
+        u1 = u[1, y, x]
+        ix = constants[0, y, x]
+        iy = constants[1, y, x]
         rho = constants[2, y, x] + ix * u0 + iy * u1
         step = min(max(-rho * constants[3, y, x], -limit), limit)
         divergence0 = px[0, y, x + LEFT] - px[0, y, x + LEFT - 1] + py[0, y + 1, x] - py[0, y, x]
@@ -324,7 +332,8 @@ class _Level:
     def __init__(self, height: int, width: int) -> None:
         self.u = _aligned(2, height, width + 1)
         self.flow = self.u[:, :, :width]
-        self.px, self.py = _aligned(2, height, LEFT + width), _aligned(2, height + 1, width)
+        self.px = _aligned(2, height, LEFT + width)
+        self.py = _aligned(2, height + 1, width)
         self.constants = _aligned(4, height, width)
         self.filtered = np.zeros((height, width), np.float32)
         self.columns = np.zeros((5, width + 4), np.float32)
@@ -375,7 +384,8 @@ class TVL1:
 
     def _enlarge(self, coarse: _Level, fine: _Level) -> None:
         """Upsample u to the next level, scaling vectors by the nominal pyramid factor, not the size ratio."""
-        (height, width), (rows, columns) = coarse.filtered.shape, fine.filtered.shape
+        (height, width) = coarse.filtered.shape
+        (rows, columns) = fine.filtered.shape
         factor = np.float32(1 / self.parameters.scale_step)
         for i in range(2):
             resize_level(coarse.u[i], height, width, fine.flow[i], height / rows, width / columns, factor)
@@ -413,7 +423,8 @@ class TVL1:
 
     def _iterate(self, level: _Level, count: int) -> float:
         parameters = self.parameters
-        limit, theta = np.float32(parameters.lambda_ * parameters.theta), np.float32(parameters.theta)
+        limit = np.float32(parameters.lambda_ * parameters.theta)
+        theta = np.float32(parameters.theta)
         rate = np.float32(parameters.tau / parameters.theta)
         planes = level.u, level.px, level.py, level.constants
         return float(iterate(*planes, *level.filtered.shape, count, limit, theta, rate))

@@ -222,10 +222,14 @@ def iterate_tiles(
     p12 = tl.load(dual + size, mask=inside, other=0.0)
     p21 = tl.load(dual + 2 * size, mask=inside, other=0.0)
     p22 = tl.load(dual + 3 * size, mask=inside, other=0.0)
-    left, right = tl.maximum(column - 1, 0), tl.minimum(column + 1, COLUMNS - 1)
-    above, below = tl.maximum(row - 1, 0), tl.minimum(row + 1, ROWS - 1)
-    has_left, has_above = x > 0, y > 0
-    has_right, has_below = x < width - 1, y < height - 1
+    left = tl.maximum(column - 1, 0)
+    right = tl.minimum(column + 1, COLUMNS - 1)
+    above = tl.maximum(row - 1, 0)
+    below = tl.minimum(row + 1, ROWS - 1)
+    has_left = x > 0
+    has_above = y > 0
+    has_right = x < width - 1
+    has_below = y < height - 1
     for _ in range(COUNT):
         rho = rho_constant + ix * u1 + iy * u2
         step = tl.minimum(tl.maximum(-rho * inverse, -limit), limit)
@@ -350,7 +354,8 @@ class BatchedTVL1:
         self._parameters = parameters
         self._tile = tile or fastest_tile(device)
         self._num_pairs = num_frames - abs(frame_offset)
-        self._first, self._second = max(0, -frame_offset), max(0, frame_offset)
+        self._first = max(0, -frame_offset)
+        self._second = max(0, frame_offset)
         self._frames = torch.zeros(num_frames, 1, height, width, dtype=torch.float32, device=device)
         self._graph: torch.cuda.CUDAGraph | None = None
         self._num_calls = 0
@@ -393,7 +398,7 @@ class BatchedTVL1:
         return u
 
     def _level(
-        self, level: torch.Tensor, u: torch.Tensor, every: torch.Tensor, all_iterations: torch.Tensor
+        self, level: torch.Tensor, u: torch.Tensor, all_pairs: torch.Tensor, fast_pairs: torch.Tensor
     ) -> torch.Tensor:
         """Run all warps of one level, with ping-pong buffers for u and p.
 
@@ -406,9 +411,9 @@ class BatchedTVL1:
         spare_p = torch.empty_like(p)
         constants = torch.empty_like(p)
         min_iters, max_iters = iteration_bounds(parameters)
-        launches = [(every, count) for count in _divided(min_iters, self._tile.iterations, is_even=False)]
+        launches = [(all_pairs, count) for count in _divided(min_iters, self._tile.iterations, is_even=False)]
         extra_counts = _divided(max_iters - min_iters, self._tile.iterations, is_even=True)
-        launches += [(all_iterations, count) for count in extra_counts]
+        launches += [(fast_pairs, count) for count in extra_counts]
         for _ in range(parameters.num_warps):
             prepare_warp[(-(-height * width // BLOCK), self._num_pairs)](
                 level,
@@ -426,5 +431,6 @@ class BatchedTVL1:
             u, spare = spare, u
             for active, count in launches:
                 iterate((u, p, spare, spare_p), constants, active, count, parameters, self._tile)
-                u, spare, p, spare_p = spare, u, spare_p, p
+                u, spare = spare, u
+                p, spare_p = spare_p, p
         return u

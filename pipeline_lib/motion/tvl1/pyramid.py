@@ -61,7 +61,8 @@ def level_sizes(height: int, width: int, parameters: TVL1Parameters) -> list[tup
     sizes = [(height, width)]
     while len(sizes) < parameters.num_scales:
         # Python's round and OpenCV's saturate_cast<int> both round half to even.
-        height, width = round(height * parameters.scale_step), round(width * parameters.scale_step)
+        height = round(height * parameters.scale_step)
+        width = round(width * parameters.scale_step)
         if min(height, width) < MIN_SIDE:
             break
         sizes.append((height, width))

@@ -23,8 +23,10 @@ from pipeline_lib.training.distributed import DistContext
 EMPTY = -1
 """Video index that marks an empty bank entry."""
 
-NUM_NEIGHBORS, VOTE_TEMPERATURE = 20, 0.07
-"""Settings of the k-NN monitor. The weighting follows Wu et al. 2018 (Instance Discrimination, section 3.4)."""
+NUM_NEIGHBORS = 20
+"""The k of the k-NN monitor."""
+VOTE_TEMPERATURE = 0.07
+"""Weights the k-NN monitor's votes as in Wu et al. 2018 (Instance Discrimination, section 3.4)."""
 
 
 def info_nce(queries: Tensor, keys: Tensor, negatives: Tensor, allowed: Tensor, temperature: float) -> Tensor:
@@ -72,7 +74,8 @@ class MemoryBank(nn.Module):
         first to keep the banks in sync. If the batch is larger than the bank, only its last entries are kept.
         """
         size = self.embeddings.shape[0]
-        keys, video_index = keys[-size:], video_index[-size:]
+        keys = keys[-size:]
+        video_index = video_index[-size:]
         rows = (self.cursor + torch.arange(keys.shape[0], device=keys.device)) % size
         self.embeddings[rows] = keys.to(self.embeddings.dtype)
         self.video_index[rows] = video_index
@@ -115,7 +118,8 @@ def embed(features: Tensor) -> Tensor:
     return F.normalize(features.float(), dim=1)
 
 
-VISUAL, MOTION = "visual", "motion"
+VISUAL = "visual"
+MOTION = "motion"
 
 
 class MoDistModule(TrainModule):
@@ -170,7 +174,8 @@ class MoDistModule(TrainModule):
                 against the bank. Labels are only used for ``knn_top1``, which is not part of the loss.
         """
         assert isinstance(batch, dict) and not names
-        videos, clips = batch["videos"], {VISUAL: batch["rgb"]}
+        videos = batch["videos"]
+        clips = {VISUAL: batch["rgb"]}
         if self.motion is not None:
             clips[MOTION] = batch["flow"]
         batch_size = len(videos)
@@ -218,10 +223,10 @@ class MoDistModule(TrainModule):
         """Gather the step's keys from all ranks and enqueue them in global batch order."""
         if not self._pending:
             return
-        gathered = {
-            name: torch.cat(ranks.gather_rows(torch.cat([entry[name] for entry in self._pending])))
-            for name in self._pending[0]
-        }
+        gathered = {}
+        for name in self._pending[0]:
+            local_rows = torch.cat([entry[name] for entry in self._pending])
+            gathered[name] = torch.cat(ranks.gather_rows(local_rows))
         order = gathered.pop("samples").argsort()
         gathered = {name: rows[order] for name, rows in gathered.items()}
         for name, bank in self.banks.items():
@@ -233,7 +238,8 @@ class MotionDistillationObjective:
     """MoDist's loss L = Lv + Lm + Lmv (equation 3), or a subset of its terms."""
 
     def __init__(self, settings: MotionDistillation, motion_kind: Motion | None) -> None:
-        self.settings, self.motion_kind = settings, motion_kind
+        self.settings = settings
+        self.motion_kind = motion_kind
         self.modalities: tuple[str, ...] = ("rgb", "flow") if settings.reads_motion else ("rgb",)
         self.views: MotionViews | None = MotionViews(
             settings.motion_frames, settings.motion_stride, settings.threshold, settings.jitter, settings.threshold_of

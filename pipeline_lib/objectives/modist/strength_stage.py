@@ -38,7 +38,8 @@ def measure_strength(motion: Path, output: Path) -> dict[str, Any]:
             distribution_versions(["numpy", "simplejpeg"]),
         ):
             return {}
-        ids, strengths = [], []
+        ids = []
+        strengths = []
         with Progress(f"motion strength {motion.parent.name}", len(shard.videos), "videos") as progress:
             for position, video in enumerate(shard.videos):
                 try:

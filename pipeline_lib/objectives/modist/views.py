@@ -70,8 +70,11 @@ class PairedClips(Dataset[Batch]):
     def __init__(
         self, reader: ClipReader, sampling: SamplingConfig, seed: int, horizontal_flip: bool, motion: MotionViews | None
     ) -> None:
-        self.reader, self.sampling, self.seed = reader, sampling, seed
-        self.horizontal_flip, self.motion = horizontal_flip, motion
+        self.reader = reader
+        self.sampling = sampling
+        self.seed = seed
+        self.horizontal_flip = horizontal_flip
+        self.motion = motion
         self.orders = EpochOrders(seed, len(reader.index))
 
     def _latest_start(self, row: int) -> int:
@@ -84,7 +87,9 @@ class PairedClips(Dataset[Batch]):
     def motion_starts(self, row: int) -> MotionStarts:
         """Return the candidate start frames for a video's motion clips."""
         assert self.motion is not None
-        index, motion, video = self.reader.index, self.motion, self.reader.index.video(row)
+        index = self.reader.index
+        motion = self.motion
+        video = self.reader.index.video(row)
         stride = stored_stride(motion.stride, self.sampling.fps, video)
         if index.strengths is None or motion.threshold <= 0:
             latest = self._latest_start(row)
@@ -109,7 +114,8 @@ class PairedClips(Dataset[Batch]):
     def motion_requests(self, row: int, sample: int) -> list[ClipRequest]:
         """Sample the query and key motion clips, with different starts if possible."""
         assert self.motion is not None
-        video, starts = self.reader.index.video(row), self.motion_starts(row).starts
+        video = self.reader.index.video(row)
+        starts = self.motion_starts(row).starts
         chosen: list[int] = []
         for view in range(NUM_VIEWS):
             rng = generator(self.seed, MOTION_VIEW, sample, view)
