@@ -10,6 +10,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from matplotlib.text import Text
+from pipeline_lib.fit.model import read_clips
 from report_tree import SPECIFICATION, copy_folder, text_of
 
 from pipeline_lib.artifacts.checksums import CorruptFileError, write_checked_json
@@ -19,7 +20,6 @@ from pipeline_lib.artifacts.stage import sidecar_path
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.dataset import ClipReader
 from pipeline_lib.data.loading.index import build_index
-from pipeline_lib.fit.model import read_clips
 from pipeline_lib.report.build import page, write_report
 from pipeline_lib.report.collect import TrainingLog, collect, read_log
 from pipeline_lib.report.galleries import color_wheel_image, galleries, mistake_galleries, motion_to_rgb
