@@ -17,10 +17,10 @@ pytestmark = pytest.mark.slow
 
 
 def embed(name: str, frames: np.ndarray) -> list[torch.Tensor]:
-    from pipeline_lib.models.backbone import Backbone
+    from pipeline_lib.models.backbone import FrozenBackbone
 
     with torch.no_grad():
-        return [part[0] for part in Backbone(name).eval().pooled(normalize_rgb(torch.from_numpy(frames)[None]))]
+        return list(FrozenBackbone(name, int8=False)(torch.from_numpy(frames)).values())
 
 
 def noise(num_frames: int, side: int) -> np.ndarray:
@@ -67,6 +67,39 @@ def test_xclip_gives_the_video_features_of_its_authors() -> None:
     with torch.no_grad():
         expected = XCLIPModel.from_pretrained(folder).eval().get_video_features(pixels).pooler_output[0]
     torch.testing.assert_close(embed(DEFAULT_BACKBONE, frames)[0][-len(expected) :], expected, atol=1e-2, rtol=1e-3)
+
+
+def test_int8_layers_equal_onnxruntimes_own_quantization(tmp_path: Path) -> None:
+    import onnxruntime
+    from onnxruntime.quantization import quantize_dynamic
+
+    from pipeline_lib.models.quantization import Int8Linear
+
+    torch.manual_seed(0)
+    linear = torch.nn.Linear(64, 32).eval()
+    features = torch.randn(2, 5, 64)
+    output = Int8Linear(linear)(features)
+    assert 0 < (output - linear(features)).abs().max() < 0.05
+
+    torch.onnx.export(linear, (features,), input_names=["x"], verbose=False).save(tmp_path / "float.onnx")
+    quantize_dynamic(tmp_path / "float.onnx", tmp_path / "reference.onnx", per_channel=True, reduce_range=True)
+    torch.onnx.export(Int8Linear(linear).eval(), (features,), input_names=["x"]).save(tmp_path / "ours.onnx")
+    # The reference's weights reach 64, and ours 63.
+    for name, tolerance in (("reference", 0.03), ("ours", 1e-6)):
+        (expected,) = onnxruntime.InferenceSession(tmp_path / f"{name}.onnx").run(None, {"x": features.numpy()})
+        np.testing.assert_allclose(output, expected, atol=tolerance)
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_int8_features_are_close_and_do_not_depend_on_the_batch(family: str, tmp_path: Path) -> None:
+    from pipeline_lib.models.backbone import FrozenBackbone
+
+    name = tiny_backbone(family, tmp_path)
+    clip = torch.from_numpy(noise(4, SIDE))
+    backbone = FrozenBackbone(name, int8=True)
+    features = backbone(clip)["global"]
+    assert torch.cosine_similarity(features, embed(name, clip.numpy())[0], dim=0) > 0.99
+    assert backbone.embed(torch.stack([clip // 4, clip]))["global"][1].equal(features)
 
 
 def test_dinov2_gives_the_class_token_and_the_mean_token() -> None:

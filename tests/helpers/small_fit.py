@@ -1,0 +1,52 @@
+"""Tiny videos of a square that rises or falls, and `flowdistill fit` on them, without media or network."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import av
+import cv2
+import forkserver
+import numpy as np
+
+CLASSES = ("fall", "rise")
+
+
+def square_frames(label: str, seed: int, color: tuple[int, int, int] = (230, 230, 230)) -> np.ndarray:
+    """Render 12 frames, uint8 (12, 72, 96, 3). Only the direction depends on the label."""
+    rng = np.random.default_rng([seed, CLASSES.index(label)])
+    background = cv2.resize(rng.integers(20, 180, (9, 12, 3), dtype=np.uint8), (96, 72))
+    square = (rng.uniform(0.6, 1, (16, 16, 1)) * color).astype(np.uint8)
+    left = rng.integers(20, 60)
+    frames = np.stack([background] * 12)
+    for step, frame in enumerate(frames):
+        frame[16 + 2 * step : 32 + 2 * step, left : left + 16] = square
+    return frames if label == "fall" else frames[::-1].copy()
+
+
+def write_video(path: Path, frames: np.ndarray) -> Path:
+    """Encode uint8 RGB frames (T, H, W, 3) at 15 fps, without quantization, which would depend on the CPU."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with av.open(path, "w") as video:
+        stream = video.add_stream("libx264", 15, {"qp": "0"}, width=frames.shape[2], height=frames.shape[1])
+        for frame in frames:
+            video.mux(stream.encode(av.VideoFrame.from_ndarray(frame)))
+        video.mux(stream.encode())
+    return path
+
+
+def write_clips(folder: Path, seeds: range) -> None:
+    """Write one video per class and seed into a folder per class."""
+    for label in CLASSES:
+        for seed in seeds:
+            write_video(folder / label / f"{label}{seed:02d}x.mp4", square_frames(label, seed))
+
+
+def flowdistill(folder: Path, *words: str) -> str:
+    """Run a command that must succeed in a folder, and return what it prints."""
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+    command = [forkserver.python(), "-m", "pipeline_lib", *words]
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
+    return done.stdout + done.stderr

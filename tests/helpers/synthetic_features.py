@@ -1,0 +1,49 @@
+"""Labeled videos whose features are random numbers with a known signal, for the heads of `fit`."""
+
+import numpy as np
+import pandas as pd
+
+from pipeline_lib.config.fusions import Fusion, FusionSpec
+from pipeline_lib.fit.clips import CrossValidation, LabeledVideos
+
+SPEC = FusionSpec(name="m", fusion=Fusion(dataset="d", frame_format="f"), num_shards=1, num_folds=3, num_threads=1)
+
+
+class SyntheticFeatures:
+    """Gaussian features around a center per class. ``kinds`` maps each name to its width and its centers' norm."""
+
+    def __init__(self, present: np.ndarray, kinds: dict[str, tuple[int, float]], seed: int = 0) -> None:
+        self.present = present
+        self.kinds = kinds
+        self.names = list(kinds)
+        self.seed = seed
+
+    def features(self, name: str, ids: list[str]) -> np.ndarray:
+        width, signal = self.kinds[name]
+        # Unlike Generator, RandomState keeps its stream across NumPy versions.
+        random = np.random.RandomState([self.seed, self.names.index(name)])
+        centers = (random.standard_normal((self.present.shape[1], width)) * signal / width**0.5).astype(np.float32)
+        noise = random.standard_normal((min(len(ids), 1024), width)).astype(np.float32)
+        features = np.empty((len(ids), width), np.float16)
+        for first in range(0, len(ids), len(noise)):
+            present = self.present[first : first + len(noise)]
+            # A shift gives new noise much faster than drawing it.
+            shifted = np.roll(noise[: len(present)], first // len(noise), axis=1)
+            features[first : first + len(noise)] = shifted + present.astype(np.float32) @ centers
+        return features
+
+
+def labeled_videos(present: np.ndarray, group_size: int = 2) -> LabeledVideos:
+    """Put videos with the classes ``present``, bool (N, num_classes), into groups and three folds."""
+    groups = np.arange(len(present)) // group_size
+    names = np.array([f"class{index:03d}" for index in range(present.shape[1])])
+    table = pd.DataFrame({"id": np.arange(len(present)).astype(str), "group": groups.astype(str)})
+    table = table.assign(labels=[list(names[row]) for row in present], path=table["id"], start=np.nan, end=np.nan)
+    for fold in (1, 2, 3):
+        table[f"subset_{fold}"] = np.where(groups % 3 == fold - 1, "validation", "train")
+    return LabeledVideos.from_manifest(table.assign(subset_4="train", subset_5="train"))
+
+
+def cross_validate(present: np.ndarray, source: SyntheticFeatures, group_size: int = 2) -> CrossValidation:
+    """Fit the heads of three folds and of the final model."""
+    return CrossValidation(SPEC, labeled_videos(present, group_size), source)

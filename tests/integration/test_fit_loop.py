@@ -1,0 +1,122 @@
+"""The loop of `flowdistill fit` on synthetic videos: train, predict, export, correct labels and add videos."""
+
+import json
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+from small_fit import CLASSES, flowdistill, square_frames, write_clips, write_video
+from tiny_backbones import tiny_backbone
+
+from pipeline_lib.__main__ import main
+from pipeline_lib.artifacts.stage import read_sidecar
+
+FIT = ("fit", "my clips", "-o", "my run", "--backbone", "none")
+
+
+@pytest.fixture(scope="module")
+def fitted(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("fit")
+    write_clips(folder / "my clips", range(6))
+    write_clips(folder / "new", range(6, 8))
+    flowdistill(folder, *FIT)
+    return folder
+
+
+@pytest.fixture
+def copied(fitted: Path, tmp_path: Path) -> Path:
+    shutil.copytree(fitted, tmp_path, dirs_exist_ok=True, symlinks=True)
+    config = tmp_path / "my run/config.yaml"
+    config.write_text(config.read_text().replace(str(fitted), str(tmp_path)))
+    return tmp_path
+
+
+def num_decoded(run: Path) -> int:
+    """Count the videos that the latest jobs have decoded, for the manifest or for their features."""
+    (shard,) = run.glob("output/embeddings/videos/*/*/*.parquet")
+    probed = read_sidecar(run / "output/manifests/videos/summary.json")["figures"]["probed"]
+    return max(probed, read_sidecar(shard)["figures"]["videos_decoded"])
+
+
+def test_motion_alone_tells_rising_from_falling(fitted: Path) -> None:
+    held_out = pd.read_csv(fitted / "my run/held_out.csv")
+    assert sorted(held_out["video"]) == sorted(map(str, fitted.glob("my clips/*/*.mp4")))
+    assert list(held_out["label"]) == [Path(video).parent.name for video in held_out["video"]]
+    assert list(held_out["prediction"]) == list(held_out["label"])
+    probabilities = held_out[[f"probability_{name}" for name in CLASSES]].to_numpy()
+    assert list(np.take(CLASSES, probabilities.argmax(axis=1))) == list(held_out["label"])
+    assert "flowdistill export &#x27;my run&#x27;" in (fitted / "my run/report.html").read_text()
+    assert not (fitted / "my run/output/frames").exists()
+
+
+def test_predict_and_the_export_agree_on_new_videos(fitted: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    import onnxruntime
+
+    from pipeline_lib.data.video.views import sample_views
+
+    monkeypatch.chdir(fitted)
+    assert main(["predict", "my run", "new", "--top", "1", "-o", "predictions.csv"]) == 0
+    predictions = pd.read_csv("predictions.csv")
+    assert list(predictions["label"]) == ["fall", "fall", "rise", "rise"]
+
+    assert main(["export", "my run"]) == 0
+    session = onnxruntime.InferenceSession("my run/export/model.onnx")
+    views = sample_views(square_frames("rise", 7), 15, [node.name for node in session.get_inputs()])
+    assert session.run(None, views)[0][1] == pytest.approx(predictions["probability"].iloc[-1], abs=0.05)
+
+
+@pytest.mark.slow
+def test_a_refit_decodes_only_new_videos_and_reports_the_wrong_label(copied: Path) -> None:
+    run = copied / "my run"
+    (copied / "my clips/fall/fall03x.mp4").rename(copied / "my clips/rise/renamed.mp4")
+    flowdistill(copied, *FIT)
+    assert num_decoded(run) == 0
+    wrong = pd.read_csv(run / "held_out.csv").query("label != prediction")
+    assert str(copied / "my clips/rise/renamed.mp4") in list(wrong["video"])
+    assert (run / "report.html").read_text().count('class="strip-player"') == len(wrong)
+
+    write_clips(copied / "my clips", range(8, 10))
+    flowdistill(copied, *FIT)
+    assert num_decoded(run) == 4
+    assert len(pd.read_csv(run / "held_out.csv")) == 16
+
+
+@pytest.mark.slow
+def test_the_same_command_does_nothing_and_lost_results_come_back_equal(fitted: Path) -> None:
+    model = fitted / "my run/output/fusions/model/model.safetensors"
+    before = model.read_bytes()
+    assert "done " not in flowdistill(fitted, *FIT)
+    model.unlink()
+    shutil.rmtree(fitted / "my run/output/embeddings")
+    flowdistill(fitted, *FIT)
+    assert model.read_bytes() == before
+    assert main(["verify", str(fitted / "my run/output")]) == 0
+
+
+def test_other_options_do_not_silently_resume(fitted: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["fit", str(fitted / "my clips"), "-o", str(fitted / "my run"), "--folds", "2"]) == 2
+    assert "--force" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_several_labels_per_clip_need_both_branches(tmp_path: Path) -> None:
+    rows = ["path,label"]
+    for seed in range(28):
+        direction = CLASSES[seed % 2]
+        frames = square_frames(direction, seed)
+        labels = [direction]
+        if seed // 2 % 2:
+            frames[..., 1:] //= 3
+            labels.append("red")
+        write_video(tmp_path / f"{seed}x.mp4", frames)
+        rows.append(f"{seed}x.mp4,{'|'.join(labels)}")
+    (tmp_path / "labels.csv").write_text("\n".join(rows[:25]))
+    flowdistill(tmp_path, "fit", "labels.csv", "-o", "run", "--backbone", tiny_backbone("vit", tmp_path / "vit"))
+    results = json.loads((tmp_path / "run/output/fusions/model/results.json").read_text())
+    assert results["models"]["appearance + motion"]["map"] > 0.95
+    flowdistill(tmp_path, "predict", "run", "27x.mp4", "24x.mp4", "-o", "out.csv")
+    table = pd.read_csv(tmp_path / "out.csv")
+    assert table.groupby("video", sort=False)["label"].agg(set).tolist() == [{"red", "rise"}, {"fall"}]
+    assert main(["predict", str(tmp_path / "run"), str(tmp_path / "0x.mp4"), "-o", str(tmp_path / "labels.csv")]) == 2

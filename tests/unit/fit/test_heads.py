@@ -1,0 +1,113 @@
+"""Heads against scikit-learn's ridge regression, and the honesty of their cross-validation."""
+
+import numpy as np
+import pytest
+from sklearn.linear_model import Ridge
+from sklearn.utils.class_weight import compute_sample_weight
+from synthetic_features import SyntheticFeatures, cross_validate
+
+from pipeline_lib.fit import heads
+from pipeline_lib.fit.clips import summarize
+from pipeline_lib.utils.errors import UserError
+
+
+def one_hot(num_videos: int, num_classes: int, seed: int = 0) -> np.ndarray:
+    return np.eye(num_classes, dtype=bool)[np.random.default_rng(seed).integers(num_classes, size=num_videos)]
+
+
+@pytest.mark.parametrize("max_dual_samples", [1000, 50], ids=["dual", "primal"])
+def test_a_head_and_its_inner_folds_equal_ridge_regression(max_dual_samples, monkeypatch):
+    monkeypatch.setattr(heads, "MAX_DUAL_SAMPLES", max_dual_samples)
+    monkeypatch.setattr(heads, "PENALTIES", (0.3,))
+    rng = np.random.default_rng(0)
+    labels = rng.choice(3, 100, p=[0.6, 0.3, 0.1])
+    features = (rng.normal(5, [1, 10] * 10, (100, 20)) + labels[:, None]).astype(np.float32)
+    groups = np.arange(100) // 10
+    rows = np.arange(10, 90)
+    head = heads.fit_head(features, labels, groups, rows, 3, standardize=True)
+
+    mean, scale = heads.normalization(features[heads.evenly_spaced(rows, max_dual_samples)], standardize=True)
+    inputs = np.column_stack([(features - mean) * scale, np.ones(100)])
+    weights = np.zeros(100)
+    weights[rows] = compute_sample_weight("balanced", labels[rows])
+
+    def ridge(train: np.ndarray) -> np.ndarray:
+        model = Ridge(0.3, fit_intercept=False).fit(inputs[train], np.eye(3)[labels[train]] - 1 / 3, weights[train])
+        return model.predict(inputs)
+
+    np.testing.assert_allclose(head.scores(features, np.arange(100)), ridge(rows), atol=1e-4)
+    assert sorted(head.validation_rows) == list(rows)
+    for row, scores in list(zip(head.validation_rows, head.validation_scores, strict=True))[::10]:
+        np.testing.assert_allclose(scores, ridge(rows[groups[rows] != groups[row]])[row], atol=1e-4)
+
+
+def test_wide_features_are_projected_without_losing_their_signal(monkeypatch):
+    monkeypatch.setattr(heads, "MAX_DUAL_SAMPLES", 100)
+    monkeypatch.setattr(heads, "MAX_PRIMAL_FEATURES", 16)
+    present = one_hot(400, 4)
+    features = SyntheticFeatures(present, {"motion.plain": (200, 6)}).features("motion.plain", [""] * 400)
+    labels = present.argmax(axis=1)
+    head = heads.fit_head(features, labels, np.arange(400), np.arange(300), 4, standardize=False)
+    assert np.mean(head.scores(features, np.arange(300, 400)).argmax(axis=1) == labels[300:]) > 0.95
+
+
+def test_calibration_recovers_the_weights_that_generated_the_labels():
+    rng = np.random.default_rng(0)
+    scores = dict(enumerate(rng.normal(size=(3, 4000, 4))))
+    labels = (2 * scores[0] + 0.5 * scores[1] + rng.gumbel(size=(4000, 4))).argmax(axis=1)
+    assert heads.fusion_weights(scores, labels, class_weights=False) == pytest.approx({0: 2, 1: 0.5}, abs=0.1)
+    present = 2 * scores[0] + rng.logistic(size=(4000, 4)) > 0
+    assert heads.fusion_weights(scores, present, class_weights=False) == pytest.approx({0: 2}, abs=0.1)
+
+
+def test_thresholds_separate_the_classes():
+    probabilities = np.array([[0.1, 0.9], [0.2, 0.9], [0.3, 0.9], [0.05, 0.9]])
+    present = np.array([[0, 0], [1, 0], [1, 0], [0, 0]], bool)
+    assert heads.choose_thresholds(probabilities, present) == pytest.approx((0.15, 0.5))
+
+
+def test_the_labels_of_a_fold_do_not_change_its_predictions():
+    present = one_hot(90, 3)
+    source = SyntheticFeatures(present, {"motion.plain": (30, 2), "appearance.global": (10, 1.5)})
+    names = tuple(source.names)
+    first = cross_validate(present, source).folds[0]
+    shuffled = present.copy()
+    shuffled[first.held_out_rows] = np.random.default_rng(0).permutation(present[first.held_out_rows])
+    second = cross_validate(shuffled, source).folds[0]
+    np.testing.assert_array_equal(first.predict(names).probabilities, second.predict(names).probabilities)
+
+
+@pytest.mark.slow
+def test_pure_noise_is_at_chance():
+    correct = []
+    for seed in range(40):
+        present = one_hot(60, 3, seed)
+        source = SyntheticFeatures(present, {f"motion.{kind}": (100, 0) for kind in "abcd"}, seed)
+        predictions = cross_validate(present, source).predict(tuple(source.names))
+        correct.append(predictions.decisions == present.argmax(axis=1)[predictions.rows])
+    # Two standard errors.
+    assert np.mean(correct) == pytest.approx(1 / 3, abs=0.02)
+
+
+def test_an_informative_branch_is_credited_and_a_useless_one_left_out():
+    present = one_hot(150, 3)
+    source = SyntheticFeatures(present, {"motion.plain": (30, 4), "appearance.global": (30, 0)})
+    results = summarize(cross_validate(present, source), tuple(source.names))
+    assert results["gain"]["interval"][0] > 0.3
+    assert results["weights"]["appearance.global"] == 0
+
+
+def test_several_labels_per_video_get_a_threshold_each():
+    present = np.random.default_rng(0).random((150, 3)) < [0.5, 0.3, 0.15]
+    source = SyntheticFeatures(present, {"motion.plain": (30, 6)})
+    metrics = summarize(cross_validate(present, source), tuple(source.names))["models"]["motion"]
+    assert metrics["map"] > 0.95
+    assert metrics["macro_f1"] > 0.9
+
+
+def test_a_handful_of_labels_is_enough_but_one_source_is_not():
+    present = np.eye(3, dtype=bool)[[0, 1, 0, 2]]
+    source = SyntheticFeatures(present, {"motion.plain": (30, 6)})
+    assert summarize(cross_validate(present, source, group_size=1), tuple(source.names))["num_evaluated"] == 4
+    with pytest.raises(UserError, match="sources"):
+        cross_validate(present, source, group_size=4)
