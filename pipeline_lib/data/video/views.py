@@ -83,7 +83,8 @@ def _change(first: np.ndarray, second: np.ndarray) -> np.ndarray:
     if np.mean(difference > 4) > 0.1:
         (right, down), _ = cv2.phaseCorrelate(second, first)
         shift = np.array([[1, 0, right], [0, 1, down]])
-        aligned = cv2.warpAffine(second, shift, first.shape[::-1], borderMode=cv2.BORDER_REPLICATE)
+        # What the camera has left behind keeps the first image's pixels, and so does not count.
+        aligned = cv2.warpAffine(second, shift, first.shape[::-1], first.copy(), borderMode=cv2.BORDER_TRANSPARENT)
         difference = np.minimum(difference, cv2.absdiff(first, aligned))
     noise = 3 + 3 * difference.mean()
     # The limit makes the area of a change count rather than its contrast, which is highest in burned-in text.
