@@ -10,16 +10,17 @@ import numpy as np
 import pandas as pd
 import pytest
 from matplotlib.text import Text
-from pipeline_lib.fit.model import read_clips
 from report_tree import SPECIFICATION, copy_folder, text_of
 
 from pipeline_lib.artifacts.checksums import CorruptFileError, write_checked_json
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.provenance import read_record
 from pipeline_lib.artifacts.stage import sidecar_path
+from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.dataset import ClipReader
 from pipeline_lib.data.loading.index import build_index
+from pipeline_lib.data.loading.sampling import video_requests
 from pipeline_lib.report.build import page, write_report
 from pipeline_lib.report.collect import TrainingLog, collect, read_log
 from pipeline_lib.report.galleries import color_wheel_image, galleries, mistake_galleries, motion_to_rgb
@@ -81,7 +82,8 @@ def test_the_most_confident_mistakes_are_shown_with_images(tree: Layout, tmp_pat
     # The clip is what the loader gives the network.
     index = build_index(tree, "tiny", "small", None, len(list(gallery.shards[0].parent.glob("*.h5"))), 1, "validation")
     sampling = SamplingConfig(**report.trainings["d3d/1-0"]["config"]["sampling"])
-    expected = read_clips(ClipReader(index, ["rgb"]), list(index.ids).index(found[0].id), sampling)["rgb"][0]
+    requests = video_requests(EvalConfig(num_clips=1), sampling, index.video(list(index.ids).index(found[0].id)))
+    expected = ClipReader(index, ["rgb"]).read(requests)["rgb"][0]
     assert np.array_equal(gallery.shown[0].video.frames, expected)
 
     write_report(SPECIFICATION, tree.root, tmp_path / "demo.html")

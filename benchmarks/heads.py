@@ -1,0 +1,74 @@
+"""Measure how the heads, fusion and intervals of `fit` grow with the number of videos.
+
+    python benchmarks/heads.py [--videos 5000 20000] [--multi-label]
+
+The features are synthetic, with the eight kinds and widths of the default model, and 400 classes. The reference is
+the larger size's time if it grew linearly, so a ratio of 1 or more means at most linear growth. Generating the features
+stands in for reading them. The default sizes take about 20 CPU minutes.
+"""
+
+import argparse
+import resource
+import sys
+import time
+from pathlib import Path
+
+import numpy as np
+from common import emit, say
+from threadpoolctl import threadpool_limits
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests" / "helpers"))
+
+from synthetic_features import SyntheticFeatures, cross_validate
+
+from pipeline_lib.fit.clips import predictions_table, summarize
+
+NUM_CLASSES = 400
+WIDTHS = {"motion": {"plain": 19_584, "mirrored": 19_584}, "appearance": {"global": 1280, "moving": 768}}
+
+
+def measure(num_videos: int, multi_label: bool) -> dict[str, float]:
+    """Cross-validate on synthetic features. Return the CPU seconds, the peak memory so far, and the metric."""
+    rng = np.random.default_rng(0)
+    present = np.zeros((num_videos, NUM_CLASSES), bool)
+    for _ in range(3 if multi_label else 1):
+        present[np.arange(num_videos), rng.integers(NUM_CLASSES, size=num_videos)] = True
+    kinds = {}
+    for encoder, widths in WIDTHS.items():
+        for kind, width in widths.items():
+            kinds[f"{encoder}.{kind}"] = kinds[f"{encoder}_zoom.{kind}"] = (width, 0.6 * width**0.25)
+
+    start = time.process_time()
+    validation = cross_validate(present, SyntheticFeatures(present, kinds))
+    heads_seconds = time.process_time() - start
+    results = summarize(validation, tuple(kinds))
+    predictions_table(validation, tuple(kinds)).to_pandas()
+    return {
+        "cpu_seconds": round(time.process_time() - start),
+        "heads_cpu_seconds": round(heads_seconds),
+        "peak_gib": round(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20, 1),
+        results["metric"]: round(results["models"][results["final"]][results["metric"]], 3),
+    }
+
+
+def main() -> None:
+    """Measure two sizes, and print one line of JSON."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--videos", type=int, nargs=2, default=[5000, 20_000])
+    parser.add_argument("--multi-label", action="store_true")
+    arguments = parser.parse_args()
+    small, large = sorted(arguments.videos)
+    results = {}
+    with threadpool_limits(1):
+        for num_videos in (small, large):
+            results[num_videos] = measure(num_videos, arguments.multi_label)
+            say(f"{num_videos} videos: {results[num_videos]}")
+    seconds = results[large]["cpu_seconds"]
+    per_video = (seconds - results[small]["cpu_seconds"]) / (large - small)
+    conditions = results | {"extrapolated_cpu_minutes_at_100000": round((seconds + per_video * (100_000 - large)) / 60)}
+    linear = results[small]["cpu_seconds"] * large / small
+    emit("heads", seconds, "CPU s", linear, higher_is_better=False, conditions=conditions)
+
+
+if __name__ == "__main__":
+    main()
