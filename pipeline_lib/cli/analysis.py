@@ -48,7 +48,8 @@ def compare(
 
     _check_scores(first)
     _check_scores(second)
-    task, other_task = task_of(first), task_of(second)
+    task = task_of(first)
+    other_task = task_of(second)
     if task != other_task:
         raise UserError(f"{first} holds predictions of the task {task}, {second} of {other_task}.")
     comparison = load_presentation(task).comparison(first, second)
@@ -203,14 +204,17 @@ def compare_flow(
 
     if output is not None:
         common.check_output(output, (".png",), [video])
-    names, by_method = [name.strip() for name in methods.split(",")], _parse_parameters(parameters)
+    names = [name.strip() for name in methods.split(",")]
+    by_method = _parse_parameters(parameters)
     if len(names) < 2:
         raise UserError(f"--methods {methods}: expected at least two, separated by commas.")
     keys = {*names, *(name.partition(":")[0] for name in names)}
     if not all(key in keys and isinstance(value, dict) for key, value in by_method.items()):
         raise UserError(f'--parameters {parameters}: expected parameters by method, such as {{"{names[0]}": {{…}}}}.')
     frames, _ = options.read(video)
-    fields, flow_names, flows = [], [], []
+    fields = []
+    flow_names = []
+    flows = []
     for name in names:
         method, _, mode = name.partition(":")
         values = by_method.get(name, by_method.get(method, {})) | ({"mode": mode} if mode else {})
@@ -321,11 +325,11 @@ def weights(
         path = find_weights(Layout(options.root), model, options.split, options.seed)
     layers = read_layers(path)
     save_figure(output, make_figure({model: chosen(layers, layer)}))
-    rows = [
-        [entry.layer, f"{offset:+d}" if offset else "0", *(f"{value:.4f}" for value in (spread, *quantiles))]
-        for entry in layers
-        for offset, spread, quantiles in zip(entry.offsets, entry.spread, entry.quantiles, strict=True)
-    ]
+    rows = []
+    for entry in layers:
+        for offset, spread, quantiles in zip(entry.offsets, entry.spread, entry.quantiles, strict=True):
+            values = [f"{value:.4f}" for value in (spread, *quantiles)]
+            rows.append([entry.layer, f"{offset:+d}" if offset else "0", *values])
     print(text_table(["layer", "offset", "spread", *(f"{100 * q:g} %" for q in QUANTILES)], rows))
     print(f"{output}: boxes span the 25th to 75th percentile, whiskers the 2.5th to 97.5th")
 

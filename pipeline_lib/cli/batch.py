@@ -24,6 +24,7 @@ from pipeline_lib.data.manifest.matching import VIDEO_SUFFIXES, is_hidden
 from pipeline_lib.inference.prediction import Prediction, average_predictions
 from pipeline_lib.inference.results import WRITERS, RankedClass, Result
 from pipeline_lib.orchestration.batch import Batch, Worker
+from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path, is_remote
 
@@ -119,6 +120,12 @@ class Embed(BaseModel):
 
     def start(self, options: ModelOptions) -> Worker:
         """Load the model."""
+        from pipeline_lib.inference.features import is_backbone
+
+        if is_backbone(self.model):
+            raise UserError(
+                f"{self.model} is no trained model. A Hub backbone gives features over time: use -o FOLDER."
+            )
         predictor = options.load(self.model)
 
         def run(video: str) -> Result:
@@ -141,12 +148,16 @@ class Extract(BaseModel):
 
     def start(self, options: ModelOptions) -> Worker:
         """Load the models, and claim the folder for them."""
-        from pipeline_lib.inference.features import Extractor, load_parts
+        from pipeline_lib.inference.features import Extractor, is_backbone
 
-        models, default_window = load_parts(self.model, self.flow, options.load)
-        extractor = Extractor(
-            models, self.stride, self.window, default_window, self.transpose, options.device, options.threads
-        )
+        models = [self.model if is_backbone(self.model) else options.load(self.model)]
+        if self.flow is not None:
+            flow_model = options.load(self.flow)
+            if flow_model.clip_adapter("--flow").config.modality != "flow":
+                raise UserError(f"--flow {self.flow}: this model does not take optical flow.")
+            models.append(flow_model)
+        num_threads = options.threads or cores()
+        extractor = Extractor(models, self.stride, self.window, self.transpose, options.device, num_threads)
         extractor.claim(self.folder)
 
         def run(video: str) -> Result:
@@ -155,7 +166,7 @@ class Extract(BaseModel):
             print(extractor.write(path, file), flush=True)
             return Result(video=video, file=file.name)
 
-        return Worker(run, "")
+        return Worker(run, digest(extractor.digests))
 
 
 Task = Classify | Embed | Extract

@@ -1,140 +1,167 @@
 """Write features over time, one ``.npy`` file per video, for ActionFormer, MS-TCN and similar tools."""
 
-import hashlib
 import json
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import cast
+from typing import Any
 
 import numpy as np
+import torch
+from torch import Tensor
 
 from pipeline_lib.artifacts.atomic import atomic_path, write_json
 from pipeline_lib.artifacts.checksums import digest
-from pipeline_lib.artifacts.layout import FUSION_RESULTS, Layout
-from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS
-from pipeline_lib.config.fusions import find_model
+from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, EvalConfig
 from pipeline_lib.config.registry import streams
-from pipeline_lib.config.training import SamplingConfig
+from pipeline_lib.data.loading.batches import to_model_input
 from pipeline_lib.data.loading.dataset import ClipReader
-from pipeline_lib.data.manifest.content import file_identity, hash_file
+from pipeline_lib.data.loading.eval_clips import PIXELS_PER_PASS
+from pipeline_lib.data.loading.sampling import video_requests
+from pipeline_lib.data.manifest.content import hash_file
+from pipeline_lib.data.video.in_memory import JpegVideo, stored_fps
+from pipeline_lib.data.video.views import sample_views
 from pipeline_lib.evaluation.features import pooled_features
+from pipeline_lib.inference.adapters import Adapter, ClipAdapter
 from pipeline_lib.inference.predictor import Predictor
 from pipeline_lib.inference.windows import Scan, Track, open_file
-from pipeline_lib.models.backbone import Backbone
+from pipeline_lib.models.backbone import FrozenBackbone
+from pipeline_lib.models.pretrained.hub import fetch, weights_digest
 from pipeline_lib.models.pretrained.sources import SOURCES
-from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import local_copy
 
-_ROWS_PER_WRITE = 4096
-
-
-Part = Predictor | Backbone
-
-
-def whole_frames(num_frames: int, side: int) -> SamplingConfig:
-    """Return the sampling of a frozen backbone: evenly spaced frames, resized to a square without cropping."""
-    return SamplingConfig(num_frames=num_frames, spacing="segments", crop=side, resize=(side, side), short_side=None)
+_ROWS_PER_WRITE = 256
+_CLIPS_PER_PASS = 8
+_CENTER_CLIP = EvalConfig(num_clips=1)
+_DEFAULT_WINDOW = 1.0
 
 
-def load_parts(name: str, flow: str | None, load: Callable[[str], Predictor]) -> tuple[list[Part], float]:
-    """Load the RGB models that ``name`` stands for, then the flow model. Also return their seconds per window."""
-    parts: list[Part] = []
-    window, path = 1.0, find_model(Path(name))
-    if path is not None:
-        if not path.with_name(FUSION_RESULTS).exists():
-            raise UserError(f"{path} is a copy without the teacher and the student. Give the output folder of `fit`.")
-        metadata, layout = read_metadata(path), Layout(path.absolute().parents[2])
-        spec, window = metadata["provenance"]["parameters"], metadata["config"]["window"]
-        # Not the fused model's own tensors, which lack a branch with weight 0.
-        student, teacher = (
-            str(layout.weights(spec["fusion"][role], spec["num_folds"] + 2, spec["runs"][role][0]))
-            for role in ("student", "teacher")
-        )
-        parts += [Backbone(spec["fusion"]["backbone"])] if "backbone" in spec["fusion"] else []
-        name, flow = student, flow or teacher
-    is_ours = name.endswith(".safetensors") or name.startswith((*PUBLISHERS, IMPORTED)) or "/" not in name
+def is_backbone(name: str) -> bool:
+    """Return whether a name is a model on the Hugging Face Hub or its folder, and not one for ``load_model``."""
+    if Path(name).exists():
+        return (Path(name) / "config.json").is_file()
     # `timm/` begins the names of both kinds.
-    is_timm = name.startswith("timm/") and name not in SOURCES
-    is_backbone = (Path(name) / "config.json").is_file() or not is_ours or is_timm
-    parts.append(Backbone(name) if is_backbone else cast(Predictor, load(name)))
-    if flow not in (None, "none"):
-        parts.append(cast(Predictor, load(str(flow))))
-        if getattr(parts[-1].config, "modality", None) != "flow":
-            raise UserError(f"--flow {flow}: this model does not take optical flow.")
-    return parts, window
+    if name.startswith("timm/"):
+        return name not in SOURCES
+    return "/" in name and not name.endswith(".safetensors") and not name.startswith((*PUBLISHERS, IMPORTED))
 
 
-def _sampled_digest(video: Path) -> str:
-    return hash_file(video, video.stat().st_size, whole=False)
+def _clip_track(adapter: ClipAdapter, fps: float, span: float, step: float) -> Track:
+    """Pool the last layer of a network. Its windows share their frames and flow."""
+    sampling = adapter.trained.sampling
+    frame_format = adapter.config.frame_format_for(fps)
+    is_fixed = sampling.spacing != "segments"
+    if is_fixed:
+        rate = stored_fps(fps, frame_format)
+        span = adapter.window(rate, frame_format) / rate
+    forward = adapter.trained.computed(pooled_features(adapter.model, adapter.config.modality))
+    batch_size = max(1, min(_CLIPS_PER_PASS, PIXELS_PER_PASS // (8 * sampling.num_frames * sampling.crop**2)))
+
+    def embed(video: JpegVideo, starts: np.ndarray) -> Iterator[np.ndarray]:
+        if is_fixed:
+            # A clip with a fixed stride cannot shrink at the ends of a recording, so it moves inward.
+            starts = starts.clip(0, max(0, video.num_frames / video.fps - span))
+        index = adapter.index(video).windows(np.zeros(len(starts), int), starts, starts + span)
+        reader = ClipReader(index, streams(adapter.config.modality))
+        for first in range(0, len(starts), batch_size):
+            rows = range(first, min(first + batch_size, len(starts)))
+            batch = reader.read([video_requests(_CENTER_CLIP, sampling, index.video(row))[0] for row in rows])
+            yield forward(to_model_input(batch, adapter.device)).float().numpy()
+
+    return Track(span, step, frame_format, embed)
+
+
+def _window_track(
+    features: Callable[[JpegVideo], Tensor], frame_format: FrameFormat, span: float, step: float
+) -> Track:
+    """Treat each window as a video of its own, which ``features`` maps to (D,)."""
+
+    def embed(video: JpegVideo, starts: np.ndarray) -> Iterator[np.ndarray]:
+        for start in starts:
+            first = int(np.clip(round(start * video.fps), 0, video.num_frames - 1))
+            end = int(np.clip(round((start + span) * video.fps), first + 1, video.num_frames))
+            jpegs = [video.jpeg(position) for position in range(first, end)]
+            yield features(JpegVideo.from_jpegs(jpegs, video.fps))[None].numpy()
+
+    return Track(span, step, frame_format, embed)
+
+
+def _backbone_features(backbone: FrozenBackbone, device: torch.device, video: JpegVideo) -> Tensor:
+    (view,) = sample_views(video, video.fps, ["appearance"], backbone.num_frames, backbone.side).values()
+    return torch.cat(list(backbone(torch.from_numpy(view).to(device)).values())).cpu()
 
 
 class Extractor:
-    """Computes the concatenated features of some models.
+    """Computes the concatenated features of some models over time.
 
     Args:
-        models: Trained models, whose last layer is pooled, and pretrained backbones.
+        models: Predictors, and names of backbones for ``is_backbone``.
         stride: Frames of the video between two feature vectors.
-        window: Seconds per window, for models that spread their frames over a whole clip.
-        default_window: Takes the place of a ``window`` of None.
+        window: Seconds per window, for models that spread their frames over a whole video. The default is the
+            ``window`` of a model from ``fit``, or else 1.
         transpose: Write (D, T) instead of (T, D).
         device: Where the backbones run.
-        num_threads: CPU threads for decoding; by default all.
+        num_threads: CPU threads for decoding.
     """
 
     def __init__(
         self,
-        models: Sequence[Part],
+        models: Sequence[Predictor | str],
         stride: int,
         window: float | None,
-        default_window: float,
         transpose: bool,
         device: str,
-        num_threads: int | None,
+        num_threads: int,
     ) -> None:
-        if window and all(isinstance(one, Predictor) and one.config.sampling.spacing == "stride" for one in models):
+        self.stride = stride
+        self.transpose = transpose
+        self.num_threads = num_threads
+        self.device = choose_device(device)
+        self.models: list[Adapter | FrozenBackbone] = []
+        self.digests = []
+        for model in models:
+            if isinstance(model, str):
+                self.models.append(FrozenBackbone(model, int8=False).to(self.device))
+                self.digests.append(weights_digest(fetch(model)))
+            else:
+                self.models.append(model.adapter)
+                self.digests.append(model.digest)
+        if window and all(
+            isinstance(one, ClipAdapter) and one.config.sampling.spacing == "stride" for one in self.models
+        ):
             raise UserError("--window does not apply to a model whose clips have a fixed length.")
-        self.models, self.stride, self.window, self.transpose = models, stride, window or default_window, transpose
-        self.device, self.num_threads = choose_device(device), num_threads or cores()
+        is_fit = not isinstance(self.models[0], ClipAdapter | FrozenBackbone)
+        self.window = window or (self.models[0].config.window if is_fit else _DEFAULT_WINDOW)
 
     def claim(self, folder: Path) -> None:
         """Record the settings in ``features.json``, so that files of other settings are never taken as finished."""
-        models = []
-        for model in self.models:
-            hasher, network = hashlib.sha256(), model.model
-            for tensor in network.state_dict().values():
-                hasher.update(tensor.cpu().numpy().tobytes())
-            name = model.adapter.name if isinstance(model, Predictor) else model.family
-            models.append({"name": name, "sha256": hasher.hexdigest()})
         layout = "(D, T)" if self.transpose else "(T, D)"
-        settings = {"models": models, "stride": self.stride, "window": self.window, "layout": layout}
-        path, is_used = folder / "features.json", any(folder.glob("*.npy")) or any(folder.glob("*.part"))
-        if is_used and path.is_file() and json.loads(path.read_text()) != settings:
-            raise UserError(
-                f"{folder} holds features of other models or settings ({path.name}). Choose another folder."
-            )
+        settings = {"models": self.digests, "stride": self.stride, "window": self.window, "layout": layout}
+        path = folder / "features.json"
+        if path.is_file() and json.loads(path.read_text()) == settings:
+            return
+        if path.is_file() and (any(folder.glob("*.npy")) or any(folder.glob("[!.]*.part"))):
+            raise UserError(f"{folder} holds features of other models or settings ({path.name}). Choose another one.")
         write_json(path, settings)
 
-    def _track(self, model: Part, fps: float) -> Track:
+    def _tracks(self, fps: float) -> list[Track]:
         step = self.stride / fps
-        if isinstance(model, Backbone):
-            _, num_frames, side, _ = model.clip_shape
-            backbone, sampling = model.to(self.device).eval(), whole_frames(num_frames, side)
-            formats = [one.config.frame_format_for(fps) for one in self.models if isinstance(one, Predictor)]
-            normalize = any(frame_format.normalize_contrast for frame_format in formats)
-            frames = FrameFormat(short_side=side, jpeg_quality=90, normalize_contrast=normalize)
-            return Track(self.window, step, frames, sampling, lambda batch: backbone(batch["rgb"]), self.device)
-        trained, frames, span = model.adapter.trained, model.config.frame_format_for(fps), self.window
-        if trained.sampling.spacing != "segments":
-            rate = min(fps, frames.fps or fps)
-            span = model.adapter.window(rate, frames) / rate
-        forward = trained.computed(pooled_features(model.model, model.config.modality))
-        reader = partial(ClipReader, modalities=streams(model.config.modality))
-        return Track(span, step, frames, trained.sampling, forward, trained.device, reader, model.adapter.index)
+        tracks = []
+        for model in self.models:
+            if isinstance(model, ClipAdapter):
+                tracks.append(_clip_track(model, fps, self.window, step))
+            elif isinstance(model, FrozenBackbone):
+                frame_format = FrameFormat(short_side=model.side, jpeg_quality=95)
+                features = partial(_backbone_features, model, self.device)
+                tracks.append(_window_track(features, frame_format, self.window, step))
+            else:
+                features = partial(model.features, protocol=_CENTER_CLIP, branch=None, layer=None)
+                tracks.append(_window_track(features, model.config.frame_format, self.window, step))
+        return tracks
 
     def write(self, video: Path, output: Path) -> str:
         """Write a float32 array unless one is newer than the video, and describe it.
@@ -142,38 +169,50 @@ class Extractor:
         Row i describes the window around frames [i · stride, (i + 1) · stride), so T = ⌈frames / stride⌉. A file
         ``.npy.json`` beside it records the video, its first frame's time, and the decoded frame rate and duration.
         """
+        if not video.is_file():
+            raise UserError(f"{video}: there is no such file.")
         sidecar = output.with_suffix(".npy.json")
-        if output.is_file() and sidecar.is_file() and video.exists():
-            record = json.loads(sidecar.read_text())
-            is_same = record.get("digest") == _sampled_digest(video)
-            if not is_same and record["video"] != str(video.resolve()):
-                raise UserError(f"{video}: {output} holds the features of {record['video']}. Choose another folder.")
-            if is_same and output.stat().st_mtime >= video.stat().st_mtime:
-                return f"{output}: finished earlier, {record['seconds']:.1f} s"
+        status = video.stat()
+        record: dict[str, Any] = {
+            "video": str(video.resolve()),
+            "digest": hash_file(video, status.st_size, whole=False),
+        }
+        if output.is_file() and sidecar.is_file():
+            earlier = json.loads(sidecar.read_text())
+            is_same = earlier.get("digest") == record["digest"]
+            if not is_same and earlier["video"] != record["video"]:
+                raise UserError(f"{video}: {output} holds the features of {earlier['video']}. Choose another folder.")
+            if is_same and output.stat().st_mtime_ns >= status.st_mtime_ns:
+                return f"{output}: finished earlier, {earlier['seconds']:.1f} s"
 
         def formats(fps: float) -> list[FrameFormat]:
             # At the video's own rate, because T has to match the number of its frames.
-            return [self._track(model, fps).frame_format.model_copy(update={"fps": None}) for model in self.models]
+            return [track.frame_format.model_copy(update={"fps": None}) for track in self._tracks(fps)]
 
-        source = open_file(video, formats, self.num_threads)
-        tracks, cache = [self._track(model, source.native_fps) for model in self.models], output.with_suffix(".part")
+        cache = output.with_suffix(".part")
         try:
-            scan = Scan(source, tracks, cache, digest(file_identity(video)))
+            with local_copy(video) as file:
+                source = open_file(file, formats, self.num_threads)
+                scan = Scan(source, self._tracks(source.native_fps), cache, digest([record, status.st_mtime_ns]))
         except UserError:
             # Keep the folder only if the next run can resume from it.
             if not any(blob.stat().st_size for blob in cache.rglob("blob")):
                 shutil.rmtree(cache, ignore_errors=True)
             raise
-        length, widths = scan.shapes[0][0], [width for _, width in scan.shapes]
+        description = self._save(scan, output)
+        write_json(sidecar, record | {"start": source.start, "fps": source.native_fps, "seconds": scan.seconds})
+        shutil.rmtree(cache)
+        return f"{output}: {description}, {source.native_fps:g} fps"
+
+    def _save(self, scan: Scan, output: Path) -> str:
+        """Concatenate the tracks of a scan in a ``.npy`` file, and describe its shape."""
+        length = scan.shapes[0][0]
+        widths = [width for _, width in scan.shapes]
         # A transposed array in Fortran order has the same bytes, so neither layout has to fit in memory.
         shape = (sum(widths), length) if self.transpose else (length, sum(widths))
+        header = {"descr": "<f4", "fortran_order": self.transpose, "shape": shape}
         with atomic_path(output) as temporary, open(temporary, "wb") as file:
-            np.lib.format.write_array_header_1_0(
-                file, {"descr": "<f4", "fortran_order": self.transpose, "shape": shape}
-            )  # type: ignore[no-untyped-call]
+            np.lib.format.write_array_header_1_0(file, header)  # type: ignore[no-untyped-call]
             for first in range(0, length, _ROWS_PER_WRITE):
-                file.write(np.hstack([scan.read(i, first, _ROWS_PER_WRITE) for i in range(len(tracks))]).tobytes())
-        record = {"video": str(video.resolve()), "digest": _sampled_digest(video), "start": source.start}
-        write_json(sidecar, record | {"fps": source.native_fps, "seconds": scan.seconds})
-        shutil.rmtree(cache)
-        return f"{output}: {shape}, D = {' + '.join(map(str, widths))}, {source.native_fps:g} fps"
+                file.write(np.hstack([scan.read(i, first, _ROWS_PER_WRITE) for i in range(len(widths))]).tobytes())
+        return f"{shape}, D = {' + '.join(map(str, widths))}"

@@ -6,39 +6,27 @@ import math
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, closing
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 import simplejpeg
-import torch
 
 from pipeline_lib.artifacts.journal import Journal
 from pipeline_lib.artifacts.ledger import artifact_lock
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.config.experiments import EvalConfig
-from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.data.loading.batches import to_model_input
-from pipeline_lib.data.loading.dataset import ClipReader
-from pipeline_lib.data.loading.eval_clips import PIXELS_PER_PASS
-from pipeline_lib.data.loading.index import ClipIndex
-from pipeline_lib.data.loading.sampling import video_requests
 from pipeline_lib.data.manifest.probe import FLAT_LEVELS
 from pipeline_lib.data.video.in_memory import FrameEncoder, JpegVideo
 from pipeline_lib.data.video.recording import VideoReader
-from pipeline_lib.motion.in_memory import memory_index
-from pipeline_lib.tasks.base import Forward
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
 
 BLOCK_SECONDS = 30
 """The frames of this much time, and of a window on each side, are in memory at once."""
-_WINDOWS_PER_PASS = 8
 _MAX_BLOCK_FRAMES = 1800
-_CENTER_CLIP = EvalConfig(num_clips=1)
 
 
 class Source(NamedTuple):
@@ -66,17 +54,14 @@ class Source(NamedTuple):
 class Track(NamedTuple):
     """A model that is applied to windows of ``span`` seconds. Window i is centered at (i + 0.5) · ``step`` seconds.
 
-    ``forward`` maps a batch on ``device`` to (B, D). ``read`` adds flow to the frames, for models that need it.
+    ``embed`` takes frames in ``frame_format`` and the seconds at which windows start in them, which may be negative.
+    It yields the windows' outputs in batches, float32 (B, D).
     """
 
     span: float
     step: float
     frame_format: FrameFormat
-    sampling: SamplingConfig
-    forward: Forward
-    device: torch.device
-    reader: Callable[[ClipIndex], ClipReader] = partial(ClipReader, modalities=["rgb"])
-    read: Callable[[JpegVideo], ClipIndex] = memory_index
+    embed: Callable[[JpegVideo, np.ndarray], Iterator[np.ndarray]]
 
 
 def open_file(path: Path, formats: Callable[[float], Sequence[FrameFormat]], num_threads: int) -> Source:
@@ -110,24 +95,6 @@ def _converted(video: JpegVideo, source: FrameFormat, target: FrameFormat) -> Jp
     ratio = video.fps / fps
     last = video.num_frames - 1
     return JpegVideo(lambda k: jpeg(min(round(k * ratio), last)), int(last / ratio) + 1, height, width, fps, target.fps)
-
-
-def _outputs(track: Track, video: JpegVideo, centers: np.ndarray) -> Iterator[np.ndarray]:
-    """Yield the outputs, batch by batch, for windows around these seconds of a block."""
-    starts = centers - track.span / 2
-    sampling = track.sampling
-    if sampling.spacing != "segments":
-        # A clip with a fixed stride cannot shrink at the ends of a recording, so it moves inward.
-        starts = starts.clip(0, max(0, video.num_frames / video.fps - track.span))
-    index = track.read(video).windows(np.zeros(len(starts), int), starts, starts + track.span)
-    reader = track.reader(index)
-    size = max(1, min(_WINDOWS_PER_PASS, PIXELS_PER_PASS // (8 * sampling.num_frames * sampling.crop**2)))
-    for first in range(0, len(starts), size):
-        rows = range(first, min(first + size, len(starts)))
-        batch = reader.read([video_requests(_CENTER_CLIP, sampling, index.video(row))[0] for row in rows])
-        with torch.inference_mode():
-            outputs = track.forward(to_model_input(batch, track.device))
-        yield outputs.float().cpu().numpy()
 
 
 class Scan:
@@ -196,12 +163,13 @@ def _scan(source: Source, tracks: Sequence[Track], journals: Sequence[Journal]) 
                 last = math.ceil(min(end, seconds) / track.step - 1e-6)
                 if last > done[number]:
                     centers = (np.arange(done[number], last) + 0.5) * track.step - offset / fps
-                    for outputs in _outputs(track, _converted(video, source.frame_format, track.frame_format), centers):
+                    converted = _converted(video, source.frame_format, track.frame_format)
+                    for outputs in track.embed(converted, centers - track.span / 2):
                         journal.append({"rows": len(outputs)}, [outputs.tobytes()])
                     done[number] = last
             progress.advance(min(total, round(end)) - progress.count)
             if seconds <= end:
                 break
     if contrast < FLAT_LEVELS:
-        logger.warning(f"{source.name}: the frames are nearly flat. Train with `normalize_contrast: true`.")
+        logger.warning(f"{source.name}: the frames are nearly flat. An experiment needs `normalize_contrast: true`.")
     return seconds

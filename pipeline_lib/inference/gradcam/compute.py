@@ -93,7 +93,8 @@ def class_activation(network: VideoNetwork, clip_BCTHW: Tensor, endpoint: str, l
     try:
         with torch.enable_grad():
             features = network.forward_features(clip_BCTHW, [endpoint, LOGITS])
-            (leaf,), activation = leaves, features[endpoint]
+            (leaf,) = leaves
+            activation = features[endpoint]
             # Clips in a batch are independent, so the gradient of the sum gives the per-clip gradients.
             (gradient,) = torch.autograd.grad(
                 features[LOGITS][:, label].sum(), leaf, retain_graph=True, allow_unused=True

@@ -73,7 +73,8 @@ def _show(axes: Axes, image: np.ndarray, title: str) -> None:
 @mpl.rc_context(STYLE)
 def make_figure(cams: Sequence[GradCam], count: int = MOMENTS) -> Figure:
     """Plot a row of frames and one heatmap row per model, for at most ``count`` timestamps of the first model."""
-    labels, positions = ["frames", *map(_label, cams)], cams[0].moments(count)
+    labels = ["frames", *map(_label, cams)]
+    positions = cams[0].moments(count)
     height, width = cams[0].frames.shape[2:4]
     size = (PANEL_INCHES * len(positions) * width / height + 2.9, (PANEL_INCHES + 0.06) * len(labels) + 0.25)
     figure = Figure(figsize=size, layout=ConstrainedLayoutEngine(w_pad=0.02, h_pad=0.02, wspace=0.01, hspace=0.01))
@@ -89,12 +90,14 @@ def make_figure(cams: Sequence[GradCam], count: int = MOMENTS) -> Figure:
 
 def render_frames(cams: Sequence[GradCam]) -> Iterator[np.ndarray]:
     """Yield each frame of the first model's clips next to all models' heatmaps, as uint8 (H, W, 3) of fixed size."""
-    labels, positions = ["frame", *map(_label, cams)], cams[0].moments(cams[0].seconds.size)
+    labels = ["frame", *map(_label, cams)]
+    positions = cams[0].moments(cams[0].seconds.size)
     height, width = cams[0].frames.shape[2:4]
     with mpl.rc_context(STYLE):
         size = (2 * PANEL_INCHES * len(labels) * width / height + 0.9, 2 * PANEL_INCHES + 0.5)
         figure = Figure(figsize=size, layout="constrained")
-        canvas, grid = FigureCanvasAgg(figure), figure.subplots(1, len(labels))
+        canvas = FigureCanvasAgg(figure)
+        grid = figure.subplots(1, len(labels))
         for axes, image, label in zip(grid, images_at(cams, *positions[0]), labels, strict=True):
             _show(axes, image, label)
         color_bar(figure, [grid[-1]])
