@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
+from model_card import follow_card
 from small_fit import CLASSES, flowdistill, square_frames, write_clips, write_video
 from tiny_backbones import tiny_backbone
 
@@ -52,19 +53,15 @@ def test_motion_alone_tells_rising_from_falling(fitted: Path) -> None:
 
 
 def test_predict_and_the_export_agree_on_new_videos(fitted: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    import onnxruntime
-
-    from pipeline_lib.data.video.views import sample_views
-
     monkeypatch.chdir(fitted)
     assert main(["predict", "my run", "new", "--top", "1", "-o", "predictions.csv"]) == 0
     predictions = pd.read_csv("predictions.csv")
     assert list(predictions["label"]) == ["fall", "fall", "rise", "rise"]
 
     assert main(["export", "my run"]) == 0
-    session = onnxruntime.InferenceSession("my run/export/model.onnx")
-    views = sample_views(square_frames("rise", 7), 15, [node.name for node in session.get_inputs()])
-    assert session.run(None, views)[0][1] == pytest.approx(predictions["probability"].iloc[-1], abs=0.05)
+    results = follow_card(Path("my run/export"), predictions["video"])
+    assert [result["labels"] for result in results] == [[label] for label in predictions["label"]]
+    assert [max(result["probabilities"]) for result in results] == pytest.approx(predictions["probability"], abs=0.05)
 
 
 @pytest.mark.slow

@@ -1,0 +1,25 @@
+"""Run an export as someone who has only its folder would."""
+
+import json
+import re
+import subprocess
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+
+HARNESS = """
+import sys
+for path in sys.argv[1:]:
+    labels, probabilities, unfamiliar = classify(path)
+    print(json.dumps({"labels": labels, "probabilities": probabilities.tolist(), "unfamiliar": unfamiliar}))
+assert not {"torch", "pipeline_lib"} & set(sys.modules)
+"""
+
+
+def follow_card(folder: Path, videos: Iterable[Path | str]) -> list[dict]:
+    """Classify videos with the ONNX script of the model card of a ``fit``."""
+    script = re.findall(r"```python\n(.*?)```", (folder / "README.md").read_text(), re.DOTALL)[-1]
+    script = script.replace('print(classify("video.mp4"))', HARNESS)
+    paths = [Path(video).absolute() for video in videos]
+    output = subprocess.check_output([sys.executable, "-c", script, *paths], cwd=folder)
+    return [json.loads(line) for line in output.splitlines()]
