@@ -235,5 +235,5 @@ class ViewAdapter(Adapter):
         for name, view in self.views(video, video.fps or self.default_fps).items():
             if branch in (None, name):
                 features = self.model.branches[name].features(view)
-                parts += [features[kind] for kind in self.model.branches[name].heads]
+                parts += [features[kind] for kind in self.model.branches[name].kinds]
         return torch.cat(parts).cpu()

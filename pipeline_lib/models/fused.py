@@ -47,11 +47,14 @@ class FrozenBranch(nn.Module):
     def __init__(self, encoder: nn.Module, tensors: Mapping[str, Tensor]) -> None:
         super().__init__()
         self.encoder = encoder
-        self.heads = nn.ModuleDict()
-        for kind in sorted(name.removesuffix(".weight") for name in tensors if name.endswith(".weight")):
+        self.kinds = sorted(name.removesuffix(".weight") for name in tensors if name.endswith(".weight"))
+        # Not a ModuleDict: torch.export writes its keys as attributes, and `global` is a keyword.
+        self.heads = nn.ModuleList()
+        for kind in self.kinds:
             num_classes, width = tensors[f"{kind}.weight"].shape
-            self.heads[kind] = nn.Linear(width, num_classes)
-        self.heads.load_state_dict(tensors)
+            head = nn.Linear(width, num_classes)
+            head.load_state_dict({"weight": tensors[f"{kind}.weight"], "bias": tensors[f"{kind}.bias"]})
+            self.heads.append(head)
 
     def features(self, view: Tensor) -> dict[str, Tensor]:
         """Return float32 features (D,) by kind, rounded as ``fit`` stores them."""
@@ -59,7 +62,8 @@ class FrozenBranch(nn.Module):
 
     def classify(self, features: Mapping[str, Tensor]) -> Tensor:
         """Return this branch's term (num_classes,) of the logits."""
-        return torch.stack([head(features[kind]) for kind, head in self.heads.items()]).sum(dim=0)
+        terms = [head(features[kind]) for kind, head in zip(self.kinds, self.heads, strict=True)]
+        return torch.stack(terms).sum(dim=0)
 
     def forward(self, view: Tensor) -> Tensor:
         """Return this branch's term (num_classes,) of the logits."""

@@ -68,7 +68,7 @@ def predictor(fitted: Path) -> Predictor:
 
 
 def test_predict_gives_the_probabilities_of_the_evaluation(predictor: Predictor) -> None:
-    held_out = pd.read_csv("run/held_out.csv").query("subset == 'test'")
+    held_out = pd.read_csv("run/held_out.csv")
     assert len(held_out) == 8
     expected = held_out[[f"probability_{name}" for name in LABELS]].to_numpy()
     actual = [predictor.predict(video).probabilities for video in held_out["video"]]
@@ -176,7 +176,7 @@ def test_the_server_of_the_tutorial_answers(predictor: Predictor) -> None:
     video = next(Path("clips/test").rglob("*.mp4"))
     with subprocess.Popen([sys.executable, "-c", script.replace("8000", str(port))]) as server:
         try:
-            wait_for(listens, "the server")
+            wait_for(listens)
             with pytest.raises(urllib.error.HTTPError, match="400"):
                 post(f"http://127.0.0.1:{port}", b"no video")
             answer = json.load(post(f"http://127.0.0.1:{port}", video.read_bytes()))
