@@ -1,0 +1,171 @@
+"""Source videos in object storage, on a real S3 server."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import av
+import numpy as np
+import pytest
+from s3_server import BUCKET, SECRET_KEY, S3Server
+
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.config.data import DatasetConfig, FrameFormat
+from pipeline_lib.config.errors import parsed
+from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec
+from pipeline_lib.data.manifest.build import build_manifest
+from pipeline_lib.data.manifest.matching import videos_fingerprint
+from pipeline_lib.data.video.extract_frames import extract_frames
+from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.utils import storage
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import StorageError, as_path
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500)]
+
+NUM_VIDEOS = 12
+FRAMES = FramesSpec(dataset="own", frame_format="small", frames=FrameFormat(short_side=48), on_decode_error="reject")
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
+    weed = shutil.which("weed")
+    if weed is None:
+        if not shutil.which("micromamba"):
+            pytest.skip("needs SeaweedFS's `weed`, or micromamba to install it from conda-forge")
+        prefix = tmp_path_factory.mktemp("seaweedfs") / "environment"
+        subprocess.run(["micromamba", "create", "-qy", "-p", prefix, "-c", "conda-forge", "seaweedfs"], check=True)
+        weed = prefix / "bin" / "weed"
+    server = S3Server(Path(weed), tmp_path_factory.mktemp("server"))
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in server.environment.items():
+            patch.setenv(name, value)
+        patch.setattr(storage, "_RETRY_SECONDS", (0.1,))
+        server.start()
+        yield server
+        server.kill()
+
+
+@pytest.fixture(scope="module")
+def videos(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """MP4s of two classes with their index at the end and awkward names, a truncated one, and a CSV of the good ones."""
+    folder = tmp_path_factory.mktemp("videos")
+    rows = ["path,label"]
+    for index, name in enumerate(["a b", "c+d", "e%20f", "größe", "g#h", "i=j&k", *"lmnopq"]):
+        label = ("rise", "fall")[index % 2]
+        path = folder / label / f"{name}.mp4"
+        path.parent.mkdir(exist_ok=True)
+        texture = np.kron(np.random.default_rng(index).integers(0, 256, (16, 16)), np.ones((4, 4))).astype(np.uint8)
+        with av.open(str(path), "w") as container:
+            stream = container.add_stream("mpeg4", 25, width=64, height=64)
+            for time in range(25):
+                frame = np.roll(texture, time if label == "fall" else -time, axis=0)
+                container.mux(stream.encode(av.VideoFrame.from_ndarray(frame, "gray")))
+            container.mux(stream.encode())
+        rows.append(f"{label}/{path.name},{label}")
+    (folder / "rise/broken.mp4").write_bytes(path.read_bytes()[:2000])
+    (folder / "labels.csv").write_text("\n".join(rows))
+    return folder
+
+
+@pytest.fixture(scope="module")
+def url(server: S3Server, videos: Path) -> str:
+    return server.upload(videos, "my videos")
+
+
+def build(source: str, root: Path, **keys: Any) -> list[dict[str, Any]]:
+    dataset = DatasetConfig(**{"format": "folder", "videos": [source], "num_shards": 1} | keys)
+    build_manifest(ManifestSpec(name="own", dataset=dataset), Layout(root).manifest_folder("own"), 1)
+    return read_table(Layout(root).manifest("own")).to_pylist()
+
+
+def extract(root: Path) -> dict[str, str]:
+    """Extract the frames, and return each video's digest."""
+    extract_frames(FRAMES, Layout(root).shard_list("own", "000"), root / "frames.h5", 1)
+    shard = Shard(root / "frames.h5")
+    assert not shard.rejected
+    return {video.id: shard.video_digest(video.id) for video in shard.videos}
+
+
+def stats(artifact: Path) -> dict[str, int]:
+    return json.loads(Path(f"{artifact}.run.json").read_text())["figures"]
+
+
+def flowdistill(folder: Path, *words: str, **variables: str) -> "subprocess.CompletedProcess[str]":
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)} | variables
+    command = [sys.executable, "-m", "pipeline_lib", *words]
+    return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.parametrize("format", ["folder", "table"])
+def test_manifest_and_frames_equal_those_of_local_files(url: str, videos: Path, tmp_path: Path, format: str) -> None:
+    rows = {}
+    for name, source in (("local", str(videos)), ("remote", url)):
+        annotations = {"all": f"{source}/labels.csv"} if format == "table" else {}
+        rows[name] = build(f"{source}/", tmp_path / name, format=format, annotations=annotations)
+    assert rows["remote"] == [row | {"path": row["path"].replace(str(videos), url)} for row in rows["local"]]
+    frames = extract(tmp_path / "remote")
+    assert len(frames) == NUM_VIDEOS and frames == extract(tmp_path / "local")
+
+
+def test_a_moved_object_is_noticed_but_not_decoded(server: S3Server, videos: Path, tmp_path: Path) -> None:
+    url = server.upload(videos, "edited")
+    fingerprint = videos_fingerprint([url])
+    build(url, tmp_path)
+    assert videos_fingerprint([url]) == fingerprint
+    server.client.move(f"{BUCKET}/edited/rise/l.mp4", f"{BUCKET}/edited/fall/l.mp4")
+    assert videos_fingerprint([url]) != fingerprint
+    assert "fall/l" in {row["id"] for row in build(url, tmp_path)}
+    assert stats(Layout(tmp_path).summary("own"))["probed"] == 0
+    server.client.delete_file(f"{BUCKET}/edited/fall/l.mp4")
+    extract_frames(FRAMES, Layout(tmp_path).shard_list("own", "000"), tmp_path / "frames.h5", 1)
+    assert list(Shard(tmp_path / "frames.h5").rejected) == ["fall/l"]
+
+
+@pytest.mark.parametrize("stage", ["manifest", "frames"])
+def test_a_server_that_dies_fails_the_job_and_rejects_no_video(
+    server: S3Server, url: str, videos: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stage: str
+) -> None:
+    if stage == "frames":
+        build(url, tmp_path)
+    with monkeypatch.context() as patch, pytest.raises(StorageError, match=url):
+        # It dies as soon as one video is finished.
+        patch.setattr(Progress, "advance", lambda *_: server.kill())
+        build(url, tmp_path) if stage == "manifest" else extract(tmp_path)
+    server.start()
+    rows = build(url, tmp_path)
+    assert stats(Layout(tmp_path).summary("own"))["cached"] >= 1
+    assert [row["id"] for row in rows if row["status"] != "accepted"] == ["rise/broken"]
+    build(str(videos), tmp_path / "local")
+    assert extract(tmp_path) == extract(tmp_path / "local")
+    assert stage == "manifest" or stats(tmp_path / "frames.h5")["videos_resumed"] >= 1
+
+
+def test_a_short_outage_is_waited_out(server: S3Server, url: str, videos: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class RestartingClock:
+        sleep = staticmethod(lambda _: server.start())
+
+    server.kill()
+    monkeypatch.setattr(storage, "time", RestartingClock)
+    assert as_path(f"{url}/labels.csv").read_text() == (videos / "labels.csv").read_text()
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        f"s3://key:{SECRET_KEY}@{BUCKET}/videos",
+        f"s3://{BUCKET}/a.mp4?X-Amz-Signature={SECRET_KEY}",
+        f"https://{BUCKET}.example.com/a.mp4?X-Amz-Signature={SECRET_KEY}",
+    ],
+)
+def test_a_url_with_a_secret_is_refused_without_repeating_it(source: str) -> None:
+    with pytest.raises(UserError) as caught:
+        parsed(DatasetConfig, {"format": "folder", "videos": [source]}, "datasets.own")
+    assert SECRET_KEY not in str(caught.value)
