@@ -31,7 +31,7 @@ def digest(value: Any) -> str:
 
 def file_digest(path: Path) -> str:
     """Return the hex SHA-256 of a file."""
-    with open(path, "rb") as file:
+    with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 

@@ -41,6 +41,7 @@ from pipeline_lib.artifacts.layout import COMPANIONS, Layout, shard_names
 from pipeline_lib.artifacts.provenance import read_record
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
+from pipeline_lib.utils.storage import as_path
 
 EXCLUDE_FROM_FINGERPRINT = True
 
@@ -152,7 +153,8 @@ def describe(job: Job, code: Mapping[str, Any], state: State, parts: Callable[[s
         for source in job.inputs
     }
     for label, name in job.files.items():
-        path, recorded = Path(name), state.description.get("inputs", {}).get(label)
+        path = as_path(name)
+        recorded = state.description.get("inputs", {}).get(label)
         inputs[label] = _file_digest(path, path.stat().st_ctime_ns) if path.is_file() else recorded
     return {"parameters": dict(job.parameters), "code": dict(code), "inputs": inputs}
 

@@ -13,6 +13,7 @@ from typer import Argument, Option
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.cli import common
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import as_path
 
 if TYPE_CHECKING:
     from pipeline_lib.orchestration.plan import Plan
@@ -49,7 +50,7 @@ def fit(
     from pipeline_lib.models.options import DEFAULT_BACKBONE
     from pipeline_lib.orchestration.plan import load_plan
 
-    words = [os.path.normpath(videos.absolute())]
+    words = [str(as_path(os.path.normpath(as_path(videos).absolute())))]
     if backbone:
         words += ["--backbone", backbone]
     if folds:

@@ -13,6 +13,7 @@ from typer import Argument, Option
 from pipeline_lib.cli import common
 from pipeline_lib.cli.timelines import write_timelines
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import as_path
 
 if TYPE_CHECKING:
     from pipeline_lib.inference.predictor import Predictor
@@ -114,7 +115,7 @@ def predict(
             raise UserError("--boxes takes exactly one video file and one model.")
         common.reject_options("--boxes", clips=clips, crops=crops, window=window, json=as_json, profile=profile)
         common.reject_options(f"--boxes {boxes}", every=boxes.endswith(".csv") and every)
-        return _detect(options.load(models[0]), Path(videos[0]), boxes, output, every or 1.0, top or 3)
+        return _detect(options.load(models[0]), as_path(videos[0]), boxes, output, every or 1.0, top or 3)
 
     num_clips = common.parse_clips(clips) if clips else None
     if is_stream:

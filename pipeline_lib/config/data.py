@@ -13,6 +13,7 @@ from pydantic import (
     field_validator,
     model_validator,
 )
+from pydantic.json_schema import SkipJsonSchema
 from pydantic_core import PydanticCustomError
 
 from pipeline_lib.config.base import PathText, Section, SourceText
@@ -269,9 +270,8 @@ class FrameFormat(Section):
     jpeg_quality: int = Field(default=75, ge=1, le=100)
     normalize_contrast: bool = False
     """Stretch the levels that a video uses to the full range, for thermal, infrared or very dark footage."""
-    motion_crop: float | None = Field(default=None, ge=0.1, le=1)
-    """For a fixed camera: crop each video to a square around where it moves, whose side is this fraction of the short
-    side. Null keeps the whole frame."""
+    # Always null. The key is part of the digests of existing shards, and of the metadata of existing weights.
+    motion_crop: SkipJsonSchema[None] = None
 
 
 def _not_zero(frame_offset: int) -> int:

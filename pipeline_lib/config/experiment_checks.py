@@ -262,8 +262,6 @@ class _Checks:
         objective, side = self.objective, self.options.clip_side
         if not objective.needs_keyframes:
             return
-        if self.frame_format.motion_crop:
-            yield "frame_format", "boxes refer to whole frames; use a frame format without `motion_crop`."
         if not self.dataset.has_boxes:
             hint = f"Formats with boxes: {', '.join(name for name, format in FORMATS.items() if format.has_boxes)}."
             yield "dataset", f"{self.experiment.dataset} has no boxes, which `{objective.name}` needs. {hint}"

@@ -168,8 +168,6 @@ class Predictor:
         self, source: Source, every: float, window: float | None, fps: float, protocol: EvalConfig
     ) -> Iterator[Prediction]:
         with open_stream(source, fps, partial(self.adapter.frame_format, name="The stream")) as stream:
-            if stream.frame_format.motion_crop:
-                raise UserError(f"{self.adapter.name} crops whole videos to their motion, so it cannot take a stream.")
             if window is None:
                 length = self.adapter.window(stream.fps, stream.frame_format)
             else:

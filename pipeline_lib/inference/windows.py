@@ -68,8 +68,6 @@ def open_file(path: Path, formats: Callable[[float], Sequence[FrameFormat]], num
     """Open a video without decoding it. ``formats`` maps its frame rate to the frame formats that will be needed."""
     reader = VideoReader(path, num_threads)
     needed = formats(reader.fps)
-    if any(frame_format.motion_crop for frame_format in needed):
-        raise UserError("This model crops whole clips to their motion, so it cannot take windows of a recording.")
     if len({frame_format.normalize_contrast for frame_format in needed}) > 1:
         raise UserError(
             "These models differ in `normalize_contrast`, so they cannot share frames. Run them separately."

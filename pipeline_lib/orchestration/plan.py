@@ -42,6 +42,7 @@ from pipeline_lib.orchestration.run import Run, with_sources
 from pipeline_lib.report.paper_tables.fidelity import as_published, differences
 from pipeline_lib.tasks.detection.proposals_config import PersonDetector
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import as_path
 
 LONGEST_NAME = 80
 SUBSETS = ("train", "validation")
@@ -309,7 +310,7 @@ class Plan:
         dataset, files = self.dataset(name), list[str]()
         for value in (*dataset.annotations.values(), dataset.filter.ids, dataset.filter.classes):
             if value is not None:
-                path = Path(value)
+                path = as_path(value)
                 files += map(str, files_below(path)) if path.is_dir() else [value]
         if dataset.edits and Path(dataset.edits).exists():
             files.append(dataset.edits)

@@ -10,7 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import av
+import forkserver
 import numpy as np
+import pandas as pd
 import pytest
 from s3_server import BUCKET, SECRET_KEY, S3Server
 
@@ -55,7 +57,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
 
 @pytest.fixture(scope="module")
 def videos(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """MP4s of two classes with their index at the end and awkward names, a truncated one, and a CSV of the good ones."""
+    """MP4s of two classes with awkward names and their index at the end, a truncated one, and a CSV without it."""
     folder = tmp_path_factory.mktemp("videos")
     rows = ["path,label"]
     for index, name in enumerate(["a b", "c+d", "e%20f", "größe", "g#h", "i=j&k", *"lmnopq"]):
@@ -100,7 +102,7 @@ def stats(artifact: Path) -> dict[str, int]:
 
 def flowdistill(folder: Path, *words: str, **variables: str) -> "subprocess.CompletedProcess[str]":
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)} | variables
-    command = [sys.executable, "-m", "pipeline_lib", *words]
+    command = [forkserver.python(), "-m", "pipeline_lib", *words]
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
 
 
@@ -148,7 +150,9 @@ def test_a_server_that_dies_fails_the_job_and_rejects_no_video(
     assert stage == "manifest" or stats(tmp_path / "frames.h5")["videos_resumed"] >= 1
 
 
-def test_a_short_outage_is_waited_out(server: S3Server, url: str, videos: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_short_outage_is_waited_out(
+    server: S3Server, url: str, videos: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     class RestartingClock:
         sleep = staticmethod(lambda _: server.start())
 
@@ -169,3 +173,37 @@ def test_a_url_with_a_secret_is_refused_without_repeating_it(source: str) -> Non
     with pytest.raises(UserError) as caught:
         parsed(DatasetConfig, {"format": "folder", "videos": [source]}, "datasets.own")
     assert SECRET_KEY not in str(caught.value)
+
+
+def test_fit_and_predict_read_a_bucket(server: S3Server, videos: Path, tmp_path: Path) -> None:
+    url = server.upload(videos, "for fit")
+    outputs = []
+
+    def run(*words: str, status: int = 0, **variables: str) -> str:
+        done = flowdistill(tmp_path, *words, **variables)
+        outputs.append(done.stdout + done.stderr)
+        assert done.returncode == status and "Traceback" not in outputs[-1], outputs[-1]
+        return outputs[-1]
+
+    fit = ("fit", f"{url}/labels.csv", "-o", "run", "--backbone", "none")
+    run(*fit)
+    assert len(pd.read_csv(tmp_path / "run/held_out.csv")) == NUM_VIDEOS
+    server.put(
+        "for fit/labels.csv", (videos / "labels.csv").read_bytes().replace(b"rise/l.mp4,rise", b"rise/l.mp4,fall")
+    )
+    run(*fit)
+    assert pd.read_csv(tmp_path / "run/held_out.csv")["label"].value_counts().to_dict() == {"fall": 7, "rise": 5}
+
+    run("predict", "run", f"{url}/fall", "-o", "remote.csv")
+    run("predict", "run", str(videos / "fall"), "-o", "local.csv")
+    remote = (tmp_path / "remote.csv").read_text()
+    assert remote.count(url) >= NUM_VIDEOS / 2
+    assert remote.replace(url, str(videos)) == (tmp_path / "local.csv").read_text()
+
+    # A wrong key fails the command. It does not make the videos unreadable rows.
+    (tmp_path / "list.txt").write_text(f"{url}/rise/l.mp4\n")
+    run("predict", "run", "list.txt", "-o", "denied.csv", status=1, AWS_SECRET_ACCESS_KEY=f"{SECRET_KEY}-wrong")
+    assert not (tmp_path / "denied.csv").exists()
+    run("fit", f"s3://key:{SECRET_KEY}@{BUCKET}/videos", "-o", "other", status=1)
+    written = [path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()]
+    assert not any(SECRET_KEY.encode() in content for content in [*written, *map(str.encode, outputs)])

@@ -5,7 +5,6 @@ import csv
 import importlib
 import itertools
 import math
-import os
 import re
 import unicodedata
 from collections import Counter
@@ -20,7 +19,7 @@ from pipeline_lib.config.registry import FORMATS
 from pipeline_lib.data.manifest.schema import TEST, UNLABELED, Listing
 from pipeline_lib.data.manifest.split import assign_folds, fold_subsets
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.storage import as_path
+from pipeline_lib.utils.storage import as_path, walk
 
 Parsed = TypeVar("Parsed")
 
@@ -191,8 +190,8 @@ def _rows(
 def files_below(folder: Path) -> list[Path]:
     """List all files under ``folder`` recursively, sorted, following symlinks."""
     files = []
-    for directory, _, names in os.walk(folder, followlinks=True):
-        files += [Path(directory, name) for name in names]
+    for directory, _, names in walk(folder, followlinks=True):
+        files += [as_path(directory) / name for name in names]
     return sorted(files)
 
 

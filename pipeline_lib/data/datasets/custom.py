@@ -26,7 +26,7 @@ from pipeline_lib.data.manifest.matching import VIDEO_SUFFIXES, FileIndex, is_hi
 from pipeline_lib.data.manifest.schema import TEST, UNLABELED, LabelNotes, ListedVideo, Listing, subset_columns
 from pipeline_lib.data.manifest.split import group_of
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.storage import as_path
+from pipeline_lib.utils.storage import as_path, walk
 
 
 def in_all_splits(subset: str, dataset: DatasetConfig) -> tuple[str, ...]:
@@ -205,7 +205,7 @@ def _skipped(roots: Sequence[str], chosen: set[str]) -> dict[str, int]:
     """Count the files under ``roots`` whose relative paths are not in ``chosen``, by reason."""
     counts: Counter[str] = Counter()
     for root in roots:
-        for folder, folders, files in os.walk(root):
+        for folder, folders, files in walk(root):
             folders[:] = [name for name in folders if not is_hidden(name)]
             for file in files:
                 name = os.path.relpath(f"{folder}/{file}", root)

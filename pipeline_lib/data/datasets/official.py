@@ -237,7 +237,8 @@ def read_hmdb51(dataset: DatasetConfig) -> Listing:
     """
     folder = annotation(dataset, "splits")
     paths = []
-    classes = sorted({path.name.rsplit("_test_split", 1)[0] for path in folder.glob("*_test_split*.txt")})
+    lists = [path for path in folder.iterdir() if path.match("*_test_split*.txt")] if folder.is_dir() else []
+    classes = sorted({path.name.rsplit("_test_split", 1)[0] for path in lists})
     if not classes:
         raise UserError(f"{folder} holds no file {{class}}_test_split1.txt; {DOCUMENT} names the archive.")
     subsets: dict[tuple[str, str], list[str]] = {}

@@ -30,7 +30,7 @@ from pipeline_lib.data.video.decode import (
     image_filters,
     yuv_planes,
 )
-from pipeline_lib.data.video.extract_frames import crop_to_motion, extract_video
+from pipeline_lib.data.video.extract_frames import extract_video
 from pipeline_lib.utils.errors import UserError
 
 if TYPE_CHECKING:
@@ -143,11 +143,9 @@ def encode_frames(frames: Frames, fps: float, frame_format: FrameFormat) -> Jpeg
     encoder = FrameEncoder(array.shape[1], array.shape[2], frame_format)
     sources = [source for source in range(len(array)) if is_kept(source, fps, frame_format)]
     encode = cache(lambda position: encoder(array[sources[position]]))
-    if frame_format.motion_crop or frame_format.normalize_contrast:
-        # The crop depends on all frames, and the contrast of a frame on those before it.
+    if frame_format.normalize_contrast:
+        # The contrast of a frame depends on those before it.
         jpegs = [encode(position) for position in range(len(sources))]
-        if frame_format.motion_crop:
-            jpegs = crop_to_motion(jpegs, frame_format.motion_crop, frame_format.jpeg_quality)
         return JpegVideo.from_jpegs(jpegs, stored_fps(fps, frame_format), frame_format.fps)
     height, width, _, _ = simplejpeg.decode_jpeg_header(encode(0))
     return JpegVideo(encode, len(sources), height, width, stored_fps(fps, frame_format), frame_format.fps)

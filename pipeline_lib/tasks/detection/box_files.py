@@ -13,7 +13,6 @@ indices, so a box extends to x2 + 1 and y2 + 1.
 
 import csv
 import json
-import os
 import subprocess
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -29,6 +28,7 @@ from pipeline_lib.data.manifest.probe_pool import limit_resources, run_in_subpro
 from pipeline_lib.data.manifest.schema import Box, Keyframe, ListedVideo, Listing
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import ArraysUnpickler
+from pipeline_lib.utils.storage import local_copy
 
 _KEYS = ("labels", "gttubes", "nframes", "train_videos", "test_videos", "resolution")
 # The classes of UCF101's detection task, sorted by name to match the label indices in pyannot.pkl.
@@ -47,7 +47,8 @@ def _load_pickle(path: Path, kind: str) -> dict[str, Any]:
     """Load ``tubes`` or ``boxes`` with a restricted unpickler, in a subprocess with memory and time limits."""
     script = "import sys; from pipeline_lib.tasks.detection.box_files import print_pickle; print_pickle(*sys.argv[1:])"
     try:
-        process = run_in_subprocess(script, [os.fspath(path), kind], _SECONDS)
+        with local_copy(path) as file:
+            process = run_in_subprocess(script, [str(file), kind], _SECONDS)
         content: dict[str, Any] = json.loads(process.stdout)
     except subprocess.TimeoutExpired:
         content = {"problem": f"not done in {_SECONDS:g} s"}
