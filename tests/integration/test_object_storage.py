@@ -202,8 +202,8 @@ def test_fit_and_predict_read_a_bucket(server: S3Server, videos: Path, tmp_path:
 
     # A wrong key fails the command. It does not make the videos unreadable rows.
     (tmp_path / "list.txt").write_text(f"{url}/rise/l.mp4\n")
-    run("predict", "run", "list.txt", "-o", "denied.csv", status=1, AWS_SECRET_ACCESS_KEY=f"{SECRET_KEY}-wrong")
+    run("predict", "run", "list.txt", "-o", "denied.csv", status=2, AWS_SECRET_ACCESS_KEY=f"{SECRET_KEY}-wrong")
     assert not (tmp_path / "denied.csv").exists()
-    run("fit", f"s3://key:{SECRET_KEY}@{BUCKET}/videos", "-o", "other", status=1)
+    run("fit", f"s3://key:{SECRET_KEY}@{BUCKET}/videos", "-o", "other", status=2)
     written = [path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()]
     assert not any(SECRET_KEY.encode() in content for content in [*written, *map(str.encode, outputs)])
