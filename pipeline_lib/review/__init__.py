@@ -1,0 +1,1 @@
+"""The labeling page of ``flowdistill review`` (docs/review.md)."""

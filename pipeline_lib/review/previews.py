@@ -1,0 +1,53 @@
+"""Transcode any video, or a part of it, into an MP4 that browsers play."""
+
+import io
+from dataclasses import replace
+from fractions import Fraction
+from functools import lru_cache
+
+import av
+import numpy as np
+
+from pipeline_lib.data.video.decode import DecodingOptions, decode_video
+from pipeline_lib.utils.storage import local_copy
+
+SHORT_SIDE = 480
+MAX_FPS = 30.0
+MIN_CONTRAST = 64
+"""A first frame with fewer gray levels, as from a thermal or 16-bit camera, has the preview's contrast stretched."""
+# Fragments let the page append the parts of a recording to one player (Media Source Extensions).
+_CONTAINER_OPTIONS = {"movflags": "frag_keyframe+empty_moov+default_base_moof"}
+_ENCODER_OPTIONS = {"preset": "ultrafast", "tune": "zerolatency", "crf": "24", "g": "30"}
+
+
+@lru_cache(maxsize=64)
+def preview(path: str, options: DecodingOptions) -> bytes:
+    """Encode the part of a video that ``options`` select as H.264, at a constant frame rate and without sound.
+
+    The pipeline's own decoder reads it, so the preview has the times that training uses, and only that part is read.
+
+    Raises:
+        DecodingError: If no frame can be decoded.
+    """
+    # With `min_fps`, frames are selected by their timestamps, which keeps the times of a variable frame rate.
+    options = replace(options, short_side=SHORT_SIDE, fps=MAX_FPS, min_fps=options.source_fps, keep_corrupt=True)
+    output = io.BytesIO()
+    with local_copy(path) as file, decode_video(file, options) as frames:
+        height = frames.height // 2 * 2
+        width = frames.width // 2 * 2
+        rate = Fraction(frames.fps).limit_denominator(1001)
+        # If the sound starts before the picture, players show the first frame until then.
+        num_copies = 1 + round(max(0, options.start_offset - (options.start or 0)) * frames.fps)
+        with av.open(output, "w", format="mp4", options=_CONTAINER_OPTIONS) as container:
+            stream = container.add_stream(
+                "libx264", rate, _ENCODER_OPTIONS, height=height, width=width, pix_fmt="yuvj420p"
+            )
+            for index, (luma, *chroma) in enumerate(frames):
+                if index == 0 and np.ptp(luma) < MIN_CONTRAST and not options.normalize_contrast:
+                    return preview(path, replace(options, normalize_contrast=True))
+                planes = [luma[:height, :width], *(plane[: height // 2, : width // 2] for plane in chroma)]
+                image = np.concatenate(planes, axis=None).reshape(-1, width)
+                for _ in range(num_copies if index == 0 else 1):
+                    container.mux(stream.encode(av.VideoFrame.from_ndarray(image, format="yuvj420p")))
+            container.mux(stream.encode())
+    return output.getvalue()

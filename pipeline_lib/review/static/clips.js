@@ -1,0 +1,265 @@
+// The Label and Check views: a grid of looping clips.
+
+import {
+  NO_CLASS, byId, colored, counted, dropWaitingCommands, element, enqueue, get, isMultiLabel, percent, request, save,
+  showEmpty, showSection, state,
+} from "./common.js";
+
+const NUM_COLUMNS = 4;
+const PAGE_SIZE = 12;
+// Browsers open six connections to a server. Previews must leave some free for edits.
+const NUM_DOWNLOADS = 3;
+const REASONS = { typical: "typical of a cluster", uncertain: "uncertain", random: "random sample" };
+
+const grid = byId("grid");
+let page = { view: "", clips: [], offset: 0, total: 0 };
+let current = 0;
+let filter = {};
+
+function chip(labels, className, suffix = "") {
+  const text = labels.join(", ") || "no class";
+  const node = colored(element("span", `chip name ${className}`, text + suffix), labels[0]);
+  node.title = text;
+  return node;
+}
+
+function captionOf(clip) {
+  const chips = element("div", "chips");
+  if (clip.labels) {
+    chips.append(chip(clip.labels, ""));
+  } else if (clip.done) {
+    chips.append(page.view === "label" ? "skipped" : "label removed");
+  }
+  if (page.view === "check") {
+    chips.append("model", chip(clip.prediction, "predicted"), percent(clip.probability));
+  } else if (!clip.done) {
+    chips.append(clip.prediction ? chip(clip.prediction, "predicted", "?") : "unlabeled");
+  }
+  if (clip.done) {
+    chips.append(element("span", "saved", "✓"));
+  }
+  const file = element("div", "file name", clip.name);
+  file.title = [clip.name, REASONS[clip.reason]].filter(Boolean).join("\n");
+  return element("figcaption", "", chips, file);
+}
+
+function draw() {
+  page.clips.forEach((clip, index) => {
+    const tile = grid.children[index];
+    tile.classList.toggle("current", index === current);
+    tile.classList.toggle("done", Boolean(clip.done));
+    tile.querySelector("figcaption").replaceWith(captionOf(clip));
+  });
+}
+
+async function downloadPreviews(waiting) {
+  while (waiting.length > 0 && waiting[0].isConnected) {
+    const tile = waiting.shift();
+    try {
+      const response = await request(`previews/${tile.dataset.video}`);
+      const blob = await response.blob();
+      if (tile.isConnected) {
+        tile.querySelector("video").src = URL.createObjectURL(blob);
+      }
+    } catch (error) {
+      tile.append(element("p", "problem", error.message));
+    }
+  }
+}
+
+function createTile(clip, index) {
+  const video = Object.assign(document.createElement("video"), { autoplay: true, loop: true, muted: true, playsInline: true });
+  const tile = element("figure", "tile", video, element("figcaption", ""));
+  tile.dataset.video = clip.video;
+  tile.onclick = () => enqueue(() => moveTo(index));
+  tile.ondblclick = toggleZoom;
+  return tile;
+}
+
+function clear() {
+  for (const video of grid.querySelectorAll("video")) {
+    URL.revokeObjectURL(video.src);
+    video.removeAttribute("src");
+    video.load();
+  }
+  grid.replaceChildren();
+  page = { view: "", clips: [], offset: 0, total: 0 };
+}
+
+function showPage(newPage) {
+  clear();
+  page = newPage;
+  current = 0;
+  const isCheck = page.view === "check";
+  showSection("clips");
+  byId("filters").hidden = !isCheck;
+  byId("previous-page").hidden = !isCheck;
+  byId("previous-page").disabled = page.offset === 0;
+  byId("next-page").hidden = !isCheck;
+  byId("next-page").disabled = page.offset + PAGE_SIZE >= page.total;
+  byId("clips-title").replaceChildren(element("b", "", page.title), ` ${page.hint}`);
+  grid.append(...page.clips.map(createTile));
+  draw();
+  const waiting = [...grid.children];
+  for (let download = 0; download < NUM_DOWNLOADS; download += 1) {
+    downloadPreviews(waiting);
+  }
+}
+
+async function load(url, parameters) {
+  grid.ariaBusy = "true";
+  try {
+    return await get(url, { size: PAGE_SIZE, ...parameters });
+  } finally {
+    grid.ariaBusy = "false";
+    dropWaitingCommands();
+  }
+}
+
+async function loadBatch() {
+  const clips = await load("batch");
+  if (clips.length === 0) {
+    clear();
+    showEmpty("Every clip has a label", "Retrain, then look for wrong labels under Check. To label more, add videos to your folder and retrain.");
+    return;
+  }
+  let title = "Typical clips.";
+  let hint = state.classes.length ? "They cover what has no label yet." : "Press N to name the class of the first one.";
+  if (clips.some((clip) => clip.reason === "uncertain")) {
+    title = "Uncertain clips.";
+    hint = "The model learns most from these. Dashed names are its suggestions.";
+  }
+  showPage({ view: "label", clips, title, hint });
+}
+
+function fillFilters(confusions) {
+  const option = (text, value) => new Option(text, JSON.stringify(value));
+  const classes = state.classes.map(({ name }) => option(name, { label: name }));
+  const pairs = confusions.map(({ label, prediction, count }) => option(`${label} → ${prediction} (${count})`, { label, prediction }));
+  byId("class-filter").replaceChildren(option("All classes", {}), ...classes);
+  byId("confusion-filter").replaceChildren(option("All confusions", {}), ...pairs);
+  byId(filter.prediction ? "confusion-filter" : "class-filter").value = JSON.stringify(filter);
+}
+
+async function loadSuspects(offset) {
+  const { clips, total, confusions } = await load("check", { offset, ...filter });
+  if (total === 0 && !filter.label) {
+    clear();
+    showEmpty("Nothing to check", "Label clips of at least two classes, and retrain. The labels that the model doubts most then appear here.");
+    return;
+  }
+  fillFilters(confusions);
+  const title = total ? `${offset + 1}–${offset + clips.length} of ${counted(total, "label")}.` : "No clip matches.";
+  showPage({ view: "check", clips, offset, total, title, hint: total ? "Most doubtful first." : "" });
+}
+
+/** Go to the next page of Check. The server leaves out the clips that were just decided. */
+function nextSuspects() {
+  const numDone = page.clips.filter((clip) => clip.done).length;
+  const offset = page.offset + page.clips.length - numDone;
+  return loadSuspects(offset < page.total - numDone ? offset : 0);
+}
+
+function moveTo(index) {
+  current = Math.max(0, Math.min(index, page.clips.length - 1));
+  draw();
+}
+
+async function advance() {
+  const undecided = page.clips.flatMap((clip, index) => (clip.done ? [] : [index]));
+  if (undecided.length > 0) {
+    moveTo(undecided.find((index) => index > current) ?? undecided[0]);
+  } else {
+    await (page.view === "label" ? loadBatch() : nextSuspects());
+  }
+}
+
+/** Save a decision about the current clip. `labels` is null if it is left without a label. */
+async function decide(action, labels, description) {
+  const clip = page.clips[current];
+  const before = { page, current, labels: clip.labels, done: clip.done };
+  const label = labels ? labels.join("|") || NO_CLASS : "";
+  await save([{ action, video: clip.video, label, reason: clip.reason }], description, () => {
+    Object.assign(clip, { labels: before.labels, done: before.done });
+    if (location.hash === `#${before.page.view}`) {
+      if (page !== before.page) {
+        showPage(before.page);
+      }
+      moveTo(before.current);
+    }
+  });
+  Object.assign(clip, { labels, done: true });
+  draw();
+}
+
+const setLabels = (labels) => decide("label", labels, labels.join(", ") || "no class");
+
+/** Make a command that acts on the current clip and then moves on, unless it returns false. */
+function onClip(command) {
+  return async (...values) => {
+    const clip = page.clips[current];
+    if (clip && (await command(clip, ...values)) !== false) {
+      await advance();
+    }
+  };
+}
+
+const chooseClass = onClip(async (clip, name) => {
+  if (!isMultiLabel()) {
+    return setLabels([name]);
+  }
+  const labels = clip.labels ?? [];
+  await setLabels(labels.includes(name) ? labels.filter((label) => label !== name) : [...labels, name]);
+  return false;
+});
+
+const confirm = onClip((clip) => {
+  const labels = clip.labels ?? clip.prediction;
+  return clip.done || (labels ? setLabels(labels) : false);
+});
+const skip = onClip((clip) => (clip.labels ? decide("unlabel", null, "label removed") : decide("skip", null, "skipped")));
+const toggleZoom = () => grid.classList.toggle("zoomed");
+
+const sharedCommands = [
+  { keys: ["-"], text: "no class", run: onClip(() => setLabels([])), isOffered: isMultiLabel },
+  { keys: [" "], text: "enlarge", run: toggleZoom },
+  {
+    keys: ["ArrowLeft", "ArrowRight", "ArrowUp", "ArrowDown"],
+    text: "move",
+    run: (key) => moveTo(current + { ArrowLeft: -1, ArrowRight: 1, ArrowUp: -NUM_COLUMNS, ArrowDown: NUM_COLUMNS }[key]),
+  },
+];
+
+export const labelView = {
+  kind: "clips",
+  open: loadBatch,
+  close: clear,
+  chooseClass,
+  commands: [
+    { keys: ["Enter"], text: "accept", run: confirm },
+    { keys: ["s"], text: "skip", run: skip },
+    ...sharedCommands,
+  ],
+};
+
+export const checkView = {
+  kind: "clips",
+  open: () => loadSuspects(0),
+  close: clear,
+  chooseClass,
+  commands: [
+    { keys: ["Enter"], text: "keep the label", run: confirm },
+    { keys: ["p"], text: "use the prediction", run: onClip((clip) => setLabels(clip.prediction)) },
+    { keys: ["x"], text: "remove the label", run: onClip(() => decide("unlabel", null, "label removed")) },
+    { keys: ["s"], text: "skip", run: () => (current + 1 < page.clips.length ? moveTo(current + 1) : nextSuspects()) },
+    ...sharedCommands,
+  ],
+};
+
+byId("next-page").onclick = () => enqueue(nextSuspects);
+byId("previous-page").onclick = () => enqueue(() => loadSuspects(Math.max(0, page.offset - PAGE_SIZE)));
+byId("filters").onchange = (event) => {
+  filter = JSON.parse(event.target.value);
+  event.target.blur();
+  enqueue(() => loadSuspects(0));
+};

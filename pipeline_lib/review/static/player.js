@@ -1,0 +1,67 @@
+// Play a recording: the file itself if the browser can decode it, and otherwise previews of a few seconds each.
+
+import { request, showError } from "./common.js";
+
+const SEGMENT_SECONDS = 6;
+const SEGMENTS_AHEAD = 2;
+
+const nextEvent = (target, name) => new Promise((resolve) => target.addEventListener(name, resolve, { once: true }));
+
+function playsFile(video, url) {
+  return new Promise((resolve) => {
+    // A browser that knows only the sound's codec loads the file without a picture.
+    video.onloadeddata = () => resolve(video.videoWidth > 0);
+    video.onerror = () => resolve(false);
+    video.src = url;
+  });
+}
+
+function isBuffered(buffer, time) {
+  for (let range = 0; range < buffer.buffered.length; range += 1) {
+    if (buffer.buffered.start(range) <= time && time <= buffer.buffered.end(range)) {
+      return true;
+    }
+  }
+  return false;
+}
+
+/** Keep the segments at and after the playhead in the player's buffer, until the player gets another source. */
+async function feed(video, source, recording) {
+  const buffer = source.addSourceBuffer('video/mp4; codecs="avc1.42C01F"');
+  const requested = new Set();
+  while (source.readyState !== "closed") {
+    const first = Math.floor(video.currentTime / SEGMENT_SECONDS);
+    const starts = Array.from({ length: 1 + SEGMENTS_AHEAD }, (_, index) => (first + index) * SEGMENT_SECONDS);
+    const endOf = (start) => Math.min(start + SEGMENT_SECONDS, recording.seconds);
+    // The browser may evict a segment. A segment that fails is tried again after the next seek.
+    const start = starts.find((time) => time < recording.seconds && !requested.has(time) && !isBuffered(buffer, (time + endOf(time)) / 2));
+    video.onseeking = () => requested.clear();
+    if (start === undefined) {
+      await new Promise((resolve) => setTimeout(resolve, 100));
+      continue;
+    }
+    requested.add(start);
+    try {
+      const response = await request(`previews/${recording.video}?start=${start}&end=${endOf(start)}`);
+      const content = await response.arrayBuffer();
+      if (source.readyState !== "closed") {
+        buffer.timestampOffset = start;
+        buffer.appendBuffer(content);
+        await nextEvent(buffer, "updateend");
+      }
+    } catch (error) {
+      showError(error);
+    }
+  }
+}
+
+export async function openRecording(video, recording) {
+  if (recording.starts_at_zero && (await playsFile(video, `videos/${recording.video}`))) {
+    return;
+  }
+  const source = new MediaSource();
+  video.src = URL.createObjectURL(source);
+  await nextEvent(source, "sourceopen");
+  source.duration = recording.seconds;
+  feed(video, source, recording);
+}
