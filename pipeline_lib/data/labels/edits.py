@@ -14,7 +14,6 @@ from typing import Literal, NamedTuple, Self
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
-from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.data.datasets.annotation_files import parse_rows
 from pipeline_lib.data.labels.events import BACKGROUND, Event, Recording, Span, merge_spans
 from pipeline_lib.data.labels.tables import NO_CLASS
@@ -93,13 +92,13 @@ def read_log(path: Path) -> list[Edit]:
     return parse_rows(path, ("id", "action", "content"), lambda row, line: parse_edit(row, f"{path}:{line}"))
 
 
-def write_csv(path: Path, columns: Iterable[str], rows: Iterable[Mapping[str, object]]) -> None:
-    """Write a CSV atomically, and return once it is on the disk."""
+def to_csv(columns: Iterable[str], rows: Iterable[Mapping[str, object]]) -> bytes:
+    """Format some columns of rows as a CSV in UTF-8."""
     text = io.StringIO()
     writer = csv.DictWriter(text, list(columns), extrasaction="ignore", lineterminator="\n")
     writer.writeheader()
     writer.writerows(rows)
-    write_bytes(path, text.getvalue().encode())
+    return text.getvalue().encode()
 
 
 def without_undone(log: Sequence[Edit]) -> list[Edit]:

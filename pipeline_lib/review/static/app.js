@@ -8,6 +8,8 @@ import { recordingsView } from "./recordings.js";
 
 const VIEWS = { "#label": labelView, "#check": checkView, "#recordings": recordingsView };
 const KEY_NAMES = { " ": "Space", Escape: "Esc", ArrowLeft: "←", ArrowRight: "→", ArrowUp: "↑", ArrowDown: "↓" };
+const METRICS = { top1: "accuracy", map: "mAP", f1_50: "F1@0.5" };
+const HELD_OUT = { folds: "in cross-validation", validation: "on your validation set", test: "on your test set" };
 const POLL_MILLISECONDS = 500;
 const OTHER_KIND = {
   clips: ["This run has long recordings", "Label and Check are for trimmed clips. Events are reviewed under Recordings."],
@@ -75,7 +77,7 @@ function drawCurve(points) {
   curve.append(svgElement("text", { x: x(0), y: 112 }, "0"));
   curve.append(svgElement("text", { x: 254, y: 112, "text-anchor": "end" }, counted(maxLabels, "label")));
   for (const metric of ["random_accuracy", "accuracy"]) {
-    const known = points.filter((point) => point[metric] !== null);
+    const known = points.filter((point) => Number.isFinite(point[metric]));
     const line = svgElement("polyline", { points: known.map((point) => `${x(point.num_labels)},${y(point[metric])}`).join(" ") });
     const dots = known.map((point) => {
       const title = svgElement("title", {}, `${percent(point[metric])} with ${counted(point.num_labels, "label")}`);
@@ -94,8 +96,12 @@ function drawModel() {
     byId("accuracy").textContent = "None yet. Label a few examples of each class, then retrain.";
     return;
   }
-  byId("accuracy").replaceChildren(element("b", "", percent(last.accuracy)), last.metric);
-  drawCurve(state.curve);
+  byId("accuracy").replaceChildren(element("b", "", percent(last.accuracy)), `${METRICS[last.metric] ?? last.metric} ${HELD_OUT[last.held_out] ?? "held out"}`);
+  drawCurve(state.curve.filter((point) => point.metric === last.metric));
+  // Nothing is ever chosen or edited in the user's own held-out set.
+  if (["test", "validation"].includes(last.held_out)) {
+    return;
+  }
   if (last.num_chosen > 0) {
     byId("caveat").append("Biased: many labels were chosen for being hard, or corrected at the model's hint. ");
   }

@@ -9,12 +9,15 @@ const NUM_COLUMNS = 4;
 const PAGE_SIZE = 12;
 // Browsers open six connections to a server. Previews must leave some free for edits.
 const NUM_DOWNLOADS = 3;
+const MAX_CONFUSIONS = 100;
 const REASONS = { typical: "typical of a cluster", uncertain: "uncertain", random: "random sample" };
 
 const grid = byId("grid");
 let page = { view: "", clips: [], offset: 0, total: 0 };
 let current = 0;
-let filter = {};
+// All labeled clips in the order of Check, and those among them that pass its filters.
+let suspects = [];
+let matches = [];
 
 function chip(labels, className, suffix = "") {
   const text = labels.join(", ") || "no class";
@@ -106,10 +109,10 @@ function showPage(newPage) {
   }
 }
 
-async function load(url, parameters) {
+async function load(url) {
   grid.ariaBusy = "true";
   try {
-    return await get(url, { size: PAGE_SIZE, ...parameters });
+    return await get(url, { size: PAGE_SIZE });
   } finally {
     grid.ariaBusy = "false";
     dropWaitingCommands();
@@ -132,32 +135,49 @@ async function loadBatch() {
   showPage({ view: "label", clips, title, hint });
 }
 
-function fillFilters(confusions) {
-  const option = (text, value) => new Option(text, JSON.stringify(value));
-  const classes = state.classes.map(({ name }) => option(name, { label: name }));
-  const pairs = confusions.map(({ label, prediction, count }) => option(`${label} → ${prediction} (${count})`, { label, prediction }));
-  byId("class-filter").replaceChildren(option("All classes", {}), ...classes);
-  byId("confusion-filter").replaceChildren(option("All confusions", {}), ...pairs);
-  byId(filter.prediction ? "confusion-filter" : "class-filter").value = JSON.stringify(filter);
+const namesOf = (labels) => [...labels].sort().join(", ") || "no class";
+const confusionOf = (clip) => `${namesOf(clip.labels)} → ${namesOf(clip.prediction)}`;
+
+function fillFilters() {
+  const counts = new Map();
+  for (const clip of suspects.filter(({ labels, prediction }) => namesOf(labels) !== namesOf(prediction))) {
+    counts.set(confusionOf(clip), (counts.get(confusionOf(clip)) ?? 0) + 1);
+  }
+  const confusions = [...counts].sort((one, other) => other[1] - one[1]).slice(0, MAX_CONFUSIONS);
+  byId("class-filter").replaceChildren(new Option("All classes", ""), ...state.classes.map(({ name }) => new Option(name, name)));
+  byId("confusion-filter").replaceChildren(new Option("All confusions", ""), ...confusions.map(([text, count]) => new Option(`${text} (${count})`, text)));
 }
 
-async function loadSuspects(offset) {
-  const { clips, total, confusions } = await load("check", { offset, ...filter });
-  if (total === 0 && !filter.label) {
-    clear();
+function applyFilters() {
+  const label = byId("class-filter").value;
+  const confusion = byId("confusion-filter").value;
+  const labeled = suspects.filter((clip) => clip.labels);
+  matches = labeled.filter((clip) => (!label || clip.labels.includes(label)) && (!confusion || confusionOf(clip) === confusion));
+  showSuspects(0);
+}
+
+function showSuspects(offset) {
+  const clips = matches.slice(offset, offset + PAGE_SIZE);
+  const total = matches.length;
+  const title = total ? `${offset + 1}–${offset + clips.length} of ${counted(total, "label")}.` : "No clip matches.";
+  showPage({ view: "check", clips, offset, total, title, hint: total ? "Most doubtful first." : "" });
+  dropWaitingCommands();
+}
+
+async function loadSuspects() {
+  suspects = await load("check");
+  if (suspects.length === 0) {
     showEmpty("Nothing to check", "Label clips of at least two classes, and retrain. The labels that the model doubts most then appear here.");
     return;
   }
-  fillFilters(confusions);
-  const title = total ? `${offset + 1}–${offset + clips.length} of ${counted(total, "label")}.` : "No clip matches.";
-  showPage({ view: "check", clips, offset, total, title, hint: total ? "Most doubtful first." : "" });
+  fillFilters();
+  applyFilters();
 }
 
-/** Go to the next page of Check. The server leaves out the clips that were just decided. */
 function nextSuspects() {
-  const numDone = page.clips.filter((clip) => clip.done).length;
-  const offset = page.offset + page.clips.length - numDone;
-  return loadSuspects(offset < page.total - numDone ? offset : 0);
+  if (page.offset + PAGE_SIZE < page.total) {
+    showSuspects(page.offset + PAGE_SIZE);
+  }
 }
 
 function moveTo(index) {
@@ -244,7 +264,7 @@ export const labelView = {
 
 export const checkView = {
   kind: "clips",
-  open: () => loadSuspects(0),
+  open: loadSuspects,
   close: clear,
   chooseClass,
   commands: [
@@ -257,9 +277,9 @@ export const checkView = {
 };
 
 byId("next-page").onclick = () => enqueue(nextSuspects);
-byId("previous-page").onclick = () => enqueue(() => loadSuspects(Math.max(0, page.offset - PAGE_SIZE)));
+byId("previous-page").onclick = () => enqueue(() => showSuspects(page.offset - PAGE_SIZE));
 byId("filters").onchange = (event) => {
-  filter = JSON.parse(event.target.value);
+  byId(event.target.id === "class-filter" ? "confusion-filter" : "class-filter").value = "";
   event.target.blur();
-  enqueue(() => loadSuspects(0));
+  enqueue(applyFilters);
 };

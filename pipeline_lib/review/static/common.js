@@ -135,7 +135,7 @@ export async function undo() {
     byId("status").textContent = "Nothing to undo";
     return;
   }
-  setState(await post("undo", { id: step.id }));
+  setState(await post(`undo/${step.id}`));
   steps.pop();
   byId("status").textContent = `↶ Undone: ${step.description}`;
   await step.restore();

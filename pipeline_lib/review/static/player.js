@@ -7,12 +7,13 @@ const SEGMENTS_AHEAD = 2;
 
 const nextEvent = (target, name) => new Promise((resolve) => target.addEventListener(name, resolve, { once: true }));
 
-function playsFile(video, url) {
+function playsFile(video, recording) {
   return new Promise((resolve) => {
     // A browser that knows only the sound's codec loads the file without a picture.
-    video.onloadeddata = () => resolve(video.videoWidth > 0);
+    // One that finds another duration has another clock, and the labels would be shifted.
+    video.onloadeddata = () => resolve(video.videoWidth > 0 && Math.abs(video.duration - recording.seconds) < 0.15);
     video.onerror = () => resolve(false);
-    video.src = url;
+    video.src = `videos/${recording.video}`;
   });
 }
 
@@ -56,7 +57,7 @@ async function feed(video, source, recording) {
 }
 
 export async function openRecording(video, recording) {
-  if (recording.starts_at_zero && (await playsFile(video, `videos/${recording.video}`))) {
+  if (await playsFile(video, recording)) {
     return;
   }
   const source = new MediaSource();

@@ -8,6 +8,7 @@ import { openRecording } from "./player.js";
 
 const MIN_SECONDS = 0.04;
 const NEW_EVENT_SECONDS = 1;
+const MAX_SPANS = 1e6;
 const TICK_SECONDS = [0.5, 1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200];
 
 const player = byId("player");
@@ -224,7 +225,8 @@ function setSpan(interval) {
 
 /** Jump to the most uncertain span that is neither reviewed nor visited, of one recording or of all. */
 async function nextSpan(video = "") {
-  const spans = await get("spans", { video, size: visited.length + 1 });
+  const ranked = await get("batch", { size: video ? MAX_SPANS : visited.length + 1 });
+  const spans = ranked.filter((entry) => !video || entry.video === video);
   const idOf = (entry) => `${entry.video} ${entry.start}`;
   let next = spans.find((entry) => !visited.includes(idOf(entry)));
   if (!next) {
@@ -314,8 +316,7 @@ export const recordingsView = {
   kind: "recordings",
   async open() {
     showSection("recordings");
-    const names = await get("recordings");
-    byId("recording").replaceChildren(...names.map(({ name, video }) => new Option(name, video)));
+    byId("recording").replaceChildren(...state.recordings.map(({ name, video }) => new Option(name, video)));
     visited = [];
     await nextSpan();
   },

@@ -1,0 +1,158 @@
+"""Review the events of long recordings: the Recordings view."""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+from random import Random
+from typing import Any
+
+import numpy as np
+
+from pipeline_lib.artifacts.layout import TIMELINES, Layout
+from pipeline_lib.config.data import DatasetConfig
+from pipeline_lib.config.fusions import NAME, FusionSpec
+from pipeline_lib.data.labels.edits import ClipKey, Edit, cut_out, edit_recording, held_out_subset, recording_content
+from pipeline_lib.data.labels.events import ANNOTATED, Event, Recording, Span, active, merge_spans
+from pipeline_lib.data.labels.recordings import read_recordings
+from pipeline_lib.data.manifest.schema import UNLABELED
+from pipeline_lib.inference.timeline import Timeline, read_timelines
+from pipeline_lib.review.selection import label_margins, margins
+from pipeline_lib.review.videos import Video, usable_videos
+
+WINDOWS_PER_SPAN = 5
+MIN_SPAN_SECONDS = 10.0
+STEP_SECONDS = 0.25
+
+
+def _inside(spans: Sequence[Span], times: np.ndarray) -> np.ndarray:
+    """Return which of the ``times`` lie in sorted, disjoint spans."""
+    return np.asarray(np.searchsorted(np.ravel(spans), times, side="right") % 2 == 1)
+
+
+def _as_dicts(intervals: Sequence[Event] | Sequence[Span]) -> list[dict[str, Any]]:
+    return [interval._asdict() for interval in intervals]
+
+
+class Recordings:
+    """The recordings of a run. Each method takes the edits that are in effect, and applies them over the user's events.
+
+    Attributes:
+        videos: The recordings that may be edited, by handle. Held-out ones are not among them.
+    """
+
+    kind = "recordings"
+    actions = ("add", "delete", "reviewed")
+
+    def __init__(self, dataset: DatasetConfig, spec: FusionSpec, layout: Layout) -> None:
+        self._span_seconds = max(MIN_SPAN_SECONDS, WINDOWS_PER_SPAN * (spec.window or 0))
+        recordings = read_recordings(dataset.model_copy(update={"edits": None}))
+        self._originals = {recording.file: recording for recording in recordings}
+        self._contents = {recording.file: recording_content(recording) for recording in recordings}
+        self._held_out_subset = held_out_subset({recording.subset for recording in recordings})
+        held_out = [recording for recording in recordings if recording.subset == self._held_out_subset]
+        held_out_groups = {recording.group or recording.file for recording in held_out}
+        self.videos: dict[str, Video] = {}
+        for video in sorted(usable_videos(spec, layout).values()):
+            original = self._originals.get(video.file)
+            if original and (original.group or original.file) not in held_out_groups:
+                key = ClipKey(self._contents[video.file], None, None)
+                video = video._replace(name=original.name, key=key)
+                self.videos[video.handle] = video
+        model = layout.fusion(NAME)
+        self._timelines: dict[str, Timeline] = {}
+        if model.is_file():
+            self._timelines = {timeline.video: timeline for timeline in read_timelines(model.with_name(TIMELINES))}
+
+    def _own_edits(self, file: str, edits: Sequence[Edit]) -> list[Edit]:
+        if self._originals[file].subset == self._held_out_subset:
+            return []
+        return [edit for edit in edits if edit.content == self._contents[file]]
+
+    def _edited(self, file: str, edits: Sequence[Edit]) -> Recording:
+        return edit_recording(self._originals[file], self._own_edits(file, edits))
+
+    def _reviewed(self, file: str, edits: Sequence[Edit]) -> list[Span]:
+        return merge_spans(edit.span for edit in self._own_edits(file, edits) if edit.action == "reviewed")
+
+    def state(self, edits: Sequence[Edit]) -> dict[str, Any]:
+        """Count the events. Classes keep their order, and so their keys, when others are added."""
+        counts: Counter[str] = Counter()
+        seconds = 0.0
+        classes = set()
+        for file, original in self._originals.items():
+            classes |= {event.label for event in original.events}
+            recording = self._edited(file, edits)
+            counts.update(event.label for event in recording.events)
+            seconds += sum(span.end - span.start for span in recording.annotated)
+        names = dict.fromkeys([*sorted(classes), *(edit.label for edit in edits if edit.action == "add")])
+        return {
+            "classes": [{"name": name, "count": counts[name]} for name in names],
+            "multi_label": any(timeline.multi_label for timeline in self._timelines.values()),
+            "recordings": [video.describe() for video in self.videos.values()],
+            "progress": f"{seconds / 60:,.1f} min annotated",
+        }
+
+    def recording(self, edits: Sequence[Edit], video: Video) -> dict[str, Any]:
+        """Describe a recording. Its suggestions are the predicted events about which nothing was decided yet."""
+        recording = self._edited(video.file, edits)
+        timeline = self._timelines.get(video.file)
+        predictions = timeline.events if timeline else []
+        suggestions = predictions
+        for span in merge_spans([*self._originals[video.file].annotated, *self._reviewed(video.file, edits)]):
+            for label in {event.label for event in predictions}:
+                suggestions = cut_out(suggestions, label, span)
+        for edit in self._own_edits(video.file, edits):
+            suggestions = cut_out(suggestions, edit.label, edit.span)
+        return {
+            "video": video.handle,
+            "seconds": recording.seconds,
+            "events": _as_dicts(recording.events),
+            "annotated": _as_dicts(recording.annotated),
+            "predictions": _as_dicts(predictions),
+            "suggestions": _as_dicts(suggestions),
+        }
+
+    def _priorities(self, recording: Recording, times: np.ndarray) -> np.ndarray:
+        """Rate moments: from 0 to 1 by the model's disagreement with the labels, or from 1 to 2 by its uncertainty."""
+        is_annotated = _inside(recording.annotated, times)
+        timeline = self._timelines.get(recording.file)
+        if timeline is None:
+            return np.where(is_annotated, 0.0, 2.0)
+        probabilities = timeline.probabilities[np.searchsorted(timeline.times[:-1], times)]
+        events = [event for event in recording.events if event.label in timeline.classes]
+        support = label_margins(probabilities, active(events, timeline.classes, times), timeline.multi_label)
+        return np.where(is_annotated, (1 - support) / 2, 2 - margins(probabilities, timeline.multi_label))
+
+    def batch(self, edits: Sequence[Edit], size: int) -> list[dict[str, Any]]:
+        """Choose the unreviewed spans to look at next."""
+        spans = []
+        for video in self.videos.values():
+            recording = self._edited(video.file, edits)
+            times = np.arange(STEP_SECONDS / 2, recording.seconds, STEP_SECONDS)
+            is_open = ~_inside(self._reviewed(video.file, edits), times)
+            priorities = self._priorities(recording, times) * is_open
+            num_spans = max(1, round(recording.seconds / self._span_seconds))
+            description = video.describe()
+            for start, end in pairwise(np.linspace(0, recording.seconds, num_spans + 1).round(3).tolist()):
+                rows = slice(*np.searchsorted(times, (start, end)))
+                if is_open[rows].any():
+                    spans.append(description | {"start": start, "end": end, "priority": priorities[rows].mean()})
+        # Without a model all priorities are equal, and the spans should then come from everywhere.
+        Random(0).shuffle(spans)
+        return sorted(spans, key=lambda span: -span["priority"])[:size]
+
+    def curve_point(self, edits: Sequence[Edit]) -> dict[str, Any]:
+        """Count the events that are trained on, and the edits that the model had a say in."""
+        num_events = sum(len(self._edited(video.file, edits).events) for video in self.videos.values())
+        return {"num_labels": num_events, "num_chosen": len(edits)}
+
+    def rows(self, edits: Sequence[Edit]) -> Iterator[dict[str, Any]]:
+        """Yield the merged events and annotated spans as rows of a CSV that ``fit`` reads."""
+        for file in self._originals:
+            recording = self._edited(file, edits)
+            subset = (recording.subset or "train") if recording.annotated else UNLABELED
+            row = {"path": file, "group": recording.group, "subset": subset}
+            if not recording.annotated:
+                yield row
+            for event in [*recording.events, *(Event(ANNOTATED, *span) for span in recording.annotated)]:
+                yield row | {"label": event.label, "start": event.start, "end": event.end}

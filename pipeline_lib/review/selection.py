@@ -1,0 +1,121 @@
+"""Choose what to label next, and rank labels by how likely they are wrong.
+
+``targets`` are bool (N, num_classes). Everything here works on a few principal components of the stored features, so
+that a batch takes a fraction of a second and needs no retraining. benchmarks/labeling.py measures it.
+"""
+
+from typing import Literal, NamedTuple
+
+import numpy as np
+from sklearn.linear_model import Ridge
+
+from pipeline_lib.fit.embed import Embeddings, encoder_of
+from pipeline_lib.fit.heads import evenly_spaced, normalization
+
+NUM_COMPONENTS = 128
+PENALTY = 0.3
+MAX_SAMPLES = 1500
+"""The number of clips from which components are estimated, and among which a batch is chosen."""
+RANDOM_SHARE = 1 / 12
+"""The share of clips that are only ever offered at random, for an unbiased accuracy."""
+MIN_TYPICAL = 24
+TYPICAL_PER_CLASS = 2
+"""Margins mean little before there are this many labels per class, and ``MIN_TYPICAL`` in all."""
+
+
+class Choice(NamedTuple):
+    """A clip to label, why it was chosen, and the classes that are suggested for it as bool (num_classes,), if any."""
+
+    row: int
+    reason: Literal["typical", "uncertain", "random"]
+    suggestion: np.ndarray | None
+
+
+def project(embeddings: Embeddings, ids: list[str]) -> np.ndarray:
+    """Return float32 points (len(ids), D): the leading principal components of each kind of features, side by side."""
+    parts = []
+    for name in embeddings.names:
+        sample = embeddings.features(name, evenly_spaced(np.array(ids), MAX_SAMPLES).tolist()).astype(np.float32)
+        mean, scale = normalization(sample, standardize=encoder_of(name) == "appearance")
+        sample = (sample - mean) * scale
+        values, vectors = np.linalg.eigh(sample @ sample.T)
+        basis = sample.T @ (vectors / np.sqrt(values.clip(1e-4)))[:, -NUM_COMPONENTS:]
+        # In blocks, because the features of 20,000 clips take gigabytes.
+        blocks = [ids[first : first + MAX_SAMPLES] for first in range(0, len(ids), MAX_SAMPLES)]
+        parts.append(np.concatenate([(embeddings.features(name, block) - mean) * scale @ basis for block in blocks]))
+    return np.hstack(parts) / len(parts) ** 0.5
+
+
+def margins(scores: np.ndarray, multi_label: bool) -> np.ndarray:
+    """Return how far (N,) scores (N, num_classes) between about 0 and 1 are from giving another prediction."""
+    if multi_label:
+        return np.asarray(np.abs(2 * scores - 1).min(axis=1))
+    ranked = np.sort(scores, axis=1)
+    return np.asarray(ranked[:, -1] - ranked[:, -2])
+
+
+def label_margins(probabilities: np.ndarray, targets: np.ndarray, multi_label: bool) -> np.ndarray:
+    """Return how much (N,) held-out probabilities support the given labels, from −1 (surely wrong) to 1.
+
+    This is the normalized margin of confident learning (Northcutt et al. 2021): the probability of the label minus
+    that of the best other class. With several labels it is that of the least supported yes or no.
+    """
+    if multi_label:
+        return np.asarray(2 * np.where(targets, probabilities, 1 - probabilities).min(axis=1) - 1)
+    return np.asarray((probabilities * targets).max(axis=1) - (probabilities * ~targets).max(axis=1))
+
+
+def _medoids(candidates: np.ndarray, labeled: np.ndarray, weights: np.ndarray, count: int) -> list[int]:
+    """Add, one by one, the candidate that most raises the weighted similarity of all to their nearest chosen point.
+
+    This is greedy k-medoids, which continues from the labeled points. With uncertainties as weights, it picks uncertain
+    points that are unlike each other (uncertainty herding, Bae et al. 2025).
+    """
+    similarities = candidates @ candidates.T
+    coverage = (candidates @ labeled.T).max(axis=1, initial=0)
+    chosen: list[int] = []
+    for _ in range(min(count, len(candidates))):
+        gains = np.maximum(similarities - coverage, 0) @ weights
+        gains[chosen] = -1
+        chosen.append(int(gains.argmax()))
+        coverage = np.maximum(coverage, similarities[chosen[-1]])
+    return chosen
+
+
+def choose_batch(
+    points: np.ndarray, labeled: np.ndarray, targets: np.ndarray, pool: np.ndarray, size: int, multi_label: bool = False
+) -> list[Choice]:
+    """Choose the next clips to label: cluster medoids first, then varied clips with small margins.
+
+    Args:
+        points: From ``project``, in random order.
+        labeled: The rows that have labels.
+        targets: Their labels, for the classes that are known so far.
+        pool: The ascending rows to choose from.
+        size: How many to choose, if the pool has that many.
+        multi_label: Whether a clip may have several classes.
+    """
+    # A random clip is a fair sample only if it could not have been taken earlier for being hard.
+    is_reserved = pool < RANDOM_SHARE * len(points)
+    num_random = max(round(RANDOM_SHARE * size), size - np.count_nonzero(~is_reserved))
+    random_rows = pool[is_reserved][:num_random]
+    candidates = pool[~is_reserved]
+
+    num_classes = targets.shape[1]
+    suggestions = None
+    reason: Literal["typical", "uncertain"] = "typical"
+    weights = np.ones(len(points))
+    if num_classes > 1:
+        class_weights = len(labeled) / num_classes / targets.sum(axis=0).clip(1)
+        sample_weights = None if multi_label else targets @ class_weights
+        scores = Ridge(PENALTY).fit(points[labeled], targets, sample_weights).predict(points)
+        suggestions = scores > 0.5 if multi_label else np.eye(num_classes, dtype=bool)[scores.argmax(axis=1)]
+        if len(labeled) >= max(MIN_TYPICAL, TYPICAL_PER_CLASS * num_classes):
+            reason = "uncertain"
+            candidates = candidates[np.argsort(margins(scores[candidates], multi_label))[: 3 * size]]
+
+    candidates = candidates[:MAX_SAMPLES]
+    directions = points / np.linalg.norm(points, axis=1, keepdims=True).clip(1e-6)
+    chosen = _medoids(directions[candidates], directions[labeled], weights[candidates], size - len(random_rows))
+    reasons = dict.fromkeys(candidates[chosen].tolist(), reason) | dict.fromkeys(random_rows.tolist(), "random")
+    return [Choice(row, why, None if suggestions is None else suggestions[row]) for row, why in reasons.items()]
