@@ -6,13 +6,21 @@ from typing import Annotated, Any
 import typer
 
 from pipeline_lib import __version__
-from pipeline_lib.cli import analysis, common, fit, listing, maintenance, models, predict, workflow
+from pipeline_lib.cli import analysis, common, fit, listing, maintenance, models, predict, review, workflow
 from pipeline_lib.utils.errors import UserError
 
 app = common.App(add_completion=False, no_args_is_help=True, context_settings={"help_option_names": ["-h", "--help"]})
 
 _PANELS: dict[str, list[Any]] = {
-    "Workflow": [fit.fit, workflow.run, workflow.doctor, workflow.estimate, workflow.results, listing.app],
+    "Workflow": [
+        fit.fit,
+        review.review,
+        workflow.run,
+        workflow.doctor,
+        workflow.estimate,
+        workflow.results,
+        listing.app,
+    ],
     "Models": [predict.predict, predict.features, models.train, models.evaluate, models.export, models.weights],
     "Data and storage": [maintenance.gc, maintenance.verify, maintenance.provenance, maintenance.data],
     "Analysis": [analysis.visualize, analysis.analyze],
