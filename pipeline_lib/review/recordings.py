@@ -8,14 +8,14 @@ from typing import Any
 
 import numpy as np
 
-from pipeline_lib.artifacts.layout import TIMELINES, Layout
+from pipeline_lib.artifacts.layout import FUSION_PREDICTIONS, Layout
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.fusions import NAME, FusionSpec
 from pipeline_lib.data.labels.edits import ClipKey, Edit, cut_out, edit_recording, held_out_subset, recording_content
 from pipeline_lib.data.labels.events import ANNOTATED, Event, Recording, Span, active, merge_spans
 from pipeline_lib.data.labels.recordings import read_recordings
 from pipeline_lib.data.manifest.schema import UNLABELED
-from pipeline_lib.inference.timeline import Timeline, read_timelines
+from pipeline_lib.inference.timeline import Timeline
 from pipeline_lib.review.selection import label_margins, margins
 from pipeline_lib.review.videos import Video, usable_videos
 
@@ -61,7 +61,7 @@ class Recordings:
         model = layout.fusion(NAME)
         self._timelines: dict[str, Timeline] = {}
         if model.is_file():
-            self._timelines = {timeline.video: timeline for timeline in read_timelines(model.with_name(TIMELINES))}
+            self._timelines = {timeline.video: timeline for timeline in read_timelines(model.with_name(FUSION_PREDICTIONS))}
 
     def _own_edits(self, file: str, edits: Sequence[Edit]) -> list[Edit]:
         if self._originals[file].subset == self._held_out_subset:
