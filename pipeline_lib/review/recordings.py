@@ -61,7 +61,11 @@ class Recordings:
         model = layout.fusion(NAME)
         self._timelines: dict[str, Timeline] = {}
         if model.is_file():
-            self._timelines = {timeline.video: timeline for timeline in read_timelines(model.with_name(FUSION_PREDICTIONS))}
+            from pipeline_lib.inference.timeline import read_timelines
+
+            self._timelines = {
+                timeline.video: timeline for timeline in read_timelines(model.with_name(FUSION_PREDICTIONS))
+            }
 
     def _own_edits(self, file: str, edits: Sequence[Edit]) -> list[Edit]:
         if self._originals[file].subset == self._held_out_subset:

@@ -89,7 +89,7 @@ function drawCurve(points) {
 
 function drawModel() {
   const last = state.curve.at(-1);
-  byId("stale").textContent = state.is_stale ? "labels have changed" : "";
+  byId("stale").textContent = state.is_stale && last ? "labels have changed" : "";
   byId("curve").replaceChildren();
   byId("caveat").replaceChildren();
   if (!last) {
@@ -106,7 +106,7 @@ function drawModel() {
     byId("caveat").append("Biased: many labels were chosen for being hard, or corrected at the model's hint. ");
   }
   if (last.num_random > 0) {
-    byId("caveat").append("Unbiased: ", element("b", "", percent(last.random_accuracy)), ` on ${counted(last.num_random, "random clip")}.`);
+    byId("caveat").append("Unbiased: ", element("b", "", percent(last.random_accuracy)), ` on ${counted(last.num_random, "random clip")}${last.num_random < 30 ? ", too few to be precise" : ""}.`);
   }
 }
 
