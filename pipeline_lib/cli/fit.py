@@ -23,8 +23,7 @@ logger = logging.getLogger(__name__)
 
 def fit(
     videos: Annotated[
-        Path,
-        Argument(help="A folder per class, a CSV (path, label; optional: start, end, group, subset), or a BORIS file."),
+        Path, Argument(help="A folder of videos, or labels as a CSV or from BORIS, ELAN or Label Studio.")
     ],
     output: Annotated[Path, common.output_option("Folder for the config, the model and the report.")],
     backbone: Annotated[
@@ -35,6 +34,10 @@ def fit(
         int | None, Option(min=2, max=20, help="Cross-validation folds.", show_default="3; 2 beside a held-out set")
     ] = None,
     clips: Annotated[bool, Option("--clips", help="Take rows with start and end as clips, not as events.")] = False,
+    columns: Annotated[
+        list[str] | None,
+        Option(metavar="ROLE=NAME,…", help="Name your columns, as in start=tmin,end=tmax,group=site."),
+    ] = None,
     force: Annotated[bool, Option("--force", help="Rewrite the config. Results that still apply are reused.")] = False,
     dry_run: Annotated[bool, Option("--dry-run", "-n", help="Only write the config and check the data.")] = False,
     cores: Annotated[int | None, Option(min=1, help="CPU cores to use.", show_default="all")] = None,
@@ -45,23 +48,27 @@ def fit(
     """
     from pipeline_lib.config.fusions import HEADER, NAME
     from pipeline_lib.config.load import find_project
-    from pipeline_lib.data.labels.scan import scan_dataset
+    from pipeline_lib.data.labels.scan import read_dataset, scan_dataset
+    from pipeline_lib.data.labels.summary import describe_labels
     from pipeline_lib.fit.autoconfig import config_text
     from pipeline_lib.models.options import DEFAULT_BACKBONE
     from pipeline_lib.orchestration.plan import load_plan
 
-    words = [str(as_path(os.path.normpath(as_path(videos).absolute())))]
+    source = as_path(os.path.normpath(as_path(videos).absolute()))
+    words = [str(source)]
     if backbone:
         words += ["--backbone", backbone]
     if folds:
         words += ["--folds", str(folds)]
     if clips:
         words.append("--clips")
+    if columns:
+        words += ["--columns", ",".join(columns)]
     header = (HEADER + shlex.join(words)).encode("unicode_escape").decode()
     config = output.absolute() / "config.yaml"
     _check_output(output, header, force)
     if force or not config.is_file():
-        scan = scan_dataset(videos, clips)
+        scan = scan_dataset(videos, clips, _parse_columns(columns or []))
         backbone = None if backbone == "none" else backbone or DEFAULT_BACKBONE
         _write_config(output, f"{header}\n{config_text(scan, backbone, folds)}")
 
@@ -73,7 +80,21 @@ def fit(
         plan = load_plan(project, [config], requested=())
         if NAME not in plan.configuration.fusions:
             raise UserError(f"{config}: fusions.{NAME} is missing. Restore it, or pass --force to rewrite the config.")
+        dataset = plan.dataset(plan.fusion(NAME).fusion.dataset)
+        print(describe_labels(read_dataset(dataset), source), end="\n\n", flush=True)
         return _run(project, plan, arguments, output, dry_run)
+
+
+def _parse_columns(options: list[str]) -> dict[str, str]:
+    """Parse the values of ``--columns`` into the column of each role."""
+    columns = {}
+    for option in options:
+        for pair in option.split(","):
+            role, separator, name = pair.partition("=")
+            if not separator:
+                raise UserError(f"--columns: write `{pair}` as ROLE=NAME, as in group=site.")
+            columns[role.strip()] = name.strip()
+    return columns
 
 
 def _check_output(output: Path, header: str, force: bool) -> None:

@@ -101,7 +101,7 @@ def read_project(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> I
     behaviors = project["behaviors_conf"].values()
     points = {behavior["code"] for behavior in behaviors if not behavior["type"].startswith("State")}
     codes = {behavior["code"] for behavior in behaviors}
-    names = []
+    names: list[str] = []
     for entry in project["observations"].values():
         names += map(str.lower, entry.get("independent_variables", ()))
     columns = select_columns(path, dict.fromkeys(names), SPLIT_ROLES, mapping, notes)
@@ -140,7 +140,7 @@ def _preamble(path: Path) -> tuple[dict[str, str], int]:
     """Return the settings above the header of a tabular export of version 7, and the number of their lines."""
     if len(list(filter(None, read_header(path)))) > 2:
         return {}, 0
-    settings = {}
+    settings: dict[str, str] = {}
     reader = csv.reader(csv_lines(path), delimiter="\t" if "\t" in next(csv_lines(path)) else ",")
     for cells in reader:
         if "Behavior" in cells:

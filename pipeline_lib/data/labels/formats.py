@@ -99,7 +99,10 @@ def _read_frames(table: LabelTable, notes: LabelNotes) -> list[Row]:
         row = recording._replace(unit="frames")
         indices = sorted(labels)
         # A table may list only every nth frame.
-        step = statistics.mode([second - first for first, second in itertools.pairwise(indices)] or [1])
+        gaps = [second - first for first, second in itertools.pairwise(indices)] or [1]
+        step = statistics.median_high(gaps)
+        if min(gaps) < step - 1:
+            raise UserError(f"{path} lists only scattered frames. Give each event its first_frame and last_frame.")
         spans: dict[str, list[Span]] = defaultdict(list)
         for frame in indices:
             if not labels[frame] and table.is_one_hot:
@@ -153,8 +156,29 @@ def _read_elan(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> Ite
                 yield row._replace(label=label, span=span)
 
 
+def _region_rows(row: Row, region: Mapping[str, Any], fps: float | None, notes: LabelNotes) -> Iterator[Row]:
+    """Read a region of ``TimelineLabels``, which counts frames, or of ``Labels`` on a sound track, in seconds."""
+    value = region.get("value", {})
+    if region["type"] == "labels" and "start" in value:
+        for label in value["labels"]:
+            yield row._replace(label=label, span=Span(finite(value["start"]), finite(value["end"])))
+    elif region["type"] == "timelinelabels":
+        if fps is None:
+            notes.warn(
+                "Label Studio does not export its `frameRate`, which is 24 unless you set it. It is taken to be the "
+                "video's own rate. If it was not, add `fps` to the data of each task (docs/labels.md)."
+            )
+            row = row._replace(unit="ticks")
+        rate = fps or 1
+        for frames, label in itertools.product(value["ranges"], value.get("timelinelabels", ())):
+            # Frames count from 1, and the last one is included.
+            yield row._replace(label=label, span=Span((frames["start"] - 1) / rate, frames["end"] / rate))
+    else:
+        notes.warn("Regions that are no labels on a timeline are left out: {}.", region["type"])
+
+
 def _read_label_studio(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> Iterator[Row]:
-    """Read the ``TimelineLabels`` of Label Studio's JSON export. The keys of a task's data are its columns."""
+    """Read Label Studio's JSON export. The keys of a task's data are its columns."""
     notes.format = "Label Studio"
     tasks: Any = parse_json(read_text(path))
     for task in tasks:
@@ -169,20 +193,12 @@ def _read_label_studio(path: Path, mapping: Mapping[str, str], notes: LabelNotes
         annotations = [annotation for annotation in task["annotations"] if not annotation.get("was_cancelled")]
         if not annotations:
             yield row._replace(subset=UNLABELED)
-        if "fps" not in cells:
-            notes.warn(
-                "Label Studio does not export its `frameRate`, which is 24 unless you set it. It is taken to be the "
-                "video's own rate. If it was not, add `fps` to the data of each task (docs/labels.md)."
-            )
-        fps = finite(cells.get("fps", 1))
+        fps = finite(cells["fps"]) if "fps" in cells else None
         for index, annotation in enumerate(annotations):
-            row = row._replace(rater=f"annotation {index + 1}", unit="seconds" if "fps" in cells else "ticks")
+            row = row._replace(rater=str(index))
             yield row
             for region in annotation["result"]:
-                value = region["value"] if region["type"] == "timelinelabels" else {}
-                for frames, label in itertools.product(value.get("ranges", ()), value.get("timelinelabels", ())):
-                    # Frames count from 1, and the last one is included.
-                    yield row._replace(label=label, span=Span((frames["start"] - 1) / fps, frames["end"] / fps))
+                yield from _region_rows(row, region, fps, notes)
 
 
 _READERS = {

@@ -90,6 +90,7 @@ def _frame_times(file: str, probe: Probe) -> np.ndarray:
     """Return the player time of each frame, from the timestamps, since the frame rate may vary."""
     with local_copy(as_path(file)) as copy, av.open(str(copy), metadata_errors="ignore") as container:
         stream = container.streams.best("video")
+        assert stream is not None
         packets = container.demux(stream)
         ticks = [packet.pts for packet in packets if packet.size and not packet.is_discard]
     if None in ticks:

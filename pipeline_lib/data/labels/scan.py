@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.data.datasets.annotation_files import SUBSET_ALIASES, read_header, read_listing
+from pipeline_lib.data.datasets.annotation_files import SUBSET_ALIASES, read_header, read_listing, sniff_rows
 from pipeline_lib.data.datasets.custom import class_videos
 from pipeline_lib.data.labels import boris
 from pipeline_lib.data.labels.events import BACKGROUND, Recording, find_overlap
@@ -18,7 +18,7 @@ from pipeline_lib.data.labels.tables import LabelTable, select_columns
 from pipeline_lib.data.manifest.matching import VIDEO_SUFFIXES, FileIndex, is_hidden, split_suffix
 from pipeline_lib.data.manifest.schema import UNLABELED, LabelNotes, ListedVideo
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.storage import as_path
+from pipeline_lib.utils.storage import as_path, is_remote
 
 _LABEL_SUFFIXES = (".csv", ".tsv", ".eaf", ".boris", ".json", ".xlsx")
 _TIME_COLUMN = re.compile(r"(?<![a-z])(start|begin|onset|end|stop|offset)(time|frame|(?![a-z]))|^(from|to|duration)$")
@@ -37,7 +37,6 @@ class DatasetScan:
     videos: tuple[ListedVideo, ...]
     recordings: tuple[Recording, ...] = ()
     notes: LabelNotes = field(default_factory=LabelNotes)
-    num_windows: int = 0
 
     @property
     def classes(self) -> list[str]:
@@ -61,12 +60,6 @@ class DatasetScan:
     def multi_label(self) -> bool:
         """Whether a clip or a moment may have several labels."""
         return bool(self.multi_label_reason)
-
-    @property
-    def training_videos(self) -> list[ListedVideo]:
-        """The videos in the folds. Beside a test set, these include the validation videos."""
-        subsets = ("train", "validation") if self.count("test") else ("train",)
-        return [video for video in self.videos if video.subsets[0] in subsets]
 
     def count(self, subset: str) -> int:
         """Count the videos in a subset."""
@@ -182,7 +175,8 @@ def _find_lists(folder: Path, index: FileIndex, mapping: Mapping[str, str]) -> d
     If there are class folders, a CSV next to it must be named after it. Others may describe different folders with the
     same file names.
     """
-    for parent in (folder, folder.parent):
+    # The credentials for a prefix in object storage often do not cover its parent.
+    for parent in [folder] if is_remote(folder) else [folder, folder.parent]:
         try:
             tables = sorted(path for path in parent.iterdir() if path.suffix == ".csv" and not is_hidden(path.name))
         except OSError:
@@ -263,7 +257,13 @@ def _has_events(path: Path, mapping: Mapping[str, str], clips: bool) -> bool:
     if path.suffix.lower() not in TABLE_SUFFIXES or boris.is_export(path):
         return True
     columns = _roles(path, mapping)
-    return "path" not in columns or (not clips and not columns.keys().isdisjoint(TIME_ROLES))
+    if "path" not in columns:
+        return True
+    time_columns = [columns[role] for role in TIME_ROLES if role in columns]
+    if clips or not time_columns:
+        return False
+    # A list of whole clips may have these columns, and leave them empty.
+    return any(any(map(row.get, time_columns)) for _, row in sniff_rows(path, ()))
 
 
 def _scan_file(path: Path, mapping: Mapping[str, str], clips: bool) -> DatasetScan:

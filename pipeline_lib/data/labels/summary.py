@@ -20,7 +20,7 @@ def _spelling(name: str) -> str | float:
     """Return what the spellings of one class have in common, such as ``Fall down`` and ``fall_down``, or 1 and 01."""
     if re.fullmatch(r"-?\d+(\.\d*)?", name):
         return float(name)
-    return re.sub(r"[\s_.'\"-]", "", name.casefold())
+    return re.sub(r"(?<!\d)[\s_.'-]|[\s_.'-](?!\d)", "", name.casefold())
 
 
 def _spellings(names: Iterable[str]) -> list[str]:
@@ -30,13 +30,17 @@ def _spellings(names: Iterable[str]) -> list[str]:
     return [" and ".join(names) for names in variants.values() if len(names) > 1]
 
 
+def _given_groups(scan: DatasetScan) -> list[str]:
+    groups = [recording.group for recording in scan.recordings] or [video.group for video in scan.videos]
+    return list(filter(None, groups))
+
+
 def _warnings(scan: DatasetScan, source: Path) -> list[str]:
     notes = copy.deepcopy(scan.notes)
     classes = [*scan.classes, ANNOTATED] if scan.recordings else scan.classes
-    groups = [video.group for video in scan.videos if video.group]
     for names in _spellings(classes):
         notes.warn("These count as different classes: {}. If they are one, spell them alike.", names)
-    for names in _spellings(groups):
+    for names in _spellings(_given_groups(scan)):
         notes.warn("These count as different groups: {}. If they are one, spell them alike.", names)
     for path in label_files(source) if source.is_dir() else ():
         if str(path) not in scan.dataset.annotations.values():
@@ -94,8 +98,7 @@ def describe_labels(scan: DatasetScan, source: Path) -> str:
     if ignored:
         roles = ", ".join(role for role in scan.notes.free_roles if role != "subset_1") or "label"
         lines.append(("Ignored", f"{', '.join(ignored)}. To use one, pass --columns ROLE=NAME (roles: {roles})."))
-    given = [recording.group for recording in scan.recordings] or [video.group for video in scan.videos]
-    groups = [f"{group} ({count})" for group, count in Counter(filter(None, given)).most_common()]
+    groups = [f"{group} ({count})" for group, count in Counter(_given_groups(scan)).most_common()]
     lines.append(("Groups", f"{len(groups)}: {first_few(groups)}" if groups else "none given"))
     subsets = [
         f"{name} ({scan.count(name)})" for name in ("train", "validation", "test", UNLABELED) if scan.count(name)

@@ -41,7 +41,7 @@ def select_columns(
             raise UserError(f"--columns: {path} has no `{column}`, only {', '.join(header)}.")
     columns = {role: column.lower() for role, column in mapping.items() if column}
     for role in roles:
-        names = [name for name in (role, _SYNONYMS.get(role)) if name in header and name not in columns.values()]
+        names = [name for name in (role, _SYNONYMS.get(role, role)) if name in header and name not in columns.values()]
         if names and role not in mapping:
             columns[role] = names[0]
     notes.columns |= dict.fromkeys(header, "") | {column: role for role, column in columns.items()}

@@ -12,6 +12,7 @@ import pandas as pd
 import pytest
 from pympi.Elan import Eaf
 
+from pipeline_lib.__main__ import main
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.data.labels.events import Event, Recording
 from pipeline_lib.data.labels.scan import read_dataset, scan_dataset
@@ -77,6 +78,65 @@ def assert_labels_the_white_frames(recording: Recording) -> None:
 # Clips
 
 
+def tree(folder: Path, *names: str) -> Path:
+    for name in names:
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text("no video")
+    folder.mkdir(exist_ok=True)
+    return folder
+
+
+FOUR = ("walk/1.mp4", "walk/2.mp4", "run/3.mp4", "run/4.mp4")
+
+
+def test_a_csv_finds_its_videos_anywhere_and_may_give_several_labels(tmp_path: Path) -> None:
+    videos, table = tree(tmp_path / "videos", *FOUR), tree(tmp_path / "lists") / "labels.csv"
+    table.write_text(f"path,label\n../videos/{FOUR[0]},walk\n{videos / FOUR[2]},run\n")
+    assert scan_dataset(table).dataset.videos == [str(table.parent), str(videos)]
+    table.write_text(f"path,label\n../videos/{FOUR[0]},walk|run\n")
+    assert scan_dataset(table).multi_label
+    table.write_text("path,label\none.mp4,geh\u00fcbt\n", encoding="cp1252")
+    with pytest.raises(UserError, match="UTF-8"):
+        scan_dataset(table)
+
+
+def test_a_flawed_list_never_leaves_the_classes_to_the_folders(tmp_path: Path) -> None:
+    """The folders are people here."""
+    names = [f"{person}/{number}.mp4" for person in ("anna", "ben") for number in range(4)]
+    folder = tree(tmp_path / "own", *names)
+    table = folder / "labels.csv"
+    rows = "".join(f"{name},{'run' if name < 'b' else 'walk'}\n" for name in names)
+    for text in (f"Path,Label\n{rows}", f"path,label\n{rows}".replace("/", "\\")):
+        table.write_text(text)
+        assert scan_dataset(folder).classes == ["run", "walk"]
+    for text, told in (
+        (f"path,label\n{rows}".replace("run", "run, fast"), "more cells than columns"),
+        (f"path,label\n{rows}".replace("/", "/old/"), "lists videos that are not in"),
+    ):
+        table.write_text(text)
+        with pytest.raises(UserError, match=told):
+            scan_dataset(folder)
+    # A table of something else is none of the videos' business.
+    table.write_text("filepath,labels\nanna,30\n")
+    assert scan_dataset(folder).classes == ["anna", "ben"]
+
+
+def test_the_list_of_another_folder_is_not_taken(tmp_path: Path) -> None:
+    names = [f"{label}/{number}.mp4" for label in ("left", "right") for number in range(4)]
+    folder = tree(tmp_path / "gestures", *names)
+    rows = "".join(f"{number}.mp4,{'calm' if number % 2 else 'fight'}\n" for number in range(4))
+    (tmp_path / "fights.csv").write_text(f"path,label\n{rows}")
+    assert scan_dataset(folder).classes == ["left", "right"]
+    # Its own one may say more than the folders do.
+    own = "".join(f"{name};{name.partition('/')[0]};{name[-5]}\n" for name in names)
+    (tmp_path / "gestures.csv").write_text(f"path;label;group\n{own}")
+    assert scan_dataset(folder).dataset.annotations == {"train": str(tmp_path / "gestures.csv")}
+    (tmp_path / "link").symlink_to(tmp_path)
+    absolute = "".join(f"{tmp_path}/link/gestures/{name},{name.partition('/')[0]}\n" for name in names)
+    (tmp_path / "gestures.csv").write_text(f"path,label\n{absolute}")
+    assert len(scan_dataset(tmp_path / "link" / "gestures").videos) == 8
+
+
 def test_a_folder_without_labels_reaches_the_manifest(folder: Path, tmp_path: Path) -> None:
     (folder / "long.mp4").unlink()
     scan = scan_dataset(folder)
@@ -116,6 +176,7 @@ def test_no_label_differs_from_no_class(folder: Path, tmp_path: Path) -> None:
         ("path,label", "a.mp4,walk; talk", "b.mp4,walk"),
         ("path,labels", "a.mp4,\"['walk', 'talk']\"", "b.mp4,['walk']"),
         ("path,label", "a.mp4,walk", "b.mp4,walk", "./a.mp4,talk"),
+        ("path,label,start,end", "a.mp4,walk|talk,,", "b.mp4,walk,,"),
         ("path,label1,label2", "a.mp4,walk,talk", "b.mp4,walk,"),
         ("path,walk,talk,note", "a.mp4,1,1,x", "b.mp4,1,0,y"),
     ],
@@ -139,7 +200,15 @@ def test_two_columns_of_one_name_are_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("pair", [("Rise", "rise"), ("fall down", "fall_down"), ("0", "0.0"), ("01", "1")])
 def test_two_spellings_of_a_class_are_named(pair: tuple[str, str], tmp_path: Path) -> None:
-    rows = (f"a.mp4,{pair[0]}", f"b.mp4,{pair[1]}", f"c.mp4,{pair[1]}", "d.mp4,1.5", "e.mp4,15")
+    rows = (
+        f"a.mp4,{pair[0]}",
+        f"b.mp4,{pair[1]}",
+        f"c.mp4,{pair[1]}",
+        "d.mp4,1.5",
+        "e.mp4,15",
+        "f.mp4,a1_11",
+        "g.mp4,a11_1",
+    )
     text = summary(write(tmp_path / "a.csv", "path,label", *rows))
     assert re.findall("'(.*?)'", text["Warning"]) == list(pair)
     assert f"{pair[1]} (2)" in text["Classes"]
@@ -158,6 +227,20 @@ def test_ignored_columns_are_named_and_can_be_mapped(folder: Path) -> None:
     for wrong in ({"group": "place"}, {"place": "site"}):
         with pytest.raises(UserError, match="place"):
             scan_dataset(table, columns=wrong)
+
+
+@pytest.mark.slow
+def test_every_run_of_fit_describes_the_current_labels(folder: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    rows = ["file,label,tmin,tmax,site", "short.mp4,white,2,4,north", "late.mp4,white,5,7,south"]
+    run = folder / "run"
+    command = ["fit", str(write(folder / "a.csv", *rows)), "-o", str(run), "--backbone", "none", "--dry-run"]
+    command += ["--columns", "path=file,start=tmin,end=tmax", "--columns", "group=site"]
+    assert main(command) == 0
+    assert "white (2 events, 4.0 s)" in capfd.readouterr().out
+    write(folder / "a.csv", *rows, "short.mp4,black,5,6,north")
+    assert main(command) == 0
+    assert "black (1 event, 1.0 s)" in capfd.readouterr().out
+    assert set(pd.read_parquet(run / "output/manifests/videos/manifest.parquet")["group"]) == {"north", "south"}
 
 
 @pytest.mark.parametrize("columns", ["start_time,end_time", "from,to", "onset,duration"])
@@ -274,6 +357,12 @@ def test_frame_numbers_become_player_time(folder: Path, video: str, layout: str)
         assert recording.annotated[0] == pytest.approx((3, 11) if video == "late.mp4" else (0, 15), abs=0.01)
 
 
+def test_scattered_frames_are_refused(folder: Path) -> None:
+    rows = (f"short.mp4,{frame},white" for frame in (3, 20, 71, 90))
+    with pytest.raises(UserError, match="scattered"):
+        scan_dataset(write(folder / "a.csv", "path,frame,label", *rows))
+
+
 def test_a_folder_of_elan_files(folder: Path) -> None:
     for name, origin, start in (("test/a", 500, 4500), ("train/b", 0, 2000)):
         video = "late.mp4" if origin else "short.mp4"
@@ -304,6 +393,10 @@ def test_label_studio_counts_frames_from_one_at_its_own_rate(folder: Path) -> No
         assert_labels_the_white_frames(recording)
     assert (annotated[2].group, unlabeled.annotated) == ("ant", [])
     assert "frameRate" in summary(export)["Warning"]
+    regions = [{"type": "labels", "value": {"start": 2, "end": 4, "labels": ["white"]}}, {"type": "choices"}]
+    write(export, json.dumps([{"data": {"video": "short.mp4"}, "annotations": [{"result": regions}]}]))
+    assert_labels_the_white_frames(scan_dataset(export).recordings[0])
+    assert "choices" in summary(export)["Warning"]
 
 
 # BORIS
