@@ -202,7 +202,7 @@ def _merge_scenes(
 def _scene_findings(
     videos: Sequence[ListedVideo], partition: np.ndarray, known: np.ndarray, is_divided: np.ndarray
 ) -> Iterator[Finding]:
-    divided = [videos[row] for row in np.flatnonzero(is_divided)]
+    divided = [videos[row] for row in np.flatnonzero(is_divided).tolist()]
     if divided:
         advice = "Add videos of other scenes to find out."
         if not any(video.group for video in videos):

@@ -63,7 +63,8 @@ def _walk(root: str, folders: bool, skip_frames: bool = False) -> Iterator[tuple
     while stack:
         folder = stack.pop()
         try:
-            with closing(as_path(folder).iterdir() if is_remote(folder) else os.scandir(folder)) as entries:
+            entries: Any = as_path(folder).iterdir() if is_remote(folder) else os.scandir(folder)
+            with closing(entries):
                 listed = takewhile(_is_no_frame, entries) if skip_frames and folder != root else entries
                 children = {entry.name: entry for entry in listed if not is_hidden(entry.name)}
         except OSError as error:
