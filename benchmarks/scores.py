@@ -16,7 +16,7 @@ from pathlib import Path
 import numpy as np
 from common import emit, say
 
-from pipeline_lib.tasks.classification.metrics import figures
+from pipeline_lib.tasks.classification.metrics import compute_metrics
 from pipeline_lib.tasks.classification.predictions import combine
 from pipeline_lib.tasks.classification.scores import LabeledVideo, finish_scores
 from pipeline_lib.tasks.files import PartialPredictions
@@ -49,7 +49,7 @@ def work(name: str, folder: Path, num_videos: int, num_clips: int) -> None:
     if name == "write":
         write(path, num_videos, num_clips)
     elif name == "evaluate":
-        figures(path)
+        compute_metrics(path)
     elif name == "combine":
         combine({"first": path, "second": path}, folder / f"both-{num_videos}.h5", {})
     else:

@@ -14,8 +14,10 @@ from pipeline_lib.tasks.files import combine, metrics_of, read_metrics
 
 def evaluate_ensemble(spec: EnsembleSpec, root: Path, output: Path) -> dict[str, Any]:
     """Write an ensemble's ``scores.h5`` and ``metrics.json`` to ``output``, and return the metrics."""
-    layout, task = Layout(root), spec.task
-    scores, metrics = output / SCORES, output / METRICS
+    layout = Layout(root)
+    task = spec.task
+    scores = output / SCORES
+    metrics = output / METRICS
     with Stage("ensemble", ensemble_modules(spec.task), scores, [metrics], root) as stage:
         members = {}
         for member in spec.members:
@@ -33,12 +35,12 @@ def evaluate_ensemble(spec: EnsembleSpec, root: Path, output: Path) -> dict[str,
         if stage.reuse(parameters, inputs, distribution_versions(["numpy", "h5py"])):
             return read_metrics(metrics)
         combine(task, members, scores, stage.record, spec.average)
-        figures = metrics_of(task, scores)
+        computed = metrics_of(task, scores)
         # Only videos that all members have are combined.
-        counts = counted["counts"] | {"evaluated": figures["num_videos"]}
+        counts = counted["counts"] | {"evaluated": computed["num_videos"]}
         counts["rejected_later"] = counts["accepted"] - counts["evaluated"]
         record = identity | {"protocol": spec.protocol_name, "counts": counts}
-        record |= {"dataset": counted["dataset"], "subset": counted["subset"]} | figures
+        record |= {"dataset": counted["dataset"], "subset": counted["subset"]} | computed
         write_checked_json(metrics, record)
         stage.finish()
     return record

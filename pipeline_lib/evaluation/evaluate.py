@@ -161,9 +161,11 @@ class Evaluator:
         title: str,
     ) -> None:
         """Run ``forward`` on the protocol's clips, and store the ``arrays`` of each video that ``part`` lacks."""
-        done, training = part.done.intersection(index.ids), self.spec.training
+        done = part.done.intersection(index.ids)
+        training = self.spec.training
         clips = self.task.clips(index, self.spec.protocol, training.recipe.sampling, self.modalities)
-        forward, device = self.trained.computed(forward), self.trained.device
+        forward = self.trained.computed(forward)
+        device = self.trained.device
         with Progress(f"{title} {training.experiment}", len(index), "videos", initial=len(done)) as progress:
             for video in video_outputs(clips, forward, device, self.num_workers, lambda row: index.ids[row] in done):
                 part.add(index.ids[video.row], *arrays(video))
@@ -226,8 +228,10 @@ def evaluate(spec: EvaluationSpec, root: Path, output: Path, num_workers: int | 
 
     ``root`` is the output root, and ``output`` the folder for both files. ``num_workers`` does not affect the result.
     """
-    training, subset = spec.training, spec.protocol.subset
-    scores, metrics = output / SCORES, output / METRICS
+    training = spec.training
+    subset = spec.protocol.subset
+    scores = output / SCORES
+    metrics = output / METRICS
     modules = evaluation_modules(training.model.name, spec.task)
     export = spec.protocol.export
     with Stage("evaluate", modules, scores, [metrics, output / PREDICTIONS] if export else [metrics], root) as stage:

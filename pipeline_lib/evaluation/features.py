@@ -44,7 +44,7 @@ from pipeline_lib.tasks.files import MAP, NUM_NEIGHBORS, PartialPredictions, ove
 logger = logging.getLogger(__name__)
 
 
-def pooled_features(network: nn.Module, seen: str, endpoints: Sequence[str] = ()) -> Forward:
+def pooled_features(network: nn.Module, modality: str, endpoints: Sequence[str] = ()) -> Forward:
     """Return a function that maps a batch to its pooled features, a float64 CPU tensor of shape (B, C).
 
     The features of ``endpoints`` are concatenated. The default is the last layer before the logits.
@@ -53,7 +53,7 @@ def pooled_features(network: nn.Module, seen: str, endpoints: Sequence[str] = ()
     names: list[str] = network.check_names(list(dict.fromkeys(endpoints or [last])))  # type: ignore[operator]
 
     def features(batch: dict[str, torch.Tensor]) -> torch.Tensor:
-        outputs: dict[str, torch.Tensor] = network.forward_features(input_clip(batch, seen), names)  # type: ignore[operator]
+        outputs: dict[str, torch.Tensor] = network.forward_features(input_clip(batch, modality), names)  # type: ignore[operator]
         rows = torch.cat([pooled(outputs[name].float()) for name in names], dim=1).cpu().double()
         if not rows.isfinite().all():
             raise overflow_error("the features")
@@ -84,7 +84,7 @@ def _multi_hot(labels: Sequence[tuple[int, ...]], num_classes: int) -> np.ndarra
     return targets
 
 
-def neighbor_figures(
+def neighbor_metrics(
     queries: np.ndarray,
     query_labels: Sequence[tuple[int, ...]],
     gallery: np.ndarray,
@@ -95,7 +95,8 @@ def neighbor_figures(
 
     They are float32 (Q, C) and (G, C). Matching any one label of a query counts. Ties go to the earlier gallery video.
     """
-    marks, is_query_class = _multi_hot(gallery_labels, num_classes), _multi_hot(query_labels, num_classes)
+    marks = _multi_hot(gallery_labels, num_classes)
+    is_query_class = _multi_hot(query_labels, num_classes)
     num_hits = dict.fromkeys(RANKS, 0)
     right = 0
     depth = min(max(*RANKS, NUM_NEIGHBORS), len(gallery))
@@ -110,8 +111,8 @@ def neighbor_figures(
         weights = np.exp((np.take_along_axis(similarity, voters, axis=1).astype(np.float64) - 1.0) / VOTE_TEMPERATURE)
         votes = (weights[:, :, None] * marks[voters]).sum(axis=1)
         right += int(np.take_along_axis(is_query_class[chunk], votes.argmax(axis=1)[:, None], axis=1).sum())
-    figures = {f"recall_at_{rank}": num_hits[rank] / len(queries) for rank in RANKS}
-    return {**figures, "knn_top1": right / len(queries)}
+    metrics = {f"recall_at_{rank}": num_hits[rank] / len(queries) for rank in RANKS}
+    return {**metrics, "knn_top1": right / len(queries)}
 
 
 def retrieve(spec: EvaluationSpec, root: Path, output: Path, num_workers: int | None = None) -> dict[str, Any]:
@@ -131,15 +132,18 @@ def retrieve(spec: EvaluationSpec, root: Path, output: Path, num_workers: int | 
             forward = pooled_features(run.trained.network, training.modality)
             run.predict(gallery, forward, _unit_feature, part, "train features")
             run.predict(queries, forward, _unit_feature, part, "validation features")
-            known, asked = (np.stack([row for (row,) in part.read(index.ids)]) for index in (gallery, queries))
-            figures = neighbor_figures(asked, queries.labels, known, gallery.labels, len(gallery.classes))
+            gallery_features = np.stack([feature for (feature,) in part.read(gallery.ids)])
+            query_features = np.stack([feature for (feature,) in part.read(queries.ids)])
+            metrics = neighbor_metrics(
+                query_features, queries.labels, gallery_features, gallery.labels, len(gallery.classes)
+            )
             part.journal.remove()
         record = run.names() | {
             "manifest": content_digest(run.summary),
             "num_queries": len(queries),
             "num_gallery": len(gallery),
-            "num_features": int(known.shape[1]),
-            "metrics": figures,
+            "num_features": int(gallery_features.shape[1]),
+            "metrics": metrics,
             "provenance": stage.record,
         }
         write_checked_json(output, record)
@@ -189,7 +193,8 @@ def _read_layers(part: PartialPredictions, ids: Sequence[str], widths: Mapping[s
 
 def _tables(index: ClipIndex, part: PartialPredictions, widths: Mapping[str, int]) -> Iterator[pa.Table]:
     """Compute each layer's t-SNE embedding and yield the table in chunks."""
-    sampled, maps = on_map(len(index)), {}
+    sampled = on_map(len(index))
+    maps = {}
     if len(sampled) < FEWEST_ON_MAP:
         logger.warning(f"{len(index)} videos are too few for t-SNE")
     else:
@@ -199,13 +204,15 @@ def _tables(index: ClipIndex, part: PartialPredictions, widths: Mapping[str, int
     for first in range(0, len(index), ROWS_AT_A_TIME):
         rows = range(first, min(first + ROWS_AT_A_TIME, len(index)))
         ids = [index.ids[row] for row in rows]
-        labels = [[index.classes[label] for label in index.labels[row]] for row in rows]
+        labels = []
+        for row in rows:
+            labels.append([index.classes[label] for label in index.labels[row]])
         yield pa.table(
             {
                 "id": pa.array(ids, pa.string()),
                 "labels": pa.array(labels, pa.list_(pa.string())),
                 **{name: _vectors(values) for name, values in _read_layers(part, ids, widths).items()},
-                **{f"{MAP}{name}": _vectors(places[rows.start : rows.stop]) for name, places in maps.items()},
+                **{f"{MAP}{name}": _vectors(points[rows.start : rows.stop]) for name, points in maps.items()},
             }
         )
 

@@ -61,15 +61,17 @@ def _render_plots(report: Report) -> dict[str, list[tuple[Markup, str]]]:
     by_section = defaultdict(list)
     for plot in plots().values():
         for i, (figure, title, caption) in enumerate(plot.draw(report)):
-            by_section[plot.place].append((svg(figure, f"{plot.name} {i}", title), caption))
+            by_section[plot.section].append((svg(figure, f"{plot.name} {i}", title), caption))
     return by_section
 
 
 def _tiles(report: Report) -> list[Tile]:
     """Answer the first questions: how good the main model is, whether it beats its baseline, and about the split."""
-    tiles, has_protocols = [], len({result.protocol for result in report.results}) > 1
+    tiles = []
+    has_protocols = len({result.protocol for result in report.results}) > 1
     for result in report.headlines[:1]:
-        column, metrics = primary_column(result), result.runs[0].metrics["metrics"]
+        column = primary_column(result)
+        metrics = result.runs[0].metrics["metrics"]
         detail = f"{result.name} on {result.num_videos} videos of {result.experiment.dataset}"
         if has_protocols:
             detail += f", {result.protocol}"
@@ -80,7 +82,8 @@ def _tiles(report: Report) -> list[Tile]:
         score = f"{column.shown(column.factor * result.mean(column.name))} {column.unit}".replace(" %", "%")
         tiles.append(Tile("How good is the model?", f"{score} {column.label}", f"{detail}."))
     for entry in report.comparisons[:1]:
-        if (delta := entry.difference) is not None:
+        delta = entry.difference
+        if delta is not None:
             label = f"{entry.label}, {entry.first.protocol}" if has_protocols else entry.label
             mean, low, high = map(entry.column.signed, (delta.mean, delta.low, delta.high))
             detail = f"{label}: {mean} {entry.column.unit_of_difference} (95% CI {low} to {high}, over {delta.over})."
@@ -142,7 +145,10 @@ def page(
 ) -> str:
     """Render the report as HTML, with the motion galleries ``shown`` and the provenance ``record`` embedded."""
     versions, provenance = _provenance(report.layout, shown_artifacts(report, shown, mistakes))
-    tables, sections, legends, headlines = result_tables(report), [], [], []
+    tables = result_tables(report)
+    sections = []
+    legends = []
+    headlines = []
     for task in dict.fromkeys(result.task for result in report.results):
         presentation = load_presentation(task)
         columns = {column for table in tables if table.task == task for column in table.columns}
@@ -180,7 +186,8 @@ def write_report(spec: ReportSpec, root: Path, output: Path) -> Report:
     """Write the HTML report atomically unless it is up to date, and return its data."""
     with Stage("report", REPORT, output) as stage:
         report = collect(spec, root)
-        motion_galleries, mistakes = galleries(report), mistake_galleries(report)
+        motion_galleries = galleries(report)
+        mistakes = mistake_galleries(report)
         inputs = {path: content_digest(path) for path in shown_artifacts(report, motion_galleries, mistakes)}
         versions = distribution_versions(
             ["jinja2", "matplotlib", "numpy", "pillow", "scipy", "opencv-contrib-python-headless"]

@@ -21,7 +21,15 @@ from pipeline_lib.data.manifest.data_checks import Finding, read_findings
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.metrics.intervals import MIN_RUNS, Difference
 from pipeline_lib.tasks.files import read_metrics
-from pipeline_lib.tasks.results import Column, EvaluatedRun, Result, TaskResults, load_presentation, runs_by_split
+from pipeline_lib.tasks.results import (
+    Column,
+    EvaluatedRun,
+    Result,
+    TaskResults,
+    load_presentation,
+    predictions_of,
+    runs_by_split,
+)
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
 
@@ -161,12 +169,13 @@ def _best(results: list[Result]) -> Result:
 def _compare(first: Result, second: Result, groups: dict[str, str]) -> Comparison:
     if first.task != second.task:
         return Comparison(first, second, None, f"{first.name} and {second.name} are evaluated with different tasks.")
-    presentation, per_split = load_presentation(first.task), []
+    presentation = load_presentation(first.task)
+    per_split = []
     try:
         for first_runs, second_runs in runs_by_split(first, second):
             paired = [run.seed for run in first_runs] == [run.seed for run in second_runs]
-            files = [[run.predictions for run in runs] for runs in (first_runs, second_runs)]
-            per_split.append(presentation.difference(files[0], files[1], (first.name, second.name), paired, groups))
+            files = (predictions_of(first_runs), predictions_of(second_runs))
+            per_split.append(presentation.difference(*files, (first.name, second.name), paired, groups))
         return Comparison(first, second, Difference.of_splits(per_split))
     except UserError as error:
         return Comparison(first, second, None, str(error))
@@ -224,11 +233,14 @@ def read_dataset(
     rejects = list(unusable.itertuples(index=False, name=None))
     # The details of a reason follow a colon.
     causes = Counter((status, reason.split(":")[0].strip() or "no reason recorded") for _, _, status, reason in rejects)
+    counts = {}
+    for subset in subsets:
+        counts[subset] = {status: totals[subset, status] for status in statuses}
     return DatasetSummary(
         name,
         summary.digest,
         summary.classes,
-        counts={subset: {status: totals[subset, status] for status in statuses} for subset in subsets},
+        counts=counts,
         reasons=[(status, reason, count) for (status, reason), count in causes.most_common()],
         rejects=rejects,
         split=split,
@@ -244,7 +256,8 @@ def collect(spec: ReportSpec, root: Path) -> Report:
     for experiment in spec.experiments:
         _add_evaluations(report, experiment)
         _add_trainings(report, experiment)
-        if (dataset := experiment.dataset) not in report.datasets:
+        dataset = experiment.dataset
+        if dataset not in report.datasets:
             report.inputs += [layout.summary(dataset), layout.manifest(dataset)]
             users = [other for other in spec.experiments if other.dataset == dataset]
             formats = [(other.frame_format, other.motion) for other in users if other.frame_format]
@@ -253,11 +266,14 @@ def collect(spec: ReportSpec, root: Path) -> Report:
 
 
 def _add_evaluations(report: Report, experiment: ReportedExperiment) -> None:
-    layout, name, run_ids = report.layout, experiment.name, list(product(experiment.splits, experiment.seeds))
+    layout = report.layout
+    name = experiment.name
+    run_ids = list(product(experiment.splits, experiment.seeds))
     for protocol in experiment.protocols:
         runs = []
         for run_id in run_ids:
-            scores, metrics = layout.scores(name, *run_id, protocol), layout.metrics(name, *run_id, protocol)
+            scores = layout.scores(name, *run_id, protocol)
+            metrics = layout.metrics(name, *run_id, protocol)
             runs.append(EvaluatedRun(*run_id, read_metrics(metrics), scores))
             report.inputs += [scores, metrics]
         # Unlabeled subsets have no metrics.
@@ -275,11 +291,14 @@ def _add_evaluations(report: Report, experiment: ReportedExperiment) -> None:
 def _add_trainings(report: Report, experiment: ReportedExperiment) -> None:
     if experiment.members:
         return
-    layout, name = report.layout, experiment.name
+    layout = report.layout
+    name = experiment.name
     for split, seed in product(experiment.splits, experiment.seeds):
-        if (log := layout.training_log(name, split, seed)).is_file():
+        log = layout.training_log(name, split, seed)
+        if log.is_file():
             report.logs.setdefault(name, []).append(read_log(log))
             report.inputs.append(log)
-        if (weights := layout.weights(name, split, seed)).is_file():
+        weights = layout.weights(name, split, seed)
+        if weights.is_file():
             report.trainings[f"{name}/{split}-{seed}"] = read_metadata(weights)
             report.inputs.append(weights)

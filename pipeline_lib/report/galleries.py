@@ -108,8 +108,10 @@ def _strips(layout: Layout, dataset: str, frame_format: str, motion: str) -> lis
 
 
 def _strip(frames: Shard, motions: Shard, id: str, labels: str) -> Strip:
-    video, quantization = frames.videos[frames.index[id]], Quantization.from_record(motions.record)
-    images, fields = {}, {}
+    video = frames.videos[frames.index[id]]
+    quantization = Quantization.from_record(motions.record)
+    images = {}
+    fields = {}
     for index in sorted({int(fraction * (video.num_frames - 1)) for fraction in MOMENTS}):
         images[index] = simplejpeg.decode_jpeg(frames.read(frames.index[id], index, index + 1)[0])
         jpeg = motions.read(motions.index[id], index, index + 1)[0]
@@ -147,8 +149,10 @@ class MistakeGallery(NamedTuple):
 def _input_clip(path: Path, id: str, config: Mapping[str, Any]) -> parts.Clip | None:
     """Load the center clip of a video for a model's ``InferenceConfig``; None if the shard does not have it."""
     try:
-        shard, format_fps = Shard(path), config["frame_format"].get("fps")
-        video = shard.videos[row := shard.index[id]]
+        shard = Shard(path)
+        format_fps = config["frame_format"].get("fps")
+        row = shard.index[id]
+        video = shard.videos[row]
         stored = StoredVideo(0, video.num_frames, video.height, video.width, video.fps, id, format_fps)
         (request,) = video_requests(EvalConfig(num_clips=1), SamplingConfig(**config["sampling"]), stored)
         request = request.as_pairs(video.num_frames) if request.frame_offset else request
@@ -164,9 +168,11 @@ def mistake_galleries(report: Report) -> list[MistakeGallery]:
     """Build a gallery from the first run of each dataset's headline result, skipping models without mistakes."""
     galleries = []
     for result in report.headlines:
-        run, experiment = result.runs[0], result.experiment
+        run = result.runs[0]
+        experiment = result.experiment
         found = load_presentation(result.task).mistakes(run.predictions, parts.MAX_MISTAKES)
-        if not (ids := [mistake.id for mistake in found.most_confident]):
+        ids = [mistake.id for mistake in found.most_confident]
+        if not ids:
             continue
         # An ensemble is shown with the input of its first member.
         name = member_name(experiment.members[0])[0] if experiment.members else experiment.name

@@ -10,7 +10,8 @@ from PIL import Image
 
 from pipeline_lib.data.manifest.data_checks import SPLIT, SPLIT_CHECKS, Finding, counted
 
-MAX_MISTAKES, MAX_FRAMES = 12, 32
+MAX_MISTAKES = 12
+MAX_FRAMES = 32
 
 
 class Tile(NamedTuple):

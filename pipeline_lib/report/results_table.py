@@ -51,7 +51,8 @@ class Footnotes(dict[str, int]):
         """Add a footnote if a result deviates from the paper: as is ``known``, by its config or by unusable videos."""
         reasons = [*filter(None, [known]), *result.experiment.differs]
         counts = result.counts
-        if (unusable := counts.get("listed", 0) - counts.get("evaluated", 0)) > 0:
+        unusable = counts.get("listed", 0) - counts.get("evaluated", 0)
+        if unusable > 0:
             late_rejects = counts.get("rejected_later", 0)
             detail = f", {late_rejects} of them found by frames or motion" if late_rejects > 0 else ""
             reasons.append(f"{unusable} of {counts['listed']} listed videos could not be evaluated{detail}")
@@ -109,7 +110,8 @@ class Row:
         """The paper's first metric, with its label unless it is the table's primary one."""
         if not self.papers:
             return ""
-        primary, text = self.columns[0], self._reported(self.papers[0])[0]
+        primary = self.columns[0]
+        text = self._reported(self.papers[0])[0]
         return text.removeprefix(f"{primary.label} ") if primary.name in self.papers[0].figures else text
 
     @property
@@ -152,17 +154,20 @@ def result_tables(report: Report) -> list[Table]:
 
 
 def _table(results: Sequence[Result]) -> Table:
-    first, runs = results[0], [run for result in results for run in result.runs]
+    first = results[0]
+    runs = [run for result in results for run in result.runs]
     papers = [reported_for(result.experiment, result.protocol) for result in results]
+    all_columns = load_presentation(first.task).columns
     reported = {name for entries in papers for entry in entries for name in entry.figures}
-    columns = tuple(
-        column
-        for column in load_presentation(first.task).columns
-        if column.name in reported or any(column.is_informative(run.metrics) for run in runs)
-    )
-    footnotes, rows = Footnotes(), []
+    informative = set()
+    for run in runs:
+        informative |= {column.name for column in all_columns if column.is_informative(run.metrics)}
+    columns = tuple(column for column in all_columns if column.name in reported | informative)
+    column_names = {column.name for column in columns}
+    footnotes = Footnotes()
+    rows = []
     for result, entries in zip(results, papers, strict=True):
-        row = Row(result, columns, [entry for entry in entries if any(c.name in entry.figures for c in columns)])
+        row = Row(result, columns, [entry for entry in entries if column_names & entry.figures.keys()])
         for manifest in sorted({run.metrics["manifest"] for run in result.runs} - {first.manifest}):
             text = f"another manifest ({manifest[:12]}) than the first row ({first.manifest[:12]})"
             row.marks.append(footnotes.mark(f"Evaluated on {text}, so the videos differ."))
@@ -174,7 +179,8 @@ def _table(results: Sequence[Result]) -> Table:
             row.paper_marks = footnotes.mark_deviations(result, row.papers[0].differs)
         rows.append(row)
     # Rank only rows with the same videos as the first.
-    ranked = [(row, mean) for row in rows if not row.marks and not math.isnan(mean := row.result.mean(columns[0].name))]
+    means = [(row, row.result.mean(columns[0].name)) for row in rows if not row.marks]
+    ranked = [(row, mean) for row, mean in means if not math.isnan(mean)]
     if len(ranked) > 1:
         best = (max if columns[0].rising else min)(mean for _, mean in ranked)
         for row, mean in ranked:
@@ -202,7 +208,8 @@ def _table_text(table: Table) -> str:
     cells["videos"] = [str(row.result.num_videos) for row in rows]
     if table.has_paper:
         cells["paper"] = [with_marks(row.reported, row.paper_marks) for row in rows]
-    manifests = "manifest" + "s" * (len(table.manifests) > 1) + " " + ", ".join(name[:12] for name in table.manifests)
+    noun = "manifests" if len(table.manifests) > 1 else "manifest"
+    manifests = f"{noun} {', '.join(name[:12] for name in table.manifests)}"
     unit = "percent; " if table.columns[0].unit == "%" else ""
     title = f"{table.dataset}, protocol {table.protocol} ({unit}{manifests})"
     body = text_table(list(cells), zip(*cells.values(), strict=True), left)
@@ -216,8 +223,10 @@ def differences_text(comparisons: Sequence[Comparison]) -> str:
         if entry.difference is None:
             lines.append(f"{entry.label} ({entry.first.protocol}): {entry.problem}")
             continue
-        column, delta = entry.column, entry.difference
-        precision, unit = column.places, column.unit_of_difference
+        column = entry.column
+        delta = entry.difference
+        precision = column.decimals
+        unit = column.unit_of_difference
         mean, low, high = (f"{column.factor * v:+.{precision}f}" for v in (delta.mean, delta.low, delta.high))
         lines.append(
             f"{entry.label} ({entry.first.protocol}): {mean} {unit}, 95 % interval {low} … {high} over {delta.over} "
@@ -234,7 +243,10 @@ def costs_text(report: Report) -> str:
     rows = [cost_cells(report, experiment) for experiment in report.spec.experiments]
     if not any("training" in row or "evaluation" in row for row in rows):
         return ""
-    table = text_table(COST_HEADER, [[row.get(name, NONE) for name in COST_HEADER] for row in rows], left=(0, 3))
+    cells = []
+    for row in rows:
+        cells.append([row.get(name, NONE) for name in COST_HEADER])
+    table = text_table(COST_HEADER, cells, left=(0, 3))
     return f"time (training: of one run), cost (of all runs) and memory, as measured\n{table}"
 
 
@@ -248,9 +260,12 @@ def cost_cells(report: Report, experiment: ReportedExperiment) -> dict[str, str]
     predictions = [
         run.predictions for result in report.results if result.name == experiment.name for run in result.runs
     ]
-    if evaluations := [sidecar for sidecar in map(read_sidecar, predictions) if "seconds" in sidecar]:
+    evaluations = [sidecar for sidecar in map(read_sidecar, predictions) if "seconds" in sidecar]
+    if evaluations:
         cells["evaluation"] = _duration(sum(map(_evaluation_seconds, evaluations)))
-    runs, machines, num_listed = [], [], 0
+    runs = []
+    machines = []
+    num_listed = 0
     for split, seed in product(experiment.splits, experiment.seeds):
         spec = report.trainings.get(f"{experiment.name}/{split}-{seed}", {}).get("specification", {})
         if experiment.members or spec.get("recipe", {}).get("steps") == 0:
@@ -260,7 +275,7 @@ def cost_cells(report: Report, experiment: ReportedExperiment) -> dict[str, str]
         if sidecar.get("figures"):
             run = {"training_seconds": sidecar["seconds"], "processes": 1, "device": "cpu"} | sidecar["figures"]
             threads = run["processes"] * spec.get("hardware", {}).get("num_threads", 1)
-            cpus = f"{threads} CPU thread" + "s" * (threads > 1)
+            cpus = f"{threads} CPU threads" if threads > 1 else "1 CPU thread"
             machines.append(cpus if run["device"] == "cpu" else f"{run['processes']} × {sidecar.get('gpu', 'GPU')}")
             runs.append(run)
     if num_listed:
@@ -273,17 +288,20 @@ def cost_cells(report: Report, experiment: ReportedExperiment) -> dict[str, str]
         cells["cost"] = f"{sum(run['training_seconds'] * run['processes'] for run in runs) / 3600:.3g} GPU h"
     elif all(run["device"] == "cpu" and "cpu_seconds" in run for run in runs):
         cells["cost"] = f"{sum(run['cpu_seconds'] for run in runs) / 3600:.3g} core h"
-    if memory := [run["peak_gigabytes"] for run in runs if "peak_gigabytes" in run]:
+    memory = [run["peak_gigabytes"] for run in runs if "peak_gigabytes" in run]
+    if memory:
         cells["memory"] = f"{max(memory):.1f} GiB"
     phases = [run.get("seconds", {}) for run in runs]
-    if total := sum(sum(timing.values()) for timing in phases):
+    total = sum(sum(timing.values()) for timing in phases)
+    if total:
         cells["validation"] = f"{100 * sum(timing.get('validation', 0) for timing in phases) / total:.1f} %"
     return cells
 
 
 def _evaluation_seconds(sidecar: dict[str, Any]) -> float:
     """Return an evaluation's wall time, extrapolated from the last job if it was resumed."""
-    seconds, stats = float(sidecar["seconds"]), sidecar.get("figures", {})
+    seconds = float(sidecar["seconds"])
+    stats = sidecar.get("figures", {})
     videos, resumed = (stats.get(name, 0) for name in ("videos", "resumed_videos"))
     return seconds * videos / (videos - resumed) if resumed < videos else seconds
 

@@ -74,8 +74,8 @@ class Task(ABC):
         """Raise a ``UserError`` about ``origin`` if a model with the classes ``known`` cannot evaluate ``index``."""
 
     @abstractmethod
-    def forward(self, network: nn.Module, seen: str) -> Forward:
-        """Return the inference function of a model in eval mode whose input modality is ``seen``."""
+    def forward(self, network: nn.Module, modality: str) -> Forward:
+        """Return the inference function of a model in eval mode whose input modality is ``modality``."""
 
     @abstractmethod
     def arrays(self, video: VideoOutputs) -> Sequence[np.ndarray]:
@@ -88,7 +88,7 @@ class Task(ABC):
         """Write ``part.final`` from the stored arrays, the ground truth in ``index`` and the model's classes."""
 
     @abstractmethod
-    def sums(self, index: ClipIndex, found: Iterable[VideoOutputs]) -> dict[str, float]:
+    def sums(self, index: ClipIndex, videos: Iterable[VideoOutputs]) -> dict[str, float]:
         """Compute validation metrics, summed over videos, with the same code as the final evaluation.
 
         ``loss`` selects the best checkpoint. Tasks that may skip videos return the number evaluated as ``videos``.

@@ -187,7 +187,7 @@ def check_predictions(predictions: Path) -> None:
 
 def metrics_of(task: str, predictions: Path) -> dict[str, Any]:
     """Compute the contents of ``metrics.json``: ``metrics`` (name → value), counts and task-specific details."""
-    content: dict[str, Any] = importlib.import_module(f"{task_package(task)}.metrics").figures(predictions)
+    content: dict[str, Any] = importlib.import_module(f"{task_package(task)}.metrics").compute_metrics(predictions)
     return content
 
 

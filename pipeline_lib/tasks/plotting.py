@@ -83,24 +83,24 @@ class Plot(Generic[Source]):
 
     Attributes:
         name: its name in ``flowdistill visualize plot``.
-        place: anchor of the report section it belongs to.
+        section: anchor of the report section it belongs to.
         needs: description of the results it requires.
         draw: returns the plots, or none if the required results are missing.
     """
 
     name: str
-    place: str
+    section: str
     needs: str
     draw: Callable[[Source], Sequence[RenderedPlot]]
 
 
-def _smaller(found: re.Match[str]) -> str:
+def _smaller(match: re.Match[str]) -> str:
     """Re-encode an embedded PNG as JPEG if that at least halves its size, as it does for photos."""
-    png = base64.b64decode(found[1])
+    png = base64.b64decode(match[1])
     buffer = io.BytesIO()
     Image.open(io.BytesIO(png)).convert("RGB").save(buffer, "JPEG", quality=88, subsampling=0)
     jpeg = buffer.getvalue()
-    return found[0] if 2 * len(jpeg) > len(png) else f"data:image/jpeg;base64,{base64.b64encode(jpeg).decode()}"
+    return match[0] if 2 * len(jpeg) > len(png) else f"data:image/jpeg;base64,{base64.b64encode(jpeg).decode()}"
 
 
 def svg(figure: Figure, name: str, description: str) -> Markup:

@@ -101,6 +101,11 @@ class Result:
         return dict(totals)
 
 
+def predictions_of(runs: Sequence[EvaluatedRun]) -> list[Path]:
+    """Return the predictions file of each run."""
+    return [run.predictions for run in runs]
+
+
 def runs_by_split(first: Result, second: Result) -> list[tuple[list[EvaluatedRun], list[EvaluatedRun]]]:
     """Return both experiments' runs, sorted by seed, for each common split. Raise ``UserError`` if there is none."""
     common = [split for split in first.splits if split in second.splits]
@@ -142,7 +147,7 @@ class Column:
         return 100.0 if self.unit == "%" else 1.0
 
     @property
-    def places(self) -> int:
+    def decimals(self) -> int:
         """Number of decimals displayed."""
         return 1 if self.unit == "%" else 3
 
@@ -153,11 +158,11 @@ class Column:
 
     def shown(self, value: float) -> str:
         """Format an already scaled value without its unit, or a dash for NaN."""
-        return "–" if math.isnan(value) else f"{value:.{self.places}f}"
+        return "–" if math.isnan(value) else f"{value:.{self.decimals}f}"
 
     def signed(self, difference: float) -> str:
         """Scale and format a difference with its sign, without the unit."""
-        return signed(self.factor * difference, self.places)
+        return signed(self.factor * difference, self.decimals)
 
     @property
     def unit_of_difference(self) -> str:
@@ -284,7 +289,8 @@ class Presentation(ABC):
         header = ["class", self.counted, "first", "second", "difference"]
         if any(row.interval for row in classes):
             header.append("95 % interval")
-        entries, rows = [], []
+        entries = []
+        rows = []
         for row in classes:
             entry = {"name": row.name, f"num_{self.counted}": row.count, "first": row.first, "second": row.second}
             cells = [row.name, str(row.count), *(column.shown(column.factor * x) for x in (row.first, row.second))]
@@ -304,10 +310,9 @@ class Presentation(ABC):
         If ``weighted``, each split counts by its number of examples of the class.
         """
         by_class: dict[str, list[ClassDifference]] = {}
-        for runs in runs_by_split(first, second):
-            first_files, second_files = ([run.predictions for run in group] for group in runs)
+        for first_runs, second_runs in runs_by_split(first, second):
             try:
-                for row in self.class_differences(first_files, second_files):
+                for row in self.class_differences(predictions_of(first_runs), predictions_of(second_runs)):
                     by_class.setdefault(row.name, []).append(row)
             except UserError:
                 # The differences table reports the reason.
@@ -353,6 +358,6 @@ def load_presentation(task: str) -> Presentation:
     return presentation
 
 
-def signed(value: float, places: int = 1) -> str:
+def signed(value: float, decimals: int = 1) -> str:
     """Format a value with an explicit sign, using a typographic minus (−)."""
-    return f"{value:+.{places}f}".replace("-", "−")
+    return f"{value:+.{decimals}f}".replace("-", "−")

@@ -66,6 +66,10 @@ def specified(packed: PackedSet, objective: str = "classification", **recipe) ->
     if objective.endswith("detection"):
         return tiny_detector(packed, objective=JOINT if objective == "joint_detection" else {}, recipe=recipe)
     changes = {"objective": {"name": objective}}
+    if objective == "flow_histograms":
+        changes["objective"] |= {"codebook_clips": 4}
+        recipe["sampling"] = SAMPLING | {"spacing": "segments", "frame_offset": 1}
+        return tiny_training(packed, model={"name": "motion_encoder", "options": {}}, recipe=recipe, **FLOW, **changes)
     if objective == "flow_regression":
         changes["objective"] |= {"endpoint": "res3", "decoder": "simple"}
     if objective == "stem_distillation":
@@ -104,7 +108,7 @@ def training(spec: TrainingSpec, root: Path, output: Path, plant=None) -> dict:
     return counters() | {"warnings": warnings, "dtypes": dtypes}
 
 
-EAGER = ("modist", "detection", "joint_detection")
+EAGER = ("modist", "flow_histograms", "detection", "joint_detection")
 
 
 def test_distillation_is_captured_on_two_gpus(packed, tmp_path):

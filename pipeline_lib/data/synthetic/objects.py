@@ -29,7 +29,8 @@ CLASSES = {
 SPEEDS = {"motions": 1.0, "trajectories": 1.0, "directions": 1.5}
 """Speed multiplier per family. Models pick up faster motion earlier in training."""
 
-MIN_RADIUS, MAX_RADIUS = 0.19, 0.36
+MIN_RADIUS = 0.19
+MAX_RADIUS = 0.36
 """Range of the object radius, as a fraction of the frame's short side."""
 RETURN_FRAMES = 2.0
 """Number of frames an object takes to reset after growing or shrinking through the full range."""
@@ -65,8 +66,10 @@ def pose(
     """
     short = min(height, width) if size is None else size
     time = np.arange(num_frames, dtype=np.float64)
-    start_x, start_y = generator.uniform(0, width), generator.uniform(0, height)
-    start_angle, phase = generator.uniform(0, 2 * np.pi), generator.uniform(0, 1)
+    start_x = generator.uniform(0, width)
+    start_y = generator.uniform(0, height)
+    start_angle = generator.uniform(0, 2 * np.pi)
+    phase = generator.uniform(0, 1)
     speed = speed_factor * generator.uniform(0.6, 1.4)
     drift = short * 0.0015 * generator.standard_normal(2)
     spin = 0.008 * generator.standard_normal()
@@ -74,7 +77,8 @@ def pose(
     # Typical per-frame motion at factor 1 and short side 64: 2 px translation, 0.11 rad rotation (1.9 px at a 17 px
     # radius), 7.6% growth (1.3 px). At half this speed, a small RGB model learns nothing in 400 steps.
     step = speed * short * 0.0323
-    x, y = start_x + drift[0] * time, start_y + drift[1] * time
+    x = start_x + drift[0] * time
+    y = start_y + drift[1] * time
     angle = start_angle + spin * time
     span = np.log(MAX_RADIUS / MIN_RADIUS)
     level = np.full(num_frames, phase)
@@ -104,7 +108,8 @@ def pose(
         y = y + (-1 if label == "diagonal_rising" else 1) * step * time * np.sqrt(0.5)
     elif label in _ORBITS:
         orbit = 2 * np.pi * turns * (1 if label == "orbit_clockwise" else -1)
-        x, y = x + 0.12 * short * np.cos(orbit), y + 0.12 * short * np.sin(orbit)
+        x = x + 0.12 * short * np.cos(orbit)
+        y = y + 0.12 * short * np.sin(orbit)
     elif label == "bounce":
         hop = np.mod(turns, 1.0)
         y = y - 0.2 * short * 4 * hop * (1 - hop)
@@ -153,7 +158,8 @@ def pattern(kind: str, height: int, width: int, wavelength: float, generator: np
     v = (-np.sin(angle) * x + np.cos(angle) * y) * (2 * np.pi / wavelength) + phase_v
     noise = _smooth_noise(height, width, wavelength, generator)
     # Warp regular patterns with noise to make them locally distinctive and avoid the aperture problem.
-    u_bent, v_bent = u + 3 * (noise - 0.5), v - 3 * (noise - 0.5)
+    u_bent = u + 3 * (noise - 0.5)
+    v_bent = v - 3 * (noise - 0.5)
     if kind == "noise":
         gray = noise
     elif kind == "stripes":
@@ -195,7 +201,8 @@ def outline(kind: str) -> Doubles:
     elif kind == "rectangle":
         radius = 1 / np.maximum(np.abs(cos) / 0.8, np.abs(sin) / 0.6)
     elif kind == "cross":
-        reach_x, reach_y = 1 / (np.abs(cos) + 1e-9), 1 / (np.abs(sin) + 1e-9)
+        reach_x = 1 / (np.abs(cos) + 1e-9)
+        reach_y = 1 / (np.abs(sin) + 1e-9)
         arms = np.maximum(np.minimum(0.95 * reach_x, 0.4 * reach_y), np.minimum(0.4 * reach_x, 0.95 * reach_y))
         radius = np.minimum(arms, 1.0)
     elif kind in ("triangle", "hexagon"):
@@ -213,7 +220,8 @@ def outline(kind: str) -> Doubles:
 
 def mask(kind: str, radius: int) -> Floats:
     """Render a shape's alpha mask as float32 (2·radius + 4, 2·radius + 4) in [0, 1], with ``radius`` in pixels."""
-    side, factor = 2 * radius + 4, 8
+    side = 2 * radius + 4
+    factor = 8
     center = side / 2
     points = (center + radius * outline(kind)) * factor
     supersampled = np.zeros((side * factor, side * factor), dtype=np.uint8)
@@ -249,7 +257,8 @@ class MovingObject:
 
 def sample_sprite(family: str, size: float, generator: np.random.Generator) -> tuple[Floats, float]:
     """Sample an object's shape, texture and color, and return its ``sprite`` and ``sprite_radius``."""
-    patterns, shapes = PATTERNS[family], SHAPES[family]
+    patterns = PATTERNS[family]
+    shapes = SHAPES[family]
     radius = int(np.ceil(size * MAX_RADIUS))
     alpha = mask(shapes[generator.integers(len(shapes))], radius)
     kind = patterns[generator.integers(len(patterns))]
@@ -266,7 +275,8 @@ def centers(
 
     ``shift`` is the (x, y) camera offset in pixels.
     """
-    x, y = moving.pose.x[frame] + shift[0], moving.pose.y[frame] + shift[1]
+    x = moving.pose.x[frame] + shift[0]
+    y = moving.pose.y[frame] + shift[1]
     reach = moving.pose.radius[frame] + 2
     return [
         (x % width + i * width, y % height + j * height)
@@ -281,7 +291,8 @@ def layer(moving: MovingObject, frame: int, center: tuple[float, float], height:
     factor = moving.pose.radius[frame] / moving.sprite_radius
     cos, sin = factor * np.cos(moving.pose.angle[frame]), factor * np.sin(moving.pose.angle[frame])
     middle = (moving.sprite.shape[0] - 1) / 2
-    x, y = center[0] - cos * middle + sin * middle, center[1] - sin * middle - cos * middle
+    x = center[0] - cos * middle + sin * middle
+    y = center[1] - sin * middle - cos * middle
     matrix = np.array([[cos, -sin, x], [sin, cos, y]])
     image = cv2.warpAffine(moving.sprite, matrix, (width, height), flags=cv2.INTER_LINEAR)
     return image.astype(np.float32, copy=False)

@@ -102,7 +102,8 @@ def sample_scene(synthetic: SyntheticConfig, subset: str, index: int) -> Scene:
     rotated = bool(generator.random() < ROTATED_FRACTION)
 
     patterns = PATTERNS[synthetic.family]
-    hue, saturation = generator.random(), generator.uniform(0.2, 0.4)
+    hue = generator.random()
+    saturation = generator.uniform(0.2, 0.4)
     has_spurious_cue = generator.random() < synthetic.misleading_fraction and subset == "train"
     cue = (label + 0.15 * generator.standard_normal()) / len(classes)
     values = (generator.uniform(0.04, 0.1), generator.uniform(0.16, 0.26))
@@ -151,8 +152,9 @@ def sample_scene(synthetic: SyntheticConfig, subset: str, index: int) -> Scene:
 
 def copies(scene: Scene, frame: int) -> list[list[tuple[float, float]]]:
     """Return, for each object, the centers in pixels of its wrapped copies that overlap the frame."""
-    shift, present = scene.camera[frame], bool(scene.present[frame])
-    return [centers(obj, frame, shift, scene.height, scene.width) if present else [] for obj in scene.objects]
+    if not scene.present[frame]:
+        return [[] for _ in scene.objects]
+    return [centers(obj, frame, scene.camera[frame], scene.height, scene.width) for obj in scene.objects]
 
 
 def render_frame(scene: Scene, frame: int) -> npt.NDArray[np.uint8]:
@@ -195,7 +197,8 @@ def displacement(scene: Scene, frame: int) -> tuple[npt.NDArray[np.float64], npt
         step = track[1] - track[0]
         for center in obj_centers:
             rows, columns = np.nonzero(layer(obj, frame, center, scene.height, scene.width)[..., 3] >= 0.5)
-            x, y = columns - center[0], rows - center[1]
+            x = columns - center[0]
+            y = rows - center[1]
             flow[rows, columns, 0] = step[0] + cos * x - sin * y - x
             flow[rows, columns, 1] = step[1] + sin * x + cos * y - y
             instance_ids[rows, columns] = object_id
@@ -227,10 +230,9 @@ def object_boxes(scene: Scene, frame: int) -> list[ObjectBox]:
     alpha ≥ 0.5, occluded or not.
     """
     shape = (scene.height, scene.width)
-    masks = [
-        [layer(obj, frame, center, *shape)[..., 3] >= 0.5 for center in obj_centers]
-        for obj, obj_centers in zip(scene.objects, copies(scene, frame), strict=True)
-    ]
+    masks = []
+    for obj, obj_centers in zip(scene.objects, copies(scene, frame), strict=True):
+        masks.append([layer(obj, frame, center, *shape)[..., 3] >= 0.5 for center in obj_centers])
     boxes = []
     occluded = np.zeros(shape, np.bool_)
     for i in reversed(range(len(masks))):
@@ -238,8 +240,8 @@ def object_boxes(scene: Scene, frame: int) -> list[ObjectBox]:
         for mask in masks[i]:
             if 2 * int((mask & ~occluded).sum()) >= area > 0:
                 rows, columns = (np.flatnonzero(mask.any(axis=axis)) for axis in (1, 0))
-                x1, x2 = columns[0] / scene.width, (columns[-1] + 1) / scene.width
-                y1, y2 = rows[0] / scene.height, (rows[-1] + 1) / scene.height
+                x1, x2 = np.array([columns[0], columns[-1] + 1]) / scene.width
+                y1, y2 = np.array([rows[0], rows[-1] + 1]) / scene.height
                 boxes.append(ObjectBox(i, float(x1), float(y1), float(x2), float(y2)))
                 break
         occluded = np.logical_or.reduce([occluded, *masks[i]])

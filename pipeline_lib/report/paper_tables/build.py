@@ -55,12 +55,14 @@ def model_cost(report: Report, experiment: ReportedExperiment) -> dict[str, floa
 def _cell(report: Report, cell: Cell, metric: str, footnotes: Footnotes) -> PaperCell:
     experiment = next((entry for entry in report.spec.experiments if entry.name == cell.experiment), None)
     result = report.result(cell.experiment or "", cell.protocol)
-    value, std = math.nan, None
+    value = math.nan
+    std = None
     if experiment is not None and metric in ("parameters_m", "gmacs"):
         value = model_cost(report, experiment).get(metric, math.nan)
     elif result is not None:
         factor = {column.name: column.factor for column in load_presentation(result.task).columns}.get(metric, math.nan)
-        value, std = factor * result.mean(metric), result.spread(metric)
+        value = factor * result.mean(metric)
+        std = result.spread(metric)
         std = std and factor * std
     precision = 1 if cell.reported is None else decimals(cell.reported)
     reported = NONE if cell.reported is None else f"{cell.reported:.{precision}f}"

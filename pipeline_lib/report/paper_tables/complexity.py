@@ -83,7 +83,8 @@ def rows() -> list[Row]:
     """Return the rows with published numbers, then all other models at their family's usual input size."""
     table = list(_COMPARED)
     for name, millions in _TABLE_2.items():
-        paper, note = {"parameters_m": millions}, "the nearest count known to us, 0.05 M below" * (name == "mc5_18")
+        paper = {"parameters_m": millions}
+        note = "the nearest count known to us, 0.05 M below" if name == "mc5_18" else ""
         table.append(Row(name, 8, 112, counting="weights", paper=paper, source="R(2+1)D, Table 2", note=note))
     listed = {row.name for row in table}
     for name, entry in catalog.NETWORKS.items():
@@ -91,6 +92,7 @@ def rows() -> list[Row]:
         if name not in listed and entry.module != catalog.BACKBONE:
             options = entry.options_model.model_validate(entry.options)
             input_sizes = {catalog.INCEPTION: (64, 224), catalog.RESNET: (16, 112), catalog.MOTION_NET: (16, 48)}
+            input_sizes[catalog.MOTION_ENCODER] = (32, 96)
             num_frames, side = input_sizes.get(entry.module, (16 if "motion" in name else 8, 224))
             table.append(Row(name, options.clip_frames or num_frames, options.clip_side or side))
     return table

@@ -26,7 +26,8 @@ def missing(plan: "Plan", name: str) -> dict[str, str]:
         return {str(error): "a change of the config"}
     needs = {}
     for dataset in dict.fromkeys(run.dataset for run in runs):
-        if problems := missing_data(dataset, plan.configuration.datasets[dataset]):
+        problems = missing_data(dataset, plan.configuration.datasets[dataset])
+        if problems:
             needs[f"dataset {dataset}: {problems[0]}"] = dataset
     for path in (path for run in runs if not run.members for path in run.source_weights):
         if not path.is_file() and plan.layout.root / "imported" in path.parents:
@@ -83,7 +84,8 @@ def settings(run: Run) -> dict[str, Any]:
     }
     if not isinstance(run.entry, Experiment):
         return dict(_flat(values | {"members": list(run.entry.members), "average": run.entry.average}))
-    experiment, training = run.trained, run.training
+    experiment = run.trained
+    training = run.training
     recipe = training.recipe.model_dump(mode="json", exclude=set(_LOGGING_KEYS))
     dataset = configuration.datasets[experiment.dataset].model_dump(mode="json", exclude=set(_LOCATION_KEYS))
     values |= {
@@ -123,7 +125,8 @@ def direct_differences(run: Run, published: Config) -> list[str]:
         return []
     run_id = (run.experiment, run.split, run.seed)
     full_scale = run.configuration.model_copy(update={"debug_scale": 1.0})
-    actual, expected = settings(Run(*run_id, full_scale)), settings(Run(*run_id, published))
+    actual = settings(Run(*run_id, full_scale))
+    expected = settings(Run(*run_id, published))
     differing = [key for key in dict.fromkeys([*actual, *expected]) if actual.get(key) != expected.get(key)]
     if isinstance(run.entry, Experiment) and run.imagenet is None:
         # Model options that only the pretrained weights require are not a separate difference.

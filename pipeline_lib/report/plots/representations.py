@@ -61,7 +61,8 @@ def group_of(labels: Sequence[str], groups: Mapping[str, Sequence[str]]) -> str 
 def maps(report: Report) -> dict[str, list[Map]]:
     """Return dataset → the embeddings of its experiments, in layer order."""
     by_dataset: dict[str, list[Map]] = defaultdict(list)
-    spec, layout = report.spec, report.layout
+    spec = report.spec
+    layout = report.layout
     for experiment in spec.experiments:
         if experiment.features is None:
             continue
@@ -83,11 +84,13 @@ def maps(report: Report) -> dict[str, list[Map]]:
 
 
 def _tsne_panel(axes: Axes, embedding: Map, groups: Sequence[str]) -> None:
-    if len(rest := embedding.points[embedding.groups == OTHERS]):
-        axes.plot(*rest.T, ".", color="0.8", markersize=2, markeredgewidth=0, label=OTHERS)
+    others = embedding.points[embedding.groups == OTHERS]
+    if len(others):
+        axes.plot(*others.T, ".", color="0.8", markersize=2, markeredgewidth=0, label=OTHERS)
     size = 5 if len(embedding.points) < 500 else 2.5
     for i, group in enumerate(groups):
-        points, color = embedding.points[embedding.groups == group], COLORS[i % len(COLORS)]
+        points = embedding.points[embedding.groups == group]
+        color = COLORS[i % len(COLORS)]
         axes.plot(*points.T, MARKERS[i % len(MARKERS)], color=color, markersize=size, markeredgewidth=0, label=group)
     axes.set_title(f"{embedding.experiment}\n{embedding.endpoint}", fontsize=9, fontweight="normal")
     # t-SNE axes have no meaning.
@@ -159,7 +162,8 @@ def temporal_weights(tensors: Mapping[str, np.ndarray]) -> list[LayerWeights]:
         values = np.moveaxis(tensor.astype(np.float64), 2, 0).reshape(length, -1)
         layer = name.removesuffix(".weight").removesuffix(".conv").removeprefix("stages.")
         offsets = tuple(range(-((length - 1) // 2), length // 2 + 1))
-        quantiles, spread = np.quantile(values, QUANTILES, axis=1).T, np.sqrt((values**2).mean(axis=1))
+        quantiles = np.quantile(values, QUANTILES, axis=1).T
+        spread = np.sqrt((values**2).mean(axis=1))
         layers.append(LayerWeights(layer, offsets, quantiles, spread))
     if not layers:
         raise UserError("this network has no temporal convolution: no kernel is longer than one frame.")
@@ -227,7 +231,8 @@ def draw_temporal_weights(report: Report) -> list[RenderedPlot]:
     compared = [result.name for pair in report.pairs[:1] for result in pair]
     networks: dict[str, list[LayerWeights]] = {}
     for name in dict.fromkeys([*compared, *(experiment.name for experiment in report.spec.experiments)]):
-        if (run := report.first_run(name)) is None or len(networks) == max(len(compared), 1):
+        run = report.first_run(name)
+        if run is None or len(networks) == max(len(compared), 1):
             continue
         try:
             networks[name] = chosen(read_layers(report.layout.start(run)), None)

@@ -56,7 +56,8 @@ def _plot_line(
     """Plot a metric's mean over runs, with its standard deviation as error bars."""
     means = [column.factor * result.mean(column.name) for result in results]
     stds = [column.factor * (result.spread(column.name) or 0) for result in results]
-    marker, color = MARKERS[style % len(MARKERS)], COLORS[style % len(COLORS)]
+    marker = MARKERS[style % len(MARKERS)]
+    color = COLORS[style % len(COLORS)]
     axes.errorbar(x, means, stds if any(stds) else None, marker=marker, color=color, linestyle=dash, label=label)
 
 
@@ -69,7 +70,8 @@ def _label(axes: Axes, column: Column) -> None:
 
 def _cost_panels(report: Report) -> dict[tuple[str, str], list[Result]]:
     """Group results by (title, task), keeping only the groups with enough architectures."""
-    panels, networks = defaultdict(list), defaultdict(set)
+    panels = defaultdict(list)
+    networks = defaultdict(set)
     for result in report.results:
         experiment = result.experiment
         if experiment.network is not None and experiment.clip is not None:
@@ -111,11 +113,11 @@ def draw_cost(report: Report) -> list[RenderedPlot]:
     return [RenderedPlot(figure, "Accuracy vs. MACs", caption)]
 
 
-def _named(found: Sequence[tuple[str, dict[int, Result]]]) -> dict[str, dict[int, Result]]:
+def _named(curves: Sequence[tuple[str, dict[int, Result]]]) -> dict[str, dict[int, Result]]:
     """Index lines by name, adding dataset, protocol and initial weights to disambiguate duplicates."""
-    names = Counter(name for name, _ in found)
+    names = Counter(name for name, _ in curves)
     lines: dict[str, dict[int, Result]] = {}
-    for name, points in found:
+    for name, points in curves:
         first = points[min(points)]
         parts = (first.experiment.dataset, first.protocol, first.experiment.init_from) if names[name] > 1 else ()
         label = ", ".join((name, *filter(None, parts)))
@@ -139,7 +141,8 @@ def by_length(report: Report) -> dict[str, dict[int, Result]]:
     """Group the results of a model trained at several clip lengths, each evaluated at its training length."""
     groups: dict[tuple[str, ...], dict[int, Result]] = defaultdict(dict)
     for result in report.results:
-        experiment, protocol = result.experiment, report.spec.protocols.get(result.protocol)
+        experiment = result.experiment
+        protocol = report.spec.protocols.get(result.protocol)
         if protocol is None or experiment.network is None or experiment.clip is None:
             continue
         if protocol.num_clips == "all_frames" or protocol.num_frames not in (None, experiment.clip[0]):

@@ -73,7 +73,8 @@ def _loss_terms(runs: Sequence[TrainingLog]) -> list[str]:
 @mpl.rc_context(STYLE)
 def losses(logs: Logs) -> list[RenderedPlot]:
     """Plot the total loss, its terms and the validation loss of all runs, one panel per experiment that has a curve."""
-    panels = {name: terms for name, runs in logs.items() if (terms := _loss_terms(runs))}
+    terms_by_name = {name: _loss_terms(runs) for name, runs in logs.items()}
+    panels = {name: terms for name, terms in terms_by_name.items() if terms}
     if not panels:
         return []
     columns = min(3, len(panels))
@@ -102,14 +103,17 @@ def losses(logs: Logs) -> list[RenderedPlot]:
 @mpl.rc_context(STYLE)
 def _over_steps(logs: Logs, quantities: Mapping[str, str], are_errors: bool = False) -> Figure | None:
     """Plot logged accuracies (or errors) in percent. ``quantities`` maps log keys to panel titles."""
-    keys = [key for key in quantities if any(_has_curve(runs, key) for runs in logs.values())]
-    names = [name for name, runs in logs.items() if any(_has_curve(runs, key) for key in keys)]
+    curves_found = [(key, name) for key in quantities for name, runs in logs.items() if _has_curve(runs, key)]
+    keys = list(dict.fromkeys(key for key, _ in curves_found))
+    plotted = {name for _, name in curves_found}
+    names = [name for name in logs if name in plotted]
     if not keys:
         return None
     figure = Figure(figsize=(3.9 * (1 + len(keys)), 3.0 + 0.2 * math.ceil(len(names) / 4)), layout="constrained")
     grid = figure.subplots(1, len(keys), sharex=True, sharey=True, squeeze=False)[0]
     for i, name in enumerate(names):
-        color, dash = COLORS[i % len(COLORS)], DASHES[i // len(COLORS) % len(DASHES)]
+        color = COLORS[i % len(COLORS)]
+        dash = DASHES[i // len(COLORS) % len(DASHES)]
         for axes, key in zip(grid, keys, strict=True):
             curves = [100 * (1 - run[key] if are_errors else run[key]) for run in logs[name] if key in run]
             _plot_runs(axes, curves, key, color, dash)

@@ -41,7 +41,7 @@ def mean_probabilities(scores: Scores) -> Iterator[tuple[slice, np.ndarray]]:
         yield rows, total
 
 
-def figures(predictions: Path) -> dict[str, Any]:
+def compute_metrics(predictions: Path) -> dict[str, Any]:
     """Compute the contents of ``metrics.json`` for a score file. Unlabeled subsets get only counts."""
     scores = ScoreFile(predictions)
     # Subsets with withheld labels are predicted for an external evaluation server.
@@ -70,7 +70,8 @@ class Evaluation:
     """
 
     def __init__(self, scores: Scores) -> None:
-        self.scores, self.labels = scores, label_indices(scores)
+        self.scores = scores
+        self.labels = label_indices(scores)
         if not scores.videos:
             raise UserError("cannot compute metrics: no video of the subset was usable.")
         unlabeled = [video.id for video, labels in zip(scores.videos, self.labels, strict=True) if not labels]
@@ -83,7 +84,8 @@ class Evaluation:
         for rows, probabilities in mean_probabilities(scores):
             targets = self.labels[rows]
             self.predictions[rows] = probabilities.argmax(axis=1)
-            self.correct[rows], self.top5_hits[rows] = hits(probabilities, targets, 1), hits(probabilities, targets, 5)
+            self.correct[rows] = hits(probabilities, targets, 1)
+            self.top5_hits[rows] = hits(probabilities, targets, 5)
             self.confidence[rows] = np.minimum(probabilities.max(axis=1), 1.0)
             label_probs[rows] = [row[labels].max() for row, labels in zip(probabilities, targets, strict=True)]
         self.losses = -np.log(np.maximum(label_probs, np.finfo(np.float64).tiny))
@@ -128,7 +130,8 @@ class Evaluation:
         """Return per-class accuracy as JSON-serializable rows, in logit order."""
         rows = []
         for label, name in enumerate(self.scores.classes):
-            total, correct = int(self.confusion[label].sum()), int(self.confusion[label, label])
+            total = int(self.confusion[label].sum())
+            correct = int(self.confusion[label, label])
             accuracy = round(correct / total, 6) if total else None
             rows.append({"class": name, "num_videos": total, "num_correct": correct, "accuracy": accuracy})
         return rows

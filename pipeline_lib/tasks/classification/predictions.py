@@ -46,12 +46,13 @@ def combine(files: Mapping[str, Path], output: Path, record: Record, average: Av
     members = on_common_videos([ScoreFile(path) for path in files.values()], files)
     first, *others = members
     for other in others:
-        if different := set(first.classes) ^ set(other.classes):
+        different = set(first.classes) ^ set(other.classes)
+        if different:
             raise UserError(
                 f"the ensemble's members {' and '.join(files)} have different classes, for example {min(different)!r}."
             )
     # Reorder each member's columns to match the first member's classes.
-    orders = [[scores.classes.index(label) for label in first.classes] for scores in members]
+    orders = [list(map(scores.classes.index, first.classes)) for scores in members]
 
     def of_clips() -> Iterator[Clips]:
         for chunks in zip(*map(pieces, members), strict=True):
@@ -86,13 +87,13 @@ def predicted(scores: Scores, top: int) -> Iterator[tuple[LabeledVideo, list[tup
         yield video, [(scores.classes[label], float(row[label])) for label in order]
 
 
-def write_csv(predictions: Path, path: Path, wanted: ExportOptions) -> int:
+def write_csv(predictions: Path, path: Path, options: ExportOptions) -> int:
     """Write ``id,rank,class,probability`` with ``top`` rows per video. Ranks start at 1."""
     scores = ScoreFile(predictions)
     with open(path, "w", encoding="utf-8", newline="") as file:
         writer = csv.writer(file)
         writer.writerow(("id", "rank", "class", "probability"))
-        for video, classes in predicted(scores, wanted.top):
+        for video, classes in predicted(scores, options.top):
             writer.writerows((video.id, rank, name, f"{prob:.6f}") for rank, (name, prob) in enumerate(classes, 1))
     return len(scores.videos)
 

@@ -46,14 +46,16 @@ NAME_WIDTH = 44
 """Wrap width of class names, in characters. Some Something-Something names need two lines."""
 EQUAL = 0.001
 """Differences up to 0.1 points count as ties (D3D supplement, caption of Figure 3)."""
-GAINED, LOST, SAME = COLORS[2], COLORS[5], COLORS[7]
+GAINED = COLORS[2]
+LOST = COLORS[5]
+SAME = COLORS[7]
 
 
 def accuracies(result: Result) -> dict[str, tuple[float, int]]:
     """Return class → (accuracy in [0, 1] pooled over runs, number of videos summed over splits)."""
-    tables: list[Mapping[str, Any]] = [
-        {entry["class"]: entry for entry in run.metrics["per_class"]} for run in result.runs
-    ]
+    tables = []
+    for run in result.runs:
+        tables.append({entry["class"]: entry for entry in run.metrics["per_class"]})
     split_tables = {run.split: table for run, table in zip(result.runs, tables, strict=True)}.values()
     per_class = {}
     for name in tables[0]:
@@ -75,7 +77,8 @@ def counts(rows: Sequence[ClassDifference]) -> tuple[int, int, int]:
 def _panels(names: Sequence[str]) -> tuple[Figure, list[tuple[Axes, slice]]]:
     """Create one panel for each end of the ranking (one if all classes fit), paired with its rows."""
     num_rows = len(names)
-    first, last = slice(0, min(num_rows, TOP_CLASSES)), slice(max(num_rows - TOP_CLASSES, TOP_CLASSES), num_rows)
+    first = slice(0, min(num_rows, TOP_CLASSES))
+    last = slice(max(num_rows - TOP_CLASSES, TOP_CLASSES), num_rows)
     spans = [span for span in (first, last) if span.start < span.stop]
     num_lines = max((len(textwrap.wrap(name, NAME_WIDTH)) for span in spans for name in names[span]), default=1)
     height = 1.0 + (0.12 + 0.15 * num_lines) * (first.stop - first.start)
@@ -94,10 +97,10 @@ def _name_classes(axes: Axes, names: Sequence[str]) -> None:
     axes.set_xlabel("per-class accuracy, %")
 
 
-def class_accuracy(shown: TaskResults) -> list[RenderedPlot]:
+def class_accuracy(task_results: TaskResults) -> list[RenderedPlot]:
     """Plot per-class accuracy, best to worst, for the first compared result of each dataset."""
     by_dataset: dict[str, Result] = {}
-    for result in [*(first for first, _ in shown.pairs), *shown.results]:
+    for result in [*(first for first, _ in task_results.pairs), *task_results.results]:
         by_dataset.setdefault(result.experiment.dataset, result)
     plots = []
     for result in by_dataset.values():
@@ -118,10 +121,10 @@ def class_accuracy(shown: TaskResults) -> list[RenderedPlot]:
     return plots
 
 
-def class_differences(shown: TaskResults) -> list[RenderedPlot]:
+def class_differences(task_results: TaskResults) -> list[RenderedPlot]:
     """Draw a dumbbell plot of per-class accuracy for each pair, limited to the largest gains and losses."""
     plots: dict[tuple[str, str], RenderedPlot] = {}
-    for first, second in shown.pairs:
+    for first, second in task_results.pairs:
         # Plot only the first protocol of each pair.
         if (first.name, second.name) in plots:
             continue
@@ -181,10 +184,12 @@ def student_teacher_distance(student: Scores, teacher: Scores) -> Distance:
     if not same_clips(student, teacher):
         raise UserError("the student and the teacher were evaluated on different clips: use one protocol for both.")
     squared_error = divergence = 0.0
-    num_agree, num_clips = 0, int(student.counts.sum())
+    num_agree = 0
+    num_clips = int(student.counts.sum())
     for chunks in zip(pieces(student), pieces(teacher), strict=True):
         student_logits, teacher_logits = (chunk.logits.astype(np.float64) for chunk in chunks)
-        log_p_student, log_p_teacher = log_softmax(student_logits), log_softmax(teacher_logits)
+        log_p_student = log_softmax(student_logits)
+        log_p_teacher = log_softmax(teacher_logits)
         squared_error += float(((student_logits - teacher_logits) ** 2).sum())
         divergence += float((np.exp(log_p_teacher) * (log_p_teacher - log_p_student)).sum())
         num_agree += int((student_logits.argmax(axis=1) == teacher_logits.argmax(axis=1)).sum())
@@ -300,16 +305,18 @@ class ClassificationPresentation(Presentation):
 def class_rows(results: Sequence[Result]) -> list[Row]:
     """Return each class's accuracies, for ``class_tables``."""
     by_class = [accuracies(result) for result in results]
-    return [
-        {"name": name, "num_videos": count, "scores": [other.get(name, (None,))[0] for other in by_class]}
-        for name, (_, count) in by_class[0].items()
-    ]
+    rows: list[Row] = []
+    for name, (_, count) in by_class[0].items():
+        scores = [table[name][0] if name in table else None for table in by_class]
+        rows.append({"name": name, "num_videos": count, "scores": scores})
+    return rows
 
 
 def _confusion(result: Result) -> dict[str, Any]:
     """Build the confusion matrix or, with many classes, the most confused pairs."""
     evaluation = Evaluation(ScoreFile(result.runs[0].predictions))
-    matrix, classes = evaluation.confusion, evaluation.scores.classes
+    matrix = evaluation.confusion
+    classes = evaluation.scores.classes
     run_suffix = f" ({result.runs[0].split}-{result.runs[0].seed})" if len(result.runs) > 1 else ""
     content: dict[str, Any] = {
         "name": result.name + run_suffix,

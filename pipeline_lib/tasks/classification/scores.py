@@ -100,13 +100,17 @@ def video_chunks(scores: Scores) -> Iterator[tuple[slice, Clips]]:
     while first < len(ends):
         last = max(first + 1, int(np.searchsorted(ends, clip + CLIPS_PER_CHUNK, side="right")))
         yield slice(first, last), scores.read(clip, int(ends[last - 1]))
-        first, clip = last, int(ends[last - 1])
+        first = last
+        clip = int(ends[last - 1])
 
 
 def label_indices(scores: Scores) -> list[list[int]]:
     """Return each video's label indices."""
     index = {name: position for position, name in enumerate(scores.classes)}
-    return [[index[label] for label in video.labels] for video in scores.videos]
+    indices = []
+    for video in scores.videos:
+        indices.append([index[label] for label in video.labels])
+    return indices
 
 
 def same_clips(first: Scores, second: Scores) -> bool:
@@ -123,7 +127,10 @@ class MemoryScores:
     """In-memory ``Scores``, used for validation during training. Videos and clips must be in file order."""
 
     def __init__(self, videos: Iterable[LabeledVideo], classes: Sequence[str], clips: Clips, record: Record) -> None:
-        self.videos, self.classes, self.record, self._clips = tuple(videos), tuple(classes), record, clips
+        self.videos = tuple(videos)
+        self.classes = tuple(classes)
+        self.record = record
+        self._clips = clips
         self.ids = tuple(video.id for video in self.videos)
         self.counts = np.bincount(clips.video, minlength=len(self.videos))
 
@@ -184,9 +191,13 @@ class ScoreSubset:
 
     def __init__(self, scores: Scores, ids: Set[str]) -> None:
         is_kept = np.array([id in ids for id in scores.ids])
-        self.videos, self.ids = tuple(compress(scores.videos, is_kept)), tuple(compress(scores.ids, is_kept))
-        self.classes, self.record, self.counts = scores.classes, scores.record, scores.counts[is_kept]
-        self._scores, self._rows = scores, np.cumsum(is_kept, dtype=np.int32) - 1
+        self.videos = tuple(compress(scores.videos, is_kept))
+        self.ids = tuple(compress(scores.ids, is_kept))
+        self.classes = scores.classes
+        self.record = scores.record
+        self.counts = scores.counts[is_kept]
+        self._scores = scores
+        self._rows = np.cumsum(is_kept, dtype=np.int32) - 1
         self._positions = np.flatnonzero(np.repeat(is_kept, scores.counts))
 
     def read(self, first: int, last: int) -> Clips:
@@ -231,7 +242,8 @@ def write_scores(
     ``clips`` may come in chunks of any size. Their ``video`` field is ignored in favor of ``counts``.
     """
     assert np.all(counts), "every video of a score file has at least one clip"
-    num_clips, index = int(counts.sum()), {name: position for position, name in enumerate(classes)}
+    num_clips = int(counts.sum())
+    index = {name: position for position, name in enumerate(classes)}
     tables = {
         "videos/id": strings(video.id for video in videos),
         "videos/subset": strings(video.subset for video in videos),
@@ -249,7 +261,9 @@ def write_scores(
         crcs = np.zeros(-(-num_clips // CLIPS_PER_CHECKSUM), np.uint32)
         for number, block in zip(range(len(crcs)), _blocks(clips, content), strict=True):
             rows = slice(number * CLIPS_PER_CHECKSUM, (number + 1) * CLIPS_PER_CHECKSUM)
-            starts[rows], crops[rows], logits[rows] = block.starts, block.crops, block.logits
+            starts[rows] = block.starts
+            crops[rows] = block.crops
+            logits[rows] = block.logits
             crcs[number] = checksum(block.to_bytes())
         write_tables(file, {"clips/checksums": crcs, **tables})
         digests = {"content": content.hexdigest(), "tables": _tables_digest(videos, classes, counts, crcs)}

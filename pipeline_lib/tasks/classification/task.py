@@ -26,11 +26,11 @@ class Classification(Task):
 
     name = "classification"
 
-    def forward(self, network: nn.Module, seen: str) -> Forward:
+    def forward(self, network: nn.Module, modality: str) -> Forward:
         """Return a function that computes float32 logits (B, num_classes) on the CPU."""
 
         def logits(batch: dict[str, torch.Tensor]) -> torch.Tensor:
-            output: torch.Tensor = network(input_clip(batch, seen))
+            output: torch.Tensor = network(input_clip(batch, modality))
             return output.float().cpu()
 
         return logits
@@ -56,13 +56,14 @@ class Classification(Task):
         """Write the score file."""
         finish_scores(part, (_labeled(index, row, subset) for row in range(len(index))), classes, record)
 
-    def sums(self, index: ClipIndex, found: Iterable[VideoOutputs]) -> dict[str, float]:
+    def sums(self, index: ClipIndex, videos: Iterable[VideoOutputs]) -> dict[str, float]:
         """Sum ``loss`` (cross-entropy of the most probable label, in nats) and ``top1`` over videos.
 
         Both are NaN if a logit is not finite. This does not raise, because training may still recover.
         """
-        rows, columns = [], []
-        for outputs in sorted(found, key=lambda outputs: index.ids[outputs.row]):
+        rows = []
+        columns = []
+        for outputs in sorted(videos, key=lambda outputs: index.ids[outputs.row]):
             rows.append(outputs.row)
             columns.append(self.arrays(outputs))
         if not rows:

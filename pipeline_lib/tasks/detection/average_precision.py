@@ -159,11 +159,13 @@ def match_detections(
     true = np.zeros(len(kept), np.bool_)
     true[_matched(truth, detections, kept, num_classes, len(status), rules.second_choice)] = True
     # Rank within each class. The sort is stable, so row order breaks score ties.
-    direction = slice(None, None, -1) if rules.later_first else slice(None)
-    kept, true = kept[direction], true[direction]
-    ranking = np.argsort(-detections.score[kept], kind="stable")
+    ranking = np.arange(len(kept))
+    if rules.later_first:
+        ranking = ranking[::-1]
+    ranking = ranking[np.argsort(-detections.score[kept[ranking]], kind="stable")]
     ranking = ranking[sorting(detections.label[kept[ranking]])]
-    kept, true = kept[ranking], true[ranking]
+    kept = kept[ranking]
+    true = true[ranking]
     return MatchedDetections(
         detections.keyframe[kept], detections.label[kept], true, truth.keyframe, truth.label, num_classes, rules.area
     )
@@ -193,7 +195,8 @@ def _falling(scores: Doubles, counts: npt.NDArray[np.integer]) -> Positions:
     # Sorting one short row per keyframe is several times faster than one global sort.
     step = max(1, _BLOCK // max(1, int(counts.max(initial=0))))
     for first in range(0, len(counts), step):
-        lengths, begin = counts[first : first + step], starts[first : first + step]
+        lengths = counts[first : first + step]
+        begin = starts[first : first + step]
         span = slice(begin[0], begin[-1] + lengths[-1])
         filled = np.arange(lengths.max()) < lengths[:, None]
         table = np.full(filled.shape, np.inf)
@@ -208,8 +211,10 @@ def _matched(
     """Return the positions in ``kept`` of the true positives."""
     truth_keys = truth.keyframe.astype(np.int64) * num_classes + truth.label
     order = np.argsort(truth_keys, kind="stable")
-    truth_keys, corners = truth_keys[order], truth.corners[order]
-    detection_chunks, box_chunks = [np.zeros(0, np.intp)], [np.zeros(0, np.intp)]
+    truth_keys = truth_keys[order]
+    corners = truth.corners[order]
+    detection_chunks = [np.zeros(0, np.intp)]
+    box_chunks = [np.zeros(0, np.intp)]
     for start in range(0, len(kept), _BLOCK):
         rows = kept[start : start + _BLOCK]
         keys = detections.keyframe[rows].astype(np.int64) * num_classes + detections.label[rows]
@@ -219,10 +224,12 @@ def _matched(
         candidates = candidates[np.lexsort((-ious[candidates], detection[candidates]))]
         detection_chunks.append(detection[candidates] + start)
         box_chunks.append(box[candidates])
-    detection, box = np.concatenate(detection_chunks), np.concatenate(box_chunks)
+    detection = np.concatenate(detection_chunks)
+    box = np.concatenate(box_chunks)
     if not second_choice:
         best = firsts(detection)
-        detection, box = detection[best], box[best]
+        detection = detection[best]
+        box = box[best]
     matched: Positions = detection[serve(detection, box, len(truth))]
     return matched
 

@@ -98,20 +98,21 @@ def _plain_tubes(content: dict[str, Any]) -> dict[str, Any]:
     """Convert the fields that are used to JSON types, raising ``TypeError`` for unexpected content."""
     if content and all(isinstance(entry, dict) and "annotations" in entry for entry in content.values()):
         content = _corrected(content)
-    if missing := [key for key in _KEYS if key not in content]:
+    missing = [key for key in _KEYS if key not in content]
+    if missing:
         return {"problem": f"it lacks {', '.join(missing)}"}
-    tubes = {
-        _name(video): [
-            (int(index), [np.asarray(tube, dtype=np.float64)[:, :5].tolist() for tube in members])
-            for index, members in classes.items()
-        ]
-        for video, classes in content["gttubes"].items()
-    }
-    sizes = {_name(video): [float(side) for side in size] for video, size in content["resolution"].items()}
-    frames = {_name(video): int(number) for video, number in content["nframes"].items()}
-    splits = {key: [[_name(name) for name in split] for split in content[key]] for key in _KEYS[3:5]}
-    labels = [_name(label) for label in content["labels"]]
-    return {"labels": labels, "gttubes": tubes, "nframes": frames, "resolution": sizes, **splits}
+    plain: dict[str, Any] = {"labels": list(map(_name, content["labels"])), "gttubes": {}}
+    for video, classes in content["gttubes"].items():
+        tubes_by_class = []
+        for label, tubes in classes.items():
+            rows = [np.asarray(tube, dtype=np.float64)[:, :5].tolist() for tube in tubes]
+            tubes_by_class.append((int(label), rows))
+        plain["gttubes"][_name(video)] = tubes_by_class
+    plain["nframes"] = {_name(video): int(number) for video, number in content["nframes"].items()}
+    plain["resolution"] = {_name(video): list(map(float, size)) for video, size in content["resolution"].items()}
+    for key in _KEYS[3:5]:
+        plain[key] = [list(map(_name, split)) for split in content[key]]
+    return plain
 
 
 def _corrected(content: dict[str, Any]) -> dict[str, Any]:
@@ -155,10 +156,10 @@ def read_ucf101_24(dataset: DatasetConfig) -> Listing:
         official = read_ucf101_lists(annotation(dataset, "splits"), dataset.num_splits)
         paths += official.paths
         for key, subset in (("train_videos", "train"), ("test_videos", "validation")):
-            content[key] = [
-                [name.rsplit(".", 1)[0] for name, row in official.subsets.items() if row[split] == subset]
-                for split in range(dataset.num_splits)
-            ]
+            content[key] = []
+            for split in range(dataset.num_splits):
+                names = [name for name, subsets in official.subsets.items() if subsets[split] == subset]
+                content[key].append([name.rsplit(".", 1)[0] for name in names])
     try:
         return _listing(dataset, paths, content)
     except (KeyError, TypeError, ValueError, IndexError, AttributeError) as error:
@@ -224,7 +225,10 @@ def read_jhmdb(dataset: DatasetConfig) -> Listing:
         )
     listing = read_hmdb51(dataset)
     folder = annotation(dataset, "masks")
-    paths, boxes, keyframes, videos = [], [], [], []
+    paths = []
+    boxes = []
+    keyframes = []
+    videos = []
     for video in listing.videos:
         candidates = [folder / video.id / "puppet_mask.mat", folder / f"{video.id}.mat"]
         path = next((candidate for candidate in candidates if candidate.is_file()), None)

@@ -35,7 +35,8 @@ from pipeline_lib.utils.errors import UserError
 # 901`), which gives 27,030 frames at 30 fps.
 SEGMENT_START = 900.0
 SEGMENT_END = 1801.0
-FIRST_KEYFRAME, LAST_KEYFRAME = 902, 1798
+FIRST_KEYFRAME = 902
+LAST_KEYFRAME = 1798
 
 _ITEM = re.compile(r"\{([^}]*)\}")
 _NAME = re.compile(r'name:\s*"([^"]*)"')
@@ -46,7 +47,8 @@ def read_action_list(path: Path) -> dict[int, str]:
     """Read an AVA label map (v2.1 ``item {name id}``, v2.2 ``label {name label_id}``) as ID → action name."""
     actions = {}
     for item in _ITEM.findall(read_text(path)):
-        name, identifier = _NAME.search(item), _ID.search(item)
+        name = _NAME.search(item)
+        identifier = _ID.search(item)
         if name and identifier:
             actions[int(identifier[1])] = name[1]
     if not actions:
@@ -55,7 +57,7 @@ def read_action_list(path: Path) -> dict[int, str]:
 
 
 def _rows(path: Path) -> list[tuple[int, list[str]]]:
-    rows = [(line, [cell.strip() for cell in row]) for line, row in enumerate(csv.reader(csv_lines(path)), 1)]
+    rows = [(line, list(map(str.strip, row))) for line, row in enumerate(csv.reader(csv_lines(path)), 1)]
     rows = [(line, row) for line, row in rows if any(row)]
     for line, row in rows:
         if len(row) < 2:
@@ -91,7 +93,8 @@ def read_ava(dataset: DatasetConfig) -> Listing:
         path = annotation(dataset, subset)
         paths.append(path)
         for line, row in _rows(path):
-            video, time = row[0], number(row[1], path, line, "timestamp")
+            video = row[0]
+            time = number(row[1], path, line, "timestamp")
             video_labels = labels[video, subset]
             listed.add((video, time))
             if not any(row[2:]):
@@ -156,7 +159,8 @@ def read_boxes_table(dataset: DatasetConfig) -> Listing:
         if unit not in row:
             raise UserError(f"{path}: column time (seconds) or frame (from 0) is missing; {DOCUMENT} has an example.")
         units.add(unit)
-        time, id = number(row[unit], path, line, unit), split_suffix(row["path"])[0]
+        time = number(row[unit], path, line, unit)
+        id = split_suffix(row["path"])[0]
         if not row["path"] or time < 0:
             raise UserError(f"{path}:{line}: {'path is empty' if not row['path'] else f'{unit} is below 0'}.")
         labels = [label.strip() for label in row["label"].split("|") if label.strip()]

@@ -29,17 +29,15 @@ def sorting(values: npt.NDArray[np.integer]) -> Positions:
     return order
 
 
-def pairs(
-    places: npt.NDArray[np.integer], others: npt.NDArray[np.integer], num_keys: int
-) -> tuple[Positions, Positions]:
+def pairs(keys: npt.NDArray[np.integer], others: npt.NDArray[np.integer], num_keys: int) -> tuple[Positions, Positions]:
     """Join two arrays of keys in [0, num_keys), of which ``others`` must be sorted.
 
-    Return all pairs of equal keys, as ascending indices into ``places`` and the corresponding ones into ``others``.
+    Return all pairs of equal keys, as ascending indices into ``keys`` and the corresponding ones into ``others``.
     """
     ends = np.cumsum(np.bincount(others, minlength=num_keys))
-    starts = np.where(places > 0, ends[places - 1], 0)
-    count = ends[places] - starts
-    first = np.repeat(np.arange(len(places)), count)
+    starts = np.where(keys > 0, ends[keys - 1], 0)
+    count = ends[keys] - starts
+    first = np.repeat(np.arange(len(keys)), count)
     second = np.arange(len(first)) + np.repeat(starts - (np.cumsum(count) - count), count)
     return first, second
 

@@ -40,7 +40,8 @@ def boxes_in_clip(corners: np.ndarray, request: ClipRequest, height: int, width:
     """
     clip_height, clip_width = request.size
     cut = request.cut(height, width)
-    (scale_x, scale_y), (top, left, _, _) = cut.factors, cut.rectangle
+    scale_x, scale_y = cut.factors
+    top, left, _, _ = cut.rectangle
     offset = np.array([left * scale_x + cut.corner[1], top * scale_y + cut.corner[0]] * 2)
     boxes = corners * np.array([width * scale_x, height * scale_y] * 2) - offset
     if request.flip:
@@ -52,7 +53,8 @@ def boxes_in_clip(corners: np.ndarray, request: ClipRequest, height: int, width:
 
 def jittered(corners: np.ndarray, jitter: BoxJitter, random: np.random.Generator) -> np.ndarray:
     """Randomly shift each side of normalized boxes (P, 4), as in AlphAction's ``BoxList.random_aug``."""
-    outwards, inwards = np.tile(jitter.outwards, 2), np.tile(jitter.inwards, 2)
+    outwards = np.tile(jitter.outwards, 2)
+    inwards = np.tile(jitter.inwards, 2)
     sizes = np.tile(corners[:, 2:] - corners[:, :2], 2)
     shifts = random.uniform(-inwards, outwards, corners.shape) * sizes
     shifts[:, :2] *= -1
@@ -112,9 +114,11 @@ class TrainingKeyframes(TrainingClips):
         whole_frames: bool = False,
     ) -> None:
         super().__init__(reader, sampling, seed, horizontal_flip, no_flip_labels, None, global_batch_size)
-        self.boxes, self.whole_frames = boxes or TrainingBoxes(), whole_frames
+        self.boxes = boxes or TrainingBoxes()
+        self.whole_frames = whole_frames
         keyframes = keyframes_of(reader.index)
-        first, last = int(keyframes.first[0]), int(keyframes.first[-1])
+        first = int(keyframes.first[0])
+        last = int(keyframes.first[-1])
         has_box = np.diff(keyframes.box_first[first : last + 1]) > 0
         if self.boxes.proposals is not None:
             has_box |= self._has_proposal(keyframes, first, last)
@@ -144,7 +148,8 @@ class TrainingKeyframes(TrainingClips):
     def request(self, sample: int) -> ClipRequest:
         """Return the clip request for a global sample index."""
         index = self.reader.index
-        keyframes, keyframe = keyframes_of(index), self.keyframe(sample)
+        keyframes = keyframes_of(index)
+        keyframe = self.keyframe(sample)
         row = int(np.searchsorted(keyframes.first, keyframe, side="right")) - 1
         video = index.video(row)
         uniform = generator(self.seed, AUGMENTATION, sample).random(num_uniform(self.sampling))
@@ -157,8 +162,11 @@ class TrainingKeyframes(TrainingClips):
 
     def people(self, sample: int) -> People:
         """Return a sample's ground-truth boxes and proposals that survive the crop, in clip pixels."""
-        index, request = self.reader.index, self.request(sample)
-        keyframes, keyframe, settings = keyframes_of(index), self.keyframe(sample), self.boxes
+        index = self.reader.index
+        request = self.request(sample)
+        keyframes = keyframes_of(index)
+        keyframe = self.keyframe(sample)
+        settings = self.boxes
         annotated = people = keyframes.people(keyframe, len(index.classes))
         if settings.jitter is not None:
             rng = generator(self.seed, BOX_JITTER, sample)
@@ -239,9 +247,9 @@ class KeyframeClips(ProtocolClips):
         """Return the batching key. Only clips of the same video share a batch."""
         return (request.video,)
 
-    def __getitems__(self, places: Sequence[ClipId]) -> Batch:
+    def __getitems__(self, keys: Sequence[ClipId]) -> Batch:
         """Load a batch, with ``boxes`` in the format of ``TrainingKeyframes``."""
-        requests = [self.of(row)[clip] for row, clip in places]
+        requests = [self.of(row)[clip] for row, clip in keys]
         frames = np.array([request.frames for request in requests])
         unique_frames, inverse = np.unique(frames, return_inverse=True)
         positions = torch.from_numpy(inverse.reshape(frames.shape))

@@ -20,7 +20,8 @@ class TorchvisionModel:
     """A torchvision detector restricted to the configured COCO categories. ``digest`` is the SHA-256 of its weights."""
 
     def __init__(self, settings: TorchvisionDetector, device: str) -> None:
-        self.settings, self.device = settings, choose_device(device)
+        self.settings = settings
+        self.device = choose_device(device)
         options = {} if settings.short_side is None else {"min_size": settings.short_side}
         build = getattr(torchvision.models.detection, settings.model)
         model = build(weights=None, weights_backbone=None, box_score_thresh=settings.min_score, **options)
@@ -55,7 +56,8 @@ class HubModel:
     """A Hugging Face detector restricted to the configured categories. ``digest`` is the SHA-256 of its weights."""
 
     def __init__(self, settings: HubDetector, device: str) -> None:
-        self.settings, self.device = settings, choose_device(device)
+        self.settings = settings
+        self.device = choose_device(device)
         folder = hub.fetch(settings.model)
         # Imported here, because it is slow to load.
         import transformers
@@ -83,7 +85,7 @@ class HubModel:
             raise UserError(
                 f"proposals: {settings.model} does not know {unknown[0]!r}; its `categories` are {available}."
             )
-        self.wanted = torch.tensor([label for label, name in names.items() if name in settings.categories])
+        self.category_ids = torch.tensor([label for label, name in names.items() if name in settings.categories])
         self.size: dict[str, Any] = {}
         if settings.short_side is not None:
             if "shortest_edge" not in dict(processor.size):
@@ -92,7 +94,8 @@ class HubModel:
                 )
             # Allow aspect ratios up to 3:1, which covers real videos.
             self.size = {"size": {"shortest_edge": settings.short_side, "longest_edge": 3 * settings.short_side}}
-        self.processor, self.network = processor, model.eval().to(self.device)
+        self.processor = processor
+        self.network = model.eval().to(self.device)
 
     @torch.inference_mode()
     def boxes(self, frames: Sequence[np.ndarray]) -> list[tuple[Doubles, Doubles]]:
@@ -108,8 +111,9 @@ class HubModel:
         )
         detections = []
         for output in outputs:
-            corners, scores = output["boxes"].double().cpu().clamp(0, 1), output["scores"].double().cpu()
-            keep = torch.isin(output["labels"].cpu(), self.wanted) & (corners[:, 2:] > corners[:, :2]).all(1)
+            corners = output["boxes"].double().cpu().clamp(0, 1)
+            scores = output["scores"].double().cpu()
+            keep = torch.isin(output["labels"].cpu(), self.category_ids) & (corners[:, 2:] > corners[:, :2]).all(1)
             detections.append((corners[keep].numpy(), scores[keep].numpy()))
         return detections
 

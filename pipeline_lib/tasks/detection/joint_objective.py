@@ -21,8 +21,10 @@ BOX_WEIGHT = 2.0
 """Box loss weight in both stages. The objectness and action losses have weight 1 (TF-OD's AVA config)."""
 PERSON_IOU = 0.5
 """Minimum IoU with a ground-truth box for a proposal to be positive (TF-OD, ``create_target_assigner``)."""
-PROPOSALS, ROI_POS_FRACTION = 64, 0.25
-"""Proposals sampled per keyframe for the loss, and the maximum positive fraction (protos/faster_rcnn.proto)."""
+PROPOSALS = 64
+"""Proposals sampled per keyframe for the loss (protos/faster_rcnn.proto)."""
+ROI_POS_FRACTION = 0.25
+"""Maximum fraction of them that is positive."""
 
 
 def matched(proposed: Tensor, people: Tensor) -> Tensor:
@@ -42,7 +44,8 @@ class RCNNModule(TrainModule):
 
     def __init__(self, network: VideoNetwork, seed: int, modality: str) -> None:
         super().__init__(network)
-        self.seed, self.modality = seed, modality
+        self.seed = seed
+        self.modality = modality
         freeze_after(network, self.head.endpoint)
         freeze_after(self.head.image_network, IMAGE_ENDPOINT)
         # Only the image backbone's statistics are always frozen. The video backbone follows the recipe.
@@ -56,7 +59,8 @@ class RCNNModule(TrainModule):
     def forward(self, batch: Tensor | Outputs, names: tuple[str, ...] = ()) -> Outputs:
         """Compute the losses of a ``TrainingKeyframes`` batch. See ``JointDetectionObjective.losses``."""
         assert isinstance(batch, dict) and not names
-        clip, head = input_clip(batch, self.modality), self.head
+        clip = input_clip(batch, self.modality)
+        head = self.head
         counts = boxes_per_clip(batch["boxes"], len(clip))
         gt_boxes = torch.split(batch["boxes"][:, 1:], counts)
         seeds = [generator(self.seed, ANCHORS, sample).integers(2**62, size=2) for sample in batch["samples"].tolist()]
@@ -68,13 +72,17 @@ class RCNNModule(TrainModule):
         proposals, rpn_losses = head.propose(clip, targets)
         # As in TF-OD, losses are averaged over each keyframe's proposals, then over keyframes.
         sampler = BalancedPositiveNegativeSampler(PROPOSALS, ROI_POS_FRACTION)
-        boxes, target_boxes, actions, weights = [], [], [], []
+        boxes = []
+        target_boxes = []
+        actions = []
+        weights = []
         for clip_boxes, clip_gt, clip_labels, (_, proposal_seed) in zip(
             proposals, gt_boxes, torch.split(batch["targets"], counts), seeds, strict=True
         ):
             matches = matched(clip_boxes, clip_gt)
             mask = sampled((matches >= 0).float(), sampler, int(proposal_seed))
-            clip_boxes, matches = clip_boxes[mask], matches[mask]
+            clip_boxes = clip_boxes[mask]
+            matches = matches[mask]
             # Background proposals have index −1, which selects the all-zero row appended to the targets.
             boxes.append(clip_boxes)
             target_boxes.append(torch.cat([clip_gt, clip_gt.new_zeros(1, 4)])[matches])
@@ -86,22 +94,23 @@ class RCNNModule(TrainModule):
         }
 
     def _box_losses(
-        self, features: Tensor, boxes: list[Tensor], wanted: Tensor, actions: Tensor, shares: Tensor
+        self, features: Tensor, boxes: list[Tensor], target_boxes: Tensor, actions: Tensor, shares: Tensor
     ) -> Outputs:
         """Compute ``actions``, ``boxes`` and ``top1`` over the sampled proposals, weighted by ``shares``."""
-        head, settings = self.head, self.head.settings
+        head = self.head
+        settings = self.head.settings
         logits, deltas = head.predict_boxes(features, to_rois(boxes))
         class_loss = box_losses(logits, actions, settings.activation)
         if settings.activation == "sigmoid":
             # TF-OD sums over classes.
             class_loss = class_loss * actions.shape[1]
-        is_positive = wanted[:, 2] > wanted[:, 0]
+        is_positive = target_boxes[:, 2] > target_boxes[:, 0]
         if not settings.class_agnostic_boxes:
             # Only regress the box of each person's first action (TF-OD, ``_loss_box_classifier``).
             is_positive &= actions.any(dim=1)
             deltas = deltas.take_along_dim(actions.argmax(dim=1)[:, None, None], dim=1)
         positive_boxes = torch.cat(boxes)[is_positive]
-        (target_deltas,) = head.box_coder.encode([wanted[is_positive]], [positive_boxes])
+        (target_deltas,) = head.box_coder.encode([target_boxes[is_positive]], [positive_boxes])
         scores = box_scores(logits.detach(), settings, actions.shape[1])
         return {
             "actions": (class_loss * shares).sum(),

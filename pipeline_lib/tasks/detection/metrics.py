@@ -144,11 +144,13 @@ class Evaluation:
         return np.bincount(self.truth.label, minlength=len(self.eval_classes)) / max(1, len(self.people))
 
 
-def figures(predictions: Path) -> dict[str, Any]:
+def compute_metrics(predictions: Path) -> dict[str, Any]:
     """Compute the contents of ``metrics.json`` for a detection file."""
     evaluation = Evaluation.of(predictions)
-    file, matches = evaluation.file, evaluation.match()
-    precisions, priors = matches.average_precisions(), evaluation.class_priors
+    file = evaluation.file
+    matches = evaluation.match()
+    precisions = matches.average_precisions()
+    priors = evaluation.class_priors
     false_positives, num_empty = false_positives_on_empty(evaluation.people, evaluation.detections, evaluation.statuses)
     num_true = np.bincount(evaluation.truth.label, minlength=len(evaluation.names))
     tubes = evaluation.tubes()

@@ -71,8 +71,10 @@ class OnKeyframes:
 
     def __init__(self, spec: TrainingSpec) -> None:
         assert isinstance(spec.objective, Detection)
-        self.spec, self.settings = spec, spec.objective
-        self.modality, self.modalities = spec.modality, streams(spec.modality)
+        self.spec = spec
+        self.settings = spec.objective
+        self.modality = spec.modality
+        self.modalities = streams(spec.modality)
 
     def training_clips(self, reader: ClipReader, no_flip_labels: frozenset[int]) -> TrainingKeyframes:
         """Build the dataset of clips around keyframes."""

@@ -123,7 +123,8 @@ def classify_boxes(trained: TrainedNetwork, index: ClipIndex, proposals: Sequenc
         proposal_scores=np.concatenate([proposal.scores for proposal in nonempty], dtype=np.float64),
         reads_proposals=np.array([True]),
     )
-    modality, protocol = trained.config.modality, EvalConfig(num_clips="all_frames")
+    modality = trained.config.modality
+    protocol = EvalConfig(num_clips="all_frames")
     clips = TASK.clips(replace(index, keyframes=keyframes), protocol, trained.sampling, streams(modality), [0])
     (result,) = video_outputs(clips, trained.computed(TASK.forward(trained.network, modality)), trained.device)
     by_frame = {proposal.frame: proposal for proposal in proposals}
@@ -144,7 +145,8 @@ def draw_boxes(frame: np.ndarray, detections: Detections, classes: Sequence[str]
     scale = max(1.0, _MIN_SHORT_SIDE / min(frame.shape[:2]))
     image = Image.fromarray(cv2.resize(frame, None, fx=scale, fy=scale, interpolation=cv2.INTER_CUBIC))
     width, height = image.size
-    draw, font_size = ImageDraw.Draw(image), max(12, round(min(height, width) / 34))
+    draw = ImageDraw.Draw(image)
+    font_size = max(12, round(min(height, width) / 34))
     font = ImageFont.truetype(Path(mpl.get_data_path(), "fonts", "ttf", "DejaVuSans.ttf"), font_size)
     boxes = np.rint(detections.boxes * [width, height, width, height]).astype(int).tolist()
     for i, (x1, y1, x2, y2) in enumerate(boxes):
@@ -153,8 +155,10 @@ def draw_boxes(frame: np.ndarray, detections: Detections, classes: Sequence[str]
     # Draw the labels last so that no outline crosses them.
     for i, (x1, y1, _, _) in enumerate(boxes):
         lines = [f"{name} {100 * p:.0f} %" for name, p in top_classes(classes, detections.probabilities[i], k)]
-        label_width, line_height = int(max(draw.textlength(line, font) for line in lines)) + 8, font_size + 4
-        left, top = max(min(x1, width - label_width), 0), max(min(y1, height - len(lines) * line_height), 0)
+        label_width = int(max(draw.textlength(line, font) for line in lines)) + 8
+        line_height = font_size + 4
+        left = max(min(x1, width - label_width), 0)
+        top = max(min(y1, height - len(lines) * line_height), 0)
         draw.rectangle((left, top, left + label_width, top + len(lines) * line_height), fill=_COLORS[i % len(_COLORS)])
         for row, line in enumerate(lines):
             draw.text((left + 4, top + row * line_height + 1), line, fill=(0, 0, 0), font=font)

@@ -4,6 +4,7 @@ An ensemble averages scores on the same boxes, as S3D-G and D3D do to fuse RGB a
 """
 
 import csv
+import itertools
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -23,11 +24,12 @@ def combine(files: Mapping[str, Path], output: Path, record: Record, average: Av
     ``average`` must be "scores", because detection files store no logits.
     """
     assert average == "scores"  # validated with the configuration
-    members, names = [DetectionFile(path) for path in files.values()], " and ".join(files)
+    members = [DetectionFile(path) for path in files.values()]
+    names = " and ".join(files)
     if len({member.classes for member in members}) > 1:
         raise UserError(f"{names} have different classes.")
     ids = common_ids(members, files)
-    rows_by_id = [{id: row for row, id in enumerate(member.ids)} for member in members]
+    rows_by_id = [dict(zip(member.ids, itertools.count())) for member in members]
 
     def averaged(id: str) -> Scored:
         first, *others = scored = [member.read(rows[id]) for member, rows in zip(members, rows_by_id, strict=True)]
@@ -37,7 +39,8 @@ def combine(files: Mapping[str, Path], output: Path, record: Record, average: Av
         scores = np.mean([boxes.scores.astype(np.float64) for boxes in scored], axis=0)
         return first._replace(scores=scores.astype(np.float32))
 
-    file, rows = members[0], [rows_by_id[0][id] for id in ids]
+    file = members[0]
+    rows = [rows_by_id[0][id] for id in ids]
     videos = [file.videos[row] for row in rows]
     write_detections(output, videos, file.classes, file.counts[rows], map(averaged, ids), record)
 
@@ -48,44 +51,44 @@ def detected(file: DetectionFile, top: int) -> Iterator[tuple[str, float, list[f
         boxes = file.read(row)
         order = np.argsort(-boxes.scores, axis=1, kind="stable")[:, :top]
         for box, labels in enumerate(order.tolist()):
-            time, corners = float(video.times[boxes.keyframe[box]]), boxes.corners[box].tolist()
+            time = float(video.times[boxes.keyframe[box]])
+            corners = boxes.corners[box].tolist()
             for label in labels:
                 if not boxes.scores[box, label]:
                     break
                 yield video.id, time, corners, label, float(boxes.scores[box, label])
 
 
-def write_csv(predictions: Path, path: Path, wanted: ExportOptions) -> int:
+def write_csv(predictions: Path, path: Path, options: ExportOptions) -> int:
     """Write ``id,time,x1,y1,x2,y2,class,score``, with corners normalized to [0, 1]."""
     file = DetectionFile(predictions)
     with open(path, "w", encoding="utf-8", newline="") as out:
         writer = csv.writer(out)
         writer.writerow(("id", "time", "x1", "y1", "x2", "y2", "class", "score"))
-        writer.writerows(
-            (id, f"{time:.12g}", *(f"{value:.4f}" for value in corners), file.classes[label], f"{score:.6f}")
-            for id, time, corners, label, score in detected(file, wanted.top)
-        )
+        for id, time, corners, label, score in detected(file, options.top):
+            box = [f"{value:.4f}" for value in corners]
+            writer.writerow((id, f"{time:.12g}", *box, file.classes[label], f"{score:.6f}"))
     return len(file.videos)
 
 
-def write_ava(predictions: Path, path: Path, wanted: ExportOptions) -> int:
+def write_ava(predictions: Path, path: Path, options: ExportOptions) -> int:
     """Write the CSV read by ``get_ava_performance.py`` (activitynet/ActivityNet, Evaluation/ava).
 
     The columns are video, second, x1, y1, x2, y2, action id and score, without a header. Classes missing from the label
     map are dropped (20 of 80 with the map of the 60 evaluated classes).
     """
-    if wanted.actions is None:
+    if options.actions is None:
         raise UserError("--format ava needs --actions: AVA's label map, whose numbers the official script knows.")
     file = DetectionFile(predictions)
-    action_ids = {name: action_id for action_id, name in read_action_list(wanted.actions).items()}
+    action_ids = {name: action_id for action_id, name in read_action_list(options.actions).items()}
     if not set(action_ids) & set(file.classes):
-        raise UserError(f"{wanted.actions} has none of the {len(file.classes)} classes, such as {file.classes[0]!r}.")
+        raise UserError(f"{options.actions} has none of the {len(file.classes)} classes, such as {file.classes[0]!r}.")
     with open(path, "w", encoding="utf-8", newline="") as out:
-        csv.writer(out).writerows(
-            (id, f"{time:04g}", *(f"{value:.6f}" for value in corners), action_ids[file.classes[label]], f"{score:.8f}")
-            for id, time, corners, label, score in detected(file, wanted.top)
-            if file.classes[label] in action_ids
-        )
+        writer = csv.writer(out)
+        for id, time, corners, label, score in detected(file, options.top):
+            if file.classes[label] in action_ids:
+                box = [f"{value:.6f}" for value in corners]
+                writer.writerow((id, f"{time:04g}", *box, action_ids[file.classes[label]], f"{score:.8f}"))
     return len(file.videos)
 
 

@@ -158,7 +158,7 @@ def propose(spec: ProposalsSpec, frames: Path, manifest: Path, output: Path) -> 
             proposals = boxes.assign(score=1.0)
         order = ["id", "time", "score", *_CORNERS]
         proposals = proposals.sort_values(order, ascending=[name != "score" for name in order])
-        stats = _figures(keyframes, people, proposals)
+        stats = _stats(keyframes, people, proposals)
         dtypes = {name: pa.string() if name == "id" else pa.float64() for name in _COLUMNS}
         table = pa.table({name: pa.array(proposals[name], dtype) for name, dtype in dtypes.items()})
         write_table(output, table, stage.record)
@@ -170,7 +170,7 @@ def propose(spec: ProposalsSpec, frames: Path, manifest: Path, output: Path) -> 
     return stats
 
 
-def _figures(keyframes: pd.DataFrame, people: pd.DataFrame, found: pd.DataFrame) -> dict[str, Any]:
+def _stats(keyframes: pd.DataFrame, people: pd.DataFrame, proposals: pd.DataFrame) -> dict[str, Any]:
     """Compute counts and the proposal recall at IoU 0.5."""
     keyframe_index = keyframes[["id", "time"]].assign(keyframe=np.arange(len(keyframes), dtype=np.int32))
 
@@ -181,7 +181,9 @@ def _figures(keyframes: pd.DataFrame, people: pd.DataFrame, found: pd.DataFrame)
     truth = boxes(people)
     return {
         "keyframes": len(keyframes),
-        "boxes": len(found),
+        "boxes": len(proposals),
         "people": len(truth),
-        "recall": covered_fraction(truth, boxes(found), keyframes["status"].to_numpy(np.str_)) if len(truth) else 1.0,
+        "recall": covered_fraction(truth, boxes(proposals), keyframes["status"].to_numpy(np.str_))
+        if len(truth)
+        else 1.0,
     }

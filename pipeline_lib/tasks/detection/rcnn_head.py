@@ -27,20 +27,28 @@ from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.tasks.detection.config import JointDetection
 from pipeline_lib.tasks.detection.roi_head import RoIHead, box_scores, roi_head_of
 
-IMAGE_ENDPOINT, IMAGE_STRIDE = "res4", 16
+IMAGE_ENDPOINT = "res4"
+IMAGE_STRIDE = 16
 """``first_stage_features_stride: 16``. Block 3 of TF-OD's ResNets is our res4."""
 ASPECT_RATIOS = (0.5, 1.0, 2.0)
 PROPOSAL_CHANNELS = 512
 """``first_stage_box_predictor_depth``."""
 BOX_CODER_WEIGHTS = (10.0, 10.0, 5.0, 5.0)
 """Box coder weights for the center and log size, in both stages (``FasterRcnnBoxCoder``)."""
-ANCHOR_IOU, BACKGROUND_IOU = 0.7, 0.3
-"""IoU thresholds above which an anchor is positive and below which it is background."""
-ANCHORS, RPN_POS_FRACTION = 256, 0.5
-"""Anchors sampled per keyframe for the RPN loss, and the maximum positive fraction."""
-PROPOSAL_NMS_IOU, NUM_PROPOSALS = 0.7, 300
-NMS_IOU, MAX_PER_CLASS, MAX_DETECTIONS = 0.6, 100, 300
-"""Per-class NMS threshold and detection limits (``second_stage_post_processing``)."""
+ANCHOR_IOU = 0.7
+"""IoU above which an anchor is positive."""
+BACKGROUND_IOU = 0.3
+"""IoU below which an anchor is background."""
+ANCHORS = 256
+"""Anchors sampled per keyframe for the RPN loss."""
+RPN_POS_FRACTION = 0.5
+"""Maximum fraction of them that is positive."""
+PROPOSAL_NMS_IOU = 0.7
+NUM_PROPOSALS = 300
+# Per-class NMS and the limits on detections (`second_stage_post_processing`).
+NMS_IOU = 0.6
+MAX_PER_CLASS = 100
+MAX_DETECTIONS = 300
 
 
 def sampled(labels: Tensor, sampler: BalancedPositiveNegativeSampler, seed: int) -> Tensor:
@@ -108,8 +116,10 @@ class Proposals(RegionProposalNetwork):  # type: ignore[misc]
         self, objectness: Tensor, pred_bbox_deltas: Tensor, labels: list[Tensor], regression_targets: list[Tensor]
     ) -> tuple[Tensor, Tensor]:
         """Compute the objectness and box losses, averaged over each keyframe's sampled anchors, then over keyframes."""
-        all_labels, target_deltas = torch.stack(labels), torch.stack(regression_targets)
-        is_sampled, is_positive = (all_labels >= 0).float(), (all_labels > 0).float()
+        all_labels = torch.stack(labels)
+        target_deltas = torch.stack(regression_targets)
+        is_sampled = (all_labels >= 0).float()
+        is_positive = (all_labels > 0).float()
         normalizer = is_sampled.sum(dim=1).clamp(min=1) * len(labels)
         bce = F.binary_cross_entropy_with_logits(
             objectness.view_as(all_labels), all_labels.clamp(min=0), reduction="none"
@@ -122,7 +132,8 @@ class Proposals(RegionProposalNetwork):  # type: ignore[misc]
 def suppressed(corners_NC4: Tensor, scores_NC: Tensor) -> Tensor:
     """Apply per-class NMS and return the scores (N, C) with suppressed entries set to 0."""
     num_boxes, num_classes = scores_NC.shape
-    scores, label = scores_NC.flatten(), torch.arange(num_classes, device=scores_NC.device).repeat(num_boxes)
+    scores = scores_NC.flatten()
+    label = torch.arange(num_classes, device=scores_NC.device).repeat(num_boxes)
     keep = batched_nms(corners_NC4.flatten(0, 1), scores, label, NMS_IOU)
     # batched_nms returns indices in order of decreasing score.
     rank_in_class = F.one_hot(label[keep], num_classes).cumsum(dim=0).gather(1, label[keep][:, None])[:, 0]
@@ -201,12 +212,14 @@ class RCNNHead(RoIHead):
         scores = box_scores(logits, self.settings, self.num_classes)
         decoded = self.box_coder.decode(deltas.flatten(1), proposals).view_as(deltas)
         corners = clip_boxes_to_image(decoded, (height, width))
-        detections, counts = [], [len(boxes) for boxes in proposals]
+        detections = []
+        counts = [len(boxes) for boxes in proposals]
         for boxes, clip_scores in zip(torch.split(corners, counts), torch.split(scores, counts), strict=True):
             nms_scores = suppressed(boxes.expand(-1, self.num_classes, -1), clip_scores)
             if not self.settings.class_agnostic_boxes:
                 # Boxes are class-specific, so emit one row per (proposal, class).
-                boxes, nms_scores = boxes.flatten(0, 1), nms_scores.diag_embed().flatten(0, 1)
+                boxes = boxes.flatten(0, 1)
+                nms_scores = nms_scores.diag_embed().flatten(0, 1)
             rows = torch.cat(
                 [boxes.reshape(-1, 4) / boxes.new_tensor([width, height, width, height]), nms_scores], dim=1
             )

@@ -58,10 +58,12 @@ def rated_keyframes(file: DetectionFile) -> list[_Rated]:
     """
     rated: list[_Rated] = []
     for row, video in enumerate(file.videos):
-        scored, scores = file.read(row), []
+        scored = file.read(row)
+        scores = []
         truth = video.truth.take(video.truth.label >= 0)
         for keyframe in np.unique(truth.keyframe).tolist():
-            people, mask = truth.take(truth.keyframe == keyframe), scored.keyframe == keyframe
+            people = truth.take(truth.keyframe == keyframe)
+            mask = scored.keyframe == keyframe
             if mask.any():
                 label_scores = scored.scores[mask][:, people.label].T
                 ious = overlap(people.corners[:, None], scored.corners[mask][None]) * (label_scores > 0)
@@ -93,9 +95,11 @@ def _percent(corners: np.ndarray) -> list[float]:
 
 def _annotations(file: DetectionFile, item: _Rated) -> dict[str, Any]:
     """Return a keyframe's annotated people (``truth``) and its highest-scoring boxes (``people``), in percent."""
-    video, scored = file.videos[item.row], file.read(item.row)
+    video = file.videos[item.row]
+    scored = file.read(item.row)
     truth = video.truth.take((video.truth.keyframe == item.keyframe) & (video.truth.label >= 0))
-    annotated, people = [], []
+    annotated = []
+    people = []
     for corners in np.unique(truth.corners, axis=0):
         labels = truth.label[(truth.corners == corners).all(axis=1)]
         annotated.append((_percent(corners), ", ".join(file.classes[label] for label in labels)))
@@ -137,7 +141,8 @@ def _compared(paths: Files, names: Names) -> tuple[list[Evaluation], list[str], 
         The evaluations, their common video ids, and for each the index into these ids of every keyframe, or −1.
     """
     runs = [Evaluation.of(path) for path in paths]
-    ids, pair = common_ids([run.file for run in runs], names), " and ".join(names)
+    ids = common_ids([run.file for run in runs], names)
+    pair = " and ".join(names)
     if any(run.names != runs[0].names for run in runs):
         raise UserError(f"{pair} are evaluated on different classes.")
     evaluators = dict.fromkeys(f"`{run.protocol.evaluator}`" for run in runs)
@@ -146,17 +151,23 @@ def _compared(paths: Files, names: Names) -> tuple[list[Evaluation], list[str], 
             f"{pair} use different evaluators, {' and '.join(evaluators)}, which alone can change frame-mAP by "
             "several points: use one protocol."
         )
-    times = [{video.id: video.times.tolist() for video in run.file.videos} for run in runs]
-    if any(run_times[id] != times[0][id] for run_times in times for id in ids):
-        raise UserError(f"{pair} are evaluated on different keyframes: use one protocol.")
     index = {id: row for row, id in enumerate(ids)}
-    return runs, ids, [np.array([index.get(id, -1) for id in run.file.ids])[run.video_of_keyframe] for run in runs]
+    keyframe_times = set()
+    videos = []
+    for run in runs:
+        times = {video.id: tuple(video.times.tolist()) for video in run.file.videos}
+        keyframe_times.add(tuple(times[id] for id in ids))
+        common_rows = np.array([index.get(id, -1) for id in run.file.ids])
+        videos.append(common_rows[run.video_of_keyframe])
+    if len(keyframe_times) > 1:
+        raise UserError(f"{pair} are evaluated on different keyframes: use one protocol.")
+    return runs, ids, videos
 
 
-def action_differences(shown: TaskResults) -> Sequence[RenderedPlot]:
+def action_differences(task_results: TaskResults) -> Sequence[RenderedPlot]:
     """Plot per-class AP differences as bars, limited to the largest gains and losses."""
     plots = []
-    for first, second in shown.pairs:
+    for first, second in task_results.pairs:
         rows = PRESENTATION.class_differences_over_splits(first, second, weighted=False)
         if not any(row.difference for row in rows):
             continue
@@ -220,7 +231,8 @@ class DetectionPresentation(Presentation):
     def difference(self, first: Files, second: Files, names: Names, paired: bool, groups: Groups) -> Difference:
         """Compute the frame-mAP difference. It is not a mean over videos, so every resample recomputes it."""
         runs, ids, videos = _compared([*first, *second], names)
-        resampled, matches = ResampledGroups.of(ids, groups), [run.match() for run in runs]
+        resampled = ResampledGroups.of(ids, groups)
+        matches = [run.match() for run in runs]
 
         def maps(counts: np.ndarray) -> list[np.ndarray]:
             # Index −1 selects the appended weight 0.
@@ -238,7 +250,8 @@ class DetectionPresentation(Presentation):
         weights = [(video >= 0).astype(np.int64) for video in videos]
         aps = np.array([run.match().average_precisions(weight) for run, weight in zip(runs, weights, strict=True)])
         first_aps, second_aps = (side.mean(axis=0).tolist() for side in np.split(aps, [len(first)]))
-        names, truth = runs[0].names, runs[0].truth
+        names = runs[0].names
+        truth = runs[0].truth
         counts = np.bincount(truth.label[videos[0][truth.keyframe] >= 0], minlength=len(names)).tolist()
         return [ClassDifference(*row) for row in zip(names, counts, first_aps, second_aps, strict=True) if row[1]]
 
@@ -258,7 +271,8 @@ class DetectionPresentation(Presentation):
 
 def _predicts_boxes(result: Result) -> bool:
     """Return whether boxes are predicted rather than annotated, so that they can occur on empty keyframes."""
-    protocol, objective = result.runs[0].metrics["provenance"]["parameters"]["protocol"], result.experiment.objective
+    protocol = result.runs[0].metrics["provenance"]["parameters"]["protocol"]
+    objective = result.experiment.objective
     return protocol["proposals"] is not None or (objective is not None and objective.proposes_boxes)
 
 
@@ -275,7 +289,8 @@ def class_rows(results: Sequence[Result]) -> list[Row]:
             aps = [run.metrics["per_class"][label]["average_precision"] for run in result.runs]
             aps = [value for value in aps if value is not None]
             scores.append(fmean(aps) if aps else None)
-        num_boxes, prior = sum(entry["num_boxes"] for entry in present), fmean(entry["share"] for entry in present)
+        num_boxes = sum(entry["num_boxes"] for entry in present)
+        prior = fmean(entry["share"] for entry in present)
         rows.append({"name": present[0]["class"], "num_boxes": num_boxes, "share": prior, "scores": scores})
     return rows
 

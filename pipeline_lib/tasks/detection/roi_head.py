@@ -41,7 +41,9 @@ class RoIHead(nn.Module):
 
     def __init__(self, network: VideoNetwork, settings: Detection, num_classes: int, dropout: float) -> None:
         super().__init__()
-        self.endpoint, self.settings, self.num_classes = settings.endpoint, settings, num_classes
+        self.endpoint = settings.endpoint
+        self.settings = settings
+        self.num_classes = num_classes
         side = network.input.side or _SIDE
         channels, _, height, _ = network.endpoint_shapes([self.endpoint], side=side)[self.endpoint]
         self.stride = round(side / height)

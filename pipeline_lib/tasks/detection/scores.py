@@ -145,7 +145,9 @@ def write_detections(
     record: Record,
 ) -> None:
     """Write a detection file atomically. The arguments are as in ``DetectionFile``, with ``boxes`` for each video."""
-    counts, crcs, truth = np.array(counts, np.int64), np.zeros(len(videos), np.uint32), all_truth(videos)
+    counts = np.array(counts, np.int64)
+    crcs = np.zeros(len(videos), np.uint32)
+    truth = all_truth(videos)
     total = int(counts.sum())
     tables = {
         "videos/id": strings(video.id for video in videos),

@@ -25,7 +25,8 @@ from pipeline_lib.utils.errors import UserError
 
 def eval_video(index: ClipIndex, row: int, subset: str, protocol: EvalConfig) -> EvalVideo:
     """Collect a video's evaluated keyframes and their ground truth."""
-    keyframes, indices = keyframes_of(index), eval_keyframes(index, row, protocol)
+    keyframes = keyframes_of(index)
+    indices = eval_keyframes(index, row, protocol)
     spans = [keyframes.boxes(i) for i in indices]
     box_keyframe = np.repeat(np.arange(len(indices), dtype=np.int32), [span.stop - span.start for span in spans])
     rows = np.concatenate([np.zeros(0, np.int64), *(np.arange(span.start, span.stop) for span in spans)]).astype(int)
@@ -47,7 +48,8 @@ def scored_boxes(index: ClipIndex, row: int, protocol: EvalConfig, arrays: Seque
     proposals = [keyframes_of(index).candidates(i, protocol.min_score) for i in eval_keyframes(index, row, protocol)]
     # Keyframes without proposals have no clip.
     box_keyframe = np.repeat([i for i, boxes in enumerate(proposals) if len(boxes.scores)], counts)
-    if (predicted := own_boxes(rows, len(index.classes))) is not None:
+    predicted = own_boxes(rows, len(index.classes))
+    if predicted is not None:
         corners, scores = predicted
         return Scored(box_keyframe, corners, scores.max(axis=1, initial=0.0), scores)
     corners, scores = (np.concatenate(parts) for parts in zip(*proposals, strict=True))
@@ -77,14 +79,14 @@ class Detection(Task):
         """Build the dataset of clips centered on keyframes."""
         return KeyframeClips(index, *arguments, **options)
 
-    def forward(self, network: nn.Module, seen: str) -> Forward:
+    def forward(self, network: nn.Module, modality: str) -> Forward:
         """Return a function that runs ``detect`` and gives one float32 CPU tensor per clip."""
 
-        def found(batch: dict[str, torch.Tensor]) -> list[torch.Tensor]:
-            outputs = detect(cast(VideoNetwork, network), input_clip(batch, seen), batch["boxes"])
+        def detect_batch(batch: dict[str, torch.Tensor]) -> list[torch.Tensor]:
+            outputs = detect(cast(VideoNetwork, network), input_clip(batch, modality), batch["boxes"])
             return [output.float().cpu() for output in outputs]
 
-        return found
+        return detect_batch
 
     def check(self, known: Sequence[str], index: ClipIndex, origin: str) -> None:
         """Raise ``UserError`` if the dataset's classes differ from the model's."""
@@ -107,11 +109,11 @@ class Detection(Task):
         boxes = (scored_boxes(index, row, protocol, arrays) for row, arrays in enumerate(part.read(index.ids)))
         write_detections(part.final, videos, classes, part.counts(index.ids), boxes, record)
 
-    def sums(self, index: ClipIndex, found: Iterable[VideoOutputs]) -> dict[str, float]:
+    def sums(self, index: ClipIndex, videos: Iterable[VideoOutputs]) -> dict[str, float]:
         """Sum ``loss`` (mean binary cross-entropy of the boxes, in nats) and ``top1`` over videos with people."""
         loss = correct = 0.0
         num_videos = 0
-        for video in sorted(found, key=lambda video: index.ids[video.row]):
+        for video in sorted(videos, key=lambda video: index.ids[video.row]):
             people = [keyframes_of(index).people(request.sample, len(index.classes)) for request in video.requests]
             targets = np.concatenate([boxes.targets for boxes in people])
             if not len(targets):

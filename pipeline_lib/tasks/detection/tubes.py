@@ -19,8 +19,11 @@ LINK_IOU = 0.2
 """Minimum IoU between consecutive boxes of a tube."""
 MAX_GAP = 5
 """Number of consecutive frames without a detection that ends a tube."""
-MIN_TUBE_SCORE, SHORTEST = 0.01, 15
-"""Minimum mean score and minimum length in frames of a tube."""
+MIN_TUBE_SCORE = 0.01
+"""Minimum mean score of a tube."""
+MIN_TUBE_FRAMES = 15
+
+_ACTIVE_TUBE = np.dtype([("id", np.intp), ("last_box", np.intp), ("score_sum", float), ("num_boxes", float)])
 
 
 @dataclass(frozen=True)
@@ -70,7 +73,8 @@ def true_tubes(
         video: (K,), zero-based video index of each keyframe.
         frame: (K,), frame index of each keyframe.
     """
-    videos, frames = video[truth.keyframe], frame[truth.keyframe]
+    videos = video[truth.keyframe]
+    frames = frame[truth.keyframe]
     order = np.lexsort((frames, truth.label, person, videos))
     keys = np.stack([videos, person, truth.label])[:, order]
     pauses = np.diff(frames[order]) > MAX_GAP
@@ -93,7 +97,8 @@ def _nms(detections: Boxes, num_classes: int) -> Boxes:
     ranked = detections.take(np.argsort(-detections.score, kind="stable"))
     key = ranked.keyframe.astype(np.int64) * num_classes + ranked.label
     order = np.argsort(key, kind="stable")
-    remaining, key = ranked.take(order), key[order]
+    remaining = ranked.take(order)
+    key = key[order]
     best = []
     # Vectorized over frames and classes: keep each group's top box and suppress those that overlap it.
     for _ in range(MAX_BOXES):
@@ -104,7 +109,8 @@ def _nms(detections: Boxes, num_classes: int) -> Boxes:
         top = np.repeat(starts, np.diff(np.r_[starts, len(remaining)]))
         keep = overlap(remaining.corners, remaining.corners[top]) <= TUBE_NMS_IOU
         keep[starts] = False
-        remaining, key = remaining.take(keep), key[keep]
+        remaining = remaining.take(keep)
+        key = key[keep]
     return Boxes.concatenate(best)
 
 
@@ -125,31 +131,32 @@ def link(
     num_groups = int(group.max()) + 1 if len(boxes) else 0
     order = np.lexsort((group, frames))
     tube_of = np.full(len(boxes), -1)
-    # State of each active tube: id, last box, and the sum and count of its scores.
-    tube_ids, last = np.zeros(0, np.intp), np.zeros(0, np.intp)
-    total, count = np.zeros(0), np.zeros(0)
+    active = np.zeros(0, _ACTIVE_TUBE)
     num_tubes = 0
     for rows in np.split(order, np.flatnonzero(np.diff(frames[order])) + 1) if len(order) else []:
         now = frames[rows[0]]
         # Compare frame indices, because frames without detections also count toward the gap.
-        ranking = np.flatnonzero(now - frames[last] <= MAX_GAP)
-        ranking = ranking[np.argsort(-(total / np.maximum(count, 1))[ranking], kind="stable")]
-        tube_ids, last, total, count = tube_ids[ranking], last[ranking], total[ranking], count[ranking]
-        tube, box = pairs(group[last], group[rows], num_groups)
-        near = overlap(boxes.corners[last[tube]], boxes.corners[rows[box]]) >= LINK_IOU
-        tube, box = tube[near], box[near]
-        preference = np.lexsort((-boxes.score[rows[box]], tube))
-        tube, box = tube[preference], box[preference]
-        matched = serve(tube, box, len(rows))
-        tube, box = tube[matched], rows[box[matched]]
-        tube_of[box] = tube_ids[tube]
-        last[tube] = box
-        total[tube] += boxes.score[box]
-        count[tube] += 1
+        active = active[now - frames[active["last_box"]] <= MAX_GAP]
+        active = active[np.argsort(-active["score_sum"] / active["num_boxes"], kind="stable")]
+
+        # Candidate pairs of an active tube and a box of this frame.
+        tube, box = pairs(group[active["last_box"]], group[rows], num_groups)
+        ious = overlap(boxes.corners[active["last_box"][tube]], boxes.corners[rows[box]])
+        chosen = np.flatnonzero(ious >= LINK_IOU)
+        chosen = chosen[np.lexsort((-boxes.score[rows[box[chosen]]], tube[chosen]))]
+        chosen = chosen[serve(tube[chosen], box[chosen], len(rows))]
+
+        extended = tube[chosen]
+        linked = rows[box[chosen]]
+        tube_of[linked] = active["id"][extended]
+        active["last_box"][extended] = linked
+        active["score_sum"][extended] += boxes.score[linked]
+        active["num_boxes"][extended] += 1
+
         new = rows[tube_of[rows] < 0]
         tube_of[new] = num_tubes + np.arange(len(new))
-        tube_ids, last = np.r_[tube_ids, tube_of[new]], np.r_[last, new]
-        total, count = np.r_[total, boxes.score[new]], np.r_[count, np.ones(len(new))]
+        started = np.rec.fromarrays([tube_of[new], new, boxes.score[new], np.ones(len(new))], _ACTIVE_TUBE)
+        active = np.concatenate([active, started])
         num_tubes += len(new)
     return _tubes(boxes, tube_of, frames, video)
 
@@ -161,7 +168,7 @@ def _tubes(
     order = np.lexsort((frames, tube_of))
     tubes = []
     for rows in np.split(order, np.flatnonzero(np.diff(tube_of[order])) + 1):
-        if not len(rows) or frames[rows[-1]] - frames[rows[0]] + 1 < SHORTEST:
+        if not len(rows) or frames[rows[-1]] - frames[rows[0]] + 1 < MIN_TUBE_FRAMES:
             continue
         score = float(boxes.score[rows].mean())
         if score >= MIN_TUBE_SCORE:
@@ -185,37 +192,39 @@ def _tube_nms(tubes: Sequence[Tube]) -> list[Tube]:
     return sorted((tube for members in kept.values() for tube in members), key=lambda tube: -tube.score)
 
 
-def video_average_precisions(truth: Sequence[Tube], found: Sequence[Tube], num_classes: int) -> dict[str, Doubles]:
-    """Compute per-class AP of the predicted tubes ``found`` for each entry of :data:`THRESHOLDS`.
+def video_average_precisions(truth: Sequence[Tube], predicted: Sequence[Tube], num_classes: int) -> dict[str, Doubles]:
+    """Compute per-class AP of the predicted tubes for each entry of :data:`THRESHOLDS`.
 
     Returns:
         Threshold name → float64 (num_classes,) in [0, 1]. NaN for a class without ground truth.
     """
-    found = _tube_nms(found)
+    predicted = _tube_nms(predicted)
     truth_by_key: dict[tuple[int, int], list[int]] = defaultdict(list)
     for i, tube in enumerate(truth):
         truth_by_key[tube.video, tube.label].append(i)
     pairs = [
         (prediction, target, tube_iou(tube, truth[target]))
-        for prediction, tube in enumerate(found)
+        for prediction, tube in enumerate(predicted)
         for target in truth_by_key.get((tube.video, tube.label), ())
     ]
     pairs.sort(key=lambda pair: (pair[0], -pair[2]))
-    predictions, targets = (np.array([pair[column] for pair in pairs], np.intp) for column in (0, 1))
+    predictions = np.array([pair[0] for pair in pairs], np.intp)
+    targets = np.array([pair[1] for pair in pairs], np.intp)
     ious = np.array([pair[2] for pair in pairs])
-    label = np.array([tube.label for tube in found], np.int32)
+    label = np.array([tube.label for tube in predicted], np.int32)
     # The stable sort keeps each class in score order.
     by_class = np.argsort(label, kind="stable")
-    video, true_video = (np.array([tube.video for tube in tubes], np.int32) for tubes in (found, truth))
+    video = np.array([tube.video for tube in predicted], np.int32)
+    true_video = np.array([tube.video for tube in truth], np.int32)
     true_label = np.array([tube.label for tube in truth], np.int32)
 
     def at(threshold: float) -> Doubles:
         valid = ious >= threshold
-        true_positive = np.zeros(len(found), np.bool_)
+        true_positive = np.zeros(len(predicted), np.bool_)
         true_positive[predictions[valid][serve(predictions[valid], targets[valid], len(truth))]] = True
         matches = MatchedDetections(
             video[by_class], label[by_class], true_positive[by_class], true_video, true_label, num_classes, "trapezoid"
         )
         return matches.average_precisions()
 
-    return {name: np.mean([at(threshold) for threshold in values], axis=0) for name, values in THRESHOLDS.items()}
+    return {name: np.mean(list(map(at, thresholds)), axis=0) for name, thresholds in THRESHOLDS.items()}

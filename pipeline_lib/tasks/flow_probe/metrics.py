@@ -35,7 +35,7 @@ def mean_error(runs: Sequence[Sequence[Path]]) -> tuple[float, float, float]:
     return error.mean, error.low, error.high
 
 
-def figures(predictions: Path) -> dict[str, Any]:
+def compute_metrics(predictions: Path) -> dict[str, Any]:
     """Compute the contents of ``metrics.json`` for a file of flow errors."""
     scores = FlowScores(predictions)
     metrics = {metric: float(scores.of_videos(name).mean()) for name, metric in EPE_METRICS.items()}

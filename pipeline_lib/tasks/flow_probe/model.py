@@ -16,9 +16,10 @@ from pipeline_lib.models.options import PredictedFlowOptions
 from pipeline_lib.tasks.flow_probe.head import DecoderKind, FlowDecoder
 from pipeline_lib.utils.errors import UserError
 
-PREDICTION, RESAMPLED = "predicted_flow", "resampled_flow"
+PREDICTION = "predicted_flow"
+RESAMPLED = "resampled_flow"
 # If the norm of (sin θ, cos θ) is below this, the direction is unreliable and the flow fades to 0.
-SHORTEST = 1e-2
+MIN_NORM = 1e-2
 
 
 class FlowPredictor(nn.Module):
@@ -55,7 +56,7 @@ class Resampling(nn.Module):
     def forward(self, polar_B3THW: Tensor) -> Tensor:
         """Return trilinearly upsampled flow (B, 2, T, H, W), clamped to [-1, 1]."""
         magnitude, sine, cosine = polar_B3THW.unbind(1)
-        scale = magnitude * torch.rsqrt(sine.square() + cosine.square() + SHORTEST**2)
+        scale = magnitude * torch.rsqrt(sine.square() + cosine.square() + MIN_NORM**2)
         flow = torch.stack([scale * cosine, scale * sine], 1)
         upsampled = F.interpolate(flow, scale_factor=self.factors, mode="trilinear", align_corners=False)
         return upsampled.clamp(-1.0, 1.0)
@@ -77,7 +78,8 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
     backbone = stream(in_channels)
     predictor = FlowPredictor(backbone, config.endpoint, config.decoder)
     # Upsample by the endpoint's output stride.
-    num_frames, side = 64, 224
+    num_frames = 64
+    side = 224
     _, t, h, w = backbone.endpoint_shapes([config.endpoint], num_frames, side)[config.endpoint]
     stages = {PREDICTION: predictor, RESAMPLED: Resampling((num_frames // t, side // h, side // w))}
     network = StagedNetwork(

@@ -89,7 +89,9 @@ class FlowRegressionObjective:
     views = None
 
     def __init__(self, settings: FlowRegression, modality: str = "rgb", bound: float = 1.0) -> None:
-        self.settings, self.modality, self.bound = settings, modality, bound
+        self.settings = settings
+        self.modality = modality
+        self.bound = bound
         # The input can be flow itself: D3D uses this to measure how much of it each layer retains (Table 1, row
         # "Flow").
         self.modalities: tuple[str, ...] = tuple(dict.fromkeys((modality, "flow")))
@@ -126,7 +128,8 @@ class FlowRegressionObjective:
 
 def build(spec: TrainingSpec) -> FlowRegressionObjective:
     """Build the objective from a training spec."""
-    settings, motion = spec.objective, spec.motion_kind
+    settings = spec.objective
+    motion = spec.motion_kind
     assert isinstance(settings, FlowRegression)
     if motion is None and (settings.unit == "pixels" or settings.aux_head is not None):
         raise UserError("objective.unit: pixels need the motion kind's bound; the spec has no motion_kind")

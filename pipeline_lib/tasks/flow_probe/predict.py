@@ -18,7 +18,8 @@ from pipeline_lib.utils.errors import UserError
 
 def predict_flow(trained: TrainedNetwork, index: ClipIndex, protocol: EvalConfig) -> PredictedFlow:
     """Return the predicted and the reference flow for a one-video index and a one-clip protocol."""
-    config, model = trained.config, trained.network
+    config = trained.config
+    model = trained.network
     readout = getattr(model, "aux_head", None)
     if not isinstance(readout, FlowHead) or config.motion is None:
         raise UserError(

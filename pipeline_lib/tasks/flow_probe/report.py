@@ -23,6 +23,7 @@ from pipeline_lib.tasks.results import (
     Section,
     TaskResults,
     by_dataset_and_protocol,
+    predictions_of,
 )
 
 _INCEPTION = re.compile(r"_(\d[a-z])(_|$)")
@@ -52,13 +53,14 @@ def layer_curves(results: Sequence[Result]) -> tuple[list[str], list[Line]]:
     """Return the layers in depth order, and one curve per model that is probed at two or more of them."""
     curves: dict[tuple[str, str, str | None], Line] = {}
     for result in results:
-        objective, init_from = result.experiment.objective, result.experiment.init_from
+        objective = result.experiment.objective
+        init_from = result.experiment.init_from
         if not isinstance(objective, FlowRegression) or init_from is None:
             continue
         # Probes with different decoders or flow targets belong to different curves.
         key = (init_from, objective.model_dump_json(exclude={"endpoint"}), result.experiment.motion)
         line = curves.setdefault(key, Line(init_from, not objective.is_frozen, {}))
-        files = [[run.predictions for run in result.runs_of(split)] for split in result.splits]
+        files = [predictions_of(result.runs_of(split)) for split in result.splits]
         line.points[objective.endpoint] = mean_error(files)
     lines = [line for line in curves.values() if len(line.points) > 1]
     return sorted(dict.fromkeys(name for line in lines for name in line.points), key=_depth), lines
@@ -105,10 +107,10 @@ def make_figure(endpoints: Sequence[str], lines: Sequence[Line], no_motion: Sequ
     return figure
 
 
-def draw(shown: TaskResults) -> list[RenderedPlot]:
+def draw(task_results: TaskResults) -> list[RenderedPlot]:
     """Plot EPE by layer for each dataset and protocol."""
     plots = []
-    for (dataset, protocol), group in by_dataset_and_protocol(shown.results).items():
+    for (dataset, protocol), group in by_dataset_and_protocol(task_results.results).items():
         endpoints, lines = layer_curves(group)
         if lines:
             caption = (

@@ -111,7 +111,8 @@ class FlowScores(PredictionsFile):
         super().__init__(path)
         with self.open() as file:
             names = read_json_set(file, "sums")
-            self.clips, self.sums = file["videos/clips"][:], file["videos/sums"][:]
+            self.clips = file["videos/clips"][:]
+            self.sums = file["videos/sums"][:]
             self._samples_digest = str(file["samples"].attrs["digest"])
         content = _content(self.ids, self.clips, self.sums, self._samples_digest)
         if names != list(Sums._fields) or self.record.get("content") != content:
@@ -120,11 +121,10 @@ class FlowScores(PredictionsFile):
     def samples(self) -> dict[str, FlowSample]:
         """Load the visualization samples by video id. Raise ``CorruptFileError`` on a digest mismatch."""
         with self.open() as file:
-            groups = (file["samples"][name] for name in sorted(file["samples"]))
-            samples = {
-                str(group.attrs["id"]): FlowSample(*(group[name][()] for name in FlowSample._fields))
-                for group in groups
-            }
+            samples = {}
+            for _, group in sorted(file["samples"].items()):
+                arrays = [group[name][()] for name in FlowSample._fields]
+                samples[str(group.attrs["id"])] = FlowSample(*arrays)
         if _samples_digest(samples) != self._samples_digest:
             raise CorruptFileError(self.path, "its samples do not match their digest")
         return samples
@@ -158,7 +158,8 @@ def finish_errors(part: PartialPredictions, ids: Iterable[str], record: Record, 
     """
     ids = sorted(ids)
     stored = dict(zip(ids, part.read(ids), strict=True))
-    sums, clips = np.stack([stored[id][0] for id in ids]), np.concatenate([stored[id][1] for id in ids])
+    sums = np.stack([stored[id][0] for id in ids])
+    clips = np.concatenate([stored[id][1] for id in ids])
     samples = {}
     for id, fps in rates.items():
         sample = FlowSample(*stored[id][2:])

@@ -50,7 +50,8 @@ def error_sums(polar_B3THW: Tensor, reference_B2THW: Tensor, scale_B2: Tensor, t
     """
     _, _, num_frames, height, width = polar_B3THW.shape
     grid = (num_frames, height, width)
-    predicted, reference = polar_B3THW.double(), F.adaptive_avg_pool3d(reference_B2THW, grid).double()
+    predicted = polar_B3THW.double()
+    reference = F.adaptive_avg_pool3d(reference_B2THW, grid).double()
     scale = scale_B2.double().view(-1, 2, 1, 1, 1)
     magnitude, sine, cosine = predicted.unbind(1)
     raw = torch.stack([magnitude * cosine, magnitude * sine], 1) / scale
@@ -62,7 +63,8 @@ def error_sums(polar_B3THW: Tensor, reference_B2THW: Tensor, scale_B2: Tensor, t
         "zeros": _length(flow),
         "mean": _length(flow - flow.mean(dim=(2, 3, 4), keepdim=True)),
     }
-    ones, is_moving = torch.ones_like(magnitude), (errors["zeros"] > MOVING).double()
+    ones = torch.ones_like(magnitude)
+    is_moving = (errors["zeros"] > MOVING).double()
     terms = {"positions": ones, "loss": squared_error(predicted, reference).mean(dim=1), **errors, "moving": is_moving}
     terms |= {f"moving_{name}": errors[name] * is_moving for name in ("raw", "unit", "zeros")}
     estimates = {"raw": raw, "unit": unit, "zeros": torch.zeros_like(flow), "reference": flow}
@@ -112,10 +114,10 @@ class TrueFlowClips(ProtocolClips):
         self.synthetic = synthetic
         self._flow: tuple[int, np.ndarray | None] = (-1, None)
 
-    def __getitems__(self, places: Sequence[ClipId]) -> Batch:
+    def __getitems__(self, keys: Sequence[ClipId]) -> Batch:
         """Load a batch and add ``true_flow``."""
-        batch = super().__getitems__(places)
-        clips = [self._true(self.of(row)[clip]) for row, clip in places]
+        batch = super().__getitems__(keys)
+        clips = [self._true(self.of(row)[clip]) for row, clip in keys]
         batch[TRUE_FLOW] = torch.from_numpy(np.stack(clips)).permute(0, 4, 1, 2, 3)
         return batch
 
@@ -192,10 +194,10 @@ class ClipErrors(NamedTuple):
     sample: FlowSample | None
 
 
-def _of_video(found: VideoOutputs) -> torch.Tensor:
+def _of_video(video: VideoOutputs) -> torch.Tensor:
     """Add up a video's clips sequentially, so that the result does not depend on batching."""
     total = torch.zeros(len(Sums._fields), dtype=torch.float64)
-    for clip in found.outputs:
+    for clip in video.outputs:
         total += clip.sums
     return total
 
@@ -211,14 +213,15 @@ class Flow(Task):
             return ProtocolClips(index, *arguments, **options)
         return TrueFlowClips(index.synthetic, index, *arguments, **options)
 
-    def forward(self, network: nn.Module, seen: str) -> Forward:
+    def forward(self, network: nn.Module, modality: str) -> Forward:
         """Return a function that computes a ``ClipErrors`` per clip, on the CPU."""
         assert isinstance(network, VideoNetwork)
         readout = network.aux_head
         assert isinstance(readout, FlowHead)
 
         def clip_errors(batch: dict[str, torch.Tensor]) -> list[ClipErrors]:
-            polar, reference = predicted_flow(network, batch[seen]), batch["flow"] * readout.bound
+            polar = predicted_flow(network, batch[modality])
+            reference = batch["flow"] * readout.bound
             sums = error_sums(polar, reference, batch["flow_scale"], batch.get(TRUE_FLOW)).cpu()
             return list(map(ClipErrors, sums, flow_samples(polar, batch, reference)))
 
@@ -227,7 +230,8 @@ class Flow(Task):
     def arrays(self, video: VideoOutputs) -> Sequence[np.ndarray]:
         """Return a video's error sums, its number of clips and the visualization sample of its first clip, if any."""
         arrays = [_of_video(video).numpy(), np.array([len(video.outputs)], np.int64)]
-        if (sample := video.outputs[0].sample) is not None:
+        sample = video.outputs[0].sample
+        if sample is not None:
             frame_indices = unlooped_indices(video.requests[0])[sample.seconds.astype(np.int64)]
             arrays += sample._replace(seconds=frame_indices.astype(np.float64))
         return arrays
@@ -240,10 +244,10 @@ class Flow(Task):
         frame_rates = (fps or DEFAULT_FPS for fps in sampled.fps.tolist())
         finish_errors(part, index.ids, record, dict(zip(sampled.ids, frame_rates, strict=True)))
 
-    def sums(self, index: ClipIndex, found: Iterable[VideoOutputs]) -> dict[str, float]:
+    def sums(self, index: ClipIndex, videos: Iterable[VideoOutputs]) -> dict[str, float]:
         """Sum ``loss`` (the flow loss) and ``endpoint_error`` (in pixels of the stored frames) over videos."""
         total = dict.fromkeys(("loss", "endpoint_error"), 0.0)
-        for outputs in sorted(found, key=lambda outputs: index.ids[outputs.row]):
+        for outputs in sorted(videos, key=lambda outputs: index.ids[outputs.row]):
             video_sums = Sums(*_of_video(outputs).tolist())
             total["loss"] += video_sums.loss / video_sums.positions
             total["endpoint_error"] += video_sums.raw / video_sums.positions

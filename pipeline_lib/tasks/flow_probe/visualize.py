@@ -72,7 +72,8 @@ def plot_wheel(axes: Axes, longest: float) -> None:
 def make_figure(flows: Sequence[PredictedFlow], count: int = MOMENTS) -> Figure:
     """Plot rows of frames, reference flow and each model's prediction, for at most ``count`` time steps."""
     max_magnitude = max_flow(flows[0])
-    rows, num_steps = rows_of(flows, max_magnitude), len(flows[0].frames)
+    rows = rows_of(flows, max_magnitude)
+    num_steps = len(flows[0].frames)
     steps = np.linspace(0, num_steps - 1, min(count, num_steps)).round().astype(int).tolist()
     height, width = flows[0].frames.shape[1:3]
     with mpl.rc_context(STYLE):

@@ -19,7 +19,7 @@ from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import EvaluationSpec
 from pipeline_lib.data.video.shards import Shard
-from pipeline_lib.evaluation.features import neighbor_figures, pooled_features, retrieve
+from pipeline_lib.evaluation.features import neighbor_metrics, pooled_features, retrieve
 from pipeline_lib.utils.errors import UserError
 
 
@@ -36,7 +36,7 @@ def test_figures_are_a_plain_count(num_queries: int, num_gallery: int, seed: int
         [tuple(random.choice(5, size=random.integers(1, 3), replace=False).tolist()) for _ in range(count)]
         for count in (num_queries, num_gallery)
     ]
-    found = neighbor_figures(queries, labels[0], gallery, labels[1], 5)
+    found = neighbor_metrics(queries, labels[0], gallery, labels[1], 5)
     expected = dict.fromkeys(("recall_at_1", "recall_at_5", "recall_at_10", "knn_top1"), 0)
     for query, own in zip(queries, labels[0], strict=True):
         near = sorted(range(num_gallery), key=lambda row: -float(query @ gallery[row]))

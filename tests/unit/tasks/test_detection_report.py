@@ -12,7 +12,7 @@ from pipeline_lib.artifacts.provenance import make_record
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import ReportedExperiment
 from pipeline_lib.tasks.detection.boxes import Boxes
-from pipeline_lib.tasks.detection.metrics import Evaluation, figures
+from pipeline_lib.tasks.detection.metrics import Evaluation, compute_metrics
 from pipeline_lib.tasks.detection.predictions import combine
 from pipeline_lib.tasks.detection.report import (
     PRESENTATION,
@@ -62,7 +62,7 @@ def written(tmp_path: Path) -> Path:
 
 
 def test_tubes_and_boxes_are_evaluated_alike_where_people_keep_their_places(written: Path) -> None:
-    found = figures(written)
+    found = compute_metrics(written)
     # "run": 16 right boxes, 16 wrong ones, 16 right ones. "sit": 16 wrong, 16 right, 16 wrong, 16 right.
     assert found["metrics"]["frame_map"] == pytest.approx((0.5 + 1 / 3 + 0.5) / 2, abs=1e-6)
     assert set(found["video_maps"]) == {"0.2", "0.5", "0.75", "0.5:0.95"}
@@ -85,7 +85,7 @@ def test_a_single_keyframe_of_each_video_makes_no_tubes(written: Path) -> None:
 
 def test_somebody_whose_action_does_not_count_is_still_somebody(tmp_path: Path) -> None:
     path = write_videos(tmp_path / "scores.h5", [np.tile(np.eye(2), (FRAMES, 1))], eval_classes=["run"])
-    found = figures(path)
+    found = compute_metrics(path)
     assert found["empty_keyframes"] == {"keyframes": 0, "detections": 0}
     assert found["num_classes"] == 1 and found["metrics"]["frame_map"] == 1.0
     # A table of one class still has its first column.
@@ -109,8 +109,13 @@ def test_the_best_and_the_worst_keyframes_are_of_different_videos(written: Path)
 
 
 def test_a_single_video_has_no_interval(written: Path, tmp_path: Path) -> None:
-    alone = figures(write_videos(tmp_path / "alone.h5", [np.tile([[0.9, 0.2], [0.1, 0.8]], (FRAMES, 1))]))["metrics"]
-    assert set(figures(written)["metrics"]) - set(alone) == {"frame_map_interval_low", "frame_map_interval_high"}
+    alone = compute_metrics(write_videos(tmp_path / "alone.h5", [np.tile([[0.9, 0.2], [0.1, 0.8]], (FRAMES, 1))]))[
+        "metrics"
+    ]
+    assert set(compute_metrics(written)["metrics"]) - set(alone) == {
+        "frame_map_interval_low",
+        "frame_map_interval_high",
+    }
 
 
 def test_videos_are_shown_in_the_order_of_their_own_best_and_worst_keyframes(tmp_path: Path) -> None:
@@ -171,7 +176,7 @@ def test_classes_are_shown_over_all_splits(tmp_path: Path) -> None:
         runs = []
         for split, own in enumerate(scores, 1):
             path = write_videos(tmp_path / f"{name}-{split}.h5", [own])
-            runs.append(EvaluatedRun(split, 0, figures(path) | {"task": "detection"}, path))
+            runs.append(EvaluatedRun(split, 0, compute_metrics(path) | {"task": "detection"}, path))
         experiment = ReportedExperiment(
             name=name,
             description="",
@@ -240,7 +245,7 @@ def test_detectors_that_are_evaluated_by_different_rules_are_not_compared(
 def test_scores_that_are_no_numbers_are_refused_and_not_evaluated_as_nothing(tmp_path: Path) -> None:
     path = write_videos(tmp_path / "scores.h5", [np.full((2 * FRAMES, 2), np.nan)])
     with pytest.raises(UserError, match=r"video0.*finite"):
-        figures(path)
+        compute_metrics(path)
 
 
 def test_figures_of_videos_without_labels_are_json(tmp_path: Path) -> None:
@@ -252,7 +257,7 @@ def test_figures_of_videos_without_labels_are_json(tmp_path: Path) -> None:
         "evaluate", [], {"task": "detection", "protocol": EvalConfig().model_dump(mode="json")}, {}, {}
     )
     write_detections(tmp_path / "scores.h5", [video], CLASSES, [1], [found], record)
-    json.dumps(figures(tmp_path / "scores.h5"), allow_nan=False)
+    json.dumps(compute_metrics(tmp_path / "scores.h5"), allow_nan=False)
 
 
 def test_an_ensemble_has_the_videos_that_all_its_members_have(tmp_path: Path) -> None:

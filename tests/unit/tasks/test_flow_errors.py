@@ -21,7 +21,7 @@ from pipeline_lib.data.loading.sampling import ClipRequest
 from pipeline_lib.data.synthetic.videos import sample_scene
 from pipeline_lib.tasks.files import PartialPredictions
 from pipeline_lib.tasks.flow_probe.head import flow_to_polar
-from pipeline_lib.tasks.flow_probe.metrics import figures
+from pipeline_lib.tasks.flow_probe.metrics import compute_metrics
 from pipeline_lib.tasks.flow_probe.report import PRESENTATION, draw, layer_curves
 from pipeline_lib.tasks.flow_probe.scores import FlowSample, FlowScores, Sums, check, finish_errors
 from pipeline_lib.tasks.flow_probe.task import MOVING, error_sums, stored_flow
@@ -141,7 +141,7 @@ def test_a_file_is_finished_after_a_kill_and_says_when_it_is_damaged(tmp_path: P
 def test_figures_and_differences_are_means_over_videos(tmp_path: Path) -> None:
     first = write(tmp_path / "first.h5", {"a": 1.0, "b": 2.0, "c": 3.0})
     second = write(tmp_path / "second.h5", {"b": 2.5, "c": 3.5, "d": 9.0})
-    found = figures(first)
+    found = compute_metrics(first)
     assert (found["num_videos"], found["num_clips"], found["manifest"]) == (3, 6, "m")
     assert found["metrics"]["end_point_error"] == pytest.approx(2.0)
     assert found["metrics"]["end_point_error_zeros"] == pytest.approx(2.0)
@@ -175,7 +175,7 @@ def probe(folder: Path, init_from: str, endpoint: str, errors: list[dict[str, fl
     runs = []
     for seed, own in enumerate(errors):
         path = write(folder / f"{name}-{seed}.h5", own)
-        runs.append(EvaluatedRun(1, seed, figures(path) | {"task": "flow"}, path))
+        runs.append(EvaluatedRun(1, seed, compute_metrics(path) | {"task": "flow"}, path))
     experiment = ReportedExperiment(
         name=name,
         description="",

@@ -22,7 +22,7 @@ from pipeline_lib.data.synthetic.stage import generate
 from pipeline_lib.data.video.extract_frames import extract_frames
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.tasks.detection.box_files import read_boxes
-from pipeline_lib.tasks.detection.proposals import _detected, _figures, propose, read_annotated
+from pipeline_lib.tasks.detection.proposals import _detected, _stats, propose, read_annotated
 from pipeline_lib.tasks.detection.proposals_config import (
     AnnotatedBoxes,
     BoxFile,
@@ -85,7 +85,7 @@ def test_a_proposal_may_cover_two_people_as_an_evaluated_box_does() -> None:
     keyframes = pd.DataFrame({"id": ["a"], "time": [1.0], "status": ["labeled"]})
     people = pd.DataFrame([["a", 1.0, 0.1, 0.1, 0.5, 0.5], ["a", 1.0, 0.12, 0.1, 0.52, 0.5]])
     people.columns = pd.Index(["id", "time", *CORNERS])
-    assert _figures(keyframes, people, people[:1].assign(score=1.0))["recall"] == 1.0
+    assert _stats(keyframes, people, people[:1].assign(score=1.0))["recall"] == 1.0
 
 
 def test_more_jitter_misses_more(layout: Layout) -> None:

@@ -9,7 +9,7 @@ from score_arrays import whole
 
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.journal import Journal
-from pipeline_lib.tasks.classification.metrics import figures
+from pipeline_lib.tasks.classification.metrics import compute_metrics
 from pipeline_lib.tasks.classification.scores import LabeledVideo, ScoreFile, finish_scores, label_indices
 from pipeline_lib.tasks.files import PartialPredictions, read_metrics
 from pipeline_lib.utils.errors import UserError
@@ -111,7 +111,7 @@ def test_unreadable_files_are_named(tmp_path: Path) -> None:
 def test_metrics_carry_counts_and_the_manifest(tmp_path: Path) -> None:
     make(tmp_path / "a.h5", [0, 1, 2])
     run = {"experiment": "d3d", "split": 1, "seed": 0, "protocol": "ten_clips"}
-    record = run | {"counts": {"listed": 5, "missing": 2}} | figures(tmp_path / "a.h5")
+    record = run | {"counts": {"listed": 5, "missing": 2}} | compute_metrics(tmp_path / "a.h5")
     write_checked_json(tmp_path / "metrics.json", record)
     assert read_metrics(tmp_path / "metrics.json") == record
     assert (record["manifest"], record["num_videos"], record["num_clips"]) == ("0" * 64, 3, 6)

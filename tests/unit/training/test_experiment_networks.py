@@ -30,7 +30,8 @@ def sampling_of(recipe: str) -> SamplingConfig:
 def clip_size(experiment: Experiment) -> tuple[int, int]:
     """Return the number of frames and the crop size."""
     sampling = sampling_of(experiment.recipe)
-    return experiment.overrides.get("sampling", {}).get("num_frames", sampling.num_frames), sampling.crop
+    num_frames = experiment.overrides.get("sampling", {}).get("num_frames", sampling.num_frames)
+    return 2 * num_frames if sampling.frame_offset else num_frames, sampling.crop
 
 
 def group_by_network() -> dict[str, list[Experiment]]:
