@@ -96,8 +96,9 @@ def describe_labels(scan: DatasetScan, source: Path) -> str:
         lines.append(("Columns", ", ".join(used)))
     ignored = [name for name, role in scan.notes.columns.items() if name and not role]
     if ignored:
-        roles = ", ".join(role for role in scan.notes.free_roles if role != "subset_1") or "label"
-        lines.append(("Ignored", f"{', '.join(ignored)}. To use one, pass --columns ROLE=NAME (roles: {roles})."))
+        roles = ", ".join(role for role in scan.notes.free_roles if role != "subset_1")
+        hint = f". To use one, pass --columns ROLE=NAME (roles: {roles})." if roles else ""
+        lines.append(("Ignored", ", ".join(ignored) + hint))
     groups = [f"{group} ({count})" for group, count in Counter(_given_groups(scan)).most_common()]
     lines.append(("Groups", f"{len(groups)}: {first_few(groups)}" if groups else "none given"))
     subsets = [
