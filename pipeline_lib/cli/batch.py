@@ -50,7 +50,7 @@ def expand_videos(patterns: Iterable[str]) -> dict[str, str]:
     Returns:
         Each distinct video with the value "", and each pattern that matches nothing with the reason.
     """
-    videos = {}
+    videos: dict[str, str] = {}
     for pattern in patterns:
         path = as_path(pattern)
         matches = [pattern]

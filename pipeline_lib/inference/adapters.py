@@ -193,7 +193,7 @@ class ViewAdapter(Adapter):
         return frame_format
 
     def window(self, fps: float, frame_format: FrameFormat) -> int:  # noqa: ARG002
-        return max(2, math.ceil(self.config.window * fps))
+        return max(2, math.ceil(float(self.config.window) * fps))
 
     def protocol(self, num_clips: Any, num_crops: Any, default_clips: int) -> EvalConfig:  # noqa: ARG002
         if num_clips is not None or num_crops is not None:

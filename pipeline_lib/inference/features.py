@@ -134,8 +134,10 @@ class Extractor:
             isinstance(one, ClipAdapter) and one.config.sampling.spacing == "stride" for one in self.models
         ):
             raise UserError("--window does not apply to a model whose clips have a fixed length.")
-        is_fit = not isinstance(self.models[0], ClipAdapter | FrozenBackbone)
-        self.window = window or (self.models[0].config.window if is_fit else _DEFAULT_WINDOW)
+        self.window = window or _DEFAULT_WINDOW
+        first = self.models[0]
+        if window is None and not isinstance(first, ClipAdapter | FrozenBackbone):
+            self.window = first.config.window
 
     def claim(self, folder: Path) -> None:
         """Record the settings in ``features.json``, so that files of other settings are never taken as finished."""

@@ -96,7 +96,7 @@ def _load_fused_model(path: Path, backbone: str | Path | None) -> FusedModel:
     """Load a model from ``fit`` with the backbone that it was trained with, which may have moved to ``backbone``."""
     tensors, metadata = load_weights(path)
     try:
-        config = parsed(FusedConfig, metadata.get("config"), "config")
+        config = parsed(FusedConfig, metadata.get("config", {}), "config")
     except UserError:
         raise UserError(f"{path} was saved by another version of flowdistill. Run `flowdistill fit` again.") from None
     if config.backbone is None:

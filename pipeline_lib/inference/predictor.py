@@ -12,7 +12,7 @@ import torch
 
 from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.config.experiments import EvalConfig
-from pipeline_lib.data.video.in_memory import JpegVideo, decode_file, encode_frames, probe_video
+from pipeline_lib.data.video.in_memory import JpegVideo, decode_file, encode_frames, probe_video, to_uint8
 from pipeline_lib.inference.adapters import Adapter, ClipAdapter, ViewAdapter
 from pipeline_lib.inference.export import export_model
 from pipeline_lib.inference.gradcam.compute import GradCam, Over, grad_cam
@@ -285,7 +285,7 @@ class Predictor:
         name = video_name(video)
         if not is_file(video):
             fps = fps or self.adapter.default_fps
-            return encode_frames(video, fps, self.adapter.frame_format(fps, name))
+            return encode_frames(to_uint8(video), fps, self.adapter.frame_format(fps, name))
         with as_file(video) as path:
             probe = probe_video(path)
             return decode_file(path, self.adapter.frame_format(probe.fps, name), self.num_threads, probe)

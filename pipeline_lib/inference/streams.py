@@ -286,7 +286,10 @@ def _newest(windows: Generator[Window, None, None]) -> Iterator[Window]:
     reader = threading.Thread(target=read, daemon=True)
     reader.start()
     try:
-        for item in iter(waiting.get, None):
+        while True:
+            item = waiting.get()
+            if item is None:
+                return
             if isinstance(item, Exception):
                 raise item
             yield item
