@@ -1,6 +1,7 @@
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
 PYTHON ?= python3
+CONDA ?= micromamba
 CORES ?= all
 # Of the tests: one more than CI has cores, because tests often wait for a pause, a poll or a file.
 PROCESSES ?= 3
@@ -32,6 +33,17 @@ help: ## this list
 
 .PHONY: install
 install: $(STAMP) ## make .venv with the pinned dependencies, all extras and the development tools
+
+# conda-forge's PyTorch with OpenBLAS is 700 MB smaller than that with MKL. It has its own versions of torch and
+# torchvision; everything else is pinned as in .venv. Bytecode is compiled only for the modules that get imported.
+.PHONY: install-cpu
+install-cpu: ## make .venv-cpu, without CUDA; needs micromamba, or CONDA=mamba or CONDA=conda
+	@command -v $(CONDA) > /dev/null || { echo "$(CONDA) is not installed: see docs/install.md" >&2; exit 1; }
+	$(CONDA) create --quiet --yes --prefix ./.venv-cpu --channel conda-forge \
+		python=3.11 pip 'pytorch=2.13=cpu_generic*' 'torchvision=0.28=cpu*'
+	grep -v '^torch' constraints.txt > .venv-cpu/constraints.txt
+	.venv-cpu/bin/python -m pip install --quiet --no-compile --constraint .venv-cpu/constraints.txt --editable .
+	@echo 'To use it: export PATH="$(CURDIR)/.venv-cpu/bin:$$PATH"'
 
 .PHONY: demo
 demo: $(BIN)/flowdistill ## every stage on synthetic videos, in a few minutes; installs only what that needs

@@ -32,6 +32,7 @@ plugins:
             docstring_section_style: list
 nav:
   - Home: index.md
+  - install.md
   - results.md
   - Tutorials: [fit.md, review.md, timelines.md, serving.md, cluster.md, plugins.md]
   - How-to guides: [labels.md, configuration.md, using.md, reruns.md, download.md, detection.md, experiments.md]

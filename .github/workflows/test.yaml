@@ -23,11 +23,22 @@ jobs:
           python-version: "3.11"
           cache: pip
           cache-dependency-path: constraints.txt
-      - run: make install
-        env:
-          PIP_COMPILE: "0"
-      # Users pull main, so its lock has to be current. That of a pull request need not be.
-      - run: make check-lock
-        if: github.event_name == 'push'
       # The tests that need real media are skipped here, and say so.
-      - run: make test --jobs 2
+      - run: .ci/run
+
+  macos:
+    runs-on: macos-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - run: make demo
+      - run: make install
+      # Much of the suite needs Linux to simulate GPUs, clusters and faults. These tests cover what a laptop runs.
+      - run: >-
+          .venv/bin/pytest -m "not slow and not soak"
+          tests/integration/test_fit_loop.py tests/unit/models tests/unit/test_golden_outputs.py

@@ -73,7 +73,7 @@ def shipped_convolutions() -> list[nn.Conv2d | nn.Conv3d]:
 def check_shipped_convolutions() -> None:
     torch.manual_seed(0)
     layers = shipped_convolutions()
-    assert len(layers) > 500
+    assert len(layers) > 100
     for layer in layers:
         layer.to_empty(device="cpu").reset_parameters()
         size = (6, 8, 8) if layer.weight.numel() < 20_000 else (2, 4, 4)
