@@ -25,6 +25,7 @@ from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec
 from pipeline_lib.data.manifest.build import build_manifest
 from pipeline_lib.data.manifest.matching import videos_fingerprint
 from pipeline_lib.data.video.extract_frames import extract_frames
+from pipeline_lib.data.video.recording import VideoReader
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.utils import storage
 from pipeline_lib.utils.errors import UserError
@@ -115,6 +116,12 @@ def test_manifest_and_frames_equal_those_of_local_files(url: str, videos: Path, 
     assert rows["remote"] == [row | {"path": row["path"].replace(str(videos), url)} for row in rows["local"]]
     frames = extract(tmp_path / "remote")
     assert len(frames) == NUM_VIDEOS and frames == extract(tmp_path / "local")
+
+
+def test_a_recording_is_read_frame_by_frame(url: str, videos: Path) -> None:
+    remote = list(VideoReader(as_path(url) / "rise/l.mp4", 1).frames(25))
+    assert len(remote) == 25
+    np.testing.assert_array_equal(remote, list(VideoReader(videos / "rise/l.mp4", 1).frames(25)))
 
 
 def test_a_moved_object_is_noticed_but_not_decoded(server: S3Server, videos: Path, tmp_path: Path) -> None:

@@ -18,6 +18,7 @@ from pipeline_lib.data.video.decode import (
 )
 from pipeline_lib.data.video.in_memory import probe_video
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import local_copy
 
 logger = logging.getLogger(__name__)
 
@@ -43,7 +44,8 @@ class VideoReader:
         self._num_threads = num_threads
         self._probe = probe_video(path, decode=False)
         try:
-            timing = with_packet_timing(path.resolve(), self._options(FrameFormat()))
+            with local_copy(path) as file:
+                timing = with_packet_timing(file.resolve(), self._options(FrameFormat()))
         except DecodingError as error:
             raise UserError(f"{path}: {error}.") from None
         self.fps = timing.min_fps or timing.source_fps or 25.0
@@ -67,7 +69,7 @@ class VideoReader:
             options = replace(options, start=self.start + first / fps + margin, end=1e9)
         count = first
         try:
-            with decode_video(self.path.resolve(), options) as raw:
+            with local_copy(self.path) as file, decode_video(file.resolve(), options) as raw:
                 for planes in raw:
                     count += 1
                     yield planes
