@@ -35,7 +35,7 @@ help: ## this list
 install: $(STAMP) ## make .venv with the pinned dependencies, all extras and the development tools
 
 # conda-forge's PyTorch with OpenBLAS is 700 MB smaller than that with MKL. It has its own versions of torch and
-# torchvision; everything else is pinned as in .venv. Bytecode is compiled only for the modules that get imported.
+# torchvision; everything else is pinned as in .venv. C++ headers and unused bytecode would add 190 MB.
 .PHONY: install-cpu
 install-cpu: ## make .venv-cpu, without CUDA; needs micromamba, or CONDA=mamba or CONDA=conda
 	@command -v $(CONDA) > /dev/null || { echo "$(CONDA) is not installed: see docs/install.md" >&2; exit 1; }
@@ -43,6 +43,8 @@ install-cpu: ## make .venv-cpu, without CUDA; needs micromamba, or CONDA=mamba o
 		python=3.11 pip 'pytorch=2.13=cpu_generic*' 'torchvision=0.28=cpu*'
 	grep -v '^torch' constraints.txt > .venv-cpu/constraints.txt
 	.venv-cpu/bin/python -m pip install --quiet --no-compile --constraint .venv-cpu/constraints.txt --editable .
+	rm -rf .venv-cpu/include
+	find .venv-cpu -name __pycache__ -prune -exec rm -rf {} +
 	@echo 'To use it: export PATH="$(CURDIR)/.venv-cpu/bin:$$PATH"'
 
 .PHONY: demo
