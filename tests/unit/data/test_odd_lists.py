@@ -177,11 +177,12 @@ def test_two_spellings_and_skipped_files_are_said_by_the_manifest_and_its_check(
     _clip(videos / "7.mp4")
     output = tmp_path / "manifest"
     rows = _rows(DatasetConfig(format="folder", videos=[str(videos)], num_shards=1), output)
-    assert len(rows) == 4 and {row["status"] for row in rows.values()} == {"accepted"}
+    assert len(rows) == 5 and {row["status"] for row in rows.values()} == {"accepted"}
+    assert rows["7"]["subset_1"] == "unlabeled"
     findings = {finding.check: finding for finding in read_findings(output)}
     assert findings["classes_without_train"].examples == "Abseiling (there is abseiling)"
     assert findings["classes_without_validation"].examples == "abseiling (there is Abseiling)"
-    assert sorted(part[0] for part in findings["skipped_files"].examples.split("; ")) == ["1", "1", "1", "2"]
+    assert sorted(part[0] for part in findings["skipped_files"].examples.split("; ")) == ["1", "1", "1", "1"]
     for text in (capsys.readouterr().err, check_table(output)):
         assert "Abseiling (there is abseiling)" in " ".join(text.split())
     assert "1 × suffix .dat" in " ".join(check_table(output).split())
