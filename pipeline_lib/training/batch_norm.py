@@ -36,7 +36,7 @@ def _combined_class(first: type[nn.Module], second: type[nn.Module]) -> Any:
 def freeze_bn_stats(network: nn.Module) -> None:
     """Freeze the running statistics of all BatchNorm layers."""
     for norm in batch_norms(network):
-        norm.__class__ = _combined_class(_FrozenStats, type(norm))
+        norm.__class__ = _combined_class(_FrozenStats, type(norm))  # type: ignore[arg-type]
         norm.eval()
 
 
@@ -165,7 +165,7 @@ def _sync_class(norm: _BatchNorm, device: torch.device) -> Any:
     if type(norm).forward in (_BatchNorm.forward, nn.SyncBatchNorm.forward):
         return sync_class
     # Imported here, because timm takes seconds to load.
-    from timm.layers import BatchNormAct2d, SyncBatchNormAct
+    from timm.layers.norm_act import BatchNormAct2d, SyncBatchNormAct
 
     if type(norm).forward is BatchNormAct2d.forward:
         return _combined_class(SyncBatchNormAct, sync_class)

@@ -66,8 +66,8 @@ def pin(model: str) -> PinnedModel:
         UserError: If the Hub is needed and cannot be used, or the model's files are missing or damaged.
     """
     if _is_path(model):
-        folder = fetch(model).absolute()
-        return PinnedModel(str(folder), folder)
+        path = fetch(model).absolute()
+        return PinnedModel(str(path), path)
     repository = model.partition("@")[0]
     folder = cached(model)
     download_bytes = 0
