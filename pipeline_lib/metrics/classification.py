@@ -145,7 +145,7 @@ def per_class(
     """Compute the ``prevalence``, ``ap`` and ``f1`` of each class that occurs, from arrays (N, num_classes)."""
     f1 = _f1((decisions & labels).sum(axis=0), labels.sum(axis=0), decisions.sum(axis=0))
     results = {}
-    for label in np.flatnonzero(labels.any(axis=0)):
+    for label in np.flatnonzero(labels.any(axis=0)).tolist():
         ranking = _Ranking(scores[:, label].copy(), labels[:, label])
         results[classes[label]] = {
             "prevalence": float(labels[:, label].mean()),

@@ -136,7 +136,7 @@ class CellStage(nn.Module):
         # Green is most of the luminance.
         gray = 127.5 * (clip_BCTHW[:, 1] + 1)
         roots: Tensor = self.features.encoder(gray.reshape(-1, 2, *gray.shape[2:]))
-        return roots.unflatten(0, (len(gray), -1)).transpose(1, 2)
+        return torch.unflatten(roots, 0, (len(gray), -1)).transpose(1, 2)
 
 
 def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwork:

@@ -58,7 +58,8 @@ def _degrade(clip_BCTHW: Tensor) -> Tensor:
     flicker = 0.5 * torch.randn_like(gray[..., :1, :1])
     noise = 1.5 / 127.5 * noisiness * (torch.randn_like(gray) + flicker)
     contrast = torch.exp(-2 * darkness.square())
-    return (contrast * gray + noise).expand_as(clip_BCTHW)
+    degraded: Tensor = contrast * gray + noise
+    return degraded.expand_as(clip_BCTHW)
 
 
 def fit_codebook(codebook: FisherVector, clips: list[Tensor]) -> None:

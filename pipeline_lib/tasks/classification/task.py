@@ -72,8 +72,8 @@ class Classification(Task):
         if not np.isfinite(logits).all():
             return {"loss": math.nan, "top1": math.nan}
         video = np.repeat(np.arange(len(rows), dtype=np.int32), [len(column[0]) for column in columns])
-        videos = [_labeled(index, row, "validation") for row in rows]
-        evaluation = Evaluation(MemoryScores(videos, index.classes, Clips(video, starts, crops, logits), {}))
+        labeled = [_labeled(index, row, "validation") for row in rows]
+        evaluation = Evaluation(MemoryScores(labeled, index.classes, Clips(video, starts, crops, logits), {}))
         return {"loss": float(evaluation.losses.sum()), "top1": float(evaluation.correct.sum())}
 
 
