@@ -1,0 +1,249 @@
+"""`flowdistill review` in Chromium: from a folder without labels to a model, and what must never happen on the way."""
+
+import http.client
+import io
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import av
+import numpy as np
+import pandas as pd
+import psutil
+import pytest
+from playwright.sync_api import Browser, Page, sync_playwright
+from small_fit import CLASSES, flowdistill, square_frames, write_video
+
+from pipeline_lib.data.video.decode import DecodingOptions
+from pipeline_lib.review.previews import preview
+
+HOSTILE = '<img src=x onerror="window.attacked=1">'
+FIT = ("-o", "run", "--backbone", "none")
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    chromium = shutil.which("chromium")
+    if not chromium:
+        pytest.skip("no `chromium` on PATH, and pip cannot install one: apt-get install chromium")
+    with sync_playwright() as playwright:
+        yield playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu"])
+
+
+@pytest.fixture(scope="module")
+def embedded(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A run on 12 videos without labels. Their names begin with the class, and contain HTML."""
+    folder = tmp_path_factory.mktemp("review")
+    for label in CLASSES:
+        for seed in range(6):
+            write_video(folder / "videos" / f"{label}{seed}{HOSTILE}.mp4", square_frames(label, seed))
+    assert "flowdistill review run" in flowdistill(folder, "fit", "videos", *FIT)
+    return folder
+
+
+@pytest.fixture
+def folder(embedded: Path, tmp_path: Path) -> Path:
+    shutil.copytree(embedded, tmp_path, dirs_exist_ok=True, symlinks=True)
+    return tmp_path
+
+
+@contextmanager
+def served(folder: Path) -> Iterator[str]:
+    """Yield the address of a server for ``folder/run``, and then kill it as `kill -9` does."""
+    command = [sys.executable, "-m", "pipeline_lib", "review", "run", "--no-browser"]
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+    with subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True) as server:
+        try:
+            yield re.search(r"http\S+", server.stdout.readline())[0]
+        finally:
+            server.kill()
+
+
+def fetch(url: str, body: object = None, **headers: str) -> tuple[int, bytes]:
+    """Send a request without normalizing its path, and return the status and the content."""
+    parts = urlsplit(url)
+    connection = http.client.HTTPConnection(parts.netloc)
+    path = url.partition(parts.netloc)[2]
+    if body is None:
+        connection.request("GET", path, headers=headers)
+    else:
+        connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"} | headers)
+    response = connection.getresponse()
+    return response.status, response.read()
+
+
+def open_page(browser: Browser, url: str) -> Page:
+    page = browser.new_page(viewport={"width": 1366, "height": 768})
+    page.set_default_timeout(300_000)
+    page.goto(url)
+    press(page)
+    return page
+
+
+def press(page: Page, *keys: str) -> None:
+    """Press keys, and wait until the page has confirmed them."""
+    for key in keys:
+        page.keyboard.press(key)
+    page.wait_for_selector("body[aria-busy=false]")
+    assert not page.is_visible("#error"), page.inner_text("#error")
+
+
+def name_class(page: Page, name: str) -> None:
+    page.keyboard.press("n")
+    page.keyboard.insert_text(name)
+    press(page, "Enter")
+
+
+def test_keys_label_skip_and_undo_and_nobody_else_gets_in(browser: Browser, folder: Path) -> None:
+    with served(folder) as url:
+        page = open_page(browser, url)
+        names = page.locator(".file").all_inner_texts()
+        name_class(page, HOSTILE)
+        press(page, "s", "1", "1", "u")
+        page.wait_for_selector(".current video[src]")
+        assert page.inner_text(".current .file") == names[3]
+        assert page.inner_text("#classes .name") == HOSTILE
+        assert page.locator("main img, aside img").count() == 0
+        assert page.evaluate("window.attacked") is None
+        page.close()
+
+        address = urlsplit(url)
+        video = json.loads(fetch(f"{url}batch")[1])[0]
+        edit = [{"action": "label", "video": video["video"], "label": "intruder"}]
+        for path in ("/", "/state", f"/{'x' * 32}/state", "/static/app.js", f"/videos/{video['video']}"):
+            assert fetch(f"http://{address.netloc}{path}")[0] == 403
+        assert fetch(f"{url}state", Host=f"evil.example:{address.port}")[0] == 403
+        assert fetch(f"{url}state", Host="localhost:9999")[0] == 200
+        for origin in ("http://evil.example", "http://127.0.0.1:1", "null"):
+            assert fetch(f"{url}edits", edit, Origin=origin)[0] == 403
+        for path in ("videos/../../config.yaml", "videos/%2Fetc%2Fpasswd", "static/../server.py", "previews/x"):
+            assert fetch(url + path)[0] == 404
+        listeners = [one for one in psutil.net_connections("tcp") if one.laddr.port == address.port]
+        assert {one.laddr.ip for one in listeners if one.status == psutil.CONN_LISTEN} == {"127.0.0.1"}
+        part = fetch(f"{url}videos/{video['video']}", Range="bytes=100-199")
+        assert part == (206, Path(video["path"]).read_bytes()[100:200])
+
+    log = pd.read_csv(folder / "run/edits.csv")
+    assert list(log["action"]) == ["label", "skip", "label", "label", "undo"]
+    assert list(log["path"][:4]) == names[:4]
+    assert list(log["id"]) == [1, 2, 3, 4, 4]
+
+
+@pytest.mark.slow
+def test_from_no_labels_to_a_model_whose_labels_survive_moved_videos(browser: Browser, folder: Path) -> None:
+    with served(folder) as url:
+        page = open_page(browser, url)
+        keys = {}
+        for _ in range(12):
+            label = page.inner_text(".current .file")[:4]
+            if label in keys:
+                press(page, keys[label])
+            else:
+                keys[label] = str(len(keys) + 1)
+                name_class(page, label)
+        press(page, "t")
+        assert page.locator("#curve .accuracy circle").count() == 1, page.inner_text("dialog")
+        press(page, "Enter", "c")
+        page.wait_for_selector("#filters")
+        page.select_option("#class-filter", "rise")
+        press(page)
+        assert [name[:4] for name in page.locator(".file").all_inner_texts()] == ["rise"] * 6
+        page.close()
+
+    (folder / "moved").mkdir()
+    for number, video in enumerate(sorted(Path(pd.read_csv(folder / "run/held_out.csv")["video"][0]).parent.iterdir())):
+        shutil.copy(video, folder / "moved" / f"{video.name[:4]}{number}x.mp4")
+    flowdistill(folder, "fit", "moved", *FIT, "--force")
+    flowdistill(folder, "review", "run", "-o", "merged.csv")
+    for file, column in (("run/held_out.csv", "video"), ("merged.csv", "path")):
+        table = pd.read_csv(folder / file)
+        assert len(table) == 12
+        assert [f"moved/{label}" for label in table["label"]] == [
+            path[path.index("moved/") :][:10] for path in table[column]
+        ]
+
+
+@pytest.mark.slow
+def test_two_servers_with_many_tabs_lose_no_edit(folder: Path) -> None:
+    with served(folder) as first, served(folder) as second, ThreadPoolExecutor(6) as pool:
+        video = json.loads(fetch(f"{first}batch")[1])[0]["video"]
+
+        def save(number: int) -> int:
+            edit = {"action": "label", "video": video, "label": f"class {number}"}
+            return fetch(f"{(first, second)[number % 2]}edits", [edit])[0]
+
+        assert set(pool.map(save, range(30))) == {200}
+    log = pd.read_csv(folder / "run/edits.csv")
+    assert set(log["label"]) == {f"class {number}" for number in range(30)}
+    assert log["id"].is_unique
+
+
+@pytest.mark.slow
+def test_a_test_set_is_never_offered_and_a_wrong_label_comes_first(folder: Path) -> None:
+    videos = sorted((folder / "videos").iterdir())
+    table = pd.DataFrame({"path": videos, "label": [video.name[:4] for video in videos], "subset": "train"})
+    table.loc[[0, 6], "subset"] = "test"
+    table.loc[1, "label"] = "rise"
+    table.to_csv(folder / "labels.csv", index=False)
+    flowdistill(folder, "fit", "labels.csv", *FIT, "--force")
+    flowdistill(folder, "review", "run", "--check", "12", "-o", "doubtful.csv")
+    doubtful = pd.read_csv(folder / "doubtful.csv")
+    assert set(doubtful["path"]) == set(map(str, table["path"][table["subset"] == "train"]))
+    assert doubtful["path"][0] == str(videos[1])
+
+
+@pytest.mark.parametrize(
+    ("name", "codec", "pixels"),
+    [("a.avi", "mpeg4", "yuv420p"), ("a.wmv", "wmv2", "yuv420p"), ("a.mkv", "ffv1", "gray16le")],
+)
+def test_a_preview_shows_the_frames_of_its_part(tmp_path: Path, name: str, codec: str, pixels: str) -> None:
+    # A bar whose position tells the time. In 16 bits it is too faint to see as it is.
+    low, high = (7000, 7400) if pixels == "gray16le" else (5000, 60000)
+    with av.open(tmp_path / name, "w") as video:
+        stream = video.add_stream(codec, 10, width=128, height=64, pix_fmt=pixels)
+        for index in range(40):
+            image = np.full((64, 128), low, np.uint16)
+            image[:, 3 * index : 3 * index + 3] = high
+            video.mux(stream.encode(av.VideoFrame.from_ndarray(image, format="gray16le")))
+        video.mux(stream.encode())
+    content = preview(str(tmp_path / name), DecodingOptions(64, start=2.0, end=3.0, source_fps=10.0))
+    with av.open(io.BytesIO(content)) as video:
+        assert video.streams.video[0].codec.name == "h264"
+        frames = [frame.to_ndarray(format="gray") for frame in video.decode(video=0)]
+    assert [frame.mean(axis=0).argmax() // 3 for frame in frames] == list(range(20, 30))
+    assert np.ptp(frames[0]) > 100
+
+
+@pytest.mark.slow
+def test_an_event_is_corrected_in_a_recording_that_browsers_cannot_decode(browser: Browser, tmp_path: Path) -> None:
+    rows = []
+    for number in range(3):
+        labels = [CLASSES[index % 2] for index in range(12)]
+        frames = np.concatenate([square_frames(label, number) for label in labels])
+        write_video(tmp_path / f"{number}.avi", frames)
+        rows += [(f"{number}.avi", label, 0.8 * index, 0.8 * (index + 1)) for index, label in enumerate(labels[:10])]
+    pd.DataFrame(rows, columns=["path", "label", "start", "end"]).round(3).to_csv(tmp_path / "events.csv", index=False)
+    original = (tmp_path / "events.csv").read_bytes()
+    flowdistill(tmp_path, "fit", "events.csv", *FIT)
+
+    with served(tmp_path) as url:
+        page = open_page(browser, url)
+        name = page.inner_text("#recording option:checked")
+        page.wait_for_function("() => document.querySelector('#player').videoWidth === 96")
+        # Relabel the first event, and delete the third.
+        press(page, "ArrowDown", "2", "ArrowDown", "ArrowDown", "x", "r")
+        page.close()
+    flowdistill(tmp_path, "fit", "events.csv", *FIT)
+    events = pd.read_parquet(tmp_path / "run/output/manifests/videos/events.parquet")
+    edited = events[(events["id"] == Path(name).stem) & (events["label"] != "annotated")]
+    for time, expected in ((0.4, ["rise"]), (2.0, []), (3.6, ["fall"])):
+        assert list(edited["label"][(edited["start"] < time) & (time < edited["end"])]) == expected
+    assert (tmp_path / "events.csv").read_bytes() == original
