@@ -6,8 +6,7 @@ Each RUN is a finished `fit` on clips with a test set, such as benchmarks/accura
 
 - Label: the training labels are hidden, and revealed for the clips that are chosen, in batches as on the page. The
   heads and the fusion of `fit` are trained on them and scored on the test set. The reference labels random clips.
-- Check: some training labels are changed at random. Counted are those that the cross-validation of `fit` puts into the
-  first tenth of the list.
+- Check: some training labels are changed at random. Counted are those in the first tenth of the list.
 """
 
 import argparse
@@ -23,7 +22,7 @@ from pipeline_lib.config.load import find_project
 from pipeline_lib.fit.clips import LabeledVideos, Predictions, Split
 from pipeline_lib.fit.embed import Embeddings
 from pipeline_lib.orchestration.plan import load_plan
-from pipeline_lib.review.selection import choose_batch, label_margins, project
+from pipeline_lib.review.selection import choose_batch, label_margins, leave_one_out, project
 
 BATCH_SIZE = 12
 WRONG_FRACTION = 0.05
@@ -73,14 +72,12 @@ class Simulation:
     def find_wrong_labels(self, rng: np.random.Generator) -> float:
         """Plant wrong labels, and return the percentage of them in the first tenth of Check."""
         num_classes = len(self.videos.classes)
-        wrong = rng.choice(self.train, round(WRONG_FRACTION * len(self.train)), replace=False)
-        labels = self.videos.labels.copy()
+        labels = self.videos.labels[self.train]
+        wrong = rng.choice(len(labels), round(WRONG_FRACTION * len(labels)), replace=False)
         labels[wrong] = (labels[wrong] + rng.integers(1, num_classes, len(wrong))) % num_classes
-        videos = LabeledVideos(self.videos.table, self.videos.classes, labels, self.videos.groups)
-        folds = [self.predict(videos, videos.rows(k, "train"), videos.rows(k, "validation")) for k in self.spec.folds]
-        held_out = Predictions.concatenate(folds)
-        targets = labels[held_out.rows, None] == np.arange(num_classes)
-        ranked = held_out.rows[np.argsort(label_margins(held_out.probabilities, targets, multi_label=False))]
+        targets = labels[:, None] == np.arange(num_classes)
+        scores = leave_one_out(self.points, targets, multi_label=False)
+        ranked = np.argsort(label_margins(scores, targets, multi_label=False))
         return 100 * float(np.isin(wrong, ranked[: round(len(ranked) / 10)]).mean())
 
 
@@ -104,7 +101,7 @@ def main() -> None:
     parser.add_argument("runs", nargs="+", type=Path)
     parser.add_argument("--per-class", type=int, default=5, help="labels per class, on average")
     parser.add_argument("--draws", type=int, default=10, help="simulated users")
-    parser.add_argument("--plantings", type=int, default=3, help="sets of wrong labels")
+    parser.add_argument("--plantings", type=int, default=20, help="sets of wrong labels")
     arguments = parser.parse_args()
     project_folder = find_project().absolute()
     results = {}

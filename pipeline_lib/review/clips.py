@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from itertools import compress
 from pathlib import Path
 from statistics import fmean
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from sklearn.preprocessing import MultiLabelBinarizer
@@ -19,33 +19,12 @@ from pipeline_lib.data.labels.edits import NO_CLASS, ClipKey, Edit, held_out_sub
 from pipeline_lib.data.manifest.build import list_videos
 from pipeline_lib.data.manifest.schema import TEST, UNLABELED
 from pipeline_lib.fit.embed import Embeddings
-from pipeline_lib.fit.report import read_results
-from pipeline_lib.review.selection import choose_batch, label_margins, project
+from pipeline_lib.review.selection import choose_batch, decisions, label_margins, leave_one_out, project
 from pipeline_lib.review.videos import usable_videos
 
 logger = logging.getLogger(__name__)
 
 Labels = tuple[str, ...]
-
-
-class HeldOut(NamedTuple):
-    """A clip's prediction by a model that was not trained on it.
-
-    Attributes:
-        prediction: The predicted classes.
-        probability: The highest probability.
-        margin: The support for the label that it had at the time, as ``label_margins`` gives it.
-        is_correct: Whether the prediction equals that label.
-    """
-
-    prediction: Labels
-    probability: float
-    margin: float
-    is_correct: bool
-
-
-def _split(cell: str) -> Labels:
-    return tuple(cell.split("|")) if cell else ()
 
 
 def _is_multi_label(labels: Sequence[Labels]) -> bool:
@@ -54,20 +33,6 @@ def _is_multi_label(labels: Sequence[Labels]) -> bool:
 
 def _targets(labels: Sequence[Labels], classes: Sequence[str]) -> np.ndarray:
     return np.asarray(MultiLabelBinarizer(classes=classes).fit_transform(labels), bool)
-
-
-def read_held_out(model: Path) -> dict[str, HeldOut]:
-    """Read the held-out predictions beside a fused model, by video id."""
-    table = read_table(model.with_name(FUSION_PREDICTIONS)).to_pandas()
-    labels = list(map(_split, table["label"]))
-    probabilities = np.stack(table["probabilities"].tolist())
-    targets = _targets(labels, read_results(model)["classes"])
-    margins = label_margins(probabilities, targets, _is_multi_label(labels))
-    held_out = {}
-    for row, margin in zip(table.itertuples(), margins.tolist(), strict=True):
-        probability = float(row.probabilities.max())
-        held_out[row.id] = HeldOut(_split(row.prediction), probability, margin, row.label == row.prediction)
-    return held_out
 
 
 class Clips:
@@ -99,8 +64,11 @@ class Clips:
         # The order of the digests is random, and does not change when videos are added or moved.
         self.videos = dict(sorted({video.handle: video for video in editable}.items()))
         self._points = project(embeddings, [video.id for video in self.videos.values()])
-        model = layout.fusion(NAME)
-        self._held_out = read_held_out(model) if model.is_file() else {}
+        self._is_correct: dict[str, bool] = {}
+        predictions = layout.fusion(NAME).with_name(FUSION_PREDICTIONS)
+        if predictions.is_file():
+            rows = read_table(predictions).select(["id", "label", "prediction"]).to_pylist()
+            self._is_correct = {row["id"]: row["label"] == row["prediction"] for row in rows}
 
     def _is_editable(self, id: str) -> bool:
         """Return false for what measures the model, and for what would leak into training if it were labeled."""
@@ -159,19 +127,29 @@ class Clips:
     def suspects(self, edits: Sequence[Edit]) -> list[dict[str, Any]]:
         """List the labeled clips, those most likely to be wrong first. Clips that were checked already come last."""
         labels = self._labels(edits)
+        videos = [video for video in self.videos.values() if video.id in labels]
+        known = [labels[video.id] for video in videos]
+        classes = sorted(set().union(*known))
+        if len(classes) < 2:
+            return []
+        targets = _targets(known, classes)
+        multi_label = _is_multi_label(known)
+        points = self._points[[video.id in labels for video in self.videos.values()]]
+        scores = leave_one_out(points, targets, multi_label)
+        predictions = decisions(scores, multi_label)
         checked = {key for key, edit in latest_labels(edits).items() if edit.reason == "check"}
         clips = []
-        for video in self.videos.values():
-            if video.id in labels and video.id in self._held_out:
-                status = {"labels": labels[video.id], "reason": "check", "done": video.key in checked}
-                clips.append(video.describe() | status | self._held_out[video.id]._asdict())
-        return sorted(clips, key=lambda clip: (clip["done"], clip["margin"]))
+        for row in np.argsort(label_margins(scores, targets, multi_label)):
+            prediction = list(compress(classes, predictions[row]))
+            clip = {"labels": known[row], "prediction": prediction, "reason": "check"}
+            clips.append(videos[row].describe() | clip | {"done": videos[row].key in checked})
+        return sorted(clips, key=lambda clip: clip["done"])
 
     def curve_point(self, edits: Sequence[Edit]) -> dict[str, Any]:
         """Count the model's labels and those that it had a say in, and measure its accuracy on the random ones."""
         random = {edit.key for edit in edits if edit.reason == "random"}
-        trained = [video for video in self.videos.values() if video.id in self._held_out]
-        random_hits = [self._held_out[video.id].is_correct for video in trained if video.key in random]
+        trained = [video for video in self.videos.values() if video.id in self._is_correct]
+        random_hits = [self._is_correct[video.id] for video in trained if video.key in random]
         return {
             "num_labels": len(trained),
             "num_chosen": len(latest_labels(edits).keys() - random),

@@ -55,27 +55,52 @@ def margins(scores: np.ndarray, multi_label: bool) -> np.ndarray:
 
 
 def label_margins(probabilities: np.ndarray, targets: np.ndarray, multi_label: bool) -> np.ndarray:
-    """Return how much (N,) held-out probabilities support the given labels, from −1 (surely wrong) to 1.
+    """Return how much (N,) held-out scores support the given labels, from about −1 (surely wrong) to 1.
 
     This is the normalized margin of confident learning (Northcutt et al. 2021): the probability of the label minus
     that of the best other class. With several labels it is that of the least supported yes or no.
     """
     if multi_label:
         return np.asarray(2 * np.where(targets, probabilities, 1 - probabilities).min(axis=1) - 1)
-    return np.asarray((probabilities * targets).max(axis=1) - (probabilities * ~targets).max(axis=1))
+    best_other = np.where(targets, -np.inf, probabilities).max(axis=1)
+    return np.asarray((probabilities * targets).sum(axis=1) - best_other)
 
 
-def _medoids(candidates: np.ndarray, labeled: np.ndarray, weights: np.ndarray, count: int) -> list[int]:
-    """Add, one by one, the candidate that most raises the weighted similarity of all to their nearest chosen point.
+def _sample_weights(targets: np.ndarray, multi_label: bool) -> np.ndarray:
+    """Weight each class by the inverse of its number of samples."""
+    if multi_label:
+        return np.ones(len(targets))
+    return np.asarray(targets @ (len(targets) / targets.shape[1] / targets.sum(axis=0).clip(1)))
 
-    This is greedy k-medoids, which continues from the labeled points. With uncertainties as weights, it picks uncertain
-    points that are unlike each other (uncertainty herding, Bae et al. 2025).
+
+def decisions(scores: np.ndarray, multi_label: bool) -> np.ndarray:
+    """Convert scores (N, num_classes) to predictions in the form of targets."""
+    return scores > 0.5 if multi_label else np.eye(scores.shape[1], dtype=bool)[scores.argmax(axis=1)]
+
+
+def leave_one_out(points: np.ndarray, targets: np.ndarray, multi_label: bool) -> np.ndarray:
+    """Score each point (N, num_classes) by a ridge regression on all others, in closed form.
+
+    Unlike the folds of ``fit``, this learns from a clip's own group, and so tells wrong labels from hard groups.
+    """
+    inputs = np.column_stack([points, np.ones(len(points))])
+    weighted = inputs * _sample_weights(targets, multi_label)[:, None]
+    projection = inputs @ np.linalg.inv(weighted.T @ inputs + PENALTY * np.eye(inputs.shape[1]))
+    residuals = targets - projection @ (weighted.T @ targets)
+    leverages = (projection * weighted).sum(axis=1, keepdims=True)
+    return np.asarray(targets - residuals / (1 - leverages))
+
+
+def _medoids(candidates: np.ndarray, labeled: np.ndarray, count: int) -> list[int]:
+    """Add, one by one, the candidate that most raises the similarity of all to their nearest chosen point.
+
+    This is greedy k-medoids, which continues from the labeled points.
     """
     similarities = candidates @ candidates.T
     coverage = (candidates @ labeled.T).max(axis=1, initial=0)
     chosen: list[int] = []
     for _ in range(min(count, len(candidates))):
-        gains = np.maximum(similarities - coverage, 0) @ weights
+        gains = np.maximum(similarities - coverage, 0).sum(axis=1)
         gains[chosen] = -1
         chosen.append(int(gains.argmax()))
         coverage = np.maximum(coverage, similarities[chosen[-1]])
@@ -104,18 +129,16 @@ def choose_batch(
     num_classes = targets.shape[1]
     suggestions = None
     reason: Literal["typical", "uncertain"] = "typical"
-    weights = np.ones(len(points))
     if num_classes > 1:
-        class_weights = len(labeled) / num_classes / targets.sum(axis=0).clip(1)
-        sample_weights = None if multi_label else targets @ class_weights
-        scores = Ridge(PENALTY).fit(points[labeled], targets, sample_weights).predict(points)
-        suggestions = scores > 0.5 if multi_label else np.eye(num_classes, dtype=bool)[scores.argmax(axis=1)]
+        model = Ridge(PENALTY).fit(points[labeled], targets, _sample_weights(targets, multi_label))
+        scores = model.predict(points)
+        suggestions = decisions(scores, multi_label)
         if len(labeled) >= max(MIN_TYPICAL, TYPICAL_PER_CLASS * num_classes):
             reason = "uncertain"
             candidates = candidates[np.argsort(margins(scores[candidates], multi_label))[: 3 * size]]
 
     candidates = candidates[:MAX_SAMPLES]
     directions = points / np.linalg.norm(points, axis=1, keepdims=True).clip(1e-6)
-    chosen = _medoids(directions[candidates], directions[labeled], weights[candidates], size - len(random_rows))
+    chosen = _medoids(directions[candidates], directions[labeled], size - len(random_rows))
     reasons = dict.fromkeys(candidates[chosen].tolist(), reason) | dict.fromkeys(random_rows.tolist(), "random")
     return [Choice(row, why, None if suggestions is None else suggestions[row]) for row, why in reasons.items()]

@@ -162,7 +162,7 @@ class Session:
         else:
             raise UserError("--check applies to clips. For recordings, --select ends with the most doubtful spans.")
         if not rows:
-            raise UserError(f"{self.run} has nothing to select: all is labeled, or there is no model to check with.")
+            raise UserError(f"{self.run} has nothing to select: all is labeled, or there are too few labels to check.")
         for row in rows:
             row["label"] = "|".join(row.get("labels", ()))
             row["suggestion"] = "|".join(row.get("prediction") or ())

@@ -1,7 +1,7 @@
 // The Label and Check views: a grid of looping clips.
 
 import {
-  NO_CLASS, byId, colored, counted, dropWaitingCommands, element, enqueue, get, isMultiLabel, percent, request, save,
+  NO_CLASS, byId, colored, counted, dropWaitingCommands, element, enqueue, get, isMultiLabel, request, save,
   showEmpty, showSection, state,
 } from "./common.js";
 
@@ -34,7 +34,7 @@ function captionOf(clip) {
     chips.append(page.view === "label" ? "skipped" : "label removed");
   }
   if (page.view === "check") {
-    chips.append("model", chip(clip.prediction, "predicted"), percent(clip.probability));
+    chips.append("model", chip(clip.prediction, "predicted"));
   } else if (!clip.done) {
     chips.append(clip.prediction ? chip(clip.prediction, "predicted", "?") : "unlabeled");
   }
@@ -167,7 +167,7 @@ function showSuspects(offset) {
 async function loadSuspects() {
   suspects = await load("check");
   if (suspects.length === 0) {
-    showEmpty("Nothing to check", "Label clips of at least two classes, and retrain. The labels that the model doubts most then appear here.");
+    showEmpty("Nothing to check", "Label clips of at least two classes. The labels that the model doubts most then appear here.");
     return;
   }
   fillFilters();
