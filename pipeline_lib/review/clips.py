@@ -15,7 +15,8 @@ from pipeline_lib.artifacts.layout import FUSION_PREDICTIONS, Layout
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.fusions import NAME, FusionSpec
-from pipeline_lib.data.labels.edits import NO_CLASS, ClipKey, Edit, held_out_subset, latest_labels
+from pipeline_lib.data.labels.edits import ClipKey, Edit, held_out_subset, latest_labels
+from pipeline_lib.data.labels.tables import NO_CLASS
 from pipeline_lib.data.manifest.build import list_videos
 from pipeline_lib.data.manifest.schema import TEST, UNLABELED
 from pipeline_lib.fit.embed import Embeddings

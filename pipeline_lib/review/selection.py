@@ -4,7 +4,7 @@
 that a batch takes a fraction of a second and needs no retraining. benchmarks/labeling.py measures it.
 """
 
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from sklearn.linear_model import Ridge
@@ -24,10 +24,13 @@ TYPICAL_PER_CLASS = 2
 
 
 class Choice(NamedTuple):
-    """A clip to label, why it was chosen, and the classes that are suggested for it as bool (num_classes,), if any."""
+    """A clip to label.
+
+    ``reason`` is ``typical``, ``uncertain`` or ``random``. ``suggestion`` is bool (num_classes,), or None.
+    """
 
     row: int
-    reason: Literal["typical", "uncertain", "random"]
+    reason: str
     suggestion: np.ndarray | None
 
 
@@ -43,7 +46,7 @@ def project(embeddings: Embeddings, ids: list[str]) -> np.ndarray:
         # In blocks, because the features of 20,000 clips take gigabytes.
         blocks = [ids[first : first + MAX_SAMPLES] for first in range(0, len(ids), MAX_SAMPLES)]
         parts.append(np.concatenate([(embeddings.features(name, block) - mean) * scale @ basis for block in blocks]))
-    return np.hstack(parts) / len(parts) ** 0.5
+    return np.asarray(np.hstack(parts) / len(parts) ** 0.5)
 
 
 def margins(scores: np.ndarray, multi_label: bool) -> np.ndarray:
@@ -128,7 +131,7 @@ def choose_batch(
 
     num_classes = targets.shape[1]
     suggestions = None
-    reason: Literal["typical", "uncertain"] = "typical"
+    reason = "typical"
     if num_classes > 1:
         model = Ridge(PENALTY).fit(points[labeled], targets, _sample_weights(targets, multi_label))
         scores = model.predict(points)

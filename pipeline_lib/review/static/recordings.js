@@ -175,7 +175,7 @@ function drawPlayhead() {
 function draw() {
   const seconds = recording.annotated.reduce((sum, part) => sum + part.end - part.start, 0);
   const title = element("b", "", `Span ${clock(span.start, 1)} to ${clock(span.end, 1)}.`);
-  byId("span-title").replaceChildren(title, ` ${percent(seconds / recording.seconds)} of this recording is annotated.`);
+  byId("span-title").replaceChildren(title, ` ${percent(seconds / recording.seconds)} is annotated.`);
   byId("ethogram").classList.toggle("many", state.classes.length > 7);
   byId("ethogram").replaceChildren(...state.classes.map(createTrack));
   drawAxis();
