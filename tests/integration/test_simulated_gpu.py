@@ -100,7 +100,9 @@ def training(spec: TrainingSpec, root: Path, output: Path, plant=None) -> dict:
     warnings, dtypes = [], set()
     logging.getLogger("pipeline_lib.training.trainer").addFilter(lambda record: warnings.append(record.getMessage()))
     torch.nn.modules.module.register_module_forward_hook(
-        lambda module, _, output: dtypes.add(output.dtype) if isinstance(module, torch.nn.Conv3d) else None
+        lambda module, _, output: (
+            dtypes.add(output.dtype) if isinstance(module, torch.nn.Conv2d | torch.nn.Conv3d) else None
+        )
     )
     if plant is not None:
         plant()
