@@ -153,7 +153,10 @@ def _export_fused_model(adapter: ViewAdapter, path: Path) -> dict[str, tuple[int
     texture = views.resize(np.random.default_rng(0).integers(0, 256, (24, 32, 3), dtype=np.uint8), 192, 256)
     inputs = adapter.views([np.roll(texture, step, axis=(0, 1)) for step in range(32)], fps=25)
     tolerance = INT8_TOLERANCE if adapter.config.int8 and adapter.config.backbone else 10 * TOLERANCE
-    write_onnx(adapter.model, [inputs], ["probabilities", "familiarity"], path, adapter.classes, tolerance)
+    if adapter.config.backbone:
+        logger.info("Tracing the backbone, which takes a few minutes.")
+    outputs = ["probabilities", "familiarity"]
+    write_onnx(adapter.model, [inputs], outputs, path, adapter.classes, tolerance)
     return {name: tuple(view.shape) for name, view in inputs.items()}
 
 
