@@ -10,7 +10,6 @@ if TYPE_CHECKING:
     from pipeline_lib.inference.load import create_model, load_model
     from pipeline_lib.inference.prediction import Prediction
     from pipeline_lib.inference.predictor import Predictor
-    from pipeline_lib.inference.timeline import predict_timeline
     from pipeline_lib.models.registry import list_models
     from pipeline_lib.motion.in_memory import compute_flow
     from pipeline_lib.plugins import Video, register_dataset, register_distance, register_model, register_objective
@@ -26,7 +25,6 @@ __all__ = [
     "create_model",
     "list_models",
     "load_model",
-    "predict_timeline",
     "register_dataset",
     "register_distance",
     "register_model",
@@ -43,7 +41,6 @@ _MODULES = {
     "create_model": "inference.load",
     "list_models": "models.registry",
     "load_model": "inference.load",
-    "predict_timeline": "inference.timeline",
     "UserError": "utils.errors",
     "Video": "plugins",
     "register_dataset": "plugins",

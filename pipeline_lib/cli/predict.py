@@ -67,11 +67,19 @@ def predict(
     probabilities: Annotated[
         Path | None, Option(help="With --timeline: a .csv with each frame's probabilities.")
     ] = None,
+    summary: Annotated[
+        Path | None, Option(help="With --timeline: a .csv with the bouts, durations and latency of each class.")
+    ] = None,
+    bin_seconds: Annotated[float | None, Option("--bin", min=1, help="Seconds per time bin of --summary.")] = None,
+    threshold: Annotated[
+        float | None,
+        Option(min=0.001, max=0.999, help="With --timeline: the probability of an event.", show_default="0.5"),
+    ] = None,
     outputs: Annotated[
         list[Path] | None,
         common.output_option(
             "A .csv, .parquet or .json file; the same command resumes. With --boxes: .mp4. With --timeline, "
-            "repeatable: .csv, .boris, .vtt, .html."
+            "repeatable: .csv, .boris, .vtt, .html, .mp4."
         ),
     ] = None,
     profile: Profile = None,
@@ -86,7 +94,7 @@ def predict(
     models = [*(experiment or ()), *(weights or ())]
     if not models:
         run, *videos = videos
-        _check_run(run, videos, [*outputs, probabilities])
+        _check_run(run, videos, [*outputs, probabilities, summary])
         common.reject_options(run, root=options.root != common.DEFAULT_ROOT)
         models = [run]
     if len(models) == 1:
@@ -101,7 +109,8 @@ def predict(
         common.reject_options("--timeline", clips=clips, crops=crops, every=every, window=window, profile=profile)
         if is_stream:
             raise UserError("--timeline needs video files. Without it, a stream gets a prediction --every second.")
-        return write_timelines(models[0], videos, outputs, probabilities, options)
+        return write_timelines(models[0], videos, outputs, probabilities, summary, bin_seconds, threshold, options)
+    common.reject_options("predictions without --timeline", summary=summary, bin=bin_seconds, threshold=threshold)
     if probabilities or len(outputs) > 1:
         raise UserError("--probabilities and a second --output need --timeline.")
     output = outputs[0] if outputs else None

@@ -136,6 +136,8 @@ class FusedConfig(Section):
     """The median duration of the training clips in seconds, which is the window of a timeline or stream."""
     fps: float = 25.0
     """Their median frame rate, after resampling."""
+    finds_events: bool = False
+    """Whether it was trained on recordings with events. It then scores windows of ``window`` seconds."""
     thresholds: tuple[float, ...] | None = None
     """The probability from which each class is present. None if classes exclude each other."""
 

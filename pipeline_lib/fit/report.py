@@ -120,7 +120,12 @@ def sentences(results: Mapping[str, Any]) -> dict[str, str]:
     text = {}
     if results["gain"]:
         text["motion"] = _motion_sentence(results["gain"])
-    if results["held_out"] == "folds":
+    if results.get("is_split_by_time"):
+        text["evaluation"] = (
+            f"Evaluated by {results['num_folds']}-fold cross-validation within each recording, split by time with a "
+            "gap. That does not show how the model does on another subject, day or camera."
+        )
+    elif results["held_out"] == "folds":
         folds = results["num_folds"]
         text["evaluation"] = f"Evaluated by {folds}-fold cross-validation on {count} {unit}, split by source."
     else:
@@ -242,7 +247,7 @@ def clips_report(
 
 
 def publish(model: Path, folder: Path, run: str) -> dict[str, str]:
-    """Write the report and, for clips, the held-out predictions into a run's folder, which commands call ``run``.
+    """Write the report and the held-out predictions into a run's folder, which commands call ``run``.
 
     Returns:
         The names of the files by title.
@@ -253,7 +258,12 @@ def publish(model: Path, folder: Path, run: str) -> dict[str, str]:
     write_bytes(folder / FUSION_REPORT, page.encode("utf-8", "backslashreplace"))
     results = read_results(model)
     if _unit(results) == "recordings":
-        return {"Report": FUSION_REPORT}
+        # These import matplotlib, which the job of a model of clips does not need.
+        from pipeline_lib.inference.timeline import read_timelines
+        from pipeline_lib.report.timelines import write as write_timelines
+
+        write_timelines(folder / HELD_OUT, read_timelines(model.with_name(FUSION_PREDICTIONS)))
+        return {"Report": FUSION_REPORT, "Held out": HELD_OUT}
 
     predictions = _reported(read_table(model.with_name(FUSION_PREDICTIONS)).to_pandas(), results)
     times = ["start", "end"] if predictions["start"].notna().any() else []

@@ -28,6 +28,7 @@ from pipeline_lib.evaluation.features import pooled_features
 from pipeline_lib.inference.prediction import Prediction
 from pipeline_lib.metrics.classification import softmax
 from pipeline_lib.models.fused import FusedModel
+from pipeline_lib.models.timeline import TimelineModel
 from pipeline_lib.motion.base import MotionMethod, create_method
 from pipeline_lib.motion.in_memory import JpegFlow, memory_index
 from pipeline_lib.tasks.base import Forward, video_outputs
@@ -171,7 +172,7 @@ class ClipAdapter(Adapter):
 class ViewAdapter(Adapter):
     """Runs the branches of a model from ``fit`` on the views of a video."""
 
-    def __init__(self, model: FusedModel, name: str, device: str) -> None:
+    def __init__(self, model: FusedModel | TimelineModel, name: str, device: str) -> None:
         self.device = choose_device(device)
         if model.config.backbone and model.config.int8:
             if device == "cuda":
@@ -237,3 +238,10 @@ class ViewAdapter(Adapter):
                 features = self.model.branches[name].features(view)
                 parts += [features[kind] for kind in self.model.branches[name].kinds]
         return torch.cat(parts).cpu()
+
+
+class EventAdapter(ViewAdapter):
+    """Holds a ``TimelineModel``, which ``inference.recordings`` runs along a video."""
+
+    def views(self, frames: Sequence[np.ndarray], fps: float) -> dict[str, Tensor]:  # noqa: ARG002
+        raise UserError(f"{self.name} finds events in recordings: use `predict --timeline`, or `timeline` in Python.")

@@ -18,8 +18,9 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.registry import CHANNELS, streams
 from pipeline_lib.data.video import views
-from pipeline_lib.inference.adapters import Adapter, ClipAdapter, ViewAdapter
+from pipeline_lib.inference.adapters import Adapter, ClipAdapter, EventAdapter, ViewAdapter
 from pipeline_lib.inference.tracing import traceable
+from pipeline_lib.models import hmm
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
 from pipeline_lib.utils.text import templates
@@ -35,7 +36,7 @@ INT8_TOLERANCE = 0.1
 """The same with int8 layers, where a difference in the last bit can round an activation to the next of 256 levels."""
 
 _AXES = {0: "batch", 2: "frames", 3: "height", 4: "width"}
-_FILES = ("README.md", "model.onnx", "model.safetensors", "views.py")
+_FILES = ("README.md", "model.onnx", "model.safetensors", "views.py", "hmm.py")
 _FOOTER = b"\n<!-- Written by `flowdistill export`. Remove this line to keep it from replacing the file. -->\n"
 
 
@@ -59,12 +60,15 @@ def export_model(adapter: Adapter, weights: Path, folder: Path, onnx: bool) -> N
         # Those of an earlier export may be for other weights.
         (folder / "model.onnx").unlink(missing_ok=True)
         (folder / "views.py").unlink(missing_ok=True)
+        (folder / "hmm.py").unlink(missing_ok=True)
     elif isinstance(adapter, ClipAdapter):
         context["static_axes"] = _export_clip_network(adapter, folder / "model.onnx")
     else:
         assert isinstance(adapter, ViewAdapter)
         context["shapes"] = _export_fused_model(adapter, folder / "model.onnx")
         write_bytes(folder / "views.py", Path(views.__file__).read_bytes())
+        if isinstance(adapter, EventAdapter):
+            write_bytes(folder / "hmm.py", Path(hmm.__file__).read_bytes())
     template = templates(__package__, DATA_FILES).get_template(DATA_FILES[0])
     is_fit = not isinstance(adapter, ClipAdapter)
     text = template.render(context, adapter=adapter, config=adapter.config, is_fit=is_fit, onnx=onnx)
@@ -151,11 +155,17 @@ def _export_fused_model(adapter: ViewAdapter, path: Path) -> dict[str, tuple[int
     """Write a model from ``fit``, and return the shapes of its inputs."""
     # A texture that drifts, because still frames would hide a wrong motion branch.
     texture = views.resize(np.random.default_rng(0).integers(0, 256, (24, 32, 3), dtype=np.uint8), 192, 256)
-    inputs = adapter.views([np.roll(texture, step, axis=(0, 1)) for step in range(32)], fps=25)
+    frames = [np.roll(texture, step, axis=(0, 1)) for step in range(32)]
+    if isinstance(adapter, EventAdapter):
+        windows = views.sliding_views(frames, 25, adapter.config.window, adapter.model.encoder.side)
+        inputs = {name: torch.from_numpy(view) for name, view in next(windows).items()}
+        outputs = ["scores", "familiarity"]
+    else:
+        inputs = adapter.views(frames, fps=25)
+        outputs = ["probabilities", "familiarity"]
     tolerance = INT8_TOLERANCE if adapter.config.int8 and adapter.config.backbone else 10 * TOLERANCE
     if adapter.config.backbone:
         logger.info("Tracing the backbone, which takes a few minutes.")
-    outputs = ["probabilities", "familiarity"]
     write_onnx(adapter.model, [inputs], outputs, path, adapter.classes, tolerance)
     return {name: tuple(view.shape) for name, view in inputs.items()}
 

@@ -10,7 +10,7 @@ from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, check_not_impo
 from pipeline_lib.config.fusions import FusedConfig, find_model
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.evaluation.evaluate import load_trained
-from pipeline_lib.inference.adapters import ClipAdapter, ViewAdapter
+from pipeline_lib.inference.adapters import ClipAdapter, EventAdapter, ViewAdapter
 from pipeline_lib.inference.predictor import Predictor
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.build import build_model
@@ -20,6 +20,7 @@ from pipeline_lib.models.pretrained.hub import fetch, fetched, unfetchable
 from pipeline_lib.models.pretrained.importer import import_checkpoint
 from pipeline_lib.models.pretrained.sources import find_source
 from pipeline_lib.models.registry import list_models
+from pipeline_lib.models.timeline import TimelineModel
 from pipeline_lib.plugins import load_plugins
 from pipeline_lib.tasks.files import read_metrics
 from pipeline_lib.training.initialize import initialize
@@ -71,7 +72,9 @@ def load_model(
     if (is_file or is_pretrained or fused) and (split, seed) != (1, 0):
         raise UserError(f"split and seed select a run of an experiment; they do not apply to {name}.")
     if fused is not None:
-        return Predictor(ViewAdapter(_load_fused_model(fused, backbone), str(name), device), num_threads, fused)
+        model = _load_fused_model(fused, backbone)
+        adapter = EventAdapter if model.config.finds_events else ViewAdapter
+        return Predictor(adapter(model, str(name), device), num_threads, fused)
     if backbone is not None:
         raise UserError(f"backbone applies only to a model from `fit`, not to {name}.")
     if is_file:
@@ -92,23 +95,24 @@ def load_model(
     return Predictor(ClipAdapter(trained, num_threads), num_threads, path)
 
 
-def _load_fused_model(path: Path, backbone: str | Path | None) -> FusedModel:
+def _load_fused_model(path: Path, backbone: str | Path | None) -> FusedModel | TimelineModel:
     """Load a model from ``fit`` with the backbone that it was trained with, which may have moved to ``backbone``."""
     tensors, metadata = load_weights(path)
     try:
         config = parsed(FusedConfig, metadata.get("config", {}), "config")
     except UserError:
         raise UserError(f"{path} was saved by another version of flowdistill. Run `flowdistill fit` again.") from None
+    model_class = TimelineModel if config.finds_events else FusedModel
     if config.backbone is None:
         if backbone is not None:
             raise UserError(f"{path} uses no backbone, so it cannot take {backbone}.")
-        return FusedModel(config, tensors)
+        return model_class(config, tensors)
     try:
         folder = fetch(str(backbone or config.backbone), config.backbone_digest)
     except UserError as error:
         hint = "If the backbone is in another folder, pass it as --backbone, or as `backbone` to load_model."
         raise UserError(str(error) if backbone else f"{error} {hint}") from None
-    return FusedModel(config, tensors, str(folder.absolute()))
+    return model_class(config, tensors, str(folder.absolute()))
 
 
 def create_model(

@@ -13,10 +13,11 @@ import torch
 from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.data.video.in_memory import JpegVideo, decode_file, encode_frames, probe_video, to_uint8
-from pipeline_lib.inference.adapters import Adapter, ClipAdapter, ViewAdapter
+from pipeline_lib.inference.adapters import Adapter, ClipAdapter, EventAdapter, ViewAdapter
 from pipeline_lib.inference.export import export_model
 from pipeline_lib.inference.gradcam.compute import GradCam, Over, grad_cam
 from pipeline_lib.inference.prediction import Prediction
+from pipeline_lib.inference.recordings import predict_timeline, stream_events
 from pipeline_lib.inference.streams import Source, open_stream, sliding_windows
 from pipeline_lib.inference.video import Video, VideoFile, as_file, check_fps, is_file, video_name
 from pipeline_lib.tasks.flow_probe.predict import predict_flow
@@ -116,8 +117,6 @@ class Predictor:
             >>> load_model("run").timeline("long.mp4").events[0]  # doctest: +SKIP
             Event(label='walking', start=0.0, end=3.6, score=0.93)
         """
-        from pipeline_lib.inference.timeline import predict_timeline
-
         if not is_file(video):
             raise UserError("a timeline needs a video file. For frames, use `stream`.")
         with as_file(video) as path:
@@ -136,6 +135,8 @@ class Predictor:
 
         The first prediction comes once the window is full. A stream shorter than the window gives one prediction. If
         the model cannot keep up with a camera or a network stream, windows are skipped, so it never falls behind.
+
+        A model of events skips nothing. Its predictions describe the moment ``second``, and come 2.5 windows later.
 
         Args:
             source: ``camera:0``, a URL such as ``rtsp://host/path``, a video file, a pipe, or an iterable of uint8 RGB
@@ -158,6 +159,8 @@ class Predictor:
         for name, seconds in {"every": every, "window": window}.items():
             if seconds is not None and not 0 < seconds < math.inf:
                 raise UserError(f"{name} must be a positive number of seconds, got {seconds}.")
+        if window and isinstance(self.adapter, EventAdapter):
+            raise UserError(f"{self.adapter.name} finds events with the window that it was trained with.")
         check_fps(fps, is_file(source))
         self.adapter.check_classifier()
         protocol = self.adapter.protocol(num_clips, None, default_clips=1)
@@ -168,6 +171,9 @@ class Predictor:
         self, source: Source, every: float, window: float | None, fps: float, protocol: EvalConfig
     ) -> Iterator[Prediction]:
         with open_stream(source, fps, partial(self.adapter.frame_format, name="The stream")) as stream:
+            if isinstance(self.adapter, EventAdapter):
+                yield from stream_events(self.adapter, stream, every)
+                return
             if window is None:
                 length = self.adapter.window(stream.fps, stream.frame_format)
             else:

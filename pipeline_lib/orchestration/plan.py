@@ -364,6 +364,7 @@ class Plan:
             frames=self.frames(fusion.dataset, fusion.frame_format),
             backbone=fusion.backbone,
             int8=fusion.int8,
+            window=self.configuration.datasets[fusion.dataset].window,
             device=self.configuration.hardware.device,
             num_threads=self.configuration.hardware.num_threads,
         )

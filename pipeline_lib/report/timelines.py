@@ -1,20 +1,30 @@
-"""Write timelines: events, per-frame probabilities, a BORIS project, WebVTT subtitles and a page with an ethogram."""
+"""Write timelines as tables, a BORIS project, WebVTT subtitles, a page with ethograms, or a labeled video."""
 
 import csv
 import html
 import json
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TextIO
 from urllib.parse import quote
 
+import matplotlib as mpl
+import numpy as np
+import pandas as pd
 from markupsafe import Markup
+from PIL import Image, ImageDraw, ImageFont
 
 from pipeline_lib.artifacts.atomic import atomic_path
-from pipeline_lib.data.labels.events import BACKGROUND, Event
+from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.data.labels.events import BACKGROUND
+from pipeline_lib.data.video.recording import VideoReader
 from pipeline_lib.inference.timeline import Timeline
+from pipeline_lib.motion.visualize import write_video
+from pipeline_lib.utils.cpu import cores
+from pipeline_lib.utils.storage import as_path
 from pipeline_lib.utils.text import templates
 
 DATA_FILES = ("timeline.html.j2", "base.html.j2", "page.css")
@@ -26,35 +36,56 @@ def clock(seconds: float) -> str:
     return f"{minutes // 60:02d}:{minutes % 60:02d}:{milliseconds / 1000:06.3f}"
 
 
-def write_events(file: TextIO, timelines: Sequence[Timeline], _: Path) -> None:
-    """Write a CSV with one row per event. Times are in seconds."""
+def _link(video: str, folder: Path) -> str:
+    """Return the path by which a file in ``folder`` finds a video."""
+    return video if Path(video).is_absolute() or "://" in video else os.path.relpath(video, folder)
+
+
+def write_events(file: TextIO, timelines: Sequence[Timeline], folder: Path) -> None:
+    """Write a CSV that ``fit`` reads, with one row per event.
+
+    Unfamiliar time without an event gets ``background`` rows, and a video without any row one with only its path.
+    """
     writer = csv.writer(file)
-    writer.writerow(("video", "label", "start", "end", "score"))
+    writer.writerow(("path", "label", "start", "end", "score", "unfamiliar"))
     for timeline in timelines:
-        writer.writerows((timeline.video, *event[:3], f"{event.score:.4f}") for event in timeline.events)
+        path = _link(timeline.video, folder)
+        unmarked = replace(timeline, unfamiliar=timeline.unfamiliar & ~timeline.active.any(axis=1))
+        rows = [(path, BACKGROUND, *span, "", True) for span in unmarked.unfamiliar_spans]
+        for label, start, end, score in timeline.events:
+            first, last = (round((second - timeline.start) * timeline.fps) for second in (start, end))
+            rows.append((path, label, start, end, f"{score:.4f}", bool(timeline.unfamiliar[first:last].any())))
+        writer.writerows(sorted(rows, key=lambda row: row[2]) or [(path, "", "", "", "", False)])
 
 
 def write_probabilities(file: TextIO, timelines: Sequence[Timeline], _: Path) -> None:
     """Write a CSV with one row per frame and one column per class."""
     writer = csv.writer(file)
-    writer.writerow(("video", "frame", "second", *timelines[0].classes))
+    writer.writerow(("path", "frame", "second", *timelines[0].classes, "unfamiliar"))
     for timeline in timelines:
         for frame, row in enumerate(timeline.probabilities):
             second = f"{timeline.start + frame / timeline.fps:.3f}"
-            writer.writerow((timeline.video, frame, second, *(f"{value:.4f}" for value in row.tolist())))
+            values = (f"{value:.4f}" for value in row.tolist())
+            writer.writerow((timeline.video, frame, second, *values, timeline.unfamiliar[frame]))
+
+
+def write_summary(file: TextIO, timelines: Sequence[Timeline], _: Path, bin_seconds: float | None = None) -> None:
+    """Write a CSV of ``Timeline.summary``."""
+    pd.concat([timeline.summary(bin_seconds) for timeline in timelines]).round(3).to_csv(file, index=False)
 
 
 def write_boris(file: TextIO, timelines: Sequence[Timeline], _: Path) -> None:
     """Write a BORIS project (format 7.0) with one observation per video, to open or to import observations from."""
-    now, observations = time.strftime("%Y-%m-%dT%H:%M:%S"), {}
+    now = time.strftime("%Y-%m-%dT%H:%M:%S")
+    observations = {}
     for timeline in timelines:
-        path = str(Path(timeline.video).absolute())
+        path = str(as_path(timeline.video).absolute())
         info = {"length": timeline.seconds, "fps": timeline.fps, "hasVideo": True, "hasAudio": False}
         observations[timeline.video] = {
             "type": "MEDIA",
             "date": now,
             "description": "Predicted by flowdistill",
-            "file": {str(player): [path] * (player == 1) for player in range(1, 9)},
+            "file": {str(player): [path] if player == 1 else [] for player in range(1, 9)},
             "media_info": {key: {path: value} for key, value in info.items()} | {"offset": {"1": 0.0}},
             "time offset": 0.0,
             "independent_variables": {},
@@ -67,11 +98,7 @@ def write_boris(file: TextIO, timelines: Sequence[Timeline], _: Path) -> None:
             ),
         }
     empty = dict.fromkeys(("key", "description", "category", "excluded", "coding map", "color"), "")
-    behaviors = [
-        {**empty, "modifiers": {}, "type": "State event", "code": name}
-        for name in timelines[0].classes
-        if name != BACKGROUND
-    ]
+    behaviors = [{**empty, "modifiers": {}, "type": "State event", "code": name} for name in timelines[0].event_classes]
     project = {
         "project_format_version": "7.0",
         "project_name": "flowdistill",
@@ -95,27 +122,43 @@ def write_subtitles(file: TextIO, timelines: Sequence[Timeline], _: Path) -> Non
         file.write(f"\n{clock(event.start)} --> {clock(event.end)}\n{text}\n")
 
 
-def ethogram(classes: Sequence[str], layers: Sequence[Sequence[Event]], seconds: float, start: float) -> Markup:
-    """Render one row per class. A second layer of events, the labels, is drawn in gray below the first.
-
-    Times count from ``start``, which is added where they are shown.
-    """
+def ethogram(*layers: Timeline) -> Markup:
+    """Render one row per class. A second timeline, the labels, is drawn in gray below the first."""
     module = templates(__package__, DATA_FILES).get_template(DATA_FILES[0]).make_module({"timelines": ()})
-    return Markup(module.ethogram(classes, layers, seconds, lambda time: clock(start + time)))  # type: ignore[attr-defined]
+    return Markup(module.ethogram(layers, clock))  # type: ignore[attr-defined]
 
 
 def write_page(file: TextIO, timelines: Sequence[Timeline], folder: Path) -> None:
     """Write a page that plays each video above its ethogram. It links to the videos by their relative paths."""
     entries = [(timeline, quote(os.path.relpath(timeline.video, folder))) for timeline in timelines]
     template = templates(__package__, DATA_FILES).get_template(DATA_FILES[0])
-    file.write(template.render(timelines=entries, clock=clock, background=BACKGROUND))
+    file.write(template.render(timelines=entries, clock=clock))
+
+
+def _labeled_frames(timeline: Timeline) -> Iterator[np.ndarray]:
+    """Yield the video's frames, at most 720p, with their labels in a corner."""
+    frames = VideoReader(as_path(timeline.video), cores()).frames(timeline.fps, FrameFormat(short_side=720))
+    names = np.array([*timeline.event_classes, "(unfamiliar)"])
+    font = None
+    for frame, is_shown in zip(frames, np.column_stack([timeline.active, timeline.unfamiliar]), strict=False):
+        size = max(10, len(frame) // 16)
+        font = font or ImageFont.truetype(Path(mpl.get_data_path(), "fonts", "ttf", "DejaVuSans.ttf"), size)
+        image = Image.fromarray(frame)
+        text = "\n".join(names[is_shown])
+        ImageDraw.Draw(image).text((size // 2, size // 2), text, "white", font, stroke_width=2, stroke_fill="black")
+        yield np.asarray(image)
 
 
 Writer = Callable[[TextIO, Sequence[Timeline], Path], None]
 WRITERS: dict[str, Writer] = {".csv": write_events, ".boris": write_boris, ".vtt": write_subtitles, ".html": write_page}
+SUFFIXES = (*WRITERS, ".mp4")
 
 
 def write(path: Path, timelines: Sequence[Timeline], writer: Writer | None = None) -> None:
-    """Write timelines atomically, by default in the format that the suffix of ``path`` names in ``WRITERS``."""
+    """Write timelines atomically, by default in the format that the suffix of ``path`` names: one of ``SUFFIXES``."""
+    if path.suffix == ".mp4":
+        (timeline,) = timelines
+        write_video(path, _labeled_frames(timeline), timeline.fps)
+        return
     with atomic_path(path) as temporary, open(temporary, "w", encoding="utf-8", newline="") as file:
         (writer or WRITERS[path.suffix])(file, timelines, path.parent)

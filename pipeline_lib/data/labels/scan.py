@@ -229,14 +229,14 @@ def _roots(labels: Path, names: Sequence[str]) -> list[str]:
 
 
 def _scan_events(files: Mapping[str, Path], roots: list[str], mapping: Mapping[str, str]) -> DatasetScan:
-    """Read recordings with time-stamped labels. The window is the median duration of an event."""
+    """Read recordings with time-stamped labels. The window is 2 s, or 1 s for brief events."""
     annotations: dict[str, str | None] = {key: str(path) for key, path in files.items()}
     dataset = DatasetConfig(format="events", annotations=annotations, videos=roots, columns=dict(mapping), window=1)
     scan = read_dataset(dataset)
     if not scan.recordings:
         raise UserError(f"{next(iter(files.values()))} has no events with a start and an end in any video.")
     durations = [event.end - event.start for recording in scan.recordings for event in recording.events]
-    window = round(min(max(statistics.median(durations or [1]), 0.5), 4.0), 1)
+    window = 1.0 if statistics.median(durations or [2]) < 1.5 else 2.0
     return DatasetScan(dataset.model_copy(update={"window": window}), scan.videos, scan.recordings, scan.notes)
 
 

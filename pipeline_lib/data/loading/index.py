@@ -14,7 +14,7 @@ import pandas as pd
 import pyarrow.parquet as pq
 
 from pipeline_lib.artifacts.checksums import canonical_json, digest
-from pipeline_lib.artifacts.layout import WINDOWS, Layout, shard_names
+from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.provenance import contents_digest
 from pipeline_lib.artifacts.tables import read_table
@@ -208,14 +208,12 @@ def build_index(
     share: float = 1.0,
     with_keyframes: bool = False,
     proposals: str | None = None,
-    as_windows: bool = True,
 ) -> ClipIndex:
     """Join the manifest of a dataset with its shards' tables.
 
     ``subset`` is ``train``, ``validation`` or ``unlabeled``, or several joined by ``+``, and ``split`` counts from 1.
     Without ``motion`` only RGB is read. ``share`` is the fraction of each class to keep (``kept_fraction``). Keyframes
-    come with the named ``proposals``, or else with their ground-truth boxes. With ``as_windows``, a manifest that lists
-    labeled windows of its videos gives an index of those.
+    come with the named ``proposals``, or else with their ground-truth boxes.
     """
     summary = read_summary(layout.summary(dataset))
     classes = tuple(summary.classes)
@@ -290,7 +288,7 @@ def build_index(
     columns: dict[str, Any] = {name: rows[name].copy() for name in _COLUMNS}
     if not motion:
         columns["motion_first"] = None
-    index = ClipIndex(
+    return ClipIndex(
         classes=classes,
         ids=Texts.of(ids),
         labels=Labels.of(labels),
@@ -304,14 +302,6 @@ def build_index(
         keyframes=keyframes,
         frame_format=frames_parameters,
         digest=_digest(classes, ids, labels, rows, origins),
-    )
-    if not (as_windows and WINDOWS in summary.tables):
-        return index
-    windows = read_table(layout.manifest_folder(dataset) / WINDOWS).to_pandas()
-    windows = windows.assign(row=pd.Index(ids).get_indexer(windows["id"])).query("row >= 0")
-    window_labels = [[class_index[label] for label in names] for names in windows["labels"]]
-    return index.windows(
-        windows["row"].to_numpy(), windows["start"].to_numpy(), windows["end"].to_numpy(), window_labels
     )
 
 

@@ -367,7 +367,9 @@ def _group_and_split(
         drawn = [video for video in videos if video.id in pool and video.id in usable]
         num_groups = len({video.group or video.id for video in drawn})
         summary.append(f"{counted(len(drawn), 'video')} in {counted(num_groups, 'group')}, {how}.")
-        if num_groups < max(num_folds, 2) and (num_folds > 1 or dataset.validation_fraction):
+        if dataset.window and num_groups == 1:
+            grouping.doubt = "A single group is split by time, which says nothing about other subjects or days."
+        elif num_groups < max(num_folds, 2) and (num_folds > 1 or dataset.validation_fraction):
             grouping.doubt = f"There are too few groups to fill every validation subset. {grouping.doubt}".strip()
         left_out = [video.id for video in drawn if not video.subsets[0]]
         if left_out:

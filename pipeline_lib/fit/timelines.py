@@ -1,0 +1,408 @@
+"""Fit and evaluate a model of events on the stored features of recordings (docs/method.md).
+
+All arrays have one row per step of all recordings in turn. ``states`` are those of ``models.hmm``, as int (N, G).
+"""
+
+import itertools
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import scipy.linalg
+import torch
+from scipy.ndimage import maximum_filter1d
+from threadpoolctl import threadpool_limits
+
+from pipeline_lib.artifacts.atomic import write_bytes, write_json
+from pipeline_lib.artifacts.checksums import digest
+from pipeline_lib.artifacts.layout import FUSION_PREDICTIONS, FUSION_REPORT, FUSION_RESULTS, Layout
+from pipeline_lib.artifacts.manifest_summary import read_summary
+from pipeline_lib.artifacts.provenance import companion_digests, content_digest, distribution_versions, require_record
+from pipeline_lib.artifacts.stage import Stage
+from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.config.fusions import FusedConfig, FusionSpec
+from pipeline_lib.data.labels.events import BACKGROUND, Span, active, find_overlap
+from pipeline_lib.data.labels.listing import listed_recordings
+from pipeline_lib.data.video.recording import StoredSteps, stack_rows
+from pipeline_lib.data.video.views import STEPS_PER_WINDOW
+from pipeline_lib.fit import heads
+from pipeline_lib.fit.report import evaluations
+from pipeline_lib.fit.timeline_report import Comparison, summarize, timelines_report
+from pipeline_lib.inference.timeline import Timeline, save_timelines
+from pipeline_lib.metrics.segmentation import segmental_f1, segments
+from pipeline_lib.models import hmm
+from pipeline_lib.models.io import save_weights
+from pipeline_lib.utils.errors import UserError
+
+MAX_TRAINING_STEPS = 5000
+"""Bounds the memory and the time of a fit. Frequent labels are thinned out to reach it."""
+MAX_CALIBRATION_STEPS = 4000
+PENALTY = 1.0
+EVIDENCE_SCALES = (0.3, 0.5, 0.8)
+"""Neighboring steps share their evidence, so each counts only in part. Less means fewer changes of class."""
+GAP_STEPS = 2 * max(hmm.OFFSETS) + STEPS_PER_WINDOW
+"""In a split by time, training keeps this distance from the held-out steps."""
+
+
+class Head(NamedTuple):
+    """Maps features (D,) to flattened scores (len(OFFSETS) · G · S,)."""
+
+    weight: np.ndarray
+    bias: np.ndarray
+
+
+class Split(NamedTuple):
+    """Which steps a model is trained on, and which it predicts, as bool (N,)."""
+
+    train: np.ndarray
+    held_out: np.ndarray
+
+
+class Decoder(NamedTuple):
+    """The weights (len(OFFSETS),) of each head's votes, the bias of their sum, and the transitions."""
+
+    weights: dict[str, np.ndarray]
+    bias: np.ndarray
+    transitions: np.ndarray
+    learns_order: bool
+
+
+def subsample_frequent_labels(labels: np.ndarray, count: int) -> np.ndarray:
+    """Return at most ``count`` ascending positions in int ``labels``. Rare labels keep all of theirs."""
+    kept = []
+    sizes = np.bincount(labels)
+    for rank, label in enumerate(np.argsort(sizes, kind="stable")):
+        kept.append(heads.evenly_spaced(np.flatnonzero(labels == label), count // (len(sizes) - rank)))
+        count -= len(kept[-1])
+    return np.sort(np.concatenate(kept))
+
+
+class Steps:
+    """The steps of all recordings, with their labels and folds."""
+
+    def __init__(self, spec: FusionSpec, layout: Layout) -> None:
+        assert spec.window is not None
+        self.fps = STEPS_PER_WINDOW / spec.window
+        self.recordings = listed_recordings(layout.manifest_folder(spec.fusion.dataset), f"subset_{spec.final_split}")
+        self.stores = {}
+        for shard in spec.embedding_shards(layout):
+            for row in read_table(shard, hint="run `flowdistill fit` again").to_pylist():
+                self.stores[row["id"]] = StoredSteps(layout.video_features(row["features"]))
+        events = [recording.events for recording in self.recordings.values()]
+        self.classes = (BACKGROUND, *sorted({event.label for event in itertools.chain(*events)}))
+        self.multi_label = any(map(find_overlap, events))
+        self.num_states = 2 if self.multi_label else len(self.classes)
+
+        self.rows: dict[str, slice] = {}
+        targets = []
+        is_annotated = []
+        for id, recording in self.recordings.items():
+            times = self.stores[id].timing.start + (np.arange(len(self.stores[id])) + 0.5) / self.fps
+            first = sum(map(len, targets))
+            self.rows[id] = slice(first, first + len(times))
+            # An event that is shorter than a step could lie between two of them, so it gets the nearest.
+            middles = [(event.start + event.end) / 2 for event in recording.events]
+            widened = [
+                event._replace(
+                    start=min(event.start, middle - 0.5 / self.fps), end=max(event.end, middle + 0.5 / self.fps)
+                )
+                for event, middle in zip(recording.events, middles, strict=True)
+            ]
+            targets.append(active(widened, self.classes, times))
+            is_annotated.append(np.searchsorted(np.ravel(recording.annotated), times, side="right") % 2 == 1)
+        self.targets = np.concatenate(targets)
+        self.is_annotated = np.concatenate(is_annotated)
+        self.states = self.targets[:, 1:].astype(int) if self.multi_label else self.targets.argmax(axis=1)[:, None]
+        self.recording = np.repeat(np.arange(len(targets)), list(map(len, targets)))
+        self.groups = np.array([recording.group for recording in self.recordings.values()])[self.recording]
+        self._split(spec, layout)
+
+    def _split(self, spec: FusionSpec, layout: Layout) -> None:
+        """Set ``splits``, of which the first ``num_folds`` are folds and the last is the final model's."""
+        manifest = read_table(layout.manifest(spec.fusion.dataset)).to_pandas().set_index("id")
+
+        def subset(split: int, name: str) -> np.ndarray:
+            return np.asarray((manifest.loc[list(self.rows), f"subset_{split}"] == name).to_numpy()[self.recording])
+
+        folds = [subset(fold, "validation") for fold in spec.folds]
+        folds = [fold for fold in folds if (fold & self.is_annotated).any()]
+        pool = np.any([np.zeros_like(self.is_annotated), *folds], axis=0)
+        has_event = self.is_annotated & ~self.targets[:, 0]
+        if not (pool & has_event).any():
+            raise UserError("No training recording has an event. Annotate some, or change the `subset` column.")
+        self.is_split_by_time = sum((fold & has_event).any() for fold in folds) < 2
+        gap = 0
+        if self.is_split_by_time:
+            # Each fold gets the same annotated time of each recording.
+            parts = np.zeros(len(pool), int)
+            for rows in self.rows.values():
+                counts = self.is_annotated[rows].cumsum()
+                parts[rows] = np.maximum(counts - 1, 0) * spec.num_folds // max(counts[-1], 1)
+            folds = [pool & (parts == fold) for fold in range(spec.num_folds)]
+            gap = GAP_STEPS
+        self.num_folds = len(folds)
+        self.splits = [Split(pool & ~maximum_filter1d(fold, 2 * gap + 1), fold) for fold in folds]
+        is_test = subset(spec.final_split, "validation")
+        is_validation = subset(spec.validation_split, "validation") & ~pool
+        self.held_out, self.is_evaluated = "folds", pool
+        if is_validation.any():
+            self.splits.append(Split(pool, is_validation))
+            self.held_out, self.is_evaluated = "validation", is_validation
+        if is_test.any():
+            self.held_out, self.is_evaluated = "test", is_test
+        self.splits.append(Split(subset(spec.final_split, "train"), ~pool & ~is_validation))
+        self.splits = [Split(train & self.is_annotated, held_out) for train, held_out in self.splits]
+        if not all(split.train.any() for split in self.splits):
+            raise UserError(
+                f"Too little is annotated to hold any of it out. Annotate {6 * GAP_STEPS / self.fps:.0f} s or more."
+            )
+
+    def runs(self, mask: np.ndarray) -> list[slice]:
+        """Return the runs of consecutive steps of one recording in a mask."""
+        runs = []
+        for rows in self.rows.values():
+            runs += [slice(rows.start + a, rows.start + b) for a, b, _ in segments(mask[rows, None]).tolist()]
+        return runs
+
+    def features(self, rows: np.ndarray) -> dict[str, np.ndarray]:
+        """Read the features of some ascending steps, as float16 by name."""
+        parts = []
+        first = 0
+        for block in itertools.chain(*(self.stores[id] for id in self.rows)):
+            last = first + len(block["motion.plain"])
+            wanted = rows[(first <= rows) & (rows < last)] - first
+            parts.append({name: values[wanted] for name, values in block.items()})
+            first = last
+        return stack_rows(parts, np.concatenate)
+
+    def shifted_targets(self, rows: np.ndarray, train: np.ndarray) -> np.ndarray:
+        """Return the one-hot states (len(rows), len(OFFSETS), G, S) around some steps. Unknown ones are 0."""
+        others = np.clip(rows[:, None] + hmm.OFFSETS, 0, len(train) - 1)
+        is_known = train[others] & (self.recording[others] == self.recording[rows, None])
+        one_hot = np.eye(self.num_states, dtype=np.float32)[self.states[others]]
+        return np.asarray(one_hot * is_known[..., None, None])
+
+    def transitions(self, train: np.ndarray, learns_order: bool) -> np.ndarray:
+        """Count the transitions (G, S, S). Unless ``learns_order``, only how long each class lasts is learned."""
+        rows = np.flatnonzero(train[:-1] & train[1:] & (np.diff(self.recording) == 0))
+        chains = np.arange(self.states.shape[1])
+        counts = np.full((len(chains), self.num_states, self.num_states), 0.05)
+        np.add.at(counts, (chains, self.states[rows], self.states[rows + 1]), 1)
+        if not learns_order:
+            switches = counts * (1 - np.eye(self.num_states))
+            entries = switches.sum(axis=1, keepdims=True) * (1 - np.eye(self.num_states))
+            counts += switches.sum(axis=2, keepdims=True) * entries / entries.sum(axis=2, keepdims=True) - switches
+        return np.asarray(counts / counts.sum(axis=2, keepdims=True))
+
+
+class CrossValidation:
+    """The heads of each split, and the scores of each step from the split that holds it out."""
+
+    def __init__(self, steps: Steps, class_weights: bool) -> None:
+        self.steps = steps
+        labeled = np.flatnonzero(steps.splits[-1].train)
+        label_sets = np.unique(steps.states[labeled], axis=0, return_inverse=True)[1].ravel()
+        kept = subsample_frequent_labels(label_sets, MAX_TRAINING_STEPS)
+        rows = labeled[kept]
+        weights = np.bincount(label_sets[kept])[label_sets[kept]] ** (-0.5 if class_weights else 0.0)
+        features = steps.features(rows)
+        self.heads = {
+            name: self._fit(name, values, rows, weights / weights.mean()) for name, values in features.items()
+        }
+
+        self.familiarity = "appearance.global" if "appearance.global" in features else "motion.plain"
+        groups = steps.groups[rows] if len(set(steps.groups[rows])) > 1 else rows // (4 * GAP_STEPS)
+        self.neighbors = heads.fit_neighbors(features[self.familiarity], groups)
+
+        shape = (len(steps.states), len(hmm.OFFSETS), steps.states.shape[1], steps.num_states)
+        self.scores = {name: np.zeros(shape, np.float32) for name in features}
+        owners = np.argmax([split.held_out for split in steps.splits], axis=0)
+        first = 0
+        for block in itertools.chain(*(steps.stores[id] for id in steps.rows)):
+            block_rows = np.arange(first, first + len(block["motion.plain"]))
+            for name, owner in itertools.product(block, np.unique(owners[block_rows])):
+                is_owned = owners[block_rows] == owner
+                head = self.heads[name][owner]
+                scores = _to_float(block[name][is_owned]) @ head.weight.T + head.bias
+                self.scores[name][block_rows[is_owned]] = scores.reshape(-1, *shape[1:])
+            first += len(block_rows)
+
+    def _fit(self, name: str, features: np.ndarray, rows: np.ndarray, weights: np.ndarray) -> list[Head]:
+        """Solve a ridge regression for each split. All share one kernel, and all offsets one factorization."""
+        inputs = _to_float(features)
+        mean, scale = heads.normalization(inputs, standardize=name.startswith("appearance"))
+        inputs -= mean
+        inputs *= scale
+        kernel = inputs @ inputs.T
+        fitted = []
+        for split in self.steps.splits:
+            used = np.flatnonzero(split.train[rows])
+            targets = self.steps.shifted_targets(rows[used], split.train)
+            is_known = targets.sum(axis=-1, keepdims=True)
+            prior = np.tensordot(weights[used], targets, 1) / (np.tensordot(weights[used], is_known, 1) + 1e-9)
+            residuals = (targets - is_known * prior).reshape(len(used), -1).astype(np.float32)
+            system = kernel[np.ix_(used, used)]
+            system[np.diag_indices(len(used))] += PENALTY / weights[used]
+            coefficients = np.zeros((len(rows), residuals.shape[1]), np.float32)
+            coefficients[used] = scipy.linalg.cho_solve(scipy.linalg.cho_factor(system, overwrite_a=True), residuals)
+            weight = coefficients.T @ inputs * scale
+            fitted.append(Head(weight, (prior.ravel() - weight @ mean).astype(np.float32)))
+        return fitted
+
+    def fused(self, decoder: Decoder, rows: slice) -> np.ndarray:
+        """Return the scores of some steps as ``hmm.decode`` takes them."""
+        terms = [weights[:, None, None] * self.scores[name][rows] for name, weights in decoder.weights.items()]
+        return np.asarray(np.sum(terms, axis=0) + decoder.bias)
+
+    def choose_decoder(self, index: int) -> Decoder:
+        """Choose the decoder of a split on the other folds, by their F1@0.5."""
+        steps = self.steps
+        folds = [split for fold, split in enumerate(steps.splits[: steps.num_folds]) if fold != index]
+        train = steps.splits[index].train
+        runs = [steps.runs(fold.held_out & steps.is_annotated) for fold in folds]
+        all_runs = list(itertools.chain(*runs))
+        states = np.concatenate([steps.states[rows] for rows in all_runs])
+        sample = heads.evenly_spaced(np.arange(len(states)), MAX_CALIBRATION_STEPS)
+        counts = np.eye(steps.num_states)[steps.states[train]].sum(axis=0) + 1
+        log_prior = np.log(counts / counts.sum(axis=1, keepdims=True))
+        votes: dict[Any, np.ndarray] = {"prior": np.tile(log_prior, (len(sample), 1))}
+        for name, scores in self.scores.items():
+            aligned = np.concatenate([hmm.align_votes(scores[rows]) for rows in all_runs])[sample]
+            for position in range(len(hmm.OFFSETS)):
+                votes[name, position] = aligned[:, position].reshape(-1, steps.num_states)
+        calibrated = heads.calibrate(votes, states[sample].ravel(), class_weights=False).weights
+
+        def candidate(scale: float, learns_order: bool, train: np.ndarray) -> Decoder:
+            weights = {}
+            for name in self.scores:
+                weights[name] = scale * np.array([calibrated[name, k] for k in range(len(hmm.OFFSETS))])
+            # The transitions hold the prior again, so half of it is taken out.
+            bias = scale * (calibrated["prior"] - 0.5) * log_prior / len(hmm.OFFSETS)
+            return Decoder(weights, bias, steps.transitions(train, learns_order), learns_order)
+
+        def f1(setting: tuple[float, bool]) -> float:
+            predicted = []
+            for fold, fold_runs in zip(folds, runs, strict=True):
+                decoder = candidate(*setting, fold.train)
+                predicted += [self.timeline("", self.decode(decoder, rows)).active for rows in fold_runs]
+            return segmental_f1(predicted, [steps.targets[rows, 1:] for rows in all_runs], 0.5)
+
+        orders = (False, True) if steps.num_states > 2 else (False,)
+        return candidate(*max(itertools.product(EVIDENCE_SCALES, orders), key=f1), train)
+
+    def decode(self, decoder: Decoder, rows: slice) -> np.ndarray:
+        """Return the probabilities (T, C) of consecutive steps."""
+        return hmm.decode(self.fused(decoder, rows), decoder.transitions)
+
+    def timeline(self, video: str, probabilities: np.ndarray, start: float = 0.0) -> Timeline:
+        """Wrap the probabilities of consecutive steps. Training recordings count as familiar."""
+        steps = self.steps
+        unfamiliar = np.zeros(len(probabilities), bool)
+        return Timeline(video, steps.classes, probabilities, unfamiliar, steps.fps, start, steps.multi_label)
+
+    def timelines(self, decoders: Sequence[Decoder]) -> dict[str, Timeline]:
+        """Predict every recording whole, each step with the split that holds it out."""
+        steps = self.steps
+        probabilities = np.zeros(steps.targets.shape, np.float32)
+        for split, decoder in zip(steps.splits, decoders, strict=True):
+            for rows in steps.runs(split.held_out):
+                probabilities[rows] = self.decode(decoder, rows)
+        return {
+            id: self.timeline(steps.recordings[id].file, probabilities[rows], steps.stores[id].timing.start)
+            for id, rows in steps.rows.items()
+        }
+
+    def tensors(self, decoder: Decoder) -> dict[str, torch.Tensor]:
+        """Return the tensors of the final ``TimelineModel``."""
+        bias = np.zeros((len(hmm.OFFSETS), *decoder.bias.shape)) + decoder.bias
+        arrays = {"transitions": decoder.transitions, "familiarity.threshold": np.array(self.neighbors.threshold)}
+        for name, weights in decoder.weights.items():
+            head = self.heads[name][-1]
+            factors = np.repeat(weights, decoder.bias.size)
+            arrays[f"{name}.weight"] = factors[:, None] * head.weight
+            bias += (factors * head.bias).reshape(bias.shape)
+        tensors = {
+            name: torch.tensor(values, dtype=torch.float32) for name, values in (arrays | {"bias": bias}).items()
+        }
+        return tensors | {"familiarity.references": torch.from_numpy(self.neighbors.references)}
+
+
+def _to_float(features: np.ndarray) -> np.ndarray:
+    # torch converts half precision several times faster than NumPy.
+    return torch.from_numpy(features).float().numpy()
+
+
+def _comparisons(steps: Steps, timelines: dict[str, Timeline]) -> list[Comparison]:
+    """Put the held-out predictions beside the labels, frame by frame, for each annotated span."""
+    comparisons = []
+    for id, recording in steps.recordings.items():
+        if not steps.is_evaluated[steps.rows[id]].any():
+            continue
+        timing = steps.stores[id].timing
+        predicted = timelines[id].resample(timing.fps, timing.duration)
+        truth = replace(
+            predicted, probabilities=active(recording.events, steps.classes, predicted.times), multi_label=True
+        )
+        for span in recording.annotated or [Span(0, math.inf)]:
+            if len(predicted.crop(span).probabilities):
+                comparisons.append(Comparison(id, recording.group, predicted.crop(span), truth.crop(span)))
+    return comparisons
+
+
+def fuse_timelines(spec: FusionSpec, root: Path) -> None:
+    """Write a fusion's ``model.safetensors``, ``results.json``, ``predictions.parquet`` and ``report.html``."""
+    layout = Layout(root)
+    output = layout.fusion(spec.name)
+    results_path = output.with_name(FUSION_RESULTS)
+    predictions_path = output.with_name(FUSION_PREDICTIONS)
+    report_path = output.with_name(FUSION_REPORT)
+    summary = layout.summary(spec.fusion.dataset)
+    shards = spec.embedding_shards(layout)
+    torch.set_num_threads(spec.num_threads)
+    stage = Stage("fuse", [__name__], output, [results_path, predictions_path, report_path])
+    with stage, threadpool_limits(spec.num_threads):
+        inputs = {path: content_digest(path) for path in (summary, *shards)}
+        # The predictions name the files, and the report shows the data checks. The manifest's digest covers neither.
+        paths = read_table(layout.manifest(spec.fusion.dataset))["path"].to_pylist()
+        shown = digest([paths, read_summary(summary).findings])
+        if stage.reuse(spec.identity | {"shown": shown}, inputs, distribution_versions(["numpy", "scipy"])):
+            return
+        steps = Steps(spec, layout)
+        validation = CrossValidation(steps, spec.fusion.class_weights)
+        decoders = [validation.choose_decoder(index) for index in range(len(steps.splits))]
+        timelines = validation.timelines(decoders)
+        comparisons = _comparisons(steps, timelines)
+        results = summarize(comparisons) | {
+            "held_out": steps.held_out,
+            "num_folds": steps.num_folds,
+            "is_split_by_time": bool(steps.is_split_by_time and steps.held_out == "folds"),
+            "num_train": len(set(steps.recording[steps.splits[-1].train])),
+            "classes": steps.classes,
+            "backbone": spec.fusion.backbone,
+            "weights": {name: float(weights.sum()) for name, weights in decoders[-1].weights.items()},
+            "learns_order": decoders[-1].learns_order,
+        }
+        embedding = require_record(shards[0])["parameters"]
+        config = FusedConfig(
+            classes=steps.classes,
+            frame_format=embedding["frames"]["frames"],
+            views=("motion", "appearance") if spec.fusion.backbone else ("motion",),
+            familiarity=validation.familiarity,
+            backbone=spec.fusion.backbone,
+            backbone_digest=embedding["encoders"].get("appearance", {}).get("digest"),
+            int8=spec.fusion.int8,
+            window=STEPS_PER_WINDOW / steps.fps,
+            fps=float(np.median([store.timing.fps for store in steps.stores.values()])),
+            thresholds=(0.5,) * len(steps.classes) if steps.multi_label else None,
+            finds_events=True,
+        )
+        write_json(results_path, results)
+        save_timelines(predictions_path, list(timelines.values()))
+        write_bytes(report_path, timelines_report(results, comparisons, summary.parent).encode())
+        provenance = stage.record | companion_digests([results_path, predictions_path])
+        metadata = {"config": config.model_dump(mode="json"), "evaluations": evaluations(results)}
+        save_weights(output, validation.tensors(decoders[-1]), metadata | {"provenance": provenance})
+        stage.finish()
