@@ -55,6 +55,8 @@ class EmbeddingSpec(Section):
     frames: FramesSpec
     backbone: str | None = None
     int8: bool = True
+    window: float | None = None
+    """The dataset's ``window``, if it consists of recordings with events."""
     device: str
     num_threads: int
 

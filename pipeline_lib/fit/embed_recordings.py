@@ -37,7 +37,7 @@ def _load_encoder(spec: EmbeddingSpec) -> "WindowEncoder":
 
 
 def embed_recordings(spec: EmbeddingSpec, shard_list: Path, output: Path) -> None:
-    """Compute the features that a shard's recordings lack, and write a table of each ``id`` with its ``features`` key."""
+    """Compute the features that a shard's recordings lack, and write the table of their ``features`` keys."""
     assert spec.window is not None
     entries = read_shard_list(shard_list)
     layout = Layout.above(output) or Layout(output.parent)

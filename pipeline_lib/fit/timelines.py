@@ -4,7 +4,6 @@ All arrays have one row per step of all recordings in turn. ``states`` are those
 """
 
 import itertools
-import math
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -24,7 +23,7 @@ from pipeline_lib.artifacts.provenance import companion_digests, content_digest,
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.fusions import FusedConfig, FusionSpec
-from pipeline_lib.data.labels.events import BACKGROUND, Span, active, find_overlap
+from pipeline_lib.data.labels.events import BACKGROUND, active, find_overlap
 from pipeline_lib.data.labels.listing import listed_recordings
 from pipeline_lib.data.video.recording import StoredSteps, stack_rows
 from pipeline_lib.data.video.views import STEPS_PER_WINDOW
@@ -41,7 +40,7 @@ MAX_TRAINING_STEPS = 5000
 """Bounds the memory and the time of a fit. Frequent labels are thinned out to reach it."""
 MAX_CALIBRATION_STEPS = 4000
 PENALTY = 1.0
-EVIDENCE_SCALES = (0.3, 0.5, 0.8)
+EVIDENCE_SCALES = (0.3, 0.5, 0.8, 1.2)
 """Neighboring steps share their evidence, so each counts only in part. Less means fewer changes of class."""
 GAP_STEPS = 2 * max(hmm.OFFSETS) + STEPS_PER_WINDOW
 """In a split by time, training keeps this distance from the held-out steps."""
@@ -346,9 +345,10 @@ def _comparisons(steps: Steps, timelines: dict[str, Timeline]) -> list[Compariso
         truth = replace(
             predicted, probabilities=active(recording.events, steps.classes, predicted.times), multi_label=True
         )
-        for span in recording.annotated or [Span(0, math.inf)]:
-            if len(predicted.crop(span).probabilities):
-                comparisons.append(Comparison(id, recording.group, predicted.crop(span), truth.crop(span)))
+        for span in recording.annotated:
+            cropped = predicted.crop(span)
+            if len(cropped.probabilities):
+                comparisons.append(Comparison(id, recording.group, cropped, truth.crop(span)))
     return comparisons
 
 

@@ -28,8 +28,8 @@ def read_events(dataset: DatasetConfig) -> Listing:
         classes |= labels
         subsets = in_all_splits(recording.subset if recording.annotated else UNLABELED, dataset)
         videos.append(ListedVideo(id, tuple(sorted(labels)), subsets, (recording.file,), group=recording.group or id))
-        for event in [*recording.events, *(Event(ANNOTATED, *span) for span in recording.annotated)]:
-            rows.append({"id": id, "label": composed(event.label), "start": event.start, "end": event.end})
+        events = [*recording.events, *(Event(ANNOTATED, *span) for span in recording.annotated)]
+        rows += [{"id": id, "label": composed(label), "start": start, "end": end} for label, start, end, _ in events]
     return Listing(videos, all_sources(dataset), sorted(classes), tables={EVENTS: pa.Table.from_pylist(rows, _SCHEMA)})
 
 
