@@ -13,7 +13,8 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.provenance import content_digest, distribution_versions
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import write_table
-from pipeline_lib.config.fusions import MOTION_WEIGHTS, EmbeddingSpec
+from pipeline_lib.config.fusions import MOTION_WEIGHTS
+from pipeline_lib.config.job_specs import EmbeddingSpec
 from pipeline_lib.data.manifest.content import read_shard_list, videos_digest
 from pipeline_lib.data.video.recording import Arrays, StoredSteps, VideoReader
 from pipeline_lib.models.pretrained import hub

@@ -243,5 +243,15 @@ class ViewAdapter(Adapter):
 class EventAdapter(ViewAdapter):
     """Holds a ``TimelineModel``, which ``inference.recordings`` runs along a video."""
 
-    def views(self, frames: Sequence[np.ndarray], fps: float) -> dict[str, Tensor]:  # noqa: ARG002
+    def views(self, frames: Sequence[np.ndarray], fps: float) -> dict[str, Tensor]:
+        views = sample_views(frames, fps, self.config.views, 2, self.model.encoder.side or 0)
+        return {name: torch.from_numpy(view).to(self.device) for name, view in views.items()}
+
+    def features(self, video: JpegVideo, protocol: EvalConfig, branch: str | None, layer: str | None) -> Tensor:  # noqa: ARG002
+        if layer is not None or branch is not None:
+            raise UserError(f"{self.name} has no layers or branches to choose.")
+        features = self.model.encoder(*self.views(video, video.fps or self.default_fps).values())
+        return torch.cat([features[name] for name in self.model.names]).float().cpu()
+
+    def classify(self, video: JpegVideo, protocol: EvalConfig) -> Prediction:  # noqa: ARG002
         raise UserError(f"{self.name} finds events in recordings: use `predict --timeline`, or `timeline` in Python.")

@@ -1,0 +1,101 @@
+"""Fit, predict, stream and export a model of events, on one partly annotated recording whose picture starts late."""
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import av
+import cv2
+import numpy as np
+import pandas as pd
+import pytest
+from small_fit import flowdistill, write_video
+
+from pipeline_lib import load_model
+from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+LATE = 2
+EVENTS = [("rise" if index % 2 else "fall", start, start + 3) for index, start in enumerate(range(5, 85, 7))]
+ANNOTATED_UNTIL = 74
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Fit on a texture that moves during ``EVENTS``, in the player's time."""
+    folder = tmp_path_factory.mktemp("timelines")
+    texture = cv2.resize(np.random.default_rng(0).integers(0, 255, (12, 16, 3), dtype=np.uint8), (96, 72))
+    speeds = np.zeros(15 * 88, int)
+    for label, start, end in EVENTS:
+        speeds[15 * (start - LATE) : 15 * (end - LATE)] = -2 if label == "rise" else 2
+    frames = np.stack([texture] * len(speeds))
+    for frame, shift in zip(frames, speeds.cumsum(), strict=True):
+        frame[:, 30:60] = np.roll(texture[:, 30:60], shift, axis=0)
+    write_video(folder / "picture.mp4", frames)
+    inputs = f"-v error -f lavfi -t 90 -i anullsrc=r=8000:cl=mono -itsoffset {LATE} -i picture.mp4 -c:v copy late.mp4"
+    subprocess.run([ffmpeg_executable(), *inputs.split()], cwd=folder, check=True)
+    rows = [*(event for event in EVENTS if event[2] < ANNOTATED_UNTIL), ("annotated", 0, ANNOTATED_UNTIL)]
+    pd.DataFrame(rows, columns=["label", "start", "end"]).assign(path="late.mp4").to_csv(
+        folder / "events.csv", index=False
+    )
+    flowdistill(folder, "fit", "events.csv", "-o", "run", "--backbone", "none")
+    return folder
+
+
+def assert_finds_the_events(path: Path) -> None:
+    events = pd.read_csv(path).query("label != 'background'")
+    assert list(events["label"]) == [label for label, _, _ in EVENTS]
+    np.testing.assert_allclose(events[["start", "end"]], [times for _, *times in EVENTS], atol=0.6)
+
+
+def test_one_recording_is_split_by_time_and_only_annotated_time_is_scored(folder: Path) -> None:
+    results = json.loads((folder / "run/output/fusions/model/results.json").read_text())
+    assert results["is_split_by_time"] and results["thresholds"]["0.5"]["events"] == 10
+    assert results["models"]["timeline"]["f1_50"] > 0.9
+
+
+def test_predictions_are_in_the_players_time_and_valid_labels(folder: Path) -> None:
+    outputs = (
+        "-o out/events.csv -o out/a.mp4 -o out/a.html -o out/a.boris -o out/a.vtt --summary out/summary.csv --bin 44"
+    )
+    flowdistill(folder, "predict", "run", "late.mp4", "--timeline", *outputs.split())
+    assert_finds_the_events(folder / "out/events.csv")
+    summary = pd.read_csv(folder / "out/summary.csv").groupby("label").sum()
+    assert list(summary["bouts"]) == [6, 6] and list(summary["total_seconds"]) == pytest.approx([18, 18], abs=3)
+    with av.open(folder / "out/a.mp4") as video:
+        assert video.streams.video[0].frames == 15 * 88
+    flowdistill(folder, "fit", "out/events.csv", "-o", "again", "--backbone", "none", "--dry-run")
+
+
+def test_a_stream_and_the_script_of_the_export_agree_with_the_timeline(folder: Path) -> None:
+    predictor = load_model(folder / "run", device="cpu")
+    timeline = predictor.timeline(folder / "picture.mp4")
+    assert not timeline.unfamiliar.any()
+    expected = timeline.resample(2, 88).probabilities
+    streamed = np.stack([step.probabilities for step in predictor.stream(folder / "picture.mp4", every=0.5)])
+    assert np.abs(streamed - expected).mean() < 0.02
+    assert predictor.features(folder / "picture.mp4").ndim == 1
+    predictor.export(folder / "export")
+    script = re.findall(r"```python\n(.*?)```", (folder / "export/README.md").read_text(), re.DOTALL)[1]
+    script = script.replace(
+        'print(timeline("video.mp4").round(2))', 'numpy.save("out.npy", timeline("../picture.mp4"))'
+    )
+    subprocess.run([sys.executable, "-c", script], cwd=folder / "export", check=True)
+    assert np.abs(np.load(folder / "export/out.npy") - expected).mean() < 0.02
+
+
+def test_a_refit_with_overlapping_labels_decodes_nothing(folder: Path) -> None:
+    def stored() -> dict[Path, int]:
+        return {path: path.stat().st_mtime_ns for path in folder.glob("run/output/embeddings/.videos/*/*.npz")}
+
+    before = stored()
+    labels = pd.read_csv(folder / "events.csv")
+    pd.concat([labels, labels.query("label != 'annotated'").assign(label="move")]).to_csv(
+        folder / "events.csv", index=False
+    )
+    flowdistill(folder, "fit", "events.csv", "-o", "run", "--backbone", "none")
+    assert before and stored() == before
+    assert pd.read_csv(folder / "run/held_out.csv")["label"].value_counts()["move"] == len(EVENTS)

@@ -1,0 +1,64 @@
+"""The metrics and the decoding of timelines."""
+
+import itertools
+
+import numpy as np
+import pytest
+
+from pipeline_lib.metrics.segmentation import agreement, segmentation_metrics
+from pipeline_lib.models.hmm import posterior
+
+
+def runs(labels: np.ndarray) -> list[tuple[int, set[int]]]:
+    """List the class and the frames of each segment. Class 0 is background."""
+    groups = itertools.groupby(range(len(labels)), key=labels.__getitem__)
+    return [(label, set(frames)) for label, frames in groups if label]
+
+
+def levenshtein(first: list[int], second: list[int]) -> int:
+    table = np.add.outer(np.arange(len(first) + 1), np.arange(len(second) + 1))
+    for i, j in itertools.product(range(len(first)), range(len(second))):
+        table[i + 1, j + 1] = min(table[i, j + 1] + 1, table[i + 1, j] + 1, table[i, j] + (first[i] != second[j]))
+    return int(table[-1, -1])
+
+
+def test_the_metrics_follow_the_definitions_of_ms_tcn() -> None:
+    rng, recordings = np.random.default_rng(0), []
+    for _ in range(6):
+        truth = np.repeat(rng.integers(4, size=30), rng.integers(1, 20, size=30))
+        noise = np.repeat(rng.integers(4, size=len(truth)), 4)[: len(truth)]
+        recordings.append((np.where(np.repeat(rng.random(len(truth)) < 0.3, 4)[: len(truth)], noise, truth), truth))
+    ours = segmentation_metrics(
+        *([labels[:, None] == [1, 2, 3] for labels in side] for side in zip(*recordings, strict=True))
+    )
+    pairs = [(runs(predicted), runs(truth)) for predicted, truth in recordings]
+    for key, overlap in (("f1_10", 0.1), ("f1_25", 0.25), ("f1_50", 0.5)):
+        hits = 0
+        for predicted, truth in pairs:
+            ious = np.array([[(a == b) * len(x & y) / len(x | y) for b, y in truth] for a, x in predicted])
+            hits += len({row.argmax() for row in ious if row.max() >= overlap})
+        precision, recall = (hits / sum(map(len, side)) for side in zip(*pairs, strict=True))
+        assert ours[key] == pytest.approx(2 * precision * recall / (precision + recall))
+    edits = [1 - levenshtein(*([label for label, _ in side] for side in pair)) / max(map(len, pair)) for pair in pairs]
+    predicted, truth = map(np.concatenate, zip(*recordings, strict=True))
+    assert ours["edit"] == pytest.approx(np.mean(edits))
+    assert ours["accuracy"] == pytest.approx((predicted == truth).mean())
+
+
+def test_the_posterior_is_the_sum_over_all_paths() -> None:
+    rng = np.random.default_rng(0)
+    logits = rng.normal(size=(5, 3))
+    transitions = rng.dirichlet(np.ones(3), 3)
+    expected = np.zeros((5, 3))
+    for path in itertools.product(range(3), repeat=5):
+        expected[range(5), path] += np.exp(logits[range(5), path].sum()) * transitions[path[:-1], path[1:]].prod()
+    expected /= expected.sum(axis=1, keepdims=True)
+    np.testing.assert_allclose(posterior(logits[:, None], transitions[None])[:, 0], expected)
+
+
+def test_the_icc_is_that_of_a_two_way_anova() -> None:
+    ratings = np.array([[9.0, 2], [6, 1], [8, 4], [7, 1], [10, 5], [6, 2]])
+    subjects = 2 * ratings.mean(axis=1).var(ddof=1)
+    raters = 6 * ratings.mean(axis=0).var(ddof=1)
+    error = (ratings.var() * 12 - 5 * subjects - raters) / 5
+    assert agreement(*ratings.T).icc == pytest.approx((subjects - error) / (subjects + error + (raters - error) / 3))
