@@ -21,6 +21,8 @@ from accuracy import FLOWDISTILL, MEDIA, listings
 from common import emit, say
 
 FPS, CLIPS_PER_RECORDING = 25, 30
+DISTILLED_F1 = {"egogestar": 0.846, "rodents": 0.569}
+"""F1@0.5 of a student that was distilled on each fold, which the frozen encoder has to match."""
 FFMPEG = [imageio_ffmpeg.get_ffmpeg_exe(), "-v", "error", "-y"]
 
 
@@ -96,8 +98,8 @@ def main() -> None:
     models = results[arguments.datasets[0]]
     if arguments.minutes:
         results["speed"] = speed(arguments.output / arguments.datasets[0], arguments.minutes)
-    ours = models.get("appearance + student", models["student"])["f1_50"]
-    emit("timeline", ours, "F1@0.5", models["sliding windows"]["f1_50"], conditions=results)
+    reference = DISTILLED_F1[arguments.datasets[0]]
+    emit("timeline", models["timeline"]["f1_50"], "F1@0.5", reference, conditions=results)
 
 
 if __name__ == "__main__":

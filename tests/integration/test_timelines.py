@@ -38,9 +38,8 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     inputs = f"-v error -f lavfi -t 90 -i anullsrc=r=8000:cl=mono -itsoffset {LATE} -i picture.mp4 -c:v copy late.mp4"
     subprocess.run([ffmpeg_executable(), *inputs.split()], cwd=folder, check=True)
     rows = [*(event for event in EVENTS if event[2] < ANNOTATED_UNTIL), ("annotated", 0, ANNOTATED_UNTIL)]
-    pd.DataFrame(rows, columns=["label", "start", "end"]).assign(path="late.mp4").to_csv(
-        folder / "events.csv", index=False
-    )
+    labels = pd.DataFrame(rows, columns=["label", "start", "end"]).assign(path="late.mp4")
+    labels.to_csv(folder / "events.csv", index=False)
     flowdistill(folder, "fit", "events.csv", "-o", "run", "--backbone", "none")
     return folder
 
