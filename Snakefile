@@ -28,6 +28,7 @@ rule all:
 
 onstart:
     end_jobs_on_interrupt()
+    interrupt_with_watcher()
     if CONFIG.time_limit_minutes is not None:
         interrupt_after(CONFIG.time_limit_minutes)
     fetch_pretrained_weights()

@@ -35,6 +35,6 @@ nav:
   - install.md
   - results.md
   - Tutorials: [fit.md, review.md, timelines.md, serving.md, cluster.md, plugins.md]
-  - How-to guides: [labels.md, configuration.md, using.md, reruns.md, download.md, detection.md, experiments.md]
+  - How-to guides: [labels.md, configuration.md, using.md, reruns.md, snakemake.md, download.md, detection.md, experiments.md]
   - Concepts: [method.md, flow.md, training.md, architecture.md]
   - Reference: [cli.md, keys.md, api.md, manifests.md, models.md, tables.md]

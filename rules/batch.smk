@@ -6,7 +6,7 @@ This is a workflow of its own. It runs in the folder of shards that `pipeline_li
 import signal
 import sys
 
-from pipeline_lib.orchestration.terminal import end_jobs_on_interrupt
+from pipeline_lib.orchestration.interrupts import end_jobs_on_interrupt, interrupt_with_watcher
 from pipeline_lib.utils.gpu import visible_gpus
 
 # The profiles' warning of the time limit is for trainings. These jobs lose nothing, whenever they end.
@@ -37,3 +37,4 @@ rule infer:
 
 onstart:
     end_jobs_on_interrupt()
+    interrupt_with_watcher()

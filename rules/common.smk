@@ -1,7 +1,7 @@
 """The validated configuration, and what all rules share.
 
 A rule's output is a token, never the result itself: `pipeline_lib/artifacts/ledger.py` says why, and
-`pipeline_lib/orchestration/reruns.py` decides which token to ask for. All inputs are `ancient`, so file times mean nothing.
+`pipeline_lib/orchestration/reruns.py` decides which token to ask for. All tokens are `ancient` inputs, so file times rerun no stage.
 """
 
 import inspect
@@ -11,11 +11,12 @@ import shlex
 import sys
 import tempfile
 from contextlib import contextmanager
+from itertools import chain
 from pathlib import Path
 
 from snakemake.exceptions import WorkflowError
 
-from pipeline_lib.artifacts.progress import STATUS_FOLDER, log_to_stderr
+from pipeline_lib.artifacts.progress import STATUS_FOLDER, log_to_stderr, publish_plan
 from pipeline_lib.utils.caches import PACKAGE, linked_package
 
 # Snakemake looks beside the Snakefile first, so each clone runs its own library.
@@ -23,10 +24,11 @@ from pipeline_lib.utils.cpu import cores, visible_cores
 from pipeline_lib.utils.gpu import CORES_PER_GPU, visible_gpus, outdated_driver
 from pipeline_lib.config.errors import nearest
 from pipeline_lib.config.experiments import PUBLISHERS
-from pipeline_lib.config.data import check_data
+from pipeline_lib.config.data import MissingDataError, check_data
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.orchestration.terminal import end_jobs_on_interrupt, interrupt_after
-from pipeline_lib.orchestration.jobs import UnknownArtifactError
+from pipeline_lib.orchestration.interrupts import end_jobs_on_interrupt, interrupt_after, interrupt_with_watcher
+from pipeline_lib.orchestration.flags import read_flags
+from pipeline_lib.orchestration.jobs import STAGE_RULES, UnknownArtifactError
 from pipeline_lib.orchestration.pretrained import check_fetchable, fetch_named_weights
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.reruns import Reruns
@@ -57,17 +59,6 @@ def combine_errors():
         sys.exit(f"error: {error}")
 
 
-def check_repeated_options():
-    if sum(word.startswith("set=") for word in sys.argv) > 1:
-        raise UserError('Snakemake would ignore all but the last `set=`. Give one: --config set="KEY=VALUE KEY=VALUE".')
-    for option, pattern in {"--configfile": r"--configf\w*(=.*)?", "--config": r"--config(=.*)?|-C.*"}.items():
-        if sum(bool(re.fullmatch(pattern, word)) for word in sys.argv) > 1:
-            raise UserError(
-                f"{option} is given more than once, and Snakemake would ignore all but the last. Give it once with all "
-                f"values ({option} FIRST SECOND), or use `flowdistill run`, which combines them."
-            )
-
-
 def check_folder_name(role, folder):
     # Snakemake takes braces for wildcards, and its patterns and logs need one line of UTF-8.
     if re.search("[{}\x00-\x1f\ud800-\udfff]", str(folder)):
@@ -82,18 +73,17 @@ def requested_names():
 
     Snakemake tells a Snakefile nothing about its targets. They are on the command line, as are a cluster job's wildcards.
     """
-    program = Path(sys.argv[0])
-    is_command = (program.parent if program.stem == "__main__" else program).name == "snakemake"
-    lists_rules = any(re.fullmatch(r"-l|--lt|--list.*", word) for word in sys.argv)
-    return ["demo", *sys.argv[1:]] if is_command and not lists_rules else None
+    return ["demo", *FLAGS.words] if FLAGS.words and not FLAGS.lists_rules else None
 
 
 with combine_errors():
-    check_repeated_options()
+    FLAGS = read_flags(sys.argv)
     check_folder_name("project", PROJECT)
     PLAN = load_plan(PROJECT, changes=config, requested=requested_names())
     check_folder_name("output", PLAN.layout.root)
-CONFIG, LAYOUT, RERUNS = PLAN.configuration, PLAN.layout, Reruns(PLAN)
+CONFIG = PLAN.configuration
+LAYOUT = PLAN.layout
+RERUNS = Reruns(PLAN, FLAGS)
 SCRATCH = tempfile.TemporaryDirectory()
 
 
@@ -115,7 +105,7 @@ wildcard_constraints:
     shard=r"\d+",
     split=r"\d+",
     seed=r"\d+",
-    token=r"(run|done)-[^/]+",
+    token=r"(run|force|done)-[^/]+",
 
 
 # Jobs
@@ -135,7 +125,7 @@ class Artifact:
 
     def has_inputs(self, wildcards):
         # A cluster's node reads this file again for its one job. Another process has planned that job and run its inputs.
-        return wildcards.token.startswith(("done-", f"run-{RERUNS.run_id}"))
+        return wildcards.token.startswith("done-") or RERUNS.run_id in wildcards.token
 
     @combine_errors()
     def manifests(self, wildcards):
@@ -147,11 +137,14 @@ class Artifact:
 
     @combine_errors()
     def arguments(self, wildcards, threads):
-        return RERUNS.arguments(self.name(wildcards), wildcards.token, max(1, threads // CORES_PER_THREAD))
+        num_threads = max(1, threads // CORES_PER_THREAD)
+        return RERUNS.arguments(self.name(wildcards), wildcards.token, num_threads, self.log.format(**wildcards))
 
 
 def wait_for_manifests(names):
     """Have Snakemake ask again once the manifests behind these artifacts are built, since most shards may be unchanged."""
+    if FLAGS.until:
+        return []
     for manifest in dict.fromkeys(manifest for name in names for manifest in RERUNS.manifests(name)):
         if RERUNS.decide(manifest).action == "run":
             checkpoints.manifest.get(dataset=Path(manifest).parent.name, token=Path(RERUNS.token(manifest)).name)
@@ -169,7 +162,9 @@ def request(paths):
     @combine_errors()
     def tokens(wildcards):
         tokens = RERUNS.request(paths(wildcards))
-        if reasons := RERUNS.explain():
+        publish_plan(RERUNS.planned_jobs())
+        reasons = RERUNS.explain()
+        if reasons:
             log_message(reasons)
         check_fetchable(runs_to_train(), is_dry=True)
         return tokens
@@ -177,10 +172,44 @@ def request(paths):
     return [manifests, ancient(tokens)]
 
 
-def target(name, paths=lambda name: [LAYOUT.report(name)]):
-    def checked_paths(wildcards):
+def check_target_data(name):
+    try:
         check_data(f"The target {name}", PLAN.datasets_behind(name), CONFIG.datasets)
+    except MissingDataError as error:
+        if not set(PLAN.experiments_of(name)) & set(PLAN.names_of_stage("distill")):
+            raise
+        raise UserError(f"{error}\nThe target demo_d3d runs the same D3D chain on synthetic videos, and needs no data.")
+
+
+def artifacts_of_rules(name, paths, rule_names):
+    """Return the files that these rules make for the target `name`, which asks for `paths`."""
+    artifacts = RERUNS.of_rules(paths, rule_names)
+    if not artifacts:
+        used = dict.fromkeys(map(RERUNS.rule, RERUNS.closure(map(RERUNS.jobs.name, paths))))
+        raise UserError(f"{name} has no job of {' or '.join(rule_names)}. Its rules are {', '.join(reversed(used))}.")
+    return [LAYOUT.root / artifact for artifact in artifacts]
+
+
+def target(name, paths=lambda name: [LAYOUT.report(name)]):
+    """Build the inputs of the rule for a target."""
+
+    def checked_paths(wildcards):
+        check_target_data(name)
+        if FLAGS.until and FLAGS.until <= set(chain(*STAGE_RULES.values())):
+            return artifacts_of_rules(name, paths(name), sorted(FLAGS.until))
         return paths(name)
+
+    return request(checked_paths)
+
+
+def stage_of_target(name, stage):
+    """Build the inputs of the rule for one stage of a target, such as `distill_k400/frames`."""
+
+    def checked_paths(wildcards):
+        if stage not in STAGE_RULES:
+            raise UserError(f"{name}/{stage}: there is no such stage. Choose from {', '.join(STAGE_RULES)}.")
+        check_target_data(name)
+        return artifacts_of_rules(name, [LAYOUT.report(name)], STAGE_RULES[stage])
 
     return request(checked_paths)
 
@@ -207,7 +236,9 @@ def file_inputs(wildcards):
         Reruns(load_plan(PROJECT, changes=config)).pending([name])
         raise not_loaded(name) from None
     if not pending:
-        return ancient(RERUNS.request(paths))
+        # Not `ancient`. A restored file keeps its old time, but its token is new. So Snakemake runs the rule `file`,
+        # which renews that time, and then the user's rules that read the file.
+        return RERUNS.request(paths)
     # Snakemake runs a job whose output exists only if an input is newer, and not while it waits for a checkpoint.
     return [SCRATCH.name, Path(SCRATCH.name, wildcards.file)]
 
@@ -244,10 +275,11 @@ def remove_tokens():
 
 @combine_errors()
 def report_outdated():
-    if outdated := RERUNS.outdated():
+    outdated = RERUNS.outdated()
+    if outdated:
         log_message(
             f"{len(outdated)} results are not up to date yet, such as {outdated[0]}. Run the target again, without "
-            "--forcerun or --until, to update them."
+            "--omit-from or --until, to update them."
         )
 
 

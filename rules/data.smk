@@ -11,12 +11,13 @@ MOTION = Artifact(LAYOUT.motion(*MOTION_SHARD), "motion", *MOTION_SHARD)
 STRENGTH = Artifact(LAYOUT.strength(*MOTION_SHARD), "strength", *MOTION_SHARD)
 PROPOSALS = Artifact(LAYOUT.proposals(*PROPOSAL_SHARD), "proposals", *PROPOSAL_SHARD)
 
-# Motions that share one flow. The first one's job computes all that are needed, and the others' jobs find them done.
-SAME_FLOW = {}
-for _name, _motion in CONFIG.motions.items():
-    if _motion.uses_gpu:
-        SAME_FLOW.setdefault(str(_motion.flow), []).append(_name)
-DETECTORS = [name for name, proposals in CONFIG.proposals.items() if proposals.source == "torchvision"]
+
+def motions_of(rule_name):
+    return one_of(name for name in CONFIG.motions if RERUNS.jobs.motion_rules[name] == rule_name)
+
+
+def proposals_of(rule_name):
+    return one_of(name for name in CONFIG.proposals if RERUNS.jobs.proposals_rule(name) == rule_name)
 
 
 # Optional: no other stage asks for it. It has no code identity, because no edit should fetch videos again.
@@ -55,20 +56,40 @@ rule generate_videos:
         "exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
-checkpoint manifest:
-    input:
-        MANIFEST.inputs,
-    output:
-        MANIFEST.token,
-    log:
-        MANIFEST.log,
-    conda:
-        "../envs/media.yaml"
-    threads: cpu_threads(1, 2)
-    params:
-        arguments=MANIFEST.arguments,
-    shell:
-        "exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
+# After a checkpoint, Snakemake forgets the jobs that --until names and reports success.
+if FLAGS.until:
+
+    rule manifest:
+        input:
+            MANIFEST.inputs,
+        output:
+            MANIFEST.token,
+        log:
+            MANIFEST.log,
+        conda:
+            "../envs/media.yaml"
+        threads: cpu_threads(1, 2)
+        params:
+            arguments=MANIFEST.arguments,
+        shell:
+            "exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
+
+else:
+
+    checkpoint manifest:
+        input:
+            MANIFEST.inputs,
+        output:
+            MANIFEST.token,
+        log:
+            MANIFEST.log,
+        conda:
+            "../envs/media.yaml"
+        threads: cpu_threads(1, 2)
+        params:
+            arguments=MANIFEST.arguments,
+        shell:
+            "exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
 rule extract_frames:
@@ -95,7 +116,7 @@ rule extract_motion:
     log:
         MOTION.log,
     wildcard_constraints:
-        motion=one_of(names[0] for names in SAME_FLOW.values()),
+        motion=motions_of("extract_motion"),
     # Teachers wait for motion, so it runs before the baselines.
     priority: 10
     conda:
@@ -113,13 +134,13 @@ rule extract_motion:
 # After the first motion of all shards, or both jobs would compute the same flow at once.
 use rule extract_motion as extract_motion_later with:
     wildcard_constraints:
-        motion=one_of(name for names in SAME_FLOW.values() for name in names[1:]),
+        motion=motions_of("extract_motion_later"),
     priority: 9
 
 
 use rule extract_motion as extract_motion_on_cpu with:
     wildcard_constraints:
-        motion=one_of(name for name, motion in CONFIG.motions.items() if not motion.uses_gpu),
+        motion=motions_of("extract_motion_on_cpu"),
     threads: shard_threads
     resources:
         launcher="python",
@@ -151,7 +172,7 @@ rule propose:
     log:
         PROPOSALS.log,
     wildcard_constraints:
-        proposals=one_of(DETECTORS),
+        proposals=proposals_of("propose"),
     priority: 1
     conda:
         "../envs/proposals.yaml"
@@ -167,7 +188,7 @@ rule propose:
 
 use rule propose as propose_without_detector with:
     wildcard_constraints:
-        proposals=one_of(name for name in CONFIG.proposals if name not in DETECTORS),
+        proposals=proposals_of("propose_without_detector"),
     threads: CORES_PER_THREAD
     resources:
         launcher="python",

@@ -28,7 +28,7 @@ rule file:
     wildcard_constraints:
         file=r"(media|manifests|frames|motion|proposals|embeddings|fusions|experiments|evaluations|report)/.+",
     message:
-        "{output} is up to date. To recompute it, delete it or force its rule by name."
+        "{output} is up to date."
 
 
 rule update_file:
@@ -76,6 +76,18 @@ for _name in target_names(PLAN):
             _name
         input:
             target(_name),
+
+
+# So is one stage of a target, such as `distill_k400/frames`, if the command line names it.
+for _word in dict.fromkeys(FLAGS.words):
+    _name, _, _stage = _word.partition("/")
+    if _stage.isidentifier() and _name in target_names(PLAN) and not Path(_word).exists():
+
+        rule:
+            name:
+                _word
+            input:
+                stage_of_target(_name, _stage),
 
 
 rule misspelled_target:

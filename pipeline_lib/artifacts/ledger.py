@@ -22,7 +22,7 @@ import shutil
 import socket
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from functools import lru_cache
@@ -38,7 +38,7 @@ from pipeline_lib.artifacts.checksums import (
     write_checked_json,
 )
 from pipeline_lib.artifacts.layout import COMPANIONS, Layout, shard_names
-from pipeline_lib.artifacts.provenance import read_record
+from pipeline_lib.artifacts.provenance import content_digest, read_record, require_record
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
 from pipeline_lib.utils.storage import as_path
@@ -174,7 +174,7 @@ def _holder(file: IO[str]) -> str:
         return "another process"
 
 
-def _take(file: IO[str]) -> bool:
+def _try_lock(file: IO[str]) -> bool:
     """Try to lock a file; return False if it is held. Raise ``OSError`` if locks are unsupported."""
     try:
         fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -188,7 +188,7 @@ def _take(file: IO[str]) -> bool:
 def _has_locks(file: IO[str]) -> bool:
     """Return whether the file system supports POSIX record locks, by taking this one if it is free."""
     try:
-        _take(file)
+        _try_lock(file)
     except OSError as error:
         if error.errno not in _WITHOUT_LOCKS:
             raise
@@ -196,7 +196,7 @@ def _has_locks(file: IO[str]) -> bool:
     return True
 
 
-def _opened(path: Path) -> tuple[IO[str], bool]:
+def _open_lock(path: Path) -> tuple[IO[str], bool]:
     """Open the lock file or its local fallback; also return whether the file system supports locks."""
     file = open(path, "a+", encoding="utf-8")
     if _has_locks(file):
@@ -215,6 +215,14 @@ def _opened(path: Path) -> tuple[IO[str], bool]:
     return file, has_locks
 
 
+class LockHeldError(UserError):
+    """Another process holds a lock. ``holder`` names it."""
+
+    def __init__(self, message: str, holder: str = "") -> None:
+        super().__init__(message)
+        self.holder = holder
+
+
 @contextmanager
 def artifact_lock(artifact: Path, wait_seconds: float = 600.0) -> Iterator[None]:
     """Hold an artifact's exclusive lock, ``.{name}.lock`` in the same folder.
@@ -226,15 +234,17 @@ def artifact_lock(artifact: Path, wait_seconds: float = 600.0) -> Iterator[None]
     """
     path = artifact.parent / f".{artifact.name}.lock"
     path.parent.mkdir(parents=True, exist_ok=True)
-    file, has_locks = _opened(path)
+    file, has_locks = _open_lock(path)
     with file:
         deadline = time.monotonic() + wait_seconds
         announced = False
-        while has_locks and not _take(file):
+        while has_locks and not _try_lock(file):
             if time.monotonic() >= deadline:
-                raise UserError(
-                    f"{artifact} is being made by {_holder(file)}, which still runs after {wait_seconds:.0f} s. "
-                    "Wait for it or end it, then run the same command again."
+                holder = _holder(file)
+                raise LockHeldError(
+                    f"{artifact} is being made by {holder}, which still runs after {wait_seconds:.0f} s. "
+                    "Wait for it or end it, then run the same command again.",
+                    holder,
                 )
             if not announced:
                 logger.info(f"waiting for {_holder(file)}, which is making {artifact}")
@@ -333,3 +343,77 @@ def claim(folder: Path, digest: str) -> None:
         logger.info(f"Unfinished work of another configuration is kept in {version_folder(folder, current)}")
     _move(version_folder(folder, digest), folder)
     write_bytes(marker, digest.encode())
+
+
+# What a job writes into the ledger. These functions take the artifact's lock themselves.
+
+
+def begin_forced(layout: Layout, job: Job, description: dict[str, Any]) -> bool:
+    """Hide the result of ``description`` from its stage, which then computes it again. Return whether there is one."""
+    artifact = layout.root / job.name
+    with artifact_lock(artifact):
+        result = read_state(layout, job.name).results.get(digest(description))
+        if result is None:
+            return False
+        if job.stage in UNVERSIONED:
+            artifact.unlink(missing_ok=True)
+        else:
+            activate(artifact, result["digest"])
+            set_aside(artifact, FORCED)
+    return True
+
+
+def record_result(
+    layout: Layout,
+    job: Job,
+    description: dict[str, Any],
+    files: Iterable[str],
+    extra_parts: Mapping[str, str],
+    is_forced: bool,
+) -> None:
+    """Record the artifact on disk as the result of ``description``.
+
+    Args:
+        layout: the output root.
+        job: the job that has just finished.
+        description: what its key is the digest of.
+        files: what it has written, relative to the artifact's folder.
+        extra_parts: digests of parts of the content, such as a manifest's shards.
+        is_forced: whether ``begin_forced`` has hidden an earlier result.
+    """
+    artifact = layout.root / job.name
+    key = digest(description)
+    with artifact_lock(artifact):
+        state = read_state(layout, job.name)
+        content = content_digest(artifact)
+        parts = {CONTENT: content, EVERYTHING: digest([key, content]), **extra_parts}
+        counts = require_record(artifact).get("counts")
+        previous = state.results.get(key)
+        if job.is_intermediate and previous and previous["counts"] == counts and not is_forced:
+            # A deleted shard can come back with the same videos and other rounding (another GPU or ffmpeg).
+            parts = previous["parts"]
+        if is_forced:
+            release(artifact, is_replaced=True)
+
+        # Other keys may have led to the result that this one has just replaced.
+        version = current_digest(artifact)
+        for other_key, result in list(state.results.items()):
+            is_replaced = result["digest"] == version and result["parts"][CONTENT] != parts[CONTENT]
+            if is_replaced or job.stage in UNVERSIONED:
+                del state.results[other_key]
+        files = [name for name in files if (artifact.parent / name).exists()]
+        state.results[key] = {"digest": version, "parts": parts, "files": files, "counts": counts}
+        write_state(layout, job.name, state, description)
+
+
+def restore_result(layout: Layout, name: str, description: dict[str, Any]) -> None:
+    """Make the stored result of ``description`` the current one."""
+    artifact = layout.root / name
+    with artifact_lock(artifact):
+        state = read_state(layout, name)
+        version = state.results[digest(description)]["digest"]
+        release(artifact, is_replaced=False)
+        activate(artifact, version)
+        if current_digest(artifact) != version:
+            raise UserError(f"The stored version of {artifact} is gone or corrupt. Run again to recompute it.")
+        write_state(layout, name, state, description)

@@ -19,6 +19,8 @@ EXCLUDE_FROM_FINGERPRINT = True
 LOG_INTERVAL_SECONDS = 10.0
 STATUS_FOLDER = "FLOWDISTILL_STATUS_FOLDER"
 """The environment variable that names the folder in which jobs publish their status."""
+PLAN_FILE = "plan"
+"""The file in that folder that maps each artifact of the run to its rule."""
 
 _status: dict[str, Any] = {}
 
@@ -43,11 +45,22 @@ def publish(**fields: Any) -> None:
     """Update this job's status file, if somebody watches. The first call names the ``job``; earlier ones do nothing."""
     if STATUS_FOLDER in os.environ and ("job" in fields or _status):
         _status.update(fields)
-        path = Path(os.environ[STATUS_FOLDER], _status.setdefault("id", secrets.token_hex(8)))
-        # The watcher may be gone, and no job should fail for that.
-        with suppress(OSError):
-            path.write_text(json.dumps(_status))
-            path.replace(path.with_suffix(".json"))
+        _write_status(_status.setdefault("id", secrets.token_hex(8)) + ".json", _status)
+
+
+def publish_plan(rules: dict[str, str]) -> None:
+    """Tell the watcher, if there is one, the rule of each artifact that this run will make."""
+    if STATUS_FOLDER in os.environ:
+        _write_status(PLAN_FILE, rules)
+
+
+def _write_status(name: str, value: dict[str, Any]) -> None:
+    path = Path(os.environ[STATUS_FOLDER], name)
+    temporary = path.with_suffix(".partial")
+    # The watcher may be gone, and no job should fail for that.
+    with suppress(OSError):
+        temporary.write_text(json.dumps(value))
+        temporary.replace(path)
 
 
 class Progress:
@@ -61,14 +74,20 @@ class Progress:
     """
 
     def __init__(self, label: str, total: int, unit: str, initial: int = 0) -> None:
-        self.label, self.total, self.unit, self.count, self.note = label, total, unit, initial, ""
+        self.label = label
+        self.total = total
+        self.unit = unit
+        self.count = initial
+        self.note = ""
         self._initial = initial
         self._start = self._logged = self._published = time.monotonic()
         self._bar = tqdm(total=total, desc=label, unit=f" {unit}", initial=initial) if sys.stderr.isatty() else None
 
     def advance(self, num_items: int = 1, note: str = "") -> None:
         """Count more items. ``note`` (losses, memory, …) is shown until another one replaces it."""
-        self.count, self.note, now = self.count + num_items, note or self.note, time.monotonic()
+        self.count += num_items
+        self.note = note or self.note
+        now = time.monotonic()
         if self._bar is not None:
             self._bar.set_postfix_str(self.note, refresh=False)
             self._bar.update(num_items)

@@ -65,7 +65,10 @@ class Stage:
         root: Path | None = None,
         exclusive: bool = True,
     ) -> None:
-        self.name, self.modules, self.output, self.others = name, tuple(modules), output, tuple(others)
+        self.name = name
+        self.modules = tuple(modules)
+        self.output = output
+        self.others = tuple(others)
         self._exclusive = exclusive
         self._layout = Layout.above(output) if root is None else Layout(root)
         self._outside: dict[str, str] = {}

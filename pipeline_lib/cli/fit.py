@@ -137,7 +137,7 @@ def _run(project: Path, plan: "Plan", arguments: list[str], output: Path, dry_ru
 
     spec = plan.fusion(NAME)
     summary = plan.layout.summary(spec.fusion.dataset)
-    status = run_workflow(project, [str(summary)], arguments)
+    status = run_workflow(project, [str(summary)], arguments, name="fit")
     if status:
         return status
     print(findings_text(read_findings(summary.parent)), end="\n\n", flush=True)
@@ -147,14 +147,14 @@ def _run(project: Path, plan: "Plan", arguments: list[str], output: Path, dry_ru
     run = shlex.quote(str(output))
     classes = read_summary(summary).classes
     if len(classes) < 2:
-        status = run_workflow(project, list(map(str, spec.embedding_shards(plan.layout))), arguments)
+        status = run_workflow(project, list(map(str, spec.embedding_shards(plan.layout))), arguments, name="fit")
         if not status:
             labels = f"only one class ({classes[0]})" if classes else "no labels"
             print(f"\nThe videos are embedded, but they have {labels}, and a model needs two classes.")
             print(f"Next: flowdistill review {run}")
         return status
 
-    status = run_workflow(project, ["fit"], arguments)
+    status = run_workflow(project, ["fit"], arguments, name="fit")
     if status:
         return status
     model = plan.layout.fusion(NAME)

@@ -22,11 +22,9 @@ from typing import Any, Literal
 from pydantic import Json, PositiveInt, validate_call
 
 from pipeline_lib.artifacts import ledger
-from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.fingerprint import code_identity
-from pipeline_lib.artifacts.layout import WEIGHTS, Layout
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.progress import publish
-from pipeline_lib.artifacts.provenance import content_digest, require_record
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.config import job_specs as specs
 from pipeline_lib.config.fusions import FusionSpec
@@ -41,7 +39,8 @@ def download(spec: Json[specs.DownloadSpec], output: Path, retry_failed: bool = 
     from pipeline_lib.data.download.stage import run_download
     from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 
-    name, stop = spec.name, threading.Event()
+    name = spec.name
+    stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
     summary = run_download(name, spec.download, output, ffmpeg_executable, retry_failed, stop)
@@ -143,7 +142,8 @@ def import_weights(
     from pipeline_lib.models.pretrained.importer import import_checkpoint
     from pipeline_lib.models.pretrained.sources import find_source
 
-    entry, layout = find_source(source), Layout(root)
+    entry = find_source(source)
+    layout = Layout(root)
     output = output or layout.imported(source)
     file = file or fetched(source, entry, layout, output, offline)
     if output.exists() and file.exists() and output.samefile(file):
@@ -165,7 +165,8 @@ def train(
     """Train a model or resume its training. The last two options do not affect the weights, so no spec holds them."""
     from pipeline_lib.training.train import train
 
-    hardware, recipe = spec.hardware, spec.recipe.model_copy(update=runtime_options)
+    recipe = spec.recipe.model_copy(update=runtime_options)
+    hardware = spec.hardware
     if activation_checkpointing is not None:
         hardware = hardware.model_copy(update={"activation_checkpointing": activation_checkpointing})
     if hardware.deterministic:
@@ -288,9 +289,9 @@ def run_job(words: list[str]) -> int:
     if len(words) < 3 or words[1].startswith("-"):
         options = vars(stage_parser().parse_args(words))
         return validate_call(STAGES[options.pop("stage")])(**options) or 0
-    root, token, job, *command = words
+    root, token, job_json, *command = words
     try:
-        layout, fields = Layout(Path(root)), json.loads(job)
+        fields = json.loads(job_json)
     except ValueError:
         raise UserError("Expected `job STAGE --option VALUE …` or `job ROOT TOKEN JSON STAGE …`.") from None
     if fields.get("plugins"):
@@ -300,17 +301,22 @@ def run_job(words: list[str]) -> int:
     # Under torchrun every process runs the stage, and rank 0 records it.
     if os.environ.get("RANK", "0") != "0":
         return run_job(command)
-    start, outcome = time.monotonic(), "failed"
-    publish(job=fields["name"].removesuffix(f"/{WEIGHTS}"), log=os.path.realpath("/proc/self/fd/2"))
+
+    layout = Layout(Path(root))
+    artifact = layout.root / fields["name"]
+    publish(job=fields["name"], log=fields.pop("log", ""))
+    start = time.monotonic()
+    outcome = "failed"
     try:
         if not command:
-            _restore(layout, **fields)
+            ledger.restore_result(layout, **fields)
             outcome = "restored"
             return 0
-        before = read_sidecar(layout.root / fields["name"])
-        status = _run_and_record(layout, fields, token, command)
+        fields["inputs"] = tuple(ledger.Input(*source) for source in fields["inputs"])
+        before = read_sidecar(artifact)
+        status = _run_and_record(layout, ledger.Job(**fields), token, command)
         if status == 0:
-            outcome = "unchanged" if before == read_sidecar(layout.root / fields["name"]) else "done"
+            outcome = "unchanged" if before == read_sidecar(artifact) else "done"
         elif status == os.EX_TEMPFAIL:
             outcome = "stopped"
         return status
@@ -318,68 +324,38 @@ def run_job(words: list[str]) -> int:
         publish(outcome=outcome, seconds=time.monotonic() - start)
 
 
-def _run_and_record(layout: Layout, fields: dict, token: str, words: list[str]) -> int:
+def _run_and_record(layout: Layout, job: ledger.Job, token: str, words: list[str]) -> int:
     from pipeline_lib.__main__ import main
 
-    job = ledger.Job(**fields | {"inputs": tuple(ledger.Input(*source) for source in fields["inputs"])})
-    artifact, state = layout.root / job.name, ledger.read_state(layout, job.name)
+    artifact = layout.root / job.name
+    state = ledger.read_state(layout, job.name)
     code = code_identity(job.stage, job.modules, job.parameters)
-    description = ledger.describe(job, code, state, lambda name: ledger.read_state(layout, name).parts)
-    # The current token exists, so Snakemake asks for it only under --forcerun or --forceall.
-    is_forced = token == state.token
+
+    def describe_job() -> dict[str, Any]:
+        return ledger.describe(job, code, state, lambda name: ledger.read_state(layout, name).parts)
+
+    description = describe_job()
+    # The current token exists, so Snakemake asks for it only if it is forced, as through its Python API.
+    is_forced = token.startswith("force-") or token == state.token
     if is_forced:
-        with ledger.artifact_lock(artifact):
-            if job.stage in ledger.UNVERSIONED:
-                artifact.unlink(missing_ok=True)
-            ledger.set_aside(artifact, ledger.FORCED)
+        is_forced = ledger.begin_forced(layout, job, description)
     # Through `main`, so that an error is in the log before the job is published as failed.
     status = main(["job", *words])
     if status != 0:
         return status
+
     # Two runs with different configurations can share an output root.
-    inputs = ledger.describe(job, code, state, lambda name: ledger.read_state(layout, name).parts)["inputs"]
-    if changed := [name for name, value in inputs.items() if value != description["inputs"][name]]:
+    changed = [name for name, value in describe_job()["inputs"].items() if value != description["inputs"][name]]
+    if changed:
         # Its provenance names the inputs at the start, so the next run would otherwise reuse it.
         with ledger.artifact_lock(artifact):
             ledger.set_aside(artifact)
         raise UserError(f"{changed[0]} changed while {artifact} was computed. Run again when no other run uses it.")
-    _record(layout, job, description, is_forced)
+    extra_parts = {}
+    if job.stage == "manifest":
+        from pipeline_lib.data.manifest.content import manifest_digests
+
+        extra_parts = manifest_digests(artifact.parent)
+    files = read_sidecar(artifact).get("files", ())
+    ledger.record_result(layout, job, description, files, extra_parts, is_forced)
     return 0
-
-
-def _record(layout: Layout, job: ledger.Job, description: dict, is_forced: bool) -> None:
-    artifact, key = layout.root / job.name, digest(description)
-    with ledger.artifact_lock(artifact):
-        state, content = ledger.read_state(layout, job.name), content_digest(artifact)
-        parts = {ledger.CONTENT: content, ledger.EVERYTHING: digest([key, content])}
-        if job.stage == "manifest":
-            from pipeline_lib.data.manifest.content import manifest_digests
-
-            parts |= manifest_digests(artifact.parent)
-        counts, previous = require_record(artifact).get("counts"), state.results.get(key)
-        if job.is_intermediate and previous and previous["counts"] == counts and not is_forced:
-            # A deleted shard can come back with the same videos and other rounding (another GPU or ffmpeg).
-            parts = previous["parts"]
-        if is_forced:
-            ledger.release(artifact, is_replaced=True)
-        # Other keys may have led to the result that this one has just replaced.
-        version = ledger.current_digest(artifact)
-        for other, result in list(state.results.items()):
-            is_replaced = result["digest"] == version and result["parts"][ledger.CONTENT] != parts[ledger.CONTENT]
-            if is_replaced or job.stage in ledger.UNVERSIONED:
-                del state.results[other]
-        files = [name for name in read_sidecar(artifact).get("files", ()) if (artifact.parent / name).exists()]
-        state.results[key] = {"digest": version, "parts": parts, "files": files, "counts": counts}
-        ledger.write_state(layout, job.name, state, description)
-
-
-def _restore(layout: Layout, name: str, description: dict) -> None:
-    artifact = layout.root / name
-    with ledger.artifact_lock(artifact):
-        state = ledger.read_state(layout, name)
-        version = state.results[digest(description)]["digest"]
-        ledger.release(artifact, is_replaced=False)
-        ledger.activate(artifact, version)
-        if ledger.current_digest(artifact) != version:
-            raise UserError(f"The stored version of {artifact} is gone or corrupt. Run again to recompute it.")
-        ledger.write_state(layout, name, state, description)

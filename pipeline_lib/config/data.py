@@ -396,12 +396,16 @@ def missing_data(name: str, dataset: DatasetConfig) -> list[str]:
     return problems
 
 
+class MissingDataError(UserError):
+    """A dataset's annotations or videos are not configured, or not on disk."""
+
+
 def check_data(wanted: str, names: Iterable[str], datasets: Mapping[str, DatasetConfig]) -> None:
     """Check that the datasets ``names`` exist on disk. ``wanted`` is the target or rule named in the message."""
     problems = list(dict.fromkeys(problem for name in names for problem in missing_data(name, datasets[name])))
     if problems:
         lines = "\n".join(f"  {problem}" for problem in problems)
-        raise UserError(
+        raise MissingDataError(
             f"{wanted} needs data that is missing:\n{lines}\nSet these keys in config.yaml, or in your own file "
             f"passed after the target: --configfile my.yaml. See {DOCUMENT} for the keys and docs/manifests.md for "
             "the formats."

@@ -137,5 +137,5 @@ class Batch:
         options += ["--nolock"]
         if Limits.of_profile(profile).jobs is None:
             options += ["--cores", "all"]
-        if run_workflow(project, [f"{shard}.done" for shard in shards], options, "rules/batch.smk"):
+        if run_workflow(project, [f"{shard}.done" for shard in shards], options, "rules/batch.smk", name="inference"):
             raise UserError("Not all videos have finished. Those that have are kept, and the same command resumes.")

@@ -3,6 +3,7 @@
 import json
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,25 @@ Planned = tuple[Job, list[str]]
 
 THREADS = "{threads}"
 
+STAGE_RULES = {
+    "videos": ("generate_videos",),
+    "manifest": ("manifest",),
+    "frames": ("extract_frames",),
+    "flow": ("extract_motion", "extract_motion_later", "extract_motion_on_cpu", "motion_strength"),
+    "proposals": ("propose", "propose_without_detector"),
+    "teacher": ("train_teacher",),
+    "baseline": ("train_baseline",),
+    "pretrain": ("pretrain",),
+    "student": ("distill",),
+    "finetune": ("finetune",),
+    "evaluation": ("evaluate_run", "ensemble", "retrieve"),
+    "features": ("features",),
+}
+"""The rules behind each name that can follow a target, as in ``distill_k400/frames``."""
+
+_RULES = {"generate": "generate_videos", "evaluate": "evaluate_run", "report": "write_report"}
+"""The rules that are not named after their stage."""
+
 _EVALUATIONS = {
     SCORES: ("evaluate", stage_modules.evaluation_modules),
     RETRIEVAL: ("retrieve", stage_modules.features_modules),
@@ -43,7 +63,9 @@ def _command(name: str, spec: Section | None, /, **options: Any) -> list[str]:
     words = [name] if spec is None else [name, "--spec", spec.model_dump_json()]
     for key, value in options.items():
         flag = f"--{key}".replace("_", "-")
-        words += [flag] if value is True else [flag, str(value)]
+        words.append(flag)
+        if value is not True:
+            words.append(str(value))
     return words
 
 
@@ -56,11 +78,41 @@ class Jobs:
     """Builds the jobs of a plan from the names of their artifacts."""
 
     def __init__(self, plan: Plan) -> None:
-        self.plan, self.layout, self.config = plan, plan.layout, plan.configuration
+        self.plan = plan
+        self.layout = plan.layout
+        self.config = plan.configuration
 
     def name(self, path: Path) -> str:
         """Return the name of the job that writes a file."""
         return str(self.layout.key(self.layout.provenance_file(path) or path))
+
+    def rule(self, job: Job) -> str:
+        """Return the name of the rule that runs a job."""
+        path = Path(job.name)
+        if job.stage == "train":
+            return self.config.experiments[path.parts[1]].stage
+        if job.stage == "extract_motion":
+            return self.motion_rules[path.parent.name]
+        if job.stage == "propose":
+            return self.proposals_rule(path.parent.name)
+        return _RULES.get(job.stage, job.stage)
+
+    @cached_property
+    def motion_rules(self) -> dict[str, str]:
+        """The rule of each motion. Of the motions that share a flow, the first one's job computes all."""
+        rules = {}
+        flows = []
+        for name, motion in self.config.motions.items():
+            if motion.uses_gpu:
+                rules[name] = "extract_motion_later" if motion.flow in flows else "extract_motion"
+                flows.append(motion.flow)
+            else:
+                rules[name] = "extract_motion_on_cpu"
+        return rules
+
+    def proposals_rule(self, proposals: str) -> str:
+        """Return the rule for a source of proposals."""
+        return "propose" if self.config.proposals[proposals].source == "torchvision" else "propose_without_detector"
 
     def build(self, name: str) -> Planned:
         """Describe the job that makes ``name``, a path below the output root.
@@ -131,7 +183,8 @@ class Jobs:
         _require(dataset, self.config.datasets)
         check_data(f"The manifest of {dataset}", [dataset], self.config.datasets)
         spec = self.plan.manifest(dataset)
-        parameters, source = non_default(spec), spec.dataset
+        source = spec.dataset
+        parameters = non_default(spec)
         inputs: tuple[Input, ...] = ()
         if source.subset_of is not None:
             inputs = self._listed(source.subset_of, EVERYTHING)
@@ -149,7 +202,8 @@ class Jobs:
         return {"output": self.layout.root / name, "threads": THREADS, "max_failed_fraction": limit}
 
     def _frames(self, name: str, dataset: str, frame_format: str, shard: str) -> Planned:
-        spec, inputs = self.plan.frames(dataset, frame_format), self._listed(dataset, f"videos of {shard}")
+        spec = self.plan.frames(dataset, frame_format)
+        inputs = self._listed(dataset, f"videos of {shard}")
         job = Job(name, "extract_frames", ("pipeline_lib.data.video.extract_frames",), non_default(spec), inputs)
         videos = self.layout.shard_list(dataset, shard)
         return job, _command("extract-frames", spec, videos=videos, **self._shard_options(name, dataset))
@@ -160,10 +214,13 @@ class Jobs:
             path = self.layout.motion(dataset, frame_format, motion, shard)
             job = Job(name, "motion_strength", stage_modules.STRENGTH, {}, self._inputs([path]))
             return job, _command("motion-strength", None, motion=path, output=self.layout.root / name)
-        config, frames = self.config.motions[motion], self.layout.frames(dataset, frame_format, shard)
-        inputs, options = self._inputs([frames]), self._shard_options(name, dataset)
+        config = self.config.motions[motion]
+        frames = self.layout.frames(dataset, frame_format, shard)
+        inputs = self._inputs([frames])
+        options = self._shard_options(name, dataset)
         if config.reads_lists:
-            inputs += self._listed(dataset, f"{'training ' * config.training_videos_only}videos of {shard}")
+            videos = "training videos" if config.training_videos_only else "videos"
+            inputs += self._listed(dataset, f"{videos} of {shard}")
             options["videos"] = self.layout.shard_list(dataset, shard)
         weights = config.parsed_parameters.weights_file
         parameters = non_default(config) | {"parameters": non_default(config.parsed_parameters)}
@@ -174,14 +231,19 @@ class Jobs:
 
     def _proposals(self, name: str, dataset: str, frame_format: str, proposals: str, shard: str) -> Planned:
         _require(proposals, self.config.proposals)
-        config, frames = self.config.proposals[proposals], self.layout.frames(dataset, frame_format, shard)
-        file = Path(config.path).expanduser() if isinstance(config, BoxFile) else None
-        file = config.weights_file if isinstance(config, TorchvisionDetector) else file
+        config = self.config.proposals[proposals]
+        frames = self.layout.frames(dataset, frame_format, shard)
+        file = None
+        if isinstance(config, BoxFile):
+            file = Path(config.path).expanduser()
+        elif isinstance(config, TorchvisionDetector):
+            file = config.weights_file
         files = {} if file is None else {f"proposals.{proposals}": str(file)}
         inputs = self._inputs([frames]) + self._listed(dataset)
         modules = tuple(stage_modules.proposal_modules(config))
         job = Job(name, "propose", modules, non_default(config, {"path"}), inputs, files)
-        spec, manifest = self.plan.proposals(dataset, frame_format, proposals), self.layout.manifest_folder(dataset)
+        spec = self.plan.proposals(dataset, frame_format, proposals)
+        manifest = self.layout.manifest_folder(dataset)
         return job, _command("propose", spec, frames=frames, manifest=manifest, output=self.layout.root / name)
 
     def _embed(self, name: str, dataset: str, frame_format: str, fusion_name: str, shard: str) -> Planned:

@@ -15,11 +15,13 @@ from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.artifacts.layout import FUSION, SCORES, SUMMARY, SYNTHETIC, WEIGHTS, Layout
 from pipeline_lib.artifacts.ledger import Job, State, describe, read_state
+from pipeline_lib.orchestration.flags import Flags
 from pipeline_lib.orchestration.jobs import THREADS, Jobs, UnknownArtifactError
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.utils.errors import UserError
 
 _MAX_LINES = 12
+_MAX_CHANGES = 3
 
 
 @dataclass(frozen=True)
@@ -66,26 +68,49 @@ def _changes(old: Mapping[str, Any], new: Mapping[str, Any]) -> str:
         changes.append(f"stage version {old['code']['version']} → {new['code']['version']}")
     for before, after in ((old["code"]["edits"], new["code"]["edits"]), (old["inputs"], new["inputs"])):
         changes += [f"{name} changed" for name in sorted({*before, *after}) if before.get(name) != after.get(name)]
-    return "; ".join(changes[:3]) + (f"; and {len(changes) - 3} more" if len(changes) > 3 else "")
+    if len(changes) > _MAX_CHANGES:
+        changes[_MAX_CHANGES:] = [f"and {len(changes) - _MAX_CHANGES} more"]
+    return "; ".join(changes)
 
 
 class Reruns:
-    """The jobs of a plan and what to do about each. Decisions are made when first needed and then stay."""
+    """The jobs of a plan and what to do about each. Decisions are made when first needed and then stay.
 
-    def __init__(self, plan: Plan) -> None:
-        self.plan, self.layout, self.jobs = plan, plan.layout, Jobs(plan)
+    Args:
+        plan: the configuration's jobs.
+        flags: Snakemake's options.
+
+    Attributes:
+        requested: the artifacts that the targets ask for, in order.
+        scheduled: artifact → token, of the jobs that Snakemake has been told to run.
+    """
+
+    def __init__(self, plan: Plan, flags: Flags | None = None) -> None:
+        self.plan = plan
+        self.layout = plan.layout
+        self.jobs = Jobs(plan)
+        self.flags = flags or Flags()
         self.run_id = f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
         self.requested: dict[str, None] = {}
-        """The artifacts that the targets ask for."""
         self.scheduled: dict[str, Path] = {}
-        """Artifact → token, of the jobs that Snakemake has been told to run."""
         self.build = cache(self.jobs.build)
+        self.upstream = cache(self._upstream)
+        self.manifests = cache(self._manifests)
+        self._forced_artifacts = {self.jobs.name(Path(word)) for word in self.flags.forced}
         self._identities: dict[str, dict[str, Any]] = {}
-        self.upstream, self.manifests = cache(self._upstream), cache(self._manifests)
         self._decisions: dict[str, Decision] = {}
         self._built: set[str] = set()
         self._explained: set[str] = set()
         self._wanted: set[str] = set()
+
+    def rule(self, name: str) -> str:
+        """Return the name of the rule that makes an artifact."""
+        return self.jobs.rule(self.job(name))
+
+    def _is_forced(self, name: str) -> bool:
+        if name in self._built or not (self.flags.forced or self.flags.force_all):
+            return False
+        return self.flags.force_all or name in self._forced_artifacts or self.rule(name) in self.flags.forced
 
     def job(self, name: str) -> Job:
         """Return the job that makes an artifact."""
@@ -111,7 +136,14 @@ class Reruns:
     def decide(self, name: str) -> Decision:
         """Decide what to do about an artifact."""
         if name not in self._decisions:
-            self._decisions[name] = self._decide(self.job(name))
+            decision = self._decide(self.job(name))
+            if self._is_forced(name):
+                # Its result is unknown again, so the jobs that read it start too.
+                decision = replace(decision, action="run", result=None, reason="forced")
+            elif decision.action == "restore" and self.flags.until and self.rule(name) in self.flags.until:
+                # Snakemake would drop the rule `restore`. The job itself also brings a stored result back.
+                decision = replace(decision, action="run")
+            self._decisions[name] = decision
         return self._decisions[name]
 
     def _code(self, job: Job) -> dict[str, Any]:
@@ -122,19 +154,23 @@ class Reruns:
         return self._identities[key]
 
     def _decide(self, job: Job) -> Decision:
-        state, path = read_state(self.layout, job.name), self.layout.root / job.name
+        state = read_state(self.layout, job.name)
         code = self._code(job)
         results = {name: self.decide(name).result for name in self.upstream(job.name)}
         if None in results.values():
             # Its inputs may come out equal. Then the job starts, finds its result finished and ends.
-            own = state.description | {"parameters": job.parameters, "code": code}
-            is_edited = state.description and job.stage not in ("evaluate", "retrieve", "features")
-            return Decision("run", state, reason=_changes(state.description, own) if is_edited else "")
+            if not state.description or job.stage in ("evaluate", "retrieve", "features"):
+                return Decision("run", state)
+            edited = state.description | {"parameters": job.parameters, "code": code}
+            return Decision("run", state, reason=_changes(state.description, edited))
         description = describe(job, code, state, lambda name: (results[name] or {})["parts"])
         result = state.results.get(digest(description))
         if result is None:
-            return Decision("run", state, description, reason=state.token and _changes(state.description, description))
+            reason = _changes(state.description, description) if state.token else ""
+            return Decision("run", state, description, reason=reason)
+
         decided = Decision("done", state, description, result)
+        path = self.layout.root / job.name
         current = ledger.current_digest(path)
         if current == result["digest"] and all((path.parent / name).exists() for name in result["files"]):
             if state.description == description and self.layout.token(job.name, state.token).exists():
@@ -144,8 +180,9 @@ class Reruns:
         elif ledger.is_stored(path, result["digest"]):
             return replace(decided, action="restore", reason="restored from an earlier run, not recomputed")
         elif job.is_intermediate:
-            is_corrupt = current is None and path.exists()
-            return replace(decided, action="run" if is_corrupt else "lazy", reason="corrupt" * is_corrupt)
+            if current is None and path.exists():
+                return replace(decided, action="run", reason="corrupt")
+            return replace(decided, action="lazy")
         return replace(decided, action="run", result=None, reason="missing or corrupt")
 
     def token(self, name: str) -> str:
@@ -154,30 +191,55 @@ class Reruns:
         if decision.action == "done" and name not in self._built:
             return str(self.layout.token(name, decision.state.token))
         if name not in self.scheduled or decision.action == "restore":
-            token = f"{'restore' if decision.action == 'restore' else 'run'}-{self.run_id}"
-            self.scheduled[name] = self.layout.token(name, "+".join([token, *self._same_flow(name)]))
+            kind = "restore" if decision.action == "restore" else "run"
+            if self._is_forced(name):
+                kind = "force"
+            self.scheduled[name] = self.layout.token(name, "+".join([f"{kind}-{self.run_id}", *self._same_flow(name)]))
         return str(self.scheduled[name])
 
     def _same_flow(self, name: str) -> list[str]:
         """Find the other motions to compute in this job's pass. The token carries them to a cluster's node."""
         if self.job(name).stage != "extract_motion":
             return []
-        motions, path = self.plan.configuration.motions, Path(name)
+        motions = self.plan.configuration.motions
+        path = Path(name)
         flow = motions[path.parent.name].flow
-        siblings = {other: str(path.parent.with_name(other) / path.name) for other in motions}
-        return [
-            other
-            for other, sibling in siblings.items()
-            if sibling != name and sibling in self._wanted and flow is not None and motions[other].flow == flow
-        ]
+        others = []
+        for motion, config in motions.items():
+            sibling = str(path.parent.with_name(motion) / path.name)
+            if sibling != name and sibling in self._wanted and flow is not None and config.flow == flow:
+                others.append(motion)
+        return others
 
-    def request(self, paths: Iterable[Path]) -> list[str]:
+    def of_rules(self, paths: Iterable[Path], rules: Iterable[str]) -> list[str]:
+        """Return the artifacts that these rules make on the way to these files."""
+        rules = set(rules)
+        return [name for name in self.closure(map(self.jobs.name, paths)) if self.rule(name) in rules]
+
+    def request(self, paths: Sequence[Path]) -> list[str]:
         """Return the tokens that bring these files, and every result behind them, up to date."""
         names = [self.jobs.name(path) for path in paths]
+        if self.flags.until:
+            # Ask for these by name, since a finished training does not ask for its deleted frames.
+            last_artifacts = self.of_rules(paths, self.flags.until)
+            # Any other rule may be the user's own, which needs the files.
+            has_other_rules = self.flags.until != set(map(self.rule, last_artifacts))
+            names = names + last_artifacts if has_other_rules else last_artifacts
         self.requested |= dict.fromkeys(names)
         running = [name for name in self.closure(names) if self.decide(name).action == "run"]
         self._wanted.update(names, running, *map(self.upstream, running))
         return [self.token(name) for name in dict.fromkeys([*names, *self._repairs(names)])]
+
+    def planned_jobs(self) -> dict[str, str]:
+        """Return the rule of each artifact that the requests so far will make."""
+        planned = {}
+        for name in reversed(self.closure(self.requested)):
+            action = self.decide(name).action
+            if action == "restore":
+                planned[name] = "restore"
+            elif action == "run" or (action == "lazy" and name in self._wanted):
+                planned[name] = self.rule(name)
+        return planned
 
     def _repairs(self, names: Iterable[str]) -> list[str]:
         """Find the jobs behind these artifacts that only bring back a known result. No other job would ask for them."""
@@ -194,14 +256,17 @@ class Reruns:
         if token.startswith("done-"):
             # Only finished inputs, so that recomputing a deleted shard for another job does not start this one.
             return [self.token(other) for other in self.upstream(name) if self.decide(other).action == "done"]
-        job, files = self.job(name), []
+        job = self.job(name)
+        files = []
         for label, path in job.files.items():
             if label.startswith("imported/"):
                 files.append(path)
             elif job.stage != "manifest" and not Path(path).is_file():
                 raise UserError(f"{label}: {path} does not exist.")
-        # A report shows frames and flow if they are on disk, so it waits for those that are being restored.
-        names = [*self.upstream(name), *(self._repairs([name]) if job.stage == "report" else ())]
+        names = list(self.upstream(name))
+        if job.stage == "report":
+            # A report shows frames and flow if they are on disk, so it waits for those that are being restored.
+            names += self._repairs([name])
         return [*map(self.token, dict.fromkeys(names)), *files]
 
     def manifest_built(self, name: str) -> None:
@@ -213,34 +278,40 @@ class Reruns:
                 if other != name:
                     self.scheduled.pop(other, None)
 
-    def arguments(self, name: str, token: str, threads: int) -> list[str]:
-        """Return the arguments of ``python -m pipeline_lib`` for a job."""
+    def arguments(self, name: str, token: str, threads: int, log: str = "") -> list[str]:
+        """Return the arguments of ``python -m pipeline_lib`` for a job whose output goes to the file ``log``."""
         head = ["job", str(self.layout.root), token]
         if token.startswith("restore-"):
-            return [*head, json.dumps({"name": name, "description": self.decide(name).description})]
+            return [*head, json.dumps({"name": name, "description": self.decide(name).description, "log": log})]
         job, words = self.build(name)
+        words = [str(threads) if word == THREADS else word for word in words]
         # A later target may have asked for another motion of the same flow after the token was named.
-        if motions := dict.fromkeys([*token.split("+")[1:], *self._same_flow(name)]):
+        motions = dict.fromkeys([*token.split("+")[1:], *self._same_flow(name)])
+        if motions:
             _, dataset, frame_format, *_ = name.split("/")
             others = [self.plan.motion(dataset, frame_format, motion) for motion in motions]
-            words = [*words, "--also", json.dumps([other.model_dump(mode="json") for other in others])]
-        return [*head, json.dumps(asdict(job)), *(str(threads) if word == THREADS else word for word in words)]
+            words += ["--also", json.dumps([other.model_dump(mode="json") for other in others])]
+        return [*head, json.dumps(asdict(job) | {"log": log}), *words]
 
     def explain(self) -> str:
         """Say why existing results are replaced, each reason once; empty if there is nothing new to say."""
-        lines: dict[str, None] = {}
+        lines = []
         for name in reversed(self.closure(self.requested)):
-            if reason := self.decide(name).reason:
-                is_shard = name.startswith(("frames/", "motion/", "proposals/", "embeddings/"))
-                lines[f"  {name.rpartition('/')[0] if is_shard else name}: {reason}"] = None
-        new = [line for line in lines if line not in self._explained]
-        self._explained.update(new)
-        more = [f"  … and {len(new) - _MAX_LINES} more"] * (len(new) > _MAX_LINES)
-        head = "Out of date (jobs that depend on these recompute only if the content changes):"
-        return "\n".join([head, *new[:_MAX_LINES], *more]) if new else ""
+            reason = self.decide(name).reason
+            is_shard = name.startswith(("frames/", "motion/", "proposals/", "embeddings/"))
+            line = f"  {name.rpartition('/')[0] if is_shard else name}: {reason}"
+            if reason and line not in self._explained:
+                self._explained.add(line)
+                lines.append(line)
+        if not lines:
+            return ""
+        if len(lines) > _MAX_LINES:
+            lines[_MAX_LINES:] = [f"  … and {len(lines) - _MAX_LINES} more"]
+        return "\n".join(["Out of date (jobs that depend on these recompute only if the content changes):", *lines])
 
     def outdated(self) -> list[str]:
-        """Decide everything anew, and return the requested artifacts that are not up to date."""
+        """Decide everything anew after a run, and return the requested artifacts that are not up to date."""
+        self.flags = Flags()
         self._decisions.clear()
         return self.pending(self.requested)
 

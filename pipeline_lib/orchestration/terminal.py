@@ -1,98 +1,40 @@
-"""Run Snakemake with live progress, and end its jobs on an interrupt or a time limit."""
+"""Run Snakemake with live progress: a bar for each job, and one with an estimate for the whole run."""
 
 import json
-import logging
 import os
 import re
+import shutil
 import signal
+import statistics
 import subprocess
 import sys
 import tempfile
 import threading
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
-from types import FrameType
 from typing import Any
 
-import psutil
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskID, TextColumn
 
-from pipeline_lib.artifacts.progress import LOG_INTERVAL_SECONDS, STATUS_FOLDER
+from pipeline_lib.artifacts.checksums import digest
+from pipeline_lib.artifacts.layout import WEIGHTS
+from pipeline_lib.artifacts.ledger import LockHeldError, artifact_lock
+from pipeline_lib.artifacts.progress import LOG_INTERVAL_SECONDS, PLAN_FILE, STATUS_FOLDER
+from pipeline_lib.orchestration.interrupts import WATCHER
+from pipeline_lib.utils.errors import UserError
 
-logger = logging.getLogger(__name__)
-
-PATIENCE_SECONDS = 1.0
-"""Grace period for jobs to exit, since a terminal sends Ctrl-C to them too."""
-LIMIT_SECONDS = 20.0
-"""Time for a training to finish its step and save. After that it is killed and resumes from its last checkpoint."""
-
-
-def end_jobs_on_interrupt() -> None:
-    """Forward SIGINT to this process's jobs.
-
-    If only Snakemake receives SIGINT (``kill -INT``, a supervisor), it just waits for its jobs to finish.
-    """
-    earlier = signal.getsignal(signal.SIGINT)
-    if threading.current_thread() is not threading.main_thread() or earlier != signal.default_int_handler:
-        return
-
-    def handle(number: int, frame: FrameType | None) -> None:
-        threading.Thread(target=_end_jobs, daemon=True).start()
-        signal.default_int_handler(number, frame)
-
-    signal.signal(signal.SIGINT, handle)
-
-
-def interrupt_after(minutes: float) -> None:
-    """Interrupt this process and its jobs after ``minutes``, like Ctrl-C. Call it from the main thread."""
-    # A shell starts commands in its background with SIGINT ignored.
-    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
-        signal.signal(signal.SIGINT, signal.default_int_handler)
-        end_jobs_on_interrupt()
-    main = threading.get_ident()
-
-    def interrupt() -> None:
-        logger.info(f"Time limit reached (time_limit_minutes: {minutes:g}). Run the same command again to resume.")
-        signal.pthread_kill(main, signal.SIGINT)
-
-    timer = threading.Timer(60 * minutes, interrupt)
-    timer.daemon = True
-    timer.start()
-
-
-def _job_processes() -> list[psutil.Process]:
-    """Return the descendant processes that run this package's commands, and their descendants."""
-    processes = []
-    for child in psutil.Process().children(recursive=True):
-        with suppress(psutil.Error):
-            # A cluster's own commands (scancel) have to finish.
-            if "pipeline_lib" in child.cmdline():
-                processes += [child, *child.children(recursive=True)]
-    return processes
-
-
-def _end_jobs() -> None:
-    deadline = time.monotonic() + LIMIT_SECONDS
-    time.sleep(PATIENCE_SECONDS)
-    signaled: set[int] = set()
-    while True:
-        for process in _job_processes():
-            with suppress(psutil.Error):
-                if time.monotonic() > deadline:
-                    process.kill()
-                elif process.pid not in signaled:
-                    signaled.add(process.pid)
-                    process.terminate()
-        time.sleep(0.2)
-
+RUNS_FOLDER = Path(".flowdistill")
+"""Holds the locks and status files of runs. It is in the working folder, which the nodes of a cluster share."""
 
 _POLL_SECONDS = 0.25
 # With these Snakemake prints something and runs no job, so its output is passed on as it is.
-_NO_JOBS = re.compile(r"-n|-h|--(dry|dag|rulegraph|filegraph|list|summary|unlock|lint|help)")
+_NO_JOBS = re.compile(r"-n|-h|--(dry|dag|rulegraph|filegraph|list|unlock|lint|help)")
 
 
 def runs_jobs(options: Sequence[str]) -> bool:
@@ -120,10 +62,14 @@ def snakemake_command(
     return [*snakemake, *cores, *words, "--", *targets]
 
 
+def _duration(seconds: float) -> str:
+    return str(timedelta(seconds=round(seconds)))
+
+
 def _describe(status: dict[str, Any]) -> str:
     if "total" not in status:
         return "starting"
-    left = "" if status["seconds_left"] is None else f", {timedelta(seconds=round(status['seconds_left']))} left"
+    left = "" if status["seconds_left"] is None else f", {_duration(status['seconds_left'])} left"
     return f"{status['count']}/{status['total']} {status['unit']}{left}  {status['note']}".rstrip()
 
 
@@ -131,86 +77,230 @@ def _tail(log: Path) -> str:
     return "\n".join(log.read_text(errors="replace").splitlines()[-15:]) if log.is_file() else ""
 
 
+@dataclass
+class JobTime:
+    """How long a job has run, in seconds, and how long it says that it still needs (None if it does not)."""
+
+    elapsed: float
+    left: float | None
+    is_finished: bool = False
+
+
+def overall_progress(rules: dict[str, str], times: dict[str, JobTime], num_parallel: int) -> str:
+    """Count the finished jobs and estimate the time left, as in ``3/9 jobs, about 0:02:10 left, then fuse``.
+
+    A job is assumed to take the mean time of the others of its rule. Rules without any measurement are only named.
+
+    Args:
+        rules: artifact → rule, for all jobs of the run in the order of their stages.
+        times: artifact → times, for the jobs that have started.
+        num_parallel: how many jobs run at a time.
+    """
+    durations = defaultdict(list)
+    for name, job in times.items():
+        if job.left is not None and name in rules:
+            durations[rules[name]].append(job.elapsed + job.left)
+
+    seconds_left = []
+    unmeasured = []
+    for name, rule in rules.items():
+        job = times.get(name, JobTime(0.0, None))
+        if job.is_finished:
+            continue
+        if job.left is not None:
+            seconds_left.append(job.left)
+        elif durations[rule]:
+            seconds_left.append(max(0.0, statistics.mean(durations[rule]) - job.elapsed))
+        elif rule not in unmeasured:
+            unmeasured.append(rule)
+
+    num_finished = sum(job.is_finished for job in times.values())
+    text = f"{num_finished}/{len(rules | times)} jobs"
+    if seconds_left:
+        text += f", about {_duration(max(*seconds_left, sum(seconds_left) / num_parallel))} left"
+        if unmeasured:
+            text += f", then {', '.join(unmeasured)}"
+    return text
+
+
 class JobDisplay:
     """Shows the status files that running jobs write into a folder (``artifacts.progress.publish``)."""
 
     def __init__(self, folder: Path, console: Console) -> None:
-        self.folder, self.console = folder, console
-        text = [TextColumn(f"{{task.fields[{name}]}}", markup=False) for name in ("job", "text")]
+        self.folder = folder
+        self.console = console
         self.bars = Progress(
-            text[0], BarColumn(16), text[1], console=console, transient=True, disable=not console.is_terminal
+            TextColumn("{task.description}", markup=False),
+            BarColumn(16),
+            TextColumn("{task.fields[text]}", markup=False),
+            console=console,
+            transient=True,
+            disable=not console.is_terminal,
         )
-        self._tasks: dict[Path, TaskID] = {}
-        self._printed: dict[Path, float] = {}
         self.num_failed = 0
+        self._overall = self.bars.add_task("overall", total=None, text="", visible=False)
+        self._tasks: dict[Path, TaskID] = {}
+        self._started: dict[Path, float] = {}
+        self._rules: dict[str, str] = {}
+        self._times: dict[str, JobTime] = {}
+        self._num_parallel = 1
+        self._last_logged = time.monotonic()
 
     def print(self, line: str, style: str = "") -> None:
         """Print a line above the bars."""
         self.console.print(line, style=style, markup=False, highlight=False, soft_wrap=True)
 
     def update(self) -> None:
-        """Read every job's status, and print the jobs that have ended."""
+        """Read every job's status, and print the jobs that have ended. A log gets the others from time to time."""
+        is_log_due = not self.console.is_terminal and time.monotonic() - self._last_logged >= 3 * LOG_INTERVAL_SECONDS
+        with suppress(OSError, ValueError):
+            self._rules = json.loads((self.folder / PLAN_FILE).read_bytes())
         for path in sorted(self.folder.glob("*.json")):
             with suppress(OSError, ValueError):
-                self._show(path, json.loads(path.read_bytes()))
+                status = json.loads(path.read_bytes())
+                if "outcome" in status:
+                    self._show_ended(path, status)
+                else:
+                    self._show_running(path, status, is_log_due)
 
-    def _show(self, path: Path, status: dict[str, Any]) -> None:
+        self._num_parallel = max(self._num_parallel, len(self._tasks))
+        if self._rules:
+            num_finished = sum(job.is_finished for job in self._times.values())
+            total = len(self._rules | self._times)
+            self.bars.update(
+                self._overall, total=total, completed=num_finished, text=self._overall_text(), visible=True
+            )
+            if is_log_due:
+                self.print(f"{'overall':10} {self._overall_text()}")
+        if is_log_due:
+            self._last_logged = time.monotonic()
+
+    def _overall_text(self) -> str:
+        return overall_progress(self._rules, self._times, self._num_parallel)
+
+    def _show_running(self, path: Path, status: dict[str, Any], is_log_due: bool) -> None:
+        label = status["job"].removesuffix(f"/{WEIGHTS}")
         if path not in self._tasks:
-            self._tasks[path] = self.bars.add_task("", total=None, job=status["job"], text="")
-            self._printed[path] = time.monotonic()
-        if outcome := status.get("outcome"):
+            self._tasks[path] = self.bars.add_task(label, total=None, text="")
+            self._started[path] = time.monotonic()
+        self._times[status["job"]] = JobTime(time.monotonic() - self._started[path], status.get("seconds_left"))
+        text = _describe(status)
+        self.bars.update(self._tasks[path], total=status.get("total"), completed=status.get("count", 0), text=text)
+        if is_log_due:
+            self.print(f"{'running':10} {label}  {text}")
+
+    def _show_ended(self, path: Path, status: dict[str, Any]) -> None:
+        path.unlink()
+        if path in self._tasks:
             self.bars.remove_task(self._tasks.pop(path))
-            path.unlink()
-            line = f"{outcome:10} {status['job']} ({status['seconds']:.0f} s)  {status.get('note', '')}".rstrip()
-            self.print(line, "red" if outcome == "failed" else "")
-            if outcome == "failed":
-                self.num_failed += 1
-                self.print(f"{_tail(Path(status['log']))}\nLog: {status['log']}")
-            return
-        self.bars.update(
-            self._tasks[path], total=status.get("total"), completed=status.get("count", 0), text=_describe(status)
-        )
-        if not self.console.is_terminal and time.monotonic() - self._printed[path] >= 3 * LOG_INTERVAL_SECONDS:
-            self._printed[path] = time.monotonic()
-            self.print(f"{'running':10} {status['job']}  {_describe(status)}")
+        outcome = status["outcome"]
+        if outcome in ("failed", "stopped"):
+            self._times.pop(status["job"], None)
+        else:
+            self._times[status["job"]] = JobTime(status["seconds"], 0.0, is_finished=True)
+
+        label = status["job"].removesuffix(f"/{WEIGHTS}")
+        line = f"{outcome:10} {label} ({status['seconds']:.0f} s)  {status.get('note', '')}".rstrip()
+        if outcome == "failed":
+            self.num_failed += 1
+            self.print(line, "red")
+            self.print(f"{_tail(Path(status['log']))}\nLog: {Path(status['log']).absolute()}")
+        else:
+            self.print(line if self.console.is_terminal or not self._rules else f"{line}  [{self._overall_text()}]")
 
 
-def run_workflow(project: Path, targets: Sequence[str], options: Sequence[str], snakefile: str = "Snakefile") -> int:
-    """Run Snakemake and return its exit status. Show each job's progress instead of Snakemake's bookkeeping."""
+@contextmanager
+def _status_folder(name: str) -> Iterator[Path]:
+    """Lock the run ``name`` in the working folder, and yield an empty folder for its status files.
+
+    Snakemake's own lock is a file that survives ``kill -9``. This one ends with the process that holds it.
+    """
+    key = digest(name)[:16]
+    with ExitStack() as stack:
+        try:
+            stack.enter_context(artifact_lock(RUNS_FOLDER / key, wait_seconds=0))
+        except LockHeldError as error:
+            message = f"`{name}` is already running in {Path.cwd()}, as {error.holder}. Wait for it, or stop it."
+            raise UserError(message) from None
+        for leftover in RUNS_FOLDER.glob(f"{key}-*"):
+            shutil.rmtree(leftover, ignore_errors=True)
+        folder = tempfile.TemporaryDirectory(prefix=f"{key}-", dir=RUNS_FOLDER.absolute(), ignore_cleanup_errors=True)
+        yield Path(stack.enter_context(folder))
+
+
+@contextmanager
+def _catch_signals() -> Iterator[list[int]]:
+    """Yield a list that collects the signals that ask this process to stop."""
+    received: list[int] = []
+    numbers = [signal.SIGINT, signal.SIGTERM]
+    # Under nohup the run has to outlive its terminal.
+    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:
+        numbers.append(signal.SIGHUP)
+    # A shell starts its background commands with SIGINT ignored, which Snakemake would inherit. A handler ends that.
+    previous = {number: signal.signal(number, lambda number, _: received.append(number)) for number in numbers}
+    try:
+        yield received
+    finally:
+        for number, handler in previous.items():
+            signal.signal(number, handler)
+
+
+def run_workflow(
+    project: Path, targets: Sequence[str], options: Sequence[str], snakefile: str = "Snakefile", name: str | None = None
+) -> int:
+    """Run Snakemake in the working folder and return its exit status. Show progress instead of its bookkeeping.
+
+    Args:
+        project: the folder of the Snakefile.
+        targets: what to make.
+        options: Snakemake's options.
+        snakefile: the workflow, relative to ``project``.
+        name: only one run of this name can be active in the working folder. It defaults to the targets.
+
+    Raises:
+        UserError: If such a run is active.
+    """
     if not runs_jobs(options):
         return subprocess.call(snakemake_command(project, targets, options, snakefile))
-    command = snakemake_command(project, targets, ["--quiet", "rules", "progress", *options], snakefile)
-    # In the working folder, because the nodes of a cluster share that one.
-    with tempfile.TemporaryDirectory(prefix=".progress-", dir=Path.cwd(), ignore_cleanup_errors=True) as folder:
-        display = JobDisplay(Path(folder), Console(stderr=True))
+    command = snakemake_command(project, targets, ["--quiet", "rules", "progress", "--nolock", *options], snakefile)
+    with _status_folder(name or " ".join(targets)) as folder, _catch_signals() as signals:
+        display = JobDisplay(folder, Console(stderr=True))
         # The workflow's own messages come on standard output. Snakemake's matter only if it fails before any job does.
-        errors = Path(folder, "snakemake.log")
-        pipes: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": errors.open("w"), "text": True}
-        # Its own session, so that it gets each signal once: from this process, and not from the terminal too.
-        process = subprocess.Popen(command, env=os.environ | {STATUS_FOLDER: folder}, start_new_session=True, **pipes)
-        interrupted = threading.Event()
-
-        def interrupt(*_: object) -> None:
-            interrupted.set()
-            process.send_signal(signal.SIGINT)
-
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            if signal.getsignal(number) != signal.SIG_IGN:
-                signal.signal(number, interrupt)
-
-        def relay() -> None:
-            for line in process.stdout or ():
-                display.print(line.rstrip("\n"))
-
-        with display.bars:
-            reader = threading.Thread(target=relay, daemon=True)
-            reader.start()
-            while process.poll() is None:
-                display.update()
-                time.sleep(_POLL_SECONDS)
-            display.update()
-            reader.join(5)
-        pipes["stderr"].close()
-        if process.returncode and not display.num_failed and not interrupted.is_set():
+        errors = folder / "snakemake.log"
+        with errors.open("w") as stderr:
+            process = subprocess.Popen(
+                command,
+                env=os.environ | {STATUS_FOLDER: str(folder), WATCHER: str(os.getpid())},
+                stdout=subprocess.PIPE,
+                stderr=stderr,
+                text=True,
+                # So that it gets each signal once: from this process, and not from the terminal too.
+                start_new_session=True,
+            )
+        _watch(process, display, signals)
+        if signals:
+            return process.returncode or 1
+        if process.returncode and not display.num_failed:
             display.print(_tail(errors))
     return process.returncode
+
+
+def _watch(process: subprocess.Popen[str], display: JobDisplay, signals: list[int]) -> None:
+    """Show progress until Snakemake ends, and interrupt it for each signal that arrives in ``signals``."""
+
+    def relay() -> None:
+        for line in process.stdout or ():
+            display.print(line.rstrip("\n"))
+
+    reader = threading.Thread(target=relay, daemon=True)
+    num_forwarded = 0
+    with display.bars:
+        reader.start()
+        while process.returncode is None:
+            if len(signals) > num_forwarded:
+                num_forwarded += 1
+                process.send_signal(signal.SIGINT)
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(_POLL_SECONDS)
+            display.update()
+        reader.join(5)

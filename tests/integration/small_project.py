@@ -78,8 +78,8 @@ class Outcome:
     @property
     def jobs(self) -> Counter[str]:
         """How often each rule ran, or would run. The rules that stand for a requested file are left out."""
-        rules = re.findall(r"^(?:local)?(?:rule|checkpoint) (\w+):$", self.text, re.MULTILINE)
-        return Counter(rule for rule in rules if rule not in ("file", "update_file"))
+        rules = re.findall(r"^(?:local)?(?:rule|checkpoint) ([\w/]+):$", self.text, re.MULTILINE)
+        return Counter(rule for rule in rules if not rule.endswith("file"))
 
     @property
     def folders(self) -> set[str]:

@@ -30,9 +30,10 @@ def test_a_run_prints_a_line_per_job_and_ends_with_the_results(project: Project)
         ("done", "evaluations"),
         ("unchanged", "report"),
     ]
+    assert "[2/2 jobs]" in done.stdout
     assert "jobid" not in done.stdout and "\x1b" not in done.stdout
     assert "d3d_demo_transfer" in done.stdout and done.stdout.rstrip().endswith("output/report/demo.html")
-    assert not list(project.folder.glob(".progress-*"))
+    assert not list(project.folder.glob(".flowdistill/*-*"))
 
 
 @pytest.mark.slow
@@ -76,6 +77,35 @@ def test_a_terminal_shows_step_and_loss_and_an_interrupt_keeps_the_progress(proj
             wait_for(lambda: (shows_progress(), process.poll())[1] is not None)
     assert process.returncode != 0 and not workers(project, "train")
     assert list((project.folder / STUDENT).parent.glob("checkpoints/step_*.pt"))
+
+
+def start_long_training(project: Project) -> subprocess.Popen[bytes]:
+    """Start a run as a shell does with ``&``, and wait for a new checkpoint of its training."""
+    checkpoints = (project.folder / STUDENT).parent / "checkpoints"
+    earlier = set(checkpoints.glob("step_*.pt"))
+    process = subprocess.Popen(
+        [sys.executable, "-m", "pipeline_lib", "run", STUDENT, "--configfile", "small.yaml"],
+        cwd=project.folder,
+        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_IGN),
+    )
+    wait_for(lambda: process.poll() is not None or set(checkpoints.glob("step_*.pt")) - earlier, 300)
+    assert process.poll() is None
+    return process
+
+
+@pytest.mark.slow
+def test_a_second_run_is_refused_until_the_first_is_killed_and_then_resumes(project: Project) -> None:
+    project.edit("small.yaml", "  d3d_demo: {", "  d3d_demo: {overrides: {steps: 5000}, ")
+    with start_long_training(project) as first:
+        refused = run(project, STUDENT)
+        first.kill()
+    assert refused.returncode == 2 and f"process {first.pid}" in refused.stdout
+    wait_for(lambda: not workers(project, "train"), 60)
+
+    with start_long_training(project) as second:
+        second.terminate()
+        assert second.wait(60) != 0
+    assert project.resumed_step("d3d_demo") > 0 and not workers(project, "train")
 
 
 @pytest.mark.slow

@@ -10,9 +10,9 @@ import pytest
 # A process that waits for its job after an interrupt, as Snakemake does, and one more child that is no job.
 SCRIPT = '''
 import subprocess, sys, time
-from pipeline_lib.orchestration import terminal
-terminal.PATIENCE_SECONDS, terminal.LIMIT_SECONDS = 0.1, 0.6
-terminal.end_jobs_on_interrupt()
+from pipeline_lib.orchestration import interrupts
+interrupts.PATIENCE_SECONDS, interrupts.LIMIT_SECONDS = 0.1, 0.6
+interrupts.end_jobs_on_interrupt()
 body = """import signal, subprocess, sys, time
 if sys.argv[2] == "stubborn":
     signal.signal(signal.SIGTERM, signal.SIG_IGN)

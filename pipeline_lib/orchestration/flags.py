@@ -1,0 +1,149 @@
+"""Read those of Snakemake's options that the workflow has to act on itself, and reject those that cannot work.
+
+Snakemake sees only tokens (see ``artifacts.ledger``), and its public API tells a Snakefile nothing about its options.
+So they are read from the command line and from the profile that it names. docs/snakemake.md has the whole table.
+"""
+
+import argparse
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import yaml
+
+from pipeline_lib.utils.errors import UserError
+
+_USE_DRY_RUN = "use --dry-run, which says what is out of date and why"
+_UNSUPPORTED = {
+    "--touch": "file times never cause a rerun, so after an edit that changes no result run `make lock`",
+    "--delete-all-output": "delete the output folder, or free space with `flowdistill gc`",
+    "--delete-temp-output": "delete frames and flow with `flowdistill gc --intermediates`",
+    "--report": "every target writes its own report to output/report/TARGET.html",
+    "--archive": "copy the output folder, whose results carry their provenance",
+    "--summary": _USE_DRY_RUN,
+    "--detailed-summary": _USE_DRY_RUN,
+    "--list-changes": _USE_DRY_RUN,
+}
+_ABBREVIATIONS = {"--touch": ["-t"], "--summary": ["-S"], "--detailed-summary": ["-D"], "--list-changes": ["--lc"]}
+
+
+@dataclass(frozen=True)
+class Flags:
+    """What the user has asked of Snakemake.
+
+    Attributes:
+        words: the command line without the program; empty if Snakemake is called through its Python API.
+        until: the rules or files of ``--until``.
+        forced: the rules or files of ``--forcerun``, and the targets under ``--force``.
+        force_all: whether ``--forceall`` is given.
+        lists_rules: whether Snakemake only lists the rules.
+    """
+
+    words: tuple[str, ...] = ()
+    until: frozenset[str] = frozenset()
+    forced: frozenset[str] = frozenset()
+    force_all: bool = False
+    lists_rules: bool = False
+
+
+def read_flags(argv: Sequence[str]) -> Flags:
+    """Parse the command line of this process.
+
+    Raises:
+        UserError: If an option would be ignored, or would report success without doing what it says.
+    """
+    program = Path(argv[0])
+    if (program.parent if program.stem == "__main__" else program).name != "snakemake":
+        return Flags()
+    words = tuple(argv[1:])
+    _check_repeated_options(words)
+    parser = _parser()
+    separate_words = _split_short_options(words)
+    profile = parser.parse_known_args(separate_words)[0].profile
+    parser.set_defaults(**_read_profile(profile))
+    options, others = parser.parse_known_args(separate_words)
+
+    for option, alternative in _UNSUPPORTED.items():
+        if getattr(options, option.removeprefix("--").replace("-", "_")):
+            raise UserError(f"{option} does not work with this workflow: {alternative}.")
+    _check_groups(options.groups)
+    for word in options.until:
+        if "/" in word:
+            raise UserError(f"--until takes only rules in this workflow: to make {word}, name it as the target.")
+    # Snakemake starts itself again with --force for a single job, whose inputs are finished.
+    forces_targets = options.force and "--target-jobs" not in words
+    return Flags(
+        words=words,
+        until=frozenset(options.until),
+        forced=frozenset([*options.forcerun, *others] if forces_targets else options.forcerun),
+        force_all=options.forceall,
+        lists_rules=any(re.fullmatch(r"-l|--lt|--list.*", word) for word in words),
+    )
+
+
+def _split_short_options(words: Sequence[str]) -> list[str]:
+    """Turn ``-nR`` into ``-n -R``."""
+    separate_words = []
+    for word in words:
+        while re.match("-[npkfFt].", word):
+            separate_words.append(word[:2])
+            word = f"-{word[2:]}"
+        separate_words.append(word)
+    return separate_words
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(add_help=False)
+    parser.add_argument("--profile", default=os.environ.get("SNAKEMAKE_PROFILE"))
+    parser.add_argument("--until", "-U", nargs="*", default=[])
+    parser.add_argument("--forcerun", "-R", nargs="*", default=[])
+    parser.add_argument("--groups", nargs="*", default=[])
+    parser.add_argument("--force", "-f", action="store_true")
+    parser.add_argument("--forceall", "-F", action="store_true")
+    for option in _UNSUPPORTED:
+        names = [option, *_ABBREVIATIONS.get(option, [])]
+        if option in ("--report", "--archive", "--list-changes"):
+            parser.add_argument(*names, nargs="?", const=True)
+        else:
+            parser.add_argument(*names, action="store_true")
+    # Otherwise it would abbreviate `--list-changes`.
+    parser.add_argument("--list", action="store_true")
+    return parser
+
+
+def _read_profile(profile: str | None) -> dict:
+    """Return the options in a profile, which is a file, a folder, or the name of a folder in the user's config."""
+    if profile is None:
+        return {}
+    installed = Path(os.environ.get("XDG_CONFIG_HOME", "~/.config"), "snakemake", profile).expanduser()
+    for path in (Path(profile), Path(profile, "config.yaml"), installed / "config.yaml"):
+        if path.is_file():
+            options = yaml.safe_load(path.read_bytes()) or {}
+            return {str(key).replace("-", "_"): value for key, value in options.items()}
+    return {}
+
+
+def _check_repeated_options(words: Sequence[str]) -> None:
+    if sum(word.startswith("set=") for word in words) > 1:
+        raise UserError('Snakemake would ignore all but the last `set=`. Give one: --config set="KEY=VALUE KEY=VALUE".')
+    for option, pattern in {"--configfile": r"--configf\w*(=.*)?", "--config": r"--config(=.*)?|-C.*"}.items():
+        if sum(bool(re.fullmatch(pattern, word)) for word in words) > 1:
+            raise UserError(
+                f"{option} is given more than once, and Snakemake would ignore all but the last. Give it once with all "
+                f"values ({option} FIRST SECOND), or use `flowdistill run`, which combines them."
+            )
+
+
+def _check_groups(groups: Sequence[str] | dict[str, str]) -> None:
+    """Reject a group of several rules. A cluster's node does not plan, so it would run their jobs in any order."""
+    pairs = groups.items() if isinstance(groups, dict) else [word.partition("=")[::2] for word in groups]
+    first_rules: dict[str, str] = {}
+    for rule, group in pairs:
+        first = first_rules.setdefault(group, rule)
+        if first != rule:
+            raise UserError(
+                f"--groups cannot put {first} and {rule} into one group: give each rule its own group, and bundle its "
+                "jobs with --group-components."
+            )

@@ -1,0 +1,96 @@
+"""End the jobs of a Snakemake process on an interrupt, at a time limit, or when ``flowdistill run`` is killed."""
+
+import logging
+import os
+import signal
+import threading
+import time
+from contextlib import suppress
+from types import FrameType
+
+import psutil
+
+logger = logging.getLogger(__name__)
+
+WATCHER = "FLOWDISTILL_WATCHER"
+"""The environment variable with the id of the process that has started Snakemake and shows its progress."""
+PATIENCE_SECONDS = 1.0
+"""Grace period for jobs to exit, since a terminal sends Ctrl-C to them too."""
+LIMIT_SECONDS = 20.0
+"""Time for a training to finish its step and save. After that it is killed and resumes from its last checkpoint."""
+
+
+def end_jobs_on_interrupt() -> None:
+    """Forward SIGINT to this process's jobs.
+
+    If only Snakemake receives SIGINT (``kill -INT``, a supervisor), it just waits for its jobs to finish.
+    """
+    earlier = signal.getsignal(signal.SIGINT)
+    if threading.current_thread() is not threading.main_thread() or earlier != signal.default_int_handler:
+        return
+
+    def handle(number: int, frame: FrameType | None) -> None:
+        threading.Thread(target=_end_jobs, daemon=True).start()
+        signal.default_int_handler(number, frame)
+
+    signal.signal(signal.SIGINT, handle)
+
+
+def interrupt_after(minutes: float) -> None:
+    """Interrupt this process and its jobs after ``minutes``, like Ctrl-C. Call it from the main thread."""
+    # A shell starts commands in its background with SIGINT ignored.
+    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        end_jobs_on_interrupt()
+    main = threading.get_ident()
+
+    def interrupt() -> None:
+        logger.info(f"Time limit reached (time_limit_minutes: {minutes:g}). Run the same command again to resume.")
+        signal.pthread_kill(main, signal.SIGINT)
+
+    timer = threading.Timer(60 * minutes, interrupt)
+    timer.daemon = True
+    timer.start()
+
+
+def interrupt_with_watcher() -> None:
+    """Interrupt this process and its jobs once its watcher is killed. Call it from the main thread."""
+    watcher = os.environ.pop(WATCHER, None)
+    if watcher is None:
+        return
+    main = threading.get_ident()
+
+    def watch() -> None:
+        with suppress(psutil.NoSuchProcess):
+            process = psutil.Process(int(watcher))
+            while process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
+                time.sleep(0.2)
+        signal.pthread_kill(main, signal.SIGINT)
+
+    threading.Thread(target=watch, daemon=True).start()
+
+
+def _job_processes() -> list[psutil.Process]:
+    """Return the descendant processes that run this package's commands, and their descendants."""
+    processes = []
+    for child in psutil.Process().children(recursive=True):
+        with suppress(psutil.Error):
+            # A cluster's own commands (scancel) have to finish.
+            if "pipeline_lib" in child.cmdline():
+                processes += [child, *child.children(recursive=True)]
+    return processes
+
+
+def _end_jobs() -> None:
+    deadline = time.monotonic() + LIMIT_SECONDS
+    time.sleep(PATIENCE_SECONDS)
+    signaled: set[int] = set()
+    while True:
+        for process in _job_processes():
+            with suppress(psutil.Error):
+                if time.monotonic() > deadline:
+                    process.kill()
+                elif process.pid not in signaled:
+                    signaled.add(process.pid)
+                    process.terminate()
+        time.sleep(0.2)

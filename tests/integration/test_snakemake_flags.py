@@ -1,0 +1,182 @@
+"""Each row of the compatibility table in docs/snakemake.md, with real Snakemake."""
+
+import re
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+from small_project import Project
+from test_reruns import DEMO, FLOW, FRAMES, STUDENT, STUDENT_AND_FOLLOWERS, computed, snapshot
+
+from pipeline_lib.orchestration.flags import read_flags
+from pipeline_lib.utils.errors import UserError
+
+
+def made(project: Project) -> set[str]:
+    """Return the folders of the results on disk."""
+    return {str(path.parent.relative_to(project.folder)) for path in project.output.rglob("*.run.json")}
+
+
+def with_example(project: Project, repository: Path, name: str) -> tuple[str, ...]:
+    """Copy an example into the project, and return the options that select it."""
+    shutil.copytree(repository / "examples" / name, project.folder / "examples" / name)
+    return ("--snakefile", f"examples/{name}/Snakefile")
+
+
+# Single stages
+
+
+def test_until_builds_its_stage_from_nothing(sources: Project, tmp_path: Path) -> None:
+    project = sources.copy(tmp_path / "project")
+    project.succeed("d3d_demo", options=("--until", "extract_frames"))
+    assert made(project) == {"output/manifests/synthetic", FRAMES}
+    assert len(list((project.folder / FRAMES).glob("*.h5"))) == 2
+
+
+@pytest.mark.slow
+def test_until_brings_back_deleted_frames_and_reverted_weights(project: Project) -> None:
+    shutil.rmtree(project.folder / FRAMES)
+    assert project.succeed("demo", options=("--until", "extract_frames")).jobs == {"extract_frames": 2}
+
+    original = (project.folder / STUDENT).read_bytes()
+    project.edit(DEMO, "weight: 100.0", "weight: 50.0")
+    assert computed(project, "demo", options=("--until", "distill")) == {STUDENT}
+    project.edit(DEMO, "weight: 50.0", "weight: 100.0")
+    project.succeed("demo", options=("--until", "distill"))
+    assert (project.folder / STUDENT).read_bytes() == original
+
+
+@pytest.mark.slow
+def test_a_stage_of_a_target_is_a_target(sources: Project, tmp_path: Path) -> None:
+    project = sources.copy(tmp_path / "project")
+    teacher = {"manifest": 1, "extract_frames": 2, "extract_motion": 2, "train_teacher": 1, "demo/teacher": 1}
+    assert project.plan("demo/teacher").jobs == teacher
+    project.succeed("d3d_demo/flow")
+    assert made(project) == {"output/manifests/synthetic", FRAMES, FLOW}
+    assert not project.plan("d3d_demo/frames").jobs
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "target", "named"),
+    [
+        (("--until", "extract_motion"), "baseline_demo", "train_baseline"),
+        ((), "baseline_demo/teacher", "train_baseline"),
+        ((), "demo/flows", "flow,"),
+        ((), "distill_k400", "demo_d3d"),
+    ],
+)
+def test_a_stage_that_cannot_be_made_names_what_can(
+    project: Project, options: tuple[str, ...], target: str, named: str
+) -> None:
+    outcome = project.run(target, options=options)
+    assert outcome.status != 0 and named in outcome.text and "Traceback" not in outcome.text
+
+
+@pytest.mark.slow
+def test_omit_from_stops_before_its_rule(project: Project) -> None:
+    project.edit(DEMO, "weight: 100.0", "weight: 50.0")
+    assert computed(project, "d3d_demo", options=("--omit-from", "evaluate_run", "features")) == {STUDENT}
+
+
+# Forcing
+
+
+@pytest.mark.slow
+def test_forcerun_updates_the_dependents_of_a_new_result_in_the_same_run(project: Project) -> None:
+    # The trainings now come out differently, as they would on a GPU. This module is no part of any job's key.
+    project.edit(
+        "pipeline_lib/cli/stages.py",
+        "    return train(",
+        "    from torch.optim.optimizer import register_optimizer_step_post_hook\n"
+        "    register_optimizer_step_post_hook(lambda self, *_: self.param_groups[0]['params'][0].data.mul_(1.01))\n"
+        "    return train(",
+    )
+    results = computed(project, "demo", options=("--forcerun", "distill"))
+    assert {str(Path(path).parent.relative_to("output")) for path in results} == STUDENT_AND_FOLLOWERS
+    assert not project.plan("demo").jobs
+
+
+@pytest.mark.slow
+def test_a_file_or_everything_can_be_forced(project: Project) -> None:
+    frames = f"{FRAMES}/000.h5"
+    assert computed(project, frames, options=("--force",)) == {frames}
+    assert project.plan("demo", options=("--forcerun", STUDENT)).folders == STUDENT_AND_FOLLOWERS
+    assert computed(project, frames, options=("--forceall",)) == {"output/manifests/synthetic/summary.json", frames}
+    assert not project.plan("demo").jobs
+
+
+# Rules of one's own
+
+
+@pytest.mark.slow
+def test_an_own_rule_follows_its_input_through_a_revert(project: Project, repository: Path) -> None:
+    options = with_example(project, repository, "own_rule")
+
+    def assert_table_is_current() -> None:
+        assert project.succeed("weight_norms", options=options).jobs["weight_norms"] == 1
+        rows = (project.folder / "analysis/weight_norms.csv").read_text().splitlines()[1:]
+        norms = {name: float(norm) for name, norm in (row.split(",") for row in rows)}
+        expected = {name: np.linalg.norm(tensor) for name, tensor in load_file(project.folder / STUDENT).items()}
+        assert norms == pytest.approx(expected, rel=1e-5)
+
+    project.edit(DEMO, "weight: 100.0", "weight: 50.0")
+    assert_table_is_current()
+    project.edit(DEMO, "weight: 50.0", "weight: 100.0")
+    assert project.succeed("demo").jobs["restore"]
+    assert_table_is_current()
+    assert not project.succeed("weight_norms", options=options).jobs
+
+
+@pytest.mark.slow
+def test_the_workflow_is_a_module(project: Project, repository: Path) -> None:
+    options = with_example(project, repository, "module")
+    (project.output / "evaluations/d3d_demo/1-0/two_clips/scores.h5").unlink()
+    assert project.succeed("compare", options=options).jobs == {"evaluate_run": 1, "compare": 1}
+    rows = (project.folder / "analysis/top1.csv").read_text().splitlines()
+    assert [row.split(",")[0] for row in rows[1:]] == ["d3d_demo", "baseline_demo"]
+    assert not project.plan("compare", options=options).jobs
+    forced = project.plan("compare", options=(*options, "--forcerun", "distill"))
+    assert forced.jobs == {"distill": 1, "evaluate_run": 1, "compare": 1}
+
+
+# What cannot work
+
+UNSUPPORTED = [
+    ["--touch"],
+    ["--delete-all-output"],
+    ["--delete-temp-output"],
+    ["--report", "report.html"],
+    ["--archive", "all.tar"],
+    ["--summary"],
+    ["--detailed-summary"],
+    ["--list-changes", "params"],
+    ["--until", STUDENT],
+    ["--groups", "extract_frames=shard", "extract_motion=shard"],
+]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", UNSUPPORTED, ids=lambda options: options[0])
+def test_an_unsupported_option_stops_with_one_line(finished: Project, options: list[str]) -> None:
+    before = snapshot(finished.output)
+    outcome = finished.run("demo", options=tuple(options))
+    assert outcome.status != 0 and re.search(f"^error: {options[0]} ", outcome.text, re.MULTILINE)
+    assert "Traceback" not in outcome.text and snapshot(finished.output) == before
+
+
+def test_the_table_names_every_unsupported_option(repository: Path) -> None:
+    table = (repository / "docs/snakemake.md").read_text(encoding="utf-8")
+    assert all(f"`{options[0]}" in table for options in UNSUPPORTED)
+
+
+def test_options_are_found_in_every_spelling_and_in_a_profile(tmp_path: Path) -> None:
+    (tmp_path / "config.yaml").write_text("groups: {extract_frames: a, extract_motion: a}")
+    for words in (["-nt"], ["-S"], ["--delete-all"], ["--report=a.html"], ["--profile", str(tmp_path)]):
+        with pytest.raises(UserError):
+            read_flags(["snakemake", *words])
+    words = ["-nq", "-stest.smk", "-call", "--list", "--groups", "a=a", "b=b", "-pR", "distill", "--unt", "finetune"]
+    flags = read_flags(["snakemake", *words, "--", "demo"])
+    assert (flags.forced, flags.until) == ({"distill"}, {"finetune"})

@@ -1,0 +1,20 @@
+"""The estimate of a whole run, against schedules that are worked out by hand."""
+
+from pipeline_lib.orchestration.terminal import JobTime, overall_progress
+
+RULES = {f"shard{index}": "embed" for index in range(6)} | {"model": "fuse"}
+
+
+def test_waiting_jobs_take_as_long_as_the_measured_ones_of_their_rule() -> None:
+    times = {"shard0": JobTime(60, 0, is_finished=True), "shard1": JobTime(20, 40), "shard2": JobTime(40, 20)}
+    # 40 + 20 + 3 × 60 seconds on two cores.
+    assert overall_progress(RULES, times, num_parallel=2) == "1/7 jobs, about 0:02:00 left, then fuse"
+
+
+def test_the_last_job_does_not_get_faster_on_more_cores() -> None:
+    times = dict.fromkeys(RULES, JobTime(60, 0, is_finished=True)) | {"model": JobTime(5, 30)}
+    assert overall_progress(RULES, times, num_parallel=8) == "6/7 jobs, about 0:00:30 left"
+
+
+def test_there_is_no_estimate_without_a_measurement() -> None:
+    assert overall_progress(RULES, {"shard0": JobTime(3, None)}, num_parallel=2) == "0/7 jobs"
