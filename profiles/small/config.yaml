@@ -20,6 +20,7 @@ default-resources:
   # slurm_account: my_group                   # `sacctmgr show associations user=$USER` lists them
   runtime: 30                                 # minutes
   mem_mb: 4000 * min(attempt, 3)              # the first retries get more
+  disk_mb: 1000                               # unused by SLURM; the default would look at inputs that do not exist yet
   # Two minutes before the time limit each process gets SIGUSR1: the trainer saves a checkpoint and exits, and the retry resumes from it.
   slurm_extra: "'--signal=USR1@120'"
 
