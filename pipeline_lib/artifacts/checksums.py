@@ -44,7 +44,8 @@ class CorruptFileError(UserError):
 
     def __init__(self, path: Path, what: str) -> None:
         super().__init__(path, what)
-        self.path, self.what = Path(path), what
+        self.path = Path(path)
+        self.what = what
 
     def __str__(self) -> str:
         return f"{self.path} is corrupt: {self.what}. Delete it and run the same command again."

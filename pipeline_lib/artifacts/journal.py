@@ -130,7 +130,8 @@ class Journal:
         claim(self.folder, origin)
         for path in (self.blob, self._lines):
             path.touch()
-        self.num_bytes, self.num_reserved = 0, num_reserved
+        self.num_reserved = num_reserved
+        self.num_bytes = 0
         self.entries: list[Entry] = []
         self._origin = self._last = origin.encode()
         self._resume()
@@ -158,7 +159,8 @@ class Journal:
 
     def append(self, item: Mapping[str, Any], pieces: Iterable[bytes | memoryview] = ()) -> Entry:
         """Store an item and its bytes. Once this returns, they survive a killed process."""
-        hasher, size = hashlib.sha256(), 0
+        hasher = hashlib.sha256()
+        size = 0
         with named_faults(self.blob):
             # Write after the items: an item whose pieces raised an error may have left bytes there.
             self._bytes.seek(self.num_reserved + self.num_bytes)
@@ -224,7 +226,8 @@ class Part:
     """Bytes that the journal leaves free at the start of its blob."""
 
     def __init__(self, final: Path, origin: str) -> None:
-        self.final, self.journal = final, Journal(final, origin, self.num_reserved)
+        self.final = final
+        self.journal = Journal(final, origin, self.num_reserved)
         self.resumed = self.journal.num_resumed
 
     @property

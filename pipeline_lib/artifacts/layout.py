@@ -7,14 +7,25 @@ EXCLUDE_FROM_FINGERPRINT = True
 
 
 # Names of files that a stage writes into the folder that it is given.
-WEIGHTS, TRAINING_LOG, SPECIFICATION = "weights.safetensors", "metrics.jsonl", "specification.json"
-SCORES, METRICS, RETRIEVAL, PREDICTIONS = "scores.h5", "metrics.json", "retrieval.json", "predictions.csv"
+WEIGHTS = "weights.safetensors"
+TRAINING_LOG = "metrics.jsonl"
+SPECIFICATION = "specification.json"
+SCORES = "scores.h5"
+METRICS = "metrics.json"
+RETRIEVAL = "retrieval.json"
+PREDICTIONS = "predictions.csv"
 FEATURES = "features.parquet"
-SUMMARY, MANIFEST, SHARD_LISTS, SPLIT = "summary.json", "manifest.parquet", "shards", "split.json"
-KEYFRAMES, BOXES = "keyframes.parquet", "boxes.parquet"
+SUMMARY = "summary.json"
+MANIFEST = "manifest.parquet"
+SHARD_LISTS = "shards"
+SPLIT = "split.json"
+KEYFRAMES = "keyframes.parquet"
+BOXES = "boxes.parquet"
 EVENTS = "events.parquet"
 SYNTHETIC = "synthetic.json"
-FUSION, FUSION_RESULTS, FUSION_REPORT = "model.safetensors", "results.json", "report.html"
+FUSION = "model.safetensors"
+FUSION_RESULTS = "results.json"
+FUSION_REPORT = "report.html"
 FUSION_PREDICTIONS = "predictions.parquet"
 
 COMPANIONS = {

@@ -59,8 +59,9 @@ def shard_owner(layout: Layout, dataset: str) -> str:
 
 def frames_shards(layout: Layout, dataset: str, frame_format: str, ids: Iterable[str]) -> dict[str, Path]:
     """Map video ids to their frame shards, omitting videos whose shard does not exist."""
-    wanted_ids, below = set(ids), shard_owner(layout, dataset)
+    wanted_ids = set(ids)
+    owner = shard_owner(layout, dataset)
     table = read_table(layout.manifest(dataset), ["id", "shard"])
     rows = zip(table["id"].to_pylist(), table["shard"].to_pylist(), strict=True)
-    paths = {id: layout.frames(below, frame_format, shard) for id, shard in rows if id in wanted_ids}
+    paths = {id: layout.frames(owner, frame_format, shard) for id, shard in rows if id in wanted_ids}
     return {id: path for id, path in paths.items() if path.is_file()}

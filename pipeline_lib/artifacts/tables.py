@@ -93,7 +93,8 @@ def read_table(path: Path, columns: Sequence[str] | None = None, hint: str = "`j
         stored: Mapping[str, Any] | None = json.loads((file.metadata.metadata or {}).get(_KEY.encode(), b"null"))
         if stored is None:
             raise CorruptFileError(path, "its columns have no checksums")
-        rows, expected = stored["rows"], stored["columns"]
+        rows = stored["rows"]
+        expected = stored["columns"]
         if stored["all"] != digest([rows, expected]) or set(expected) != set(file.schema_arrow.names):
             raise CorruptFileError(path, "its columns are not those that were written")
         table = file.read(None if columns is None else [name for name in columns if name in expected])

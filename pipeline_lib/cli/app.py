@@ -61,10 +61,20 @@ def _root(
     raise typer.Exit
 
 
+def _hide_flag_types(command: Any) -> None:
+    """Keep the help from showing ``<bool>`` after flags, which take no value."""
+    for parameter in command.get_params(typer.Context(command, help_option_names=["-h", "--help"])):
+        if getattr(parameter, "is_flag", False):
+            parameter.metavar = ""
+    for subcommand in getattr(command, "commands", {}).values():
+        _hide_flag_types(subcommand)
+
+
 def run(words: list[str]) -> int:
     """Run a user command and return its exit status."""
     # Calling the app would swallow Ctrl-C, and a shell loop stops only if the process dies of the signal.
     root = typer.main.get_command(app)
+    _hide_flag_types(root)
     try:
         with root.make_context("flowdistill", words) as context:
             return root.invoke(context) or 0

@@ -58,7 +58,8 @@ class App(Typer):
 
 
 def _flatten_groups(function: Callable[..., Any]) -> Callable[..., Any]:
-    groups, parameters = {}, list[inspect.Parameter]()
+    groups = {}
+    parameters: list[inspect.Parameter] = []
     for name, parameter in inspect.signature(function).parameters.items():
         if isinstance(parameter.annotation, type) and is_dataclass(parameter.annotation):
             groups[name] = parameter.annotation
@@ -138,7 +139,8 @@ class RunOptions(ResultOptions):
         """Validate ``--protocol``, which defaults to the (first) value of the experiment's ``key``."""
         from pipeline_lib.config.errors import nearest
 
-        default, valid = getattr(self.run.trained, key), self.plan.configuration.protocols
+        default = getattr(self.run.trained, key)
+        valid = self.plan.configuration.protocols
         name = name or (default if isinstance(default, str) else next(iter(default or ()), None))
         if name is None or name not in valid:
             problem = f"There is no protocol `{name}`" if name else f"experiments.{self.experiment}.{key} is not set"
@@ -219,7 +221,8 @@ def split_settings(settings: Sequence[str], experiment: str) -> tuple[list[str],
     from pipeline_lib.config.root import Config
 
     top_level_keys = set(Config.model_fields) - set(experiments.Experiment.model_fields)
-    top_level, qualified = [], []
+    top_level = []
+    qualified = []
     for setting in settings:
         keys, value = split_setting(setting)
         if keys[0] in top_level_keys:

@@ -104,10 +104,12 @@ def _print_fitted(rows: Sequence[tuple[str, ...]], width: int) -> None:
     widths = [max([len(name) + 2, *(len(row[i]) for row in rows)]) + 2 for i, name in enumerate(_COLUMNS[:-1])]
     while len(widths) > 2 and sum(widths) + _MIN_DESCRIPTION_WIDTH > width:
         widths.pop()
-    count, space = len(widths), max(2, width - sum(widths))
+    count = len(widths)
+    space = max(2, width - sum(widths))
     rows = [(*row[:count], row[-1] if len(row[-1]) <= space else row[-1][: space - 1] + "…") for row in rows]
     _print_table((*_COLUMNS[:count], _COLUMNS[-1]), rows)
-    if hidden := _COLUMNS[count:-1]:
+    hidden = _COLUMNS[count:-1]
+    if hidden:
         print(f"\n{len(rows)} experiments. Hidden columns: {', '.join(hidden)}. Pipe the output or use --json for all.")
 
 

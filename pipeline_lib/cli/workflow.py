@@ -21,12 +21,24 @@ logger = logging.getLogger(__name__)
 
 def run(
     context: Context,
-    target: Annotated[str, Argument(help="A target such as demo, an experiment, or the path of a result.")],
+    target: Annotated[
+        str, Argument(help="A target (demo), one of its stages (demo/flow), an experiment, or the path of a result.")
+    ],
     options: Annotated[
         list[str] | None, Argument(help="After TARGET: --configfile, --set, Snakemake's options.")
     ] = None,
 ) -> int:
-    """Run the workflow for a target and print its results."""
+    """Run the workflow for a target and print its results.
+
+    All of Snakemake's options can follow the target. The usual ones:
+
+    --cores N          CPU cores to use (default: all)
+    --dry-run          list the jobs and say why they would run
+    --configfile FILE  config overlay; repeatable
+    --set KEY=VALUE    override a config value; repeatable
+    --profile NAME     run on a cluster, such as `slurm`
+    --forcerun RULE    recompute a stage and what depends on it
+    """
     from pipeline_lib.config.load import find_project
     from pipeline_lib.orchestration.plan import load_plan
     from pipeline_lib.orchestration.terminal import run_workflow, runs_jobs
@@ -45,9 +57,9 @@ def run(
     parsed, forwarded = parser.parse_known_args(options or [])
     # Snakemake keeps only the last value of a key, so all settings go into one.
     settings = [word.removeprefix("set=") for word in parsed.config if word.startswith("set=")] + parsed.set
-    changes = dict(word.partition("=")[::2] for word in parsed.config) | (
-        {"set": " ".join(settings)} if settings else {}
-    )
+    changes = dict(word.partition("=")[::2] for word in parsed.config)
+    if settings:
+        changes["set"] = " ".join(settings)
     files = [path.absolute() if parsed.directory else path for path in parsed.configfile]
     project = find_project().absolute()
     if parsed.directory:
@@ -84,13 +96,15 @@ def estimate(
 
     common.reject_options("--profile", cores=profile and cores)
     plan = config.plan
-    hardware, target = plan.configuration.hardware, config.target(target)
+    hardware = plan.configuration.hardware
+    target = config.target(target)
     limits = Limits.of_profile(find_profile(find_project(), profile)) if profile else Limits.of_machine(cores, hardware)
     measured = read_checked_json(plan.layout.speeds()) if plan.layout.speeds().exists() else {"rates": {}}
     has_gpu = measured["rates"] or limits.num_gpus or (profile and any(limits.gpus.values()))
     on_gpu = hardware.device == "cuda" or (hardware.device == "auto" and has_gpu)
     bounds = [replace(speeds, **measured["rates"]) if on_gpu else None for speeds in GPU_RANGE]
-    keys, rows = ("gigabytes", "cpu_hours", "gpu_hours", "days"), []
+    keys = ("gigabytes", "cpu_hours", "gpu_hours", "days")
+    rows = []
     for stages in zip(*(workload(plan, target, speeds) for speeds in bounds), strict=True):
         fast, slow = (asdict(stage) | {"days": limits.days(stage)} for stage in stages)
         rows.append(fast | {key: [fast[key], slow[key]] for key in keys})
@@ -125,7 +139,8 @@ def doctor(
     from pipeline_lib.orchestration.doctor import Doctor
 
     plan = config.plan
-    checks, status = Doctor(plan, seconds), 0
+    checks = Doctor(plan, seconds)
+    status = 0
     for name, passed, finding in checks.run():
         print(f"{'ok' if passed else 'FAILED':8}{name:14}{finding}", flush=True)
         status |= not passed
@@ -157,7 +172,8 @@ def _print_results(plan: "Plan", target: str, layout: Layout) -> None:
     from pipeline_lib.report.paper_tables.build import paper_text, paper_views
     from pipeline_lib.report.results_table import costs_text, differences_text, results_text
 
-    report, page = collect(plan.report(target), layout.root), layout.report(target)
+    report = collect(plan.report(target), layout.root)
+    page = layout.report(target)
     tables = [*map(paper_text, paper_views(report)), results_text(report), differences_text(report.comparisons)]
     checks = [findings_text(dataset.findings, f"Data checks of {name}") for name, dataset in report.datasets.items()]
     print("\n\n".join(filter(None, [*checks, *tables, costs_text(report)])))

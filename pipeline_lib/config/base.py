@@ -86,8 +86,8 @@ def non_default(section: Section, exclude: Collection[str] = ()) -> dict[str, An
     """
     values = {}
     for name, field in type(section).model_fields.items():
-        value, is_tag = getattr(section, name), get_origin(field.annotation) is Literal
-        is_tag = is_tag and len(get_args(field.annotation)) == 1
+        value = getattr(section, name)
+        is_tag = get_origin(field.annotation) is Literal and len(get_args(field.annotation)) == 1
         if name not in exclude and not field.exclude and (is_tag or value != field.default):
             values[name] = non_default(value) if isinstance(value, Section) else to_jsonable_python(value)
     return values | (section.model_extra or {}) | section.non_default_mappings()

@@ -63,20 +63,19 @@ def nodes_at(model: type[BaseModel], key: Sequence[str], data: Any) -> list[Mapp
     return _chosen(nodes, value)
 
 
+def _has_tags_of(node: Mapping[str, Any], value: Mapping[str, Any]) -> bool:
+    """Return whether ``value`` agrees with each constant of a schema, such as the ``name`` of an objective."""
+    for name, field in node.get("properties", {}).items():
+        if "const" in field and value.get(name, field.get("default", field["const"])) != field["const"]:
+            return False
+    return True
+
+
 def _chosen(nodes: list[Mapping[str, Any]], value: Any) -> list[Mapping[str, Any]]:
     """Keep the union members that match ``value``'s discriminator and have the fewest missing required keys."""
     if len(nodes) < 2 or not isinstance(value, Mapping):
         return nodes
-    candidates = [
-        node
-        for node in nodes
-        if all(
-            value.get(name, property.get("default", property.get("const"))) == property["const"]
-            for name, property in node.get("properties", {}).items()
-            if "const" in property
-        )
-    ]
-    candidates = candidates or nodes
+    candidates = [node for node in nodes if _has_tags_of(node, value)] or nodes
     if not all("properties" in node for node in candidates):
         return candidates
     missing = [len(set(node.get("required", ())) - set(value)) for node in candidates]
@@ -117,7 +116,8 @@ def problems_of(error: ValidationError, model: type[BaseModel], values: Any) -> 
 
 def _problem_of(error: Mapping[str, Any], model: type[BaseModel], values: Any) -> tuple[Key, str]:
     location = error["loc"]
-    kind, value = error["type"], error["input"]
+    kind = error["type"]
+    value = error["input"]
     # Messages from model validators already name their keys.
     is_of_section = kind == "value_error" and isinstance(value, Mapping)
     key = _key(location, values, is_of_section)
@@ -126,7 +126,8 @@ def _problem_of(error: Mapping[str, Any], model: type[BaseModel], values: Any) -
         expected = str(context.get("expected_tags", context.get("expected", "")))
         choices = [word.strip().strip("'\"") for word in expected.replace(" or ", ", ").split(",")]
         if kind == "union_tag_invalid":
-            key, value = (*key, "name"), context.get("tag", value)
+            key = (*key, "name")
+            value = context.get("tag", value)
         problem = f"{value!r} is not valid. {nearest(str(value), choices)}"
         if len(choices) > 1 and "Did you mean" in problem:
             problem += f" Valid: {', '.join(choices)}."

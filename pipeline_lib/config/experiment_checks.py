@@ -47,7 +47,8 @@ def _options(model: ModelConfig) -> NetworkOptions:
 
 def _model_problems(key: str, model: ModelConfig) -> Problems:
     yield from unknown_name(f"{key}.name", "network", model.name, NETWORKS)
-    if entry := NETWORKS.get(model.name):
+    entry = NETWORKS.get(model.name)
+    if entry:
         for subkey, text in invalid_values(f"{key}.options", entry.options_model, entry.options | model.options):
             yield subkey, f"{model.name}: {text}"
 
@@ -65,9 +66,11 @@ def _reference_problems(experiment: Experiment, config: Config) -> Problems:
         yield from unknown_name("protocols", "protocol", protocol, config.protocols)
     for key, model in experiment.networks.items():
         yield from _model_problems(key, model)
-    if recipe := config.recipes.get(experiment.recipe):
+    recipe = config.recipes.get(experiment.recipe)
+    if recipe:
         yield from invalid_values("overrides", Recipe, recipe.with_overrides(experiment.overrides))
-    if plugin := PLUGINS["objective"].get(experiment.objective.name):
+    plugin = PLUGINS["objective"].get(experiment.objective.name)
+    if plugin:
         yield from invalid_values("objective", plugin.options, experiment.objective.model_extra)
 
 
@@ -75,13 +78,16 @@ class _Checks:
     """Checks of an experiment whose references all resolve."""
 
     def __init__(self, experiment: Experiment, config: Config) -> None:
-        self.experiment, self.objective, self.config = experiment, experiment.objective, config
+        self.experiment = experiment
+        self.objective = experiment.objective
+        self.config = config
         self.dataset = config.datasets[experiment.dataset]
         self.frame_format = config.frame_formats[experiment.frame_format]
         self.recipe = Recipe.model_validate(config.recipes[experiment.recipe].with_overrides(experiment.overrides))
         self.protocols = {name: config.protocols[name] for name in experiment.protocols}
         self.motion = config.motions.get(experiment.motion or "")
-        self.model_name, self.options = experiment.model.name, _options(experiment.model)
+        self.model_name = experiment.model.name
+        self.options = _options(experiment.model)
         self.streams = streams(experiment.modality)
         self.teacher = self._source(experiment.teacher)
         self.has_flow_teacher = self.teacher is not None and "flow" in streams(self.teacher.modality)
@@ -92,7 +98,8 @@ class _Checks:
         return source if isinstance(source, Experiment) and not any(_model_problems("model", source.model)) else None
 
     def runs(self) -> Problems:
-        experiment, num_splits = self.experiment, self.dataset.num_splits
+        experiment = self.experiment
+        num_splits = self.dataset.num_splits
         for key, values in (("splits", experiment.splits), ("seeds", experiment.seeds)):
             if not values or len(set(values)) != len(values):
                 yield key, f"{values!r}: give at least one, and each only once."
@@ -103,7 +110,8 @@ class _Checks:
                 yield "splits", f"there is no split {split}: {experiment.dataset} has {num_splits}, counted from 1."
 
     def evaluation(self) -> Problems:
-        protocols, retrieval = self.experiment.protocols, self.experiment.retrieval
+        protocols = self.experiment.protocols
+        retrieval = self.experiment.retrieval
         if self.dataset.window or getattr(self.objective, "multi_label", False):
             if protocols:
                 yield "protocols", "multi-label models and models of events are evaluated by a fusion; write []."
@@ -116,7 +124,9 @@ class _Checks:
             yield "retrieval", f"retrieval queries with the validation videos; remove `subset` from `{retrieval}`."
 
     def objective_requirements(self) -> Problems:
-        experiment, objective, teacher = self.experiment, self.objective, self.teacher
+        experiment = self.experiment
+        objective = self.objective
+        teacher = self.teacher
         if objective.is_frozen and len(self.streams) > 1:
             yield "modality", "a frozen backbone supports one classifier, but `rgb+flow` models have two."
         if experiment.modality not in objective.modalities:
@@ -156,18 +166,21 @@ class _Checks:
                 yield key, str(error)
 
     def layer_names(self) -> Problems:
-        model, endpoint = self.experiment.model, getattr(self.objective, "endpoint", None)
+        model = self.experiment.model
+        endpoint = getattr(self.objective, "endpoint", None)
         layers = [("objective.endpoint", endpoint, model)]
         layers += [("objective.endpoints", name, model) for name in getattr(self.objective, "endpoints", ())]
         layers += [("features", name, model) for name in self.experiment.features]
-        if self.teacher and (teacher_layer := getattr(self.objective, "teacher_layer_name", None)):
+        teacher_layer = getattr(self.objective, "teacher_layer_name", None)
+        if self.teacher and teacher_layer:
             key = "objective.endpoint" if teacher_layer == endpoint else "objective.teacher_endpoint"
             layers.append((key, teacher_layer, self.teacher.model))
         for key, name, model in layers:
             yield from unknown_name(key, f"endpoint of {model.name}", name, (*_options(model).endpoints, "logits"))
 
     def initial_weights(self) -> Problems:
-        experiment, init_from = self.experiment, self.experiment.init_from
+        experiment = self.experiment
+        init_from = self.experiment.init_from
         if init_from == IMAGENET and self.options.imagenet is None:
             yield "init_from", f"`{IMAGENET}`: there are no weights of that kind for {self.model_name}."
         elif "/" not in init_from:
@@ -194,16 +207,20 @@ class _Checks:
             if self.recipe.steps == 0 and name in (RANDOM, IMAGENET):
                 hint = f"Name an experiment that sees {modality}, or pretrained weights (`flowdistill weights list`)."
                 yield key, f"the recipe trains nothing (`steps: 0`), and `{name}` has no video classifier. {hint}"
-            if source := self._source(name):
+            source = self._source(name)
+            if source:
                 start = Start(source.model.name, _options(source.model), source.modality)
-                if reasons := "; ".join(incompatibilities(Start(self.model_name, self.options, modality), start)):
+                reasons = "; ".join(incompatibilities(Start(self.model_name, self.options, modality), start))
+                if reasons:
                     yield key, f"the weights of `{name}` do not fit: {reasons}. Only the number of classes may differ."
 
     def recipe_fits(self) -> Problems:
-        recipe, objective = self.recipe, self.objective
+        recipe = self.recipe
+        objective = self.objective
         # Not a validator of Recipe: jobs also load shrunken recipes, whose milestones may reach the last step.
         for name in ("milestones", "restarts"):
-            if unreached := [step for step in getattr(recipe.schedule, name) if step >= recipe.num_steps]:
+            unreached = [step for step in getattr(recipe.schedule, name) if step >= recipe.num_steps]
+            if unreached:
                 hint = "change them too, or use `debug_scale` to scale the whole recipe."
                 yield "overrides", f"schedule.{name}: {unreached} are never reached in {recipe.steps} steps; {hint}"
         uses_motion = objective.reads_motion or self.has_flow_teacher
@@ -216,9 +233,11 @@ class _Checks:
             yield "objective.normalize_features", f"the classifier of {self.model_name} is not linear; set false."
 
     def clip_sizes(self) -> Problems:
-        experiment, sampling = self.experiment, self.recipe.sampling
+        experiment = self.experiment
+        sampling = self.recipe.sampling
         for key, model in experiment.networks.items():
-            frames, side = _options(model).clip_frames, _options(model).clip_side
+            frames = _options(model).clip_frames
+            side = _options(model).clip_side
             length = self.objective.clip_lengths.get(key.removeprefix("objective."), sampling.num_frames)
             if frames not in (None, length):
                 yield f"{key}.options.num_frames", f"{model.name} takes {frames} frames, but the clips have {length}."
@@ -227,7 +246,8 @@ class _Checks:
                     f"{key}.options.side",
                     f"{model.name} takes {side} pixels, but `sampling.crop` is {sampling.crop}.",
                 )
-        frames, side = self.options.clip_frames, self.options.clip_side
+        frames = self.options.clip_frames
+        side = self.options.clip_side
         for key, names in (("protocols", experiment.protocols), ("retrieval", [experiment.retrieval])):
             for name in filter(None, names):
                 protocol = self.config.protocols[name]
@@ -237,7 +257,9 @@ class _Checks:
                     yield key, f"`{name}` crops {protocol.crop} pixels, but {self.model_name} supports only {side}."
 
     def teacher_fits(self) -> Problems:
-        experiment, teacher, sampling = self.experiment, self.teacher, self.recipe.sampling
+        experiment = self.experiment
+        teacher = self.teacher
+        sampling = self.recipe.sampling
         if teacher is None:
             return
         options = _options(teacher.model)
@@ -259,7 +281,8 @@ class _Checks:
             yield "frame_format", f"`{experiment.frame_format}` has {rate}, but {experiment.teacher} learned {flow}"
 
     def detection(self) -> Problems:
-        objective, side = self.objective, self.options.clip_side
+        objective = self.objective
+        side = self.options.clip_side
         if not objective.needs_keyframes:
             return
         if not self.dataset.has_boxes:
@@ -281,7 +304,9 @@ class _Checks:
         yield from unknown_name("objective.training_boxes.proposals", "proposals", proposals, self.config.proposals)
 
     def frame_pairs(self) -> Problems:
-        modality, sampling, takes_pairs = self.experiment.modality, self.recipe.sampling, self.options.takes_pairs
+        modality = self.experiment.modality
+        sampling = self.recipe.sampling
+        takes_pairs = self.options.takes_pairs
         if modality == "flow":
             return
         if takes_pairs != bool(sampling.frame_offset):
@@ -298,7 +323,10 @@ class _Checks:
                 yield "overrides.sampling", f"the student must see the frames of its teacher's flow; {hint}"
 
     def motion_fits(self) -> Problems:
-        experiment, objective, motion, name = self.experiment, self.objective, self.motion, self.experiment.motion
+        experiment = self.experiment
+        objective = self.objective
+        motion = self.motion
+        name = self.experiment.motion
         if motion is None:
             return
         if not METHODS[motion.method].is_flow:
@@ -321,15 +349,20 @@ class _Checks:
             yield "motion", f"the evaluation needs `{name}` too. Remove motions.{name}.training_videos_only."
 
     def data_fits(self) -> Problems:
-        experiment, dataset, sampling = self.experiment, self.dataset, self.recipe.sampling
-        format, key, name = FORMATS[dataset.format], f"datasets.{experiment.dataset}", experiment.frame_format
+        experiment = self.experiment
+        dataset = self.dataset
+        sampling = self.recipe.sampling
+        format = FORMATS[dataset.format]
+        key = f"datasets.{experiment.dataset}"
+        name = experiment.frame_format
         annotations = dataset.annotations
         if dataset.format.startswith("something") and annotations.get("train") and not annotations.get("unlabeled"):
             for protocol_name, protocol in self.protocols.items():
                 if protocol.subset == "unlabeled":
                     hint = f"Set {key}.annotations.unlabeled to it, or remove the protocol."
                     yield "protocols", f"`{protocol_name}` predicts the test list. {hint}"
-        native_fps, stored_fps = dataset.fps or format.fps, self.frame_format.fps
+        native_fps = dataset.fps or format.fps
+        stored_fps = self.frame_format.fps
         if format.folders_of_frames and native_fps is None:
             hint = f"set {key}.fps to the frame rate of its images"
             if stored_fps is not None:
@@ -350,7 +383,8 @@ class _Checks:
 
 def experiment_problems(experiment: Experiment, config: Config, compatibility: bool) -> Problems:
     """Yield errors in an experiment's own settings and, with ``compatibility``, between it and what it refers to."""
-    if problems := list(_reference_problems(experiment, config)):
+    problems = list(_reference_problems(experiment, config))
+    if problems:
         yield from problems
         return
     checks = _Checks(experiment, config)

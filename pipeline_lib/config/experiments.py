@@ -17,7 +17,9 @@ PUBLISHERS = (
 """Name prefixes of public pretrained weights (see pipeline_lib/models/pretrained/sources.py)."""
 
 
-RANDOM, IMAGENET, IMPORTED = "random", "imagenet", "imported/"
+RANDOM = "random"
+IMAGENET = "imagenet"
+IMPORTED = "imported/"
 """Values of ``init_from`` that are not experiments. ``IMPORTED`` is the name prefix of imported weights."""
 
 

@@ -85,11 +85,15 @@ class InferenceConfig(Section):
         frame_rates: Iterable[float] = (),
     ) -> Self:
         """Extract the config of the model that a training produces. ``frame_rates`` are those of its videos."""
-        fps, fps_range = (frame_format or {}).get("fps"), None
-        if fps is None and (rates := sorted(float(rate) for rate in frame_rates if rate > 0)):
+        fps = (frame_format or {}).get("fps")
+        fps_range = None
+        rates = sorted(float(rate) for rate in frame_rates if rate > 0)
+        if fps is None and rates:
             tail = len(rates) // 10
-            fps, fps_range = rates[len(rates) // 2], (rates[tail], rates[-1 - tail])
-        objective, head = spec.objective, None
+            fps = rates[len(rates) // 2]
+            fps_range = (rates[tail], rates[-1 - tail])
+        objective = spec.objective
+        head = None
         if objective.aux_head is not None:
             options = objective.model_dump(mode="json", include=_HEADS[objective.name][1])
             head = ModelConfig(name=options.pop("name"), options=options)

@@ -119,10 +119,14 @@ class TrainingSpec(Section):
         """The settings that determine the weights. Changing any other neither repeats nor restarts the training."""
         # Hardware changes only the rounding, and the motion settings count through the content of the shards.
         values = non_default(self, {"stage", "hardware", "motion_kind", "teacher"})
+        ignored = {"source", "log_every"}
         # Checkpoints matter only where the best of them becomes the result.
-        logging = {"source", "log_every", *["save_every"] * (self.recipe.final_weights == "last")}
-        teacher = {} if self.teacher is None else {"teacher": self.teacher.identity}
-        return values | {"recipe": non_default(self.recipe, logging)} | teacher
+        if self.recipe.final_weights == "last":
+            ignored.add("save_every")
+        values["recipe"] = non_default(self.recipe, ignored)
+        if self.teacher is not None:
+            values["teacher"] = self.teacher.identity
+        return values
 
     @property
     def subsets(self) -> tuple[str, ...]:

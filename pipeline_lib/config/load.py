@@ -135,7 +135,8 @@ def _inherit(parent: dict[str, Any], child: dict[str, Any]) -> dict[str, Any]:
     """Merge deeply, but drop the options of a model or objective that the child replaces by another."""
     values: dict[str, Any] = merged(deepcopy(parent), child)
     for key in ("model", "objective"):
-        old, new = parent.get(key), child.get(key)
+        old = parent.get(key)
+        new = child.get(key)
         if isinstance(old, dict) and isinstance(new, dict) and new.get("name", old.get("name")) != old.get("name"):
             values[key] = new
     return values
@@ -144,7 +145,8 @@ def _inherit(parent: dict[str, Any], child: dict[str, Any]) -> dict[str, Any]:
 def _extend(sources: Sources, entries: dict[str, Any], chain: list[str]) -> dict[str, Any]:
     name = chain[-1]
     values = dict(entries[name])
-    if (parent := values.pop("extends", None)) is None:
+    parent = values.pop("extends", None)
+    if parent is None:
         return values
     if not isinstance(parent, str) or parent not in entries:
         raise _error(sources, name, "extends", f"there is no experiment `{parent}`. {nearest(str(parent), entries)}")
@@ -166,9 +168,12 @@ def _sweep(sources: Sources, name: str, base: dict[str, Any], sweep: Any) -> Non
         )
     if name in sources.values.get("targets", {}):
         raise _error(sources, name, "sweep", "a sweep is a target, and there is already one of this name.")
-    origin, names = sources.origin(("experiments", name, "sweep")), []
+    origin = sources.origin(("experiments", name, "sweep"))
+    names = []
     for point in itertools.product(*sweep.values()):
-        variant, values, settings = name, base, []
+        variant = name
+        values = base
+        settings = []
         for key, value in zip(sweep, point, strict=True):
             variant += f"_{key.rpartition('.')[2]}_{_slug(value)}"
             settings.append(f"{key}={value}")
@@ -191,7 +196,8 @@ def expand_variants(sources: Sources) -> None:
     entries = {name: entry for name, entry in experiments.items() if isinstance(entry, dict)}
     for name in entries:
         values = experiments[name] = _extend(sources, entries, [name])
-        if (sweep := values.pop("sweep", None)) not in (None, {}):
+        sweep = values.pop("sweep", None)
+        if sweep not in (None, {}):
             _sweep(sources, name, values, sweep)
 
 

@@ -180,7 +180,8 @@ def read_sources(
         )
     layers = [(read_yaml(path), str(path)) for path in (base, *overlays)]
     layers.append((_with_text_keys(dict(changes)), COMMAND_LINE))
-    sources, folder = Sources(), base.parent / WORKFLOW_FOLDER
+    sources = Sources()
+    folder = base.parent / WORKFLOW_FOLDER
     for path in _entries(folder / "presets"):
         sources.merge(read_yaml(path), str(path))
         sources.workflow.add(str(path))

@@ -191,7 +191,8 @@ def _by_name(kind: Any, title: str) -> dict[str, Any]:
 def schemas() -> dict[str, str]:
     """Return the JSON text of each schema, keyed by its file name in ``workflow/schemas``."""
     # An overlay, or an experiment with `extends`, may set as little as one key.
-    config, complete = _partial(Config.model_json_schema()), _by_name(AnyExperiment, "A file of workflow/experiments")
+    config = _partial(Config.model_json_schema())
+    complete = _by_name(AnyExperiment, "A file of workflow/experiments")
     experiments = _partial(complete)
     required = [{"required": complete["$defs"][name]["required"]} for name in ("Experiment", "Ensemble")]
     next(iter(experiments["patternProperties"].values()))["allOf"] = [{"anyOf": [{"required": ["extends"]}, *required]}]

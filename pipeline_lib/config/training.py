@@ -319,7 +319,8 @@ class Recipe(Section):
 
     @model_validator(mode="after")
     def _check_batches(self) -> "Recipe":
-        micro, total = self.micro_batch_size, self.global_batch_size
+        micro = self.micro_batch_size
+        total = self.global_batch_size
         if micro is not None and micro > total:
             raise ValueError(f"micro_batch_size: {micro} is more than global_batch_size, {total}; set at most that")
         if self.mixup is not None and total < 2:
@@ -365,7 +366,8 @@ class Recipe(Section):
         def shorter(steps: int) -> int:
             return max(1, round(steps * debug_scale))
 
-        schedule, micro_batch_size = self.schedule, self.micro_batch_size
+        schedule = self.schedule
+        micro_batch_size = self.micro_batch_size
         min_batch_size = MIN_SYNC_BN_BATCH_SIZE if self.sync_bn else MIN_BATCH_SIZE
         batch_size = min(self.global_batch_size, max(min_batch_size, round(self.global_batch_size * debug_scale)))
         if micro_batch_size is not None:

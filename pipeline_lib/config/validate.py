@@ -43,7 +43,8 @@ def ancestors(config: Config, name: str) -> list[str]:
 
 
 def _ensemble_problems(ensemble: Ensemble, config: Config, compatibility: bool) -> Problems:
-    protocols, members = ensemble.protocols, [member_name(member) for member in ensemble.members]
+    protocols = ensemble.protocols
+    members = [member_name(member) for member in ensemble.members]
     if not protocols or len(set(protocols)) != len(protocols):
         yield "protocols", f"{protocols!r}: give at least one, and each only once."
     for member, (source, seed) in zip(ensemble.members, members, strict=True):
@@ -57,7 +58,8 @@ def _ensemble_problems(ensemble: Ensemble, config: Config, compatibility: bool) 
 
 
 def _member_problems(ensemble: Ensemble, config: Config) -> Problems:
-    datasets, tasks = set(), set()
+    datasets = set()
+    tasks = set()
     for member in ensemble.members:
         source, seed = member_name(member)
         experiment = config.experiments.get(source)
@@ -137,7 +139,8 @@ def _target_problems(config: Config) -> Problems:
         key = f"tables.{name}"
         for cell in table.cells:
             yield from unknown_name(f"{key}.rows", "experiment", cell.experiment, config.experiments)
-            if entry := config.experiments.get(cell.experiment or ""):
+            entry = config.experiments.get(cell.experiment or "")
+            if entry:
                 yield from unknown_name(f"{key}.rows", f"protocol of {cell.experiment}", cell.protocol, entry.protocols)
         for experiment in chain.from_iterable(table.compare):
             yield from unknown_name(f"{key}.compare", "experiment", experiment, table.experiments)
@@ -167,7 +170,8 @@ def _entry_problems(config: Config, names: Iterable[str], compatibility: bool) -
 
 
 def _raise(problems: Iterable[tuple[str, str]], sources: Sources) -> None:
-    if messages := [f"{sources.origin(tuple(key.split('.')))}: {key}: {text}" for key, text in problems]:
+    messages = [f"{sources.origin(tuple(key.split('.')))}: {key}: {text}" for key, text in problems]
+    if messages:
         raise combine_errors(messages)
 
 

@@ -52,11 +52,12 @@ def moving_texture(num_frames: int, height: int, width: int) -> np.ndarray:
 def calls_per_second(function: Callable[[], object], seconds: float) -> float:
     """Time a function after one call to warm up. It has to wait for the GPU itself."""
     function()
-    start, calls = time.perf_counter(), 0
-    while (elapsed := time.perf_counter() - start) < seconds or not calls:
+    start = time.perf_counter()
+    calls = 0
+    while not calls or time.perf_counter() - start < seconds:
         function()
         calls += 1
-    return calls / elapsed
+    return calls / (time.perf_counter() - start)
 
 
 def _all_reduce(rank: int, world_size: int, store: str) -> None:
@@ -77,8 +78,11 @@ class Doctor:
     """
 
     def __init__(self, plan: Plan, seconds: float) -> None:
-        self.config, self.spec = plan.configuration, plan.run("d3d_k400").training
-        self.recipe, self.seconds, self.device = self.spec.recipe, seconds, torch.device("cpu")
+        self.config = plan.configuration
+        self.spec = plan.run("d3d_k400").training
+        self.recipe = self.spec.recipe
+        self.seconds = seconds
+        self.device = torch.device("cpu")
         self.rates: dict[str, float] = {}
 
     def run(self) -> Iterator[tuple[str, bool, str]]:
@@ -98,7 +102,8 @@ class Doctor:
         """Select the GPU for the other checks, if there is one."""
         if not (visible_gpus() or torch.cuda.is_available() or self.config.hardware.device == "cuda"):
             return "no GPU here, so only the installation is checked"
-        if problem := outdated_driver():
+        problem = outdated_driver()
+        if problem:
             raise UserError(problem)
         self.device = choose_device("cuda")
         gpu = torch.cuda.get_device_properties(self.device)
@@ -108,7 +113,8 @@ class Doctor:
 
     def flow(self) -> str:
         """Compare the CPU's TV-L1 with the true motion and Triton's with the CPU's, and time the latter."""
-        motion, frames = Motion(method="tvl1"), np.ascontiguousarray(moving_texture(65, 256, 340)[..., 0])
+        motion = Motion(method="tvl1")
+        frames = np.ascontiguousarray(moving_texture(65, 256, 340)[..., 0])
         expected = create_method(motion, torch.device("cpu"), 1).motion(frames[:3], 1)
         finding = "the CPU's TV-L1 " + _flow_error(expected, torch.tensor([SHIFT, 0]).view(2, 1, 1), "the true motion")
         if self.device.type == "cpu":
@@ -135,7 +141,9 @@ class Doctor:
 
     def training(self) -> str:
         """Compare D3D's pass from a CUDA graph with eager mode, and time it. On a CPU, run a small one."""
-        device, recipe, model = self.device, self.recipe, self.spec.model
+        device = self.device
+        recipe = self.recipe
+        model = self.spec.model
         prepare_torch(self.config.hardware, device)
         student, teacher = (
             to_device(TrainModule(build_network(model, 400, modality, recipe.dropout)), device)
@@ -155,9 +163,13 @@ class Doctor:
             if not loss.isfinite():
                 raise UserError(f"the loss of a small batch is {loss}")
             return "a small pass of D3D runs on the CPU"
-        size, graphed, steps = recipe.micro_batch_size or 1, GraphedPass(student, forward), itertools.count()
-        batches = [self._clips.__getitems__(range(size * n, size * (n + 1))) for n in range(CHECKED_STEPS)]
-        batches = [{name: tensor.pin_memory() for name, tensor in batch.items()} for batch in batches]
+        size = recipe.micro_batch_size or 1
+        graphed = GraphedPass(student, forward)
+        steps = itertools.count()
+        batches = []
+        for first in range(0, size * CHECKED_STEPS, size):
+            batch = self._clips.__getitems__(range(first, first + size))
+            batches.append({name: tensor.pin_memory() for name, tensor in batch.items()})
 
         def passes() -> None:
             for batch, step in zip(batches, steps, strict=False):
@@ -175,7 +187,8 @@ class Doctor:
         if self.device.type == "cpu":
             return "skipped"
         torch.cuda.empty_cache()
-        world_size, deadline = torch.cuda.device_count(), time.monotonic() + NCCL_SECONDS
+        world_size = torch.cuda.device_count()
+        deadline = time.monotonic() + NCCL_SECONDS
         with tempfile.TemporaryDirectory() as folder:
             arguments = [(rank, world_size, str(Path(folder, "store"))) for rank in range(world_size)]
             ranks = [multiprocessing.get_context("spawn").Process(target=_all_reduce, args=args) for args in arguments]
@@ -186,7 +199,8 @@ class Doctor:
                 rank.kill()
         if any(rank.exitcode != 0 for rank in ranks):
             raise UserError(f"an all-reduce failed or took over {NCCL_SECONDS} s. NCCL_DEBUG=INFO shows why.")
-        return f"an all-reduce over {world_size} GPU{'s' * (world_size > 1)} gives the right sum"
+        gpus = "1 GPU" if world_size == 1 else f"{world_size} GPUs"
+        return f"an all-reduce over {gpus} gives the right sum"
 
 
 def _flow_error(flow: torch.Tensor, expected: torch.Tensor, reference: str) -> str:

@@ -104,7 +104,8 @@ class DatasetSize:
 
 def dataset_size(plan: Plan, dataset: str) -> DatasetSize:
     """Count a dataset's videos from its manifest, or else from its configuration or annotations."""
-    synthetic, path = plan.configuration.datasets[dataset].synthetic, plan.layout.summary(dataset)
+    synthetic = plan.configuration.datasets[dataset].synthetic
+    path = plan.layout.summary(dataset)
     if path.exists():
         summary = read_summary(path)
         videos = summary.status.get("accepted", 0)
@@ -123,12 +124,14 @@ def _listed_size(plan: Plan, dataset: str) -> DatasetSize:
     config = datasets[dataset]
     # The lists suffice, so that an estimate can come before the download.
     without_videos = config.model_copy(update={"videos": [], "replacements": [], "probe": "none"})
-    if problems := missing_data(dataset, without_videos if annotation_paths(config) else config):
+    problems = missing_data(dataset, without_videos if annotation_paths(config) else config)
+    if problems:
         raise UserError(f"There is no list to count the videos of. {problems[0]}")
     listing = read_listing(config)
     videos = apply_filter(listing.videos, datasets[config.subset_of].filter) if config.subset_of else listing.videos
     videos = apply_filter(videos, config.filter)
-    durations, ends = [], dict[str, float]()
+    durations = []
+    ends: dict[str, float] = {}
     for video in videos if config.format == "table" else ():
         if video.start is not None and video.end is not None:
             durations.append(video.end - video.start)
@@ -172,7 +175,8 @@ def workload(plan: Plan, target: str, speeds: Speeds | None = None) -> list[Stag
     motions: dict[tuple[str, str], set[str]] = {}
     frame_formats: dict[str, set[str]] = {}
     for run in runs:
-        dataset, frame_format = run.shard_owner, run.trained.frame_format
+        dataset = run.shard_owner
+        frame_format = run.trained.frame_format
         # A dataset with `subset_of` reuses the rows of its parent's manifest.
         frame_formats.setdefault(plan.configuration.datasets[dataset].subset_of or dataset, set()).add(frame_format)
         motions.setdefault((dataset, frame_format), set()).update([str(run.motion)] if run.reads_motion else [])
@@ -205,12 +209,18 @@ def _extraction(
     plan: Plan, dataset: str, frame_format: str, motions: list[str], speeds: Speeds | None
 ) -> list[StageCost]:
     """Estimate the frames of one frame format, and each of their motions."""
-    size, length = dataset_size(plan, dataset), frames_per_video(plan, dataset, frame_format)
-    shards, config = plan.configuration.datasets[dataset].shards, plan.configuration.frame_formats[frame_format]
+    size = dataset_size(plan, dataset)
+    length = frames_per_video(plan, dataset, frame_format)
+    shards = plan.configuration.datasets[dataset].shards
+    config = plan.configuration.frame_formats[frame_format]
     pixels = config.short_side**2 * (1 if config.square else ASPECT)
-    scale, gigabytes_per_image = pixels / (340 * 256), BYTES_PER_PIXEL * pixels / 1e9
-    label, frames = f"{dataset}/{frame_format}", size.videos * length
-    hours, basis = frames * scale / FRAMES_PER_CORE / 3600, f"{frames:,.0f} frames"
+    # The measured rates are for frames of 340×256 pixels.
+    scale = pixels / (340 * 256)
+    gigabytes_per_image = BYTES_PER_PIXEL * pixels / 1e9
+    label = f"{dataset}/{frame_format}"
+    frames = size.videos * length
+    hours = frames * scale / FRAMES_PER_CORE / 3600
+    basis = f"{frames:,.0f} frames"
     stages = [StageCost("frames", label, shards, frames * gigabytes_per_image, hours, 0.0, basis, "extract_frames")]
     first_of_flow: dict[str, str] = {}
     for name in motions:
@@ -242,7 +252,9 @@ def _count_gmacs(model_json: str, num_frames: int, crop: int, in_channels: int) 
 
 def _gmacs(run: Run) -> float:
     """Count one forward pass of a run's networks on a training clip."""
-    model, sampling, image_model = run.model.model_dump_json(), run.recipe.sampling, run.objective.frame_network
+    model = run.model.model_dump_json()
+    sampling = run.recipe.sampling
+    image_model = run.objective.frame_network
     gmacs = 0.0 if image_model is None else _count_gmacs(image_model.model_dump_json(), 1, sampling.crop, 3)
     for modality in streams(run.trained.modality):
         gmacs += _count_gmacs(model, sampling.num_frames, sampling.crop, 2 if modality == "flow" else 3)
@@ -265,8 +277,10 @@ def _detectors(run: Run) -> list[str]:
 
 
 def _person_detection(plan: Plan, dataset: str, frame_format: str, name: str, speeds: Speeds | None) -> StageCost:
-    detector, size = plan.configuration.proposals[name], dataset_size(plan, dataset)
-    keyframes, shards = size.videos * size.keyframes, plan.configuration.datasets[dataset].shards
+    detector = plan.configuration.proposals[name]
+    size = dataset_size(plan, dataset)
+    keyframes = size.videos * size.keyframes
+    shards = plan.configuration.datasets[dataset].shards
     stage = StageCost("proposals", f"{dataset}/{frame_format}/{name}", shards, rule="propose")
     if not isinstance(detector, TorchvisionDetector):
         stage.cpu_hours = stage.gpu_hours = None
@@ -297,8 +311,11 @@ def _training(plan: Plan, run: Run, num_runs: int, speeds: Speeds | None) -> Sta
 def _evaluation(plan: Plan, run: Run, num_runs: int, speeds: Speeds | None) -> StageCost:
     from pipeline_lib.data.loading.sampling import whole_length
 
-    experiment, sampling, size = run.trained, run.recipe.sampling, dataset_size(plan, run.dataset)
-    gmacs, basis = 0.0, f"{size.videos - size.train:,} videos"
+    experiment = run.trained
+    sampling = run.recipe.sampling
+    size = dataset_size(plan, run.dataset)
+    gmacs = 0.0
+    basis = f"{size.videos - size.train:,} videos"
     evaluations = [(name, size.videos - size.train) for name in experiment.protocols]
     if experiment.retrieval is not None:
         evaluations.append((experiment.retrieval, size.videos))
@@ -350,7 +367,8 @@ class Limits:
     @classmethod
     def of_machine(cls, cores: int | None, hardware: Hardware) -> Self:
         """Return the limits of the local machine. If it has no GPU, estimates assume one."""
-        num_cores, num_gpus = cores or cores_here(), len(visible_gpus())
+        num_cores = cores or cores_here()
+        num_gpus = len(visible_gpus())
         training_rules = ("train_teacher", "train_baseline", "distill", "pretrain", "finetune")
         threads = dict.fromkeys(training_rules, hardware.num_threads)
         description = f"one machine of {num_cores} cores" + (f" and {num_gpus} GPUs" if num_gpus > 1 else "")

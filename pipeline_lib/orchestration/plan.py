@@ -126,7 +126,8 @@ class Plan:
         self.configuration = with_shards(configuration, self.layout)
         self.targets = configuration.named()
         self._runs: dict[str, list[Run]] = {}
-        self._sources, self._load_builtin = sources, load_builtin
+        self._sources = sources
+        self._load_builtin = load_builtin
         self._checked = self._sources.users_experiments()
 
     @cached_property
@@ -307,7 +308,8 @@ class Plan:
 
     def annotation_files(self, name: str) -> list[str]:
         """List the files that a manifest is read from: annotations, everything in folders of them, and filters."""
-        dataset, files = self.dataset(name), list[str]()
+        dataset = self.dataset(name)
+        files: list[str] = []
         for value in (*dataset.annotations.values(), dataset.filter.ids, dataset.filter.classes):
             if value is not None:
                 path = as_path(value)

@@ -29,12 +29,14 @@ logger = logging.getLogger(__name__)
 
 def check_starts(runs: Iterable[Run]) -> None:
     """Raise one ``UserError`` that lists every run whose imported weights do not fit its model."""
-    problems = [
-        f"{_key(run)}: the weights of `{run.first_weights}` do not fit: {'; '.join(reasons)}. Set `model` and its "
-        "options to what the file holds, or start from other weights (docs/models.md)."
-        for run in _one_per_experiment(runs)
-        if _starts_imported(run) and (reasons := _incompatibilities(run))
-    ]
+    problems = []
+    for run in filter(_starts_imported, _one_per_experiment(runs)):
+        reasons = _incompatibilities(run)
+        if reasons:
+            problems.append(
+                f"{_key(run)}: the weights of `{run.first_weights}` do not fit: {'; '.join(reasons)}. Set `model` and "
+                "its options to what the file holds, or start from other weights (docs/models.md)."
+            )
     if problems:
         raise combine_errors(problems)
 
@@ -50,7 +52,8 @@ def check_fetchable(runs: Iterable[Run], *, is_dry: bool) -> None:
     problems = []
     for name, runs_by_key in readers.items():
         keys = list(runs_by_key)
-        if problem := _unfetchable(name, runs_by_key[keys[0]]):
+        problem = _unfetchable(name, runs_by_key[keys[0]])
+        if problem:
             more = f" and {len(keys) - 3} more" if len(keys) > 3 else ""
             problems.append(f"{', '.join(keys[:3])}{more}: the weights `{name}` are not there, and {problem}")
     if problems and not is_dry:
@@ -80,21 +83,24 @@ def _key(run: Run) -> str:
 
 
 def _incompatibilities(run: Run) -> list[str]:
-    path, source = run.layout.start(run.first_weights), SOURCES.get(run.first_weights.removeprefix(IMPORTED))
+    path = run.layout.start(run.first_weights)
+    source = SOURCES.get(run.first_weights.removeprefix(IMPORTED))
     if path.is_file():
         metadata = read_metadata(path)
         # Without a config, the training compares the tensors themselves.
         if "config" not in metadata:
             return []
         config = InferenceConfig.from_metadata(metadata, path)
-        there, is_image = _start(config.model.name, config.model.options, config.modality), config.two_dimensional
+        pretrained = _start(config.model.name, config.model.options, config.modality)
+        is_image = config.two_dimensional
     elif source is not None and (source.url or source.hub):
-        there, is_image = _start(source.model, source.options or {}, source.modality or "rgb"), source.two_dimensional
+        pretrained = _start(source.model, source.options or {}, source.modality or "rgb")
+        is_image = source.two_dimensional
     else:
         # What is still to be made by hand may have other options.
         return []
-    here = _start(run.model.name, run.model.options, streams(run.trained.modality)[0])
-    return inflation_incompatibilities(here, there) if is_image else incompatibilities(here, there)
+    own = _start(run.model.name, run.model.options, streams(run.trained.modality)[0])
+    return inflation_incompatibilities(own, pretrained) if is_image else incompatibilities(own, pretrained)
 
 
 def _start(name: str, options: Mapping[str, Any], modality: str) -> Start:
@@ -104,7 +110,8 @@ def _start(name: str, options: Mapping[str, Any], modality: str) -> Start:
 
 def _unfetchable(name: str, run: Run) -> str | None:
     """Explain why missing imported weights cannot be downloaded and what to do; None if there is no problem."""
-    path, source = run.layout.start(name), SOURCES.get(name.removeprefix(IMPORTED))
+    path = run.layout.start(name)
+    source = SOURCES.get(name.removeprefix(IMPORTED))
     if path.is_file():
         return None
     if source is None:
@@ -116,7 +123,8 @@ def _unfetchable(name: str, run: Run) -> str | None:
         settings = ", ".join(f"{key}: {value}" for key, value in run.objective.random_start.items())
         return problem.with_workarounds(f"put a file of your own at {path}", f"set `{settings}` in the objective")
     if run.trained.init_from == IMAGENET:
-        imported, random = "--config init_from=imported/NAME", "--config init_from=random"
+        imported = "--config init_from=imported/NAME"
+        random = "--config init_from=random"
     else:
         imported, random = (f"`init_from: {init_from}` in the experiment" for init_from in ("imported/NAME", "random"))
     other = f"start from random weights, {random}" if run.recipe.steps != 0 else "leave out the experiment"

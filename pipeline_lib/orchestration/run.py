@@ -259,7 +259,8 @@ class Run:
         shards = self._clip_shards(self.reads_motion)
         if self.objective.needs_strength:
             shards += self._shards(self.layout.strength, self.motion)
-        if proposals := self.objective.learned_boxes.proposals:
+        proposals = self.objective.learned_boxes.proposals
+        if proposals:
             shards += self._shards(self.layout.proposals, proposals)
         return shards
 
@@ -296,7 +297,8 @@ class Run:
 
     def useful_gpus(self, available: int) -> int:
         """Return how many of ``available`` GPUs make this training faster without changing its BatchNorm batches."""
-        total, size = self.recipe.global_batch_size, self.recipe.micro_batch_size
+        total = self.recipe.global_batch_size
+        size = self.recipe.micro_batch_size
         if size is None or available < 2:
             return 1
         if self.recipe.sync_bn:
@@ -333,7 +335,8 @@ class Run:
 
     def evaluation(self, protocol: str) -> EvaluationSpec:
         """Return the spec for evaluation and retrieval."""
-        training, motion = self.training, self.training.motion_kind
+        training = self.training
+        motion = training.motion_kind
         # The ground-truth flow of a synthetic video is that from each frame to the next.
         renders_flow = TASKS[self.task].needs_render_parameters and motion is not None and motion.frame_offset == 1
         return EvaluationSpec(

@@ -138,9 +138,9 @@ def _own_facts(path: Path, record: Record) -> list[str]:
     return []
 
 
-def _matching(place: Path) -> list[Path]:
+def _matching(file: Path) -> list[Path]:
     """List the files that match a path, whose last component may contain ``*``."""
-    return sorted(place.parent.glob(place.name)) if "*" in place.name else [place] if place.is_file() else []
+    return sorted(file.parent.glob(file.name)) if "*" in file.name else [file] if file.is_file() else []
 
 
 def _some(names: Sequence[object]) -> str:
@@ -170,7 +170,8 @@ class Chain:
 
     def _built(self, name: str, paths: Sequence[Path]) -> Link:
         records = [self._record(path) for path in paths]
-        first, record = paths[0], records[0]
+        first = paths[0]
+        record = records[0]
         provenance_file = self.layout.provenance_file(first)
         facts = _own_facts(first, record) + _counts(records)
         if "*" in name:
@@ -188,7 +189,7 @@ class Chain:
         for (code, versions), count in list(kinds.items())[1:]:
             facts.append(f"but {count} of the files by code {code} with {versions or 'unknown versions'}")
         named = [{**one.get("inputs", {}), **one.get("beside", {})} for one in records]
-        outside = {key: place for path in paths for key, place in read_sidecar(path).get("outside", {}).items()}
+        outside = {key: file for path in paths for key, file in read_sidecar(path).get("outside", {}).items()}
         return Link(name, facts, "", self._follow(name, named, outside), record)
 
     def _name(self, path: Path) -> str:
@@ -214,12 +215,14 @@ class Chain:
         files = {key: _matching(self.layout.root / outside.get(key, key)) for key in expected}
         there = sorted(path for matches in files.values() for path in matches)
         key, value = next(iter(expected.items()))
-        name, several = outside.get(key, key), len(expected) > 1
+        name = outside.get(key, key)
+        several = len(expected) > 1
         if several:
             name = Path(name).with_name(f"*{Path(name).suffix}").as_posix()
         if not there and not self.layout.owns(key):
             return Link(name, [f"sha256 {value}", "not on this machine"])
-        changed, missing = [], []
+        changed = []
+        missing = []
         for key, matches in files.items():
             if not matches:
                 missing.append(Path(key).name)
@@ -283,7 +286,9 @@ class Verification:
 
     def lines(self) -> list[str]:
         """Format the findings as text."""
-        corrupt, missing, unreadable = self.paths("corrupt"), self.paths("missing"), self.paths("unreadable")
+        corrupt = self.paths("corrupt")
+        missing = self.paths("missing")
+        unreadable = self.paths("unreadable")
         lines = []
         for title, paths in (("corrupt", corrupt), ("missing", missing)):
             if paths:
@@ -299,7 +304,8 @@ class Verification:
         gigabytes = sum(path.stat().st_size for path in checked if path.exists()) / 1e9
         summary = f"{len(checked)} files ({gigabytes:.2f} GB) checked: {len(corrupt)} corrupt, {len(missing)} missing"
         lines.append(summary + (f", {len(unreadable)} not read" if unreadable else ""))
-        if unchecked := self.paths("unchecked"):
+        unchecked = self.paths("unchecked")
+        if unchecked:
             lines.append(f"{len(unchecked)} files have no checksum, and are not checked: {_some(unchecked)}")
         return lines
 
@@ -308,25 +314,26 @@ def root_of(folder: Path) -> Path:
     """Return the output root that is or contains ``folder``."""
     parts = folder.absolute().parts
     inside = [position for position, name in enumerate(parts) if name in Layout.top_folders() and position]
-    is_root = not inside or any((folder / room).is_dir() for room in Layout.top_folders())
+    is_root = not inside or any((folder / top_folder).is_dir() for top_folder in Layout.top_folders())
     return folder if is_root else Path(*parts[: inside[-1]])
 
 
 def _checker(root: Path, path: Path) -> Callable[[Path], object] | None:
     """Return the function that verifies a file's embedded checksums, or None if it has none."""
     parts = path.absolute().relative_to(root.absolute()).parts
-    room, name = parts[0], path.name
+    top_folder = parts[0]
+    name = path.name
     if name.endswith(_SIDECAR):
         return read_checked_json
     if path.suffix == ".pt" and "checkpoints" in parts[-2]:
         return _check_checkpoint
     if path.suffix == ".h5":
-        return check_predictions if room == "evaluations" else lambda place: Shard(place).verify()
-    if name in (TRAINING_LOG, SPECIFICATION) and room in ("experiments", "trials"):
+        return check_predictions if top_folder == "evaluations" else lambda file: Shard(file).verify()
+    if name in (TRAINING_LOG, SPECIFICATION) and top_folder in ("experiments", "trials"):
         weights = path.with_name(WEIGHTS)
-        return (lambda place: check_companion(weights, place, place.read_bytes())) if weights.is_file() else None
+        return (lambda file: check_companion(weights, file, file.read_bytes())) if weights.is_file() else None
     if path.suffix == ".json":
-        return read_checked_json if room in ("media", "manifests", "evaluations", "downloads") else None
+        return read_checked_json if top_folder in ("media", "manifests", "evaluations", "downloads") else None
     return {".parquet": check_table, ".safetensors": check_weights_file, ".html": check_page}.get(path.suffix)
 
 
@@ -357,9 +364,9 @@ def check_file(root: Path, path: Path, expected: str | None) -> tuple[Status, st
 
 def _files(folder: Path) -> Iterator[Path]:
     """Yield a folder's files in sorted order, skipping logs, events and hidden files."""
-    for place, folders, names in os.walk(folder):
+    for parent, folders, names in os.walk(folder):
         folders[:] = sorted(name for name in folders if name[0] != "." and name not in ("logs", "tensorboard"))
-        yield from (Path(place) / name for name in sorted(names) if name[0] != ".")
+        yield from (Path(parent) / name for name in sorted(names) if name[0] != ".")
 
 
 def _expected(paths: Sequence[Path]) -> tuple[dict[Path, str], dict[Path, str]]:

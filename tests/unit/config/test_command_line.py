@@ -238,3 +238,10 @@ def test_what_holds_no_predictions_is_not_called_damaged(
             assert main(command) == 2
             message = capsys.readouterr().err
             assert str(path) in message and remedy in message
+
+
+def test_the_help_shows_flags_without_a_type_and_the_usual_options_of_run(capsys: pytest.CaptureFixture[str]) -> None:
+    for command in ("gc", "run"):
+        assert main([command, "--help"]) == 0
+    text = capsys.readouterr().out
+    assert "<bool>" not in text and "--cores" in text and "--dry-run" in text
