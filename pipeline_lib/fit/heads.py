@@ -327,5 +327,5 @@ def fit_neighbors(features: np.ndarray, groups: np.ndarray) -> Neighbors:
     sources = groups if len(np.unique(groups[kept])) > 1 else rows
     nearest = np.where(sources[:, None] == sources[kept], -1, similarities).max(axis=1)
     low, median = np.quantile(nearest, [0.01, 0.5])
-    # The margin keeps false alarms rare when a few samples estimate the quantile.
-    return Neighbors(sample[kept].astype(np.float16), float(low - 0.25 * (median - low)))
+    # The margin keeps false alarms rare when a few samples estimate the quantile, and covers half precision.
+    return Neighbors(sample[kept].astype(np.float16), float(low - max(0.25 * (median - low), 1e-3)))
