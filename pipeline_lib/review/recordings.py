@@ -15,7 +15,7 @@ from pipeline_lib.data.labels.edits import ClipKey, Edit, cut_out, edit_recordin
 from pipeline_lib.data.labels.events import ANNOTATED, Event, Recording, Span, active, merge_spans
 from pipeline_lib.data.labels.recordings import read_recordings
 from pipeline_lib.data.manifest.schema import UNLABELED
-from pipeline_lib.inference.timeline import Timeline
+from pipeline_lib.inference.timeline import Timeline, read_timelines
 from pipeline_lib.review.selection import label_margins, margins
 from pipeline_lib.review.videos import Video, usable_videos
 
@@ -61,8 +61,6 @@ class Recordings:
         model = layout.fusion(NAME)
         self._timelines: dict[str, Timeline] = {}
         if model.is_file():
-            from pipeline_lib.inference.timeline import read_timelines
-
             self._timelines = {
                 timeline.video: timeline for timeline in read_timelines(model.with_name(FUSION_PREDICTIONS))
             }
