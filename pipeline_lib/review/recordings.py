@@ -138,7 +138,7 @@ class Recordings:
             for start, end in pairwise(np.linspace(0, recording.seconds, num_spans + 1).round(3).tolist()):
                 rows = slice(*np.searchsorted(times, (start, end)))
                 if is_open[rows].any():
-                    spans.append(description | {"start": start, "end": end, "priority": priorities[rows].mean()})
+                    spans.append(description | {"start": start, "end": end, "priority": float(priorities[rows].mean())})
         # Without a model all priorities are equal, and the spans should then come from everywhere.
         Random(0).shuffle(spans)
         return sorted(spans, key=lambda span: -span["priority"])[:size]
