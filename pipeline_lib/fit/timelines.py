@@ -96,7 +96,7 @@ class Steps:
         self.num_states = 2 if self.multi_label else len(self.classes)
 
         self.rows: dict[str, slice] = {}
-        targets = []
+        targets: list[np.ndarray] = []
         is_annotated = []
         for id, recording in self.recordings.items():
             times = self.stores[id].timing.start + (np.arange(len(self.stores[id])) + 0.5) / self.fps

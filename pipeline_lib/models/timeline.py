@@ -52,7 +52,7 @@ class WindowEncoder(nn.Module):
         frames = None
         appearance = {}
         for views in windows:
-            batches = torch.from_numpy(views["motion"]).to(device).split(_NEW_PAIRS)
+            batches = torch.split(torch.from_numpy(views["motion"]).to(device), _NEW_PAIRS)
             kept = cells[1:]
             cells = kept + [self.motion.cells(pairs) for pairs in batches[len(kept) :]]
             if views.get("appearance") is not frames:

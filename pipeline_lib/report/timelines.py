@@ -55,7 +55,8 @@ def write_events(file: TextIO, timelines: Sequence[Timeline], folder: Path) -> N
         for label, start, end, score in timeline.events:
             first, last = (round((second - timeline.start) * timeline.fps) for second in (start, end))
             rows.append((path, label, start, end, f"{score:.4f}", bool(timeline.unfamiliar[first:last].any())))
-        writer.writerows(sorted(rows, key=lambda row: row[2]) or [(path, "", "", "", "", False)])
+        rows.sort(key=lambda row: row[2])
+        writer.writerows(rows or [(path, "", "", "", "", False)])
 
 
 def write_probabilities(file: TextIO, timelines: Sequence[Timeline], _: Path) -> None:
