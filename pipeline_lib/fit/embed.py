@@ -104,7 +104,9 @@ class _Encoders:
 
         return FrozenBackbone(str(self.spec.backbone), self.spec.int8).to(self.backbone_device)
 
-    def sample(self, entry: Mapping[str, Any], views: Sequence[str], **shape: int) -> _Sample | DecodingError:
+    def sample(
+        self, entry: Mapping[str, Any], views: Sequence[str], shape: Mapping[str, int]
+    ) -> _Sample | DecodingError:
         """Decode a video of a shard list, or return why that failed."""
         try:
             encoded = extract_video(entry, self.spec.frames)
@@ -160,7 +162,7 @@ def _embed_videos(
 
             samples = {}
             for entry, result in zip(
-                batch, pool.map(partial(encoders.sample, views=views, **shape), batch), strict=True
+                batch, pool.map(partial(encoders.sample, views=views, shape=shape), batch), strict=True
             ):
                 if isinstance(result, DecodingError):
                     yield entry["id"], str(result)

@@ -216,7 +216,7 @@ class FrozenBackbone(nn.Module):
         """
         if self.int8 and len(clips) > 1:
             # A batch would share the scales of its activations.
-            rows = [self.embed(clip) for clip in clips.split(1)]
+            rows = [self.embed(clip[None]) for clip in clips]
             return {kind: torch.cat(list(map(itemgetter(kind), rows))) for kind in rows[0]}
         normalized = clips.permute(0, 4, 1, 2, 3).float() / 127.5 - 1
         with torch.autocast("cuda", torch.float16) if clips.is_cuda and not self.int8 else nullcontext():

@@ -111,6 +111,7 @@ class FusedModel(nn.Module):
         features = {}
         terms = []
         for (name, branch), view in zip(self.branches.items(), views, strict=True):
+            assert isinstance(branch, FrozenBranch)
             features[name] = branch.features(view)
             terms.append(branch.classify(features[name]))
         logits = torch.stack(terms).sum(dim=0)

@@ -33,6 +33,8 @@ from packed_set import (
     tiny_teacher,
     tiny_training,
 )
+from small_fit import square_frames, write_video
+from synthetic_features import SyntheticFeatures, cross_validate
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 import pipeline_lib
@@ -41,6 +43,7 @@ from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig, FrameFormat, Motion, SyntheticConfig
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import (
+    EmbeddingSpec,
     EnsembleSpec,
     EvaluationSpec,
     FeaturesSpec,
@@ -56,6 +59,7 @@ from pipeline_lib.config.motions import TVL1Parameters
 from pipeline_lib.config.training import Colors
 from pipeline_lib.data.loading.augmentations import augment_colors, sample_colors
 from pipeline_lib.data.manifest.build import build_manifest
+from pipeline_lib.data.manifest.content import write_shard_list
 from pipeline_lib.data.synthetic.stage import generate
 from pipeline_lib.data.synthetic.videos import render, sample_scene
 from pipeline_lib.data.video.extract_frames import extract_frames
@@ -64,6 +68,8 @@ from pipeline_lib.data.video.shards import Shard, ShardPart
 from pipeline_lib.evaluation.ensemble import evaluate_ensemble
 from pipeline_lib.evaluation.evaluate import evaluate
 from pipeline_lib.evaluation.features import retrieve, store_features
+from pipeline_lib.fit.clips import summarize
+from pipeline_lib.fit.embed import embed
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.motion.extract import extract_motion
 from pipeline_lib.motion.tvl1.cpu import TVL1
@@ -396,7 +402,7 @@ def test_propose(boxes, tmp_path):
 
 def test_every_stage_has_a_record():
     stages = {name for name in json.loads(LOCK.read_text())["versions"] if name.isidentifier()}
-    assert stages - {"embed", "fuse"} <= {name.partition("/")[0] for name in json.loads(GOLDEN.read_text())}
+    assert stages <= {name.partition("/")[0] for name in json.loads(GOLDEN.read_text())}
 
 
 # generate
@@ -560,3 +566,34 @@ def test_tvl1_before_it_amplifies_rounding():
 def test_motion_strength(packed):
     table = read_table(packed.layout.strength(packed.name, "short36", "exact", "000")).to_pydict()
     check_golden("motion_strength", "flow", {"id": table["id"], "strength": sketch(table["strength"])}, strength=1e-4)
+
+
+# embed, fuse
+
+
+def test_embed(tmp_path):
+    entry = {"id": "square", "path": str(write_video(tmp_path / "square.mp4", square_frames("rise", 0))), "fps": 15.0}
+    write_shard_list(tmp_path / "000.json", "golden", "000", [entry])
+    frame_format = FrameFormat(jpeg_quality=100)
+    frames = FramesSpec(dataset="golden", frame_format="full", frames=frame_format, on_decode_error="reject")
+    embed(EmbeddingSpec(frames=frames, device="cpu", num_threads=1), tmp_path / "000.json", tmp_path / "000.parquet")
+    (path,) = tmp_path.rglob("*.npz")
+    with np.load(path) as arrays:
+        output = {f"features {name}": sketch([arrays[name]]) for name in arrays.files if "." in name}
+    # The signed square root of a Fisher vector amplifies rounding near 0.
+    check_golden("embed", "clips", output, features=0.1)
+
+
+@pytest.mark.parametrize("case", ["single_label", "multi_label"])
+def test_fuse(case):
+    random = np.random.RandomState(0)
+    present = random.rand(60, 3) < 0.4 if case == "multi_label" else np.eye(3, dtype=bool)[random.randint(3, size=60)]
+    source = SyntheticFeatures(present, {"motion.plain": (40, 2.0), "appearance.global": (10, 1.5)})
+    validation = cross_validate(present, source)
+    results = summarize(validation, tuple(source.names))
+    output = {
+        "probabilities": sketch([validation.predict(tuple(source.names)).probabilities]),
+        "weights": list(results["weights"].values()),
+        "interval": results["gain"]["interval"],
+    }
+    check_golden("fuse", case, output, probabilities=0.01, weights=0.01, interval=0.01)

@@ -358,6 +358,8 @@ def _group_and_split(
     summary = []
     if not pool or (dataset.cross_validation and "validation" in subsets):
         summary.append("The split is as listed.")
+    if not labeled and not pool:
+        summary = ["No video has a label, so there is nothing to split."]
     if pool or dataset.cross_validation:
         given_groups = {video.id: video.group for video in labeled}
         contents = {video.id: video.content_key(usable[video.id].content_digest) for video in labeled}
@@ -366,10 +368,11 @@ def _group_and_split(
         how = f"{num_folds} folds" if num_folds > 1 else f"{dataset.validation_fraction:.0%} held out"
         drawn = [video for video in videos if video.id in pool and video.id in usable]
         num_groups = len({video.group or video.id for video in drawn})
-        summary.append(f"{counted(len(drawn), 'video')} in {counted(num_groups, 'group')}, {how}.")
+        if labeled:
+            summary.append(f"{counted(len(drawn), 'video')} in {counted(num_groups, 'group')}, {how}.")
         if dataset.window and num_groups == 1:
             grouping.doubt = "A single group is split by time, which says nothing about other subjects or days."
-        elif num_groups < max(num_folds, 2) and (num_folds > 1 or dataset.validation_fraction):
+        elif labeled and num_groups < max(num_folds, 2) and (num_folds > 1 or dataset.validation_fraction):
             grouping.doubt = f"There are too few groups to fill every validation subset. {grouping.doubt}".strip()
         left_out = [video.id for video in drawn if not video.subsets[0]]
         if left_out:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import huggingface_hub
 import huggingface_hub.constants
-import huggingface_hub.utils
+from huggingface_hub.utils import disable_progress_bars  # type: ignore[attr-defined]
 from safetensors import SafetensorError, safe_open
 
 from pipeline_lib.artifacts.atomic import atomic_path, write_bytes
@@ -72,12 +72,12 @@ def pin(model: str) -> PinnedModel:
     folder = cached(model)
     download_bytes = 0
     if folder is None:
-        with _download_errors(model), huggingface_hub.utils.disable_progress_bars():
+        with _download_errors(model), disable_progress_bars():
             folder = _download_snapshot(model, _CONFIGS)
             files = huggingface_hub.snapshot_download(
                 repository, revision=folder.name, allow_patterns=list(_ALL_FILES), dry_run=True
             )
-        download_bytes = sum(file.file_size for file in files if file.will_download)
+        download_bytes = sum(file.file_size or 0 for file in files if file.will_download)
     if not download_bytes:
         _check_files(model, folder)
     return PinnedModel(f"{repository}@{folder.name}", folder, download_bytes)
