@@ -187,9 +187,13 @@ class Layout:
         """Return the path of the table that names the ``video_features`` of a shard's videos."""
         return self.root / "embeddings" / dataset / frame_format / fusion / f"{shard}.parquet"
 
+    def feature_store(self) -> Path:
+        """Return the folder that holds all ``video_features``."""
+        return self.root / "embeddings" / ".videos"
+
     def video_features(self, key: str) -> Path:
         """Return the path of one video's frozen features. ``key`` is a digest of its content and of the encoder."""
-        return self.root / "embeddings" / ".videos" / key[:2] / f"{key}.npz"
+        return self.feature_store() / key[:2] / f"{key}.npz"
 
     def fusion(self, name: str) -> Path:
         """Return the path of a fusion's final model. Its results and its report lie next to it."""

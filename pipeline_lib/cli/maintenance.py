@@ -101,7 +101,7 @@ def gc(
     """List superseded and unreferenced results; remove them with --yes."""
     from pipeline_lib.artifacts import ledger
     from pipeline_lib.orchestration.plan import load_plan
-    from pipeline_lib.orchestration.reruns import Reruns, unreferenced
+    from pipeline_lib.orchestration.reruns import Reruns, unreferenced, unreferenced_features
 
     common.reject_options("--intermediates", keep=intermediates and keep)
     plan = config.plan
@@ -121,11 +121,14 @@ def gc(
                 f"Keeping {len(unknown)} results that config.yaml has no job for, such as {unknown[0]}. To include "
                 "them, name your configuration with --configfile (config.yaml, if you have no other)."
             )
+        paths += unreferenced_features(plan.layout)
     sizes: Counter[Path] = Counter()
     for path in paths:
         # One line for all shards of a folder.
         shard = next((parent for parent in path.parents if parent.name == ledger.VERSIONS), None)
         label = shard if shard and not path.is_relative_to(root / "experiments") else path
+        if path.is_relative_to(plan.layout.feature_store()):
+            label = plan.layout.feature_store()
         sizes[label] += sum(file.stat().st_size for file in (path, *path.rglob("*")) if file.is_file())
     for label, size in sizes.items():
         print(f"{size / 1e6:12,.1f} MB  {label}")

@@ -114,7 +114,7 @@ class _Checks:
         retrieval = self.experiment.retrieval
         if self.dataset.window or getattr(self.objective, "multi_label", False):
             if protocols:
-                yield "protocols", "multi-label models and models of events are evaluated by a fusion; write []."
+                yield "protocols", "no protocol evaluates multi-label models or datasets of events; write []."
         elif self.objective.task is None:
             if protocols:
                 yield "protocols", f"the objective `{self.objective.name}` trains no classifier to evaluate; write []."

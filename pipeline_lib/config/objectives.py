@@ -36,7 +36,7 @@ class Classification(ObjectiveSettings):
     class_weights: bool = False
     """Weight each class by the inverse of its number of training videos."""
     multi_label: bool = False
-    """Train a sigmoid per class with binary cross-entropy. Such a model is evaluated by a fusion, with mAP and F1."""
+    """Train a sigmoid per class with binary cross-entropy. Such a model predicts, but no protocol evaluates it."""
     freeze_backbone: bool = False
     """Linear probing: freeze the backbone in eval mode and train only the classifier."""
     normalize_features: bool = False

@@ -15,6 +15,7 @@ from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.artifacts.layout import FUSION, SCORES, SUMMARY, SYNTHETIC, WEIGHTS, Layout
 from pipeline_lib.artifacts.ledger import Job, State, describe, read_state
+from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.orchestration.flags import Flags
 from pipeline_lib.orchestration.jobs import THREADS, Jobs, UnknownArtifactError
 from pipeline_lib.orchestration.plan import Plan
@@ -340,6 +341,18 @@ def unreferenced(layout: Layout, plans: Sequence[Reruns]) -> Iterator[Path]:
                 in_use = [_versions_in_use(reruns, folder / name) for reruns in plans]
                 if all(versions is not None and version.name not in versions for versions in in_use):
                     yield version
+
+
+def unreferenced_features(layout: Layout) -> Iterator[Path]:
+    """Yield the stored features of videos and encoders that no table of any shard names."""
+    keys: set[str] = set()
+    for shard in layout.root.glob("embeddings/*/*/*/*.parquet"):
+        for column in read_table(shard).drop_columns("id").columns:
+            keys.update(column.to_pylist())
+    for path in sorted(layout.feature_store().glob("*/*.npz")):
+        # A recording has further files, called KEY-1 and so on.
+        if path.stem.partition("-")[0] not in keys:
+            yield path
 
 
 def _versions_in_use(reruns: Reruns, artifact: Path) -> set[str] | None:

@@ -79,6 +79,12 @@ def test_a_refit_decodes_only_new_videos_and_reports_the_wrong_label(copied: Pat
     assert num_decoded(run) == 4
     assert len(pd.read_csv(run / "held_out.csv")) == 16
 
+    (copied / "my clips/rise/renamed.mp4").unlink()
+    flowdistill(copied, *FIT)
+    flowdistill(run, "gc", "--configfile", "config.yaml", "--yes")
+    assert len(list(run.rglob("*.npz"))) == 15
+    assert "done " not in flowdistill(copied, *FIT)
+
 
 @pytest.mark.slow
 def test_the_same_command_does_nothing_and_lost_results_come_back_equal(fitted: Path) -> None:

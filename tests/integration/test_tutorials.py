@@ -1,4 +1,4 @@
-"""The tutorials on `fit` run as printed on real videos, with shortened trainings, and their outputs are right."""
+"""The tutorials on `fit` run as printed on real videos, and their outputs are right."""
 
 import json
 import os
@@ -44,7 +44,7 @@ def test_own_clips(media: Path, tmp_path: Path) -> None:
         for path in sorted((media / "jhmdb/videos" / label).glob("*.mp4"))[::6][:6]:
             shutil.copy(path, tmp_path / "clips" / label)
     shutil.copy(path, tmp_path / "new.mp4")
-    assert follow("fit.md", tmp_path)["models"]["appearance + student"]["top1"] > 0.9
+    assert follow("fit.md", tmp_path)["models"]["appearance + motion"]["top1"] > 0.9
     best = pd.read_csv(tmp_path / "predictions.csv").query("rank == 1")
     assert list(best["label"]) == ["golf"] + ["brush_hair"] * 6 + ["golf"] * 6
     assert (tmp_path / "run/export/model.onnx").is_file()
