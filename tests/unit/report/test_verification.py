@@ -30,9 +30,9 @@ from pipeline_lib.evaluation.features import store_features
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.motion.extract import extract_motion
 from pipeline_lib.objectives.modist.strength_stage import measure_strength
+from pipeline_lib.orchestration import verify as verification
 from pipeline_lib.orchestration.plan import Plan, load_plan
 from pipeline_lib.orchestration.verify import check_file, verify
-from pipeline_lib.report import verify as verification
 from pipeline_lib.report.build import write_report
 from pipeline_lib.report.collect import collect
 from pipeline_lib.tasks.classification.scores import ScoreFile, pieces
