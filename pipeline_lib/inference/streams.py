@@ -183,16 +183,22 @@ def _open_camera(address: str, choose_format: ChooseFormat) -> Stream:
     """Connect to a camera or a network stream."""
     name = without_secrets(address)
     device = re.fullmatch(r"camera:(\d+)", address)
-    arguments: dict[str, Any] = {"file": address, "timeout": _CAMERA_TIMEOUT_SECONDS}
+    container_format = None
+    options = {}
     if device and sys.platform == "darwin":
-        arguments |= {"file": device[1], "format": "avfoundation", "options": {"framerate": "30"}}
+        address = device[1]
+        container_format = "avfoundation"
+        options["framerate"] = "30"
     elif device:
-        arguments |= {"file": f"/dev/video{device[1]}", "format": "v4l2"}
+        address = f"/dev/video{device[1]}"
+        container_format = "v4l2"
     else:
-        # Over UDP, a lost packet smears the picture until the next keyframe.
-        arguments["options"] = {"rtsp_flags": "prefer_tcp"}
+        # Over UDP, a lost packet smears the frames until the next keyframe.
+        options["rtsp_flags"] = "prefer_tcp"
+        # Without `file`, a server's playlist cannot name the files of this machine.
+        options["protocol_whitelist"] = "crypto,http,https,httpproxy,rtmp,rtmps,rtp,srt,srtp,tcp,tls,udp"
     try:
-        container = av.open(**arguments)
+        container = av.open(address, "r", container_format, options=options, timeout=_CAMERA_TIMEOUT_SECONDS)
     except av.FFmpegError as error:
         # The exception itself quotes the address with its password.
         raise UserError(f"{name}: cannot open the stream ({error.strerror}).") from None

@@ -114,4 +114,4 @@ def merge(into: dict[str, Any], overlay: dict[str, Any]) -> None:
 def rule_names() -> set[str]:
     """The rules of the project's files."""
     text = "".join(path.read_text(encoding="utf-8") for path in (REPOSITORY / "rules").glob("*.smk"))
-    return set(re.findall(r"^(?:rule|checkpoint|use rule \w+ as) (\w+)", text, re.MULTILINE))
+    return set(re.findall(r"^ *(?:rule|checkpoint|use rule \w+ as) (\w+)", text, re.MULTILINE))

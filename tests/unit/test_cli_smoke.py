@@ -19,7 +19,6 @@ import typer
 from loopback_server import Resource, loopback_server
 from markers import slow_except
 from safetensors.torch import save_file
-from tiny_backbones import tiny_backbone
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.cli.app import app
@@ -116,9 +115,11 @@ CASES = {
     "job report": Case("--spec {report} --root output --output report.html", EVALUATED, "report.html"),
     "job import-weights": Case("--source timm/resnet18 --root output --offline", writes="output/imported/*/resnet18.*"),
     "job download": Case("--spec {download} --output download.json", writes="downloaded/*.mp4"),
-    "job embed": Case("--backbone {backbone} --frames {frames_shard} --output embed.parquet", FRAMES, "embed.parquet"),
-    # A fusion needs a dozen trainings; tests/integration/test_fit.py runs it.
+    # Workflows of their own run these: tests/integration/test_fit_loop.py, test_review.py and test_slurm.py.
+    "job embed": Case("--help", prints="--spec"),
     "job fuse": Case("--help", prints="--spec"),
+    "review": Case("--help", prints="--select"),
+    "infer-shard": Case("--help", prints="--threads"),
     "fit": Case("{media}/train.csv -o mine --backbone none --folds 2 --dry-run", SYNTHETIC, "mine/config.yaml"),
     "run": Case(f"rgb {CONFIG} --dry-run --config output=dry", prints="train_baseline"),
     "doctor": Case("--seconds 0", prints="ffmpeg"),
@@ -194,7 +195,6 @@ class Project:
         }
         self.values = {name: spec.model_dump_json() for name, spec in specs.items()} | {
             "download": json.dumps({"name": "smoke", "download": download}),
-            "backbone": tiny_backbone("vit", folder / "vit"),
             "media": layout.media_folder("synthetic"),
             "media_boxes": layout.media_folder("synthetic_boxes"),
             "video": layout.media_folder("synthetic") / video_path("train", 0),
@@ -240,7 +240,7 @@ def cache_resnet18(cache: Path) -> None:
     snapshot.mkdir(parents=True)
     (model / "refs").mkdir()
     (model / "refs" / "main").write_text(revision)
-    (snapshot / "config.json").write_text("{}")
+    (snapshot / "config.json").write_text('{"pretrained_cfg": {}}')
     save_file(torchvision.models.resnet18().state_dict(), snapshot / "model.safetensors")
 
 

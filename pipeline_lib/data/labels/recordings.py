@@ -16,7 +16,7 @@ from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, Event, Record
 from pipeline_lib.data.labels.formats import read_rows
 from pipeline_lib.data.labels.tables import parse_subset
 from pipeline_lib.data.manifest.matching import FileIndex, split_suffix
-from pipeline_lib.data.manifest.probe import Probe
+from pipeline_lib.data.manifest.probe import READING_OPTIONS, Probe
 from pipeline_lib.data.manifest.probe_pool import probe_safely
 from pipeline_lib.data.manifest.schema import UNLABELED, LabelNotes
 from pipeline_lib.utils.errors import UserError
@@ -88,7 +88,10 @@ def _probe(file: str) -> Probe:
 
 def _frame_times(file: str, probe: Probe) -> np.ndarray:
     """Return the player time of each frame, from the timestamps, since the frame rate may vary."""
-    with local_copy(as_path(file)) as copy, av.open(str(copy), metadata_errors="ignore") as container:
+    with (
+        local_copy(as_path(file)) as copy,
+        av.open(f"file:{copy}", options=READING_OPTIONS, metadata_errors="ignore") as container,
+    ):
         stream = container.streams.best("video")
         assert stream is not None
         packets = container.demux(stream)

@@ -38,7 +38,7 @@ from pipeline_lib.utils.errors import NO_ANSWER
 _NO_VIDEO_FORMATS = frozenset({"tty", "srt", "webvtt", "ass", "lrc", "subviewer"}) | {
     name for name in av.formats_available if name.endswith("_pipe") and name != "svg_pipe"
 }
-_READING = {"protocol_whitelist": PROTOCOLS, "format_whitelist": ",".join([FORMATS, *sorted(_NO_VIDEO_FORMATS)])}
+READING_OPTIONS = {"protocol_whitelist": PROTOCOLS, "format_whitelist": ",".join([FORMATS, *sorted(_NO_VIDEO_FORMATS)])}
 # Containers whose header stores the duration of the complete file.
 _STATES_DURATION = frozenset({"matroska", "flv", "asf", "mxf", "gxf", "nut", "rm", "wtv"})
 _EXHAUSTED = (errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.ENOLCK)
@@ -231,7 +231,7 @@ def _read_image(image: Path) -> av.VideoFrame:
     if data.startswith(JPEG_START):
         return av.VideoFrame.from_ndarray(simplejpeg.decode_jpeg(data, colorspace="GRAY")[..., 0], format="gray")
     # Open from memory, because libavformat treats % in an image path as a pattern.
-    with av.open(io.BytesIO(data), "r", options=_READING) as container:
+    with av.open(io.BytesIO(data), "r", options=READING_OPTIONS) as container:
         return next(container.decode(video=0))
 
 
@@ -288,7 +288,7 @@ def _probe_video(path: Path, size: int, decode: bool) -> Probe:
         head = file.read(HEAD_BYTES)
     try:
         # The file: prefix stops names like "a:b.mp4" or "-x.mp4" from being parsed as a protocol or an option.
-        container = av.open(f"file:{path}", options=_READING, metadata_errors="replace")
+        container = av.open(f"file:{path}", options=READING_OPTIONS, metadata_errors="replace")
     except (av.FFmpegError, OSError, ValueError, MemoryError) as error:
         return Probe(problem=_why_unopened(path, size, head, error), transient=is_transient(error, path))
     with container:

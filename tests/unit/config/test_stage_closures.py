@@ -197,7 +197,7 @@ def test_an_edit_to_the_trainer_evaluates_nothing_again_by_itself(closures: dict
 
 
 def test_an_ensemble_needs_no_network(closures: dict[str, list[str]]) -> None:
-    assert packages(closures["ensemble"]) <= {"artifacts", "evaluation", "tasks"}
+    assert packages(closures["ensemble"]) <= {"artifacts", "evaluation", "metrics", "tasks"}
     assert "tasks.base" not in closures["ensemble"]
 
 

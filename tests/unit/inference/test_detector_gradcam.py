@@ -55,7 +55,12 @@ def evaluate_in(packed: PackedSet, shift: float) -> tuple[float, float]:
 def frames_with_boxes(monkeypatch: pytest.MonkeyPatch) -> Callable[[Sequence[detection.Detections]], list[int]]:
     """Return a function that lists which of 125 frames at 25 fps show a box."""
     monkeypatch.setattr(detection, "draw_boxes", lambda frame, detections, *_: (frame, len(detections.boxes)))
-    video: Any = SimpleNamespace(fps=25.0, num_frames=125, rgb=lambda frame: frame)
+
+    class FrameNumbers(SimpleNamespace):
+        def __getitem__(self, frame: int) -> int:
+            return frame
+
+    video: Any = FrameNumbers(fps=25.0, num_frames=125)
     return lambda detections: [frame for frame, count in detection._render(video, detections, ["run"], 1) if count]
 
 
