@@ -101,10 +101,10 @@ soak: $(STAMP) ## the same tests with larger counts (many kills, many seeds); ho
 	@PATH="$(CURDIR)/$(BIN):$$PATH" pytest --soak --timeout 7200
 
 .PHONY: benchmarks
-benchmarks: $(STAMP) ## every benchmark but those on your own datasets (accuracy, labeling, timeline), a line of JSON each
+benchmarks: $(STAMP) ## every benchmark but those on your own datasets (accuracy, familiarity, labeling, timeline), a line of JSON each
 	@# probes.py starts from the networks of demo_d3d.
 	@$(BIN)/flowdistill run demo_d3d --cores $(CORES) >&2
-	@set -e; for file in $(filter-out benchmarks/common.py benchmarks/accuracy.py benchmarks/labeling.py benchmarks/timeline.py,$(wildcard benchmarks/*.py)); do $(BIN)/python $$file; done
+	@set -e; for file in $(filter-out benchmarks/common.py benchmarks/accuracy.py benchmarks/familiarity.py benchmarks/labeling.py benchmarks/timeline.py,$(wildcard benchmarks/*.py)); do $(BIN)/python $$file; done
 
 .PHONY: benchmarks-gpu
 benchmarks-gpu: $(STAMP) ## the figures that need a GPU, kept in benchmarks/results under the card's name

@@ -87,6 +87,11 @@ use rule evaluate_run as fuse with:
         FUSION.token,
     log:
         FUSION.log,
+    # Linear heads need no GPU.
+    threads: CONFIG.hardware.num_threads * CORES_PER_THREAD
+    resources:
+        launcher="python",
+        gpu_permille=0,
     params:
         arguments=FUSION.arguments,
 

@@ -30,7 +30,7 @@ from pipeline_lib.data.manifest.content import read_shard_list, videos_digest
 from pipeline_lib.data.video.decode import DecodingError
 from pipeline_lib.data.video.extract_frames import extract_video
 from pipeline_lib.data.video.in_memory import JpegVideo
-from pipeline_lib.data.video.views import APPEARANCE_VIEWS, MOTION_VIEWS, resize, sample_views
+from pipeline_lib.data.video.views import APPEARANCE_VIEWS, MOTION_VIEWS, resize, sample_views, tone_curve
 from pipeline_lib.models.pretrained import hub
 from pipeline_lib.utils.errors import UserError
 
@@ -66,7 +66,7 @@ def _jpeg(image: np.ndarray) -> np.ndarray:
 
 
 def _preview(video: JpegVideo) -> np.ndarray:
-    """Encode evenly spaced frames side by side, so that no report decodes a video."""
+    """Encode evenly spaced frames side by side, brightened if they are dark, so that no report decodes a video."""
     scale = _PREVIEW_SIDE / max(video.height, video.width)
     height = max(1, round(scale * video.height))
     width = max(1, round(scale * video.width))
@@ -74,7 +74,8 @@ def _preview(video: JpegVideo) -> np.ndarray:
     for position in np.linspace(0, len(video) - 1, PREVIEW_FRAMES).round().astype(int):
         jpeg = video.jpeg(position)
         frames.append(resize(simplejpeg.decode_jpeg(jpeg, min_height=height, min_width=width), height, width))
-    return _jpeg(np.hstack(frames))
+    strip = np.hstack(frames)
+    return _jpeg(cv2.LUT(strip, tone_curve(cv2.cvtColor(strip, cv2.COLOR_RGB2GRAY)[None])))
 
 
 class _Encoders:

@@ -18,7 +18,7 @@ from pipeline_lib.artifacts.atomic import atomic_path, write_bytes
 from pipeline_lib.artifacts.layout import FUSION_PREDICTIONS, FUSION_REPORT, FUSION_RESULTS
 from pipeline_lib.artifacts.provenance import check_companion
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.data.manifest.data_checks import findings_html, read_findings
+from pipeline_lib.data.manifest.data_checks import counted, findings_html, read_findings
 from pipeline_lib.metrics.intervals import Interval
 from pipeline_lib.report.parts import Tile, split_tile, verdict_tile
 from pipeline_lib.utils.text import templates, text_table
@@ -77,6 +77,10 @@ def _unit(results: Mapping[str, Any]) -> str:
     return "recordings" if results["metric"] == "f1_50" else "videos"
 
 
+def _count(results: Mapping[str, Any], key: str) -> str:
+    return counted(results[key], _unit(results).removesuffix("s"))
+
+
 def table(results: Mapping[str, Any]) -> tuple[list[str], list[list[str]]]:
     """Format the header, and one row per model with the final one last. Metrics are percentages."""
     final = results["final"]
@@ -115,8 +119,8 @@ def _views_sentence(weights: Mapping[str, float]) -> str:
 
 def sentences(results: Mapping[str, Any]) -> dict[str, str]:
     """Say whether ``motion`` helped, what the ``evaluation`` was, and what the ``final`` model is."""
-    unit = _unit(results)
-    count = results["num_evaluated"]
+    evaluated = _count(results, "num_evaluated")
+    trained = _count(results, "num_train")
     text = {}
     if results["gain"]:
         text["motion"] = _motion_sentence(results["gain"])
@@ -127,16 +131,16 @@ def sentences(results: Mapping[str, Any]) -> dict[str, str]:
         )
     elif results["held_out"] == "folds":
         folds = results["num_folds"]
-        text["evaluation"] = f"Evaluated by {folds}-fold cross-validation on {count} {unit}, split by source."
+        text["evaluation"] = f"Evaluated by {folds}-fold cross-validation on {evaluated}, split by source."
     else:
-        text["evaluation"] = f"Evaluated on the {count} {results['held_out']} {unit}."
+        text["evaluation"] = f"Evaluated on the {results['held_out']} set of {evaluated}."
     if results.get("rejected"):
         id, reason = next(iter(results["rejected"].items()))
         text["evaluation"] += f" Left out as undecodable: {len(results['rejected'])}, such as {id} ({reason})."
     if results["held_out"] == "test":
-        training = f"It was trained on all {results['num_train']} labeled {unit} outside the test set."
+        training = f"It was trained on all labels outside the test set ({trained})."
     else:
-        training = f"After the evaluation it was refitted on all {results['num_train']} labeled {unit}."
+        training = f"After the evaluation it was refitted on all labels ({trained})."
     text["final"] = f"* `predict` uses this model. {training} {_views_sentence(results['weights'])}"
     if not results["models"][results["final"]][results["metric"]]:
         text["final"] += " Do not use it: it got nothing right, and needs more labels."
@@ -183,7 +187,7 @@ def page_context(results: Mapping[str, Any], manifest: Path) -> dict[str, Any]:
     header, rows = table(results)
     return {
         "results": results,
-        "title": f"Your model: {len(results['classes'])} classes, {results['num_train']} {_unit(results)}",
+        "title": f"Your model: {len(results['classes'])} classes, {_count(results, 'num_train')}",
         "tiles": tiles,
         "commands": next_commands(results),
         "header": header,

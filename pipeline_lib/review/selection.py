@@ -16,8 +16,8 @@ NUM_COMPONENTS = 128
 PENALTY = 0.3
 MAX_SAMPLES = 1500
 """The number of clips from which components are estimated, and among which a batch is chosen."""
-RANDOM_SHARE = 1 / 12
-"""The share of clips that are only ever offered at random, for an unbiased accuracy."""
+RANDOM_FRACTION = 1 / 12
+"""The fraction of clips that are only ever offered at random, for an unbiased accuracy."""
 MIN_TYPICAL = 24
 TYPICAL_PER_CLASS = 2
 """Margins mean little before there are this many labels per class, and ``MIN_TYPICAL`` in all."""
@@ -124,8 +124,8 @@ def choose_batch(
         multi_label: Whether a clip may have several classes.
     """
     # A random clip is a fair sample only if it could not have been taken earlier for being hard.
-    is_reserved = pool < RANDOM_SHARE * len(points)
-    num_random = max(round(RANDOM_SHARE * size), size - np.count_nonzero(~is_reserved))
+    is_reserved = pool < RANDOM_FRACTION * len(points)
+    num_random = max(round(RANDOM_FRACTION * size), size - np.count_nonzero(~is_reserved))
     random_rows = pool[is_reserved][:num_random]
     candidates = pool[~is_reserved]
 

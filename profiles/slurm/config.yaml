@@ -59,7 +59,7 @@ set-resources:
   features: {runtime: "480 * min(attempt, 3)", mem_mb: "32000 * min(attempt, 3)", gpu: 1}
   infer: {runtime: "240 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", gpu: 1}   # predict and features with --profile
   embed: {runtime: "240 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", gpu: 1}
-  fuse: {runtime: "240 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", gpu: 1}
+  fuse: {runtime: "240 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)"}
   # Training memory does not grow with retries: most of them follow a time limit, and SLURM refuses more than a node has.
   # M GPUs of one node: torchrun instead of `python`. `gres` counts the GPUs of one node.
   train_teacher: &training {gres: "gpu:8", runtime: 1440, mem_mb: 128000, launcher: torchrun.sh}

@@ -57,7 +57,7 @@ set-resources:
   features: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   infer: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}   # predict and features with --profile
   embed: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
-  fuse: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
+  fuse: {runtime: 120, mem_mb: "16000 * min(attempt, 3)"}
   # Training memory does not grow with retries: most of them follow a time limit, and SLURM refuses more than a node has.
   # One process on one GPU: no `launcher` is needed.
   train_teacher: &training {runtime: 240, mem_mb: 32000, gpu: 1}

@@ -1,0 +1,65 @@
+"""Measure how often a model of the rodents calls its held-out clips, and other datasets' clips, unfamiliar.
+
+    python benchmarks/familiarity.py RUNS [DATASET ...]
+
+RUNS is the output folder of accuracy.py, whose stored features are read. Each session of the rodents is held out in
+turn. `appearance.global` is what the default model compares, and `motion.mirrored` what `--backbone none` does.
+"""
+
+import argparse
+from contextlib import chdir
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+from common import emit
+
+from pipeline_lib.config.fusions import NAME
+from pipeline_lib.config.load import find_project
+from pipeline_lib.fit.embed import Embeddings
+from pipeline_lib.fit.heads import Neighbors, fit_neighbors
+from pipeline_lib.orchestration.plan import load_plan
+
+FEATURES = ("appearance.global", "motion.mirrored")
+
+
+def read_run(run: Path) -> tuple[dict[str, np.ndarray], np.ndarray]:
+    """Return a run's features (N, D) by name, and the groups (N,) of its videos."""
+    project = find_project().absolute()
+    with chdir(run):
+        plan = load_plan(project, [Path("config.yaml")], requested=())
+        embeddings = Embeddings(plan.fusion(NAME), plan.layout)
+        groups = pd.read_parquet(plan.layout.manifest("videos")).set_index("id")["group"][embeddings.ids]
+        return {name: embeddings.features(name, embeddings.ids) for name in FEATURES}, groups.to_numpy(str)
+
+
+def is_unfamiliar(neighbors: Neighbors, features: np.ndarray) -> np.ndarray:
+    """Apply the rule of `Familiarity` to features (N, D)."""
+    features = features.astype(np.float32)
+    cosines = features @ neighbors.references.astype(np.float32).T / np.linalg.norm(features, axis=1, keepdims=True)
+    return cosines.max(axis=1) < neighbors.threshold
+
+
+def main() -> None:
+    """Print one line of JSON with the percentages."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("runs", type=Path)
+    parser.add_argument("others", nargs="*", default=["jhmdb", "surveillance_fights", "arid_dark", "ir_flying"])
+    arguments = parser.parse_args()
+    rodents, groups = read_run(arguments.runs / "rodents")
+    others = [read_run(arguments.runs / dataset)[0] for dataset in arguments.others]
+    results = {}
+    for name, features in rodents.items():
+        unrelated = np.concatenate([other[name] for other in others])
+        false_alarms = []
+        hits = []
+        for group in np.unique(groups):
+            neighbors = fit_neighbors(features[groups != group], groups[groups != group])
+            false_alarms.extend(is_unfamiliar(neighbors, features[groups == group]))
+            hits.extend(is_unfamiliar(neighbors, unrelated))
+        results[name] = {"held_out": round(100 * np.mean(false_alarms), 1), "others": round(100 * np.mean(hits), 1)}
+    emit("familiarity", results[FEATURES[0]]["others"], "% flagged", None, conditions=results)
+
+
+if __name__ == "__main__":
+    main()
