@@ -143,7 +143,7 @@ class Artifact:
 
 def wait_for_manifests(names):
     """Have Snakemake ask again once the manifests behind these artifacts are built, since most shards may be unchanged."""
-    if FLAGS.until:
+    if FLAGS.is_partial:
         return []
     for manifest in dict.fromkeys(manifest for name in names for manifest in RERUNS.manifests(name)):
         if RERUNS.decide(manifest).action == "run":

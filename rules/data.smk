@@ -56,8 +56,8 @@ rule generate_videos:
         "exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
-# After a checkpoint, Snakemake forgets the jobs that --until names and reports success.
-if FLAGS.until:
+# After a checkpoint, Snakemake forgets the jobs that --until or --omit-from leave last, and reports success.
+if FLAGS.is_partial:
 
     rule manifest:
         input:

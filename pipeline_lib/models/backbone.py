@@ -177,7 +177,7 @@ class Backbone(nn.Module):
         if self.family == "xclip":
             # Its temporal transformer has a fixed length, which repeated frames fill.
             length = cast(int, self.input.num_frames)
-            tokens = self.projection(frames)[:, [step * num_frames // length for step in range(length)]]
+            tokens = self.projection(frames)[:, torch.arange(length, device=frames.device) * num_frames // length]
             pooled["global"] = torch.cat([pooled["global"], self.temporal(tokens).pooler_output], dim=1)
         if pools_motion:
             # Later layers have traded local shape, such as a posture, for the categories of their pretraining.

@@ -36,6 +36,7 @@ class Flags:
     Attributes:
         words: the command line without the program; empty if Snakemake is called through its Python API.
         until: the rules or files of ``--until``.
+        is_partial: whether ``--until`` or ``--omit-from`` cuts off the end of the DAG.
         forced: the rules or files of ``--forcerun``, and the targets under ``--force``.
         force_all: whether ``--forceall`` is given.
         lists_rules: whether Snakemake only lists the rules.
@@ -43,6 +44,7 @@ class Flags:
 
     words: tuple[str, ...] = ()
     until: frozenset[str] = frozenset()
+    is_partial: bool = False
     forced: frozenset[str] = frozenset()
     force_all: bool = False
     lists_rules: bool = False
@@ -77,6 +79,7 @@ def read_flags(argv: Sequence[str]) -> Flags:
     return Flags(
         words=words,
         until=frozenset(options.until),
+        is_partial=bool(options.until or options.omit_from),
         forced=frozenset([*options.forcerun, *others] if forces_targets else options.forcerun),
         force_all=options.forceall,
         lists_rules=any(re.fullmatch(r"-l|--lt|--list.*", word) for word in words),
@@ -98,6 +101,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(add_help=False)
     parser.add_argument("--profile", default=os.environ.get("SNAKEMAKE_PROFILE"))
     parser.add_argument("--until", "-U", nargs="*", default=[])
+    parser.add_argument("--omit-from", "-O", nargs="*", default=[])
     parser.add_argument("--forcerun", "-R", nargs="*", default=[])
     parser.add_argument("--groups", nargs="*", default=[])
     parser.add_argument("--force", "-f", action="store_true")

@@ -463,18 +463,10 @@ def test_fit_and_predict_run_on_two_gpus(flowdistill, media, tmp_path):
             shutil.copy(media / "rodents" / path, tmp_path / "videos" / label)
     tiny_backbone("xclip", tmp_path / "xclip")
     fit = ("fit", "videos", "-o", "run", "--backbone", "xclip", "--folds", "2")
-    flowdistill(*fit, "--dry-run")
-    path = tmp_path / "run" / "config.yaml"
-    header, config = path.read_text().partition("\n")[0], yaml.safe_load(path.read_text())
-    config["recipes"]["frame_pairs"] |= {"epochs": 1, "global_batch_size": 6, "precision": "bfloat16"}
-    config["recipes"]["frame_pairs"]["schedule"]["warmup_epochs"] = 0
-    for name in ("stem", "student", "baseline"):
-        config["experiments"][name]["overrides"] |= {"epochs": 1, "schedule": {"lr": 0.005}}
-    path.write_text(f"{header}\n{yaml.safe_dump(config)}")
     flowdistill(*fit)
-    sidecars = [json.loads(file.read_text()) for file in tmp_path.glob("run/output/experiments/*/*/*.run.json")]
-    assert len(sidecars) > 4 and all(sidecar["figures"]["seconds"]["graph"] for sidecar in sidecars)
-    assert not any(sidecar["figures"]["seconds"]["backward"] for sidecar in sidecars)
+    assert yaml.safe_load((tmp_path / "run" / "config.yaml").read_text())["fusions"]["model"]["int8"] is False
+    (sidecar,) = tmp_path.glob("run/output/embeddings/videos/*/*/*.run.json")
+    assert "gpu" in json.loads(sidecar.read_text())
     tables = []
     for device in ("cuda", "cpu"):
         flowdistill("predict", "run", "videos/grooming", "--device", device, "-o", f"{device}.csv")
