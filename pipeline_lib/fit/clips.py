@@ -108,6 +108,10 @@ class Fused(NamedTuple):
     thresholds: tuple[float, ...] | None
 
 
+def _features_of(head: str) -> str:
+    return head.partition("/")[0]
+
+
 @dataclass
 class Split:
     """The heads of one training set, and their scores on its held-out videos, whose labels they never see."""
@@ -120,24 +124,22 @@ class Split:
     _scores: dict[str, np.ndarray] = field(default_factory=dict)
     _fusions: dict[tuple[str, ...], Fused] = field(default_factory=dict)
 
-    def add_head(self, name: str, features: np.ndarray) -> None:
-        """Fit a head on one kind of the features (N, D) of all videos."""
-        head = heads.fit_head(
-            features,
-            self.videos.labels,
-            self.videos.groups,
-            self.train_rows,
-            len(self.videos.classes),
-            standardize=encoder_of(name) == "appearance",
-            class_weights=self.class_weights,
-        )
-        self.fitted[name] = head
-        self._scores[name] = head.scores(features, self.held_out_rows)
+    def add_heads(self, name: str, features: np.ndarray) -> None:
+        """Fit the heads on one kind of the features (N, D) of all videos: ``NAME`` and perhaps ``NAME/logistic``."""
+        videos = self.videos
+        arguments = (features, videos.labels, videos.groups, self.train_rows, len(videos.classes))
+        standardize = encoder_of(name) == "appearance"
+        fitted = {name: heads.fit_head(*arguments, standardize=standardize, class_weights=self.class_weights)}
+        if name.endswith(".global") and not videos.multi_label and len(self.train_rows) <= heads.MAX_DUAL_SAMPLES:
+            fitted[f"{name}/logistic"] = heads.fit_logistic_head(*arguments, class_weights=self.class_weights)
+        for key, head in fitted.items():
+            self.fitted[key] = head
+            self._scores[key] = head.scores(features, self.held_out_rows)
 
     def fuse(self, names: tuple[str, ...]) -> Fused:
-        """Choose among some of the heads, on the inner folds."""
+        """Choose among the heads on some kinds of features, on the inner folds."""
         if names not in self._fusions:
-            scores = {name: self.fitted[name].validation_scores for name in names}
+            scores = {key: head.validation_scores for key, head in self.fitted.items() if _features_of(key) in names}
             labels = self.videos.labels[self.fitted[names[0]].validation_rows]
             weights = heads.fusion_weights(scores, labels, self.class_weights)
             thresholds = None
@@ -207,7 +209,7 @@ class CrossValidation:
                 # Only one kind of features is in memory at a time.
                 features = source.features(name, list(videos.table["id"]))
                 for one in splits:
-                    one.add_head(name, features)
+                    one.add_heads(name, features)
                     progress.advance()
                 del features
 
@@ -296,10 +298,13 @@ def _final_model(
     split = validation.final
     videos = validation.videos
     fused = split.fuse(tuple(embeddings.names))
-    tensors = {}
-    for name, weight in fused.weights.items():
-        tensors[f"{name}.weight"] = torch.tensor(weight * split.fitted[name].weight, dtype=torch.float32)
-        tensors[f"{name}.bias"] = torch.tensor(weight * split.fitted[name].bias, dtype=torch.float32)
+    tensors: dict[str, torch.Tensor] = {}
+    for key, weight in fused.weights.items():
+        head = split.fitted[key]
+        # Heads on the same features add up to one linear layer.
+        for part, values in (("weight", head.weight), ("bias", head.bias)):
+            name = f"{_features_of(key)}.{part}"
+            tensors[name] = torch.tensor(weight * values, dtype=torch.float32) + tensors.get(name, 0)
     used = {name.partition(".")[0] for name in fused.weights}
 
     familiarity = next(name for name in FAMILIARITY_FEATURES if name.partition(".")[0] in used)

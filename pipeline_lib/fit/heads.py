@@ -1,7 +1,7 @@
 """Linear heads on frozen features, and the weights that fuse them.
 
-A head is a ridge regression on one-hot labels, so that it is one linear solve. Its penalty and the fusion weights are
-chosen on inner folds of the training samples, which keep groups whole.
+A head is usually a ridge regression on one-hot labels, so that it is one linear solve. Its penalty and the fusion
+weights are chosen on inner folds of the training samples, which keep groups whole.
 
 ``labels`` are int (N,) class indices or, for multi-label data, bool (N, num_classes).
 """
@@ -14,6 +14,7 @@ import numpy as np
 import scipy.linalg
 from scipy.optimize import minimize
 from scipy.special import expit, log_expit, log_softmax, softmax
+from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import precision_recall_curve
 from sklearn.model_selection import GroupKFold
 from sklearn.utils.class_weight import compute_sample_weight
@@ -22,6 +23,7 @@ Key = TypeVar("Key")
 
 PENALTIES = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0)
 """The ridge penalties that are tried, for features whose mean squared norm is 1."""
+LOGISTIC_PENALTY = 0.01
 NUM_INNER_FOLDS = 10
 MAX_DUAL_SAMPLES = 3000
 """The dual solve is cubic in the samples. Above this number, the primal one takes over, which is linear in them."""
@@ -30,6 +32,7 @@ MAX_PRIMAL_FEATURES = 2048
 MAX_VALIDATION_SAMPLES = 5000
 """The primal solve stops evaluating inner folds once it has this many samples."""
 _BLOCK_SIZE = 2048
+_ABSENT_LOGIT = -3.0
 
 
 @dataclass(frozen=True)
@@ -226,6 +229,48 @@ def fit_head(
     intercept = coefficients.sum(axis=0) if is_dual else coefficients[-1]
     weight = (basis @ coefficients[: basis.shape[1]]).T * scale
     return Head(weight, intercept - weight @ mean, validation_rows, best.validation_scores.astype(np.float32))
+
+
+def fit_logistic_head(
+    features: np.ndarray,
+    labels: np.ndarray,
+    groups: np.ndarray,
+    rows: np.ndarray,
+    num_classes: int,
+    *,
+    class_weights: bool = True,
+) -> Head:
+    """Fit a softmax regression on standardized features. The arguments and the inner folds are those of ``fit_head``.
+
+    With many classes its scores fuse better than those of a ridge regression. It needs a solver for each inner fold, so
+    it is for narrow features, single labels and at most ``MAX_DUAL_SAMPLES`` rows.
+    """
+    inputs = features[rows].astype(np.float32)
+    mean, scale = normalization(inputs, standardize=True)
+    inputs = (inputs - mean) * scale
+
+    def fit(is_train: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        train_labels = labels[rows[is_train]]
+        weight = np.zeros((num_classes, inputs.shape[1]), np.float32)
+        bias = np.full(num_classes, _ABSENT_LOGIT, np.float32)
+        bias[train_labels] = 0
+        if len(set(train_labels)) > 1:
+            model = LogisticRegression(C=1 / LOGISTIC_PENALTY, tol=1e-3, max_iter=1000)
+            model.fit(inputs[is_train], train_labels, _sample_weights(train_labels, class_weights))
+            # For two classes scikit-learn has one row: the difference of their logits.
+            signs = np.array([[-0.5], [0.5]]) if len(model.classes_) == 2 else np.ones((1, 1))
+            weight[model.classes_] = signs * model.coef_
+            bias[model.classes_] = signs[:, 0] * model.intercept_
+        return weight, bias
+
+    folds = _inner_folds(groups[rows])
+    scores = []
+    for fold in folds:
+        weight, bias = fit(~np.isin(np.arange(len(rows)), fold))
+        scores.append(inputs[fold] @ weight.T + bias)
+    weight, bias = fit(np.ones(len(rows), bool))
+    weight *= scale
+    return Head(weight, bias - weight @ mean, rows[np.concatenate(folds)], np.concatenate(scores))
 
 
 def probabilities(logits: np.ndarray, multi_label: bool) -> np.ndarray:

@@ -2,7 +2,9 @@
 
 import numpy as np
 import pytest
-from sklearn.linear_model import Ridge
+from sklearn.linear_model import LogisticRegression, Ridge
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import StandardScaler
 from sklearn.utils.class_weight import compute_sample_weight
 from synthetic_features import SyntheticFeatures, cross_validate
 
@@ -39,6 +41,19 @@ def test_a_head_and_its_inner_folds_equal_ridge_regression(max_dual_samples, mon
     assert sorted(head.validation_rows) == list(rows)
     for row, scores in list(zip(head.validation_rows, head.validation_scores, strict=True))[::10]:
         np.testing.assert_allclose(scores, ridge(rows[groups[rows] != groups[row]])[row], atol=1e-4)
+
+
+@pytest.mark.parametrize("classes", [[0, 2], [0, 1, 3]])
+def test_a_logistic_head_equals_scikit_learns_on_standardized_features(classes):
+    rng = np.random.default_rng(0)
+    labels = rng.choice(classes, 80)
+    features = rng.normal(5, [1, 4] * 3, (80, 6)) + labels[:, None]
+    rows = np.arange(60)
+    head = heads.fit_logistic_head(features, labels, np.arange(80) // 20, rows, 4)
+    model = make_pipeline(StandardScaler(), LogisticRegression(C=100 / 6, class_weight="balanced"))
+    expected = model.fit(features[rows], labels[rows]).predict_proba(features)
+    logits = head.scores(features, np.arange(80))[:, classes]
+    np.testing.assert_allclose(heads.probabilities(logits, multi_label=False), expected, atol=0.1)
 
 
 def test_wide_features_are_projected_without_losing_their_signal(monkeypatch):
@@ -94,7 +109,7 @@ def test_an_informative_branch_is_credited_and_a_useless_one_left_out():
     source = SyntheticFeatures(present, {"motion.plain": (30, 4), "appearance.global": (30, 0)})
     results = summarize(cross_validate(present, source), tuple(source.names))
     assert results["gain"]["interval"][0] > 0.3
-    assert results["weights"]["appearance.global"] == 0
+    assert [name for name, weight in results["weights"].items() if weight] == ["motion.plain"]
 
 
 def test_several_labels_per_video_get_a_threshold_each():
