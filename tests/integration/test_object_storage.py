@@ -119,9 +119,9 @@ def test_manifest_and_frames_equal_those_of_local_files(url: str, videos: Path, 
 
 
 def test_a_recording_is_read_frame_by_frame(url: str, videos: Path) -> None:
-    remote = list(VideoReader(as_path(url) / "rise/l.mp4", 1).frames(25))
+    remote = list(VideoReader(as_path(url) / "rise/l.mp4", 1).frames(25, FRAMES.frames))
     assert len(remote) == 25
-    np.testing.assert_array_equal(remote, list(VideoReader(videos / "rise/l.mp4", 1).frames(25)))
+    np.testing.assert_array_equal(remote, list(VideoReader(videos / "rise/l.mp4", 1).frames(25, FRAMES.frames)))
 
 
 def test_a_moved_object_is_noticed_but_not_decoded(server: S3Server, videos: Path, tmp_path: Path) -> None:
