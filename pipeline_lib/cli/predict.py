@@ -135,6 +135,8 @@ def predict(
         return _write_stream(windows, output) if output else _print_results(windows, as_json)
 
     common.reject_options("video files", every=every, window=window)
+    for model in models:
+        _check_classifies_clips(model)
     if profile and not output:
         raise UserError("--profile needs --output.")
 
@@ -155,6 +157,16 @@ def _check_run(run: str, videos: list[str], outputs: Iterable[Path | None]) -> N
         raise UserError(f"Give video files, folders or a stream after {run}.")
     for path in filter(None, outputs):
         common.check_output(path, inputs=annotation_files(Path(run)))
+
+
+def _check_classifies_clips(model: str) -> None:
+    """Refuse a model of events once, rather than for each video."""
+    from pipeline_lib.artifacts.provenance import read_metadata
+    from pipeline_lib.config.fusions import find_model
+
+    path = find_model(Path(model))
+    if path is not None and read_metadata(path)["config"].get("finds_events"):
+        raise UserError(f"{model} finds events in recordings: add --timeline.")
 
 
 def _predict_stream(
