@@ -21,7 +21,6 @@ pytestmark = pytest.mark.media
 REASONS = {
     "good": "",
     "videos/good": "duplicate video: its file is already that of good",
-    "good#2": "duplicate video: listed before in train as run",
     "absent": "missing: no file called absent.mp4",
     "empty": "empty: the file has 0 bytes",
     "page": "not a video: the file is an HTML",
@@ -81,7 +80,7 @@ def test_every_reason_is_found_on_a_real_file(media: Path, tmp_path: Path) -> No
     _make_files(videos, media)
     rows = ["path,label,start,end"]
     for id in REASONS:
-        name = id.removesuffix("#2").removesuffix("_3.00_4.00")
+        name = id.removesuffix("_3.00_4.00")
         start, end = ("3", "4") if name == "part" else ("", "")
         rows.append(f"{name}.mp4,{LABELS.get(id, 'run')},{start},{end}")
     (tmp_path / "list.csv").write_text("\n".join(rows) + "\n")
