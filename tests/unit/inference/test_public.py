@@ -69,7 +69,7 @@ def test_a_public_network_predicts_as_its_publishers_code_does(
     write_video(frames, 15.0, tmp_path / "x.mkv")
     words = ["predict", str(tmp_path / "x.mkv"), "--weights", NAME, "--root", str(root), "--clips", "1"]
     assert main([*words, "--device", "cpu"]) == 0
-    assert names[int(expected.argmax())] in capsys.readouterr().out.splitlines()[2]
+    assert names[int(expected.argmax())] in capsys.readouterr().out.splitlines()[3]
     np.testing.assert_allclose(next(public.stream(frames)).probabilities.sum(), 1.0, atol=1e-6)
 
 
