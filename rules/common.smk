@@ -97,6 +97,14 @@ def none_of(names):
     return rf"(?!(?:{one_of(names)})/)\w+"
 
 
+def motions_of(rule_name):
+    return one_of(name for name in CONFIG.motions if RERUNS.jobs.motion_rules[name] == rule_name)
+
+
+def proposals_of(rule_name):
+    return one_of(name for name in CONFIG.proposals if RERUNS.jobs.proposals_rule(name) == rule_name)
+
+
 wildcard_constraints:
     dataset=one_of(CONFIG.datasets),
     frame_format=one_of(CONFIG.frame_formats),

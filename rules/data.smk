@@ -12,14 +12,6 @@ STRENGTH = Artifact(LAYOUT.strength(*MOTION_SHARD), "strength", *MOTION_SHARD)
 PROPOSALS = Artifact(LAYOUT.proposals(*PROPOSAL_SHARD), "proposals", *PROPOSAL_SHARD)
 
 
-def motions_of(rule_name):
-    return one_of(name for name in CONFIG.motions if RERUNS.jobs.motion_rules[name] == rule_name)
-
-
-def proposals_of(rule_name):
-    return one_of(name for name in CONFIG.proposals if RERUNS.jobs.proposals_rule(name) == rule_name)
-
-
 # Optional: no other stage asks for it. It has no code identity, because no edit should fetch videos again.
 rule fetch_videos:
     input:
