@@ -87,7 +87,7 @@ def test_truth_that_is_shuffled_between_people_leaves_a_detector_a_guess(packed,
 def test_the_loss_of_a_step_is_the_mean_over_its_boxes_however_it_is_divided(packed):
     class Alone:
         @staticmethod
-        def say(_: str) -> None:
+        def log(_: str) -> None:
             pass
 
     spec = tiny_detector(packed, recipe={"global_batch_size": 8})

@@ -59,7 +59,7 @@ def evaluation(spec: TrainingSpec) -> EvaluationSpec:
 
 class Alone:
     @staticmethod
-    def say(_: str) -> None:
+    def log(_: str) -> None:
         pass
 
 
