@@ -36,7 +36,7 @@ def preview(path: str, options: DecodingOptions) -> bytes:
         height = frames.height // 2 * 2
         width = frames.width // 2 * 2
         rate = Fraction(frames.fps).limit_denominator(1001)
-        # If the sound starts before the picture, players show the first frame until then.
+        # If the sound starts before the first frame, players show the first frame until then.
         num_copies = 1 + round(max(0, options.start_offset - (options.start or 0)) * frames.fps)
         with av.open(output, "w", format="mp4", options=_CONTAINER_OPTIONS) as container:
             stream = container.add_stream(
