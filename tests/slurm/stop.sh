@@ -13,3 +13,5 @@ for file in /run/pipeline_slurmd.*.pid /run/slurmctld.pid; do
     fi
 done
 munged --stop >/dev/null 2>&1 || true
+# Every snakemake command calls scontrol, which waits 9 seconds for a controller that is configured but does not run.
+rm /etc/slurm/slurm.conf
