@@ -15,6 +15,7 @@ from pathlib import Path
 from common import emit
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests" / "helpers"))
 
 import torch
 from packed_set import PackedSet, make_packed_set
