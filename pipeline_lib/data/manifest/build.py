@@ -292,7 +292,8 @@ def _shard_entry(video: ListedVideo, probe: Probe, dataset: DatasetConfig) -> di
         "height": probe.height,
         "width": probe.width,
     }
-    entry |= {key: value for key, value in probe.to_json().items() if key in SOURCE_KEYS and value}
+    fields = probe.to_json()
+    entry |= {key: fields[key] for key in SOURCE_KEYS if fields[key]}
     images_per_second = dataset.fps or FORMATS[dataset.format].fps
     if images_per_second:
         entry["images_per_second"] = images_per_second
@@ -506,7 +507,7 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
         expects_several = dataset.has_boxes or is_for_fit
         findings = manifest_findings(columns, dataset.num_splits, expects_several, origin, listing.skipped) + findings
         findings += edit_checks
-        findings += footage_findings({video.id: probes[video.path] for video in accepted})
+        findings += footage_findings({video.id: probed[video.path] for video in accepted if video.path in probed})
         if is_for_fit:
             findings = [finding.given(FrameFormat.model_fields) for finding in findings]
         for warning in listing.notes.messages():

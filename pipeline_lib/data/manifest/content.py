@@ -103,6 +103,8 @@ def not_regular(path: Path) -> str:
 
 def printable(text: str) -> str:
     r"""Make a name valid UTF-8 by escaping invalid bytes, as in ``\xe9``."""
+    if text.isascii():
+        return text
     # Python reads such a byte as the character U+DC00 + byte (PEP 383).
     bytes_shown = re.sub("[\udc80-\udcff]", lambda match: f"\\x{ord(match[0]) - 0xDC00:02x}", text)
     return bytes_shown.encode("utf-8", "backslashreplace").decode()
