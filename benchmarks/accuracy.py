@@ -2,7 +2,7 @@
 
     python benchmarks/accuracy.py --media FOLDER --output RUNS [--backbone none] [DATASET ...]
 
-FOLDER holds the eight datasets of docs/results.md, which take about 70 CPU minutes together. Each split is one call of
+FOLDER holds the eight datasets of docs/results.md, which take 1 to 3 CPU hours together. Each split is one call of
 `fit` with a test set. They share a folder in RUNS, so the first one pays for the features, and the others are refits.
 The same command resumes; the CPU times of `fit` count only this call.
 """
