@@ -48,6 +48,10 @@ class UserError(Exception):
         return "\n".join(line if len(line) <= 4000 else f"{line[:3000]} … {line[-1000:]}" for line in lines)
 
 
+class TooFewLabels(UserError):  # noqa: N818
+    """The labels do not suffice yet to train and evaluate a model. The message says what is still needed."""
+
+
 def first_few(items: Iterable[object], limit: int = 5, separator: str = "; ") -> str:
     """Join the first ``limit`` items for a message, and count the others, as in ``a; b; and 3 more``."""
     texts = list(map(str, items))
