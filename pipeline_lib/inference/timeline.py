@@ -29,6 +29,10 @@ class Timeline:
         start: The time of the first row.
         multi_label: Whether events may overlap.
         threshold: The probability from which there is an event. Lower values find more, with more false alarms.
+            A tuple has one value for each of ``classes``.
+        region: The name of the region of the frame, or empty for the whole frame.
+        missing: The spans in which the camera delivered no new picture. They have no events, and their
+            probabilities mean nothing.
 
     Examples:
         >>> probabilities = np.array([[0.9, 0.1], [0.2, 0.8], [0.4, 0.6]])
@@ -44,6 +48,8 @@ class Timeline:
     start: float = 0.0
     multi_label: bool = False
     threshold: float | tuple[float, ...] = 0.5
+    region: str = ""
+    missing: tuple[Span, ...] = ()
 
     @property
     def seconds(self) -> float:
@@ -61,13 +67,26 @@ class Timeline:
         return [name for name in self.classes if name != BACKGROUND]
 
     @property
+    def name(self) -> str:
+        """The video and its region, for messages and headings."""
+        return f"{self.video} ({self.region})" if self.region else self.video
+
+    @property
+    def is_missing(self) -> np.ndarray:
+        """Which rows lie in ``missing`` time, as bool (T,)."""
+        return np.asarray(np.searchsorted(np.ravel(self.missing), self.times, side="right") % 2 == 1)
+
+    @property
     def active(self) -> np.ndarray:
         """Which of ``event_classes`` are predicted in each row, as bool (T, C)."""
-        probabilities = self.probabilities[:, np.array(self.classes) != BACKGROUND]
+        is_event = np.array(self.classes) != BACKGROUND
         if self.multi_label:
-            return np.asarray(probabilities >= np.array(self.threshold))
-        is_best = probabilities.argmax(axis=1, keepdims=True) == np.arange(probabilities.shape[1])
-        return np.asarray(is_best & (probabilities.sum(axis=1, keepdims=True) >= self.threshold))
+            active = (self.probabilities >= np.array(self.threshold))[:, is_event]
+        else:
+            probabilities = self.probabilities[:, is_event]
+            is_best = probabilities.argmax(axis=1, keepdims=True) == np.arange(probabilities.shape[1])
+            active = is_best & (probabilities.sum(axis=1, keepdims=True) >= self.threshold)
+        return np.asarray(active & ~self.is_missing[:, None])
 
     @property
     def events(self) -> list[Event]:
@@ -105,25 +124,30 @@ class Timeline:
     def summary(self, bin_seconds: float | None = None) -> pd.DataFrame:
         """Summarize the bouts of each class, for the whole video or per time bin.
 
+        Args:
+            bin_seconds: The length of a bin. The last one may be shorter.
+
         Returns:
-            One row per bin and class: ``path``, ``label``, ``bin_start``, ``bin_end``, the number of ``bouts`` that
-            begin in the bin, the ``total_seconds`` of the class within the bin, the whole ``mean_seconds`` of those
-            bouts, the ``latency_seconds`` from the start of the bin to the first, and the bin's
-            ``unfamiliar_seconds``. Without a bout, mean and latency are NaN.
+            One row per bin and class: ``path``, ``region``, ``label``, ``bin_start``, ``bin_end``, the number of
+            ``bouts`` that begin in the bin, the ``total_seconds`` of the class within the bin, the whole
+            ``mean_seconds`` of those bouts, the ``latency_seconds`` from the start of the bin to the first, and the
+            bin's ``unfamiliar_seconds`` and ``missing_seconds``. Without a bout, mean and latency are NaN.
         """
         events = pd.DataFrame(self.events, columns=Event._fields).astype({"start": float, "end": float})
         end = round(self.seconds, 3)
         first = round(self.start, 3)
-        starts = np.arange(first, end, bin_seconds).tolist() if bin_seconds else [first]
+        starts = np.arange(first, end - 1e-6, bin_seconds).round(3).tolist() if bin_seconds else [first]
+
         rows = []
         for span in itertools.starmap(Span, itertools.pairwise([*starts, end])):
-            unfamiliar_seconds = self.crop(span).unfamiliar.sum() / self.fps
+            part = self.crop(span)
             for label in self.event_classes:
                 bouts = events[events["label"] == label]
                 begun = bouts[bouts["start"].between(*span, inclusive="left")]
                 rows.append(
                     {
                         "path": self.video,
+                        "region": self.region,
                         "label": label,
                         "bin_start": span.start,
                         "bin_end": span.end,
@@ -131,7 +155,8 @@ class Timeline:
                         "total_seconds": (bouts["end"].clip(*span) - bouts["start"].clip(*span)).sum(),
                         "mean_seconds": (begun["end"] - begun["start"]).mean(),
                         "latency_seconds": begun["start"].min() - span.start,
-                        "unfamiliar_seconds": unfamiliar_seconds,
+                        "unfamiliar_seconds": part.unfamiliar.sum() / self.fps,
+                        "missing_seconds": part.is_missing.sum() / self.fps,
                     }
                 )
         return pd.DataFrame(rows)
@@ -155,5 +180,6 @@ def read_timelines(path: Path) -> list[Timeline]:
         row["classes"] = tuple(row["classes"])
         row["probabilities"] = np.array(row["probabilities"], np.float32)
         row["unfamiliar"] = np.array(row["unfamiliar"])
+        row["missing"] = tuple(itertools.starmap(Span, row.get("missing", ())))
         timelines.append(Timeline(**row))
     return timelines

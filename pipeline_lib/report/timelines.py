@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TextIO
+from typing import Any, TextIO
 from urllib.parse import quote
 
 import matplotlib as mpl
@@ -47,7 +47,7 @@ def write_events(file: TextIO, timelines: Sequence[Timeline], folder: Path) -> N
     Unfamiliar time without an event gets ``background`` rows, and a video without any row one with only its path.
     """
     writer = csv.writer(file)
-    writer.writerow(("path", "label", "start", "end", "score", "unfamiliar"))
+    writer.writerow(("path", "label", "start", "end", "score", "unfamiliar", "region"))
     for timeline in timelines:
         path = _link(timeline.video, folder)
         unmarked = replace(timeline, unfamiliar=timeline.unfamiliar & ~timeline.active.any(axis=1))
@@ -56,18 +56,20 @@ def write_events(file: TextIO, timelines: Sequence[Timeline], folder: Path) -> N
             first, last = (round((second - timeline.start) * timeline.fps) for second in (start, end))
             rows.append((path, label, start, end, f"{score:.4f}", bool(timeline.unfamiliar[first:last].any())))
         rows.sort(key=lambda row: row[2])
-        writer.writerows(rows or [(path, "", "", "", "", False)])
+        writer.writerows((*row, timeline.region) for row in rows or [(path, "", "", "", "", False)])
 
 
 def write_probabilities(file: TextIO, timelines: Sequence[Timeline], _: Path) -> None:
-    """Write a CSV with one row per frame and one column per class."""
+    """Write a CSV with one row per frame and one column per class, which is empty in missing time."""
     writer = csv.writer(file)
-    writer.writerow(("path", "frame", "second", *timelines[0].classes, "unfamiliar"))
+    writer.writerow(("path", "frame", "second", *timelines[0].classes, "unfamiliar", "missing", "region"))
     for timeline in timelines:
-        for frame, row in enumerate(timeline.probabilities):
+        for frame, (row, is_missing) in enumerate(zip(timeline.probabilities, timeline.is_missing, strict=True)):
             second = f"{timeline.start + frame / timeline.fps:.3f}"
-            values = (f"{value:.4f}" for value in row.tolist())
-            writer.writerow((timeline.video, frame, second, *values, timeline.unfamiliar[frame]))
+            values = ("" if is_missing else f"{value:.4f}" for value in row.tolist())
+            writer.writerow(
+                (timeline.video, frame, second, *values, timeline.unfamiliar[frame], is_missing, timeline.region)
+            )
 
 
 def write_summary(file: TextIO, timelines: Sequence[Timeline], _: Path, bin_seconds: float | None = None) -> None:
@@ -76,12 +78,16 @@ def write_summary(file: TextIO, timelines: Sequence[Timeline], _: Path, bin_seco
 
 
 def write_boris(file: TextIO, timelines: Sequence[Timeline], _: Path) -> None:
-    """Write a BORIS project (format 7.0) with one observation per video, to open or to import observations from."""
+    """Write a BORIS project (format 7.0) with one observation per video and one subject per region."""
     now = time.strftime("%Y-%m-%dT%H:%M:%S")
-    observations = {}
+    observations: dict[str, dict[str, Any]] = {}
     for timeline in timelines:
         path = str(as_path(timeline.video).absolute())
         info = {"length": timeline.seconds, "fps": timeline.fps, "hasVideo": True, "hasAudio": False}
+        entries = observations.get(timeline.video, {}).get("events", [])
+        for label, start, end, score in timeline.events:
+            # Each entry is time, subject, behavior, modifier and comment.
+            entries += [[second, timeline.region, label, "", f"score {score:.2f}"] for second in (start, end)]
         observations[timeline.video] = {
             "type": "MEDIA",
             "date": now,
@@ -91,13 +97,11 @@ def write_boris(file: TextIO, timelines: Sequence[Timeline], _: Path) -> None:
             "time offset": 0.0,
             "independent_variables": {},
             "close_behaviors_between_videos": False,
-            # Each entry is time, subject, behavior, modifier and comment.
-            "events": sorted(
-                [second, "", event.label, "", f"score {event.score:.2f}"]
-                for event in timeline.events
-                for second in (event.start, event.end)
-            ),
+            "events": sorted(entries),
         }
+
+    regions = sorted({timeline.region for timeline in timelines} - {""})
+    subjects = [{"key": "", "name": name, "description": ""} for name in regions]
     empty = dict.fromkeys(("key", "description", "category", "excluded", "coding map", "color"), "")
     behaviors = [{**empty, "modifiers": {}, "type": "State event", "code": name} for name in timelines[0].event_classes]
     project = {
@@ -107,20 +111,30 @@ def write_boris(file: TextIO, timelines: Sequence[Timeline], _: Path) -> None:
         "project_description": "",
         "time_format": "hh:mm:ss",
         "behaviors_conf": dict(enumerate(behaviors)),
+        "subjects_conf": dict(enumerate(subjects)),
         "behavioral_categories": [],
         "observations": observations,
     }
-    sections = ("subjects_conf", "independent_variables", "coding_map", "converters")
+    sections = ("independent_variables", "coding_map", "converters")
     json.dump(project | {section: {} for section in sections}, file)
 
 
+def _caption(timeline: Timeline, text: str) -> str:
+    return f"{timeline.region}: {text}" if timeline.region else text
+
+
 def write_subtitles(file: TextIO, timelines: Sequence[Timeline], _: Path) -> None:
-    """Write the events of one video as WebVTT cues."""
-    (timeline,) = timelines
+    """Write the events and the missing time of one video's regions as WebVTT cues."""
+    cues = []
+    for timeline in timelines:
+        for label, start, end, score in timeline.events:
+            cues.append((start, end, _caption(timeline, f"{label} ({score:.0%})")))
+        for start, end in timeline.missing:
+            cues.append((start, end, _caption(timeline, "(missing)")))
+
     file.write("WEBVTT\n")
-    for event in timeline.events:
-        text = f"{html.escape(event.label, quote=False)} ({event.score:.0%})"
-        file.write(f"\n{clock(event.start)} --> {clock(event.end)}\n{text}\n")
+    for start, end, text in sorted(cues):
+        file.write(f"\n{clock(start)} --> {clock(end)}\n{html.escape(text, quote=False)}\n")
 
 
 def ethogram(*layers: Timeline) -> Markup:
@@ -135,12 +149,18 @@ def write_page(file: TextIO, timelines: Sequence[Timeline], folder: Path) -> Non
     file.write(load_template(__package__, DATA_FILES).render(timelines=entries, clock=clock))
 
 
-def _labeled_frames(timeline: Timeline) -> Iterator[np.ndarray]:
-    """Yield the video's frames, at most 720p, with their labels in a corner."""
-    frames = VideoReader(as_path(timeline.video), cores()).frames(timeline.fps, FrameFormat(short_side=720))
-    names = np.array([*timeline.event_classes, "(unfamiliar)"])
+def _labeled_frames(timelines: Sequence[Timeline]) -> Iterator[np.ndarray]:
+    """Yield the frames of one video, at most 720p, with the labels of all its regions in a corner."""
+    captions = []
+    columns = []
+    for timeline in timelines:
+        captions += [_caption(timeline, name) for name in (*timeline.event_classes, "(unfamiliar)", "(missing)")]
+        columns += [timeline.active, timeline.unfamiliar, timeline.is_missing]
+    names = np.array(captions)
+
+    frames = VideoReader(as_path(timelines[0].video), cores()).frames(timelines[0].fps, FrameFormat(short_side=720))
     font = None
-    for frame, is_shown in zip(frames, np.column_stack([timeline.active, timeline.unfamiliar]), strict=False):
+    for frame, is_shown in zip(frames, np.column_stack(columns), strict=False):
         size = max(10, len(frame) // 16)
         font = font or ImageFont.truetype(Path(mpl.get_data_path(), "fonts", "ttf", "DejaVuSans.ttf"), size)
         image = Image.fromarray(frame)
@@ -157,8 +177,7 @@ SUFFIXES = (*WRITERS, ".mp4")
 def write(path: Path, timelines: Sequence[Timeline], writer: Writer | None = None) -> None:
     """Write timelines atomically, by default in the format that the suffix of ``path`` names: one of ``SUFFIXES``."""
     if path.suffix == ".mp4":
-        (timeline,) = timelines
-        write_video(path, _labeled_frames(timeline), timeline.fps)
+        write_video(path, _labeled_frames(timelines), timelines[0].fps)
         return
     with atomic_path(path) as temporary, open(temporary, "w", encoding="utf-8", newline="") as file:
         (writer or WRITERS[path.suffix])(file, timelines, path.parent)

@@ -3,19 +3,23 @@
 import itertools
 import logging
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import cv2
+import av
 import numpy as np
+from av.stream import Disposition
 
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.artifacts.checksums import corruption_named
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.data.video.decode import DecodingOptions, decode_video, with_packet_timing
+from pipeline_lib.data.manifest.probe import READING_OPTIONS
+from pipeline_lib.data.video.decode import DecodingOptions, decode_video
 from pipeline_lib.data.video.in_memory import local_video, probe_video
+from pipeline_lib.data.video.reader import Box, Reader, VideoError, packet_timing, to_rgb
 from pipeline_lib.data.video.views import PAIR_SECONDS, STEPS_PER_WINDOW, frame_gap, sliding_views
 from pipeline_lib.utils.errors import UserError
 
@@ -29,7 +33,15 @@ _MAX_SECONDS = 2e6
 class VideoReader:
     """A video file whose frames are selected by their timestamps, so that frame i is shown at ``start + i / fps``.
 
+    Args:
+        path: The file.
+        num_threads: Threads of the decoder.
+        boxes: The regions to crop. None is the whole frame.
+
     Attributes:
+        size: Width and height as a player shows them.
+        missing_by_region: For each box, the (start, end) on the player's clock in which the camera delivered no new
+            picture. It is set once ``crops`` or ``frames`` has ended.
         fps: The frame rate. If it varies, the rate that the video sustains.
         start: The time of the first frame in a player, in seconds. It is above 0 if the sound starts earlier.
         duration: Seconds from the first frame to the end: as the header states them, and after reading as they are.
@@ -38,17 +50,50 @@ class VideoReader:
         UserError: If the file is no usable video.
     """
 
-    def __init__(self, path: Path, num_threads: int) -> None:
+    def __init__(self, path: Path, num_threads: int, boxes: Sequence[Box | None] = (None,)) -> None:
         self.path = path
+        self.boxes = boxes
+        self.missing_by_region: list[list[tuple[float, float]]] = [[] for _ in boxes]
         self._num_threads = num_threads
         self._probe = probe_video(path, decode=False)
-        with local_video(path) as file:
-            timing = with_packet_timing(file, self._options(FrameFormat()))
-        self.fps = timing.min_fps or timing.source_fps or 25.0
+        with self._track() as (container, track):
+            self._timing = packet_timing(container, track)
+
+        self.size = (self._probe.width or 0, self._probe.height or 0)
+        self.fps = self._timing.min_fps or self._timing.fps or 25.0
         self.start = self._probe.start_offset
         self.duration = self._probe.seconds or 0.0
         if self.duration and self._probe.fps and not 0.98 < self._probe.fps / self.fps < 1.02:
             logger.warning(f"{path} has a variable frame rate. Frames are counted at a constant {self.fps:.5g} fps.")
+
+    @property
+    def missing(self) -> list[tuple[float, float]]:
+        """The missing time of the first box."""
+        return self.missing_by_region[0]
+
+    @contextmanager
+    def _track(self) -> Iterator[tuple[Any, Any]]:
+        """Open the file, and yield its container and its main video stream."""
+        try:
+            with (
+                local_video(self.path) as file,
+                av.open(f"file:{file}", options=READING_OPTIONS, metadata_errors="replace") as container,
+            ):
+                tracks = [item for item in container.streams.video if not item.disposition & Disposition.attached_pic]
+                track = tracks[self._probe.stream]
+                track.codec_context.thread_type = "AUTO"
+                track.codec_context.thread_count = self._num_threads
+                yield container, track
+        except VideoError as error:
+            raise UserError(f"{self.path}: {error}.") from None
+        except av.FFmpegError as error:
+            raise UserError(f"{self.path}: undecodable: {error.strerror}.") from None
+
+    @contextmanager
+    def open(self) -> Iterator[Reader]:
+        """Yield a reader at the first frame."""
+        with self._track() as (container, track):
+            yield Reader.of_track(container, track, self._timing, self._probe.unused_bits)
 
     def _options(self, frame_format: FrameFormat) -> DecodingOptions:
         return DecodingOptions.of(self._probe.to_json(), frame_format, num_threads=self._num_threads)
@@ -56,7 +101,7 @@ class VideoReader:
     def planes(
         self, fps: float, frame_format: FrameFormat, first: int = 0
     ) -> Generator[tuple[np.ndarray, np.ndarray, np.ndarray], None, None]:
-        """Yield frames at ``fps`` from the index ``first`` on, as ``RawFrames`` does."""
+        """Seek to the index ``first``, and yield whole frames at ``fps`` as the frames stage decodes them."""
         options = replace(
             self._options(frame_format),
             fps=fps,
@@ -72,17 +117,33 @@ class VideoReader:
             for planes in raw:
                 count += 1
                 yield planes
+        self._set_duration(count, fps)
+
+    def _set_duration(self, count: int, fps: float) -> None:
         if count / fps < 0.98 * self.duration - 1:
             logger.warning(f"{self.path}: only {count / fps:.1f} of its {self.duration:.1f} s decode.")
         # At a reduced rate, the header knows the end more exactly.
         if abs(count - fps * self.duration) >= 1:
             self.duration = count / fps
 
+    def crops(self, fps: float, frame_format: FrameFormat) -> Generator[tuple[np.ndarray, ...], None, None]:
+        """Yield one uint8 RGB frame (H, W, 3) per box at ``fps``, from one decoding. Boxes are cropped, then scaled."""
+        count = 0
+        with self.open() as reader:
+            scaling = frame_format.model_dump(include={"short_side", "square", "normalize_contrast"})
+            for crops in reader.planes(fps, boxes=self.boxes, **scaling):
+                count += 1
+                yield tuple(map(to_rgb, crops))
+
+        self._set_duration(count, fps)
+        self.missing_by_region = [
+            [(round(self.start + start, 3), round(self.start + end, 3)) for start, end in spans]
+            for spans in reader.missing
+        ]
+
     def frames(self, fps: float, frame_format: FrameFormat) -> Iterator[np.ndarray]:
-        """Yield uint8 RGB frames (H, W, 3) at ``fps``."""
-        for luma, blue, red in self.planes(fps, frame_format):
-            chroma = [cv2.resize(plane, luma.shape[::-1]) for plane in (red, blue)]
-            yield cv2.cvtColor(cv2.merge([luma, *chroma]), cv2.COLOR_YCrCb2RGB)
+        """Yield the ``crops`` of the first box."""
+        return (crops[0] for crops in self.crops(fps, frame_format))
 
 
 Arrays = dict[str, np.ndarray]

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from small_fit import write_video
 
+from pipeline_lib.data.labels.events import Span
 from pipeline_lib.data.labels.formats import read_rows
 from pipeline_lib.data.manifest.schema import LabelNotes
 from pipeline_lib.inference.timeline import Timeline
@@ -41,6 +42,18 @@ def test_a_bout_counts_in_the_bin_where_it_begins_and_its_time_in_each(timeline:
     np.testing.assert_allclose(timeline.summary()[columns], [[2, 3, 1.5, 1], [1, 0.4, 0.4, 2]])
     binned = timeline.summary(bin_seconds=2).query("label == 'a<b'")
     np.testing.assert_allclose(binned[columns], [[1, 1, 1, 1], [1, 1.6, 2, 0.4], [0, 0.4, np.nan, np.nan]])
+
+
+@pytest.mark.parametrize("bin_seconds", [0.4, 1, 1.2, 2, 7])
+def test_bins_add_up_and_missing_time_has_no_events(timeline: Timeline, bin_seconds: float) -> None:
+    timeline = replace(timeline, missing=(Span(3.4, 5.0),))
+    totals = timeline.summary(bin_seconds).groupby("label")[["bouts", "total_seconds", "missing_seconds"]].sum()
+    np.testing.assert_allclose(totals, [[2, 2, 1.6], [1, 0.4, 1.6]])
+
+
+def test_a_class_named_background_may_have_a_threshold(timeline: Timeline) -> None:
+    events = replace(timeline, multi_label=True, threshold=(0.1, 0.9, 0.5)).events
+    assert [event[:3] for event in events] == [EVENTS[1]]
 
 
 def test_a_boris_project_toggles_each_state_and_is_read_back(timeline: Timeline, tmp_path: Path) -> None:

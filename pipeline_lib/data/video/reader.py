@@ -1,0 +1,524 @@
+"""Read a file or a stream by its timestamps, crop and scale its frames, and find the time without a new picture.
+
+This file needs only PyAV, NumPy, OpenCV and ``timing.py``, because an export ships it as its video reader.
+"""
+
+import itertools
+import math
+import time
+from collections import deque
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, TypeAlias
+
+import av
+import cv2
+import numpy as np
+
+from pipeline_lib.data.video.timing import Timing, measure_timing
+
+Box: TypeAlias = tuple[int, int, int, int]
+"""Left, top, width and height, in pixels of the frame as a player shows it."""
+Planes: TypeAlias = tuple[np.ndarray, np.ndarray, np.ndarray]
+"""Full-range uint8 Y (H, W), U and V (⌈H/2⌉, ⌈W/2⌉), as in JPEG."""
+TimedFrame: TypeAlias = tuple[float, av.VideoFrame]
+"""Seconds since the first frame, and the frame."""
+_Filter: TypeAlias = tuple[str, str | None]
+
+MIN_GAP_SECONDS = 0.5
+"""A pause in the timestamps is missing time if it is longer than this, and than ``MIN_GAP_FRAMES`` frames."""
+MIN_GAP_FRAMES = 4
+MIN_FROZEN_SECONDS = 1.0
+"""Frames that a recorder repeats for less time are not missing time."""
+
+# Gaps are filled with frames, so a broken timestamp could cause endless work.
+_MAX_GAP_SECONDS = 86_400.0
+# MPEG streams may be joined from parts with unrelated clocks. A larger jump is such a joint rather than a gap.
+_MAX_MPEG_GAP_SECONDS = 3600.0
+# Damage lasts until the next keyframe, but some streams have none and heal gradually.
+_MAX_DAMAGE_SECONDS = 10.0
+# The size of the decoded picture buffer of H.264.
+_MAX_REORDERED_FRAMES = 16
+# Resampling takes the last frame up to this many frames later, which is the nearest one. 0.5 would give ties.
+_NEAREST = 0.49
+# The transfer functions PQ and HLG (ITU-T H.273), and FFmpeg's AVCOL_RANGE_JPEG.
+_HDR_TRANSFERS = (16, 18)
+_FULL_RANGE = 2
+
+
+class VideoError(ValueError):
+    """A video cannot be read as requested."""
+
+
+def packet_timing(container: Any, track: Any) -> Timing:
+    """Measure the frame rate of a file's video track. This reads all packets, but decodes none."""
+    # AVI stores no presentation times, and MPEG only some.
+    clock = "dts" if container.format.name in ("avi", "mpeg", "mpegts") else "pts"
+    ticks = []
+    with suppress(av.FFmpegError):
+        for packet in container.demux(track):
+            if packet.size and getattr(packet, clock) is not None:
+                ticks.append(getattr(packet, clock))
+    if clock == "pts":
+        ticks.sort()
+
+    tick = float(track.time_base or 0)
+    stated = [float(rate) for rate in (track.average_rate, track.guessed_rate) if rate]
+    timing = measure_timing(tick * np.diff(ticks), tick, stated)
+    return timing if timing.fps else Timing(next(iter(stated), 25.0))
+
+
+def _decode(container: Any, track: Any) -> Iterator[av.VideoFrame | None]:
+    """Yield the frames of a track, and None for each packet that does not decode."""
+    with suppress(av.InvalidDataError):
+        for packet in container.demux(track):
+            try:
+                yield from packet.decode()
+            except MemoryError:
+                raise
+            except av.FFmpegError:
+                yield None
+
+
+def _timestamp(frame: av.VideoFrame, track: Any, format_name: str) -> float | None:
+    if format_name == "mpjpeg":
+        # Motion JPEG over HTTP has no timestamps, and FFmpeg would make them up.
+        return time.monotonic()
+    ticks = frame.dts if format_name == "avi" else frame.pts
+    return None if ticks is None else ticks * float(track.time_base)
+
+
+def intact_frames(container: Any, track: Any, fps: float, max_jump: float = math.inf) -> Iterator[TimedFrame]:
+    """Decode a video track, and leave out the frames from a damaged one to the next keyframe.
+
+    Args:
+        container: An open PyAV container.
+        track: One of its video streams.
+        fps: The rate of frames that have no timestamp.
+        max_jump: A timestamp that is more seconds ahead starts a new clock, as does one that is far behind.
+
+    Raises:
+        av.FFmpegError: If the source breaks off.
+    """
+    format_name = container.format.name
+    origin = None
+    second = -1 / fps
+    damaged_until = 0.0
+    has_error = False
+    num_stale = 0
+    for frame in _decode(container, track):
+        if frame is None:
+            has_error = True
+            continue
+
+        timestamp = _timestamp(frame, track, format_name)
+        step = math.inf if timestamp is None or origin is None else timestamp - origin - second
+        if step < -MIN_GAP_SECONDS and not frame.key_frame and num_stale < _MAX_REORDERED_FRAMES:
+            # After damage, a decoder releases the frames that it held back from before.
+            num_stale += 1
+            continue
+        num_stale = 0
+        if -MIN_GAP_SECONDS <= step < max_jump:
+            second += max(step, 0)
+        else:
+            second += 1 / fps
+            origin = origin if timestamp is None else timestamp - second
+
+        if frame.key_frame and not frame.is_corrupt:
+            damaged_until = 0.0
+        elif has_error or frame.is_corrupt:
+            damaged_until = second + _MAX_DAMAGE_SECONDS
+        has_error = False
+        # The first frame starts the clock, even if it is damaged.
+        if second >= damaged_until or second == 0:
+            yield second, frame
+
+
+def _without_jitter(frames: Iterable[TimedFrame], fps: float) -> Iterator[TimedFrame]:
+    """Space frames evenly where their timestamps nearly are, so that resampling duplicates none."""
+    position = 0
+    for second, frame in frames:
+        if abs(second * fps - position) > 3:
+            position = round(second * fps)
+        yield position / fps, frame
+        position += 1
+
+
+class _Graph:
+    """A chain of FFmpeg filters, which is rebuilt when the size or format of the frames changes."""
+
+    def __init__(self, filters: Sequence[_Filter]) -> None:
+        self._filters = filters
+        self._source = ""
+
+    def __call__(self, frame: av.VideoFrame) -> list[av.VideoFrame]:
+        source = (
+            f"video_size={frame.width}x{frame.height}:pix_fmt={frame.format.name}:time_base=1/1000000"
+            f":colorspace={int(frame.colorspace)}:range={int(frame.color_range)}"
+        )
+        if source != self._source:
+            self._source = source
+            self._graph = av.filter.Graph()
+            self._graph.threads = 1
+            nodes = itertools.starmap(self._graph.add, [("buffer", source), *self._filters, ("buffersink", None)])
+            self._graph.link_nodes(*nodes).configure()
+        return self.push(frame)
+
+    def push(self, frame: av.VideoFrame | None) -> list[av.VideoFrame]:
+        """Add a frame, or None at the end, and return the frames that are ready."""
+        self._graph.vpush(frame)
+        outputs = []
+        with suppress(BlockingIOError, EOFError):
+            while True:
+                outputs.append(self._graph.vpull())
+        return outputs
+
+
+def _deinterlaced(frames: Iterable[TimedFrame]) -> Iterator[TimedFrame]:
+    graph = _Graph([("yadif", "deint=interlaced")])
+    # The filter returns each frame once it has seen the next.
+    previous = 0.0
+    for second, frame in frames:
+        for output in graph(frame):
+            yield previous, output
+        previous = second
+    for output in graph.push(None):
+        yield previous, output
+
+
+def _upright_filters(frame: av.VideoFrame) -> list[_Filter]:
+    """Return the filters that apply the display matrix of a frame (ISO/IEC 14496-12, section 6.2.2)."""
+    matrix = frame.side_data.get("DISPLAYMATRIX")
+    if matrix is None:
+        return []
+    a, b, _, c, d = np.frombuffer(bytes(matrix), np.int32)[:5].tolist()
+    filters: list[_Filter] = []
+    if abs(b) > abs(a):
+        filters.append(("transpose", None))
+        a, d = c, b
+    if a < 0:
+        filters.append(("hflip", None))
+    if d < 0:
+        filters.append(("vflip", None))
+    return filters
+
+
+def _to_planes(frame: av.VideoFrame) -> Planes:
+    """Copy the planes of a YUV 4:2:0 frame, and expand limited range (ITU-R BT.601) faster than FFmpeg would."""
+    # They share a buffer because libjpeg-turbo reads past a luma plane of odd size.
+    sizes = [plane.height * plane.width for plane in frame.planes]
+    buffers = np.split(np.empty(sum(sizes), np.uint8), np.cumsum(sizes[:2]))
+    # The last term breaks a tie that CPUs round differently.
+    chroma = (255 / 224, 128 - 128 * 255 / 224 - 1 / 512)
+    levels = [(1.0, 0.0)] * 3 if frame.color_range == _FULL_RANGE else [(255 / 219, -16 * 255 / 219), chroma, chroma]
+
+    planes = []
+    for plane, buffer, (gain, shift) in zip(frame.planes, buffers, levels, strict=True):
+        padded = np.frombuffer(plane, np.uint8).reshape(plane.height, -1)  # type: ignore[call-overload]
+        image = padded[:: 1 if plane.line_size > 0 else -1, : plane.width]
+        planes.append(cv2.addWeighted(image, gain, image, 0, shift, buffer.reshape(image.shape)))
+    return planes[0], planes[1], planes[2]
+
+
+def to_rgb(planes: Planes) -> np.ndarray:
+    """Convert planes to a uint8 RGB frame (H, W, 3)."""
+    luma, blue, red = planes
+    chroma = [cv2.resize(plane, luma.shape[::-1]) for plane in (red, blue)]
+    return cv2.cvtColor(cv2.merge([luma, *chroma]), cv2.COLOR_YCrCb2RGB)
+
+
+class _Change(NamedTuple):
+    """How a frame differs from the one before, in blocks of a thumbnail.
+
+    Attributes:
+        is_repeat: Whether no block changes by more than an encoder's rounding.
+        is_noise: Whether most blocks change faintly.
+        motion: The mean change beyond what noise and compression explain, in gray levels.
+    """
+
+    is_repeat: bool
+    is_noise: bool
+    motion: float
+
+    @classmethod
+    def between(cls, first: np.ndarray, second: np.ndarray) -> "_Change":
+        """Compare two uint8 thumbnails (128, 128)."""
+        blocks = cv2.resize(cv2.absdiff(first, second).astype(np.float32), (32, 32), interpolation=cv2.INTER_AREA)
+        num_faint = np.count_nonzero((blocks > 0) & (blocks < 8))
+        motion = float(np.maximum(blocks - 12, 0).mean())
+        return cls(bool(blocks.max() < 0.75), bool(num_faint > 0.6 * blocks.size), motion)
+
+
+@dataclass
+class _Standstill:
+    """A run of repeated frames, which keyframes may interrupt. ``after`` holds the changes since its last repeat."""
+
+    start: float
+    end: float
+    began_abruptly: bool
+    num_noisy: int = 0
+    is_frozen: bool = False
+    after: list[_Change] = field(default_factory=list)
+
+    def ends_with_jump(self) -> bool:
+        """Return whether the first motion after it is far larger than the motion that follows."""
+        motions = list(itertools.dropwhile(lambda motion: not motion, (change.motion for change in self.after)))
+        return len(motions) > 2 and motions[0] > max(0.1, 2 * max(motions[1:4]))
+
+
+class MissingTime:
+    """Finds the time in which a camera delivered no new picture, in constant memory and as the frames arrive.
+
+    That is a gap in the timestamps, or a frame that a recorder repeated. Compression turns a still scene into
+    identical frames too, so repeats count only with one of two further signs:
+
+    - The sensor's noise stops. A live picture shows it in every frame or, if compressed, in every keyframe.
+    - The picture stops in mid-motion, and goes on with a jump.
+
+    Args:
+        fps: The rate at which frames usually arrive.
+
+    Attributes:
+        spans: Sorted, disjoint (start, end) in seconds. The list grows in place.
+    """
+
+    def __init__(self, fps: float) -> None:
+        self.spans: list[tuple[float, float]] = []
+        self._period = 1 / fps
+        self._thumbnail: np.ndarray | None = None
+        self._recent: deque[_Change] = deque(maxlen=max(3, round(fps / 2)))
+        self._noise_second = 0.0
+        self._noise_intervals: deque[float] = deque(maxlen=1000)
+        self._standstill: _Standstill | None = None
+
+    def add_gap(self, start: float, end: float) -> None:
+        """Record that no frame arrived between two times."""
+        self._add_span(start, end)
+        self._noise_second += end - start
+        self._standstill = None
+
+    def add_frame(self, second: float, gray: np.ndarray) -> None:
+        """Record a uint8 frame (H, W) that the source delivered."""
+        # Averaging would remove the noise.
+        thumbnail = cv2.resize(gray, (128, 128), interpolation=cv2.INTER_NEAREST)
+        if self._thumbnail is not None:
+            change = _Change.between(self._thumbnail, thumbnail)
+            if change.is_repeat:
+                self._add_repeat(second)
+            else:
+                self._add_change(second, change)
+            self._recent.append(change)
+        self._thumbnail = thumbnail
+
+    def _add_repeat(self, second: float) -> None:
+        still = self._standstill
+        if still is None or any(change.motion > 0.1 for change in still.after):
+            began_abruptly = not self._recent or sum(change.motion > 0 for change in self._recent) >= 2
+            still = self._standstill = _Standstill(second, second, began_abruptly)
+        still.end = second + self._period
+        still.num_noisy += any(change.is_noise for change in still.after)
+        still.after.clear()
+
+        if len(self._noise_intervals) < 3:
+            return
+        interval = max(*self._noise_intervals, still.start - self._noise_second)
+        if second - max(still.start, self._noise_second) > max(MIN_FROZEN_SECONDS, 2.5 * interval):
+            still.is_frozen = True
+            # An encoder refines a repeated frame for about two keyframes, which looks like noise.
+            self._add_span(max(still.start, self._noise_second - 2.5 * interval), still.end)
+
+    def _add_change(self, second: float, change: _Change) -> None:
+        still = self._standstill
+        if still is not None:
+            still.after.append(change)
+            is_over = len(still.after) == self._recent.maxlen
+            is_suspect = still.began_abruptly and still.num_noisy <= 2 and still.end - still.start >= MIN_FROZEN_SECONDS
+            if is_over and is_suspect and still.ends_with_jump():
+                self._add_span(still.start, still.end)
+            if still.is_frozen and (is_over or change.is_noise or change.motion):
+                # An outage says nothing about how often this camera shows noise.
+                self._noise_second = second
+                is_over = True
+            if is_over:
+                self._standstill = None
+
+        if change.is_noise:
+            self._noise_intervals.append(second - self._noise_second)
+            self._noise_second = second
+
+    def _add_span(self, start: float, end: float) -> None:
+        if self.spans and start < self.spans[-1][1] + MIN_GAP_SECONDS:
+            self.spans[-1] = (self.spans[-1][0], end)
+        else:
+            self.spans.append((start, end))
+
+
+def missing_fraction(spans: Sequence[tuple[float, float]], times: np.ndarray, window: float) -> np.ndarray:
+    """Return the fraction of each window that is missing, as float (T,).
+
+    Args:
+        spans: Sorted, disjoint (start, end) in seconds.
+        times: The middle of each window, (T,).
+        window: Seconds per window.
+
+    Examples:
+        >>> missing_fraction([(2.0, 5.0)], np.array([0.5, 2.0, 3.0]), window=2.0).tolist()
+        [0.0, 0.5, 1.0]
+    """
+    if not len(spans):
+        return np.zeros(len(times))
+    edges = np.array(spans)
+    lengths = edges[:, 1] - edges[:, 0]
+    totals = np.column_stack([np.zeros(len(edges)), lengths]).cumsum()
+    before, after = (np.interp(times + shift, edges.ravel(), totals) for shift in (-window / 2, window / 2))
+    return np.asarray((after - before) / window)
+
+
+class Reader:
+    """Turns decoded frames into evenly spaced, upright crops. It can be read once.
+
+    Args:
+        frames: The frames in the order of their times.
+        timing: Their rate.
+        pixel_aspect: The width of a pixel divided by its height.
+        duration: The seconds that the header promises. If the frames end earlier, the rest is missing time.
+        unused_bits: The high bits of 16-bit samples that are always zero, e.g. 4 for a 12-bit camera.
+
+    Attributes:
+        fps: The frame rate. If it varies, the rate that the video sustains.
+        size: Width and height as a player shows them.
+        missing: For each box of ``planes``, the ``MissingTime.spans`` so far, in seconds since the first frame.
+
+    Raises:
+        VideoError: If there is no frame.
+    """
+
+    def __init__(
+        self,
+        frames: Iterator[TimedFrame],
+        timing: Timing,
+        pixel_aspect: float = 1.0,
+        duration: float = 0.0,
+        unused_bits: int = 0,
+    ) -> None:
+        first = next(frames, None)
+        if first is None:
+            raise VideoError("undecodable: no frame decodes")
+        assert timing.fps is not None
+        self.fps = timing.min_fps or timing.fps
+        self.missing: list[list[tuple[float, float]]] = []
+        self._period = 1 / timing.fps
+        self._duration = duration
+        self._unused_bits = unused_bits
+
+        _, frame = first
+        self._is_hdr = frame.color_trc in _HDR_TRANSFERS
+        self._upright = _upright_filters(frame)
+        aspect = 1.0 if abs(pixel_aspect - 1) < 0.01 else pixel_aspect
+        size = round(frame.width * max(aspect, 1)), round(frame.height / min(aspect, 1))
+        self.size = size[::-1] if ("transpose", None) in self._upright else size
+
+        self._frames: Iterator[TimedFrame] = itertools.chain([first], frames)
+        if frame.interlaced_frame:
+            self._frames = _deinterlaced(self._frames)
+        if timing.min_fps is None:
+            self._frames = _without_jitter(self._frames, timing.fps)
+
+    @classmethod
+    def of_track(cls, container: Any, track: Any, timing: Timing, unused_bits: int = 0) -> "Reader":
+        """Read a video stream of an open PyAV container, whose ``packet_timing`` is ``timing``."""
+        assert timing.fps is not None
+        max_jump = _MAX_MPEG_GAP_SECONDS if container.format.name in ("mpeg", "mpegts") else math.inf
+        frames = intact_frames(container, track, timing.fps, max_jump)
+        # A header that does not count the frames has only an estimate.
+        duration = float(track.duration * track.time_base) if track.frames and track.duration else 0.0
+        return cls(frames, timing, float(track.sample_aspect_ratio or 1), duration, unused_bits)
+
+    def _filters(self, box: Box | None, short_side: int, square: bool, normalize_contrast: bool) -> list[_Filter]:
+        filters = list(self._upright)
+        full_width, full_height = self.size
+        left, top, width, height = box or (0, 0, *self.size)
+        if min(left, top) < 0 or left + width > full_width or top + height > full_height:
+            raise VideoError(f"the region {box} lies outside the frame of {full_width} × {full_height} pixels")
+        if box:
+            # In fractions, because stored pixels may not be square, and a stream may change its resolution.
+            columns = f"x=round(iw*{left}/{full_width}):w=round(iw*{width}/{full_width})"
+            rows = f"y=round(ih*{top}/{full_height}):h=round(ih*{height}/{full_height})"
+            filters.append(("crop", f"{columns}:{rows}:exact=1"))
+        if self._unused_bits:
+            filters.append(("lut", ":".join(f"c{plane}=val*{2**self._unused_bits}" for plane in range(3))))
+
+        divisor = max(min(width, height), short_side)
+        width, height = (short_side if square else int(side * short_side / divisor + 0.5) for side in (width, height))
+        # The fast path of swscale darkens frames that it shrinks a lot.
+        flags = "bicubic" if short_side >= 64 else "bicubic+accurate_rnd+full_chroma_int"
+        scale = f"w={width}:h={height}:flags={flags}"
+        if self._is_hdr or normalize_contrast:
+            # Shrink first, because the next filters are slow, but keep all bits for them.
+            filters += [("scale", scale), ("format", "gbrp16le")]
+        if self._is_hdr:
+            filters += [("scale", "out_transfer=bt709:out_primaries=bt709"), ("format", "gbrp16le")]
+        if normalize_contrast:
+            filters.append(("normalize", "independence=0:smoothing=50"))
+        return [*filters, ("scale", f"{scale}:out_color_matrix=bt601"), ("format", "yuv420p")]
+
+    def _shown(self) -> Iterator[tuple[av.VideoFrame, float, float]]:
+        """Yield each frame with the times at which it appears and disappears."""
+        start, frame = next(self._frames)
+        for end, next_frame in self._frames:
+            yield frame, start, end
+            start, frame = end, next_frame
+        end = start + self._period
+        yield frame, start, self._duration if self._duration > end + MIN_GAP_SECONDS else end
+
+    def planes(
+        self,
+        fps: float,
+        short_side: int,
+        boxes: Sequence[Box | None] = (None,),
+        square: bool = False,
+        normalize_contrast: bool = False,
+    ) -> Generator[tuple[Planes, ...], None, None]:
+        """Yield the crops of the frame that is shown at ``i / fps`` seconds. The last frame before a gap fills it.
+
+        Args:
+            fps: Frames to yield per second.
+            short_side: Larger crops are downscaled to this short side, in pixels.
+            boxes: What to crop. None is the whole frame.
+            square: Whether to resize to exactly ``short_side`` × ``short_side`` instead.
+            normalize_contrast: Whether to stretch the levels to the full range.
+
+        Raises:
+            VideoError: If a box lies outside the frame, or the timestamps pause for more than a day.
+        """
+        graphs = [_Graph(self._filters(box, short_side, square, normalize_contrast)) for box in boxes]
+        detectors = [MissingTime(min(fps, self.fps)) for _ in boxes]
+        self.missing = [detector.spans for detector in detectors]
+
+        count = 0
+        for frame, start, end in self._shown():
+            if end - start > _MAX_GAP_SECONDS:
+                raise VideoError(f"clock gap: no frame comes for {end - start:.0f} s after {start:.0f} s")
+            num_copies = math.ceil((end - _NEAREST * self._period) * fps) - count
+            if num_copies > 0:
+                crops = tuple(_to_planes(graph(frame)[0]) for graph in graphs)
+                for detector, (luma, _, _) in zip(detectors, crops, strict=True):
+                    detector.add_frame(start, luma)
+            if end - start > max(MIN_GAP_SECONDS, MIN_GAP_FRAMES / self.fps):
+                for detector in detectors:
+                    detector.add_gap(start + self._period, end)
+            for _ in range(num_copies):
+                count += 1
+                yield crops
+
+
+def open_video(path: str, unused_bits: int | None = None) -> Reader:
+    """Open a video file that you trust. Videos with 16 bits per sample need the ``unused_bits`` of ``Reader``."""
+    with av.open(path) as container:
+        timing = packet_timing(container, container.streams.best("video"))
+    container = av.open(path)
+    track: Any = container.streams.best("video")
+    if unused_bits is None and track.format.components[0].bits == 16:
+        raise VideoError(f"{path} has 16 bits per sample: pass `unused_bits`, e.g. 4 for a 12-bit camera")
+    return Reader.of_track(container, track, timing, unused_bits or 0)
