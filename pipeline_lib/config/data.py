@@ -93,6 +93,9 @@ def one_of(builtin: Iterable[str], plugins: Iterable[str] = ()) -> Callable[[str
     return check
 
 
+_KEY_FORMATS = {"columns": ("table", "events"), "classes": ("table", "events"), "regions": ("events",)}
+
+
 class DatasetConfig(Section):
     """Location, annotation format and filtering of a dataset."""
 
@@ -116,6 +119,12 @@ class DatasetConfig(Section):
     edits: PathText | None = Field(default=None, exclude_if=lambda path: path is None)
     """The log of label edits that ``flowdistill review`` writes, which is applied over the annotations. It need not
     exist yet."""
+    regions: PathText | None = Field(default=None, exclude_if=lambda path: path is None)
+    """For the format ``events``: a CSV of named rectangles, each of which is a recording of its own (docs/labels.md).
+    It need not exist yet."""
+    classes: list[str] = Field(default=[], exclude_if=lambda classes: not classes)
+    """For the formats ``table`` and ``events``: the labels, columns or tiers that are classes, each as ``NAME``, or as
+    ``NAME=CLASS`` to rename it. ``*`` keeps all others. If empty, all are classes."""
     filter: Filter = Filter()
     """Selects a part of the dataset. Changing it changes the manifest's digest."""
     validation_fraction: ProperFraction = 0.2
@@ -203,8 +212,9 @@ class DatasetConfig(Section):
             raise ValueError("edits: they need `cross_validation`, probed videos and no fixed `annotations.labels`")
         if self.subset_of is None and (self.window is None) == (self.format == "events"):
             raise ValueError("window: the format `events` needs it, and no other format takes it")
-        if self.columns and self.format not in ("table", "events"):
-            raise ValueError("columns: only the formats `table` and `events` take it")
+        for key, formats in _KEY_FORMATS.items():
+            if getattr(self, key) and self.format not in formats:
+                raise ValueError(f"{key}: it needs the format {' or '.join(formats)}")
         if has_frame_folders and any(map(is_remote, self.videos)):
             raise ValueError("videos: folders of frames cannot be read from object storage; copy them to a disk")
         if self.max_seconds is not None:

@@ -4,11 +4,14 @@ All times are seconds on the clock of a video player, which starts with the firs
 starts before the video, the first frame is later than 0.
 """
 
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
 import numpy as np
+
+from pipeline_lib.data.video.regions import Region
 
 BACKGROUND = "background"
 """The class of annotated time without an event, named as in MS-TCN."""
@@ -16,10 +19,16 @@ ANNOTATED = "annotated"
 """The label that marks a span as annotated. A recording without such a span is annotated as a whole."""
 # An annotator's imprecision.
 _OVERLAP_SECONDS = 0.1
+# A class that shares no more of its time with others loses little in a model with one label at a time.
+_MAX_OVERLAP_FRACTION = 0.1
+_SLIP_SECONDS = 1.0
 
 
 class Event(NamedTuple):
-    """A label from ``start`` to ``end``, in seconds. ``score`` is the mean probability of a predicted event."""
+    """A label from ``start`` to ``end``, in seconds. ``score`` is the mean probability of a predicted event.
+
+    A point event, which has no duration, starts and ends at the same time.
+    """
 
     label: str
     start: float
@@ -43,6 +52,9 @@ class Row(NamedTuple):
         unit: The unit of ``span``. ``frames`` count from the first frame, and ``ticks`` from 0 s, at the frame rate.
         is_foreign: Whether ``path`` may begin with the folders of another computer.
         file_seconds: The duration that the file must have for the times to apply.
+        region: The name of the region that it is about. If empty, it is about the whole file.
+        is_scored: If false, the row says that nobody scored ``label`` during ``span``.
+        ethogram: The classes that its file has a column or a tier for. None if the file can name any class.
     """
 
     origin: str
@@ -55,11 +67,14 @@ class Row(NamedTuple):
     unit: Literal["seconds", "frames", "ticks"] = "seconds"
     is_foreign: bool = False
     file_seconds: float | None = None
+    region: str = ""
+    is_scored: bool = True
+    ethogram: frozenset[str] | None = None
 
 
 @dataclass
 class Recording:
-    """An annotated video file.
+    """An annotated video file, or one region of it.
 
     Attributes:
         name: Its path below the folder of videos.
@@ -69,6 +84,8 @@ class Recording:
         seconds: The time at which its last frame ends.
         events: Its events, without those of ``BACKGROUND``.
         annotated: The sorted, disjoint spans that were annotated. The label of any other time is unknown.
+        unscored: For some classes, the sorted, disjoint spans in which they are unknown although others were annotated.
+        region: The part of the frame that it covers, or None for all of it.
     """
 
     name: str
@@ -78,6 +95,13 @@ class Recording:
     seconds: float
     events: list[Event] = field(default_factory=list)
     annotated: list[Span] = field(default_factory=list)
+    unscored: dict[str, list[Span]] = field(default_factory=dict)
+    region: Region | None = None
+
+    @property
+    def title(self) -> str:
+        """Its name and region, for messages."""
+        return f"{self.name} ({self.region.name})" if self.region else self.name
 
 
 def merge_spans(spans: Iterable[Span], join_adjacent: bool = True) -> list[Span]:
@@ -101,16 +125,52 @@ def is_within(spans: Sequence[Span], times: np.ndarray) -> np.ndarray:
     return np.asarray(np.searchsorted(np.ravel(spans), times, side="right") % 2 == 1)
 
 
-def find_overlap(events: Iterable[Event]) -> tuple[Event, Event] | None:
-    """Return the first two events of different classes that overlap by more than an annotator's imprecision."""
+def subtract_spans(spans: Iterable[Span], removed: Iterable[Span]) -> list[Span]:
+    """Return the time of ``spans`` that is not in ``removed``, as sorted, disjoint spans."""
+    kept = merge_spans(spans)
+    holes = merge_spans(removed)
+    edges = np.unique([*kept, *holes])
+    remains = is_within(kept, edges[:-1]) & ~is_within(holes, edges[:-1])
+    return merge_spans(map(Span, edges[:-1][remains].tolist(), edges[1:][remains].tolist()))
+
+
+def overlaps(events: Iterable[Event]) -> Iterator[tuple[Event, Event]]:
+    """Yield the pairs of events of different classes that overlap by more than an annotator's imprecision."""
     running: list[Event] = []
     for event in sorted(events, key=lambda event: event.start):
         running = [other for other in running if other.end > event.start]
         for other in running:
             if other.label != event.label and min(other.end, event.end) - event.start > _OVERLAP_SECONDS:
-                return other, event
+                yield other, event
         running.append(event)
-    return None
+
+
+def is_multi_label(recordings: Iterable[Recording]) -> bool:
+    """Return whether a model must predict several classes at once. Pass only recordings that are trained on.
+
+    That is so if a class shares more than a tenth of its time with others, unless that is one overlap of up to 1 s.
+    """
+    seconds: dict[str, float] = defaultdict(float)
+    shared: dict[str, list[float]] = defaultdict(list)
+    for recording in recordings:
+        for event in recording.events:
+            seconds[event.label] += event.end - event.start
+        for first, second in overlaps(recording.events):
+            for label in (first.label, second.label):
+                shared[label].append(min(first.end, second.end) - second.start)
+
+    for label, durations in shared.items():
+        is_slip = len(durations) == 1 and durations[0] <= _SLIP_SECONDS
+        if not is_slip and sum(durations) > _MAX_OVERLAP_FRACTION * seconds[label]:
+            return True
+    return False
+
+
+def point_classes(recordings: Iterable[Recording]) -> list[str]:
+    """Return the sorted classes that have only point events."""
+    events = [event for recording in recordings for event in recording.events]
+    states = {event.label for event in events if event.start < event.end}
+    return sorted({event.label for event in events} - states)
 
 
 def active(events: Iterable[Event], classes: Sequence[str], times: np.ndarray) -> np.ndarray:
@@ -120,3 +180,27 @@ def active(events: Iterable[Event], classes: Sequence[str], times: np.ndarray) -
         targets[slice(*np.searchsorted(times, (event.start, event.end))), classes.index(event.label)] = True
     targets[:, classes.index(BACKGROUND)] = ~targets.any(axis=1)
     return targets
+
+
+def known(recording: Recording, classes: Sequence[str], times: np.ndarray) -> np.ndarray:
+    """Return where each class is known to be present or absent.
+
+    Args:
+        recording: Its events, annotated time and unscored classes.
+        classes: The C class names, with ``BACKGROUND``.
+        times: Ascending seconds (T,).
+
+    Returns:
+        The mask of ``active``, as bool (T, C). Background is known during an event, and where all classes are known.
+    """
+    is_active = active(recording.events, classes, times)
+    is_scored = np.stack([~is_within(recording.unscored.get(label, []), times) for label in classes], axis=1)
+    mask = is_scored | is_active
+    background = classes.index(BACKGROUND)
+    mask[:, background] = mask.all(axis=1) | ~is_active[:, background]
+    return np.asarray(mask & is_within(recording.annotated, times)[:, None])
+
+
+def find_overlap(events: Iterable[Event]) -> tuple[Event, Event] | None:
+    """Return the first pair of ``overlaps``."""
+    return next(overlaps(events), None)
