@@ -8,7 +8,7 @@ from typing import Any
 
 import typer
 
-import pipeline_lib
+import flowdistill
 from pipeline_lib.cli.app import app
 from pipeline_lib.orchestration.plan import load_plan
 
@@ -78,8 +78,8 @@ def cli(command: Any = None, path: str = "flowdistill") -> Iterator[str]:
 
 def api() -> Iterator[str]:
     """Yield a mkdocstrings directive for each public name, and for the classes that these return."""
-    for name in pipeline_lib.__all__:
-        yield f"::: {getattr(pipeline_lib, name).__module__}.{name}"
+    for name in flowdistill.__all__:
+        yield f"::: {getattr(flowdistill, name).__module__}.{name}"
     yield from (f"::: pipeline_lib.{name}" for name in RETURNED)
 
 

@@ -11,12 +11,14 @@ from pipeline_lib import __version__ as __version__
 
 if TYPE_CHECKING:
     from pipeline_lib import *  # noqa: F403
+    from pipeline_lib.orchestration.fit import fit as fit  # type: ignore[no-redef]
 
 
 def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(pipeline_lib, name)
+    # The attribute `pipeline_lib.fit` is a subpackage, so the lookup must bypass the attributes.
+    return pipeline_lib.__getattr__(name)
 
 
 def __dir__() -> list[str]:

@@ -7,6 +7,7 @@ from pipeline_lib.utils.caches import prepare_caches
 
 if TYPE_CHECKING:
     from pipeline_lib.data.loading.clip_dataset import ClipDataset
+    from pipeline_lib.fit.result import FitResult
     from pipeline_lib.inference.load import create_model, load_model
     from pipeline_lib.inference.prediction import Prediction
     from pipeline_lib.inference.predictor import Predictor
@@ -23,12 +24,14 @@ if TYPE_CHECKING:
 
 __all__ = [
     "ClipDataset",
+    "FitResult",
     "Prediction",
     "Predictor",
     "UserError",
     "Video",
     "compute_flow",
     "create_model",
+    "fit",
     "list_models",
     "load_model",
     "register_dataset",
@@ -45,6 +48,8 @@ _MODULES = {
     "Predictor": "inference.predictor",
     "compute_flow": "motion.in_memory",
     "create_model": "inference.load",
+    "fit": "orchestration.fit",
+    "FitResult": "fit.result",
     "list_models": "plugins",
     "load_model": "inference.load",
     "UserError": "utils.errors",

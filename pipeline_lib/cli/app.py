@@ -12,18 +12,17 @@ from pipeline_lib.utils.errors import UserError
 app = common.App(add_completion=False, no_args_is_help=True, context_settings={"help_option_names": ["-h", "--help"]})
 
 _PANELS: dict[str, list[Any]] = {
-    "Workflow": [
-        fit.fit,
-        fit.review,
-        workflow.run,
-        workflow.doctor,
-        workflow.estimate,
-        workflow.results,
-        listing.app,
+    "Train on your own videos": [fit.fit, fit.review, fit.history],
+    "Use a model": [predict.predict, predict.features, models.export],
+    "Run the papers' experiments": [workflow.run, workflow.estimate, workflow.results, listing.app, maintenance.data],
+    "Develop and analyze networks": [
+        models.train,
+        models.evaluate,
+        models.weights,
+        analysis.visualize,
+        analysis.analyze,
     ],
-    "Models": [predict.predict, predict.features, models.train, models.evaluate, models.export, models.weights],
-    "Data and storage": [maintenance.gc, maintenance.verify, maintenance.provenance, maintenance.data],
-    "Analysis": [analysis.visualize, analysis.analyze],
+    "Check and clean up": [workflow.doctor, maintenance.gc, maintenance.verify, maintenance.provenance],
 }
 for panel, commands in _PANELS.items():
     for command in commands:
@@ -41,7 +40,12 @@ app.command(hidden=True)(predict.infer_shard)
 def _root(
     version: Annotated[bool, typer.Option("--version", "-V", help="Print versions and the device, and exit.")] = False,
 ) -> None:
-    """Train, distill and evaluate action recognition models, starting from raw video."""
+    """Train, distill and evaluate action recognition models, starting from raw video.
+
+    flowdistill fit clips -o run      train on your own videos
+    flowdistill predict run new.mp4   use that model
+    flowdistill run demo              run every stage on synthetic videos
+    """
     if not version:
         return
     import platform

@@ -1,32 +1,21 @@
 """Train a model on a user's own videos with one command, and review their labels in the browser."""
 
-import itertools
-import logging
-import os
-import shlex
-from contextlib import chdir
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from typer import Argument, Option
 
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.cli import common
-from pipeline_lib.utils import cpu
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.storage import as_path
-
-if TYPE_CHECKING:
-    from pipeline_lib.orchestration.plan import Plan
-
-logger = logging.getLogger(__name__)
 
 
 def fit(
     videos: Annotated[
-        Path, Argument(help="A folder of videos, or labels as a CSV or from BORIS, ELAN or Label Studio.")
+        Path,
+        Argument(help="A folder of videos; labels as a CSV or from BORIS, ELAN or Label Studio; or a run to refit."),
     ],
-    output: Annotated[Path, common.output_option("Folder for the config, the model and the report.")],
+    output: Annotated[Path | None, common.output_option("Folder for the config, the model and the report.")] = None,
     backbone: Annotated[
         str | None,
         Option(help="A timm or transformers model on the Hub, its folder, or `none`.", show_default="X-CLIP B/32"),
@@ -39,51 +28,36 @@ def fit(
         list[str] | None,
         Option(metavar="ROLE=NAME,…", help="Name your columns, as in start=tmin,end=tmax,group=site."),
     ] = None,
+    window: Annotated[
+        float | None, Option(help="Seconds of a recording that the model sees at once.", show_default="2, or less")
+    ] = None,
     force: Annotated[bool, Option("--force", help="Rewrite the config. Results that still apply are reused.")] = False,
     dry_run: Annotated[bool, Option("--dry-run", "-n", help="Only write the config and check the data.")] = False,
     cores: Annotated[int | None, Option(min=1, help="CPU cores to use.", show_default="all")] = None,
-) -> int:
+) -> None:
     """Train and evaluate a model on your own clips or long recordings.
 
-    The same command resumes, and refits after you have changed labels or added videos.
+    The same command resumes, and refits after you have changed labels or added videos. Examples:
+
+    flowdistill fit clips -o run        a folder per class, or no labels yet
+    flowdistill fit events.csv -o run   recordings with path,label,start,end
+    flowdistill fit run                 refit with the run's options
     """
-    from pipeline_lib.config.fusions import HEADER, NAME
-    from pipeline_lib.config.load import find_project
-    from pipeline_lib.data.labels.scan import read_dataset, scan_dataset
-    from pipeline_lib.data.labels.summary import describe_labels
-    from pipeline_lib.fit.autoconfig import config_text
-    from pipeline_lib.models.options import DEFAULT_BACKBONE
-    from pipeline_lib.orchestration.plan import load_plan
+    from pipeline_lib.orchestration.fit import fit
 
-    source = as_path(os.path.normpath(as_path(videos).absolute()))
-    words = [str(source)]
-    if backbone:
-        words += ["--backbone", backbone]
-    if folds:
-        words += ["--folds", str(folds)]
-    if clips:
-        words.append("--clips")
-    if columns:
-        words += ["--columns", ",".join(columns)]
-    header = (HEADER + shlex.join(words)).encode("unicode_escape").decode()
-    config = output.absolute() / "config.yaml"
-    _check_output(output, header, force)
-    if force or not config.is_file():
-        scan = scan_dataset(videos, clips, _parse_columns(columns or []))
-        backbone = None if backbone == "none" else backbone or DEFAULT_BACKBONE
-        _write_config(output, f"{header}\n{config_text(scan, backbone, folds, cores or cpu.cores())}")
-
-    project = find_project().absolute()
-    arguments = ["--configfile", str(config)]
-    if cores:
-        arguments += ["--cores", str(cores)]
-    with chdir(output):
-        plan = load_plan(project, [config], requested=())
-        if NAME not in plan.configuration.fusions:
-            raise UserError(f"{config}: fusions.{NAME} is missing. Restore it, or pass --force to rewrite the config.")
-        dataset = plan.dataset(plan.fusion(NAME).fusion.dataset)
-        print(describe_labels(read_dataset(dataset), source), end="\n\n", flush=True)
-        return _run(project, plan, arguments, output, dry_run)
+    fit(
+        videos,
+        output,
+        backbone=backbone,
+        folds=folds,
+        clips=clips,
+        columns=_parse_columns(columns or []),
+        window=window,
+        force=force,
+        dry_run=dry_run,
+        cores=cores,
+        verbose=True,
+    )
 
 
 def _parse_columns(options: list[str]) -> dict[str, str]:
@@ -98,79 +72,18 @@ def _parse_columns(options: list[str]) -> dict[str, str]:
     return columns
 
 
-def _check_output(output: Path, header: str, force: bool) -> None:
-    """Refuse a folder that holds something else, or a run with other options."""
-    from pipeline_lib.config.fusions import HEADER
+def history(
+    run: Annotated[Path, Argument(help="An output folder of `fit`.")],
+    restore: Annotated[int | None, Option(metavar="N", help="Make this model current, until the next `fit`.")] = None,
+) -> None:
+    """List the models of a run with their scores, or restore an earlier one."""
+    from pipeline_lib.fit.history import history_text, restore_model, saved_models, stale_export_warning
 
-    config = output / "config.yaml"
-    previous = config.read_text("utf-8").partition("\n")[0] if config.is_file() else header
-    if output.is_file() or not previous.startswith(HEADER):
-        raise UserError(
-            f"--output {output} is not a folder that `fit` made, whose config.yaml begins with `{HEADER}`. Choose "
-            "another one, or restore that line."
-        )
-    for name in ("held_out.csv", "report.html"):
-        if (output / name).exists() and not config.is_file():
-            raise UserError(f"`fit` would replace {output / name}. Choose another --output.")
-    if previous != header and not force:
-        raise UserError(f"{output} was made by `{previous[2:]}`. Repeat that, or pass --force to rewrite its config.")
-
-
-def _write_config(output: Path, text: str) -> None:
-    """Write ``config.yaml``, and keep a different earlier one."""
-    config = output / "config.yaml"
-    if config.is_file() and config.read_bytes() != text.encode():
-        backups = (output / f"config.{number}.yaml" for number in itertools.count(1))
-        backup = next(path for path in backups if not path.exists())
-        write_bytes(backup, config.read_bytes())
-        logger.warning(f"The previous config is now {backup}. Copy any edits of yours from there.")
-    write_bytes(config, text.encode())
-    logger.info(f"Wrote {config}")
-
-
-def _run(project: Path, plan: "Plan", arguments: list[str], output: Path, dry_run: bool) -> int:
-    """Run the workflow in the current folder, which the user calls ``output``, and print the results."""
-    from pipeline_lib.artifacts.manifest_summary import read_summary
-    from pipeline_lib.config.fusions import NAME
-    from pipeline_lib.data.manifest.data_checks import findings_text, read_findings
-    from pipeline_lib.fit.report import next_commands, publish, read_results, results_text
-    from pipeline_lib.models.pretrained import hub
-    from pipeline_lib.orchestration.terminal import run_workflow
-
-    spec = plan.fusion(NAME)
-    summary = plan.layout.summary(spec.fusion.dataset)
-    status = run_workflow(project, [str(summary)], arguments, name="fit")
-    if status:
-        return status
-    print(findings_text(read_findings(summary.parent)), end="\n\n", flush=True)
-    if dry_run:
-        return 0
-
-    if spec.fusion.backbone:
-        try:
-            hub.fetch(spec.fusion.backbone)
-        except UserError as error:
-            raise UserError(f"{error} To use another folder or none, pass --backbone and --force.") from None
-    run = shlex.quote(str(output))
-    classes = read_summary(summary).classes
-    if len(classes) < 2:
-        status = run_workflow(project, list(map(str, spec.embedding_shards(plan.layout))), arguments, name="fit")
-        if not status:
-            labels = f"only one class ({classes[0]})" if classes else "no labels"
-            print(f"\nThe videos are embedded, but they have {labels}, and a model needs two classes.")
-            print(f"Next: flowdistill review {run}")
-        return status
-
-    status = run_workflow(project, ["fit"], arguments, name="fit")
-    if status:
-        return status
-    model = plan.layout.fusion(NAME)
-    results = read_results(model)
-    print(f"\n{results_text(results)}\n")
-    for title, name in publish(model, Path(), run).items():
-        print(f"{title + ':':10}{output / name}")
-    print(f"{'Next:':10}{next_commands(results, run)[0]}")
-    return 0
+    if not saved_models(run):
+        raise UserError(f"{run} holds no model from `flowdistill fit`.")
+    if restore is not None:
+        restore_model(run, restore)
+    print(f"{history_text(run)}\n{stale_export_warning(run)}".rstrip())
 
 
 def review(

@@ -3,6 +3,7 @@
 import json
 import shutil
 from collections import Counter
+from contextlib import chdir
 from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated
@@ -94,6 +95,7 @@ def schema(
 
 
 def gc(
+    run: Annotated[Path | None, Argument(help="An output folder of `fit`. Its saved models are kept.")] = None,
     keep: Annotated[list[Path] | None, Option(help="Another config file with this output root. Repeatable.")] = None,
     intermediates: Annotated[bool, Option("--intermediates", help="Select frames and flow instead.")] = False,
     yes: Annotated[bool, Option("--yes", help="Remove what is listed.")] = False,
@@ -101,6 +103,23 @@ def gc(
     config: common.ConfigOptions,
 ) -> None:
     """List superseded and unreferenced results; remove them with --yes."""
+    from pipeline_lib.config.fusions import run_layout
+    from pipeline_lib.config.load import find_project
+
+    if run is None:
+        _collect_garbage(config, keep, intermediates, yes)
+        return
+    common.reject_options(
+        "a run of `fit`", keep=keep, intermediates=intermediates, configfile=config.configfiles, set=config.settings
+    )
+    if run_layout(run) is None:
+        raise UserError(f"{run} is not an output folder of `fit`.")
+    project = (config.project or find_project()).absolute()
+    with chdir(run):
+        _collect_garbage(common.ConfigOptions(project=project, configfiles=[Path("config.yaml")]), None, False, yes)
+
+
+def _collect_garbage(config: common.ConfigOptions, keep: list[Path] | None, intermediates: bool, yes: bool) -> None:
     from pipeline_lib.artifacts import ledger
     from pipeline_lib.orchestration.plan import load_plan
     from pipeline_lib.orchestration.reruns import Reruns, unreferenced, unreferenced_features

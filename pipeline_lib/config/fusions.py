@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artifacts.layout import Layout, shard_names
+from pipeline_lib.artifacts.layout import FUSION, Layout, shard_names
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.base import Section, non_default
 from pipeline_lib.config.data import FrameFormat
@@ -14,7 +14,7 @@ from pipeline_lib.utils.errors import UserError
 NAME = "model"
 """Name of the fusion that ``flowdistill fit`` configures."""
 HEADER = "# flowdistill fit "
-"""How the config in its output folder begins. The rest of that line holds the command's arguments."""
+"""How the config in its output folder begins."""
 MOTION_WEIGHTS = PACKAGE / "models" / "motion_encoder.safetensors"
 """The shipped motion encoder and its codebooks. The metadata holds the training's spec and provenance."""
 
@@ -37,12 +37,11 @@ def find_model(path: Path) -> Path | None:
     """Return the weights of the fused model that ``path`` is, or is the output folder of; None for any other path."""
     if path.suffix == ".safetensors" and path.is_file():
         return path if read_metadata(path).get("provenance", {}).get("stage") == "fuse" else None
-    layout = run_layout(path)
-    if layout is None:
+    if run_layout(path) is None:
         return None
-    if not layout.fusion(NAME).is_file():
-        raise UserError(f"{path} has no model yet. Run `flowdistill fit` again, which resumes.")
-    return layout.fusion(NAME)
+    if not (path / FUSION).is_file():
+        raise UserError(f"{path} has no model yet. Run `flowdistill fit {path}`, which resumes.")
+    return path / FUSION
 
 
 class Fusion(Section):

@@ -1,15 +1,34 @@
 """Write the commented config that ``flowdistill fit`` runs (docs/fit.md)."""
 
-from typing import Any
+import itertools
+import json
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Self
 
 import yaml
+from pydantic import Field, ValidationError
 
+from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.layout import FUSION, FUSION_REPORT
+from pipeline_lib.config.base import Section
 from pipeline_lib.config.data import MAX_AUTO_SHARDS
-from pipeline_lib.data.labels.scan import DatasetScan
+from pipeline_lib.config.fusions import HEADER
+from pipeline_lib.config.merge import read_yaml
+from pipeline_lib.data.labels.scan import DatasetScan, scan_dataset
+from pipeline_lib.fit.history import MODELS
+from pipeline_lib.fit.report import HELD_OUT
+from pipeline_lib.models.options import DEFAULT_BACKBONE
 from pipeline_lib.models.pretrained import hub
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.gpu import outdated_driver, visible_gpus
+from pipeline_lib.utils.storage import as_path
 from pipeline_lib.utils.text import load_template
+
+logger = logging.getLogger(__name__)
 
 DATA_FILES = ("config.yaml.j2",)
 
@@ -17,6 +36,89 @@ DATA_FILES = ("config.yaml.j2",)
 _MIN_CLIPS_PER_SHARD = 20
 _MAX_CLIPS_PER_SHARD = 1000
 _MAX_THREADS = 4
+_OPTIONS = ".options.json"
+
+
+class FitOptions(Section):
+    """The arguments of ``flowdistill.fit`` that a run's config was written from. The run stores them."""
+
+    labels: str
+    backbone: str | None = None
+    folds: int | None = Field(default=None, ge=2, le=20)
+    clips: bool = False
+    columns: dict[str, str] = {}
+    window: float | None = Field(default=None, gt=0)
+
+    @classmethod
+    def parse(cls, values: Mapping[str, Any]) -> Self:
+        """Validate options. The ``UserError`` names the first wrong one."""
+        try:
+            return cls.model_validate(values)
+        except ValidationError as error:
+            problem = error.errors()[0]
+            raise UserError(f"{problem['loc'][0]}: {problem['msg']}.") from None
+
+
+def read_options(run: Path) -> FitOptions | None:
+    """Return the options of a run; None if it has not been configured."""
+    if not (run / _OPTIONS).is_file() or not (run / "config.yaml").is_file():
+        return None
+    return FitOptions.parse(json.loads((run / _OPTIONS).read_bytes()))
+
+
+def check_output(run: Path, options: FitOptions, force: bool) -> None:
+    """Refuse a folder that holds something else or, unless ``force`` is set, a run with other options."""
+    config = run / "config.yaml"
+    if run.is_file() or (config.is_file() and not config.read_bytes().startswith(HEADER.encode())):
+        raise UserError(
+            f"--output {run} is not a folder that `fit` made, whose config.yaml begins with `{HEADER}`. Choose "
+            "another one, or restore that line."
+        )
+    for name in (HELD_OUT, FUSION_REPORT, FUSION, MODELS):
+        if (run / name).exists() and not config.is_file():
+            raise UserError(f"`fit` would replace {run / name}. Choose another --output.")
+
+    stored = read_options(run)
+    if stored and stored != options and not force:
+        changed = [f"{name}: {value or 'default'}" for name, value in stored if value != getattr(options, name)]
+        raise UserError(
+            f"{run} was made with other options ({'; '.join(changed)}). Keep them with `flowdistill fit {run}`, or "
+            "pass --force to rewrite its config."
+        )
+
+
+def _choose_window(run: Path, scan: DatasetScan, window: float | None) -> DatasetScan:
+    """Set the given window, or else keep the run's, so that new labels do not discard its features."""
+    if not scan.dataset.window:
+        if window:
+            raise UserError("--window applies to recordings, but these videos are read as clips.")
+        return scan
+    if window is None and (run / "config.yaml").is_file():
+        # A broken config is a reason to rewrite it.
+        with suppress(UserError, KeyError, TypeError):
+            window = read_yaml(run / "config.yaml")["datasets"]["videos"]["window"]
+        if window and window != scan.dataset.window:
+            logger.info(f"Keeping the window of {window:g} s. --window {scan.dataset.window:g} may suit these labels.")
+    return replace(scan, dataset=scan.dataset.model_copy(update={"window": window or scan.dataset.window}))
+
+
+def write_config(run: Path, options: FitOptions, num_cores: int) -> None:
+    """Scan the labels, and write a run's ``config.yaml`` and options. A different earlier config is kept."""
+    scan = scan_dataset(as_path(options.labels), options.clips, options.columns)
+    text = _config_text(_choose_window(run, scan, options.window), options, num_cores).encode()
+
+    config = run / "config.yaml"
+    if config.is_file() and config.read_bytes() != text:
+        backups = (run / f"config.{number}.yaml" for number in itertools.count(1))
+        backup = next(path for path in backups if not path.exists())
+        write_bytes(backup, config.read_bytes())
+        logger.warning(f"The previous config is now {backup}. Copy any edits of yours from there.")
+
+    # After a kill, the old options must not describe the new config.
+    (run / _OPTIONS).unlink(missing_ok=True)
+    write_bytes(config, text)
+    write_bytes(run / _OPTIONS, json.dumps(options.model_dump(), indent=2).encode())
+    logger.info(f"Wrote {config}")
 
 
 def _pin(backbone: str) -> str:
@@ -41,15 +143,15 @@ def _num_shards(scan: DatasetScan, num_cores: int) -> int:
     return min(num_shards, MAX_AUTO_SHARDS)
 
 
-def config_text(scan: DatasetScan, backbone: str | None, num_folds: int | None, num_cores: int) -> str:
-    """Render the config for a dataset. The other arguments are the options of ``flowdistill fit``."""
+def _config_text(scan: DatasetScan, options: FitOptions, num_cores: int) -> str:
+    backbone = None if options.backbone == "none" else options.backbone or DEFAULT_BACKBONE
     has_held_out_set = any(video.subsets[0] in ("test", "validation") for video in scan.videos)
     num_shards = _num_shards(scan, num_cores)
     return load_template(__package__, DATA_FILES).render(
         yaml=_yaml,
         dataset=scan.dataset,
         # Beside a held-out set, the folds only find doubtful labels.
-        num_folds=num_folds or (2 if has_held_out_set else 3),
+        num_folds=options.folds or (2 if has_held_out_set else 3),
         num_shards=num_shards,
         num_threads=max(1, min(_MAX_THREADS, num_cores // num_shards)),
         backbone=backbone and _pin(backbone),

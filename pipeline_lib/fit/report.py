@@ -142,7 +142,7 @@ def sentences(results: Mapping[str, Any]) -> dict[str, str]:
         training = f"After the evaluation it was refitted on all labels ({trained})."
     text["final"] = f"* `predict` uses this model. {training} {_views_sentence(results['weights'])}"
     if not results["models"][results["final"]][results["metric"]]:
-        text["final"] += " Do not use it: it got nothing right, and needs more labels."
+        text["warning"] = "Do not use this model: it got nothing right, and needs more labels."
     return text
 
 
@@ -156,11 +156,12 @@ def evaluations(results: Mapping[str, Any]) -> dict[str, Any]:
     return {protocol: {"num_videos": results["num_evaluated"], "metrics": metrics}}
 
 
-def results_text(results: Mapping[str, Any]) -> str:
-    """Format the table and the sentences for a terminal."""
+def results_text(results: Mapping[str, Any], brief: bool = False) -> str:
+    """Format the table and the sentences for a terminal. ``brief`` leaves out those that describe the model."""
     width = min(shutil.get_terminal_size().columns, 120)
-    paragraphs = [textwrap.fill(sentence, width) for sentence in sentences(results).values()]
-    return "\n".join([text_table(*table(results)), "", *paragraphs])
+    omitted = ("motion", "final") if brief else ()
+    paragraphs = [textwrap.fill(text, width) for key, text in sentences(results).items() if key not in omitted]
+    return "\n".join([text_table(*table(results)), *paragraphs])
 
 
 def next_commands(results: Mapping[str, Any], run: str = "RUN") -> list[str]:
@@ -243,12 +244,8 @@ def clips_report(
     )
 
 
-def publish(model: Path, folder: Path, run: str) -> dict[str, str]:
-    """Write the report and the held-out predictions into a run's folder, which commands call ``run``.
-
-    Returns:
-        The names of the files by title.
-    """
+def publish(model: Path, folder: Path, run: str) -> None:
+    """Write the report and the held-out predictions into a run's folder, which commands call ``run``."""
     # The stage's own report names no path, so that the run can be moved.
     page = model.with_name(FUSION_REPORT).read_text("utf-8")
     page = re.sub(r"(<code>flowdistill \w+) RUN\b", lambda match: f"{match[1]} {html.escape(run)}", page)
@@ -262,7 +259,6 @@ def publish(model: Path, folder: Path, run: str) -> dict[str, str]:
         write_timelines(folder / HELD_OUT, read_timelines(model.with_name(FUSION_PREDICTIONS)))
     else:
         write_held_out(folder / HELD_OUT, read_table(model.with_name(FUSION_PREDICTIONS)).to_pandas(), results)
-    return {"Report": FUSION_REPORT, "Held out": HELD_OUT}
 
 
 def write_held_out(path: Path, predictions: pd.DataFrame, results: Mapping[str, Any]) -> None:

@@ -27,7 +27,8 @@ from pipeline_lib.artifacts.layout import WEIGHTS
 from pipeline_lib.artifacts.ledger import LockHeldError, artifact_lock
 from pipeline_lib.artifacts.progress import LOG_INTERVAL_SECONDS, PLAN_FILE, STATUS_FOLDER
 from pipeline_lib.orchestration.interrupts import WATCHER
-from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.caches import PACKAGE
+from pipeline_lib.utils.errors import TooFewLabels, UserError
 from pipeline_lib.utils.signals import catch_signals
 
 RUNS_FOLDER = Path(".flowdistill")
@@ -125,9 +126,14 @@ def overall_progress(rules: dict[str, str], times: dict[str, JobTime], num_paral
 
 
 class JobDisplay:
-    """Shows the status files that running jobs write into a folder (``artifacts.progress.publish``)."""
+    """Shows the status files that running jobs write into a folder (``artifacts.progress.publish``).
 
-    def __init__(self, folder: Path, console: Console) -> None:
+    If ``quiet`` is set, jobs that have ended are not printed, except failed ones with ``shows_failures``.
+    """
+
+    def __init__(self, folder: Path, console: Console, quiet: bool = False, shows_failures: bool = True) -> None:
+        self.quiet = quiet
+        self.shows_failures = shows_failures
         self.folder = folder
         self.console = console
         self.bars = Progress(
@@ -187,7 +193,7 @@ class JobDisplay:
         self._times[status["job"]] = JobTime(time.monotonic() - self._started[path], status.get("seconds_left"))
         text = _describe(status)
         self.bars.update(self._tasks[path], total=status.get("total"), completed=status.get("count", 0), text=text)
-        if is_log_due:
+        if is_log_due and not self.quiet:
             self.print(f"{'running':10} {label}  {text}")
 
     def _show_ended(self, path: Path, status: dict[str, Any]) -> None:
@@ -202,11 +208,11 @@ class JobDisplay:
 
         label = status["job"].removesuffix(f"/{WEIGHTS}")
         line = f"{outcome:10} {label} ({status['seconds']:.0f} s)  {status.get('note', '')}".rstrip()
-        if outcome == "failed":
+        if outcome == "failed" and self.shows_failures:
             self.num_failed += 1
             self.print(line, "red")
             self.print(f"{_tail(Path(status['log']))}\nLog: {Path(status['log']).absolute()}")
-        else:
+        elif not self.quiet:
             self.print(line if self.console.is_terminal or not self._rules else f"{line}  [{self._overall_text()}]")
 
 
@@ -230,7 +236,12 @@ def _status_folder(name: str) -> Iterator[Path]:
 
 
 def run_workflow(
-    project: Path, targets: Sequence[str], options: Sequence[str], snakefile: str = "Snakefile", name: str | None = None
+    project: Path,
+    targets: Sequence[str],
+    options: Sequence[str],
+    snakefile: str = "Snakefile",
+    name: str | None = None,
+    quiet: bool = False,
 ) -> int:
     """Run Snakemake in the working folder and return its exit status. Show progress instead of its bookkeeping.
 
@@ -240,6 +251,7 @@ def run_workflow(
         options: Snakemake's options.
         snakefile: the workflow, relative to ``project``.
         name: only one run of this name can be active in the working folder. It defaults to the targets.
+        quiet: show only progress, warnings and failures.
 
     Raises:
         UserError: If such a run is active.
@@ -247,13 +259,8 @@ def run_workflow(
     if not runs_jobs(options):
         return subprocess.call(snakemake_command(project, targets, options, snakefile))
     command = snakemake_command(project, targets, ["--quiet", "rules", "progress", "--nolock", *options], snakefile)
-    # A shell starts its background commands with SIGINT ignored, which Snakemake would inherit. A handler ends that.
-    stop_signals = [signal.SIGINT, signal.SIGTERM]
-    # Under nohup the run has to outlive its terminal.
-    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:
-        stop_signals.append(signal.SIGHUP)
-    with _status_folder(name or " ".join(targets)) as folder, catch_signals(stop_signals) as signals:
-        display = JobDisplay(folder, Console(stderr=True))
+    with _status_folder(name or " ".join(targets)) as folder, catch_signals(_stop_signals()) as signals:
+        display = JobDisplay(folder, Console(stderr=True), quiet)
         # The workflow's own messages come on standard output. Snakemake's matter only if it fails before any job does.
         errors = folder / "snakemake.log"
         with errors.open("w") as stderr:
@@ -274,12 +281,60 @@ def run_workflow(
     return process.returncode
 
 
+def run_single_job(arguments: Sequence[str], log: Path, name: str) -> None:
+    """Run one job in a process of its own, without Snakemake, and show its progress.
+
+    Args:
+        arguments: what ``Reruns.arguments`` returns for the job.
+        log: the file for its output.
+        name: as for ``run_workflow``.
+
+    Raises:
+        TooFewLabels: If the job raises it.
+        UserError: If the job fails otherwise.
+        KeyboardInterrupt: If a signal has stopped it.
+    """
+    log.parent.mkdir(parents=True, exist_ok=True)
+    search_path = os.pathsep.join(filter(None, [str(PACKAGE.parent), os.environ.get("PYTHONPATH")]))
+    with _status_folder(name) as folder, catch_signals(_stop_signals()) as signals, log.open("w") as file:
+        process = subprocess.Popen(
+            [sys.executable, "-m", PACKAGE.name, *arguments],
+            env=os.environ | {STATUS_FOLDER: str(folder), "PYTHONPATH": search_path},
+            stdout=file,
+            stderr=file,
+            text=True,
+        )
+        _watch(process, JobDisplay(folder, Console(stderr=True), quiet=True, shows_failures=False), signals)
+    if signals:
+        raise KeyboardInterrupt
+    if not process.returncode:
+        return
+
+    message = re.split(r"(?m)^error: ", log.read_text(errors="replace"))[-1].strip()
+    if process.returncode == TooFewLabels.EXIT_STATUS:
+        raise TooFewLabels(message)
+    if process.returncode == 2:
+        raise UserError(message)
+    problem = "was killed, probably for too little memory" if process.returncode == -signal.SIGKILL else "failed"
+    raise UserError(f"A job {problem}. The end of {log.absolute()}:\n{_tail(log)}")
+
+
+def _stop_signals() -> list[signal.Signals]:
+    # A shell starts its background commands with SIGINT ignored, which Snakemake would inherit. A handler ends that.
+    signals = [signal.SIGINT, signal.SIGTERM]
+    # Under nohup the run has to outlive its terminal.
+    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:
+        signals.append(signal.SIGHUP)
+    return signals
+
+
 def _watch(process: subprocess.Popen[str], display: JobDisplay, signals: list[int]) -> None:
     """Show progress until Snakemake ends, and interrupt it for each signal that arrives in ``signals``."""
 
     def relay() -> None:
         for line in process.stdout or ():
-            display.print(line.rstrip("\n"))
+            if not display.quiet or line.startswith(("warning", "A job was killed")):
+                display.print(line.rstrip("\n"))
 
     reader = threading.Thread(target=relay, daemon=True)
     num_forwarded = 0

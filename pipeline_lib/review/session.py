@@ -1,7 +1,6 @@
 """Hold an output folder of ``flowdistill fit`` open for review: save edits, retrain, and keep the learning curve."""
 
 import json
-import shlex
 import subprocess
 import sys
 import threading
@@ -15,7 +14,7 @@ from pipeline_lib.artifacts.atomic import write_bytes, write_json
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.ledger import artifact_lock
 from pipeline_lib.artifacts.provenance import artifact_digest
-from pipeline_lib.config.fusions import HEADER, NAME, run_layout
+from pipeline_lib.config.fusions import NAME, run_layout
 from pipeline_lib.config.load import find_project
 from pipeline_lib.data.labels.edits import Edit, parse_edit, read_log, to_csv, without_undone
 from pipeline_lib.data.manifest.content import file_identity
@@ -169,11 +168,9 @@ class Session:
 
     def retrain(self) -> dict[str, Any]:
         """Start the command that made the run, unless it is running already."""
-        header = (self.run / "config.yaml").read_bytes().splitlines()[0].decode("unicode_escape")
-        arguments = shlex.split(header.removeprefix(HEADER))
         with self._lock:
             if self._fit is None or self._fit.poll() is not None:
-                command = [sys.executable, "-m", "pipeline_lib", "fit", *arguments, "--output", str(self.run)]
+                command = [sys.executable, "-m", "pipeline_lib", "fit", str(self.run)]
                 with self._fit_log.open("wb") as log:
                     self._fit = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         return self.training()

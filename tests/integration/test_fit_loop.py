@@ -11,6 +11,7 @@ from model_card import follow_card
 from small_fit import CLASSES, flowdistill, square_frames, write_clips, write_video
 from tiny_backbones import tiny_backbone
 
+from flowdistill import FitResult, fit
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.stage import read_sidecar
 
@@ -29,8 +30,8 @@ def fitted(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def copied(fitted: Path, tmp_path: Path) -> Path:
     shutil.copytree(fitted, tmp_path, dirs_exist_ok=True, symlinks=True)
-    config = tmp_path / "my run/config.yaml"
-    config.write_text(config.read_text().replace(str(fitted), str(tmp_path)))
+    for file in (tmp_path / "my run/config.yaml", tmp_path / "my run/.options.json"):
+        file.write_text(file.read_text().replace(str(fitted), str(tmp_path)))
     return tmp_path
 
 
@@ -39,6 +40,12 @@ def num_decoded(run: Path) -> int:
     (shard,) = run.glob("output/embeddings/videos/*/*/*.parquet")
     probed = read_sidecar(run / "output/manifests/videos/summary.json")["figures"]["probed"]
     return max(probed, read_sidecar(shard)["figures"]["videos_decoded"])
+
+
+def runs_a_job(folder: Path) -> bool:
+    before = set(folder.glob("my run/output/logs/**/*.log"))
+    flowdistill(folder, *FIT)
+    return set(folder.glob("my run/output/logs/**/*.log")) != before
 
 
 def test_motion_alone_tells_rising_from_falling(fitted: Path) -> None:
@@ -81,16 +88,16 @@ def test_a_refit_decodes_only_new_videos_and_reports_the_wrong_label(copied: Pat
 
     (copied / "my clips/rise/renamed.mp4").unlink()
     flowdistill(copied, *FIT)
-    flowdistill(run, "gc", "--configfile", "config.yaml", "--yes")
+    flowdistill(copied, "gc", "my run", "--yes")
     assert len(list(run.rglob("*.npz"))) == 15
-    assert "done " not in flowdistill(copied, *FIT)
+    assert not runs_a_job(copied)
 
 
 @pytest.mark.slow
 def test_the_same_command_does_nothing_and_lost_results_come_back_equal(fitted: Path) -> None:
     model = fitted / "my run/output/fusions/model/model.safetensors"
     before = model.read_bytes()
-    assert "done " not in flowdistill(fitted, *FIT)
+    assert not runs_a_job(fitted)
     model.unlink()
     shutil.rmtree(fitted / "my run/output/embeddings")
     flowdistill(fitted, *FIT)
@@ -123,3 +130,45 @@ def test_several_labels_per_clip_need_both_branches(tmp_path: Path) -> None:
     table = pd.read_csv(tmp_path / "out.csv")
     assert table.groupby("video", sort=False)["label"].agg(set).tolist() == [{"red", "rise"}, {"fall"}]
     assert main(["predict", str(tmp_path / "run"), str(tmp_path / "0x.mp4"), "-o", str(tmp_path / "labels.csv")]) == 2
+
+
+def test_a_run_is_refitted_with_its_stored_options(fitted: Path) -> None:
+    result = fit(fitted / "my run")
+    assert result.metrics["top1"] == 1 and len(result.predictions) == 12
+    assert result.weights == fitted / "my run/models/1/model.safetensors"
+    assert result.weights.read_bytes() == (fitted / "my run/model.safetensors").read_bytes()
+
+
+@pytest.mark.slow
+def test_a_dataframe_is_fitted_and_no_model_is_lost(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    write_clips(Path("clips"), range(4))
+    videos = sorted(Path("clips").glob("*/*.mp4"))
+    labels = pd.DataFrame({"path": videos, "label": [video.parent.name for video in videos]})
+    first = fit(labels, "run", backbone="none")
+    model = Path("run/model.safetensors")
+    Path("run/export").mkdir()
+    shutil.copy(model, "run/export")
+
+    # With one group there is nothing to hold out, which only the fusion job finds.
+    too_few = fit(labels.assign(label=["fall", *[""] * 6, "rise"], group="a"), "run", backbone="none")
+    assert too_few.needs and too_few.weights is None
+    assert model.read_bytes() == first.weights.read_bytes()
+
+    labels.assign(path=[video.absolute() for video in videos], label=labels["label"].str.upper()).to_csv(
+        "run/dataframe.csv", index=False
+    )
+    printed = flowdistill(tmp_path, "fit", "run")
+    assert len(printed.splitlines()) <= 15 and "flowdistill export run" in printed
+    assert set(FitResult.load("run").predictions["label"]) == {"FALL", "RISE"}
+    assert first.model.predict(videos[0]).topk(1)[0][0] == "fall"
+
+    assert main(["history", "run", "--restore", "1"]) == 0
+    assert "flowdistill export" not in capsys.readouterr().out
+    assert model.read_bytes() == first.weights.read_bytes()
+    pd.testing.assert_frame_equal(FitResult.load("run").predictions, first.predictions)
+    assert main(["history", "run", "--restore", "3"]) == 2
+    assert main(["gc", "run", "--yes"]) == 0
+    assert len(list(Path("run/models").iterdir())) == 2

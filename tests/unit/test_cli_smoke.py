@@ -119,6 +119,7 @@ CASES = {
     "job embed": Case("--help", prints="--spec"),
     "job fuse": Case("--help", prints="--spec"),
     "review": Case("--help", prints="--select"),
+    "history": Case("--help", prints="--restore"),
     "infer-shard": Case("--help", prints="--threads"),
     "fit": Case("{media}/train.csv -o mine --backbone none --folds 2 --dry-run", SYNTHETIC, "mine/config.yaml"),
     "run": Case(f"rgb {CONFIG} --dry-run --config output=dry", prints="train_baseline"),

@@ -1,0 +1,95 @@
+"""Keep every model of a run, and make one of them the current one.
+
+The workflow sets its own result aside as soon as a refit starts. So each finished model is copied to
+``RUN/models/NUMBER/`` with its results, and ``RUN/model.safetensors`` is a copy that is replaced atomically.
+"""
+
+import filecmp
+import shlex
+from datetime import datetime
+from pathlib import Path
+
+from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.layout import COMPANIONS, FUSION
+from pipeline_lib.artifacts.ledger import artifact_lock
+from pipeline_lib.artifacts.provenance import read_weights_file
+from pipeline_lib.fit.report import METRICS, publish, read_results
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.text import text_table
+
+MODELS = "models"
+
+
+def saved_models(run: Path) -> dict[int, Path]:
+    """Return the weights of all models of a run by their number, the oldest first."""
+    paths = run.glob(f"{MODELS}/*/{FUSION}")
+    return dict(sorted((int(path.parent.name), path) for path in paths if path.parent.name.isdecimal()))
+
+
+def _find_copy(run: Path, weights: Path) -> Path | None:
+    if weights.is_file():
+        for path in reversed(saved_models(run).values()):
+            if filecmp.cmp(path, weights, shallow=False):
+                return path
+    return None
+
+
+def current_model(run: Path) -> Path | None:
+    """Return the saved copy of ``RUN/model.safetensors``, which has its results beside it; None without a model."""
+    return _find_copy(run, run / FUSION)
+
+
+def _activate(run: Path, model: Path) -> None:
+    content, _ = read_weights_file(model)
+    publish(model, run, shlex.quote(str(run)))
+    write_bytes(run / FUSION, content)
+
+
+def add_model(run: Path, weights: Path) -> None:
+    """Save the result of a fusion job in a run's history, unless it is there already, and make it the current model."""
+    with artifact_lock(run / FUSION):
+        model = _find_copy(run, weights)
+        if model is None:
+            model = run / MODELS / str(max(saved_models(run), default=0) + 1) / FUSION
+        # The weights come last, so that an interrupted copy is not listed.
+        for name in COMPANIONS[FUSION]:
+            write_bytes(model.with_name(name), weights.with_name(name).read_bytes())
+        if not model.exists():
+            write_bytes(model, read_weights_file(weights)[0])
+        _activate(run, model)
+
+
+def restore_model(run: Path, number: int) -> None:
+    """Make an earlier model the current one, along with its report and held-out predictions."""
+    with artifact_lock(run / FUSION):
+        models = saved_models(run)
+        if number not in models:
+            raise UserError(f"{run} has no model {number}. It has: {', '.join(map(str, models)) or 'none'}.")
+        _activate(run, models[number])
+
+
+def stale_export_warning(run: Path) -> str:
+    """Return a warning if ``RUN/export`` holds another model than the current one, and else an empty string."""
+    exported = run / "export" / FUSION
+    if not exported.is_file() or not (run / FUSION).is_file() or filecmp.cmp(exported, run / FUSION, shallow=False):
+        return ""
+    return f"Warning: {exported.parent} holds another model. Run `flowdistill export {shlex.quote(str(run))}` again."
+
+
+def history_text(run: Path) -> str:
+    """Format a table of a run's models with their held-out scores."""
+    current = current_model(run)
+    rows = []
+    for number, model in saved_models(run).items():
+        results = read_results(model)
+        metric = results["metric"]
+        rows.append(
+            [
+                f"{number} (current)" if model == current else str(number),
+                f"{datetime.fromtimestamp(model.stat().st_mtime):%Y-%m-%d %H:%M}",
+                str(results["num_train"]),
+                f"{100 * results['models'][results['final']][metric]:.1f} {METRICS[metric]}",
+                results["held_out"],
+            ]
+        )
+    return text_table(["model", "fitted", "videos", "score", "held out"], rows)

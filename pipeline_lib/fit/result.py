@@ -1,0 +1,62 @@
+"""What ``flowdistill.fit`` returns."""
+
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Self
+
+import pandas as pd
+
+from pipeline_lib.fit.history import current_model
+from pipeline_lib.fit.report import HELD_OUT, read_results
+from pipeline_lib.utils.errors import UserError
+
+if TYPE_CHECKING:
+    from pipeline_lib.inference.predictor import Predictor
+
+
+@dataclass(frozen=True)
+class FitResult:
+    """A model from :func:`flowdistill.fit` with its evaluation. A later refit of the run does not change it.
+
+    Attributes:
+        run: The output folder.
+        needs: The labels that are still needed, if there were too few to fit a model. Otherwise empty.
+        weights: The model's file. None after a dry run, or with too few labels.
+        metrics: Held-out metrics, as fractions: ``top1`` for clips, ``map`` for multi-label clips, ``f1_50`` for
+            recordings, and others beside each.
+        interval: The 95% confidence interval of that main metric.
+        predictions: The held-out predictions, as in ``held_out.csv``: one row per clip or per predicted event.
+    """
+
+    run: Path
+    needs: str = ""
+    weights: Path | None = None
+    metrics: dict[str, float] = field(default_factory=dict)
+    interval: tuple[float, float] | None = None
+    predictions: pd.DataFrame = field(default_factory=pd.DataFrame, repr=False, compare=False)
+
+    @classmethod
+    def load(cls, run: str | Path) -> Self:
+        """Read the current model of an output folder, without fitting anything."""
+        run = Path(run).absolute()
+        weights = current_model(run)
+        if weights is None:
+            raise UserError(f"{run} has no model yet. Run `flowdistill fit`.")
+
+        results = read_results(weights)
+        metrics = dict(results["models"][results["final"]])
+        low, high = metrics.pop("interval")
+        # Classes and groups may be called 01 or NA.
+        names = dict.fromkeys(("label", "prediction", "group", "region"), str)
+        predictions = pd.read_csv(run / HELD_OUT, converters=names)
+        return cls(run, weights=weights, metrics=metrics, interval=(low, high), predictions=predictions)
+
+    @cached_property
+    def model(self) -> "Predictor":
+        """The model, loaded on first use. Raises ``UserError`` if none was fitted."""
+        from pipeline_lib.inference.load import load_model
+
+        if self.weights is None:
+            raise UserError(f"No model was fitted. {self.needs or 'This was a dry run.'}")
+        return load_model(self.weights)
