@@ -78,7 +78,6 @@ FORMATS: dict[str, Format] = {
     ),
     "events": Format(
         "pipeline_lib.data.labels.listing:read_events",
-        any_list={"events": "a CSV with path,label,start,end, or another file of time-stamped labels"},
         seconds_per_video=60.0,
         is_custom=True,
     ),

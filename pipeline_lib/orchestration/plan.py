@@ -299,8 +299,7 @@ class Plan:
         for value in (*dataset.annotations.values(), dataset.filter.ids, dataset.filter.classes):
             if value is not None:
                 files += files_below(value) if as_path(value).is_dir() else [value]
-        if dataset.edits and Path(dataset.edits).exists():
-            files.append(dataset.edits)
+        files += [path for path in (dataset.edits, dataset.regions) if path and Path(path).exists()]
         return files
 
     def frames(self, dataset: str, frame_format: str) -> FramesSpec:

@@ -20,6 +20,8 @@ from pipeline_lib.data.datasets.annotation_files import (
     class_list,
     match_lines,
 )
+from pipeline_lib.data.labels.classes import ClassMap
+from pipeline_lib.data.labels.events import UNSCORED
 from pipeline_lib.data.labels.tables import NO_CLASS, SPLIT_ROLES, LabelTable, parse_span, parse_subset, split_labels
 from pipeline_lib.data.manifest.content import printable
 from pipeline_lib.data.manifest.matching import VIDEO_SUFFIXES, FileIndex, files_below, is_hidden, split_suffix
@@ -60,15 +62,54 @@ def read_table(dataset: DatasetConfig) -> Listing:
     paths = annotation_paths(dataset)
     roles = ("path", "label", "start", "end", *SPLIT_ROLES, *subset_columns(dataset.num_splits))
     spellings: dict[str, str] = {}
+    classes = ClassMap(dataset.classes)
     for key, path in paths.items():
-        table = LabelTable(path, dataset.columns, notes, roles)
+        parse_row = partial(_table_video, dataset, str(path.parent), key, spellings)
+        if path.suffix.lower() == ".json":
+            videos += _join_rows(list(map(parse_row, _label_studio_rows(path, dataset, notes))), notes)
+            continue
+        table = LabelTable(path, dataset.columns, notes, roles, classes)
         if "path" not in table.columns:
             raise table.missing("path")
         # A single column of 0 and 1 holds two classes, or is no label at all.
-        if len(table.class_columns) == 1:
+        if len(table.class_columns) == 1 and not classes:
             raise table.missing("label")
-        videos += _join_rows(table.parse(partial(_table_video, dataset, str(path.parent), key, spellings)), notes)
+        videos += _join_rows(table.parse(parse_row), notes)
+
+    classes.check((label for video in videos for label in video.labels), notes)
+    videos = [_with_classes(video, classes, dataset, notes) for video in videos]
     return Listing(videos, all_sources(dataset), class_list(dataset), notes=notes)
+
+
+def _label_studio_rows(path: Path, dataset: DatasetConfig, notes: LabelNotes) -> list[CsvRow]:
+    """Read the choices that Label Studio has for whole videos, as one row per task."""
+    # Tables need no video decoder.
+    from pipeline_lib.data.labels.formats import read_rows
+    from pipeline_lib.data.labels.recordings import find_file
+
+    index = FileIndex(dataset.videos)
+    tasks: dict[str, CsvRow] = {}
+    for row in read_rows(path, dataset.columns, notes):
+        if row.origin not in tasks:
+            name = find_file(row, index)[0].removeprefix(f"{index.roots[0]}/")
+            cells = {"path": name, "label": "", "group": row.group, "subset": row.subset}
+            tasks[row.origin] = CsvRow(cells, path, len(tasks) + 1)
+        if row.span:
+            notes.warn("Labels on a timeline are left out: {}.", row.label)
+        elif row.label:
+            tasks[row.origin]["label"] += f"|{row.label}"
+    return list(tasks.values())
+
+
+def _with_classes(video: ListedVideo, classes: ClassMap, dataset: DatasetConfig, notes: LabelNotes) -> ListedVideo:
+    """Rename the labels of a clip. It becomes unlabeled if it loses all of them, or if a class was not scored."""
+    labels = tuple(dict.fromkeys(filter(None, map(classes.rename, video.labels))))
+    if any(label.startswith(UNSCORED) for label in labels):
+        notes.warn("Clips in which a class was not scored (-1) count as unlabeled: {}.", video.names[0])
+        labels = ()
+    if labels == video.labels:
+        return video
+    return video._replace(labels=labels, subsets=video.subsets if labels else in_all_splits(UNLABELED, dataset))
 
 
 def _join_rows(videos: Sequence[ListedVideo], notes: LabelNotes) -> list[ListedVideo]:

@@ -1,16 +1,17 @@
-"""Read the state events of BORIS (Friard and Gamba, 2016): its projects, and its aggregated and tabular exports."""
+"""Read the events of BORIS (Friard and Gamba, 2016): its projects, and its aggregated and tabular exports."""
 
 import csv
 import gzip
 import itertools
 import math
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from pipeline_lib.data.datasets.annotation_files import CsvRow, csv_lines, parse_rows, read_header
-from pipeline_lib.data.labels.events import ANNOTATED, Event, Row, Span
+from pipeline_lib.data.labels.events import ANNOTATED, Row, Span
 from pipeline_lib.data.labels.tables import SPLIT_ROLES, select_columns
 from pipeline_lib.data.manifest.schema import LabelNotes
 from pipeline_lib.utils.errors import UserError
@@ -22,6 +23,42 @@ _FILE_COLUMNS = ("source", "media file", "media file path")
 _KIND_COLUMNS = ("behavior type", "status")
 
 
+class _Behavior(NamedTuple):
+    """What BORIS records about an event besides its time. ``modifier`` holds all modifiers, with ``|`` between."""
+
+    behavior: str
+    subject: str
+    modifier: str
+
+    def parts(self) -> dict[str, str]:
+        """Return the fields without BORIS's words for an empty one."""
+        modifiers = [text.strip() for text in re.split(r"[|,]", self.modifier)]
+        modifier = "_".join(text for text in modifiers if text not in ("", "None", "NA"))
+        subject = "" if self.subject == "No focal subject" else self.subject
+        return {"behavior": self.behavior, "subject": subject, "modifier": modifier}
+
+
+def _label_parts(mapping: Mapping[str, str]) -> list[str]:
+    """Return the fields of ``_Behavior`` that make up a class, as in ``--columns label=behavior+modifier``."""
+    parts = [part.strip().removesuffix("s") for part in mapping.get("label", "behavior").lower().split("+")]
+    if not set(parts) <= set(_Behavior._fields):
+        raise UserError("--columns: in BORIS, the label is behavior, modifier or subject, or several joined with +.")
+    return parts
+
+
+def _variable_columns(
+    path: Path, names: Sequence[str], mapping: Mapping[str, str], notes: LabelNotes
+) -> dict[str, str]:
+    """Return the independent variable that gives the group, the subset and the region, if there is one."""
+    # Subjects name the regions by default.
+    variables = {
+        role: name
+        for role, name in mapping.items()
+        if role != "label" and (role, name.lower()) != ("region", "subject")
+    }
+    return select_columns(path, dict.fromkeys(names), ("region", *SPLIT_ROLES), variables, notes)
+
+
 @dataclass
 class _Observation:
     """The events of files that are played one after the other.
@@ -29,7 +66,7 @@ class _Observation:
     Attributes:
         lengths: The seconds of each file but the last.
         offset: The seconds that BORIS has added to every event.
-        variables: The group and the subset, if given.
+        variables: The group, the subset and the region, if given.
         interval: The annotated part, without the offset.
         total_seconds: The duration of all files, if that is the only way to tell that there is just one.
         started: The start of each event that has not stopped yet, by its behavior, subject and modifiers.
@@ -43,36 +80,43 @@ class _Observation:
     variables: dict[str, str]
     interval: Span = Span(0.0, math.inf)  # noqa: RUF009
     total_seconds: float | None = None
-    events: list[Event] = field(default_factory=list)
-    started: dict[tuple[str, ...], float] = field(default_factory=dict)
+    events: list[tuple[_Behavior, Span]] = field(default_factory=list)
+    started: dict[_Behavior, float] = field(default_factory=dict)
 
-    def toggle(self, key: tuple[str, ...], time: float) -> None:
-        """Start or stop the behavior ``key[0]``."""
+    def toggle(self, key: _Behavior, time: float) -> None:
+        """Start or stop a behavior."""
         if key in self.started:
-            self.events.append(Event(key[0], self.started.pop(key), time))
+            self.events.append((key, Span(self.started.pop(key), time)))
         else:
             self.started[key] = time
 
-    def rows(self, group: str) -> Iterator[Row]:
+    def rows(self, group: str, label_parts: Sequence[str]) -> Iterator[Row]:
         """Divide the interval and the events among the files."""
         starts = [0.0, *itertools.accumulate(self.lengths), math.inf]
         for file, (start, end) in zip(self.files, itertools.pairwise(starts), strict=True):
             row = Row(self.origin, file, group=group, subset=self.variables.get("subset", ""), rater=self.name)
-            row = row._replace(is_foreign=True, file_seconds=self.total_seconds)
+            row = row._replace(
+                is_foreign=True, file_seconds=self.total_seconds, region=self.variables.get("region", "")
+            )
             if self.interval.start >= end or self.interval.end <= start:
                 yield row._replace(label=ANNOTATED)
             else:
                 span = Span(max(0.0, self.interval.start - start), self.interval.end - start)
                 yield row._replace(label=ANNOTATED, span=span)
-            for event in self.events:
+            for behavior, event in self.events:
                 # An event before the first file stays negative, so that it is reported.
                 first = max(event.start - self.offset, start or -math.inf)
                 last = min(event.end - self.offset, end)
-                if first < last:
-                    yield row._replace(label=event.label, span=Span(round(first - start, 6), round(last - start, 6)))
+                if first < last or (event.start == event.end and first == last < end):
+                    parts = behavior.parts()
+                    label = "_".join(parts[name] for name in label_parts if parts[name]) or behavior.behavior
+                    span = Span(round(first - start, 6), round(last - start, 6))
+                    yield row._replace(
+                        label=label, span=span, subject="" if "subject" in label_parts else parts["subject"]
+                    )
 
 
-def _rows(observations: Sequence[_Observation], notes: LabelNotes) -> Iterator[Row]:
+def _rows(observations: Sequence[_Observation], label_parts: Sequence[str], notes: LabelNotes) -> Iterator[Row]:
     """List the rows of all observations. Files without a group get one with the files that they are played with."""
     links: dict[str, str] = {}
     for observation in observations:
@@ -82,15 +126,21 @@ def _rows(observations: Sequence[_Observation], notes: LabelNotes) -> Iterator[R
             links |= dict.fromkeys([*observation.files, *others], observation.name)
     for observation in observations:
         for key, time in observation.started.items():
-            raise UserError(f"{observation.origin}: {key[0]} starts at {time:g} s and never stops. Fix it in BORIS.")
+            raise UserError(
+                f"{observation.origin}: {key.behavior} starts at {time:g} s and never stops. Fix it in BORIS."
+            )
+        for behavior, _ in observation.events:
+            modifier = behavior.parts()["modifier"]
+            if modifier and "modifier" not in label_parts:
+                notes.warn(
+                    "Modifiers are merged: {}. To make them classes, pass --columns label=behavior+modifier.",
+                    f"{modifier} of {behavior.behavior}",
+                )
         if observation.events:
-            yield from observation.rows(observation.variables.get("group") or links.get(observation.files[0], ""))
+            group = observation.variables.get("group") or links.get(observation.files[0], "")
+            yield from observation.rows(group, label_parts)
         else:
-            notes.warn("Observations without a video or without state events are left out: {}.", observation.name)
-
-
-def _note_point(label: str, notes: LabelNotes) -> None:
-    notes.warn("Point events have no duration, and are left out: {}.", label)
+            notes.warn("Observations without a video or without events are left out: {}.", observation.name)
 
 
 def read_project(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> Iterator[Row]:
@@ -104,7 +154,7 @@ def read_project(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> I
     names: list[str] = []
     for entry in project["observations"].values():
         names += map(str.lower, entry.get("independent_variables", ()))
-    columns = select_columns(path, dict.fromkeys(names), SPLIT_ROLES, mapping, notes)
+    columns = _variable_columns(path, names, mapping, notes)
     observations = []
     for name, entry in project["observations"].items():
         origin = f"{path}: observation {name!r}"
@@ -122,13 +172,14 @@ def read_project(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> I
         # An end of 0 means no limit.
         observation.interval = Span(float(start), float(end) or math.inf)
         for time, subject, label, modifiers, *_ in sorted(entry["events"], key=lambda event: float(event[0])):
+            behavior = _Behavior(label, subject, modifiers)
             if label in points:
-                _note_point(label, notes)
+                observation.events.append((behavior, Span(float(time), float(time))))
             elif label in codes:
-                observation.toggle((label, subject, modifiers), float(time))
+                observation.toggle(behavior, float(time))
             else:
                 notes.warn("Behaviors that are not in the ethogram are left out: {}.", label)
-    return _rows(observations, notes)
+    return _rows(observations, _label_parts(mapping), notes)
 
 
 def is_export(path: Path) -> bool:
@@ -162,7 +213,7 @@ def read_export(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> It
     needed = {"behavior", file_column, kind_column, *times}
     if not needed <= set(header):
         raise UserError(f"{path}: this export of BORIS cannot be read. Give the .boris project.")
-    columns = select_columns(path, header, SPLIT_ROLES, mapping, notes)
+    columns = _variable_columns(path, header, mapping, notes)
     notes.columns |= {
         name: name for name in header if name in (*needed, "observation id", "media duration (s)", _OFFSET)
     }
@@ -192,18 +243,19 @@ def read_export(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> It
                 observations[key].total_seconds = cells.number("total length")
         observation = observations[key]
         label = cells["behavior"]
-        if cells[kind_column] == "POINT":
-            _note_point(label, notes)
-        elif cells[file_column] in ("", "NA", "LIVE"):
+        if cells[file_column] in ("", "NA", "LIVE"):
             return
+        modifiers = [text for column, text in cells.items() if column.startswith("modifier")]
+        behavior = _Behavior(label, cells.get("subject", ""), "|".join(modifiers))
+        if cells[kind_column] == "POINT":
+            time = cells.number(times[0])
+            observation.events.append((behavior, Span(time, time)))
         elif len(times) == 2:
-            observation.events.append(Event(label, cells.number("start (s)"), cells.number("stop (s)")))
+            observation.events.append((behavior, Span(cells.number("start (s)"), cells.number("stop (s)"))))
         else:
-            modifiers = [text for column, text in cells.items() if column.startswith("modifier")]
-            behavior = (label, cells.get("subject", ""), *modifiers)
             if (cells[kind_column] == "STOP") != (behavior in observation.started):
                 raise row.error(f"the {cells[kind_column]} of {label} is unpaired. Fix it in BORIS.")
             observation.toggle(behavior, cells.number("time"))
 
     parse_rows(path, (), parse, num_skipped)
-    return _rows(list(observations.values()), notes)
+    return _rows(list(observations.values()), _label_parts(mapping), notes)

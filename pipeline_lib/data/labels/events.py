@@ -17,6 +17,8 @@ BACKGROUND = "background"
 """The class of annotated time without an event, named as in MS-TCN."""
 ANNOTATED = "annotated"
 """The label that marks a span as annotated. A recording without such a span is annotated as a whole."""
+UNSCORED = "unscored:"
+"""The prefix of a label that marks a span in which nobody scored one class, as in ``unscored:freeze``."""
 # An annotator's imprecision.
 _OVERLAP_SECONDS = 0.1
 # A class that shares no more of its time with others loses little in a model with one label at a time.
@@ -53,7 +55,7 @@ class Row(NamedTuple):
         is_foreign: Whether ``path`` may begin with the folders of another computer.
         file_seconds: The duration that the file must have for the times to apply.
         region: The name of the region that it is about. If empty, it is about the whole file.
-        is_scored: If false, the row says that nobody scored ``label`` during ``span``.
+        subject: Who showed the behavior, if the file tells. In a video with regions, it names the region.
         ethogram: The classes that its file has a column or a tier for. None if the file can name any class.
     """
 
@@ -68,8 +70,13 @@ class Row(NamedTuple):
     is_foreign: bool = False
     file_seconds: float | None = None
     region: str = ""
-    is_scored: bool = True
+    subject: str = ""
     ethogram: frozenset[str] | None = None
+
+    @property
+    def is_event(self) -> bool:
+        """Whether it says that a class is present."""
+        return self.label not in ("", ANNOTATED, BACKGROUND) and not self.label.startswith(UNSCORED)
 
 
 @dataclass

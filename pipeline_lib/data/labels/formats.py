@@ -5,13 +5,14 @@ import os
 import re
 import statistics
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
 from pipeline_lib.data.datasets.annotation_files import CsvRow, csv_rows, finite, read_header, read_text
 from pipeline_lib.data.labels import boris
+from pipeline_lib.data.labels.classes import ALL_CLASSES, ClassMap
 from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, Row, Span
 from pipeline_lib.data.labels.tables import NO_CLASS, SPLIT_ROLES, LabelTable, parse_span, select_columns, split_labels
 from pipeline_lib.data.manifest.matching import VIDEO_SUFFIXES, split_suffix
@@ -21,6 +22,10 @@ from pipeline_lib.utils.safe_load import parse_json
 from pipeline_lib.utils.storage import local_copy
 
 TABLE_SUFFIXES = (".csv", ".tsv", ".txt", "")
+_EMPTY_FILE = (
+    "Files without any annotation count as not scored: {}. If nothing happens in a recording, mark the time that you "
+    "watched with the label `annotated`."
+)
 
 
 def video_beside(path: Path) -> str:
@@ -35,39 +40,63 @@ def _row(origin: str, cells: Mapping[str, str], video: str) -> Row:
     """
     group, subset, rater = (cells.get(role, "") for role in ("group", "subset", "rater"))
     path = cells.get("path", video)
-    return Row(origin, path, group=group, subset=subset, rater=rater, is_foreign="path" not in cells)
+    region = cells.get("region", "")
+    return Row(origin, path, group=group, subset=subset, rater=rater, region=region, is_foreign="path" not in cells)
 
 
-def _read_table(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> list[Row]:
+def _read_table(path: Path, mapping: Mapping[str, str], notes: LabelNotes, classes: ClassMap) -> list[Row]:
     """Read a table with one row per event or per frame. Without a column ``path``, it is named after its video."""
-    table = LabelTable(path, mapping, notes)
+    table = LabelTable(path, mapping, notes, classes=classes)
     first_row: Mapping[str, str] = next(csv_rows(path), {})
     if "path" not in table.columns and any(split_suffix(cell)[1] in VIDEO_SUFFIXES for cell in first_row.values()):
         raise table.missing("path")
-    has_seconds = "start" in table.columns or "end" in table.columns
+    if table.class_columns or table.columns.keys() & {"frame", "first_frame"}:
+        # Here a time only repeats the frame, and marks no point event.
+        notes.columns[table.columns.pop("time", "")] = ""
+    has_seconds = bool(table.columns.keys() & {"start", "end", "time"})
     if not has_seconds and "first_frame" not in table.columns:
-        return _read_frames(table, notes)
+        return _read_frames(table, notes, classes)
     notes.format = "events"
     default_video = video_beside(path)
 
     def parse(cells: CsvRow) -> list[Row]:
-        span = parse_span(cells)
+        span = parse_span(cells, allow_point=True)
         if not has_seconds and cells["first_frame"]:
             span = Span(cells.number("first_frame"), cells.number("last_frame") + 1)
         labels = split_labels(cells["label"])
         row = _row(cells.origin, cells, default_video)
         if not row.path or bool(labels) != bool(span):
             raise cells.error(
-                "an event needs a path, a label, a start and an end. For a recording without any event, give only "
-                "its path."
+                "an event needs a path, a label, and a start and an end or a time. For a recording without any "
+                "event, give only its path."
             )
-        row = row._replace(unit="seconds" if has_seconds else "frames")
+        row = row._replace(unit="seconds" if has_seconds else "frames", ethogram=frozenset(table.class_columns) or None)
         return [row._replace(label=label, span=span) for label in labels] or [row]
 
     return list(itertools.chain.from_iterable(table.parse(parse)))
 
 
-def _read_frames(table: LabelTable, notes: LabelNotes) -> list[Row]:
+def _join_frames(labels: Mapping[float, Sequence[str]], table: LabelTable) -> dict[str, list[Span]]:
+    """Return the runs of frames that have each label, and those that are ``ANNOTATED``."""
+    indices = sorted(labels)
+    # A table may list only every nth frame.
+    gaps = [second - first for first, second in itertools.pairwise(indices)] or [1]
+    step = statistics.median_high(gaps)
+    if min(gaps) < step - 1:
+        raise UserError(f"{table.path} lists only scattered frames. Give each event its first_frame and last_frame.")
+
+    spans: dict[str, list[Span]] = defaultdict(list)
+    for frame in indices:
+        if not labels[frame] and table.class_columns:
+            continue
+        for label in dict.fromkeys([ANNOTATED, *labels[frame]]):
+            continues = spans[label] and spans[label][-1].end >= frame
+            start = spans[label].pop().start if continues else frame
+            spans[label].append(Span(start, frame + step))
+    return spans
+
+
+def _read_frames(table: LabelTable, notes: LabelNotes, classes: ClassMap) -> list[Row]:
     """Join the rows of a per-frame table into events. Only the frames that it lists count as annotated."""
     path = table.path
     if "frame" not in table.columns:
@@ -75,9 +104,9 @@ def _read_frames(table: LabelTable, notes: LabelNotes) -> list[Row]:
         if header[0] == "":
             # pandas writes its index without a name.
             table.columns["frame"] = ""
-        elif any(not notes.columns[name.lower()] for name in header):
-            # Rows are frames only if no other column could say what they are.
-            raise table.missing("path")
+        elif any(not notes.columns[name.lower()] for name in header) and (not classes or "time" in notes.columns):
+            # Rows are frames only if no other column could say what they are, or the user chose the classes.
+            raise table.missing("frame" if "path" in table.columns or classes else "path")
     notes.format = "labels per frame"
     default_video = video_beside(path)
     frames: dict[Row, dict[float, list[str]]] = defaultdict(dict)
@@ -93,28 +122,43 @@ def _read_frames(table: LabelTable, notes: LabelNotes) -> list[Row]:
     table.parse(parse)
     rows = []
     for recording, labels in frames.items():
-        row = recording._replace(unit="frames")
-        indices = sorted(labels)
-        # A table may list only every nth frame.
-        gaps = [second - first for first, second in itertools.pairwise(indices)] or [1]
-        step = statistics.median_high(gaps)
-        if min(gaps) < step - 1:
-            raise UserError(f"{path} lists only scattered frames. Give each event its first_frame and last_frame.")
-        spans: dict[str, list[Span]] = defaultdict(list)
-        for frame in indices:
-            if not labels[frame] and table.class_columns:
-                continue
-            for label in dict.fromkeys([ANNOTATED, *labels[frame]]):
-                continues = spans[label] and spans[label][-1].end >= frame
-                start = spans[label].pop().start if continues else frame
-                spans[label].append(Span(start, frame + step))
+        row = recording._replace(unit="frames", ethogram=frozenset(table.class_columns) or None)
+        spans = _join_frames(labels, table)
         rows += [row._replace(label=label, span=span) for label in spans for span in spans[label]]
         if not spans:
-            rows.append(row._replace(subset=UNLABELED))
+            notes.warn(_EMPTY_FILE, path.name)
+            rows.append(row._replace(label=ANNOTATED))
     return rows
 
 
-def _read_elan(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> Iterator[Row]:
+def _tier_rows(
+    row: Row, tiers: Mapping[str, Sequence[tuple[Span, str]]], notes: LabelNotes, classes: ClassMap
+) -> list[Row]:
+    """Turn the annotations of ELAN's tiers into copies of ``row``, labeled with their text or with their tier."""
+    rows = []
+    tiers_by_text = defaultdict(set)
+    for tier, annotations in tiers.items():
+        for span, text in annotations:
+            # A common way to annotate is one tier per class, with empty annotations or a mark.
+            labels = [] if tier in classes else split_labels(text)
+            rows += [row._replace(label=label, span=span) for label in labels or [tier]]
+            for label in filter(classes.rename, labels):
+                tiers_by_text[label].add(tier)
+
+    for text, names in tiers_by_text.items():
+        if len(names) > 1:
+            notes.warn(
+                "Several tiers share a label: {}. If the tiers are the classes, name them with --classes.",
+                f"{text!r} in {','.join(sorted(names))}",
+            )
+    if not rows:
+        notes.warn(_EMPTY_FILE, row.rater)
+        return [row._replace(label=ANNOTATED)]
+    has_class_tiers = tiers_by_text.keys() <= {*tiers, ANNOTATED} and any(row.is_event for row in rows)
+    return [row._replace(ethogram=frozenset(tiers) if has_class_tiers else None) for row in rows]
+
+
+def _read_elan(path: Path, mapping: Mapping[str, str], notes: LabelNotes, classes: ClassMap) -> Iterator[Row]:
     """Read the annotations of an ELAN file, whose tiers take the place of columns."""
     from pympi.Elan import Eaf
 
@@ -132,29 +176,31 @@ def _read_elan(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> Ite
     # The milliseconds of the video that lie before the start of ELAN's timeline.
     offset = int(videos[0].get("TIME_ORIGIN", 0))
     tiers = {name.lower(): name for name in document.get_tier_names()}
-    columns = select_columns(path, tiers, ("label", *SPLIT_ROLES), mapping, notes)
+    columns = select_columns(path, tiers, ("label", "region", *SPLIT_ROLES), mapping, notes)
     label_tiers = [columns["label"]] if "label" in columns else []
     for name, tier in tiers.items():
         is_dependent = document.get_parameters_for_tier(tier).get("PARENT_REF")
-        if "label" not in columns and name not in columns.values() and not is_dependent:
+        if "label" not in columns and name not in columns.values() and (tier in classes or not is_dependent):
             label_tiers.append(name)
     values = {}
-    for role in columns.keys() & SPLIT_ROLES:
+    for role in columns.keys() - {"label"}:
         for annotation in document.get_annotation_data_for_tier(tiers[columns[role]]):
             values[role] = annotation[2].strip()
     row = _row(str(path), values, video)._replace(rater=path.name)
-    yield row
-    for name in label_tiers:
-        notes.columns[name] = "label"
-        for start, end, text, *_ in document.get_annotation_data_for_tier(tiers[name]):
-            span = Span((start + offset) / 1000, (end + offset) / 1000)
-            # A common way to annotate is one tier per class, with empty annotations.
-            for label in split_labels(text) or [tiers[name]]:
-                yield row._replace(label=label, span=span)
+
+    annotations: dict[str, list[tuple[Span, str]]] = {tiers[name]: [] for name in label_tiers}
+    for tier, entries in annotations.items():
+        notes.columns[tier.lower()] = "label"
+        for start, end, text, *_ in document.get_annotation_data_for_tier(tier):
+            entries.append((Span((start + offset) / 1000, (end + offset) / 1000), text))
+    yield from _tier_rows(row, annotations, notes, classes)
 
 
 def _region_rows(row: Row, region: Mapping[str, Any], fps: float | None, notes: LabelNotes) -> Iterator[Row]:
-    """Read a region of ``TimelineLabels``, which counts frames, or of ``Labels`` on a sound track, in seconds."""
+    """Read a region of ``TimelineLabels``, which counts frames, or of ``Labels`` on a sound track, in seconds.
+
+    ``Choices`` and ``Taxonomy`` label the whole video, and give rows without a span.
+    """
     value = region.get("value", {})
     if region["type"] == "labels" and "start" in value:
         for label in value["labels"]:
@@ -170,6 +216,10 @@ def _region_rows(row: Row, region: Mapping[str, Any], fps: float | None, notes: 
         for frames, label in itertools.product(value["ranges"], value.get("timelinelabels", ())):
             # Frames count from 1, and the last one is included.
             yield row._replace(label=label, span=Span((frames["start"] - 1) / rate, frames["end"] / rate))
+    elif region["type"] == "choices" and value.get("choices"):
+        yield from (row._replace(label=label) for label in value["choices"])
+    elif region["type"] == "taxonomy":
+        yield from (row._replace(label=branch[-1]) for branch in value["taxonomy"])
     else:
         notes.warn("Regions that are no labels on a timeline are left out: {}.", region["type"])
 
@@ -180,12 +230,12 @@ def _read_label_studio(path: Path, mapping: Mapping[str, str], notes: LabelNotes
     tasks: Any = parse_json(read_text(path))
     for task in tasks:
         fields = {key.lower(): str(value) for key, value in task["data"].items()}
-        columns = select_columns(path, fields, ("path", "fps", *SPLIT_ROLES), mapping, notes)
+        columns = select_columns(path, fields, ("path", "fps", "region", *SPLIT_ROLES), mapping, notes)
         cells = {role: fields[column] for role, column in columns.items()}
         if "path" not in cells:
             raise UserError(f"{path}: say which of {', '.join(fields)} is the video, with `--columns path=NAME`.")
-        # Uploads get a random prefix, local files are in the query, and a link to storage may be signed.
-        video = re.sub(r".*/upload/\d+/([0-9a-f]{8}-)?|.*\?d=|\?.*", "", cells.pop("path"))
+        # Local files are in the query, and a link to storage may be signed.
+        video = re.sub(r".*/upload/\d+/|.*\?d=|\?.*", "", cells.pop("path"))
         row = _row(f"{path}: task {task.get('id', video)}", cells, unquote(video))
         annotations = [annotation for annotation in task["annotations"] if not annotation.get("was_cancelled")]
         if not annotations:
@@ -198,20 +248,40 @@ def _read_label_studio(path: Path, mapping: Mapping[str, str], notes: LabelNotes
                 yield from _region_rows(row, region, fps, notes)
 
 
-_READERS = {
-    ".boris": ("a BORIS project", boris.read_project),
-    ".eaf": ("an ELAN file with aligned annotations", _read_elan),
-    ".json": ("a JSON export of Label Studio", _read_label_studio),
+def _read_tool_file(
+    path: Path, suffix: str, mapping: Mapping[str, str], notes: LabelNotes, classes: ClassMap
+) -> list[Row]:
+    if suffix == ".boris":
+        return list(boris.read_project(path, mapping, notes))
+    if suffix == ".eaf":
+        return list(_read_elan(path, mapping, notes, classes))
+    rows = list(_read_label_studio(path, mapping, notes))
+    if not any(row.label for row in rows) and any(row.subset != UNLABELED for row in rows):
+        raise UserError(f"{path} has no TimelineLabels, Labels, Choices or Taxonomy, which are all that can be read.")
+    return rows
+
+
+_TOOLS = {
+    ".boris": "a BORIS project",
+    ".eaf": "an ELAN file with aligned annotations",
+    ".json": "a JSON export of Label Studio",
 }
 
 
-def read_rows(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> list[Row]:
-    """Read a file of time-stamped labels in any format. ``mapping`` gives the user's column for some roles."""
+def read_rows(path: Path, mapping: Mapping[str, str], notes: LabelNotes, classes: ClassMap = ALL_CLASSES) -> list[Row]:
+    """Read a file of time-stamped labels in any format of docs/labels.md.
+
+    Args:
+        path: The file, whose suffix tells its format.
+        mapping: The user's column for some roles.
+        notes: Receives how the file was read, and the warnings.
+        classes: Chooses among columns and tiers. The labels of the rows are not renamed yet.
+    """
     suffix = split_suffix(path.name.replace(".boris.gz", ".boris"))[1]
-    if suffix in _READERS:
-        description, read = _READERS[suffix]
+    if suffix in _TOOLS:
+        description = _TOOLS[suffix]
         try:
-            return list(read(path, mapping, notes))
+            return _read_tool_file(path, suffix, mapping, notes, classes)
         except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, OSError, EOFError) as error:
             raise UserError(
                 f"{path} is not {description}, which is the only kind of {suffix} file that can be read ({error}). "
@@ -224,5 +294,5 @@ def read_rows(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> list
         )
     if boris.is_export(path):
         return list(boris.read_export(path, mapping, notes))
-    rows = _read_table(path, mapping, notes)
+    rows = _read_table(path, mapping, notes, classes)
     return [row._replace(label=BACKGROUND) if row.label == NO_CLASS else row for row in rows]

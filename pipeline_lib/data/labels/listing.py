@@ -9,24 +9,39 @@ from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.data.datasets.annotation_files import all_sources, composed
 from pipeline_lib.data.datasets.custom import in_all_splits
-from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, Event, Recording, Span
+from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, UNSCORED, Event, Recording, Span
 from pipeline_lib.data.labels.recordings import read_recordings
 from pipeline_lib.data.manifest.matching import split_suffix
 from pipeline_lib.data.manifest.schema import ACCEPTED, UNLABELED, ListedVideo, Listing
+from pipeline_lib.data.video.regions import Region
 
+REGIONS = "regions.parquet"
 _SCHEMA = pa.schema({"id": pa.string(), "label": pa.string(), "start": pa.float64(), "end": pa.float64()})
+_REGION_SCHEMA = pa.schema({"id": pa.string(), "name": pa.string(), **dict.fromkeys(Region._fields[1:], pa.int64())})
+
+
+def recording_id(recording: Recording) -> str:
+    """Return the id in the manifest: the name without its suffix, followed by ``@REGION`` for a region."""
+    stem = split_suffix(recording.name)[0]
+    return f"{stem}@{recording.region.name}" if recording.region else stem
 
 
 def listed_video(recording: Recording, dataset: DatasetConfig) -> ListedVideo:
     """List a recording as one video with the classes of its events."""
     labels = {BACKGROUND, *(composed(event.label) for event in recording.events)}
     subsets = in_all_splits(recording.subset if recording.annotated else UNLABELED, dataset)
-    id = split_suffix(recording.name)[0]
-    return ListedVideo(id, tuple(sorted(labels)), subsets, (recording.file,), group=recording.group)
+    return ListedVideo(
+        recording_id(recording),
+        tuple(sorted(labels)),
+        subsets,
+        (recording.file,),
+        group=recording.group,
+        region=recording.region,
+    )
 
 
 def read_events(dataset: DatasetConfig) -> Listing:
-    """List the recordings, with a table of all events and annotated spans."""
+    """List the recordings, with a table of all events, annotated and unscored spans, and one of the regions."""
     videos = []
     rows = []
     classes = {BACKGROUND}
@@ -34,9 +49,15 @@ def read_events(dataset: DatasetConfig) -> Listing:
         video = listed_video(recording, dataset)
         videos.append(video)
         classes.update(video.labels)
-        for label, start, end, _ in [*recording.events, *(Event(ANNOTATED, *span) for span in recording.annotated)]:
+        events = [*recording.events, *(Event(ANNOTATED, *span) for span in recording.annotated)]
+        for label, spans in recording.unscored.items():
+            events += [Event(UNSCORED + label, *span) for span in spans]
+        for label, start, end, _ in events:
             rows.append({"id": video.id, "label": composed(label), "start": start, "end": end})
-    return Listing(videos, all_sources(dataset), sorted(classes), tables={EVENTS: pa.Table.from_pylist(rows, _SCHEMA)})
+
+    regions = [{"id": video.id, **video.region._asdict()} for video in videos if video.region]
+    tables = {EVENTS: pa.Table.from_pylist(rows, _SCHEMA), REGIONS: pa.Table.from_pylist(regions, _REGION_SCHEMA)}
+    return Listing(videos, all_sources(dataset), sorted(classes), tables=tables)
 
 
 def listed_recordings(folder: Path) -> dict[str, Recording]:
@@ -46,10 +67,17 @@ def listed_recordings(folder: Path) -> dict[str, Recording]:
         if row["status"] == ACCEPTED:
             id = row["id"]
             recordings[id] = Recording(id, row["path"], row["group"] or id, subset="", seconds=0.0)
+    for row in read_table(folder / REGIONS).to_pylist():
+        recording = recordings.get(row.pop("id"))
+        if recording:
+            recording.region = Region(**row)
     for row in read_table(folder / EVENTS).to_pylist():
         recording = recordings.get(row.pop("id"))
         if recording and row["label"] == ANNOTATED:
             recording.annotated.append(Span(row["start"], row["end"]))
+        elif recording and row["label"].startswith(UNSCORED):
+            label = row["label"].removeprefix(UNSCORED)
+            recording.unscored.setdefault(label, []).append(Span(row["start"], row["end"]))
         elif recording:
             recording.events.append(Event(**row))
     return recordings

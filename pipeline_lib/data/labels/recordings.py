@@ -2,29 +2,33 @@
 
 import math
 import os
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from pathlib import PureWindowsPath
+from pathlib import Path, PureWindowsPath
 
 import av
 import numpy as np
 
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.data.datasets.annotation_files import SUBSET_ALIASES, annotation_paths, raise_bad_rows
+from pipeline_lib.data.labels.classes import ClassMap
 from pipeline_lib.data.labels.edits import edit_recordings
-from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, Event, Recording, Row, Span, merge_spans
+from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, UNSCORED, Event, Recording, Row, Span, merge_spans
 from pipeline_lib.data.labels.formats import read_rows
 from pipeline_lib.data.labels.tables import parse_subset
-from pipeline_lib.data.manifest.matching import FileIndex, split_suffix
+from pipeline_lib.data.manifest.matching import RAW_SUFFIXES, FileIndex, split_suffix
 from pipeline_lib.data.manifest.probe import READING_OPTIONS, Probe
 from pipeline_lib.data.manifest.probe_pool import probe_safely
 from pipeline_lib.data.manifest.schema import UNLABELED, LabelNotes
+from pipeline_lib.data.video.regions import Region, Regions, names_video, read_regions, regions_for
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import StorageError, as_path, is_remote, local_copy
 
 # Annotators round the end of the last event up.
 _TOLERANCE_SECONDS = 1.0
 _MIN_TAIL_SECONDS = 10.0
+_UPLOAD_PREFIX = re.compile(r"^[0-9a-f]{8}-")
 
 
 def _parts(name: str) -> list[str]:
@@ -32,7 +36,7 @@ def _parts(name: str) -> list[str]:
     return [part for part in path.parts if part not in (path.anchor, "..")]
 
 
-def _find_file(row: Row, index: FileIndex) -> tuple[str, bool]:
+def find_file(row: Row, index: FileIndex) -> tuple[str, bool]:
     """Return the one file that a row names, and whether its path is exact.
 
     A path from another computer is matched by its longest known end.
@@ -45,10 +49,15 @@ def _find_file(row: Row, index: FileIndex) -> tuple[str, bool]:
     for first in range(len(parts) if is_foreign else min(1, len(parts))):
         # Roots may overlap.
         files = list(dict.fromkeys(index.ending_in(parts[first:])))
+        # A camera's raw stream often lies beside its copy in a container.
+        files = [file for file in files if split_suffix(file)[1] not in RAW_SUFFIXES] or files
         if len(files) > 1:
             raise UserError(f"{row.path} may be {' or '.join(files[:3])}. Give more of its path.")
         if files:
             return files[0], False
+    if row.is_foreign and _UPLOAD_PREFIX.match(row.path):
+        # Label Studio gives uploads a random prefix, which the originals lack.
+        return find_file(row._replace(path=_UPLOAD_PREFIX.sub("", row.path)), index)[0], False
     raise UserError(f"there is no file {row.path} in {', '.join(index.roots)}.")
 
 
@@ -62,7 +71,7 @@ def _rows_by_file(rows: Iterable[Row], index: FileIndex, problems: list[str]) ->
     exact_paths = set()
     for path, path_rows in rows_by_path.items():
         try:
-            file, is_exact = _find_file(path_rows[0], index)
+            file, is_exact = find_file(path_rows[0], index)
             file = files.setdefault(file if is_remote(file) else os.path.realpath(file), file)
             if is_exact:
                 exact_paths.add(path)
@@ -130,7 +139,8 @@ def _check_times(rows: Iterable[Row], seconds: float) -> list[str]:
             continue
         start, end = row.span
         is_too_long = end > seconds + _TOLERANCE_SECONDS and not (row.label == ANNOTATED and row.is_foreign)
-        if not 0 <= start < min(end, seconds) or is_too_long:
+        is_point = row.is_event and 0 <= start == end <= seconds
+        if not (is_point or 0 <= start < min(end, seconds)) or is_too_long:
             problems.append(
                 f"{row.origin}: {row.label} from {start:g} to {end:g} s is empty or lies outside {row.path}, which "
                 f"ends at {seconds:.2f} s."
@@ -140,7 +150,7 @@ def _check_times(rows: Iterable[Row], seconds: float) -> list[str]:
 
 def _set_events(recording: Recording, rows: Sequence[Row], notes: LabelNotes) -> None:
     """Join the overlapping events of each class, and cut them to the annotated spans."""
-    name = recording.name
+    name = recording.title
     if len({row.rater for row in rows}) > 1:
         notes.warn(
             "Some recordings have several observations or raters: {}. Whatever any of them marked counts, so keep one "
@@ -149,12 +159,14 @@ def _set_events(recording: Recording, rows: Sequence[Row], notes: LabelNotes) ->
         )
     spans = defaultdict(list)
     for row in rows:
-        if row.span and row.label not in (ANNOTATED, BACKGROUND):
+        if row.is_event and row.span:
             spans[row.label].append(row.span)
+        elif row.is_event:
+            notes.warn("Labels of a whole video are left out: {}. To train on them, pass --kind clips.", row.label)
     for label, label_spans in spans.items():
         if len(set(label_spans)) < len(label_spans):
             notes.warn("Repeated events count once: {}.", f"{label} in {name}")
-        merged = merge_spans(label_spans, join_adjacent=False)
+        merged = merge_spans(set(label_spans), join_adjacent=False)
         if len(merged) < len(set(label_spans)):
             notes.warn(
                 "Events of one class overlap, as with several raters or subjects, and are joined: {}.",
@@ -162,7 +174,7 @@ def _set_events(recording: Recording, rows: Sequence[Row], notes: LabelNotes) ->
             )
         for span in merged:
             parts = [Event(label, max(span.start, start), min(span.end, end)) for start, end in recording.annotated]
-            parts = [part for part in parts if part.start < part.end]
+            parts = [part for part in parts if part.start < part.end or (part.start, part.end) == span]
             if not parts:
                 notes.warn(
                     "Events outside the annotated time are left out: {}.", f"{label} at {span.start:g} s in {name}"
@@ -173,8 +185,14 @@ def _set_events(recording: Recording, rows: Sequence[Row], notes: LabelNotes) ->
 
 def _warn_of_tails(recording: Recording, rows: Sequence[Row], notes: LabelNotes) -> None:
     """Warn if the labels of a recording start late or stop early, compared with the gaps between them."""
-    spans = merge_spans(row.span for row in rows if row.span and row.label != ANNOTATED)
+    spans = merge_spans(row.span for row in rows if row.span and (row.is_event or row.label == BACKGROUND))
     if not spans:
+        if recording.seconds > 3 * _MIN_TAIL_SECONDS:
+            notes.warn(
+                "Recordings without any event count as background: {}. If nobody scored one, put it in the subset "
+                "`unlabeled`.",
+                recording.title,
+            )
         return
     intervals = np.diff(np.ravel(spans))
     limit = max(_MIN_TAIL_SECONDS, recording.seconds / 5, 3 * intervals.max())
@@ -183,31 +201,159 @@ def _warn_of_tails(recording: Recording, rows: Sequence[Row], notes: LabelNotes)
         "label `annotated` (in BORIS, as the observation's time interval). Check also that the times are in seconds."
     )
     if spans[0].start > limit:
-        notes.warn(message, f"no event before {spans[0].start:.0f} s of {recording.seconds:.0f} s in {recording.name}")
+        notes.warn(message, f"no event before {spans[0].start:.0f} s of {recording.seconds:.0f} s in {recording.title}")
     if recording.seconds - spans[-1].end > limit:
-        notes.warn(message, f"no event after {spans[-1].end:.0f} s of {recording.seconds:.0f} s in {recording.name}")
+        notes.warn(message, f"no event after {spans[-1].end:.0f} s of {recording.seconds:.0f} s in {recording.title}")
 
 
-def _read_recording(name: str, file: str, rows: Sequence[Row], notes: LabelNotes, problems: list[str]) -> Recording:
-    group = _only_value(rows, (row.group for row in rows), "group")
-    subset = _only_value(rows, (parse_subset(row.subset, f"{row.origin}: subset") for row in rows), "subset")
-    probe = probe_safely(file, decode=False)
-    if probe.usable and not probe.seconds:
-        probe = probe_safely(file)
-    if not probe.usable or not probe.seconds:
-        raise UserError(f"{rows[0].origin}: {rows[0].path} cannot be used ({probe.problem or 'no duration'}).")
-    recording = Recording(name, file, group, subset, probe.start_offset + probe.seconds)
-    rows = list(_in_seconds(rows, file, probe))
-    problems += _check_times(rows, recording.seconds)
+def _set_unscored(recording: Recording, rows: Sequence[Row], ethogram: set[str], notes: LabelNotes) -> None:
+    """Record where classes are unknown: where a row says so, and everywhere if only other files have a column."""
+    spans = defaultdict(list)
+    for row in rows:
+        if row.span and row.label.startswith(UNSCORED):
+            spans[row.label.removeprefix(UNSCORED)].append(row.span)
+    ethograms = {row.ethogram for row in rows if row.span}
+    if ethograms and None not in ethograms:
+        for label in ethogram.difference(*filter(None, ethograms)):
+            spans[label] += recording.annotated
+
+    for label in sorted(spans):
+        recording.unscored[label] = merge_spans(spans[label])
+        notes.warn(
+            "Some classes were not scored everywhere (no column or tier, or -1): {}. There they count as unknown, not "
+            "as absent.",
+            f"{label} in {recording.title}",
+        )
+
+
+def _annotate(recording: Recording, rows: Sequence[Row], ethogram: set[str], notes: LabelNotes) -> None:
+    """Fill in a recording from its rows, whose times are in seconds."""
+    recording.group = _only_value(rows, (row.group for row in rows), "group")
+    subsets = (parse_subset(row.subset, f"{row.origin}: subset") for row in rows)
+    recording.subset = _only_value(rows, subsets, "subset")
+
     whole = Span(0.0, math.inf)
     stated = [row.span for row in rows if row.label == ANNOTATED] or [whole]
-    if subset != UNLABELED:
+    # One rater's empty file does not cancel the labels of another.
+    if not any(stated) and {row.rater for row in rows} != {row.rater for row in rows if row.label == ANNOTATED}:
+        stated = [whole]
+    if recording.subset != UNLABELED:
         spans = merge_spans(filter(None, stated))
         recording.annotated = [Span(start, min(end, recording.seconds)) for start, end in spans]
+
     _set_events(recording, rows, notes)
-    if whole in stated:
-        _warn_of_tails(recording, rows, notes)
-    return recording
+    if recording.annotated:
+        _set_unscored(recording, rows, ethogram, notes)
+        if whole in stated:
+            _warn_of_tails(recording, rows, notes)
+
+
+def _whole_frame_rows(rows: list[Row], notes: LabelNotes) -> list[Row]:
+    """Check the rows of a video that has no regions."""
+    for row in rows:
+        if row.region:
+            raise UserError(
+                f"{row.origin}: {row.path} has no region {row.region}. Pass --region {row.region}=LEFT,TOP,WIDTH,"
+                "HEIGHT, or ignore the column with `--columns region=`."
+            )
+    subjects = sorted({row.subject for row in rows} - {""})
+    if len(subjects) > 1:
+        notes.warn(
+            "Subjects are merged: {}. If each has its own arena, pass --region SUBJECT=LEFT,TOP,WIDTH,HEIGHT for "
+            "each. Animals that share an arena are not tracked, but --columns label=subject+behavior gives each its "
+            "own classes.",
+            *subjects,
+        )
+    return rows
+
+
+def _rows_by_region(rows: list[Row], regions: Sequence[Region], notes: LabelNotes) -> dict[Region | None, list[Row]]:
+    """Divide the rows of a video among its regions. Rows that name no region and no event apply to all."""
+    if not regions:
+        return {None: _whole_frame_rows(rows, notes)}
+    names = [region.name for region in regions]
+    subjects = {row.subject for row in rows} - {""}
+    if len(regions) == 1 and len(subjects) <= 1:
+        rows = [row._replace(subject=names[0]) for row in rows]
+    rows_by_name = defaultdict(list)
+    for row in rows:
+        name = row.region or row.subject
+        if name not in names and (name or row.is_event):
+            raise UserError(
+                f"{row.origin}: {row.path} has the regions {', '.join(names)}, but this names {name or 'none'}. Give "
+                "each event one of them in the column `region` (in BORIS, as its subject), or correct the regions."
+            )
+        rows_by_name[name].append(row)
+
+    shared = rows_by_name.pop("", [])
+    rows_by_region: dict[Region | None, list[Row]] = {}
+    for region in regions:
+        if rows_by_name and region.name not in rows_by_name:
+            notes.warn("Regions without any label count as not scored: {}.", f"{region.name} of {rows[0].path}")
+            listing = shared[0] if shared else rows[0]._replace(group="")
+            rows_by_region[region] = [listing._replace(label=ANNOTATED, span=None)]
+        else:
+            rows_by_region[region] = shared + rows_by_name.get(region.name, [])
+    return rows_by_region
+
+
+def probe_duration(file: str) -> Probe:
+    """Probe a file's headers, and decode it only if they do not tell its duration."""
+    probe = probe_safely(file, decode=False)
+    return probe_safely(file) if probe.usable and not probe.seconds else probe
+
+
+def _usable_files(
+    rows_by_file: dict[str, list[Row]], index: FileIndex, notes: LabelNotes, problems: list[str]
+) -> Iterator[tuple[str, str, Probe]]:
+    """Yield the name, path and probe of each usable file. Any other is a problem, or a warning if it is unlabeled."""
+    names: dict[str, str] = {}
+    for file, rows in rows_by_file.items():
+        name = file.removeprefix(f"{index.roots[0]}/")
+        # The name without its suffix identifies a recording in the manifest.
+        stem = split_suffix(name)[0]
+        probe = probe_duration(file)
+        if not probe.usable or not probe.seconds:
+            problem = f"{name} cannot be used ({probe.problem or 'no duration'})"
+        elif names.setdefault(stem, name) != name:
+            problem = f"{name} and {names[stem]} differ only in their suffix"
+        else:
+            yield name, file, probe
+            continue
+        if all(row.subset == UNLABELED for row in rows):
+            notes.warn("Some videos are left out: {}.", problem)
+        else:
+            problems.append(f"{rows[0].origin}: {problem}.")
+
+
+def _read_annotations(dataset: DatasetConfig, notes: LabelNotes) -> list[Row]:
+    """Read the rows of all label files, with their subsets and their final class names."""
+    classes = ClassMap(dataset.classes)
+    rows = []
+    paths = annotation_paths(dataset)
+    for key, path in paths.items():
+        subset = "" if list(paths) == ["train"] else SUBSET_ALIASES.get(key.partition("/")[0].lower(), "")
+        rows += [row._replace(subset=row.subset or subset) for row in read_rows(path, dataset.columns, notes, classes)]
+    if not classes:
+        return rows
+
+    columns = {name for row in rows for name in row.ethogram or () if name in classes}
+    classes.check({row.label for row in rows} | columns, notes)
+    renamed = []
+    for row in rows:
+        ethogram = row.ethogram and frozenset(map(classes.rename, row.ethogram))
+        renamed.append(row._replace(label=classes.rename(row.label), ethogram=ethogram))
+    return renamed
+
+
+def _read_regions(dataset: DatasetConfig, files: Sequence[str], notes: LabelNotes) -> Regions:
+    if not dataset.regions or not Path(dataset.regions).exists():
+        return {}
+    regions = read_regions(Path(dataset.regions))
+    for path in filter(None, regions):
+        if not any(names_video(path, file) for file in files):
+            notes.warn("There are regions for videos that are not among the recordings: {}.", path)
+    return regions
 
 
 def read_recordings(dataset: DatasetConfig, notes: LabelNotes | None = None) -> list[Recording]:
@@ -215,33 +361,40 @@ def read_recordings(dataset: DatasetConfig, notes: LabelNotes | None = None) -> 
 
     Args:
         dataset: Its ``annotations`` are files in any format of docs/labels.md. A key such as ``test`` or
-            ``test/a.eaf`` gives the subset of the rows that have none.
+            ``test/a.eaf`` gives the subset of the rows that have none. Without any, all videos are unlabeled.
         notes: Receives how the files were read, and the warnings.
+
+    Returns:
+        One recording per video or, if it has regions, per region.
 
     Raises:
         UserError: One error for all missing videos and all events outside their video.
     """
     notes = notes or LabelNotes()
-    rows = []
-    paths = annotation_paths(dataset)
-    for key, path in paths.items():
-        subset = "" if list(paths) == ["train"] else SUBSET_ALIASES.get(key.partition("/")[0].lower(), "")
-        rows += [row._replace(subset=row.subset or subset) for row in read_rows(path, dataset.columns, notes)]
     index = FileIndex(dataset.videos)
+    rows = _read_annotations(dataset, notes)
+    if not dataset.annotations:
+        notes.format = "no labels"
+        files = sorted(index.files(), key=lambda file: split_suffix(file)[1] in RAW_SUFFIXES)
+        rows = [Row(index.roots[0], file, subset=UNLABELED) for file in files]
+    ethogram = {row.label for row in rows if row.is_event}
+
     problems: list[str] = []
-    recordings: dict[str, Recording] = {}
-    for file, file_rows in _rows_by_file(rows, index, problems).items():
-        name = file.removeprefix(f"{index.roots[0]}/")
-        # The name without its suffix identifies a recording in the manifest.
-        stem = split_suffix(name)[0]
-        if stem in recordings:
-            problems.append(f"{file_rows[0].origin}: {name} and {recordings[stem].name} differ only in their suffix.")
+    rows_by_file = _rows_by_file(rows, index, problems)
+    regions = _read_regions(dataset, list(rows_by_file), notes)
+    listed = []
+    for name, file, probe in _usable_files(rows_by_file, index, notes, problems):
+        seconds = probe.start_offset + (probe.seconds or 0.0)
+        file_rows = list(_in_seconds(rows_by_file[file], file, probe))
+        problems += _check_times(file_rows, seconds)
         try:
-            recordings[stem] = _read_recording(name, file, file_rows, notes, problems)
-        except StorageError:
-            raise
+            for region, region_rows in _rows_by_region(file_rows, regions_for(regions, file), notes).items():
+                if region:
+                    region.check_inside(probe.width or 0, probe.height or 0, name)
+                recording = Recording(name, file, group="", subset="", seconds=seconds, region=region)
+                _annotate(recording, region_rows, ethogram, notes)
+                listed.append(recording)
         except UserError as error:
             problems.append(str(error))
     raise_bad_rows(problems)
-    listed = list(recordings.values())
     return edit_recordings(listed, dataset.edits) if dataset.edits else listed

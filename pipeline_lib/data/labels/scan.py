@@ -8,24 +8,47 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Literal
 
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.data.datasets.annotation_files import SUBSET_ALIASES, read_listing
 from pipeline_lib.data.datasets.custom import class_videos, subfolders
 from pipeline_lib.data.labels import boris
-from pipeline_lib.data.labels.events import Recording, find_overlap
+from pipeline_lib.data.labels.classes import ClassMap
+from pipeline_lib.data.labels.events import Recording, is_multi_label, overlaps
 from pipeline_lib.data.labels.formats import TABLE_SUFFIXES, read_rows, video_beside
 from pipeline_lib.data.labels.listing import listed_video
-from pipeline_lib.data.labels.recordings import read_recordings
+from pipeline_lib.data.labels.recordings import probe_duration, read_recordings
 from pipeline_lib.data.labels.tables import TIME_ROLES, LabelTable
 from pipeline_lib.data.manifest.matching import VIDEO_SUFFIXES, FileIndex, is_hidden
-from pipeline_lib.data.manifest.schema import UNLABELED, LabelNotes, ListedVideo
+from pipeline_lib.data.manifest.schema import TEST, UNLABELED, LabelNotes, ListedVideo
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path, is_remote
 
+Kind = Literal["clips", "recordings"]
+"""Whether each video has one label, or events with times."""
+MIN_RECORDING_SECONDS = 30.0
+"""Unlabeled videos of at least this median duration are taken for recordings."""
+_NUM_PROBED = 5
+# The duration that a point event counts as when the window is chosen.
+_POINT_SECONDS = 1.0
 _LABEL_SUFFIXES = (".csv", ".tsv", ".eaf", ".boris", ".json", ".xlsx")
 _ITEM_SEPARATOR = r"\s*[,+/&]\s*|(?<=\d) +(?=\d)"
 _TIME_COLUMN = re.compile(r"(?<![a-z])(start|begin|onset|end|stop|offset)(time|frame|(?![a-z]))|^(from|to|duration)$")
+
+
+@dataclass(frozen=True)
+class _Options:
+    """The arguments of ``scan_dataset``."""
+
+    kind: Kind | None
+    columns: Mapping[str, str]
+    classes: Sequence[str]
+    regions: Path | None
+
+    def open_table(self, path: Path, notes: LabelNotes | None = None) -> LabelTable:
+        """Open a table with the user's columns and classes."""
+        return LabelTable(path, self.columns, notes or LabelNotes(), classes=ClassMap(self.classes))
 
 
 @dataclass(frozen=True)
@@ -50,11 +73,12 @@ class DatasetScan:
     @property
     def multi_label_reason(self) -> str:
         """The first clip or overlap that a model with one label at a time could not learn, or empty."""
-        for recording in self.recordings:
-            overlap = find_overlap(recording.events)
-            if overlap:
-                first, second = overlap
-                return f"because {first.label} and {second.label} overlap at {second.start:g} s in {recording.name}"
+        trained = [recording for recording in self.recordings if recording.subset != TEST]
+        if is_multi_label(trained):
+            for recording in trained:
+                for first, second in overlaps(recording.events):
+                    place = f"{second.start:g} s in {recording.title}"
+                    return f"because {first.label} and {second.label} overlap at {place}"
         for video in self.videos:
             if not self.recordings and len(video.labels) != 1 and UNLABELED not in video.subsets:
                 return f"because {video.names[0]} has {' and '.join(video.labels) or 'none of the classes'}"
@@ -106,25 +130,28 @@ def label_files(folder: Path) -> Iterator[Path]:
             yield from label_files(child)
 
 
-def _open_if_labels(path: Path, mapping: Mapping[str, str]) -> LabelTable | None:
+def _open_if_labels(path: Path, options: _Options) -> LabelTable | None:
     """Open a table that the user did not name, unless it holds predictions, measurements or something else."""
     notes = LabelNotes()
     try:
-        table = LabelTable(path, mapping, notes)
+        table = options.open_table(path, notes)
     except UserError:
         return None
     ignored = {column for column, role in notes.columns.items() if column and not role}
-    foreign = ignored if table.class_columns else ignored & {"probability", "prediction", "unfamiliar"}
+    is_chosen = any(name in ClassMap(options.classes) for name in table.class_columns)
+    foreign = (
+        ignored if table.class_columns and not is_chosen else ignored & {"probability", "prediction", "unfamiliar"}
+    )
     return None if foreign else table
 
 
-def _lists_videos(path: Path, folder: Path, index: FileIndex, mapping: Mapping[str, str]) -> bool:
+def _lists_videos(path: Path, folder: Path, index: FileIndex, options: _Options) -> bool:
     """Return whether a CSV annotates the videos in ``folder``, based on its first rows.
 
     A CSV inside the folder or named after it needs one matching path, and raises ``UserError`` if it is unusable.
     Any other CSV needs a majority.
     """
-    table = _open_if_labels(path, mapping)
+    table = _open_if_labels(path, options)
     if table is None or "path" not in table.columns:
         return False
     belongs = path.parent == folder or path.stem == folder.name
@@ -144,7 +171,7 @@ def _lists_videos(path: Path, folder: Path, index: FileIndex, mapping: Mapping[s
     return num_found > (0 if belongs else len(names) / 2)
 
 
-def _find_lists(folder: Path, index: FileIndex, mapping: Mapping[str, str]) -> dict[str, Path]:
+def _find_lists(folder: Path, index: FileIndex, options: _Options) -> dict[str, Path]:
     """Find the CSVs in or next to ``folder`` that list its videos, keyed by subset.
 
     If there are class folders, a CSV next to it must be named after it. Others may describe different folders with the
@@ -158,7 +185,7 @@ def _find_lists(folder: Path, index: FileIndex, mapping: Mapping[str, str]) -> d
             continue
         if parent != folder and any(class_videos(folder)):
             tables = [table for table in tables if table.stem == folder.name]
-        matches = [table for table in tables[:20] if _lists_videos(table, folder, index, mapping)]
+        matches = [table for table in tables[:20] if _lists_videos(table, folder, index, options)]
         if len(matches) == 1:
             return {"train": matches[0]}
         if matches:
@@ -172,13 +199,13 @@ def _find_lists(folder: Path, index: FileIndex, mapping: Mapping[str, str]) -> d
     return {}
 
 
-def _annotates_one_video(path: Path, index: FileIndex, mapping: Mapping[str, str]) -> bool:
+def _annotates_one_video(path: Path, index: FileIndex, options: _Options) -> bool:
     """Return whether a file is from ELAN, an export of BORIS, or a table of labels that is named after a video."""
     if path.suffix.lower() not in TABLE_SUFFIXES:
         return path.suffix.lower() == ".eaf"
     try:
         return boris.is_export(path) or bool(
-            index.find(Path(video_beside(path)).name) and _open_if_labels(path, mapping)
+            index.find(Path(video_beside(path)).name) and _open_if_labels(path, options)
         )
     except UserError:
         return False
@@ -203,27 +230,29 @@ def _roots(labels: Path, names: Sequence[str]) -> list[str]:
     return list(map(str, roots))
 
 
-def _scan_files(files: Mapping[str, Path], roots: list[str], mapping: Mapping[str, str], events: bool) -> DatasetScan:
+def _scan_files(files: Mapping[str, Path], roots: list[str], options: _Options, events: bool) -> DatasetScan:
     """Read lists of clips, or recordings with ``events``. Their window is 2 s, or less for brief events."""
     annotations: dict[str, str | None] = {key: str(path) for key, path in files.items()}
-    first = next(iter(files.values()))
+    first = next(iter(annotations.values()), roots[0])
     dataset = DatasetConfig(
         format="events" if events else "table",
         annotations=annotations,
         videos=roots,
-        columns=dict(mapping),
+        columns=dict(options.columns),
+        classes=list(options.classes),
+        regions=str(options.regions) if events and options.regions else None,
         window=1 if events else None,
     )
     scan = read_dataset(dataset)
     if not scan.videos:
-        raise UserError(f"{first} lists no clip, and no event with a start and an end in any video.")
+        raise UserError(" ".join([f"{first} lists no clip, and no event in any video.", *scan.notes.messages()]))
     if events:
         durations = [event.end - event.start for recording in scan.recordings for event in recording.events]
-        typical = statistics.median(durations or [2])
+        typical = statistics.median([seconds or _POINT_SECONDS for seconds in durations] or [2])
         window = next((seconds for seconds in (0.5, 1.0) if typical < 1.5 * seconds), 2.0)
         return replace(scan, dataset=dataset.model_copy(update={"window": window}))
     times = [column for column, role in scan.notes.columns.items() if not role and _TIME_COLUMN.search(column)]
-    if len(times) > 1 and not any(video.trim for video in scan.videos) and "start" not in mapping:
+    if len(times) > 1 and not any(video.trim for video in scan.videos) and "start" not in options.columns:
         raise UserError(
             f"{first}: the columns {', '.join(times)} would be ignored. Pass `--columns start=NAME,end=NAME` for "
             "seconds, or `--columns first_frame=NAME,last_frame=NAME` for frames. If the videos are already trimmed, "
@@ -232,54 +261,83 @@ def _scan_files(files: Mapping[str, Path], roots: list[str], mapping: Mapping[st
     return scan
 
 
-def _has_events(path: Path, mapping: Mapping[str, str], clips: bool) -> bool:
+def _has_events(path: Path, options: _Options) -> bool:
     """Return whether a file holds time-stamped labels, rather than a list of clips."""
     if path.suffix.lower() not in TABLE_SUFFIXES or boris.is_export(path):
         return True
-    table = LabelTable(path, mapping, LabelNotes())
+    table = options.open_table(path)
     if "path" not in table.columns:
         return True
     # A list of whole clips may have columns for times, and leave them empty.
-    return not clips and any(table.parse(lambda row: any(map(row.get, TIME_ROLES))))
+    return options.kind != "clips" and any(table.parse(lambda row: any(map(row.get, TIME_ROLES))))
 
 
-def _scan_file(path: Path, mapping: Mapping[str, str], clips: bool) -> DatasetScan:
-    has_events = _has_events(path, mapping, clips)
+def _scan_file(path: Path, options: _Options) -> DatasetScan:
+    has_events = _has_events(path, options)
     if has_events:
-        names = [row.path for row in read_rows(path, mapping, LabelNotes())]
+        rows = read_rows(path, options.columns, LabelNotes(), ClassMap(options.classes))
+        names = [row.path for row in rows]
+        if any(row.is_event and not row.span for row in rows):
+            # Label Studio can label whole videos too.
+            has_events = options.kind != "clips" and any(row.span for row in rows)
     else:
-        names = LabelTable(path, mapping, LabelNotes()).paths()
-    return _scan_files({"train": path}, _roots(path, names), mapping, has_events)
+        names = options.open_table(path).paths()
+    return _scan_files({"train": path}, _roots(path, names), options, has_events)
 
 
-def _scan_folder(folder: Path, mapping: Mapping[str, str], clips: bool) -> DatasetScan:
+def typical_seconds(files: Sequence[str]) -> float:
+    """Return the median duration of a few evenly spaced videos, or 0 if none of them can be read."""
+    durations = [probe_duration(file).seconds for file in files[:: max(1, len(files) // _NUM_PROBED)]]
+    return statistics.median(list(filter(None, durations)) or [0.0])
+
+
+def _scan_folder(folder: Path, options: _Options) -> DatasetScan:
     roots = [str(folder)]
     index = FileIndex(roots)
     if not index.num_files:
         raise UserError(f"{folder}: there is no video in it. Looked for {' '.join(sorted(VIDEO_SUFFIXES))}.")
-    tables = _find_lists(folder, index, mapping)
+    tables = _find_lists(folder, index, options)
     if tables:
-        has_events = any(_has_events(table, mapping, clips) for table in tables.values())
-        return _scan_files(tables, roots, mapping, has_events)
-    files = [path for path in label_files(folder) if _annotates_one_video(path, index, mapping)]
+        has_events = any(_has_events(table, options) for table in tables.values())
+        return _scan_files(tables, roots, options, has_events)
+    files = [path for path in label_files(folder) if _annotates_one_video(path, index, options)]
     if files:
-        return _scan_files({str(path).removeprefix(f"{folder}/"): path for path in files}, roots, mapping, events=True)
-    if mapping:
-        raise UserError(f"--columns: no table in {folder} has these columns. Give the table in place of the folder.")
+        return _scan_files({str(path).removeprefix(f"{folder}/"): path for path in files}, roots, options, events=True)
+    if options.columns or options.classes:
+        raise UserError(
+            f"{'--columns' if options.columns else '--classes'}: no table in {folder} has these columns. Give the file "
+            "of labels in place of the folder."
+        )
+
     # Archives often unpack into an extra folder, next to a README.
     children = subfolders(folder)
     if len(children) == 1 and not any(class_videos(folder)) and any(class_videos(children[0])):
         roots = [str(children[0])]
-    return read_dataset(DatasetConfig(format="folder", videos=roots))
+    scan = read_dataset(DatasetConfig(format="folder", videos=roots))
+
+    are_recordings = options.kind == "recordings"
+    # A single subfolder, such as videos/, is no class.
+    if options.kind is None and len(scan.classes) < 2:
+        are_recordings = bool(options.regions) or typical_seconds(index.files()) >= MIN_RECORDING_SECONDS
+    return _scan_files({}, roots, options, events=True) if are_recordings else scan
 
 
-def scan_dataset(path: Path, clips: bool = False, columns: Mapping[str, str] | None = None) -> DatasetScan:
+def scan_dataset(
+    path: Path,
+    kind: Kind | None = None,
+    columns: Mapping[str, str] | None = None,
+    classes: Sequence[str] = (),
+    regions: Path | None = None,
+) -> DatasetScan:
     """Infer the configuration of a dataset, and read its labels. Videos without one are in the subset ``unlabeled``.
 
     Args:
         path: A file of labels, or a folder of videos with class folders, with files of labels, or with neither.
-        clips: Whether the rows of a CSV with ``start`` and ``end`` are trimmed clips instead of events.
+        kind: Overrules what the videos are taken for. By default, they are recordings if their labels have times, or
+            if they have no labels and last ``MIN_RECORDING_SECONDS``.
         columns: The user's column for some roles, such as ``{"start": "tmin"}``.
+        classes: The labels, columns or tiers that are classes, as for ``ClassMap``.
+        regions: A CSV of regions.
 
     Raises:
         UserError: If the labels cannot be read, or could be read in more than one way.
@@ -288,12 +346,18 @@ def scan_dataset(path: Path, clips: bool = False, columns: Mapping[str, str] | N
     path = as_path(os.path.normpath(as_path(path).absolute()))
     if not path.exists():
         raise UserError(f"{path}: there is no such folder or file.")
+
+    options = _Options(kind, columns or {}, classes, regions)
     if path.is_dir():
-        scan = _scan_folder(path, columns or {}, clips)
+        scan = _scan_folder(path, options)
     elif path.suffix.lower() in VIDEO_SUFFIXES:
         raise UserError(f"{path} is one video. Give a folder of videos, or a file of labels (docs/labels.md).")
     else:
-        scan = _scan_file(path, columns or {}, clips)
-    if clips and not any(video.trim for video in scan.videos):
-        raise UserError(f"--clips applies to a CSV with the columns start and end, which {path} does not have.")
+        scan = _scan_file(path, options)
+
+    if kind == "clips" and scan.recordings:
+        raise UserError(f"--kind clips: {path} holds events. Clips need a CSV with path,label,start,end.")
+    if (kind == "recordings" or regions) and not scan.recordings:
+        option = "--region" if regions else "--kind recordings"
+        raise UserError(f"{option}: {path} is read as clips. Give labels with times, or a folder without labels.")
     return scan

@@ -4,15 +4,20 @@ import re
 import shutil
 import textwrap
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, Span, total_seconds
-from pipeline_lib.data.labels.scan import DatasetScan, label_files
+from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, Recording, Span, subtract_spans, total_seconds
+from pipeline_lib.data.labels.scan import MIN_RECORDING_SECONDS, DatasetScan, label_files, typical_seconds
+from pipeline_lib.data.manifest.content import printable
 from pipeline_lib.data.manifest.data_checks import counted
+from pipeline_lib.data.manifest.matching import UNKNOWN_FILES, FileIndex, match, unknown_files
 from pipeline_lib.utils.errors import first_few
 
 _MAX_CLASSES = 60
+# Shares of the annotated time beyond which the labels may not mean what they say.
+_MIN_BACKGROUND = 0.05
+_MAX_BACKGROUND = 0.98
 
 
 def _spelling(name: str) -> str | float:
@@ -33,6 +38,62 @@ def _given_groups(scan: DatasetScan) -> list[str]:
     return [video.group for video in scan.videos if video.group]
 
 
+def _background_seconds(recordings: Sequence[Recording]) -> float:
+    """Return the time in which all classes are known to be absent."""
+    seconds = 0.0
+    for recording in recordings:
+        spans = [Span(event.start, event.end) for event in recording.events]
+        spans += [span for unscored in recording.unscored.values() for span in unscored]
+        seconds += total_seconds(subtract_spans(recording.annotated, spans))
+    return seconds
+
+
+def _warn_of_shares(scan: DatasetScan) -> None:
+    """Warn of implausibly much or little background, and of classes that are always present."""
+    annotated = sum(total_seconds(recording.annotated) for recording in scan.recordings)
+    seconds: dict[str, float] = defaultdict(float)
+    for recording in scan.recordings:
+        for event in recording.events:
+            seconds[event.label] += event.end - event.start
+    if not any(seconds.values()):
+        return
+
+    for label, total in seconds.items():
+        if total > (1 - _MIN_BACKGROUND) * annotated:
+            scan.notes.warn("Some classes are almost always present: {}. Choose the classes with --classes.", label)
+    share = _background_seconds(scan.recordings) / annotated
+    if share < _MIN_BACKGROUND:
+        scan.notes.warn(
+            f"Only {share:.1%} of the annotated time is background, so the model will find some class almost "
+            "everywhere. Unless the classes cover all that happens, also annotate time without events."
+        )
+    elif share > _MAX_BACKGROUND:
+        scan.notes.warn(
+            f"{share:.1%} of the annotated time is background. If only parts were watched, give those in rows with "
+            "the label `annotated`. Check also that the times are in seconds."
+        )
+
+
+def _kind(scan: DatasetScan, index: FileIndex) -> str:
+    """Say what the videos of a folder without label files are taken for, if there is room for doubt."""
+    if scan.dataset.annotations:
+        return ""
+    if scan.recordings:
+        return "recordings, in which you mark events. For one label per video, pass --kind clips."
+    if scan.notes.format == "no labels" or typical_seconds(index.files()[:1]) >= MIN_RECORDING_SECONDS:
+        return "clips, each labeled as a whole. To mark events in them, pass --kind recordings."
+    return ""
+
+
+def _unlisted(scan: DatasetScan, index: FileIndex) -> str:
+    """Name the videos that lie in the dataset's folders, but that its label files do not mention."""
+    if not scan.dataset.annotations:
+        return ""
+    files = set(index.files()) - set(match(scan.videos, index))
+    names = sorted(printable(file.removeprefix(f"{index.roots[0]}/")) for file in files)
+    return f"{counted(len(names), 'video')} that the labels do not name: {first_few(names, 3)}" if names else ""
+
+
 def _warnings(scan: DatasetScan, source: Path) -> list[str]:
     notes = scan.notes
     classes = [*scan.classes, ANNOTATED] if scan.recordings else scan.classes
@@ -48,10 +109,14 @@ def _warnings(scan: DatasetScan, source: Path) -> list[str]:
     for path in label_files(source) if source.is_dir() else ():
         if str(path) not in scan.dataset.annotations.values():
             notes.warn(
-                "Some files are not read: {}. If one holds your labels, give it in place of the folder. Files that "
-                "were added after the first run need --force.",
+                "Some files are not read: {}. If one holds your labels, give it in place of the folder, or name its "
+                "columns of classes with --classes. Files that were added after the first run need --force.",
                 path.name,
             )
+    if source.is_dir():
+        for name in unknown_files(str(source)):
+            notes.warn(UNKNOWN_FILES, printable(name))
+    _warn_of_shares(scan)
     return notes.messages()
 
 
@@ -60,22 +125,22 @@ def _class_sizes(scan: DatasetScan) -> list[str]:
         counts = Counter(label for video in scan.videos for label in video.labels)
         return [f"{label} ({counts[label]})" for label in scan.classes]
     durations = defaultdict(list)
-    background = 0.0
     for recording in scan.recordings:
-        spans = [Span(event.start, event.end) for event in recording.events]
-        background += total_seconds(recording.annotated) - total_seconds(spans)
         for event in recording.events:
             durations[event.label].append(event.end - event.start)
     sizes = []
     for label, seconds in sorted(durations.items()):
-        sizes.append(f"{label} ({counted(len(seconds), 'event')}, {sum(seconds):,.1f} s)")
-    return [*sizes, f"{BACKGROUND} ({background:,.1f} s)"]
+        if any(seconds):
+            sizes.append(f"{label} ({counted(len(seconds), 'event')}, {sum(seconds):,.1f} s)")
+        else:
+            sizes.append(f"{label} ({counted(len(seconds), 'point event')})")
+    return [*sizes, f"{BACKGROUND} ({_background_seconds(scan.recordings):,.1f} s)"]
 
 
 def _annotated_time(scan: DatasetScan) -> str:
     """Describe the annotated time of all recordings, and of the least annotated ones."""
     ranked = sorted(scan.recordings, key=lambda recording: total_seconds(recording.annotated) / recording.seconds)
-    times = [f"{one.name} {total_seconds(one.annotated):,.0f} of {one.seconds:,.0f} s" for one in ranked]
+    times = [f"{one.title} {total_seconds(one.annotated):,.0f} of {one.seconds:,.0f} s" for one in ranked]
     annotated = sum(total_seconds(recording.annotated) for recording in scan.recordings)
     total = sum(recording.seconds for recording in scan.recordings)
     return f"{annotated:,.0f} of {total:,.0f} s: {first_few(times)}"
@@ -97,8 +162,14 @@ def describe_labels(scan: DatasetScan, source: Path) -> str:
         ignored += f". To use one, pass --columns ROLE=NAME (roles: {roles})."
     groups = [f"{group} ({count})" for group, count in Counter(_given_groups(scan)).most_common()]
     subsets = Counter(video.subsets[0] for video in scan.videos)
+    regions = dict.fromkeys(video.region.name for video in scan.videos if video.region)
+    index = FileIndex(scan.dataset.videos)
+
     lines = [
         ("Labels", f"{counted(len(scan.videos), noun)} in {first_few(files, 3) or source.name} ({scan.notes.format})"),
+        ("Kind", _kind(scan, index)),
+        ("Not used", _unlisted(scan, index)),
+        ("Regions", first_few(regions)),
         ("Classes", first_few(_class_sizes(scan), _MAX_CLASSES) or "none"),
         ("Columns", ", ".join(used)),
         ("Ignored", ignored),

@@ -12,7 +12,8 @@ from pipeline_lib.data.datasets.annotation_files import (
     parse_rows,
     read_header,
 )
-from pipeline_lib.data.labels.events import Span
+from pipeline_lib.data.labels.classes import ALL_CLASSES, ClassMap
+from pipeline_lib.data.labels.events import BACKGROUND, UNSCORED, Span
 from pipeline_lib.data.manifest.schema import LabelNotes
 from pipeline_lib.utils.errors import UserError
 
@@ -20,8 +21,8 @@ NO_CLASS = "-"
 """The label of a clip that was seen and shows none of the classes."""
 SPLIT_ROLES = ("group", "subset")
 """The roles that every format has."""
-TIME_ROLES = ("start", "end", "first_frame", "last_frame", "frame")
-ROLES = ("path", "label", *TIME_ROLES, "rater", *SPLIT_ROLES)
+TIME_ROLES = ("start", "end", "time", "first_frame", "last_frame", "frame")
+ROLES = ("path", "label", *TIME_ROLES, "rater", "region", *SPLIT_ROLES)
 """What a column of a table can stand for."""
 
 _SYNONYMS = {"path": "video file filename", "label": "labels class action behavior behaviour", "subset": "split"}
@@ -31,7 +32,8 @@ _CLOCK = re.compile(r"(?:(\d{1,3}):)?(\d{1,3}):([0-5]?\d(?:\.\d+)?)", re.ASCII)
 _PRESENT = {"1", "1.0", "true"}
 _ABSENT = {"0", "0.0", "false", ""}
 # DeepEthogram marks the frames that nobody has labeled with -1.
-_UNKNOWN = {"-1", "-1.0"}
+_NOT_AVAILABLE = {"na", "nan", "n/a", "?"}
+_UNKNOWN = {"-1", "-1.0", *_NOT_AVAILABLE}
 
 
 def select_columns(
@@ -86,13 +88,19 @@ def _seconds(row: CsvRow, role: str) -> float:
         raise UserError(f"{error} Write both start and end, as 83.5, 1:23.5 or 0:01:23.5.") from None
 
 
-def parse_span(row: CsvRow) -> Span | None:
-    """Return a row's start and end in seconds, or None if it has neither."""
+def parse_span(row: CsvRow, allow_point: bool = False) -> Span | None:
+    """Return a row's start and end in seconds, or None if it has neither.
+
+    With ``allow_point``, they may be equal, or be given as one ``time``.
+    """
     if not row.get("start") and not row.get("end"):
+        if allow_point and row.get("time"):
+            time = _seconds(row, "time")
+            return Span(time, time)
         return None
     start = _seconds(row, "start")
     end = _seconds(row, "end")
-    if not 0 <= start < end:
+    if not 0 <= start <= end or (start == end and not allow_point):
         raise row.error(f"the part from {start:g} to {end:g} s is empty or begins before 0.")
     return Span(start, end)
 
@@ -102,10 +110,17 @@ class LabelTable:
 
     Attributes:
         columns: The column of each role that the table has.
-        class_columns: The columns of 0 and 1, if it has no column of labels.
+        class_columns: The columns of 0 and 1, if it has no column of labels or if ``classes`` names them.
     """
 
-    def __init__(self, path: Path, mapping: Mapping[str, str], notes: LabelNotes, roles: Sequence[str] = ROLES) -> None:
+    def __init__(
+        self,
+        path: Path,
+        mapping: Mapping[str, str],
+        notes: LabelNotes,
+        roles: Sequence[str] = ROLES,
+        classes: ClassMap = ALL_CLASSES,
+    ) -> None:
         self.path = path
         header = read_header(path)
         names = [name.lower() for name in header]
@@ -114,10 +129,15 @@ class LabelTable:
                 raise UserError(f"{path} has several columns called {name}. Number them, as in label_1, label_2.")
         self.columns = select_columns(path, names, roles, mapping, notes)
         self._label_columns = [self.columns["label"]] if "label" in self.columns else []
-        binary = [] if self._label_columns else self._binary_columns(header)
+        chosen = [name for name in header if name in classes and name.lower() not in self.columns.values()]
+        binary = self._binary_columns(header, chosen) if chosen or not self._label_columns else []
         for name in header:
             if _LABEL_COLUMN.fullmatch(name) and name not in binary and "label" not in mapping:
                 self._label_columns.append(name.lower())
+        if chosen and "label" not in mapping:
+            notes.columns |= dict.fromkeys(self._label_columns, "")
+            self._label_columns = []
+            binary = [name for name in binary if classes.keeps_others or name in chosen]
         self.class_columns = [] if self._label_columns else binary
         if not self._label_columns and not self.class_columns:
             raise self.missing("label")
@@ -132,13 +152,17 @@ class LabelTable:
             f"column, or map one with `--columns {role}=NAME`. docs/labels.md shows the formats."
         )
 
-    def _binary_columns(self, header: Sequence[str]) -> list[str]:
+    def _binary_columns(self, header: Sequence[str], chosen: Sequence[str]) -> list[str]:
+        """List the columns of 0 and 1 that are not empty. The ``chosen`` ones must hold nothing else."""
         flags = _PRESENT | _ABSENT | _UNKNOWN
         names = [name for name in header if name and name.lower() not in self.columns.values()]
         filled: set[str] = set()
         for row in csv_rows(self.path):
             names = [name for name in names if row[name.lower()].lower() in flags]
-            filled.update(name for name in names if row[name.lower()])
+            filled.update(name for name in names if row[name.lower()].lower() not in ("", *_NOT_AVAILABLE))
+            for name in chosen:
+                if name not in names:
+                    raise row.error(f"the class {name} must be 0, 1 or -1, not {row[name.lower()]!r:.40}.")
         return [name for name in names if name in filled]
 
     def parse(self, parse_row: Callable[[CsvRow], Parsed]) -> list[Parsed]:
@@ -158,7 +182,9 @@ class LabelTable:
     def _labels(self, cells: Mapping[str, str]) -> list[str]:
         if self._label_columns:
             return [label for column in self._label_columns for label in split_labels(cells[column])]
-        flags = [cells[name.lower()].lower() for name in self.class_columns]
-        if not any(flags) or not _UNKNOWN.isdisjoint(flags):
+        flags = {name: cells[name.lower()].lower() for name in self.class_columns}
+        present = [name for name, flag in flags.items() if flag in _PRESENT]
+        unscored = [UNSCORED + name for name, flag in flags.items() if flag in _UNKNOWN and name != BACKGROUND]
+        if not any(flags.values()) or len(unscored) == len(flags.keys() - {BACKGROUND}):
             return []
-        return [name for name, flag in zip(self.class_columns, flags, strict=True) if flag in _PRESENT] or [NO_CLASS]
+        return (present or [NO_CLASS]) + unscored

@@ -187,10 +187,11 @@ def _middle(video: ListedVideo, probe: Probe, longest: float) -> ListedVideo:
 
 
 def _reject_same_files(videos: Iterable[ListedVideo]) -> Iterator[ListedVideo]:
-    """Reject a video whose file belongs to an earlier one, unless they are different segments of it."""
+    """Reject a video whose file belongs to an earlier one, unless they are different segments or regions of it."""
     owners: dict[str, str] = {}
     for video in videos:
-        if video.path and not video.reason and not video.trim and owners.setdefault(video.path, video.id) != video.id:
+        is_whole = not video.trim and not video.region
+        if video.path and not video.reason and is_whole and owners.setdefault(video.path, video.id) != video.id:
             video = video._replace(reason=f"duplicate video: its file is already that of {owners[video.path]}")
         yield video
 
@@ -297,6 +298,8 @@ def _shard_entry(video: ListedVideo, probe: Probe, dataset: DatasetConfig) -> di
     images_per_second = dataset.fps or FORMATS[dataset.format].fps
     if images_per_second:
         entry["images_per_second"] = images_per_second
+    if video.region:
+        entry["region"] = list(video.region)
     if "train" not in video.subsets:
         entry["eval_only"] = True
     if not video.trim or video.start is None or video.end is None:
@@ -402,7 +405,7 @@ def _group_and_split(
 
 def _parameters(spec: ManifestSpec) -> dict[str, Any]:
     """Return a manifest's provenance parameters. The filter's files enter as digests rather than paths."""
-    paths = {"dataset": {"annotations", "videos", "replacements", "filter", "edits"}}
+    paths = {"dataset": {"annotations", "videos", "replacements", "filter", "edits", "regions"}}
     parameters = spec.model_dump(mode="json", exclude=paths)
     return parameters | {"filter": filter_identity(spec.dataset.filter)}
 

@@ -19,9 +19,19 @@ from pipeline_lib.data.manifest.schema import ListedVideo
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path, is_remote
 
-VIDEO_SUFFIXES = frozenset(
-    [".mp4", ".mkv", ".webm", ".avi", ".mov", ".m4v", ".mpg", ".mpeg", ".flv", ".wmv", ".3gp", ".ts", ".mts", ".m2ts"]
+RAW_SUFFIXES = frozenset([".h264", ".264", ".h265", ".265", ".hevc", ".mjpeg", ".mjpg", ".m2v"])
+"""Video streams without a container."""
+VIDEO_SUFFIXES = RAW_SUFFIXES.union(
+    [".mp4", ".mkv", ".webm", ".avi", ".mov", ".m4v", ".mpg", ".mpeg", ".flv", ".wmv", ".3gp", ".ts", ".mts", ".m2ts"],
+    [".asf", ".mxf", ".ogv", ".vob", ".dv", ".y4m", ".nut", ".3g2", ".f4v", ".qt", ".m2t"],
 )
+# What commonly lies beside videos, and is not worth a warning.
+_OTHER_SUFFIXES: frozenset[str] = frozenset().union(
+    [".csv", ".tsv", ".txt", ".md", ".json", ".jsonl", ".yaml", ".yml", ".xml", ".html", ".pdf", ".xlsx", ".docx"],
+    [".eaf", ".pfsx", ".boris", ".srt", ".log", ".py", ".sh", ".ini", ".db", ".jpg", ".jpeg", ".png", ".wav", ".mp3"],
+    [".npy", ".npz", ".h5", ".pickle", ".parquet", ".safetensors"],
+)
+UNKNOWN_FILES = "Files with an unknown suffix are skipped: {}. If they are videos, convert them to .mp4 or .mkv."
 YOUTUBE_ID_LENGTH = 11
 _MAX_FILES_READ = 2000
 _MAX_BYTES_READ = 256 << 20
@@ -89,6 +99,14 @@ def _walk(
 def files_below(root: str) -> list[str]:
     """List the files of any kind below ``root`` that are not hidden."""
     return [path for path, _ in _walk(str(as_path(root)), folders=False, any_suffix=True)]
+
+
+def unknown_files(root: str) -> list[str]:
+    """List the files below ``root`` that may be videos of an unknown suffix, outside of output folders."""
+    names = [file.removeprefix(f"{as_path(root)}/") for file in files_below(root)]
+    runs = tuple(name.removesuffix("config.yaml") for name in names if name.endswith("/config.yaml"))
+    suffixes = VIDEO_SUFFIXES | _OTHER_SUFFIXES
+    return [name for name in names if split_suffix(name)[1] not in suffixes and not name.startswith(runs)]
 
 
 def videos_fingerprint(roots: Sequence[str], folders: bool = False) -> str:

@@ -11,6 +11,7 @@ import pyarrow as pa
 
 from pipeline_lib.artifacts.layout import BOXES, KEYFRAMES
 from pipeline_lib.config.registry import KEYFRAME_STATUSES, LABELED
+from pipeline_lib.data.video.regions import Region
 from pipeline_lib.utils.errors import UserError, first_few
 
 ACCEPTED = "accepted"
@@ -37,6 +38,7 @@ class ListedVideo(NamedTuple):
         trim: Whether the file is the whole source, to be trimmed to ``start`` and ``end``.
         num_frames: Number of images in a frame directory, if annotated.
         path: The file that the manifest stage has matched it to, or empty.
+        region: The part of the frame that it covers, or None for all of it.
     """
 
     id: str
@@ -50,16 +52,21 @@ class ListedVideo(NamedTuple):
     trim: bool = False
     num_frames: int | None = None
     path: str = ""
+    region: Region | None = None
 
     @property
     def source(self) -> str:
-        """The unit that a split must not divide: the group or, without one, the video itself."""
+        """The unit that a split must not divide: the group or, without one, the video with all its regions."""
+        if self.region:
+            return self.group or self.id.removesuffix(f"@{self.region.name}")
         return self.group or self.id
 
     def content_key(self, file_digest: str) -> str:
-        """Identify the video by its file's digest and its segment, whatever its name. Return "" without a digest."""
+        """Identify the video by its file's digest and its part, whatever its name. Return "" without a digest."""
         if file_digest and self.trim:
             return f"{file_digest} {self.start} {self.end}"
+        if file_digest and self.region:
+            return f"{file_digest} {self.region.box}"
         return file_digest
 
 

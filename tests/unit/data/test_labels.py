@@ -8,18 +8,22 @@ import subprocess
 from pathlib import Path
 
 import av
+import numpy as np
 import pandas as pd
 import pytest
 from pympi.Elan import Eaf
 
 from pipeline_lib.__main__ import main
+from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.job_specs import ManifestSpec
-from pipeline_lib.data.labels.events import Event, Recording
+from pipeline_lib.data.labels.events import Event, Recording, known
+from pipeline_lib.data.labels.listing import listed_recordings
 from pipeline_lib.data.labels.scan import read_dataset, scan_dataset
 from pipeline_lib.data.labels.summary import describe_labels
 from pipeline_lib.data.manifest.build import build_manifest
 from pipeline_lib.data.manifest.data_checks import read_findings
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.data.video.regions import Region, parse_regions, write_regions
 from pipeline_lib.utils.errors import UserError
 
 
@@ -228,7 +232,7 @@ def test_clips_without_a_subset_are_trained_on(tmp_path: Path) -> None:
 
 def test_clips_of_one_file_share_a_group_however_its_path_is_spelled(tmp_path: Path) -> None:
     table = events_csv(tmp_path, "a.mp4,walk,0,1", "./a.mp4,walk,1,2", f"{tmp_path}/a.mp4,talk,2,3", "b.mp4,talk,0,1")
-    assert [video.group for video in scan_dataset(table, clips=True).videos] == ["a", "a", "a", "b"]
+    assert [video.group for video in scan_dataset(table, "clips").videos] == ["a", "a", "a", "b"]
 
 
 def test_two_columns_of_one_name_are_refused(tmp_path: Path) -> None:
@@ -257,9 +261,9 @@ def test_ignored_columns_are_named_and_can_be_mapped(folder: Path) -> None:
     assert summary(table)["Ignored"].startswith("tmin, tmax, site, set")
     columns = {"start": "tmin", "end": "tmax", "group": "Site", "subset": "set"}
     assert "Ignored" not in summary(table, **columns)
-    for clips in (True, False):
+    for kind in ("clips", "recordings"):
         # The config alone must be enough to read the table again.
-        scan = read_dataset(scan_dataset(table, clips, columns).dataset)
+        scan = read_dataset(scan_dataset(table, kind, columns).dataset)
         assert (scan.videos[0].group, scan.videos[0].subsets) == ("north", ("test",))
     assert_labels_the_white_frames(scan.recordings[0])
     for wrong in ({"group": "place"}, {"place": "site"}):
@@ -342,7 +346,11 @@ def test_raters_repeats_and_overlaps_are_reported(folder: Path) -> None:
     assert scan_dataset(table).recordings[0].events == [Event("rise", 2, 4.3), Event("fall", 4, 6)]
     text = summary(table)
     assert "raters" in text["Warning"]
-    assert "rise and fall overlap at 4 s in short.mp4" in text["Multi-label"]
+    assert "Multi-label" not in text
+    write(table, header, *rows[:2], "short.mp4,rise,2.3,5.5,B")
+    assert "rise and fall overlap at 4 s in short.mp4" in summary(table)["Multi-label"]
+    write(table, "path,label,start,end,subset", "short.mp4,rise,2,6,test", "short.mp4,fall,3,6,", "late.mp4,fall,4,6,")
+    assert "Multi-label" not in summary(table)
 
 
 @pytest.mark.slow
@@ -365,7 +373,9 @@ def test_one_row_gives_the_subset_of_a_recording(folder: Path) -> None:
 
 @pytest.mark.slow
 def test_a_clip_at_the_end_of_a_late_picture_is_usable(folder: Path) -> None:
-    dataset = scan_dataset(events_csv(folder, "late.mp4,a,11,13", "late.mp4,b,5,7", "late.mp4,b,14,15"), True).dataset
+    dataset = scan_dataset(
+        events_csv(folder, "late.mp4,a,11,13", "late.mp4,b,5,7", "late.mp4,b,14,15"), "clips"
+    ).dataset
     build_manifest(ManifestSpec(name="a", dataset=dataset), folder.parent / "manifests/a", 1)
     manifest = pd.read_parquet(folder.parent / "manifests/a/manifest.parquet").set_index("start")
     assert manifest["status"].to_dict() == {5: "accepted", 11: "accepted", 14: "rejected"}
@@ -489,10 +499,11 @@ def test_boris_times_count_from_the_offset_and_across_consecutive_files(folder: 
     rows = [f"{prefix}\twhite\tSTART\t108", f"{prefix}\tpeck\tPOINT\t109", f"{prefix}\twhite\tSTOP\t113"]
     tabular = write(folder / "b.tsv", f"{header}\tTime", *rows)
     for path in (project(folder, observation(files, 8, 13)), aggregated, tabular):
-        first, second = scan_dataset(path).recordings
+        first, second = scan_dataset(path, classes=["white"]).recordings
         assert (first.events, second.events) == ([Event("white", 8, 10)], [Event("white", 0, 3)])
         assert first.group == second.group == "0"
-    assert "peck" in summary(tabular)["Warning"]
+    assert Event("peck", 9, 9) in scan_dataset(tabular).recordings[0].events
+    assert Event("peck", 5, 5) in scan_dataset(aggregated).recordings[0].events
     with pytest.raises(UserError, match="never stops"):
         scan_dataset(project(folder, observation(files, 8)))
     with pytest.raises(UserError, match="unpaired"):
@@ -535,3 +546,129 @@ def test_exports_of_boris_7(folder: Path) -> None:
     header = "Observation id,Media file,Total length,Behavior,Behavior type,Start (s),Stop (s)"
     with pytest.raises(UserError, match=r"\.boris"):
         scan_dataset(write(folder / "a.csv", header, "a,long.mp4,135.0,white,STATE,12,14"))
+
+
+def test_boris_subjects_become_regions_and_modifiers_classes(folder: Path) -> None:
+    events = [[101, "ant", "white", "dim|None"], [102, "bee", "white", ""], [103, "ant", "white", "dim|None"]]
+    events += [[104, "bee", "white", ""], [105, "bee", "peck", ""]]
+    path = project(folder, observation(["short.mp4"], events=events))
+    assert all(word in summary(path)["Warning"] for word in ("ant; bee", "dim"))
+    assert "ant_white" in scan_dataset(path, columns={"label": "subject+behavior"}).classes
+
+    regions = regions_csv(folder, "ant=0,0,16,32", "bee=16,0,16,32")
+    ant, bee = scan_dataset(path, columns={"label": "behavior+modifier"}, regions=regions).recordings
+    assert ant.events == [Event("white_dim", 1, 3)]
+    assert bee.events == [Event("white", 2, 4), Event("peck", 5, 5)]
+
+
+# Regions, unscored classes and the choice of classes
+
+
+def regions_csv(folder: Path, *options: str) -> Path:
+    write_regions(folder.parent / "regions.csv", parse_regions(options))
+    return folder.parent / "regions.csv"
+
+
+def through_manifest(dataset: DatasetConfig, folder: Path) -> dict[str, Recording]:
+    dataset = dataset.model_copy(update={"cross_validation": 2, "num_splits": 4, "probe": "headers"})
+    build_manifest(ManifestSpec(name="a", dataset=dataset), folder.parent / "manifests/a", 1)
+    return listed_recordings(folder.parent / "manifests/a")
+
+
+def test_each_region_is_a_recording_and_those_of_a_video_share_a_group(folder: Path) -> None:
+    own = write(folder.parent / "own.csv", "path,region,left,top,width,height", "videos/late.mp4,c,4,4,20,20")
+    regions = regions_csv(folder, "a=0,0,16,32", "b=16,0,16,32", str(own))
+    rows = ("short.mp4,walk,1,2,a", "short.mp4,run,1,3,b", "long.mp4,run,5,6,b", "late.mp4,walk,5,6,")
+    table = write(folder / "a.csv", "path,label,start,end,region", *rows)
+
+    recordings = through_manifest(scan_dataset(table, regions=regions).dataset, folder)
+
+    assert list(recordings) == ["late@c", "long@a", "long@b", "short@a", "short@b"]
+    assert recordings["short@b"].region == Region("b", 16, 0, 16, 32)
+    assert recordings["short@b"].events == [Event("run", 1, 3)]
+    assert recordings["short@a"].group == recordings["short@b"].group != recordings["long@b"].group
+    assert recordings["long@a"].annotated == []
+
+
+@pytest.mark.parametrize(
+    ("cell", "options"),
+    [("a", []), ("a", ["b=0,0,16,16"]), ("a", ["a=20,0,16,16"]), ("", ["a=0,0,16,16", "b=16,0,16,16"])],
+)
+def test_an_event_needs_a_region_that_exists(folder: Path, cell: str, options: list[str]) -> None:
+    table = write(folder / "a.csv", "path,label,start,end,region", f"short.mp4,walk,1,2,{cell}")
+    with pytest.raises(UserError, match="region"):
+        scan_dataset(table, regions=regions_csv(folder, *options))
+
+
+@pytest.mark.parametrize("cell", [None, "-1", "NA", ""])
+def test_a_class_that_was_not_scored_is_unknown(folder: Path, cell: str | None) -> None:
+    frames = pd.DataFrame({"walk": np.arange(100) < 20, "freeze": np.arange(100) >= 80}).astype(int)
+    frames.to_csv(folder / "long.csv")
+    (frames[["walk"]] if cell is None else frames.assign(freeze=cell)).to_csv(folder / "short.csv")
+
+    scan = scan_dataset(folder)
+    long, short = through_manifest(scan.dataset, folder).values() if cell is None else scan.recordings
+
+    classes, times = ["background", "freeze", "walk"], np.array([1.0, 9.0, 11.0])
+    assert short.events == [Event("walk", 0, 2)]
+    assert known(short, classes, times).tolist() == [[1, 0, 1], [0, 0, 1], [0, 0, 0]]
+    assert known(long, classes, times).tolist() == [[1, 1, 1], [1, 1, 1], [0, 0, 0]]
+
+
+def test_elan_tiers_as_classes_with_a_missing_tier_and_an_empty_file(folder: Path) -> None:
+    for name, tiers in (("late", ()), ("long", ("walk", "run")), ("short", ("walk",))):
+        document = Eaf()
+        document.add_linked_file(f"file:///C:/{name}.mp4", mimetype="video/mp4")
+        for second, tier in enumerate(tiers):
+            document.add_tier(tier)
+            document.add_annotation(tier, 1000 * second, 1000 * second + 500, "x")
+        document.to_file(folder / f"{name}.eaf")
+    assert all(word in summary(folder)["Warning"] for word in ("run,walk", "late.eaf"))
+
+    late, long, short = scan_dataset(folder, classes=["walk", "run=sprint"]).recordings
+    assert late.annotated == []
+    assert long.events == [Event("walk", 0, 0.5), Event("sprint", 1, 1.5)]
+    assert (long.unscored, short.unscored) == ({}, {"sprint": [(0, 10)]})
+
+
+def test_classes_are_chosen_among_pose_features(folder: Path) -> None:
+    is_white = (np.arange(100) // 20 == 1).astype(int)
+    pd.DataFrame({"nose_x": 0.3, "nose_p": 1, "white": is_white}).to_csv(folder / "short.csv")
+    assert all(word in summary(folder / "short.csv")["Warning"] for word in ("nose_p", "0.0%"))
+    assert_labels_the_white_frames(scan_dataset(folder, classes=["white"]).recordings[0])
+    for wrong in ("black", "nose_x"):
+        with pytest.raises(UserError, match=wrong):
+            scan_dataset(folder / "short.csv", classes=["white", wrong])
+
+
+def test_the_classes_of_clips_are_renamed_merged_and_dropped(tmp_path: Path) -> None:
+    table = write(tmp_path / "a.csv", "path,label", "a.mp4,0", "b.mp4,walk", "c.mp4,junk", "d.mp4,run")
+    scan = scan_dataset(table, classes=["0=walk", "junk=", "*"])
+    assert [video.labels for video in scan.videos] == [("walk",), ("walk",), (), ("run",)]
+    assert not scan.multi_label_reason
+
+
+def test_label_studio_choices_label_clips_with_or_without_the_upload_prefix(tmp_path: Path) -> None:
+    tree(tmp_path, "calm.mp4", "0a1b2c3d-wild.mp4")
+    tasks = []
+    for name in ("calm", "wild"):
+        result = [{"type": "choices", "value": {"choices": [name]}}]
+        tasks.append({"data": {"video": f"/data/upload/3/0a1b2c3d-{name}.mp4"}, "annotations": [{"result": result}]})
+    videos = scan_dataset(write(tmp_path / "a.json", json.dumps(tasks))).videos
+    assert {video.id: video.labels for video in videos} == {"calm": ("calm",), "0a1b2c3d-wild": ("wild",)}
+
+
+def test_point_events_are_read(folder: Path) -> None:
+    times = write(folder / "a.csv", "path,label,time", "short.mp4,peck,0", "short.mp4,peck,0:02.5")
+    for table in (times, events_csv(folder, "short.mp4,peck,0,0", "short.mp4,peck,2.5,2.5")):
+        assert scan_dataset(table).recordings[0].events == [Event("peck", 0, 0), Event("peck", 2.5, 2.5)]
+
+
+def test_long_unlabeled_videos_are_recordings_unless_the_user_says_otherwise(folder: Path) -> None:
+    assert len(scan_dataset(folder, "recordings").recordings) == 4
+    own = tree(folder.parent / "own", "broken.mp4", "camera.seq", "notes.txt")
+    shutil.copy(folder / "long.mp4", own)
+    assert not scan_dataset(own, "clips").recordings
+    assert list(through_manifest(scan_dataset(own).dataset, own)) == ["long"]
+    warning = summary(own)["Warning"]
+    assert [name in warning for name in ("broken.mp4", "camera.seq", "notes.txt")] == [True, True, False]
