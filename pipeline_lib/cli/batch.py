@@ -2,6 +2,7 @@
 
 import glob
 import itertools
+import logging
 import os
 import shutil
 import sys
@@ -22,17 +23,19 @@ from pipeline_lib.artifacts.ledger import artifact_lock
 from pipeline_lib.artifacts.progress import publish
 from pipeline_lib.cli.common import STDIN, ModelOptions
 from pipeline_lib.data.manifest.content import printable
-from pipeline_lib.data.manifest.matching import VIDEO_SUFFIXES, FileIndex
+from pipeline_lib.data.manifest.matching import UNKNOWN_FILES, VIDEO_SUFFIXES, FileIndex, unknown_files
 from pipeline_lib.inference.prediction import Prediction, average_predictions
 from pipeline_lib.inference.video import without_secrets
 from pipeline_lib.orchestration.batch import WRITERS, Batch, RankedClass, Result, Worker
 from pipeline_lib.utils.cpu import cores
-from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.storage import as_path, is_remote
 from pipeline_lib.utils.text import text_table
 
 if TYPE_CHECKING:
     from pipeline_lib.inference.predictor import Predictor
+
+logger = logging.getLogger(__name__)
 
 _JOB_FILE = "job.json"
 
@@ -51,6 +54,8 @@ def expand_videos(patterns: Iterable[str]) -> dict[str, str]:
         if path.is_dir():
             matches = [str(video) for video in sorted(map(as_path, FileIndex([pattern]).files()))]
             problem = f"the folder has no video files ({', '.join(sorted(VIDEO_SUFFIXES))})"
+            if skipped := unknown_files(pattern):
+                logger.warning(UNKNOWN_FILES.format(first_few(skipped)))
         elif path.suffix == ".txt" and path.is_file():
             matches = [os.fsdecode(line) for line in path.read_bytes().splitlines() if line.strip()]
             problem = "the list is empty"

@@ -1,7 +1,7 @@
 """Train a model on a user's own videos with one command, and review their labels in the browser."""
 
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 from typer import Argument, Option
 
@@ -23,7 +23,18 @@ def fit(
     folds: Annotated[
         int | None, Option(min=2, max=20, help="Cross-validation folds.", show_default="3; 2 beside a held-out set")
     ] = None,
-    clips: Annotated[bool, Option("--clips", help="Take rows with start and end as clips, not as events.")] = False,
+    kind: Annotated[
+        Literal["clips", "recordings"] | None,
+        Option(help="One label per video or row, or events with times.", show_default="by labels and duration"),
+    ] = None,
+    classes: Annotated[
+        list[str] | None,
+        Option(metavar="NAME[=CLASS],…", help="Choose and rename labels, columns or tiers. * keeps all others."),
+    ] = None,
+    region: Annotated[
+        list[str] | None,
+        Option(metavar="NAME=L,T,W,H", help="An arena by left, top, width and height, or a CSV of them. Repeatable."),
+    ] = None,
     columns: Annotated[
         list[str] | None,
         Option(metavar="ROLE=NAME,…", help="Name your columns, as in start=tmin,end=tmax,group=site."),
@@ -50,7 +61,9 @@ def fit(
         output,
         backbone=backbone,
         folds=folds,
-        clips=clips,
+        kind=kind,
+        classes=[name.strip() for option in classes or () for name in option.split(",") if name.strip()],
+        regions=region,
         columns=_parse_columns(columns or []),
         window=window,
         force=force,

@@ -3,6 +3,7 @@
 import itertools
 import json
 import logging
+import tempfile
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -18,7 +19,8 @@ from pipeline_lib.config.base import Section
 from pipeline_lib.config.data import MAX_AUTO_SHARDS
 from pipeline_lib.config.fusions import HEADER
 from pipeline_lib.config.merge import read_yaml
-from pipeline_lib.data.labels.scan import DatasetScan, scan_dataset
+from pipeline_lib.data.labels.scan import DatasetScan, Kind, scan_dataset
+from pipeline_lib.data.video.regions import Region, read_regions, write_regions
 from pipeline_lib.fit.history import MODELS
 from pipeline_lib.fit.report import HELD_OUT
 from pipeline_lib.models.options import DEFAULT_BACKBONE
@@ -36,6 +38,7 @@ DATA_FILES = ("config.yaml.j2",)
 _MIN_CLIPS_PER_SHARD = 20
 _MAX_CLIPS_PER_SHARD = 1000
 _MAX_THREADS = 4
+_REGIONS = "regions.csv"
 _OPTIONS = ".options.json"
 
 
@@ -45,7 +48,9 @@ class FitOptions(Section):
     labels: str
     backbone: str | None = None
     folds: int | None = Field(default=None, ge=2, le=20)
-    clips: bool = False
+    kind: Kind | None = None
+    classes: list[str] = []
+    regions: dict[str, list[Region]] = {}
     columns: dict[str, str] = {}
     window: float | None = Field(default=None, gt=0)
 
@@ -102,9 +107,27 @@ def _choose_window(run: Path, scan: DatasetScan, window: float | None) -> Datase
     return replace(scan, dataset=scan.dataset.model_copy(update={"window": window or scan.dataset.window}))
 
 
+def _choose_regions(run: Path, options: FitOptions) -> dict[str, list[Region]]:
+    """Return the run's regions, which ``review`` may have changed, unless the option has changed."""
+    stored = read_options(run)
+    if (run / _REGIONS).is_file() and options.regions == (stored.regions if stored else {}):
+        return read_regions(run / _REGIONS)
+    return options.regions
+
+
+def _scan(options: FitOptions, regions: dict[str, list[Region]]) -> DatasetScan:
+    # The run keeps its own regions until the new ones have been checked.
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder, _REGIONS)
+        write_regions(path, regions)
+        labels = as_path(options.labels)
+        return scan_dataset(labels, options.kind, options.columns, options.classes, path if regions else None)
+
+
 def write_config(run: Path, options: FitOptions, num_cores: int) -> None:
     """Scan the labels, and write a run's ``config.yaml`` and options. A different earlier config is kept."""
-    scan = scan_dataset(as_path(options.labels), options.clips, options.columns)
+    regions = _choose_regions(run, options)
+    scan = _scan(options, regions)
     text = _config_text(_choose_window(run, scan, options.window), options, num_cores).encode()
 
     config = run / "config.yaml"
@@ -116,6 +139,8 @@ def write_config(run: Path, options: FitOptions, num_cores: int) -> None:
 
     # After a kill, the old options must not describe the new config.
     (run / _OPTIONS).unlink(missing_ok=True)
+    if regions or (run / _REGIONS).exists():
+        write_regions(run / _REGIONS, regions)
     write_bytes(config, text)
     write_bytes(run / _OPTIONS, json.dumps(options.model_dump(), indent=2).encode())
     logger.info(f"Wrote {config}")

@@ -4,7 +4,7 @@ import logging
 import os
 import re
 import shlex
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, chdir, contextmanager
 from pathlib import Path
 from typing import Any
@@ -17,9 +17,10 @@ from pipeline_lib.artifacts.ledger import LockHeldError, artifact_lock
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.config.fusions import NAME, run_layout
 from pipeline_lib.config.load import find_project
-from pipeline_lib.data.labels.scan import read_dataset
+from pipeline_lib.data.labels.scan import Kind, read_dataset, with_edits
 from pipeline_lib.data.labels.summary import describe_labels
 from pipeline_lib.data.manifest.data_checks import findings_text, read_findings
+from pipeline_lib.data.video.regions import parse_regions
 from pipeline_lib.fit.autoconfig import FitOptions, check_output, read_options, write_config
 from pipeline_lib.fit.history import add_model, stale_export_warning
 from pipeline_lib.fit.report import HELD_OUT, next_commands, read_results, results_text
@@ -43,7 +44,9 @@ def fit(
     *,
     backbone: str | None = None,
     folds: int | None = None,
-    clips: bool = False,
+    kind: Kind | None = None,
+    classes: Sequence[str] | None = None,
+    regions: str | Path | Sequence[str] | None = None,
     columns: Mapping[str, str] | None = None,
     window: float | None = None,
     force: bool = False,
@@ -63,7 +66,12 @@ def fit(
         output: The folder for the config, the features, the model and the report. Omit it to refit a run.
         backbone: A timm or transformers model on the Hub, its folder, or ``"none"``. The default is X-CLIP B/32.
         folds: Cross-validation folds. The default is 3, or 2 beside a held-out set.
-        clips: Take rows with a start and an end as clips, not as events.
+        kind: ``"clips"`` or ``"recordings"``. By default, videos are recordings if their labels have times, or if
+            they have no labels and last at least 30 s.
+        classes: The labels, columns or tiers that are classes, each as ``"NAME"``, or as ``"NAME=CLASS"`` to rename
+            it. ``"*"`` keeps all others.
+        regions: Parts of the frame that are recordings of their own, each as ``"NAME=LEFT,TOP,WIDTH,HEIGHT"`` in
+            pixels, or a CSV of them.
         columns: Your column for some roles, such as ``{"start": "tmin", "group": "site"}``.
         window: Seconds of a recording that the model sees at once. The default is 2, or less for brief events. A run
             keeps its first window, because another one needs new features.
@@ -85,7 +93,17 @@ def fit(
         print(result.metrics["top1"], result.model.predict("new.mp4").topk(1))
         ```
     """
-    given = {"backbone": backbone, "folds": folds, "clips": clips or None, "columns": columns or None, "window": window}
+    if isinstance(regions, str | Path):
+        regions = [str(regions)]
+    given = {
+        "backbone": backbone,
+        "folds": folds,
+        "kind": kind,
+        "classes": classes or None,
+        "regions": parse_regions(regions or ()) or None,
+        "columns": columns or None,
+        "window": window,
+    }
     run, options = _resolve(labels, output, {name: value for name, value in given.items() if value is not None})
     show = _print if verbose else logger.info
     check_output(run, options, force)
@@ -193,8 +211,15 @@ def _check_data(
     shown_file = RUNS_FOLDER / "shown.txt"
     shown = shown_file.read_text("utf-8") if is_brief and shown_file.exists() else ""
 
-    labels = describe_labels(read_dataset(plan.dataset(dataset)), as_path(options.labels))
-    show(_new_paragraphs(labels, shown, ("Classes", "Multi-label", "Warning")) if is_brief else labels + "\n")
+    scan = read_dataset(plan.dataset(dataset))
+    if scan.dataset.edits and Path(scan.dataset.edits).exists() and not scan.recordings:
+        # Edits name clips by their content, which only the manifest job reads.
+        _make(plan, summary, cores or cpu.cores())
+        scan = with_edits(scan, summary.parent)
+    labels = describe_labels(scan, as_path(options.labels))
+    show(
+        _new_paragraphs(labels, shown, ("Not used", "Classes", "Multi-label", "Warning")) if is_brief else labels + "\n"
+    )
 
     _make(plan, summary, cores or cpu.cores())
     findings = read_findings(summary.parent)

@@ -101,10 +101,11 @@ def _read_frames(table: LabelTable, notes: LabelNotes, classes: ClassMap) -> lis
     path = table.path
     if "frame" not in table.columns:
         header = read_header(path)
+        ignored = {name for name in map(str.lower, header) if not notes.columns[name]} - table.empty_columns
         if header[0] == "":
             # pandas writes its index without a name.
             table.columns["frame"] = ""
-        elif any(not notes.columns[name.lower()] for name in header) and (not classes or "time" in notes.columns):
+        elif ignored and (not classes or "time" in ignored):
             # Rows are frames only if no other column could say what they are, or the user chose the classes.
             raise table.missing("frame" if "path" in table.columns or classes else "path")
     notes.format = "labels per frame"

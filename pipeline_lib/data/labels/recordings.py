@@ -139,7 +139,7 @@ def _check_times(rows: Iterable[Row], seconds: float) -> list[str]:
             continue
         start, end = row.span
         is_too_long = end > seconds + _TOLERANCE_SECONDS and not (row.label == ANNOTATED and row.is_foreign)
-        is_point = row.is_event and 0 <= start == end <= seconds
+        is_point = row.label != ANNOTATED and 0 <= start == end <= seconds
         if not (is_point or 0 <= start < min(end, seconds)) or is_too_long:
             problems.append(
                 f"{row.origin}: {row.label} from {start:g} to {end:g} s is empty or lies outside {row.path}, which "

@@ -10,6 +10,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
+from pipeline_lib.artifacts.layout import MANIFEST
+from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.data.datasets.annotation_files import SUBSET_ALIASES, read_listing
 from pipeline_lib.data.datasets.custom import class_videos, subfolders
@@ -118,6 +120,18 @@ def read_dataset(dataset: DatasetConfig) -> DatasetScan:
     return scan
 
 
+def with_edits(scan: DatasetScan, manifest_folder: Path) -> DatasetScan:
+    """Give clips the labels and subsets that they have in their manifest, where the edits of ``review`` are applied."""
+    # The split after the folds is the user's own.
+    subset = f"subset_{(scan.dataset.cross_validation or 0) + 1}"
+    rows = {row["id"]: row for row in read_table(manifest_folder / MANIFEST, ["id", "labels", subset]).to_pylist()}
+    videos = []
+    for video in scan.videos:
+        row = rows.get(video.id)
+        videos.append(video._replace(labels=tuple(row["labels"]), subsets=(row[subset],)) if row else video)
+    return replace(scan, videos=videos)
+
+
 def label_files(folder: Path) -> Iterator[Path]:
     """Yield the files below ``folder`` that may hold labels. Output folders and linked folders are skipped."""
     for child in sorted(folder.iterdir()):
@@ -137,7 +151,7 @@ def _open_if_labels(path: Path, options: _Options) -> LabelTable | None:
         table = options.open_table(path, notes)
     except UserError:
         return None
-    ignored = {column for column, role in notes.columns.items() if column and not role}
+    ignored = {column for column, role in notes.columns.items() if column and not role} - table.empty_columns
     is_chosen = any(name in ClassMap(options.classes) for name in table.class_columns)
     foreign = (
         ignored if table.class_columns and not is_chosen else ignored & {"probability", "prediction", "unfamiliar"}

@@ -179,7 +179,7 @@ def describe_labels(scan: DatasetScan, source: Path) -> str:
         ("Multi-label", scan.multi_label_reason),
     ]
     if scan.dataset.edits and not scan.recordings and Path(scan.dataset.edits).exists():
-        lines.append(("Edits", f"those in {scan.dataset.edits} apply over these labels"))
+        lines.append(("Edits", f"those in {scan.dataset.edits} are included"))
     lines += [("Warning", warning) for warning in _warnings(scan, source)]
     wrapper = textwrap.TextWrapper(shutil.get_terminal_size().columns, break_on_hyphens=False, break_long_words=False)
     wrapper.subsequent_indent = " " * 13

@@ -111,6 +111,7 @@ class LabelTable:
     Attributes:
         columns: The column of each role that the table has.
         class_columns: The columns of 0 and 1, if it has no column of labels or if ``classes`` names them.
+        empty_columns: The columns beside those that hold no value, in lowercase.
     """
 
     def __init__(
@@ -122,6 +123,7 @@ class LabelTable:
         classes: ClassMap = ALL_CLASSES,
     ) -> None:
         self.path = path
+        self.empty_columns: set[str] = set()
         header = read_header(path)
         names = [name.lower() for name in header]
         for name in names:
@@ -163,6 +165,7 @@ class LabelTable:
             for name in chosen:
                 if name not in names:
                     raise row.error(f"the class {name} must be 0, 1 or -1, not {row[name.lower()]!r:.40}.")
+        self.empty_columns = {name.lower() for name in names if name not in filled}
         return [name for name in names if name in filled]
 
     def parse(self, parse_row: Callable[[CsvRow], Parsed]) -> list[Parsed]:

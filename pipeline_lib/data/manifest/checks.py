@@ -9,7 +9,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from pipeline_lib.data.datasets.annotation_files import composed
-from pipeline_lib.data.manifest.data_checks import SPLIT, Finding, counted, rows_by_reason
+from pipeline_lib.data.manifest.data_checks import SPLIT, Finding, counted, rows_by_reason, with_setting
 from pipeline_lib.data.manifest.probe import Probe
 from pipeline_lib.data.manifest.schema import ACCEPTED, TEST, ListedVideo, subset_columns
 from pipeline_lib.data.manifest.signatures import MIRROR_VIEWS, decode_signatures
@@ -314,7 +314,7 @@ def manifest_findings(
     unusable = rows_by_reason(columns["reason"])
     if unusable:
         examples = "; ".join(
-            f"{len(rows)} × {code}, such as {columns['id'][rows[0]]}" for code, rows in unusable.items()
+            f"{len(rows)} × {with_setting(code)}, such as {columns['id'][rows[0]]}" for code, rows in unusable.items()
         )
         message = "Some videos are missing or unusable."
         advice = "`flowdistill data check` tells more, given the manifest's folder."

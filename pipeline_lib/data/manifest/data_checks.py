@@ -17,6 +17,8 @@ from pipeline_lib.data.manifest.schema import ACCEPTED, MISSING, REJECTED, subse
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.text import text_table
 
+_SETTINGS = {"too short": "min_frames", "too small": "min_short_side"}
+
 
 def count_by_subset(columns: dict[str, list[Any]], num_splits: int) -> dict[str, dict[str, dict[str, int]]]:
     """Count the videos of a manifest as split → subset → status → count."""
@@ -38,6 +40,14 @@ def rows_by_reason(reasons: Iterable[str]) -> dict[str, list[int]]:
     return dict(sorted(rows.items()))
 
 
+def with_setting(code: str) -> str:
+    """Return the category of a reason with the dataset's key that decides it, if one does.
+
+    The reasons themselves are part of the manifest's digest, so they must not be reworded.
+    """
+    return f"{code} (set by `{_SETTINGS[code]}`)" if code in _SETTINGS else code
+
+
 def check_fraction(name: str, dataset: DatasetConfig, columns: dict[str, list[Any]], there: str = "") -> None:
     """Check that at most ``max_reject_fraction`` of the videos are unusable and that no subset is entirely missing."""
     total = len(columns["id"])
@@ -56,7 +66,7 @@ def check_fraction(name: str, dataset: DatasetConfig, columns: dict[str, list[An
     if accepted and fraction <= dataset.max_reject_fraction:
         return
     lines = [
-        f"  - {len(rows)} × {code}, e.g. {columns['id'][rows[-1]]}: {columns['reason'][rows[-1]]}"
+        f"  - {len(rows)} × {with_setting(code)}, e.g. {columns['id'][rows[-1]]}: {columns['reason'][rows[-1]]}"
         for code, rows in rows_by_reason(columns["reason"]).items()
     ]
     raise UserError(

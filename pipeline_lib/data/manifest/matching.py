@@ -23,7 +23,7 @@ RAW_SUFFIXES = frozenset([".h264", ".264", ".h265", ".265", ".hevc", ".mjpeg", "
 """Video streams without a container."""
 VIDEO_SUFFIXES = RAW_SUFFIXES.union(
     [".mp4", ".mkv", ".webm", ".avi", ".mov", ".m4v", ".mpg", ".mpeg", ".flv", ".wmv", ".3gp", ".ts", ".mts", ".m2ts"],
-    [".asf", ".mxf", ".ogv", ".vob", ".dv", ".y4m", ".nut", ".3g2", ".f4v", ".qt", ".m2t"],
+    [".asf", ".mxf", ".ogv", ".vob", ".dv", ".y4m", ".nut", ".3g2", ".f4v", ".qt", ".m2t", ".dav"],
 )
 # What commonly lies beside videos, and is not worth a warning.
 _OTHER_SUFFIXES: frozenset[str] = frozenset().union(

@@ -664,6 +664,7 @@ def test_point_events_are_read(folder: Path) -> None:
         assert scan_dataset(table).recordings[0].events == [Event("peck", 0, 0), Event("peck", 2.5, 2.5)]
 
 
+@pytest.mark.slow
 def test_long_unlabeled_videos_are_recordings_unless_the_user_says_otherwise(folder: Path) -> None:
     assert len(scan_dataset(folder, "recordings").recordings) == 4
     own = tree(folder.parent / "own", "broken.mp4", "camera.seq", "notes.txt")
