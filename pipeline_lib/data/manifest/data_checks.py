@@ -17,7 +17,13 @@ from pipeline_lib.data.manifest.schema import ACCEPTED, MISSING, REJECTED, subse
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.text import text_table
 
-_SETTINGS = {"too short": "min_frames", "too small": "min_short_side"}
+_SETTINGS = {
+    "too short": "min_frames",
+    "too small": "min_short_side",
+    "damaged packet": "on_decode_error",
+    "clock gap": "on_decode_error",
+    "probing timed out": "probe_timeout_seconds",
+}
 
 
 def count_by_subset(columns: dict[str, list[Any]], num_splits: int) -> dict[str, dict[str, dict[str, int]]]:
