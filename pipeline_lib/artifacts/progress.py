@@ -23,6 +23,7 @@ PLAN_FILE = "plan"
 """The file in that folder that maps each artifact of the run to its rule."""
 
 _status: dict[str, Any] = {}
+_entered: list["Progress"] = []
 
 
 class _StderrHandler(logging.Handler):
@@ -66,6 +67,8 @@ def _write_status(name: str, value: dict[str, Any]) -> None:
 class Progress:
     """Counts the finished items of a long job.
 
+    One that is entered inside another counts parts of that one's current item, so that the estimate covers the job.
+
     Args:
         label: what is being done, in a few words.
         total: number of items.
@@ -80,6 +83,7 @@ class Progress:
         self.count = initial
         self.note = ""
         self._initial = initial
+        self._fraction = 0.0
         self._is_warm = False
         self._start = self._logged = self._published = time.monotonic()
         self._bar = tqdm(total=total, desc=label, unit=f" {unit}", initial=initial) if sys.stderr.isatty() else None
@@ -87,6 +91,7 @@ class Progress:
     def advance(self, num_items: int = 1, note: str = "") -> None:
         """Count more items. ``note`` (losses, memory, …) is shown until another one replaces it."""
         self.count += num_items
+        self._fraction = 0.0
         self.note = note or self.note
         now = time.monotonic()
         if not self._is_warm and self.count < self.total:
@@ -104,15 +109,21 @@ class Progress:
 
     @property
     def _rate(self) -> float:
-        return (self.count - self._initial) / max(time.monotonic() - self._start, 1e-9)
+        return (self.count + self._fraction - self._initial) / max(time.monotonic() - self._start, 1e-9)
 
     @property
     def _seconds_left(self) -> float | None:
-        return (self.total - self.count) / self._rate if self._initial < self.count < self.total else None
+        done = self.count + self._fraction
+        return (self.total - done) / self._rate if self._initial < done < self.total else None
 
     def _publish(self) -> None:
         self._published = time.monotonic()
-        publish(count=self.count, total=self.total, unit=self.unit, note=self.note, seconds_left=self._seconds_left)
+        job = _entered[0] if self in _entered else self
+        note = self.note
+        if job is not self:
+            job._fraction = self.count / max(self.total, 1)
+            note = f"{self.label}: {self.count}/{self.total} {self.unit}"
+        publish(count=job.count, total=job.total, unit=job.unit, note=note, seconds_left=job._seconds_left)
 
     def _log(self) -> None:
         self._logged = time.monotonic()
@@ -121,10 +132,12 @@ class Progress:
         logger.info(f"{self.label}: {self.count}/{self.total} {self.unit}, {self._rate:.2f} {self.unit}/s{left}{note}")
 
     def __enter__(self) -> Self:
+        _entered.append(self)
         return self
 
     def __exit__(self, *_: object) -> None:
         self._publish()
+        _entered.remove(self)
         if self._bar is not None:
             self._bar.close()
         else:

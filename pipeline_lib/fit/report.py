@@ -20,6 +20,7 @@ from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.data.manifest.data_checks import counted, findings_html, read_findings
 from pipeline_lib.metrics.intervals import Interval
 from pipeline_lib.report.parts import Tile, split_tile, verdict_tile
+from pipeline_lib.utils.errors import first_few
 from pipeline_lib.utils.text import data_url, load_template, text_table
 
 if TYPE_CHECKING:
@@ -37,6 +38,8 @@ METRICS = {
     "f1_10": "F1@0.1",
     "edit": "edit",
     "accuracy": "frame acc.",
+    "recall": "found",
+    "false_alarms_per_hour": "false alarms/h",
     "balanced_accuracy": "balanced",
     "macro_f1": "macro-F1",
     "micro_f1": "micro-F1",
@@ -51,6 +54,10 @@ MAX_MATRIX_CLASSES = 30
 MAX_PREVIEWS = 300
 """Further mistakes are listed without a preview, which takes 30 kB."""
 NUM_EXAMPLES = 6
+# A rule of thumb for when the bouts of a class can be counted without checking them.
+MIN_COUNTED_EVENTS = 10
+MAX_COUNT_ERROR = 0.15
+MIN_COUNTED_F1 = 0.7
 
 
 class Mistake(NamedTuple):
@@ -89,7 +96,11 @@ def table(results: Mapping[str, Any]) -> tuple[list[str], list[list[str]]]:
         metrics = results["models"][name]
         row = [f"{name} *" if name == final else name]
         for key in keys:
-            if key == "interval":
+            if key not in metrics:
+                row.append("")
+            elif key == "false_alarms_per_hour":
+                row.append(f"{metrics[key]:.1f}")
+            elif key == "interval":
                 row.append(Interval(0, *metrics[key]).format())
             else:
                 row.append(f"{100 * metrics[key]:.1f}")
@@ -116,6 +127,32 @@ def _views_sentence(weights: Mapping[str, float]) -> str:
     return sentence
 
 
+def counting_verdict(per_class: Mapping[str, Mapping[str, float]]) -> Tile:
+    """Say for which classes the number of predicted bouts can be trusted, given their held-out results."""
+    good, bad, rare = [], [], []
+    for name, row in per_class.items():
+        counts = f"{name} ({row['predicted_events']} predicted, {row['events']} labeled, F1@0.5 {row['f1_50']:.0%})"
+        if row["events"] < MIN_COUNTED_EVENTS:
+            rare.append(name)
+        elif abs(row["predicted_events"] / row["events"] - 1) <= MAX_COUNT_ERROR and row["f1_50"] >= MIN_COUNTED_F1:
+            good.append(name)
+        else:
+            bad.append(counts)
+
+    parts = {
+        "Bouts can be counted for {}.": good,
+        "Bouts cannot be counted without checking them for {}.": bad,
+        f"To tell whether bouts can be counted, label at least {MIN_COUNTED_EVENTS} of {{}}.": rare,
+    }
+    detail = " ".join(text.format(first_few(names, 4, ", ")) for text, names in parts.items() if names)
+    question = "Can it count bouts?"
+    if len(good) == len(per_class):
+        return Tile(question, "Yes", detail, "good")
+    if bad and not good:
+        return Tile(question, "No", detail, "bad")
+    return Tile(question, "Of some classes" if good else "Too few to tell", detail)
+
+
 def sentences(results: Mapping[str, Any]) -> dict[str, str]:
     """Say whether ``motion`` helped, what the ``evaluation`` was, and what the ``final`` model is."""
     evaluated = _count(results, "num_evaluated")
@@ -123,6 +160,8 @@ def sentences(results: Mapping[str, Any]) -> dict[str, str]:
     text = {}
     if results["gain"]:
         text["motion"] = _motion_sentence(results["gain"])
+    if _finds_events(results):
+        text["counting"] = counting_verdict(results["per_class"]).detail
     if results.get("is_split_by_time"):
         text["evaluation"] = (
             f"Evaluated by {results['num_folds']}-fold cross-validation within each recording, split by time with a "
@@ -183,6 +222,8 @@ def page_context(results: Mapping[str, Any], manifest: Path) -> dict[str, Any]:
     if results["gain"]:
         low, high = results["gain"]["interval"]
         tiles.append(verdict_tile("Did motion help?", low, high, text["motion"]))
+    if _finds_events(results):
+        tiles.append(counting_verdict(results["per_class"]))
     tiles.append(split_tile(findings))
     header, rows = table(results)
     return {

@@ -2,26 +2,40 @@
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import pandas as pd
 from markupsafe import Markup
 from matplotlib.figure import Figure
 
+from pipeline_lib.data.labels.events import BACKGROUND
 from pipeline_lib.fit.report import page_context
 from pipeline_lib.inference.timeline import Timeline
 from pipeline_lib.metrics.intervals import bootstrap
-from pipeline_lib.metrics.segmentation import agreement, match_recordings, segmental_f1, segmentation_metrics
+from pipeline_lib.metrics.segmentation import (
+    OVERLAPS,
+    Matches,
+    agreement,
+    edit_score,
+    match_points,
+    match_segments,
+    segments,
+)
 from pipeline_lib.report.timelines import ethogram
 from pipeline_lib.tasks.plotting import add_legend, series_style, styled, svg
+from pipeline_lib.utils.errors import TooFewLabels
 from pipeline_lib.utils.text import load_template
 
 DATA_FILES = ("timeline_report.html.j2", "../report/base.html.j2", "../report/page.css")
 
 THRESHOLDS = (0.02, 0.1, 0.3, 0.5, 0.7, 0.9, 0.98)
+POINT_TOLERANCE_SECONDS = 1.0
+MIN_AGREEMENT_RECORDINGS = 10
+"""With fewer, the confidence interval of an ICC covers most of its range."""
 MEASURES = {
     "bouts": "bouts",
     "total_seconds": "total (s)",
@@ -30,93 +44,186 @@ MEASURES = {
 }
 
 
-class Comparison(NamedTuple):
-    """The held-out prediction and the labels of one annotated span, with one row per frame."""
+@dataclass(frozen=True)
+class Comparison:
+    """The held-out prediction and the labels of one annotated span, with one row per frame.
+
+    Attributes:
+        id: The recording.
+        group: Its source.
+        predicted: The prediction. Its missing time is not scored.
+        truth: The labels.
+        known: bool (T, C), where each of the ``event_classes`` was annotated. None means everywhere.
+        point_classes: The classes without a duration, whose segments are matched by the distance of their centers.
+    """
 
     id: str
     group: str
     predicted: Timeline
     truth: Timeline
+    known: np.ndarray | None = None
+    point_classes: Sequence[str] = ()
+
+    @cached_property
+    def is_scored(self) -> np.ndarray:
+        """Where each class is known and the camera delivered a picture, as bool (T, C)."""
+        known = np.ones_like(self.truth.active) if self.known is None else self.known
+        return np.asarray(known & ~self.predicted.is_missing[:, None])
+
+    @cached_property
+    def labels(self) -> tuple[np.ndarray, np.ndarray]:
+        """The predicted and the true classes, each as bool (T, C) and false where they are not scored."""
+        return self.predicted.active & self.is_scored, self.truth.active & self.is_scored
+
+    def at_threshold(self, threshold: float) -> "Comparison":
+        """Return the comparison for another threshold of the prediction."""
+        return replace(self, predicted=replace(self.predicted, threshold=threshold))
+
+    def match(self, overlap: float, columns: slice = slice(None)) -> Matches:
+        """Match the events of the classes in ``columns`` at an IoU of ``overlap``, or within the tolerance."""
+        matches = []
+        for column, name in list(enumerate(self.truth.event_classes))[columns]:
+            predicted, truth = (segments(labels[:, [column]]) for labels in self.labels)
+            if name in self.point_classes:
+                tolerance = POINT_TOLERANCE_SECONDS * self.truth.fps
+                matches.append(match_points(predicted[:, :2].mean(axis=1), truth[:, :2].mean(axis=1), tolerance))
+            else:
+                matches.append(match_segments(predicted, truth, overlap))
+        return Matches.concatenate(matches)
 
 
-def _alarms(comparisons: Sequence[Comparison], threshold: float, columns: slice = slice(None)) -> dict[str, float]:
+def _alarms(comparisons: Sequence[Comparison], columns: slice = slice(None)) -> dict[str, float]:
     """Count the events that a prediction of their class touches, and the predictions that touch none."""
-    predicted = [replace(one.predicted, threshold=threshold).active[:, columns] for one in comparisons]
-    truth = [one.truth.active[:, columns] for one in comparisons]
-    matches = match_recordings(predicted, truth, overlap=0)
-    hours = sum(one.truth.seconds - one.truth.start for one in comparisons) / 3600
+    touched = Matches.concatenate(one.match(0, columns) for one in comparisons)
+    hours = sum(one.is_scored[:, columns].any(axis=1).sum() / one.truth.fps for one in comparisons) / 3600
     return {
-        "events": len(matches.is_found),
-        "recall": float(matches.is_found.sum() / max(len(matches.is_found), 1)),
-        "false_alarms_per_hour": float((~matches.is_correct).sum() / hours),
-        "f1_50": segmental_f1(predicted, truth, 0.5),
+        "events": len(touched.is_found),
+        "predicted_events": len(touched.is_correct),
+        "recall": float(touched.is_found.sum() / max(len(touched.is_found), 1)),
+        "false_alarms_per_hour": float((~touched.is_correct).sum() / hours) if hours else 0.0,
+        "f1_50": Matches.concatenate(one.match(0.5, columns) for one in comparisons).f1,
     }
+
+
+def _interval(comparisons: Sequence[Comparison]) -> list[float]:
+    """Bootstrap the 95% confidence interval of F1@0.5 over groups or, if there is only one, over events."""
+    has_match = [np.concatenate(one.match(0.5)) for one in comparisons]
+    groups = np.repeat([one.group for one in comparisons], list(map(len, has_match)))
+    hits = np.concatenate(has_match)
+    if not len(hits):
+        return [0.0, 1.0]
+
+    # A hit is two segments, so resampling single ones would give too narrow an interval.
+    units = np.lexsort((hits, groups))[::2]
+    interval = bootstrap(
+        lambda weights: float(weights @ hits[units] / weights.sum()),
+        groups[units] if len(set(groups[units])) > 1 else np.arange(len(units)),
+    ).interval()
+    return [interval.low, interval.high]
+
+
+def _metrics(comparisons: Sequence[Comparison]) -> dict[str, Any]:
+    """Compute MS-TCN's metrics and the alarm rates on what is scored."""
+    edit_scores = []
+    is_right = []
+    for one in comparisons:
+        predicted, truth = one.labels
+        edit_scores.append(edit_score(segments(predicted)[:, 2], segments(truth)[:, 2]))
+        is_right.append((predicted == truth).all(axis=1)[one.is_scored.any(axis=1)])
+
+    metrics = {"edit": float(np.mean(edit_scores)), "accuracy": float(np.concatenate(is_right).mean())}
+    for name, overlap in OVERLAPS.items():
+        metrics[name] = Matches.concatenate(one.match(overlap) for one in comparisons).f1
+    alarms = _alarms(comparisons)
+    return metrics | {name: alarms[name] for name in ("recall", "false_alarms_per_hour")}
+
+
+def _majority_baseline(comparisons: Sequence[Comparison]) -> tuple[str, list[Comparison]]:
+    """Return the class with the most held-out frames, and the comparisons of a model that always answers it."""
+    truth = np.concatenate([one.labels[1][one.is_scored.any(axis=1)] for one in comparisons])
+    names = [BACKGROUND, *comparisons[0].truth.event_classes]
+    majority = names[np.argmax([(~truth.any(axis=1)).sum(), *truth.sum(axis=0)])]
+
+    constant = []
+    for one in comparisons:
+        answer = np.broadcast_to(np.array(one.predicted.classes) == majority, one.predicted.probabilities.shape)
+        constant.append(replace(one, predicted=replace(one.predicted, probabilities=answer)))
+    return majority, constant
 
 
 def summarize(comparisons: Sequence[Comparison]) -> dict[str, Any]:
     """Compute the entries of ``results.json`` that compare predictions with labels."""
-    predicted = [one.predicted.active for one in comparisons]
-    truth = [one.truth.active for one in comparisons]
-    has_match = []
-    for first, second in zip(predicted, truth, strict=True):
-        has_match.append(np.concatenate(match_recordings([first], [second], 0.5)))
-    groups = np.repeat([one.group for one in comparisons], list(map(len, has_match)))
-    hits = np.concatenate(has_match)
-    interval = [0.0, 1.0]
-    if len(hits):
-        # A hit is two segments, so resampling single ones would give too narrow an interval.
-        order = np.lexsort((hits, groups))
-        units = order[::2]
-        estimate = bootstrap(
-            lambda weights: float(weights @ hits[units] / weights.sum()),
-            groups[units] if len(set(groups[units])) > 1 else np.arange(len(units)),
-        )
-        interval = [estimate.interval().low, estimate.interval().high]
+    comparisons = [one for one in comparisons if one.is_scored.any()]
+    if not comparisons:
+        raise TooFewLabels("No held-out time is annotated. Annotate a part of the recordings that are held out.")
+
+    majority, baseline = _majority_baseline(comparisons)
     per_class = {}
     for column, name in enumerate(comparisons[0].truth.event_classes):
-        per_class[name] = _alarms(comparisons, 0.5, slice(column, column + 1))
+        per_class[name] = _alarms(comparisons, slice(column, column + 1))
+    thresholds = {}
+    for threshold in THRESHOLDS:
+        thresholds[str(threshold)] = _alarms([one.at_threshold(threshold) for one in comparisons])
     return {
         "metric": "f1_50",
         "final": "timeline",
-        "models": {"timeline": segmentation_metrics(predicted, truth) | {"interval": interval}},
+        "models": {
+            f"always {majority}": _metrics(baseline),
+            "timeline": _metrics(comparisons) | {"interval": _interval(comparisons)},
+        },
         "gain": None,
         "num_evaluated": len({one.id for one in comparisons}),
         "per_class": per_class,
-        "thresholds": {str(threshold): _alarms(comparisons, threshold) for threshold in THRESHOLDS},
+        "thresholds": thresholds,
     }
 
 
 @styled
-def _agreement_plot(predicted: pd.DataFrame, truth: pd.DataFrame) -> Markup:
+def _agreement_plot(predicted: pd.DataFrame, truth: pd.DataFrame, classes: Sequence[str], shows_limits: bool) -> Markup:
     """Plot each measure against the labels' value, and below that as Bland and Altman do."""
     figure = Figure(figsize=(11, 5.2))
     for (measure, title), (top, bottom) in zip(MEASURES.items(), figure.subplots(2, 4).T, strict=True):
-        for number, (label, rows) in enumerate(truth.groupby("label")):
+        for label, rows in truth.groupby("label"):
             ours = predicted.loc[rows.index, measure]
-            style = series_style(number) | {"s": 12}
+            style = series_style(classes.index(str(label))) | {"s": 12}
             top.scatter(rows[measure], ours, label=label, **style)
             bottom.scatter((ours + rows[measure]) / 2, ours - rows[measure], **style)
         top.axline((0, 0), slope=1, color="gray", linewidth=0.6)
         top.set(title=title, xlabel="labeled", ylabel="predicted")
         bottom.set(xlabel="mean of both", ylabel="predicted − labeled")
         _, bias, margin = agreement(predicted[measure].to_numpy(float), truth[measure].to_numpy(float))
-        for level in () if np.isnan(bias) else (bias - margin, bias, bias + margin):
-            bottom.axhline(level, color="gray", linewidth=0.6, linestyle="-" if level == bias else "--")
+        if shows_limits and not np.isnan(bias):
+            for level in (bias - margin, bias, bias + margin):
+                bottom.axhline(level, color="gray", linewidth=0.6, linestyle="-" if level == bias else "--")
     add_legend(figure, num_columns=6)
     return svg(figure, "agreement", "Predicted against labeled bouts, durations and latencies")
 
 
+def _summaries(comparisons: Sequence[Comparison]) -> tuple[pd.DataFrame, pd.DataFrame]:
+    """Summarize the predicted and the true bouts of each span, for the classes that are known throughout it."""
+    predicted = []
+    truth = []
+    for one in comparisons:
+        is_known = one.is_scored[~one.predicted.is_missing].all(axis=0)
+        predicted.append(one.predicted.summary()[is_known])
+        truth.append(replace(one.truth, missing=one.predicted.missing).summary()[is_known].assign(id=one.id))
+    return pd.concat(predicted, ignore_index=True), pd.concat(truth, ignore_index=True)
+
+
 def timelines_report(results: Mapping[str, Any], comparisons: Sequence[Comparison], manifest: Path) -> str:
     """Render the self-contained report. ``manifest`` is the folder with the data checks."""
-    predicted = pd.concat([one.predicted.summary() for one in comparisons], ignore_index=True)
-    truth = pd.concat([one.truth.summary() for one in comparisons], ignore_index=True)
+    comparisons = [one for one in comparisons if one.is_scored.any()]
+    predicted, truth = _summaries(comparisons)
     agreements = defaultdict(list)
     for label, rows in truth.groupby("label"):
         for measure in MEASURES:
-            ours = predicted.loc[rows.index, measure]
-            agreements[label].append(agreement(ours.to_numpy(float), rows[measure].to_numpy(float)))
+            ours = predicted.loc[rows.index, measure].to_numpy(float)
+            theirs = rows[measure].to_numpy(float)
+            num_recordings = rows["id"][~np.isnan(ours + theirs)].nunique()
+            agreements[label].append(agreement(ours, theirs) if num_recordings >= MIN_AGREEMENT_RECORDINGS else None)
+    has_agreement = any(map(any, agreements.values()))
 
-    scores = [segmental_f1([one.predicted.active], [one.truth.active], 0.5) for one in comparisons]
+    scores = [one.match(0.5).f1 for one in comparisons]
     order = np.argsort(scores, kind="stable").tolist()
     shown = {order[len(order) // 2]: "Median", order[-1]: "Best", order[0]: "Worst"}
     ethograms = {}
@@ -128,6 +235,8 @@ def timelines_report(results: Mapping[str, Any], comparisons: Sequence[Compariso
         **page_context(results, manifest),
         ethograms=ethograms,
         measures=MEASURES.values(),
-        agreements=agreements,
-        plot=_agreement_plot(predicted, truth),
+        agreements=agreements if has_agreement else {},
+        min_recordings=MIN_AGREEMENT_RECORDINGS,
+        tolerance=POINT_TOLERANCE_SECONDS if comparisons[0].point_classes else None,
+        plot=_agreement_plot(predicted, truth, comparisons[0].truth.event_classes, has_agreement) if len(truth) else "",
     )

@@ -5,7 +5,7 @@ metrics. With overlaps, a frame is correct if all its classes are, and the edit 
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -18,6 +18,17 @@ class Matches(NamedTuple):
 
     is_correct: np.ndarray
     is_found: np.ndarray
+
+    @classmethod
+    def concatenate(cls, parts: Iterable["Matches"]) -> "Matches":
+        """Join the matches of several recordings or classes."""
+        return cls(*map(np.concatenate, zip(*parts, strict=True)))
+
+    @property
+    def f1(self) -> float:
+        """2 TP / (2 TP + FP + FN), which is the fraction of all segments that have a match; 1 without any."""
+        has_match = np.concatenate(self)
+        return float(has_match.mean()) if len(has_match) else 1.0
 
 
 def segments(labels: np.ndarray) -> np.ndarray:
@@ -48,17 +59,37 @@ def match_segments(predicted: np.ndarray, truth: np.ndarray, overlap: float) -> 
     return Matches(is_correct, is_found)
 
 
+def match_points(predicted: np.ndarray, truth: np.ndarray, tolerance: float) -> Matches:
+    """Match as many point events as possible one to one, as in onset detection.
+
+    Args:
+        predicted: Ascending times (N,) of one class.
+        truth: Ascending times (M,).
+        tolerance: The largest distance of a match, in the unit of the times.
+    """
+    is_correct = np.zeros(len(predicted), bool)
+    is_found = np.zeros(len(truth), bool)
+    # On a line, taking the earliest free partner gives a maximum matching.
+    partner = 0
+    for row, time in enumerate(predicted):
+        while partner < len(truth) and truth[partner] < time - tolerance:
+            partner += 1
+        if partner < len(truth) and truth[partner] <= time + tolerance:
+            is_correct[row] = is_found[partner] = True
+            partner += 1
+    return Matches(is_correct, is_found)
+
+
 def match_recordings(predicted: Sequence[np.ndarray], truth: Sequence[np.ndarray], overlap: float) -> Matches:
     """Match the segments of each recording's labels, and concatenate the results."""
     pairs = zip(predicted, truth, strict=True)
     matches = [match_segments(segments(first), segments(second), overlap) for first, second in pairs]
-    return Matches(*map(np.concatenate, zip(*matches, strict=True)))
+    return Matches.concatenate(matches)
 
 
 def segmental_f1(predicted: Sequence[np.ndarray], truth: Sequence[np.ndarray], overlap: float) -> float:
-    """Return 2 TP / (2 TP + FP + FN), which is the fraction of all segments that have a match."""
-    has_match = np.concatenate(match_recordings(predicted, truth, overlap))
-    return float(has_match.mean()) if len(has_match) else 1.0
+    """Return the F1 score over the segments of all recordings, each bool (T, C), at an IoU of ``overlap``."""
+    return match_recordings(predicted, truth, overlap).f1
 
 
 def edit_score(predicted: np.ndarray, truth: np.ndarray) -> float:

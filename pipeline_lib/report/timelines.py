@@ -23,6 +23,7 @@ from pipeline_lib.data.labels.events import BACKGROUND
 from pipeline_lib.data.video.recording import VideoReader
 from pipeline_lib.inference.timeline import Timeline
 from pipeline_lib.motion.visualize import write_video
+from pipeline_lib.tasks.plotting import COLORS
 from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.storage import as_path
 from pipeline_lib.utils.text import load_template
@@ -139,14 +140,14 @@ def write_subtitles(file: TextIO, timelines: Sequence[Timeline], _: Path) -> Non
 
 def ethogram(*layers: Timeline) -> Markup:
     """Render one row per class. A second timeline, the labels, is drawn in gray below the first."""
-    module = load_template(__package__, DATA_FILES).make_module({"timelines": ()})
+    module = load_template(__package__, DATA_FILES).make_module({"timelines": (), "colors": COLORS})
     return Markup(module.ethogram(layers, clock))  # type: ignore[attr-defined]
 
 
 def write_page(file: TextIO, timelines: Sequence[Timeline], folder: Path) -> None:
     """Write a page that plays each video above its ethogram. It links to the videos by their relative paths."""
     entries = [(timeline, quote(os.path.relpath(timeline.video, folder))) for timeline in timelines]
-    file.write(load_template(__package__, DATA_FILES).render(timelines=entries, clock=clock))
+    file.write(load_template(__package__, DATA_FILES).render(timelines=entries, clock=clock, colors=COLORS))
 
 
 def _labeled_frames(timelines: Sequence[Timeline]) -> Iterator[np.ndarray]:

@@ -15,3 +15,13 @@ def test_the_estimate_leaves_out_the_time_to_load_a_model(monkeypatch: pytest.Mo
         now += seconds
         counter.advance()
     assert statuses[-1]["seconds_left"] == pytest.approx(96 * 2)
+
+
+def test_the_estimate_during_one_recording_covers_all_of_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    status = {}
+    monkeypatch.setattr(progress, "publish", status.update)
+    monkeypatch.setattr(progress.time, "monotonic", lambda: 0.0)
+    with progress.Progress("features", 18, "videos"), progress.Progress("a.mp4", 100, "windows") as windows:
+        monkeypatch.setattr(progress.time, "monotonic", lambda: 8.0)
+        windows.advance(50)
+        assert status["seconds_left"] == pytest.approx(18 * 16 - 8)

@@ -1,0 +1,83 @@
+"""Scores of held-out timelines: unknown and missing time, point events, the baseline, and the verdict on counting."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from scipy.optimize import linear_sum_assignment
+
+from pipeline_lib.data.labels.events import Span
+from pipeline_lib.fit.report import counting_verdict, table
+from pipeline_lib.fit.timeline_report import Comparison, summarize
+from pipeline_lib.inference.timeline import Timeline
+from pipeline_lib.metrics.segmentation import match_points, segmentation_metrics
+
+TIMES = st.lists(st.integers(0, 20), max_size=8).map(sorted).map(np.array)
+
+
+def timeline(frames: str) -> Timeline:
+    """Build a timeline at 2 fps from one character per frame, with a dot for background."""
+    probabilities = np.eye(3)[[".ab".index(frame) for frame in frames]]
+    return Timeline("x.mp4", ("background", "a", "b"), probabilities, np.zeros(len(frames), bool), fps=2.0)
+
+
+def compare(predicted: str, truth: str, **fields: object) -> Comparison:
+    return Comparison("x", "x", timeline(predicted), timeline(truth), **fields)
+
+
+def scores(comparison: Comparison) -> dict:
+    return summarize([comparison])["models"]["timeline"]
+
+
+@settings(max_examples=60, deadline=None)
+@given(TIMES, TIMES, st.integers(0, 4))
+def test_points_get_a_maximum_matching(predicted: np.ndarray, truth: np.ndarray, tolerance: int) -> None:
+    is_near = np.abs(predicted[:, None] - truth) <= tolerance
+    most = is_near[linear_sum_assignment(is_near, maximize=True)].sum()
+    matches = match_points(predicted, truth, tolerance)
+    assert matches.is_correct.sum() == matches.is_found.sum() == most
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_scores_are_those_of_ms_tcn_and_ignore_unknown_time(seed: int) -> None:
+    predicted, truth = map("".join, np.random.default_rng(seed).choice(list(".ab"), (2, 60)))
+    head = compare(predicted[:40], truth[:40])
+    expected = scores(head)
+    assert segmentation_metrics([head.predicted.active], [head.truth.active]).items() <= expected.items()
+
+    whole = compare(predicted, truth)
+    assert scores(whole) != expected
+    assert scores(replace(whole, known=np.tile(np.arange(60)[:, None] < 40, 2))) == expected
+    assert scores(replace(whole, predicted=replace(whole.predicted, missing=(Span(20, 30),)))) == expected
+
+
+def test_a_class_that_nobody_scored_has_no_false_alarms() -> None:
+    comparison = compare("aa..bb..", "aa......")
+    assert scores(comparison)["false_alarms_per_hour"] == pytest.approx(3600 / 4)
+    masked = scores(replace(comparison, known=np.tile([True, False], (8, 1))))
+    assert (masked["false_alarms_per_hour"], masked["f1_50"], masked["accuracy"]) == (0, 1, 1)
+
+
+def test_points_match_within_a_second() -> None:
+    comparison = compare("..a........a", "a.......a...")
+    assert scores(comparison)["f1_50"] == 0
+    assert scores(replace(comparison, point_classes=["a"]))["f1_50"] == 0.5
+
+
+@pytest.mark.parametrize(("truth", "name", "found"), [("aa......", "background", "0.0"), ("abbbbbb.", "b", "50.0")])
+def test_the_baseline_always_answers_the_most_frequent_class(truth: str, name: str, found: str) -> None:
+    header, rows = table(summarize([compare(truth, truth)]))
+    baseline = dict(zip(header, rows[0], strict=True))
+    assert (baseline["model"], baseline["frame acc."], baseline["found"]) == (f"always {name}", "75.0", found)
+
+
+@pytest.mark.parametrize(
+    ("events", "predicted", "f1", "tone"),
+    [(20, 22, 0.8, "good"), (20, 26, 0.8, "bad"), (20, 15, 0.8, "bad"), (20, 20, 0.4, "bad"), (3, 3, 1.0, "")],
+)
+def test_counting_needs_enough_bouts_the_right_number_and_the_right_ones(
+    events: int, predicted: int, f1: float, tone: str
+) -> None:
+    assert counting_verdict({"a": {"events": events, "predicted_events": predicted, "f1_50": f1}}).tone == tone
