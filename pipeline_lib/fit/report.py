@@ -87,10 +87,10 @@ def _count(results: Mapping[str, Any], key: str) -> str:
     return counted(results[key], "recording" if _finds_events(results) else "video")
 
 
-def table(results: Mapping[str, Any]) -> tuple[list[str], list[list[str]]]:
+def table(results: Mapping[str, Any], without: tuple[str, ...] = ()) -> tuple[list[str], list[list[str]]]:
     """Format the header, and one row per model with the final one last. Metrics are percentages."""
     final = results["final"]
-    keys = [key for key in METRICS if key in results["models"][final]]
+    keys = [key for key in METRICS if key in results["models"][final] and key not in without]
     rows = []
     for name in sorted(results["models"], key=lambda name: name == final):
         metrics = results["models"][name]
@@ -200,7 +200,7 @@ def results_text(results: Mapping[str, Any], brief: bool = False) -> str:
     width = min(shutil.get_terminal_size().columns, 120)
     omitted = ("motion", "final") if brief else ()
     paragraphs = [textwrap.fill(text, width) for key, text in sentences(results).items() if key not in omitted]
-    return "\n".join([text_table(*table(results)), *paragraphs])
+    return "\n".join([text_table(*table(results, without=("f1_25", "f1_10", "edit"))), *paragraphs])
 
 
 def next_commands(results: Mapping[str, Any], run: str = "RUN") -> list[str]:
