@@ -6,7 +6,10 @@ from typing import TYPE_CHECKING, Any
 from pipeline_lib.utils.caches import prepare_caches
 
 if TYPE_CHECKING:
+    from pipeline_lib.config.fusions import HeadOptions
     from pipeline_lib.data.loading.clip_dataset import ClipDataset
+    from pipeline_lib.data.video.views import View
+    from pipeline_lib.encoders.base import FrozenEncoder
     from pipeline_lib.fit.result import FitResult
     from pipeline_lib.inference.load import create_model, load_model
     from pipeline_lib.inference.prediction import Prediction
@@ -17,6 +20,7 @@ if TYPE_CHECKING:
         list_models,
         register_dataset,
         register_distance,
+        register_encoder,
         register_model,
         register_objective,
     )
@@ -25,10 +29,13 @@ if TYPE_CHECKING:
 __all__ = [
     "ClipDataset",
     "FitResult",
+    "FrozenEncoder",
+    "HeadOptions",
     "Prediction",
     "Predictor",
     "UserError",
     "Video",
+    "View",
     "compute_flow",
     "create_model",
     "fit",
@@ -36,6 +43,7 @@ __all__ = [
     "load_model",
     "register_dataset",
     "register_distance",
+    "register_encoder",
     "register_model",
     "register_objective",
 ]
@@ -44,6 +52,9 @@ __version__ = "0.1.0"
 # These are imported on first use: torch takes seconds to import, and most commands do not need it.
 _MODULES = {
     "ClipDataset": "data.loading.clip_dataset",
+    "FrozenEncoder": "encoders.base",
+    "HeadOptions": "config.fusions",
+    "View": "data.video.views",
     "Prediction": "inference.prediction",
     "Predictor": "inference.predictor",
     "compute_flow": "motion.in_memory",
@@ -56,6 +67,7 @@ _MODULES = {
     "Video": "plugins",
     "register_dataset": "plugins",
     "register_distance": "plugins",
+    "register_encoder": "plugins",
     "register_model": "plugins",
     "register_objective": "plugins",
 }

@@ -1,4 +1,4 @@
-"""Register models, objectives, distances and dataset formats from outside the package (docs/plugins.md)."""
+"""Register models, objectives, distances, encoders and dataset formats from outside the package (docs/plugins.md)."""
 
 import fnmatch
 import importlib
@@ -15,6 +15,7 @@ from pydantic import create_model
 
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
 from pipeline_lib.config.base import Section
+from pipeline_lib.config.fusions import BUILTIN_ENCODERS
 from pipeline_lib.config.objectives import BUILTIN_DISTANCES, BUILTIN_OBJECTIVES
 from pipeline_lib.config.registry import FORMATS, PLUGINS, SOURCES, Format, Plugin
 from pipeline_lib.models.options import PluginOptions
@@ -164,6 +165,35 @@ def register_dataset(name: str, *, annotations: Sequence[str] = ()) -> Callable[
         required = dict.fromkeys(annotations, f"a file that the format `{name}` reads")
         FORMATS[name] = Format("pipeline_lib.data.datasets.custom:read_plugin", required, is_custom=True)
         return function
+
+    return register
+
+
+def register_encoder(name: str) -> Callable[[Function], Function]:
+    """Register a subclass of :class:`flowdistill.FrozenEncoder`, for ``fit`` on clips and on recordings.
+
+    Args:
+        name: The encoder's name in configs, reports and model files. It must be a Python identifier.
+
+    Raises:
+        UserError: If the name is invalid or taken.
+
+    Examples:
+        >>> from flowdistill import FrozenEncoder, HeadOptions, View, register_encoder
+        >>> @register_encoder("color")  # doctest: +SKIP
+        ... class Color(FrozenEncoder):
+        ...     views = [View("frames", num_frames=4, side=32)]
+        ...     outputs = {"mean": HeadOptions()}
+        ...     def forward(self, view):
+        ...         return {"mean": view.float().mean(dim=(0, 1, 2))}
+    """
+    module = _caller()
+
+    def register(encoder: Function) -> Function:
+        if not name.isidentifier() or name in ("id", "reason"):
+            raise UserError(f"encoder `{name}`: the name must be a Python identifier other than `id` and `reason`.")
+        _add("encoder", name, BUILTIN_ENCODERS, Plugin(module, encoder))
+        return encoder
 
     return register
 

@@ -191,6 +191,10 @@ class Layout:
         """Return the folder that holds all ``video_features``."""
         return self.root / "embeddings" / ".videos"
 
+    def traced_encoders(self) -> Path:
+        """Return the folder in which exports keep the ONNX graphs of the frozen encoders."""
+        return self.root / "embeddings" / ".onnx"
+
     def video_features(self, key: str) -> Path:
         """Return the path of one video's frozen features. ``key`` is a digest of its content and of the encoder."""
         return self.feature_store() / key[:2] / f"{key}.npz"

@@ -151,7 +151,7 @@ class Extract(BaseModel):
         models = [self.model if is_backbone(self.model) else options.load(self.model)]
         if self.flow is not None:
             flow_model = options.load(self.flow)
-            if flow_model.clip_adapter("--flow").config.modality != "flow":
+            if flow_model.adapter.clip_network("--flow").config.modality != "flow":
                 raise UserError(f"--flow {self.flow}: this model does not take optical flow.")
             models.append(flow_model)
         num_threads = options.threads or cores()

@@ -17,6 +17,11 @@ HEADER = "# flowdistill fit "
 """How the config in its output folder begins."""
 MOTION_WEIGHTS = PACKAGE / "models" / "motion_encoder.safetensors"
 """The shipped motion encoder and its codebooks. The metadata holds the training's spec and provenance."""
+BUILTIN_ENCODERS = {
+    "appearance": "pipeline_lib.encoders.appearance:AppearanceEncoder",
+    "motion": "pipeline_lib.encoders.motion:MotionEncoder",
+}
+"""The class of each encoder. They are imported by name, because planning must not import torch."""
 
 
 def run_layout(run: Path) -> Layout | None:
@@ -54,10 +59,63 @@ class Fusion(Section):
     backbone: str | None = None
     """A timm or transformers model on the Hugging Face Hub as ``OWNER/NAME[@REVISION]``, or a folder with its files.
     It gives the appearance features. Null uses motion alone."""
+    encoders: list[str] = []
+    """Encoders from plug-ins (docs/plugins.md), which are used in addition to the built-in ones."""
     int8: bool = True
     """Run the backbone's linear layers in int8 on the CPU. False uses half precision on a GPU, else float32."""
     class_weights: bool = True
     """Weight each class by the inverse of its number of samples, in the heads and in the fusion."""
+
+    def encoder_names(self, window: float | None) -> list[str]:  # noqa: ARG002
+        """List all encoders for a dataset with this ``window``, which is None for clips."""
+        names = ["motion", *self.encoders]
+        if self.backbone:
+            names.append("appearance")
+        return sorted(set(names))
+
+
+class EncoderOptions(Section):
+    """The settings of a run that its encoders are built with."""
+
+    backbone: str | None = None
+    int8: bool = True
+    window: float | None = None
+    """Seconds per window of a recording. None for clips."""
+
+
+class HeadOptions(Section):
+    """How ``fit`` uses one output of a :class:`flowdistill.FrozenEncoder`. Each gets a ridge regression."""
+
+    standardize: bool = True
+    """Give each dimension the same variance. That suits the features of a network, but not Fisher vectors."""
+    random_features: bool = False
+    """Approximate an RBF kernel by random Fourier features. That suits a few hand-crafted measurements."""
+    logistic: bool = False
+    """Also fit a softmax regression, if the samples are a few thousand clips or less, with one label each."""
+    familiarity: bool = False
+    """Flag videos whose features are far from those of all training videos as unfamiliar."""
+
+
+class FeatureSpec(Section):
+    """One output of an encoder on one of its views."""
+
+    encoder: str
+    view: str
+    output: str
+    head: HeadOptions = HeadOptions()
+
+    @property
+    def name(self) -> str:
+        """The key of its arrays, such as ``motion_zoom.mirrored``."""
+        return f"{self.view}.{self.output}"
+
+
+class EncoderRecord(Section):
+    """The encoder that computed some features."""
+
+    identity: dict[str, Any]
+    key: str
+    """The digest of its identity, its code and the decoding. Stored features are named after it and their video."""
 
 
 class FusionSpec(Section):
@@ -103,18 +161,14 @@ class FusedConfig(Section):
 
     classes: tuple[str, ...]
     frame_format: FrameFormat
-    views: tuple[str, ...]
-    """The model's inputs, as ``sample_views`` names them. Views that did not help are absent."""
-    familiarity: str = ""
-    """The features that tell unfamiliar windows of a recording, as ``VIEW.KIND``."""
+    encoders: dict[str, EncoderRecord]
+    features: tuple[FeatureSpec, ...]
+    """The features that have a head. Those that did not help are absent."""
+    familiarity: tuple[FeatureSpec, ...] = ()
+    """The features that are compared with those of the training videos."""
     backbone: str | None = None
-    """Null if no appearance view is used."""
-    backbone_digest: str | None = None
+    """Null if no appearance features are used."""
     int8: bool = True
-    num_frames: int = 4
-    """Frames in an appearance view."""
-    side: int = 224
-    """Their height and width in pixels."""
     window: float = 1.0
     """The median duration of the training clips in seconds, which is the window of a timeline or stream."""
     fps: float = 25.0
@@ -128,3 +182,13 @@ class FusedConfig(Section):
     def multi_label(self) -> bool:
         """Whether each class has its own sigmoid."""
         return self.thresholds is not None
+
+    @property
+    def views(self) -> tuple[str, ...]:
+        """The names of the model's inputs."""
+        return tuple(dict.fromkeys(feature.view for feature in self.features))
+
+    @property
+    def encoder_options(self) -> EncoderOptions:
+        """The settings that the encoders were built with."""
+        return EncoderOptions(backbone=self.backbone, int8=self.int8, window=self.window if self.finds_events else None)

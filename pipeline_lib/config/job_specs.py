@@ -51,6 +51,7 @@ class EmbeddingSpec(Section):
     """Spec of a job that computes the frozen features of one shard."""
 
     frames: FramesSpec
+    encoders: list[str]
     backbone: str | None = None
     int8: bool = True
     window: float | None = None

@@ -179,7 +179,7 @@ class Plugin(NamedTuple):
     needs_teacher: bool = False
 
 
-PLUGINS: dict[str, dict[str, Plugin]] = {"model": {}, "objective": {}, "distance": {}, "dataset": {}}
+PLUGINS: dict[str, dict[str, Plugin]] = {"model": {}, "objective": {}, "distance": {}, "dataset": {}, "encoder": {}}
 SOURCES: dict[str, str] = {}
 """The file or module that was loaded to import each ``Plugin.module``."""
 

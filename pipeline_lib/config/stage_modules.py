@@ -1,6 +1,7 @@
 """List the entry modules of each stage's code identity, without importing torch (Snakemake imports this)."""
 
 from pipeline_lib.config.data import DatasetConfig, Motion
+from pipeline_lib.config.fusions import BUILTIN_ENCODERS
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.motions import METHODS
 from pipeline_lib.config.registry import FORMATS, TASKS, plugin_modules, task_package
@@ -34,6 +35,14 @@ def motion_modules(kind: Motion) -> list[str]:
     if method.reads_files:
         return [method.module]
     return ["pipeline_lib.motion.extract", *(method.module for method in kind.methods)]
+
+
+def embedding_modules(*encoders: str) -> list[str]:
+    """Return the modules of a job that computes frozen features with these encoders."""
+    modules = ["pipeline_lib.fit.embed"]
+    for name in encoders:
+        modules += plugin_modules("encoder", name) or [BUILTIN_ENCODERS[name].partition(":")[0]]
+    return modules
 
 
 def proposal_modules(settings: Proposals) -> list[str]:

@@ -18,7 +18,7 @@ from pipeline_lib.config.experiment_checks import (
 from pipeline_lib.config.experiments import IMAGENET, RANDOM, Ensemble, Experiment, member_name
 from pipeline_lib.config.merge import Sources
 from pipeline_lib.config.motions import METHODS
-from pipeline_lib.config.registry import FORMATS, TASKS
+from pipeline_lib.config.registry import FORMATS, PLUGINS, TASKS
 from pipeline_lib.config.root import SELECTED, Config
 
 RULES = {
@@ -143,6 +143,8 @@ def _section_problems(config: Config) -> Problems:
         key = f"fusions.{name}"
         yield from unknown_name(f"{key}.frame_format", "frame format", fusion.frame_format, config.frame_formats)
         yield from unknown_name(f"{key}.dataset", "dataset", fusion.dataset, config.datasets)
+        for encoder in fusion.encoders:
+            yield from unknown_name(f"{key}.encoders", "plug-in encoder", encoder, PLUGINS["encoder"])
         videos = config.datasets.get(fusion.dataset)
         if videos and not videos.cross_validation:
             yield f"{key}.dataset", f"set datasets.{fusion.dataset}.cross_validation, which gives the folds."

@@ -1,41 +1,60 @@
-"""Fit heads on the frozen features of clips, evaluate them on held-out videos, and write the final model."""
+"""What is particular to clips in ``fit``: their targets and splits, their decisions, and their metrics."""
 
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
 import pyarrow as pa
-import torch
+from scipy.special import softmax
 from sklearn.preprocessing import MultiLabelBinarizer
+from sklearn.utils.class_weight import compute_sample_weight
 
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.fusions import FusedConfig, FusionSpec
+from pipeline_lib.config.fusions import FeatureSpec, FusionSpec
 from pipeline_lib.data.manifest.schema import ACCEPTED
-from pipeline_lib.data.video.views import APPEARANCE_VIEWS, MOTION_VIEWS
+from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.fit import heads
-from pipeline_lib.fit.embed import Embeddings, encoder_of
-from pipeline_lib.fit.fuse import Fitted
+from pipeline_lib.fit.cross_validation import FeatureSource, SplitModel, cross_validate, group_folds, view_weights
+from pipeline_lib.fit.fuse import Fitted, assemble_model
+from pipeline_lib.fit.fusion import choose_thresholds
 from pipeline_lib.fit.report import clips_report
+from pipeline_lib.fit.targets import NO_FOLD, Split, Splits, Targets
 from pipeline_lib.metrics.classification import ClassificationResult, evaluate_predictions, per_class
 from pipeline_lib.metrics.intervals import paired_interval
-from pipeline_lib.models.motion_encoder import load_motion_features
-from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.errors import TooFewLabels
 
-FAMILIARITY_FEATURES = (("appearance.global", "appearance_zoom.global"), ("motion.mirrored", "motion_zoom.mirrored"))
-"""Of each encoder, the first features whose view the model computes. A video is unfamiliar if either says so."""
+NUM_INNER_FOLDS = 10
 
 
-class FeatureSource(Protocol):
-    """What cross-validation needs of ``Embeddings``."""
+def inner_folds(groups: np.ndarray, present: np.ndarray) -> np.ndarray:
+    """Assign training clips to inner folds that keep groups whole, unless that would hold out a whole class.
 
-    names: list[str]
+    A head that has never seen a class scores it lowest, and calibration would conclude that the head is useless. So a
+    class that lies in one fold is spread over all of them, and the only clip of a class is never held out.
 
-    def features(self, name: str, ids: Sequence[str]) -> np.ndarray:
-        """Return one of ``names`` for some videos, as (len(ids), D)."""
+    Args:
+        groups: (N,), the source of each clip.
+        present: bool (N, num_classes), its classes.
+
+    Returns:
+        int (N,): a fold from 0 on, or ``NO_FOLD``.
+    """
+    folds = group_folds(groups, NUM_INNER_FOLDS)
+    num_folds = folds.max() + 1 if folds.any() else NUM_INNER_FOLDS
+    for is_member in (*present.T, ~present.any(axis=1)):
+        rows = np.flatnonzero(is_member)
+        if len(set(folds[rows])) == 1:
+            # Neighbors are the most alike, so they stay together.
+            folds[rows] = np.arange(len(rows)) * num_folds // len(rows)
+    folds[present[:, present.sum(axis=0) == 1].any(axis=1)] = NO_FOLD
+
+    if len(folds) > heads.MAX_DUAL_SAMPLES:
+        # One held-out fifth suffices. A group that is most of the data lies in the first fold, and stays in training.
+        return np.where(folds >= num_folds - 1 - num_folds // 6, 0, NO_FOLD)
+    return folds
 
 
 @dataclass(frozen=True)
@@ -69,6 +88,30 @@ class LabeledVideos:
         """Whether each class has its own sigmoid."""
         return self.labels.ndim == 2
 
+    @property
+    def present(self) -> np.ndarray:
+        """The classes of each video, as bool (N, num_classes)."""
+        return self.labels if self.multi_label else self.labels[:, None] == np.arange(len(self.classes))
+
+    @property
+    def targets(self) -> Targets:
+        """The labels in the form that heads are fitted on."""
+        states = self.labels.astype(np.int8) if self.multi_label else self.labels[:, None]
+        num_states = 2 if self.multi_label else len(self.classes)
+        return Targets(list(self.table["id"]), np.arange(len(states)), self.groups, states, num_states)
+
+    def split(self, train_rows: np.ndarray, held_out_rows: np.ndarray, class_weights: bool) -> Split:
+        """Return the split of these positions. ``class_weights`` balances the classes, unless a clip has several."""
+        rows = np.arange(len(self.labels))
+        train = np.isin(rows, train_rows)
+        folds = np.full(len(rows), NO_FOLD)
+        folds[train] = inner_folds(self.groups[train], self.present[train])
+
+        weights = train.astype(float)
+        if class_weights and not self.multi_label:
+            weights[train] = compute_sample_weight("balanced", self.labels[train])
+        return Split(train, np.isin(rows, held_out_rows), folds, weights, weights)
+
     def rows(self, split: int, subset: str) -> np.ndarray:
         """Return the positions of a split's ``train`` or ``validation`` videos."""
         return np.flatnonzero(self.table[f"subset_{split}"] == subset)
@@ -92,121 +135,92 @@ class Predictions(NamedTuple):
         return cls(*map(np.concatenate, zip(*parts, strict=True)))
 
 
-class Fused(NamedTuple):
-    """The weight of each head that is used, and the threshold of each class of multi-label data."""
-
-    weights: dict[str, float]
-    thresholds: tuple[float, ...] | None
-
-
-def _features_of(head: str) -> str:
-    return head.partition("/")[0]
-
-
-@dataclass
-class Split:
-    """The heads of one training set, and their scores on its held-out videos, whose labels they never see."""
-
-    videos: LabeledVideos
-    train_rows: np.ndarray
-    held_out_rows: np.ndarray
-    class_weights: bool
-    fitted: dict[str, heads.Head] = field(default_factory=dict)
-    _scores: dict[str, np.ndarray] = field(default_factory=dict)
-    _fusions: dict[tuple[str, ...], Fused] = field(default_factory=dict)
-
-    def add_heads(self, name: str, features: np.ndarray) -> None:
-        """Fit the heads on one kind of the features (N, D) of all videos: ``NAME`` and perhaps ``NAME/logistic``."""
-        videos = self.videos
-        arguments = (features, videos.labels, videos.groups, self.train_rows, len(videos.classes))
-        standardize = encoder_of(name) == "appearance"
-        fitted = {name: heads.fit_head(*arguments, standardize=standardize, class_weights=self.class_weights)}
-        if name.endswith(".global") and not videos.multi_label and len(self.train_rows) <= heads.MAX_DUAL_SAMPLES:
-            fitted[f"{name}/logistic"] = heads.fit_logistic_head(*arguments, class_weights=self.class_weights)
-        for key, head in fitted.items():
-            self.fitted[key] = head
-            self._scores[key] = head.scores(features, self.held_out_rows)
-
-    def fuse(self, names: tuple[str, ...]) -> Fused:
-        """Choose among the heads on some kinds of features, on the inner folds."""
-        if names not in self._fusions:
-            scores = {key: head.validation_scores for key, head in self.fitted.items() if _features_of(key) in names}
-            labels = self.videos.labels[self.fitted[names[0]].validation_rows]
-            weights = heads.fusion_weights(scores, labels, self.class_weights)
-            thresholds = None
-            if self.videos.multi_label:
-                thresholds = heads.choose_thresholds(self._probabilities(scores, weights), labels)
-            self._fusions[names] = Fused(weights, thresholds)
-        return self._fusions[names]
-
-    def _probabilities(self, scores: Mapping[str, np.ndarray], weights: Mapping[str, float]) -> np.ndarray:
-        logits = sum(weight * scores[name] for name, weight in weights.items())
-        return heads.probabilities(np.asarray(logits), self.videos.multi_label)
-
-    def predict(self, names: tuple[str, ...]) -> Predictions:
-        """Predict the held-out videos with the fusion of some of the heads."""
-        fused = self.fuse(names)
-        probabilities = self._probabilities(self._scores, fused.weights)
-        decisions = probabilities.argmax(axis=1) if fused.thresholds is None else probabilities >= fused.thresholds
-        return Predictions(self.held_out_rows, probabilities, decisions)
-
-
-class CrossValidation:
-    """Fits the heads of each split of a fusion.
-
-    Attributes:
-        folds: The folds that hold out videos.
-        final: The split that trains on everything but the test set.
-        evaluated: The splits that are reported: the test set's, else the given validation set's, else the folds.
-        held_out: ``test``, ``validation`` or ``folds``, accordingly.
+def split_videos(spec: FusionSpec, videos: LabeledVideos) -> Splits:
+    """Read the splits of the manifest.
 
     Raises:
-        UserError: If the videos have fewer than two classes, or too few groups to hold any out.
+        TooFewLabels: If there are fewer than two classes, or no model can be both trained and evaluated.
     """
+    if len(videos.classes) < 2:
+        raise TooFewLabels(f"A model needs two classes, but the usable videos have {len(videos.classes)}.")
 
-    def __init__(self, spec: FusionSpec, videos: LabeledVideos, source: FeatureSource) -> None:
-        def split(number: int) -> Split:
-            train_rows = videos.rows(number, "train")
-            return Split(videos, train_rows, videos.rows(number, "validation"), spec.fusion.class_weights)
+    def is_usable(number: int) -> bool:
+        return len(videos.rows(number, "train")) >= 2 and len(videos.rows(number, "validation")) >= 1
 
-        def is_usable(split: Split) -> bool:
-            return len(split.train_rows) >= 2 and len(split.held_out_rows) >= 1
+    def split(number: int) -> Split:
+        return videos.split(videos.rows(number, "train"), videos.rows(number, "validation"), spec.fusion.class_weights)
 
-        self.videos = videos
-        self.final = split(spec.final_split)
-        self.folds = list(filter(is_usable, map(split, spec.folds)))
-        validation = split(spec.validation_split)
-        splits = [*self.folds, self.final]
-        if is_usable(self.final):
-            self.held_out = "test"
-            self.evaluated = [self.final]
-        elif is_usable(validation):
-            self.held_out = "validation"
-            self.evaluated = [validation]
-            splits.append(validation)
-        else:
-            self.held_out = "folds"
-            self.evaluated = self.folds
-        if len(videos.classes) < 2:
-            raise UserError(f"A model needs two classes, but the usable videos have {len(videos.classes)}.")
-        if not self.evaluated:
-            raise UserError(
-                f"The labeled videos ({len(videos.table)}) are from too few sources ({len(set(videos.groups))}) to "
-                "train on some and evaluate on others. Label more videos, from another subject, scene or day."
-            )
+    folds = [split(number) for number in spec.folds if is_usable(number)]
+    has_test_set = is_usable(spec.final_split)
+    validation = split(spec.validation_split) if is_usable(spec.validation_split) and not has_test_set else None
+    if not (folds or validation or has_test_set):
+        raise TooFewLabels(
+            f"The labeled videos ({len(videos.table)}) are from too few sources ({len(set(videos.groups))}) to "
+            "train on some and evaluate on others. Label more videos, from another subject, scene or day."
+        )
 
-        with Progress("heads", len(source.names) * len(splits), "heads") as progress:
-            for name in source.names:
-                # Only one kind of features is in memory at a time.
-                features = source.features(name, list(videos.table["id"]))
-                for one in splits:
-                    one.add_heads(name, features)
-                    progress.advance()
-                del features
+    splits = Splits(folds, validation, split(spec.final_split), has_test_set)
+    present = videos.present
+    if present[splits.final.train].any(axis=0).sum() < 2:
+        raise TooFewLabels("A model needs two classes, but the videos outside the test set have fewer.")
+    if not any(present[one.train].any(axis=0) @ present[one.held_out].any(axis=0) for one in splits.evaluated):
+        raise TooFewLabels(
+            "No held-out video has a class that is in its training set, because each class comes from a single source. "
+            "Label each class in a second source, or correct the `group` column."
+        )
+    return splits
 
-    def predict(self, names: tuple[str, ...], splits: Sequence[Split] | None = None) -> Predictions:
-        """Predict the videos that are reported, or those of other splits, with the fusion of some heads."""
-        return Predictions.concatenate(split.predict(names) for split in splits or self.evaluated)
+
+def _probabilities(model: SplitModel, rows: np.ndarray, encoders: Collection[str] | None) -> np.ndarray:
+    """Return the class probabilities (len(rows), num_classes) of the fusion of some encoders."""
+    states = softmax(model.logits(rows, model.fusion(encoders)), axis=2).astype(np.float32)
+    is_one_softmax = states.shape[1] == 1
+    return np.asarray(states[:, 0] if is_one_softmax else states[:, :, 1])
+
+
+def thresholds(
+    videos: LabeledVideos, model: SplitModel, encoders: Collection[str] | None = None
+) -> tuple[float, ...] | None:
+    """Choose the threshold of each class on the inner folds. Return None if classes exclude each other."""
+    if not videos.multi_label:
+        return None
+    rows = np.flatnonzero(model.split.inner_folds != NO_FOLD)
+    return choose_thresholds(_probabilities(model, rows, encoders), videos.labels[rows])
+
+
+def predict_held_out(videos: LabeledVideos, model: SplitModel, encoders: Collection[str] | None = None) -> Predictions:
+    """Predict the held-out videos of a split with the fusion of some encoders, or of all."""
+    rows = np.flatnonzero(model.split.held_out)
+    probabilities = _probabilities(model, rows, encoders)
+    cutoffs = thresholds(videos, model, encoders)
+    decisions = probabilities.argmax(axis=1) if cutoffs is None else probabilities >= cutoffs
+    return Predictions(rows, probabilities, decisions)
+
+
+@dataclass(frozen=True)
+class ClipModels:
+    """The fitted model of each split of some clips, and the kinds of features that they could choose from."""
+
+    videos: LabeledVideos
+    splits: Splits
+    models: dict[Split, SplitModel]
+    specs: dict[str, FeatureSpec]
+
+    @classmethod
+    def fit(cls, spec: FusionSpec, videos: LabeledVideos, source: FeatureSource) -> "ClipModels":
+        """Fit the heads of each split of the manifest."""
+        splits = split_videos(spec, videos)
+        return cls(videos, splits, cross_validate(videos.targets, splits.all, source), source.specs)
+
+    @property
+    def final(self) -> SplitModel:
+        """The model that is saved."""
+        return self.models[self.splits.final]
+
+    def predict(self, encoders: Collection[str] | None = None, splits: Sequence[Split] | None = None) -> Predictions:
+        """Predict the videos that are reported, or those of other splits, with the fusion of some encoders or all."""
+        splits = splits or self.splits.evaluated
+        return Predictions.concatenate(predict_held_out(self.videos, self.models[split], encoders) for split in splits)
 
     def evaluate(self, predictions: Predictions) -> ClassificationResult:
         """Compute the metrics of held-out predictions."""
@@ -215,34 +229,40 @@ class CrossValidation:
         return evaluate_predictions(predictions.probabilities, predictions.decisions, labels, groups)
 
 
-def summarize(validation: CrossValidation, names: tuple[str, ...]) -> dict[str, Any]:
-    """Evaluate appearance, motion and their fusion, as ``results.json`` holds them."""
-    models = {}
-    for encoder in sorted(set(map(encoder_of, names))):
-        models[encoder] = tuple(name for name in names if encoder_of(name) == encoder)
-    final = " + ".join(models)
-    models[final] = names
-    scored = {model: validation.evaluate(validation.predict(models[model])) for model in models}
+def summarize(fitted: ClipModels) -> dict[str, Any]:
+    """Evaluate each encoder alone and their fusion, as ``results.json`` holds them."""
+    videos = fitted.videos
+    encoders = sorted({feature.encoder for feature in fitted.specs.values()})
+    scored = {encoder: fitted.evaluate(fitted.predict([encoder])) for encoder in encoders}
 
-    videos = validation.videos
-    predictions = validation.predict(names)
+    fusion = fitted.final.fusion()
+    final = " + ".join(sorted({key.feature.encoder for key in fusion.weights}))
+    predictions = fitted.predict()
+    if len(encoders) > 1:
+        if final in scored:
+            # Each fold makes its own selection, so these metrics are not those of the encoder alone.
+            final = f"{final} (selected)"
+        scored[final] = fitted.evaluate(predictions)
+
     results: dict[str, Any] = {
         "metric": "map" if videos.multi_label else "top1",
         "models": {},
         "final": final,
         "gain": None,
         "per_class": None,
-        "held_out": validation.held_out,
-        "num_folds": len(validation.folds),
+        "held_out": fitted.splits.held_out,
+        "num_folds": len(fitted.splits.folds),
         "num_evaluated": len(predictions.rows),
-        "num_train": len(validation.final.train_rows),
+        "num_train": int(fitted.splits.final.train.sum()),
         "classes": videos.classes,
-        "weights": dict.fromkeys(names, 0.0) | validation.final.fuse(names).weights,
+        "weights": view_weights(fusion, fitted.specs),
     }
     for model, evaluation in scored.items():
         results["models"][model] = evaluation.metrics | {"interval": evaluation.interval[1:]}
-    if "appearance" in scored:
-        gain = paired_interval(scored[final].estimate, scored["appearance"].estimate)
+    if {"appearance", "motion"} <= set(encoders):
+        # A plug-in's gain must not be credited to motion.
+        both = scored[final] if len(encoders) == 2 else fitted.evaluate(fitted.predict(["appearance", "motion"]))
+        gain = paired_interval(both.estimate, scored["appearance"].estimate)
         results["gain"] = {"over": "appearance", "mean": gain.value, "interval": [gain.low, gain.high]}
     if videos.multi_label:
         labels = videos.labels[predictions.rows]
@@ -250,21 +270,21 @@ def summarize(validation: CrossValidation, names: tuple[str, ...]) -> dict[str, 
     return results
 
 
-def predictions_table(validation: CrossValidation, names: tuple[str, ...]) -> pa.Table:
+def predictions_table(fitted: ClipModels) -> pa.Table:
     """List the held-out predictions of the fusion. Beside a test or validation set, also list those of the folds.
 
     The columns are ``id``, ``video`` (the file), ``start`` and ``end`` (null for a whole file), ``group``, ``subset``
     (``train``, ``validation`` or ``test``), ``label``, ``prediction`` and ``probabilities``.
     """
-    videos = validation.videos
-    subsets = {"train": validation.folds}
-    if validation.held_out != "folds":
-        subsets[validation.held_out] = validation.evaluated
+    videos = fitted.videos
+    subsets = {"train": fitted.splits.folds}
+    if fitted.splits.held_out != "folds":
+        subsets[fitted.splits.held_out] = fitted.splits.evaluated
     tables = []
     for subset, splits in subsets.items():
         if not splits:
             continue
-        predictions = validation.predict(names, splits)
+        predictions = fitted.predict(splits=splits)
         rows = videos.table.iloc[predictions.rows]
         columns = {
             "id": list(rows["id"]),
@@ -281,61 +301,21 @@ def predictions_table(validation: CrossValidation, names: tuple[str, ...]) -> pa
     return pa.concat_tables(tables).sort_by("id")
 
 
-def _final_model(
-    spec: FusionSpec, validation: CrossValidation, embeddings: Embeddings, parameters: Mapping[str, Any]
-) -> tuple[FusedConfig, dict[str, torch.Tensor]]:
-    """Assemble the model of the final split. ``parameters`` are those in the provenance of the features."""
-    split = validation.final
-    videos = validation.videos
-    fused = split.fuse(tuple(embeddings.names))
-    tensors: dict[str, torch.Tensor] = {}
-    for key, weight in fused.weights.items():
-        head = split.fitted[key]
-        # Heads on the same features add up to one linear layer.
-        for part, values in (("weight", head.weight), ("bias", head.bias)):
-            name = f"{_features_of(key)}.{part}"
-            tensors[name] = torch.tensor(weight * values, dtype=torch.float32) + tensors.get(name, 0)
-    used = {name.partition(".")[0] for name in fused.weights}
-
-    rows = heads.evenly_spaced(split.train_rows, heads.MAX_DUAL_SAMPLES)
-    ids = list(videos.table["id"].iloc[rows])
-    for candidates in FAMILIARITY_FEATURES:
-        computed = [name for name in candidates if name.partition(".")[0] in used]
-        for name in computed[:1]:
-            neighbors = heads.fit_neighbors(embeddings.features(name, ids), videos.groups[rows])
-            tensors[f"{name}.references"] = torch.from_numpy(neighbors.references)
-            tensors[f"{name}.threshold"] = torch.tensor(neighbors.threshold)
-
-    seconds, fps = np.median([embeddings.timing(id) for id in ids], axis=0)
-    fields: dict[str, Any] = {
-        "classes": videos.classes,
-        "frame_format": parameters["frames"].get("frames", {}),
-        "views": [view for view in (*APPEARANCE_VIEWS, *MOTION_VIEWS) if view in used],
-        "window": float(seconds),
-        "fps": float(fps),
-        "thresholds": fused.thresholds,
-    }
-    if used & set(MOTION_VIEWS):
-        tensors |= load_motion_features().state_dict(prefix="motion_encoder.")
-    if used & set(APPEARANCE_VIEWS):
-        fields["backbone"] = spec.fusion.backbone
-        fields["backbone_digest"] = parameters["encoders"]["appearance"]["digest"]
-        fields["int8"] = spec.fusion.int8
-        fields["num_frames"], fields["side"] = embeddings.appearance_shape()
-    return FusedConfig(**fields), tensors
-
-
 def fit_clips(spec: FusionSpec, layout: Layout, parameters: Mapping[str, Any]) -> Fitted:
     """Fit and evaluate a model of clips, for ``fuse``."""
     manifest = read_table(layout.manifest(spec.fusion.dataset)).to_pandas()
-    embeddings = Embeddings(spec, layout)
+    store = FeatureStore(spec, layout)
     is_labeled = manifest[f"subset_{spec.final_split}"].isin(["train", "validation"])
-    is_usable = (manifest["status"] == ACCEPTED) & manifest["id"].isin(embeddings.ids)
-    validation = CrossValidation(spec, LabeledVideos.from_manifest(manifest[is_labeled & is_usable]), embeddings)
+    is_usable = (manifest["status"] == ACCEPTED) & manifest["id"].isin(store.ids)
+    videos = LabeledVideos.from_manifest(manifest[is_labeled & is_usable])
 
-    names = tuple(embeddings.names)
-    results = summarize(validation, names) | {"backbone": spec.fusion.backbone, "rejected": embeddings.rejected}
-    predictions = predictions_table(validation, names)
-    config, tensors = _final_model(spec, validation, embeddings, parameters)
-    report = clips_report(results, predictions.to_pandas(), embeddings, layout.manifest_folder(spec.fusion.dataset))
+    fitted = ClipModels.fit(spec, videos, store)
+    final = fitted.final
+    config, tensors = assemble_model(
+        spec, final, final.fusion(), store, parameters, tuple(videos.classes), thresholds(videos, final)
+    )
+
+    results = summarize(fitted) | {"backbone": spec.fusion.backbone, "rejected": store.rejected}
+    predictions = predictions_table(fitted)
+    report = clips_report(results, predictions.to_pandas(), store, layout.manifest_folder(spec.fusion.dataset))
     return Fitted(config, tensors, results, predictions, report)

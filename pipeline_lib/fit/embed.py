@@ -1,45 +1,42 @@
 """Compute the frozen features of clips or along recordings, and keep them per video.
 
-A video's features are files that are named after its content and the encoder, so no change of its label, fold, path or
-shard computes them again. A job's output is a table that names the files of its shard. A job whose videos are all known
-does not import torch.
+A job's output is a table that names the files of its shard, which ``encoders.store`` reads.
 """
 
-import logging
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import cached_property, partial
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import cv2
 import numpy as np
 import pyarrow as pa
 import simplejpeg
+import torch
 
-from pipeline_lib.artifacts.checksums import corruption_named, digest
+from pipeline_lib.artifacts.checksums import digest
+from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.artifacts.provenance import artifact_digest, distribution_versions
+from pipeline_lib.artifacts.provenance import distribution_versions
+from pipeline_lib.artifacts.rows import Arrays, RowWriter, StoredRows
 from pipeline_lib.artifacts.stage import Stage
-from pipeline_lib.artifacts.tables import read_table, write_table
-from pipeline_lib.config.fusions import MOTION_WEIGHTS, FusionSpec
+from pipeline_lib.artifacts.tables import write_table
+from pipeline_lib.config.fusions import EncoderOptions, EncoderRecord
 from pipeline_lib.config.job_specs import EmbeddingSpec
+from pipeline_lib.config.stage_modules import embedding_modules
 from pipeline_lib.data.manifest.content import read_shard_list, videos_digest
 from pipeline_lib.data.video.decode import DecodingError
 from pipeline_lib.data.video.extract_frames import extract_video
 from pipeline_lib.data.video.in_memory import JpegVideo
-from pipeline_lib.data.video.recording import Arrays, StoredSteps, VideoReader, write_arrays
-from pipeline_lib.data.video.views import APPEARANCE_VIEWS, MOTION_VIEWS, resize, sample_views, tone_curve
-from pipeline_lib.models.pretrained import hub
+from pipeline_lib.data.video.recording import Timing, VideoReader, read_windows
+from pipeline_lib.data.video.views import View, resize, sample_views, tone_curve
+from pipeline_lib.encoders.base import Encoders, encoder_identity
+from pipeline_lib.encoders.store import feature_attributes, features_path
+from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import StorageError, as_path
-
-if TYPE_CHECKING:
-    from pipeline_lib.models.backbone import FrozenBackbone
-    from pipeline_lib.models.motion_encoder import MotionFeatures
-
-logger = logging.getLogger(__name__)
 
 PREVIEW_FRAMES = 8
 _PREVIEW_SIDE = 192
@@ -50,11 +47,19 @@ _DEFAULT_FPS = 25.0
 _LIBRARIES = ["torch", "opencv-contrib-python-headless", "onnxruntime", "transformers", "timm"]
 
 
-class _Sample(NamedTuple):
-    """The views of a video, and what is stored about it beside its features."""
+class _Task(NamedTuple):
+    """A video of a shard list, and the file to write for each encoder whose features it lacks."""
+
+    entry: Mapping[str, Any]
+    files: dict[str, Path]
+
+
+class _Clip(NamedTuple):
+    """A decoded clip. ``preview`` is a JPEG."""
 
     views: Arrays
-    extras: Arrays
+    timing: Timing
+    preview: np.ndarray
 
 
 def _jpeg(image: np.ndarray) -> np.ndarray:
@@ -75,253 +80,158 @@ def _preview(video: JpegVideo) -> np.ndarray:
     return _jpeg(cv2.LUT(strip, tone_curve(cv2.cvtColor(strip, cv2.COLOR_RGB2GRAY)[None])))
 
 
-class _Encoders:
-    """The frozen encoders of a job, each loaded when the first video needs it."""
-
-    def __init__(self, spec: EmbeddingSpec) -> None:
-        import torch
-
-        from pipeline_lib.utils.device import choose_device
-
-        torch.set_num_threads(spec.num_threads)
-        cv2.setNumThreads(1)
-        self.spec = spec
-        self.device = choose_device(spec.device)
-        self.backbone_device = torch.device("cpu") if spec.int8 else self.device
-        self.batch_size = _GPU_BATCH_SIZE if self.device.type == "cuda" else spec.num_threads
-
-    @cached_property
-    def motion(self) -> "MotionFeatures":
-        from pipeline_lib.models.motion_encoder import load_motion_features
-
-        return load_motion_features().to(self.device)
-
-    @cached_property
-    def backbone(self) -> "FrozenBackbone":
-        from pipeline_lib.models.backbone import FrozenBackbone
-
-        return FrozenBackbone(str(self.spec.backbone), self.spec.int8).to(self.backbone_device)
-
-    def sample(
-        self, entry: Mapping[str, Any], views: Sequence[str], shape: Mapping[str, int]
-    ) -> _Sample | DecodingError:
-        """Decode a video of a shard list, or return why that failed."""
-        try:
-            encoded = extract_video(entry, self.spec.frames)
-        except DecodingError as error:
-            return error
-        video = JpegVideo.from_jpegs(encoded.frames, encoded.fps or _DEFAULT_FPS)
-        extras = {"preview": _preview(video), "timing": np.array([len(video) / video.fps, video.fps])}
-        return _Sample(sample_views(video, video.fps, views, **shape), extras)
-
-    def embed(self, view: str, samples: Sequence[_Sample]) -> list[Arrays]:
-        """Return for each sample the float16 features of a view as ``VIEW.KIND``, and an image of that view."""
-        import torch
-
-        clips = np.stack([sample.views[view] for sample in samples])
-        with torch.inference_mode():
-            if view in MOTION_VIEWS:
-                features = [self.motion(clip) for clip in torch.from_numpy(clips).to(self.device)]
-                frames = clips[:, :, 0]
-            else:
-                batch = self.backbone.embed(torch.from_numpy(clips).to(self.backbone_device))
-                rows = zip(*batch.values(), strict=True)
-                features = [dict(zip(batch, row, strict=True)) for row in rows]
-                frames = clips
-        results = []
-        for middle, by_kind in zip(frames[:, frames.shape[1] // 2], features, strict=True):
-            arrays = {f"thumbnail_{view}": _jpeg(resize(middle, _THUMBNAIL_SIDE, _THUMBNAIL_SIDE))}
-            for kind, values in by_kind.items():
-                values = values.half()
-                if not values.isfinite().all():
-                    raise UserError(f"The {view} features are not finite in half precision. Choose another backbone.")
-                arrays[f"{view}.{kind}"] = values.cpu().numpy()
-            results.append(arrays)
-        return results
+def _thumbnail(array: np.ndarray, view: View) -> np.ndarray:
+    """Encode the middle frame of a view as a JPEG."""
+    middle = array[len(array) // 2]
+    image = middle[0] if view.kind == "pairs" else middle
+    return _jpeg(resize(image, _THUMBNAIL_SIDE, _THUMBNAIL_SIDE))
 
 
-def _embed_videos(
-    spec: EmbeddingSpec, entries: Sequence[Mapping[str, Any]], files: Mapping[str, Mapping[str, Path]]
-) -> Iterator[tuple[str, str]]:
-    """Write the missing ``files`` (by video id and encoder). Yield each id, with the reason if it was rejected."""
-    encoders = _Encoders(spec)
-    with ThreadPoolExecutor(encoders.batch_size) as pool:
-        for first in range(0, len(entries), encoders.batch_size):
-            batch = entries[first : first + encoders.batch_size]
-            missing = {name for entry in batch for name, path in files[entry["id"]].items() if not path.is_file()}
-            views: list[str] = []
-            shape = {}
-            if "motion" in missing:
-                views += MOTION_VIEWS
-            if "appearance" in missing:
-                views += APPEARANCE_VIEWS
-                shape = {"num_frames": encoders.backbone.num_frames, "side": encoders.backbone.side}
+def _decode_clip(spec: EmbeddingSpec, views: Mapping[str, View], task: _Task) -> _Clip | DecodingError:
+    """Decode a clip and compute its views, or return why that failed."""
+    try:
+        encoded = extract_video(task.entry, spec.frames)
+    except DecodingError as error:
+        return error
+    video = JpegVideo.from_jpegs(encoded.frames, encoded.fps or _DEFAULT_FPS)
+    timing = Timing(video.fps, 0.0, len(video) / video.fps)
+    return _Clip(sample_views(video, video.fps, views), timing, _preview(video))
 
-            samples = {}
-            for entry, result in zip(
-                batch, pool.map(partial(encoders.sample, views=views, shape=shape), batch), strict=True
-            ):
-                if isinstance(result, DecodingError):
-                    yield entry["id"], str(result)
+
+def _write_clip(task: _Task, clip: _Clip, features: Arrays, encoders: Encoders) -> None:
+    """Write one file per encoder, with its features and the images that reports show."""
+    for encoder, path in task.files.items():
+        specs = encoders.features[encoder]
+        images = {"preview": clip.preview}
+        for view in sorted({spec.view for spec in specs}):
+            images[f"thumbnail_{view}"] = _thumbnail(clip.views[view], encoders.views[view])
+
+        writer = RowWriter(path)
+        writer.append({spec.name: features[spec.name] for spec in specs})
+        writer.finish(feature_attributes(specs, clip.timing) | images)
+
+
+def _embed_clips(spec: EmbeddingSpec, encoders: Encoders, tasks: Sequence[_Task]) -> Iterator[tuple[str, str]]:
+    """Write the features of clips. Yield the id of each, with the reason if it was rejected."""
+    batch_size = _GPU_BATCH_SIZE if encoders.device.type == "cuda" else spec.num_threads
+    with ThreadPoolExecutor(batch_size) as pool:
+        for first in range(0, len(tasks), batch_size):
+            batch = tasks[first : first + batch_size]
+            views = encoders.views_of(encoder for task in batch for encoder in task.files)
+            decoded = []
+            for task, clip in zip(batch, pool.map(partial(_decode_clip, spec, views), batch), strict=True):
+                if isinstance(clip, DecodingError):
+                    yield task.entry["id"], str(clip)
                 else:
-                    samples[entry["id"]] = result
-            for name in missing if samples else ():
-                whole, zoom = (encoders.embed(view, list(samples.values())) for view in (name, f"{name}_zoom"))
-                for position, (id, sample) in enumerate(samples.items()):
-                    extras = sample.extras if name == "motion" else {"shape": np.array(list(shape.values()))}
-                    write_arrays(files[id][name], whole[position] | zoom[position] | extras)
-            yield from ((id, "") for id in samples)
+                    decoded.append((task, clip))
+            if not decoded:
+                continue
+
+            features = encoders.encode_clips([clip.views for _, clip in decoded])
+            for (task, clip), clip_features in zip(decoded, features, strict=True):
+                _write_clip(task, clip, clip_features, encoders)
+                yield task.entry["id"], ""
 
 
-def _embed_recordings(
-    spec: EmbeddingSpec, entries: Sequence[Mapping[str, Any]], files: Mapping[str, Mapping[str, Path]]
-) -> Iterator[tuple[str, str]]:
-    """Do the same as ``_embed_videos`` with the sliding windows of recordings."""
-    from pipeline_lib.models.fused import WindowEncoder
-
+def _embed_recording(spec: EmbeddingSpec, encoders: Encoders, task: _Task) -> None:
+    """Write the features of the windows of a recording, after those that an interrupted job has finished."""
     assert spec.window is not None
-    encoders = _Encoders(spec)
-    device = encoders.backbone_device if spec.backbone else encoders.device
-    encoder = WindowEncoder(spec.backbone, spec.int8).to(device)
+    video = VideoReader(as_path(task.entry["path"]), spec.num_threads)
+    writers = {encoder: RowWriter(path) for encoder, path in task.files.items()}
+    first = min(writer.num_rows for writer in writers.values())
 
-    def compute(windows: Iterator[Arrays]) -> Iterator[Arrays]:
-        for features in encoder.along(windows):
-            yield {name: values.cpu().numpy() for name, values in features.items()}
+    windows = read_windows(video, spec.frames.frames, spec.window, encoders.views_of(writers), first)
+    for step, features in enumerate(encoders.encode_windows(windows), first):
+        for encoder, writer in writers.items():
+            if step == writer.num_rows:
+                writer.append({feature.name: features[feature.name] for feature in encoders.features[encoder]})
 
-    for entry in entries:
-        steps = StoredSteps(files[entry["id"]]["features"])
+    for encoder, writer in writers.items():
+        writer.finish(feature_attributes(encoders.features[encoder], video.timing))
+
+
+def _embed_recordings(spec: EmbeddingSpec, encoders: Encoders, tasks: Sequence[_Task]) -> Iterator[tuple[str, str]]:
+    """Write the features of recordings. Yield the id of each, with the reason if it was rejected."""
+    for task in tasks:
         reason = ""
         try:
-            video = VideoReader(as_path(entry["path"]), spec.num_threads)
-            steps.write(video, spec.frames.frames, spec.window, encoder.side, compute)
+            _embed_recording(spec, encoders, task)
         except StorageError:
             raise
         except UserError as error:
-            reason = str(error).removeprefix(f"{entry['path']}: ").removesuffix(".")
-        yield entry["id"], reason
+            reason = str(error).removeprefix(f"{task.entry['path']}: ").removesuffix(".")
+        yield task.entry["id"], reason
+
+
+def _encoder_options(spec: EmbeddingSpec) -> EncoderOptions:
+    return EncoderOptions(backbone=spec.backbone, int8=spec.int8, window=spec.window)
+
+
+def encoder_records(spec: EmbeddingSpec) -> dict[str, EncoderRecord]:
+    """Identify each encoder of a job. A change to one encoder leaves the features of the others valid."""
+    decoding = [spec.frames.frames.model_dump(mode="json"), spec.frames.on_decode_error, spec.window]
+    records = {}
+    for name in spec.encoders:
+        identity = encoder_identity(name, _encoder_options(spec))
+        code = code_identity("embed", embedding_modules(name))
+        records[name] = EncoderRecord(identity=identity, key=digest([name, identity, code, decoding]))
+    return records
+
+
+def _run_tasks(spec: EmbeddingSpec, tasks: Sequence[_Task]) -> Iterator[tuple[str, str]]:
+    """Build the encoders that the tasks need, and run them."""
+    torch.set_num_threads(spec.num_threads)
+    cv2.setNumThreads(1)
+    names = sorted({encoder for task in tasks for encoder in task.files})
+    encoders = Encoders(names, _encoder_options(spec), choose_device(spec.device))
+    compute = _embed_recordings if spec.window else _embed_clips
+    return compute(spec, encoders, tasks)
 
 
 def embed(spec: EmbeddingSpec, shard_list: Path, output: Path, max_failed_fraction: float = 1.0) -> None:
-    """Compute the features that a shard's videos lack, and write the table that names their files.
+    """Compute the features that a shard's videos lack. An interrupted job loses no finished video.
 
-    The table has the columns ``id``, ``reason`` (why a video cannot be decoded, or empty), ``motion`` and, with a
-    backbone, ``appearance``. Recordings have one column ``features`` for both. An interrupted job loses no finished
-    video.
+    Args:
+        spec: The encoders and the decoding.
+        shard_list: The JSON file that lists the videos.
+        output: The Parquet table to write. Its columns are ``id``, ``reason`` (why a video cannot be decoded, or
+            empty), and the name of the video's file for each encoder.
+        max_failed_fraction: The fraction of the videos that may be undecodable. One always may.
 
     Raises:
-        UserError: If more than one video, and more than ``max_failed_fraction`` of them, cannot be decoded.
+        UserError: If more videos cannot be decoded.
     """
     entries = read_shard_list(shard_list)
     layout = Layout.above(output) or Layout(output.parent)
-    encoders: dict[str, Any] = {"motion": artifact_digest(MOTION_WEIGHTS)}
-    if spec.backbone is not None:
-        encoders["appearance"] = {"digest": hub.weights_digest(hub.fetch(spec.backbone)), "int8": spec.int8}
-    with Stage("embed", [__name__], output) as stage:
-        parameters = spec.identity | {"encoders": encoders}
+    records = encoder_records(spec)
+    with Stage("embed", embedding_modules(*spec.encoders), output) as stage:
+        parameters = spec.identity | {"encoders": {name: record.model_dump() for name, record in records.items()}}
         # The stage's own earlier result is not reused, because the files that it names may have been deleted.
         stage.describe(parameters, {shard_list: videos_digest(entries)}, distribution_versions(_LIBRARIES))
         stage.begin()
-        decoding = [stage.record["code"], spec.frames.frames.model_dump(mode="json"), spec.frames.on_decode_error]
-        stored = {"features": [spec.window, encoders]} if spec.window else encoders
-        files: dict[str, dict[str, Path]] = {}
+
+        table = {}
+        tasks = []
         for entry in entries:
-            content = videos_digest([entry | {"id": ""}])
-            files[entry["id"]] = {}
-            for name, encoder in stored.items():
-                files[entry["id"]][name] = layout.video_features(digest([content, decoding, encoder]))
+            files = {name: features_path(layout, entry, record) for name, record in records.items()}
+            table[entry["id"]] = {"id": entry["id"], "reason": ""} | {name: path.stem for name, path in files.items()}
+            missing = {name: path for name, path in files.items() if not StoredRows(path).is_complete}
+            if missing:
+                tasks.append(_Task(entry, missing))
 
-        def is_complete(path: Path) -> bool:
-            return StoredSteps(path).is_complete if spec.window else path.is_file()
-
-        compute = _embed_recordings if spec.window else _embed_videos
-        new = [entry for entry in entries if not all(map(is_complete, files[entry["id"]].values()))]
-        reasons = dict.fromkeys(files, "")
-        if new:
-            with Progress(f"features {output.stem}", len(entries), "videos", len(entries) - len(new)) as progress:
-                for id, reason in compute(spec, new, files):
-                    reasons[id] = reason
+        if tasks:
+            with Progress(f"features {output.stem}", len(entries), "videos", len(entries) - len(tasks)) as progress:
+                for id, reason in _run_tasks(spec, tasks):
+                    table[id]["reason"] = reason
                     progress.advance()
-        rejected = [f"{id}: {reason}" for id, reason in reasons.items() if reason]
+
+        rejected = [f"{id}: {row['reason']}" for id, row in table.items() if row["reason"]]
         if len(rejected) > max(1, max_failed_fraction * len(entries)):
             raise UserError(
                 f"{len(rejected)} of {len(entries)} videos cannot be decoded, such as {rejected[0]}. The same command "
                 f"retries them. To skip them, raise datasets.{spec.frames.dataset}.max_failed_fraction."
             )
 
-        columns = {"id": list(reasons), "reason": list(reasons.values())}
-        for name in stored:
-            columns[name] = [paths[name].stem for paths in files.values()]
-        write_table(output, pa.table(columns, pa.schema(dict.fromkeys(columns, pa.string()))), stage.record)
-        stage.finish({"videos": len(entries), "videos_decoded": len(new), "videos_rejected": len(rejected)})
-
-
-def feature_files(spec: FusionSpec, layout: Layout) -> tuple[dict[str, dict[str, Path]], dict[str, str]]:
-    """Read the tables of ``embed``: the files of each video by column, and why the other videos were rejected."""
-    files = {}
-    rejected = {}
-    for shard in spec.embedding_shards(layout):
-        for row in read_table(shard, hint="run `flowdistill fit` again").to_pylist():
-            id = row.pop("id")
-            reason = row.pop("reason")
-            if reason:
-                rejected[id] = reason
-            else:
-                files[id] = {column: layout.video_features(key) for column, key in row.items()}
-    return files, rejected
-
-
-class Embeddings:
-    """Reads the stored features of a fusion's videos, without torch.
-
-    Attributes:
-        ids: The manifest ids of the videos that have features.
-        rejected: The reason why each of the others could not be decoded, by id.
-        names: The kinds of features, as ``VIEW.KIND``, such as ``motion_zoom.mirrored`` or ``appearance.global``.
-    """
-
-    def __init__(self, spec: FusionSpec, layout: Layout) -> None:
-        self._files, self.rejected = feature_files(spec, layout)
-        folder = spec.embedding_shards(layout)[0].parent
-        self._hint = f"delete {folder} and run `flowdistill fit` again, which computes only what is missing"
-        self.ids = sorted(self._files)
-        self.names: list[str] = []
-        for path in self._files[self.ids[0]].values() if self.ids else ():
-            with corruption_named(path, self._hint), np.load(path) as file:
-                self.names += [name for name in file.files if "." in name]
-
-    def _read(self, id: str, encoder: str, name: str) -> np.ndarray:
-        path = self._files[id][encoder]
-        # The archive has a CRC-32 for each array.
-        with corruption_named(path, self._hint), np.load(path) as file:
-            return np.asarray(file[name])
-
-    def features(self, name: str, ids: Sequence[str]) -> np.ndarray:
-        """Return one of ``names`` for some videos, as float16 (len(ids), D)."""
-        encoder = encoder_of(name)
-        features = np.empty((len(ids), len(self._read(self.ids[0], encoder, name))), np.float16)
-        for row, id in enumerate(ids):
-            features[row] = self._read(id, encoder, name)
-        return features
-
-    def timing(self, id: str) -> tuple[float, float]:
-        """Return a video's duration in seconds, and its frame rate after resampling."""
-        seconds, fps = self._read(id, "motion", "timing").tolist()
-        return seconds, fps
-
-    def appearance_shape(self) -> tuple[int, int]:
-        """Return the number of frames in an appearance view, and their side in pixels."""
-        num_frames, side = self._read(self.ids[0], "appearance", "shape").tolist()
-        return num_frames, side
-
-    def preview(self, id: str) -> bytes:
-        """Return a JPEG with ``PREVIEW_FRAMES`` frames of a video side by side."""
-        return self._read(id, "motion", "preview").tobytes()
-
-    def thumbnail(self, id: str, view: str) -> bytes:
-        """Return a JPEG of the middle frame of a view."""
-        return self._read(id, encoder_of(view), f"thumbnail_{view}").tobytes()
-
-
-def encoder_of(name: str) -> str:
-    """Return whether a view or a kind of features is of ``motion`` or of ``appearance``."""
-    return name.partition(".")[0].removesuffix("_zoom")
+        schema = pa.schema(dict.fromkeys(["id", "reason", *records], pa.string()))
+        write_table(output, pa.Table.from_pylist(list(table.values()), schema), stage.record)
+        stage.finish({"videos": len(entries), "videos_decoded": len(tasks), "videos_rejected": len(rejected)})

@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
 import pyarrow as pa
 import torch
 from threadpoolctl import threadpool_limits
@@ -15,9 +16,17 @@ from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.provenance import artifact_digest, companion_digests, distribution_versions, require_record
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import read_table, write_table
-from pipeline_lib.config.fusions import FusedConfig, FusionSpec
+from pipeline_lib.config.fusions import EncoderOptions, FeatureSpec, FusedConfig, FusionSpec
+from pipeline_lib.encoders.base import Encoders, encoder_class
+from pipeline_lib.encoders.store import FeatureStore
+from pipeline_lib.fit.cross_validation import HeadKey, SplitModel
+from pipeline_lib.fit.fusion import FusionWeights
+from pipeline_lib.fit.heads import fit_neighbors
 from pipeline_lib.fit.report import evaluations
+from pipeline_lib.fit.targets import evenly_spaced
 from pipeline_lib.models.io import save_weights
+
+_MAX_FAMILIARITY_SAMPLES = 3000
 
 
 class Fitted(NamedTuple):
@@ -28,6 +37,74 @@ class Fitted(NamedTuple):
     results: dict[str, Any]
     predictions: pa.Table
     report: str
+
+
+def _familiarity_tensors(model: SplitModel, store: FeatureStore, feature: FeatureSpec) -> dict[str, torch.Tensor]:
+    """Choose the references and the threshold that tell unfamiliar samples by some features."""
+    rows = evenly_spaced(np.flatnonzero(model.split.head_weights), _MAX_FAMILIARITY_SAMPLES)
+    groups = model.targets.groups[rows]
+    if len(set(groups)) == 1:
+        groups = model.split.inner_folds[rows]
+    neighbors = fit_neighbors(store.features(feature.name, model.targets.ids, rows), groups)
+    return {
+        f"{feature.name}.references": torch.from_numpy(neighbors.references),
+        f"{feature.name}.threshold": torch.tensor(neighbors.threshold),
+    }
+
+
+def assemble_model(
+    spec: FusionSpec,
+    model: SplitModel,
+    fusion: FusionWeights[HeadKey],
+    store: FeatureStore,
+    parameters: Mapping[str, Any],
+    classes: tuple[str, ...],
+    thresholds: tuple[float, ...] | None,
+) -> tuple[FusedConfig, dict[str, torch.Tensor]]:
+    """Return the config and the tensors of a ``FusedModel``.
+
+    Args:
+        spec: The fusion.
+        model: The heads of the final split.
+        fusion: Their weights.
+        store: The features that they were fitted on.
+        parameters: The parameters in the provenance of these features.
+        classes: The class names.
+        thresholds: The threshold of each class, if several can be present at once.
+    """
+    tensors = model.tensors(fusion)
+    features = tuple(dict.fromkeys(key.feature for key in fusion.weights))
+    names = sorted({feature.encoder for feature in features})
+
+    # One kind of features per encoder, from a view that the model computes anyway.
+    views = {feature.view for feature in features}
+    familiarity: dict[str, FeatureSpec] = {}
+    for feature in store.specs.values():
+        if feature.head.familiarity and feature.view in views and feature.encoder not in familiarity:
+            familiarity[feature.encoder] = feature
+            tensors |= _familiarity_tensors(model, store, feature)
+
+    options = EncoderOptions(backbone=spec.fusion.backbone, int8=spec.fusion.int8, window=spec.window)
+    saved = [name for name in names if encoder_class(name).is_saved_with_model]
+    for name, module in Encoders(saved, options, torch.device("cpu")).modules.items():
+        tensors |= module.state_dict(prefix=f"encoders.{name}.")
+
+    videos = evenly_spaced(np.unique(model.targets.videos[model.split.train]), _MAX_FAMILIARITY_SAMPLES)
+    timings = [store.timing(model.targets.ids[video]) for video in videos]
+    config = FusedConfig(
+        classes=classes,
+        frame_format=parameters["frames"].get("frames", {}),
+        encoders={name: parameters["encoders"][name] for name in names},
+        features=features,
+        familiarity=tuple(familiarity.values()),
+        backbone=spec.fusion.backbone if "appearance" in names else None,
+        int8=spec.fusion.int8,
+        window=spec.window or float(np.median([timing.duration for timing in timings])),
+        fps=float(np.median([timing.fps for timing in timings])),
+        finds_events=spec.window is not None,
+        thresholds=thresholds,
+    )
+    return config, tensors
 
 
 def fuse(spec: FusionSpec, root: Path, fit: Callable[[FusionSpec, Layout, Mapping[str, Any]], Fitted]) -> None:
@@ -50,6 +127,7 @@ def fuse(spec: FusionSpec, root: Path, fit: Callable[[FusionSpec, Layout, Mappin
         shown = digest([paths, read_summary(summary).findings])
         if stage.reuse(spec.identity | {"shown": shown}, inputs, distribution_versions(["numpy", "scipy"])):
             return
+        torch.set_num_threads(spec.num_threads)
         fitted = fit(spec, layout, require_record(shards[0])["parameters"])
 
         write_json(results_path, fitted.results)

@@ -24,7 +24,7 @@ from pipeline_lib.utils.errors import first_few
 from pipeline_lib.utils.text import data_url, load_template, text_table
 
 if TYPE_CHECKING:
-    from pipeline_lib.fit.embed import Embeddings
+    from pipeline_lib.encoders.store import FeatureStore
 
 DATA_FILES = ("report.html.j2", "../report/base.html.j2", "../report/page.css")
 
@@ -43,12 +43,6 @@ METRICS = {
     "balanced_accuracy": "balanced",
     "macro_f1": "macro-F1",
     "micro_f1": "micro-F1",
-}
-VIEWS = {
-    "appearance": "appearance of the whole frame",
-    "appearance_zoom": "appearance of the moving region",
-    "motion": "motion of the whole frame",
-    "motion_zoom": "motion of the moving region",
 }
 MAX_MATRIX_CLASSES = 30
 MAX_PREVIEWS = 300
@@ -117,12 +111,17 @@ def _motion_sentence(gain: Mapping[str, Any]) -> str:
     return f"Motion {verdict}: {difference} (95% CI {interval.format(signed=True)})."
 
 
+def _view_title(view: str) -> str:
+    encoder = view.removesuffix("_zoom")
+    return f"{encoder} of the {'whole frame' if view == encoder else 'moving region'}"
+
+
 def _views_sentence(weights: Mapping[str, float]) -> str:
-    used = {name.partition(".")[0] for name, weight in weights.items() if weight}
-    unused = {name.partition(".")[0] for name in weights} - used
-    sentence = f"It uses the {', and the '.join(VIEWS[view] for view in sorted(used))}."
+    used = {view for view, weight in weights.items() if weight}
+    unused = set(weights) - used
+    sentence = f"It uses the {', and the '.join(_view_title(view) for view in sorted(used))}."
     if unused:
-        left_out = ", ".join(VIEWS[view] for view in sorted(unused))
+        left_out = ", ".join(_view_title(view) for view in sorted(unused))
         sentence += f" Left out, because they added no accuracy: {left_out}."
     return sentence
 
@@ -244,7 +243,7 @@ def _reported(predictions: pd.DataFrame, results: Mapping[str, Any]) -> pd.DataF
     return predictions[predictions["subset"] == subset].reset_index(drop=True)
 
 
-def _mistakes(predictions: pd.DataFrame, classes: list[str], embeddings: "Embeddings") -> list[Mistake]:
+def _mistakes(predictions: pd.DataFrame, classes: list[str], store: "FeatureStore") -> list[Mistake]:
     """List all wrong predictions, the most confident first."""
     wrong = predictions[predictions["label"] != predictions["prediction"]]
     mistakes = []
@@ -257,13 +256,11 @@ def _mistakes(predictions: pd.DataFrame, classes: list[str], embeddings: "Embedd
         mistakes.append(Mistake(id, label or "nothing", prediction or "nothing", float(max(confidences)), ""))
     mistakes.sort(key=lambda mistake: -mistake.confidence)
     for position, mistake in enumerate(mistakes[:MAX_PREVIEWS]):
-        mistakes[position] = mistake._replace(preview=data_url(embeddings.preview(mistake.video)))
+        mistakes[position] = mistake._replace(preview=data_url(store.preview(mistake.video)))
     return mistakes
 
 
-def clips_report(
-    results: Mapping[str, Any], predictions: pd.DataFrame, embeddings: "Embeddings", manifest: Path
-) -> str:
+def clips_report(results: Mapping[str, Any], predictions: pd.DataFrame, store: "FeatureStore", manifest: Path) -> str:
     """Render the self-contained report of a model of clips. ``manifest`` is the folder with the data checks."""
     predictions = _reported(predictions, results)
     matrix = None
@@ -273,11 +270,11 @@ def clips_report(
     ids = predictions["id"]
     examples = list(ids.iloc[np.unique(np.linspace(0, len(ids) - 1, NUM_EXAMPLES).astype(int))])
     thumbnails = {}
-    for view in sorted({name.partition(".")[0] for name in embeddings.names}):
-        thumbnails[VIEWS[view]] = [data_url(embeddings.thumbnail(id, view)) for id in examples]
+    for feature in {feature.view: feature for feature in store.specs.values()}.values():
+        thumbnails[_view_title(feature.view)] = [data_url(store.thumbnail(id, feature)) for id in examples]
     return load_template(__package__, DATA_FILES).render(
         **page_context(results, manifest),
-        mistakes=_mistakes(predictions, results["classes"], embeddings),
+        mistakes=_mistakes(predictions, results["classes"], store),
         matrix=matrix,
         shows_matrix=len(results["classes"]) <= MAX_MATRIX_CLASSES,
         examples=examples,

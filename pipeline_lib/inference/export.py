@@ -8,9 +8,10 @@ import copy
 import io
 import json
 import logging
+import tempfile
 import warnings
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import redirect_stdout
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
 from types import MethodType
 from typing import Any
@@ -20,7 +21,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from pipeline_lib.artifacts.atomic import atomic_path, write_bytes
+from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.registry import CHANNELS, streams
@@ -29,6 +30,7 @@ from pipeline_lib.inference.adapters import Adapter, ClipAdapter, EventAdapter, 
 from pipeline_lib.models import hmm
 from pipeline_lib.models.inception3d import InceptionHead
 from pipeline_lib.models.layers import PaddedConv3d, PaddedMaxPool3d
+from pipeline_lib.utils.caches import can_be_written
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
 from pipeline_lib.utils.text import load_template
@@ -134,7 +136,7 @@ def export_model(adapter: Adapter, weights: Path, folder: Path, onnx: bool) -> N
             (folder / name).unlink(missing_ok=True)
     elif isinstance(adapter, ClipAdapter):
         context["static_axes"] = _export_clip_network(adapter, folder / "model.onnx")
-    else:
+    elif isinstance(adapter, ViewAdapter):
         context["shapes"] = _export_fused_model(adapter, folder / "model.onnx")
         write_bytes(folder / "views.py", Path(views.__file__).read_bytes())
         if isinstance(adapter, EventAdapter):
@@ -166,51 +168,15 @@ def _describe_experiment(adapter: ClipAdapter, weights: Path, metadata: Mapping[
     }
 
 
-def write_onnx(
-    adapter: Adapter,
-    examples: Sequence[Mapping[str, Tensor]],
-    outputs: Sequence[str],
-    path: Path,
-    tolerance: float = TOLERANCE,
-    **options: Any,
-) -> None:
-    """Write one ONNX file, provided that onnxruntime reproduces the model's first output for all examples.
-
-    Args:
-        adapter: Holds a model on the CPU, and its class names, which go into the file's metadata.
-        examples: The model's arguments by name. The first example is traced.
-        outputs: The names of its outputs.
-        path: The file to write.
-        tolerance: The largest relative error.
-        **options: Options of ``torch.onnx.export``. With ``dynamo=False`` the ``traceable`` model is exported.
-
-    Raises:
-        UserError: If the export fails or is wrong.
-    """
-    import onnx
-    import onnxruntime
-
-    exported = adapter.model if options.get("dynamo", True) else traceable(adapter.model)
-    options |= {"input_names": list(examples[0]), "output_names": outputs, "external_data": False, "verbose": False}
-    session_options = onnxruntime.SessionOptions()
-    session_options.log_severity_level = 4
+@contextmanager
+def _exporting() -> Iterator[None]:
+    """Silence the ONNX exporter, and turn its errors into a ``UserError``."""
     # On failure the exporter prints the whole graph.
     logging.getLogger("torch.onnx").setLevel(logging.CRITICAL)
-    with atomic_path(path) as temporary, torch.no_grad(), warnings.catch_warnings(), redirect_stdout(io.StringIO()):
+    with torch.no_grad(), warnings.catch_warnings(), redirect_stdout(io.StringIO()):
         warnings.simplefilter("ignore")
         try:
-            torch.onnx.export(exported, tuple(examples[0].values()), temporary, **options)
-            graph = onnx.load(temporary, format="protobuf")
-            graph.metadata_props.add(key="classes", value=json.dumps(adapter.classes, ensure_ascii=False))
-            onnx.save(graph, temporary, format="protobuf")
-            session = onnxruntime.InferenceSession(temporary, session_options, providers=["CPUExecutionProvider"])
-            for example in examples:
-                actual = session.run(None, {name: tensor.numpy() for name, tensor in example.items()})[0]
-                expected = adapter.model(*example.values())
-                expected = (expected[0] if isinstance(expected, tuple) else expected).numpy()
-                error = np.abs(actual - expected).max() / max(np.abs(expected).max(), 1e-6)
-                if not error < tolerance:
-                    raise UserError(f"onnxruntime's {outputs[0]} have a relative error of {error:.1e}")
+            yield
         except (UserError, OSError):
             raise
         # The exporter and the runtime raise many types of errors for unsupported operations.
@@ -219,23 +185,53 @@ def write_onnx(
             raise UserError(f"the ONNX export fails ({type(failure).__name__}: {first_line:.200})") from failure
 
 
+def _save_verified(
+    graph: Any,
+    classes: Sequence[str],
+    examples: Iterable[tuple[Mapping[str, np.ndarray], np.ndarray]],
+    path: Path,
+    tolerance: float,
+) -> None:
+    """Write an ONNX model, provided that onnxruntime reproduces torch's results with it.
+
+    Args:
+        graph: The ``onnx.ModelProto``.
+        classes: The class names, which go into the file's metadata.
+        examples: Inputs by name, each with the expected first output.
+        path: The file to write.
+        tolerance: The largest relative error.
+    """
+    import onnxruntime
+
+    graph.metadata_props.add(key="classes", value=json.dumps(classes, ensure_ascii=False))
+    content = graph.SerializeToString()
+    options = onnxruntime.SessionOptions()
+    options.log_severity_level = 4
+    session = onnxruntime.InferenceSession(content, options, providers=["CPUExecutionProvider"])
+
+    for inputs, expected in examples:
+        error = np.abs(session.run(None, inputs)[0] - expected).max() / max(np.abs(expected).max(), 1e-6)
+        if not error < tolerance:
+            raise UserError(f"onnxruntime's {graph.graph.output[0].name} have a relative error of {error:.1e}")
+    write_bytes(path, content)
+
+
 def _export_fused_model(adapter: ViewAdapter, path: Path) -> dict[str, tuple[int, ...]]:
     """Write a model from ``fit``, and return the shapes of its inputs."""
+    from pipeline_lib.inference.fused_onnx import build_graph
+
     # A texture that drifts, because still frames would hide a wrong motion branch.
     texture = views.resize(np.random.default_rng(0).integers(0, 256, (24, 32, 3), dtype=np.uint8), 192, 256)
-    frames = [np.roll(texture, step, axis=(0, 1)) for step in range(32)]
-    if isinstance(adapter, EventAdapter):
-        windows = views.sliding_views(frames, 25, adapter.config.window, adapter.model.encoder.side)
-        inputs = {name: torch.from_numpy(view) for name, view in next(windows).items()}
-        outputs = ["scores", "familiarity"]
-    else:
-        inputs = adapter.views(frames, fps=25)
-        outputs = ["probabilities", "familiarity"]
+    inputs = adapter.views([np.roll(texture, step, axis=(0, 1)) for step in range(32)], fps=25)
+    (features,) = adapter.model.encoders.encode_clips([inputs])
+    expected = adapter.model.heads.classify(features)["scores"]
+
     tolerance = INT8_TOLERANCE if adapter.config.int8 and adapter.config.backbone else 10 * TOLERANCE
-    if adapter.config.backbone:
-        logger.info("Tracing the backbone, which takes a few minutes.")
-    write_onnx(adapter, [inputs], outputs, path, tolerance)
-    return {name: tuple(view.shape) for name, view in inputs.items()}
+    cache = adapter.layout.traced_encoders() if adapter.layout and can_be_written(adapter.layout.root) else None
+    with _exporting():
+        graph = build_graph(adapter.model, inputs, features, cache)
+        _save_verified(graph, adapter.classes, [(inputs, expected)], path, tolerance)
+    return {name: view.shape for name, view in inputs.items()}
 
 
 def _export_clip_network(adapter: ClipAdapter, path: Path) -> dict[str, str]:
@@ -269,6 +265,8 @@ def _export_clip_network(adapter: ClipAdapter, path: Path) -> dict[str, str]:
 
 def _export_with_axes(adapter: ClipAdapter, axes: tuple[int, ...], path: Path) -> None:
     """Export a network with these dynamic axes, and verify it at three input shapes."""
+    import onnx
+
     crop = adapter.trained.sampling.crop
     channels = adapter.model.input.channels
     num_frames = adapter.trained.sampling.num_frames * (2 if adapter.model.input.takes_pairs else 1)
@@ -277,10 +275,11 @@ def _export_with_axes(adapter: ClipAdapter, axes: tuple[int, ...], path: Path) -
     longer = (1, channels, num_frames + 3, crop + 17, crop + 8)
     other = (3, channels, num_frames // 2 + 1 if num_frames >= 16 else 2 * num_frames, crop, crop + 25)
     generator = torch.Generator().manual_seed(0)
-    examples = []
+    clips = []
     for varied in (base, longer, other):
         shape = [varied[axis] if axis in axes else base[axis] for axis in range(5)]
-        examples.append({"clip": torch.rand(shape, generator=generator) * 2 - 1})
+        clips.append(torch.rand(shape, generator=generator) * 2 - 1)
+
     options: dict[str, Any]
     if axes == (0,):
         # The dynamo exporter specializes on shape-dependent control flow, which is fine for a fixed clip shape.
@@ -288,4 +287,10 @@ def _export_with_axes(adapter: ClipAdapter, axes: tuple[int, ...], path: Path) -
     else:
         dynamic_axes = {"clip": {axis: _AXES[axis] for axis in axes}, "logits": {0: "batch"}}
         options = {"dynamic_axes": dynamic_axes, "dynamo": False, "opset_version": 17}
-    write_onnx(adapter, examples, ["logits"], path, **options)
+    network = adapter.model if options.get("dynamo", True) else traceable(adapter.model)
+    options |= {"input_names": ["clip"], "output_names": ["logits"], "external_data": False, "verbose": False}
+
+    with _exporting(), tempfile.NamedTemporaryFile(suffix=".onnx") as traced:
+        torch.onnx.export(network, (clips[0],), traced.name, **options)
+        examples = (({"clip": clip.numpy()}, adapter.model(clip).numpy()) for clip in clips)
+        _save_verified(onnx.load(traced.name), adapter.classes, examples, path, TOLERANCE)

@@ -33,7 +33,7 @@ from pipeline_lib.data.manifest.content import hash_file
 from pipeline_lib.data.manifest.probe import FLAT_LEVELS
 from pipeline_lib.data.video.in_memory import FrameEncoder, JpegVideo, stored_fps
 from pipeline_lib.data.video.recording import VideoReader
-from pipeline_lib.data.video.views import sample_views
+from pipeline_lib.data.video.views import View, sample_views
 from pipeline_lib.inference.adapters import Adapter, ClipAdapter
 from pipeline_lib.inference.predictor import Predictor
 from pipeline_lib.models.backbone import FrozenBackbone
@@ -212,8 +212,12 @@ def _window_track(
 
 
 def _backbone_features(backbone: FrozenBackbone, device: torch.device, video: JpegVideo) -> Tensor:
-    (view,) = sample_views(video, video.fps, ["appearance"], backbone.num_frames, backbone.side).values()
-    return torch.cat(list(backbone(torch.from_numpy(view).to(device)).values())).cpu()
+    whole = View("frames", num_frames=backbone.num_frames, side=backbone.side)
+    (view,) = sample_views(video, video.fps, {"frames": whole}).values()
+    features = backbone(torch.from_numpy(view).to(device))
+    # The sequence of vectors shows the trend.
+    features.pop("trend", None)
+    return torch.cat(list(features.values())).cpu()
 
 
 class Extractor:

@@ -7,14 +7,14 @@ from typing import Any
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, check_not_imported
-from pipeline_lib.config.fusions import FusedConfig, find_model
+from pipeline_lib.config.fusions import FusedConfig, find_model, run_layout
 from pipeline_lib.config.models import ModelConfig
+from pipeline_lib.encoders.fused import FusedModel
 from pipeline_lib.evaluation.evaluate import load_trained
 from pipeline_lib.inference.adapters import ClipAdapter, EventAdapter, ViewAdapter
 from pipeline_lib.inference.predictor import Predictor
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.build import build_model
-from pipeline_lib.models.fused import FusedModel, TimelineModel
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.models.pretrained.hub import fetch, fetched, unfetchable
 from pipeline_lib.models.pretrained.importer import import_checkpoint
@@ -22,6 +22,7 @@ from pipeline_lib.models.pretrained.sources import find_source
 from pipeline_lib.plugins import list_models, load_plugins
 from pipeline_lib.tasks.files import read_metrics
 from pipeline_lib.training.initialize import initialize
+from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
 
 
@@ -70,9 +71,9 @@ def load_model(
     if (is_file or is_pretrained or fused) and (split, seed) != (1, 0):
         raise UserError(f"split and seed select a run of an experiment; they do not apply to {name}.")
     if fused is not None:
-        model = _load_fused_model(fused, backbone)
+        model = _load_fused_model(fused, backbone, device)
         adapter = EventAdapter if model.config.finds_events else ViewAdapter
-        return Predictor(adapter(model, str(name), device), num_threads, fused)
+        return Predictor(adapter(model, str(name), run_layout(path), num_threads), num_threads, fused)
     if backbone is not None:
         raise UserError(f"backbone applies only to a model from `fit`, not to {name}.")
     if is_file:
@@ -93,24 +94,28 @@ def load_model(
     return Predictor(ClipAdapter(trained, num_threads), num_threads, path)
 
 
-def _load_fused_model(path: Path, backbone: str | Path | None) -> FusedModel | TimelineModel:
+def _load_fused_model(path: Path, backbone: str | Path | None, device: str) -> FusedModel:
     """Load a model from ``fit`` with the backbone that it was trained with, which may have moved to ``backbone``."""
     tensors, metadata = load_weights(path)
     try:
         config = parsed(FusedConfig, metadata.get("config", {}), "config")
     except UserError:
         raise UserError(f"{path} was saved by another version of flowdistill. Run `flowdistill fit` again.") from None
-    model_class = TimelineModel if config.finds_events else FusedModel
+
+    if config.backbone and config.int8:
+        if device == "cuda":
+            raise UserError(f"{path} was fitted on int8 features, which only a CPU computes. Use the device cpu.")
+        device = "cpu"
     if config.backbone is None:
         if backbone is not None:
             raise UserError(f"{path} uses no backbone, so it cannot take {backbone}.")
-        return model_class(config, tensors)
+        return FusedModel(config, tensors, choose_device(device))
     try:
         folder = fetch(str(backbone or config.backbone), config.backbone_digest)
     except UserError as error:
         hint = "If the backbone is in another folder, pass it as --backbone, or as `backbone` to load_model."
         raise UserError(str(error) if backbone else f"{error} {hint}") from None
-    return model_class(config, tensors, str(folder.absolute()))
+    return FusedModel(config, tensors, choose_device(device), str(folder.absolute()))
 
 
 def create_model(

@@ -1,59 +1,38 @@
 """Run a trained model on video files, arrays of frames, long recordings and live streams."""
 
-import itertools
 import logging
 import math
-import tempfile
-from collections import deque
-from collections.abc import Generator, Iterator, Sequence
-from contextlib import closing
-from dataclasses import replace
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Literal, TypeAlias
 
-import numpy as np
-import simplejpeg
 import torch
 
-from pipeline_lib.artifacts.checksums import digest, file_digest
+from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.config.experiments import EvalConfig
-from pipeline_lib.data.manifest.content import file_identity
 from pipeline_lib.data.video.in_memory import JpegVideo, decode_file, encode_frames, probe_video, to_uint8
-from pipeline_lib.data.video.recording import Arrays, StoredSteps, VideoReader, stack_rows
-from pipeline_lib.data.video.views import STEPS_PER_WINDOW, sliding_views
-from pipeline_lib.inference.adapters import Adapter, ClipAdapter, EventAdapter, ViewAdapter
+from pipeline_lib.inference.adapters import Adapter
 from pipeline_lib.inference.export import export_model
 from pipeline_lib.inference.gradcam.compute import GradCam, Over, grad_cam
 from pipeline_lib.inference.prediction import Prediction
-from pipeline_lib.inference.timeline import Timeline, find_unfamiliar
+from pipeline_lib.inference.timeline import Timeline
 from pipeline_lib.inference.video import (
     Source,
-    Stream,
     Video,
     VideoFile,
     as_file,
     check_fps,
     is_file,
-    newest,
     open_stream,
-    sliding_windows,
     video_name,
 )
-from pipeline_lib.models import hmm
 from pipeline_lib.tasks.flow_probe.scores import PredictedFlow
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
 
 NumClips: TypeAlias = int | Literal["all_frames"]
-
-
-DELAY_STEPS = max(hmm.OFFSETS) + 2
-"""A step of a stream waits for this many later windows: those that vote on it, and two more."""
-_HISTORY_STEPS = 64
-# Network streams arrive in bursts, so a live stream skips windows only once this many wait.
-_BACKLOG_STEPS = 8
 
 
 class Predictor:
@@ -67,8 +46,8 @@ class Predictor:
     has its own rate, so passing ``fps`` with one is an error.
 
     Attributes:
-        model: The frozen ``nn.Module`` in eval mode. That of an experiment takes float32 clips (B, C, T, H, W) in
-            [-1, 1]. That of ``fit`` takes one view for each of its ``branches``.
+        model: For an experiment, the frozen ``nn.Module`` in eval mode, which takes float32 clips (B, C, T, H, W) in
+            [-1, 1]. That of ``fit`` has ``encoders`` and ``heads``.
         config: Its architecture and preprocessing.
         classes: Class names in the order of the probabilities.
         device: Where the model runs.
@@ -118,12 +97,15 @@ class Predictor:
         """
         self.adapter.check_classifier()
         protocol = self.adapter.protocol(num_clips, num_crops, default_clips=10)
-        frames = self.read(video, fps)
-        prediction = self.adapter.classify(frames, protocol)
+        check_fps(fps, is_file(video))
+        prediction = self.adapter.stored_prediction(video)
+        if prediction is None:
+            frames = self.read(video, fps)
+            prediction = self.adapter.classify(frames, protocol)
+            self.adapter.check_length(frames.num_frames / frames.fps, video_name(video))
+
         if prediction.unfamiliar:
             logger.warning(f"{video_name(video)} is unlike the training videos, so its prediction is unreliable.")
-        if isinstance(self.adapter, ViewAdapter):
-            self.adapter.check_length(frames, video_name(video))
         return prediction
 
     def timeline(self, video: VideoFile, *, cache: Path | None = None) -> Timeline:
@@ -144,39 +126,11 @@ class Predictor:
         if not is_file(video):
             raise UserError("a timeline needs a video file. For frames, use `stream`.")
         with as_file(video) as path:
-            return self._timeline(path, cache)
+            timeline = self.adapter.timeline(path, cache and cache / self.digest[:16])
 
-    def _timeline(self, path: Path, cache: Path | None) -> Timeline:
-        adapter = self.adapter
-        config = self.config
-        if not isinstance(adapter, ViewAdapter):
-            raise UserError("A timeline needs a model from `flowdistill fit`.")
-        video = VideoReader(path, self.num_threads)
-        if isinstance(adapter, EventAdapter):
-            key = digest([self.digest, self.device.type, str(path.resolve()), file_identity(path)])
-            with tempfile.TemporaryDirectory() as temporary:
-                steps = StoredSteps((cache or Path(temporary)) / f"{key}.npz")
-                if not steps.is_complete:
-                    steps.write(
-                        video, config.frame_format, config.window, adapter.model.encoder.side, adapter.model.along
-                    )
-                probabilities, unfamiliar = _decode(adapter, stack_rows(list(steps), np.concatenate))
-                duration = steps.timing.duration
-            times = (np.arange(len(probabilities)) + 0.5) * config.window / STEPS_PER_WINDOW
-        else:
-            # A model of trimmed clips has no temporal model, so its windows are only interpolated.
-            predictions = list(self.stream(path, every=config.window / 2))
-            probabilities = np.stack([prediction.probabilities for prediction in predictions])
-            unfamiliar = np.array([prediction.unfamiliar for prediction in predictions])
-            ends = np.array([prediction.second for prediction in predictions])
-            duration = video.duration or ends[-1]
-            times = ends - config.window / 2
-        timeline = Timeline(str(path), config.classes, probabilities, unfamiliar, 1.0, video.start, config.multi_label)
-        timeline = timeline.resample(video.fps, duration, video.start + times)
-        if config.thresholds and not isinstance(adapter, EventAdapter):
-            timeline = replace(timeline, threshold=config.thresholds)
         if timeline.unfamiliar.any():
             seconds = timeline.unfamiliar.sum() / timeline.fps
+            duration = timeline.seconds - timeline.start
             logger.warning(
                 f"{path}: {seconds:.0f} of {duration:.0f} s are unlike the training videos, and marked unfamiliar."
             )
@@ -219,8 +173,7 @@ class Predictor:
         for name, seconds in {"every": every, "window": window}.items():
             if seconds is not None and not 0 < seconds < math.inf:
                 raise UserError(f"{name} must be a positive number of seconds, got {seconds}.")
-        if window and isinstance(self.adapter, EventAdapter):
-            raise UserError(f"{self.adapter.name} finds events with the window that it was trained with.")
+        self.adapter.check_window(window)
         check_fps(fps, is_file(source))
         self.adapter.check_classifier()
         protocol = self.adapter.protocol(num_clips, None, default_clips=1)
@@ -231,15 +184,7 @@ class Predictor:
         self, source: Source, every: float, window: float | None, fps: float, protocol: EvalConfig
     ) -> Iterator[Prediction]:
         with open_stream(source, fps, partial(self.adapter.frame_format, name="The stream")) as stream:
-            if isinstance(self.adapter, EventAdapter):
-                yield from stream_events(self.adapter, stream, every)
-                return
-            if window is None:
-                length = self.adapter.window(stream.fps, stream.frame_format)
-            else:
-                length = max(1, round(window * stream.fps))
-            for video, second in sliding_windows(stream, length, step=max(1, round(every * stream.fps))):
-                yield replace(self.adapter.classify(video, protocol), second=second)
+            yield from self.adapter.stream(stream, every, window, protocol)
 
     def features(
         self,
@@ -322,7 +267,7 @@ class Predictor:
             >>> cam.maps.shape == cam.frames.shape[:-1]
             True
         """
-        clips = self.clip_adapter("Grad-CAM")
+        clips = self.adapter.clip_network("Grad-CAM")
         protocol = clips.protocol(num_clips, 1, 1)
         return grad_cam(clips.trained, clips.index(self.read(video, fps)), protocol, class_name, endpoint, over)
 
@@ -342,7 +287,7 @@ class Predictor:
         """
         if num_clips not in (1, "all_frames"):
             raise UserError(f"num_clips must be 1 or 'all_frames', got {num_clips!r}.")
-        clips = self.clip_adapter("Decoding flow")
+        clips = self.adapter.clip_network("Decoding flow")
         return clips.flow(self.read(video, fps), clips.protocol(num_clips, 1, 1))
 
     def read(self, video: Video, fps: float | None = None) -> JpegVideo:
@@ -355,54 +300,4 @@ class Predictor:
         with as_file(video) as path:
             probe = probe_video(path)
             frame_format = self.adapter.frame_format(probe.fps, name)
-            # The views of a model from `fit` stretch flat frames.
-            warn_if_flat = isinstance(self.adapter, ClipAdapter)
-            return decode_file(path, frame_format, self.num_threads, probe, warn_if_flat=warn_if_flat)
-
-    def clip_adapter(self, purpose: str) -> ClipAdapter:
-        """Return the adapter of a model that takes clips, or raise a ``UserError`` that ``purpose`` needs one."""
-        if not isinstance(self.adapter, ClipAdapter):
-            raise UserError(f"{purpose} needs an experiment or a pretrained model; {self.adapter.name} is from `fit`.")
-        return self.adapter
-
-
-def _decode(adapter: EventAdapter, rows: Arrays) -> tuple[np.ndarray, np.ndarray]:
-    """Return the probabilities (T, C) of consecutive windows, and which of them are unfamiliar."""
-    return hmm.decode(rows["scores"], adapter.model.transitions), find_unfamiliar(rows["familiarity"])
-
-
-def stream_events(adapter: EventAdapter, stream: Stream, every: float) -> Iterator[Prediction]:
-    """Yield the prediction of a step for every ``every`` seconds, ``DELAY_STEPS`` after its own window."""
-    config = adapter.config
-    step_seconds = config.window / STEPS_PER_WINDOW
-    stride = max(1, round(every / step_seconds))
-    history: deque[Arrays] = deque(maxlen=_HISTORY_STEPS)
-
-    def predictions(steps: Sequence[int], count: int) -> Iterator[Prediction]:
-        for step in steps:
-            if step >= 0 and step % stride == 0:
-                probabilities, unfamiliar = _decode(adapter, stack_rows(history))
-                yield Prediction(
-                    config.classes,
-                    probabilities[step - count].astype(np.float64),
-                    num_clips=len(config.views),
-                    num_frames=round(config.window * stream.fps),
-                    second=(step + 0.5) * step_seconds,
-                    thresholds=config.thresholds,
-                    unfamiliar=bool(unfamiliar[step - count]),
-                )
-
-    def windows() -> Generator[tuple[int, Arrays], None, None]:
-        with closing(stream.jpegs):
-            frames = map(simplejpeg.decode_jpeg, stream.jpegs)
-            yield from enumerate(sliding_views(frames, stream.fps, config.window, adapter.model.encoder.side))
-
-    numbered, copy = itertools.tee(newest(windows(), _BACKLOG_STEPS) if stream.is_live else windows())
-    count = 0
-    for (index, _), row in zip(numbered, adapter.model.along(views for _, views in copy), strict=True):
-        # A window also stands for the skipped ones before it.
-        while count <= index:
-            history.append(row)
-            count += 1
-            yield from predictions([count - 1 - DELAY_STEPS], count)
-    yield from predictions(range(count - DELAY_STEPS, count), count)
+            return decode_file(path, frame_format, self.num_threads, probe, warn_if_flat=self.adapter.needs_contrast)

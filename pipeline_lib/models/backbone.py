@@ -1,13 +1,14 @@
 """Pretrained timm and transformers backbones from the Hugging Face Hub, as video models.
 
 Image models embed each frame, and the embeddings are averaged. Video models (X-CLIP, VideoMAE, TimeSformer, ViViT and
-V-JEPA 2) embed the clip. Image models and X-CLIP also give motion-pooled features. Only safetensors files are read, and
-no code from a repository is run.
+V-JEPA 2) embed the clip. Image models, X-CLIP and V-JEPA 2 also give motion-pooled features and their trend over time.
+Only safetensors files are read, and no code from a repository is run.
 
 On the CPU, the linear layers of a frozen backbone can run in int8, with the operators that its ONNX export contains.
 """
 
 import math
+from collections.abc import Callable
 from contextlib import nullcontext
 from operator import itemgetter
 from pathlib import Path
@@ -15,6 +16,7 @@ from typing import Any, NamedTuple, cast
 
 import numpy as np
 import onnxruntime
+import scipy.linalg
 import torch
 import transformers
 from onnx import TensorProto, helper, numpy_helper
@@ -30,6 +32,10 @@ from pipeline_lib.utils.errors import UserError
 _MAX_WEIGHT = 63
 # Each layer has its own thread pool.
 _MAX_THREADS = 4
+_HADAMARD_SIZE = 32
+# The view of a frozen V-JEPA 2. At its own 256 pixels, a clip would take over four times as long.
+_VJEPA_FRAMES = 16
+_VJEPA_SIDE = 128
 
 VIEW_FRAMES = 4
 """Frames per view for the frozen features of an image model or X-CLIP. ``fit`` has two views of each video."""
@@ -108,15 +114,48 @@ class Int8Linear(nn.Module):
         return output.reshape(*features.shape[:-1], -1)
 
 
-def quantize_linear_layers(model: nn.Module) -> None:
-    """Replace the ``nn.Linear`` layers of a frozen model on the CPU with ``Int8Linear``, in place."""
+class RotatedInt8Linear(nn.Module):
+    """An ``Int8Linear`` for inputs with outlier channels, such as V-JEPA 2's. It needs no calibration data.
+
+    A block-diagonal Hadamard matrix spreads the outliers over many channels (Ashkboos et al. 2024, QuaRot), and each
+    token gets its own scale. The weights are rotated too, so that only the rounding changes.
+    """
+
+    hadamard: Tensor
+    smoothing: Tensor
+    bias: Tensor
+
+    def __init__(self, linear: nn.Linear) -> None:
+        super().__init__()
+        weight = linear.weight.detach()
+        size = math.gcd(linear.in_features, _HADAMARD_SIZE)
+        self.register_buffer("hadamard", torch.tensor(scipy.linalg.hadamard(size) / size**0.5, dtype=torch.float32))
+        self.register_buffer("smoothing", weight.norm(dim=0).clamp_min(1e-6).sqrt())
+        self.register_buffer("bias", torch.zeros(len(weight)) if linear.bias is None else linear.bias.detach())
+
+        rotated = nn.Linear(linear.in_features, linear.out_features, bias=False, device="meta")
+        rotated.weight = nn.Parameter(self._rotate(weight / self.smoothing))
+        self.linear = Int8Linear(rotated)
+
+    def _rotate(self, values: Tensor) -> Tensor:
+        return (values.reshape(-1, len(self.hadamard)) @ self.hadamard).reshape(values.shape)
+
+    def forward(self, features: Tensor) -> Tensor:
+        """Map float32 (…, in_features) to (…, out_features)."""
+        rotated = self._rotate(features * self.smoothing)
+        scales = rotated.abs().amax(dim=-1, keepdim=True).clamp_min(1e-6)
+        return torch.addcmul(self.bias, self.linear(rotated / scales), scales)
+
+
+def quantize_linear_layers(model: nn.Module, quantize: Callable[[nn.Linear], nn.Module]) -> None:
+    """Replace each ``nn.Linear`` layer of a frozen model on the CPU with the result of ``quantize``, in place."""
     for parent in list(model.modules()):
         # These read their children's weights instead of calling them.
         if isinstance(parent, nn.MultiheadAttention) or hasattr(parent, "q_bias"):
             continue
         for name, child in parent.named_children():
             if type(child) is nn.Linear:
-                setattr(parent, name, Int8Linear(child))
+                setattr(parent, name, quantize(child))
 
 
 class Preprocessing(NamedTuple):
@@ -148,16 +187,16 @@ def preprocessing(folder: Path) -> Preprocessing:
 
 
 def motion_pool(features: Tensor, video_BTCHW: Tensor) -> Tensor:
-    """Average features over time, and over space with the squared frame differences as weights.
+    """Average features over space, with the squared frame differences as weights.
 
     Global pooling drowns a small subject in its background. This describes what moves, wherever it is in the frame.
 
     Args:
-        features: Feature maps (B · T, D, h, w), or tokens (B · T, N, D) that end with a square grid of patches.
+        features: Feature maps (B · T', D, h, w), or tokens (B · T', N, D) that end with a square grid of patches.
         video_BTCHW: The normalized frames that they come from.
 
     Returns:
-        Features (B, D). Where nothing moves, all positions count equally.
+        Features (B, T', D). Where nothing moves, all positions count equally.
     """
     if features.ndim == 3:
         side = math.isqrt(features.shape[1])
@@ -166,7 +205,14 @@ def motion_pool(features: Tensor, video_BTCHW: Tensor) -> Tensor:
     energy = (video_BTCHW[:, 1:] - video_BTCHW[:, :-1]).square().sum(dim=(1, 2))
     weights = F.adaptive_avg_pool2d(energy, (features.shape[2], features.shape[3])).flatten(1) + 1e-5
     weights = weights / weights.sum(dim=1, keepdim=True)
-    return torch.sum(torch.unflatten(patches, 0, video_BTCHW.shape[:2]).mean(dim=1) * weights[..., None], dim=1)
+    return (weights[:, None, None] @ torch.unflatten(patches, 0, (len(weights), -1)))[:, :, 0]
+
+
+def trend(features: Tensor) -> Tensor:
+    """Map features (B, T, D) to their first cosine coefficient over time (B, D): roughly, the start minus the end."""
+    num_steps = features.shape[1]
+    times = (torch.arange(num_steps, device=features.device) + 0.5) / num_steps
+    return (torch.cos(math.pi * times)[:, None] * features).mean(dim=1)
 
 
 class Backbone(nn.Module):
@@ -239,9 +285,13 @@ class Backbone(nn.Module):
         num_frames = VIEW_FRAMES if self.embeds_frames else self.input.num_frames
         return cast(int, num_frames), self.input.side
 
+    def normalize(self, clip_BCTHW: Tensor) -> Tensor:
+        """Map clips in [-1, 1] to the model's input (B, T, 3, H, W)."""
+        return (clip_BCTHW.transpose(1, 2) * self.scale + self.shift).contiguous()
+
     def pooled(self, clip_BCTHW: Tensor, pools_motion: bool) -> dict[str, Tensor]:
-        """Return the ``global`` features (B, D) of a batch of clips and, if asked for and possible, ``moving`` ones."""
-        video = (clip_BCTHW.transpose(1, 2) * self.scale + self.shift).contiguous()
+        """Return the ``global`` features (B, D) of clips and, if asked for and possible, ``moving`` and ``trend``."""
+        video = self.normalize(clip_BCTHW)
         batch_size, num_frames = video.shape[:2]
         if self.family == "vjepa2":
             return {"global": self.model(video, skip_predictor=True).last_hidden_state.mean(dim=1)}
@@ -269,7 +319,10 @@ class Backbone(nn.Module):
             pooled["global"] = torch.cat([pooled["global"], self.temporal(tokens).pooler_output], dim=1)
         if pools_motion:
             # Later layers have traded local shape, such as a posture, for the categories of their pretraining.
-            pooled["moving"] = motion_pool(output.hidden_states[len(output.hidden_states) // 2], video)
+            layers = output.hidden_states
+            pooled["moving"] = motion_pool(layers[len(layers) // 2], video).mean(dim=1)
+            late_layers = (layers[3 * len(layers) // 4], layers[-1])
+            pooled["trend"] = torch.cat([trend(motion_pool(layer, video)) for layer in late_layers], dim=1)
         return pooled
 
     def forward(self, clip_BCTHW: Tensor) -> Tensor:
@@ -287,6 +340,7 @@ class FrozenBackbone(nn.Module):
     Attributes:
         num_frames: The length of a view.
         side: Its height and width in pixels.
+        outputs: The names of the features: ``global`` and, for most models, ``moving`` and ``trend``.
     """
 
     def __init__(self, name: str, int8: bool) -> None:
@@ -294,11 +348,49 @@ class FrozenBackbone(nn.Module):
         self.backbone = Backbone(name).eval().requires_grad_(False)
         self.num_frames, self.side = self.backbone.view_shape
         self.int8 = int8
+        is_vjepa = self.backbone.family == "vjepa2"
+        pools_motion = is_vjepa or (self.backbone.embeds_frames and self.backbone.has_intermediates)
+        self.outputs = ("global", "moving", "trend") if pools_motion else ("global",)
+
+        if is_vjepa:
+            self._shrink_vjepa()
         if int8:
-            quantize_linear_layers(self.backbone.model)
+            quantize_linear_layers(self.backbone.model, RotatedInt8Linear if is_vjepa else Int8Linear)
+
+    def _shrink_vjepa(self) -> None:
+        """Give V-JEPA 2 a smaller view, and drop all that follows the layers whose tokens are pooled."""
+        model = self.backbone.model
+        self.num_frames = min(self.num_frames, _VJEPA_FRAMES)
+        self.side = min(self.side, _VJEPA_SIDE)
+        # Layers 18 and 21 of ViT-L's 24.
+        self._depths = [math.ceil(fraction * len(model.encoder.layer)) for fraction in (3 / 4, 7 / 8)]
+
+        del model.predictor
+        del model.encoder.layer[max(self._depths) :]
+        for layer in model.encoder.layer:
+            # RoPE derives a token's time and position from this.
+            layer.attention.grid_size = self.side // model.config.patch_size
+
+    def _pool_vjepa(self, clip_BCTHW: Tensor) -> dict[str, Tensor]:
+        """Pool the tokens of two late layers of V-JEPA 2."""
+        model = self.backbone.model
+        video = self.backbone.normalize(clip_BCTHW)
+        num_patches = (self.side // model.config.patch_size) ** 2
+
+        parts: dict[str, list[Tensor]] = {name: [] for name in self.outputs}
+        tokens = model.encoder.embeddings(video)
+        for depth, layer in enumerate(model.encoder.layer, 1):
+            tokens = layer(tokens)[0]
+            if depth in self._depths:
+                mean = F.layer_norm(tokens, tokens.shape[-1:]).mean(dim=1)
+                moving = motion_pool(tokens.reshape(-1, num_patches, tokens.shape[-1]), video)
+                parts["global"].append(mean)
+                parts["moving"] += [moving.mean(dim=1), moving.mean(dim=1) - mean]
+                parts["trend"].append(trend(moving))
+        return {name: torch.cat(values, dim=1) for name, values in parts.items()}
 
     def embed(self, clips: Tensor) -> dict[str, Tensor]:
-        """Map uint8 clips (B, T, H, W, 3) to float32 features (B, D) by kind: ``global`` and, for most, ``moving``.
+        """Map uint8 clips (B, T, H, W, 3) to float32 features (B, D) for each of ``outputs``.
 
         A clip's features do not depend on the others in the batch.
         """
@@ -308,7 +400,10 @@ class FrozenBackbone(nn.Module):
             return {kind: torch.cat(list(map(itemgetter(kind), rows))) for kind in rows[0]}
         normalized = clips.permute(0, 4, 1, 2, 3).float() / 127.5 - 1
         with torch.autocast("cuda", torch.float16) if clips.is_cuda and not self.int8 else nullcontext():
-            pooled = self.backbone.pooled(normalized, pools_motion=True)
+            if self.backbone.family == "vjepa2":
+                pooled = self._pool_vjepa(normalized)
+            else:
+                pooled = self.backbone.pooled(normalized, pools_motion=True)
         return {kind: features.float() for kind, features in pooled.items()}
 
     def forward(self, clip: Tensor) -> dict[str, Tensor]:

@@ -251,7 +251,7 @@ class Jobs:
         for path in local_files(fusion.backbone) if fusion.backbone else ():
             files[f"fusions.{fusion_name}.backbone/{path.name}"] = str(path)
         inputs = self._listed(dataset, f"videos of {shard}")
-        job = Job(name, "embed", ["pipeline_lib.fit.embed"], spec.identity, inputs, files)
+        job = Job(name, "embed", stage_modules.embedding_modules(*spec.encoders), spec.identity, inputs, files)
         videos = self.layout.shard_list(dataset, shard)
         return job, _command("embed", spec, videos=videos, **self._shard_options(name, dataset))
 

@@ -348,6 +348,7 @@ class Plan:
         fusion = self.configuration.fusions[fusion_name]
         return EmbeddingSpec(
             frames=self.frames(fusion.dataset, fusion.frame_format),
+            encoders=fusion.encoder_names(self.configuration.datasets[fusion.dataset].window),
             backbone=fusion.backbone,
             int8=fusion.int8,
             window=self.configuration.datasets[fusion.dataset].window,

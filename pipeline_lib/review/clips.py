@@ -13,6 +13,7 @@ from sklearn.preprocessing import MultiLabelBinarizer
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import FUSION_PREDICTIONS, Layout
 from pipeline_lib.artifacts.provenance import artifacts_digest
+from pipeline_lib.artifacts.rows import write_arrays
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.fusions import NAME, FusionSpec
@@ -20,8 +21,7 @@ from pipeline_lib.data.labels.edits import ClipKey, Edit, edit_clip, held_out_su
 from pipeline_lib.data.labels.tables import NO_CLASS
 from pipeline_lib.data.manifest.build import list_videos
 from pipeline_lib.data.manifest.schema import TEST, UNLABELED
-from pipeline_lib.data.video.recording import write_arrays
-from pipeline_lib.fit.embed import Embeddings
+from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.review.selection import choose_batch, decisions, label_margins, leave_one_out, project
 from pipeline_lib.review.videos import usable_videos
 
@@ -74,8 +74,8 @@ class Clips:
         if len(self._usable) < len(listed):
             logger.warning(f"{len(listed) - len(self._usable)} videos are left out: unusable, or new since `fit`.")
 
-        embeddings = Embeddings(spec, layout)
-        editable = [self._usable[id] for id in embeddings.ids if id in self._usable and self._is_editable(id)]
+        store = FeatureStore(spec, layout)
+        editable = [self._usable[id] for id in store.ids if id in self._usable and self._is_editable(id)]
         # The order of the digests is random, and does not change when videos are added or moved.
         self.videos = dict(sorted({video.handle: video for video in editable}.items()))
         self._ids = [video.id for video in self.videos.values()]
@@ -84,7 +84,7 @@ class Clips:
         cache = Path("review/points.npz")
         if not cache.is_file() or version not in np.load(cache):
             logger.info(f"Reading the features of {len(self._ids):,} clips")
-            write_arrays(cache, {version: project(embeddings, self._ids)})
+            write_arrays(cache, {version: project(store, self._ids)})
         self._points = np.load(cache)[version]
         self._is_correct: dict[str, bool] = {}
         predictions = layout.fusion(NAME).with_name(FUSION_PREDICTIONS)

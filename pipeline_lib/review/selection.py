@@ -10,8 +10,9 @@ import numpy as np
 from sklearn.linear_model import Ridge
 from sklearn.utils.class_weight import compute_sample_weight
 
-from pipeline_lib.fit.embed import Embeddings, encoder_of
-from pipeline_lib.fit.heads import evenly_spaced, normalization
+from pipeline_lib.encoders.store import FeatureStore
+from pipeline_lib.fit.heads import normalization
+from pipeline_lib.fit.targets import evenly_spaced
 
 NUM_COMPONENTS = 128
 PENALTY = 0.3
@@ -35,18 +36,18 @@ class Choice(NamedTuple):
     suggestion: np.ndarray | None
 
 
-def project(embeddings: Embeddings, ids: list[str]) -> np.ndarray:
+def project(store: FeatureStore, ids: list[str]) -> np.ndarray:
     """Return float32 points (len(ids), D): the leading principal components of each kind of features, side by side."""
     parts = []
-    for name in embeddings.names:
-        sample = embeddings.features(name, evenly_spaced(np.array(ids), MAX_SAMPLES).tolist()).astype(np.float32)
-        mean, scale = normalization(sample, standardize=encoder_of(name) == "appearance")
+    for name, feature in store.specs.items():
+        sample = store.features(name, evenly_spaced(np.array(ids), MAX_SAMPLES).tolist()).astype(np.float32)
+        mean, scale = normalization(sample, feature.head.standardize)
         sample = (sample - mean) * scale
         values, vectors = np.linalg.eigh(sample @ sample.T)
         basis = sample.T @ (vectors / np.sqrt(values.clip(1e-4)))[:, -NUM_COMPONENTS:]
         # In blocks, because the features of 20,000 clips take gigabytes.
         blocks = [ids[first : first + MAX_SAMPLES] for first in range(0, len(ids), MAX_SAMPLES)]
-        parts.append(np.concatenate([(embeddings.features(name, block) - mean) * scale @ basis for block in blocks]))
+        parts.append(np.concatenate([(store.features(name, block) - mean) * scale @ basis for block in blocks]))
     return np.asarray(np.hstack(parts) / len(parts) ** 0.5)
 
 

@@ -5,8 +5,8 @@ import pandas as pd
 import scipy.sparse
 import torch
 
-from pipeline_lib.config.fusions import Fusion, FusionSpec
-from pipeline_lib.fit.clips import CrossValidation, LabeledVideos
+from pipeline_lib.config.fusions import FeatureSpec, Fusion, FusionSpec, HeadOptions
+from pipeline_lib.fit.clips import ClipModels, LabeledVideos
 
 SPEC = FusionSpec(name="m", fusion=Fusion(dataset="d", frame_format="f"), num_shards=1, num_folds=3, num_threads=1)
 
@@ -17,13 +17,18 @@ class SyntheticFeatures:
     def __init__(self, present: np.ndarray, kinds: dict[str, tuple[int, float]], seed: int = 0) -> None:
         self.present = present
         self.kinds = kinds
-        self.names = list(kinds)
+        self.specs = {}
+        for name in kinds:
+            view, output = name.split(".")
+            encoder = view.removesuffix("_zoom")
+            head = HeadOptions(standardize=encoder != "motion", logistic=output == "global")
+            self.specs[name] = FeatureSpec(encoder=encoder, view=view, output=output, head=head)
         self.seed = seed
 
-    def features(self, name: str, ids: list[str]) -> np.ndarray:
+    def features(self, name: str, ids: list[str], rows: np.ndarray | None = None) -> np.ndarray:
         width, signal = self.kinds[name]
         # Unlike Generator, RandomState keeps its stream across NumPy versions.
-        random = np.random.RandomState([self.seed, self.names.index(name)])
+        random = np.random.RandomState([self.seed, list(self.kinds).index(name)])
         centers = (random.standard_normal((self.present.shape[1], width)) * signal / width**0.5).astype(np.float32)
         noise = random.standard_normal((min(len(ids), 1024), width)).astype(np.float32)
         features = torch.empty((len(ids), width), dtype=torch.float16)
@@ -32,12 +37,13 @@ class SyntheticFeatures:
             # A shift gives new noise much faster than drawing it.
             shifted = np.roll(noise[: len(present)], first // len(noise), axis=1)
             features[first : first + len(noise)] = torch.from_numpy(shifted + scipy.sparse.csr_array(present) @ centers)
-        return features.numpy()
+        return features.numpy() if rows is None or len(rows) == len(ids) else features.numpy()[rows]
 
 
-def labeled_videos(present: np.ndarray, group_size: int = 2) -> LabeledVideos:
+def labeled_videos(present: np.ndarray, group_size: int = 2, groups: np.ndarray | None = None) -> LabeledVideos:
     """Put videos with the classes ``present``, bool (N, num_classes), into groups and three folds."""
-    groups = np.arange(len(present)) // group_size
+    if groups is None:
+        groups = np.arange(len(present)) // group_size
     names = np.array([f"class{index:03d}" for index in range(present.shape[1])])
     table = pd.DataFrame({"id": np.arange(len(present)).astype(str), "group": groups.astype(str)})
     table = table.assign(labels=[list(names[row]) for row in present], path=table["id"], start=np.nan, end=np.nan)
@@ -46,6 +52,6 @@ def labeled_videos(present: np.ndarray, group_size: int = 2) -> LabeledVideos:
     return LabeledVideos.from_manifest(table.assign(subset_4="train", subset_5="train"))
 
 
-def cross_validate(present: np.ndarray, source: SyntheticFeatures, group_size: int = 2) -> CrossValidation:
+def cross_validate(present: np.ndarray, source: SyntheticFeatures, group_size: int = 2) -> ClipModels:
     """Fit the heads of three folds and of the final model."""
-    return CrossValidation(SPEC, labeled_videos(present, group_size), source)
+    return ClipModels.fit(SPEC, labeled_videos(present, group_size), source)

@@ -8,15 +8,21 @@ import pyarrow as pa
 from small_fit import write_video
 
 from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.rows import RowWriter
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.config.fusions import Fusion, FusionSpec
+from pipeline_lib.config.fusions import FeatureSpec, Fusion, FusionSpec, HeadOptions
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.data.manifest.build import build_manifest
+from pipeline_lib.data.video.recording import Timing
+from pipeline_lib.encoders.store import feature_attributes
 from pipeline_lib.fit.fuse import Fitted
 from pipeline_lib.fit.timelines import fit_timelines
 
 SECONDS = 60
+FEATURE = FeatureSpec(
+    encoder="motion", view="motion", output="plain", head=HeadOptions(standardize=False, familiarity=True)
+)
 SPEC = FusionSpec(
     name="m", fusion=Fusion(dataset="d", frame_format="f"), num_shards=1, num_folds=3, window=2, num_threads=1
 )
@@ -40,11 +46,11 @@ def fit(folder: Path, labels: pd.DataFrame, unrelated: str = "", undecodable: st
         features[:, 3 if id == unrelated else 2] += 5
         for event in events(path).itertuples():
             features[2 * event.start : 2 * event.end, "ab".index(event.label)] += 2
-        stored = layout.video_features(id)
-        stored.parent.mkdir(parents=True, exist_ok=True)
-        np.savez(stored, num_blocks=1, num_steps=len(features), timing=[15, 0, SECONDS])
-        np.savez(stored.with_stem(f"{id}-0"), **{"motion.plain": features.astype(np.float16)})
-        rows.append({"id": id, "features": id, "reason": "broken" if id == undecodable else ""})
+        writer = RowWriter(layout.video_features(id))
+        for row in features.astype(np.float16):
+            writer.append({FEATURE.name: row})
+        writer.finish(feature_attributes([FEATURE], Timing(15, 0, SECONDS)))
+        rows.append({"id": id, "motion": id, "reason": "broken" if id == undecodable else ""})
     write_table(SPEC.embedding_shards(layout)[0], pa.Table.from_pylist(rows))
 
     labels.to_csv(folder / "events.csv", index=False)
@@ -57,4 +63,4 @@ def fit(folder: Path, labels: pd.DataFrame, unrelated: str = "", undecodable: st
         probe="headers",
     )
     build_manifest(ManifestSpec(name="d", dataset=dataset), layout.manifest_folder("d"), 1)
-    return fit_timelines(SPEC, layout, {"frames": {"frames": {}}, "encoders": {}})
+    return fit_timelines(SPEC, layout, {"frames": {"frames": {}}, "encoders": {"motion": {"identity": {}, "key": ""}}})

@@ -18,7 +18,6 @@ from small_fit import flowdistill, write_video
 
 from pipeline_lib import load_model
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
-from pipeline_lib.inference.predictor import stream_events
 from pipeline_lib.inference.video import Stream
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -93,11 +92,11 @@ def test_an_interrupted_timeline_resumes(folder: Path, tmp_path: Path, monkeypat
     predictor = load_model(folder / "run", device="cpu")
     expected = predictor.timeline(folder / "silent.mp4", cache=tmp_path)
     # This is what a kill during the second block leaves.
-    for path in set(tmp_path.iterdir()) - set(tmp_path.glob("*-0.npz")):
+    for path in set(tmp_path.rglob("*.npz")) - set(tmp_path.rglob("*-0.npz")):
         path.unlink()
     calls = []
-    classify = predictor.model.classify
-    monkeypatch.setattr(predictor.model, "classify", lambda features: calls.append(1) or classify(features))
+    classify = predictor.model.heads.classify
+    monkeypatch.setattr(predictor.model.heads, "classify", lambda features: calls.append(1) or classify(features))
     resumed = predictor.timeline(folder / "silent.mp4", cache=tmp_path)
     assert len(calls) == 2 * 88 - 128
     np.testing.assert_array_equal(resumed.probabilities, expected.probabilities)
@@ -112,7 +111,7 @@ def test_a_live_stream_skips_windows_but_no_prediction(folder: Path, monkeypatch
         delivered.append(True)
 
     calls = []
-    classify = predictor.model.classify
+    classify = predictor.model.heads.classify
 
     def slow_classify(features: dict) -> tuple:
         while not delivered:
@@ -120,9 +119,9 @@ def test_a_live_stream_skips_windows_but_no_prediction(folder: Path, monkeypatch
         calls.append(1)
         return classify(features)
 
-    monkeypatch.setattr(predictor.model, "classify", slow_classify)
+    monkeypatch.setattr(predictor.model.heads, "classify", slow_classify)
     stream = Stream(jpegs(), 15, predictor.config.frame_format, is_live=True)
-    seconds = [prediction.second for prediction in stream_events(predictor.adapter, stream, every=1)]
+    seconds = [prediction.second for prediction in predictor.adapter.stream(stream, 1, None, None)]
     assert seconds == [second + 0.25 for second in range(20)]
     assert len(calls) < 20
 

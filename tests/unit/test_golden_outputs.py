@@ -578,9 +578,9 @@ def test_embed(case, window, tmp_path):
     write_shard_list(tmp_path / "000.json", "golden", "000", [entry])
     frame_format = FrameFormat(jpeg_quality=100)
     frames = FramesSpec(dataset="golden", frame_format="full", frames=frame_format, on_decode_error="reject")
-    spec = EmbeddingSpec(frames=frames, window=window, device="cpu", num_threads=1)
+    spec = EmbeddingSpec(frames=frames, encoders=["motion"], window=window, device="cpu", num_threads=1)
     embed(spec, tmp_path / "000.json", tmp_path / "000.parquet")
-    (path,) = tmp_path.rglob("*-0.npz" if window else "*.npz")
+    (path,) = tmp_path.rglob("*.npz")
     with np.load(path) as arrays:
         output = {f"features {name}": sketch([arrays[name]]) for name in arrays.files if "." in name}
     # The signed square root of a Fisher vector amplifies rounding near 0.
@@ -593,9 +593,9 @@ def test_fuse(case):
     present = random.rand(60, 3) < 0.4 if case == "multi_label" else np.eye(3, dtype=bool)[random.randint(3, size=60)]
     source = SyntheticFeatures(present, {"motion.plain": (40, 2.0), "appearance.global": (10, 1.5)})
     validation = cross_validate(present, source)
-    results = summarize(validation, tuple(source.names))
+    results = summarize(validation)
     output = {
-        "probabilities": sketch([validation.predict(tuple(source.names)).probabilities]),
+        "probabilities": sketch([validation.predict().probabilities]),
         "weights": list(results["weights"].values()),
         "interval": results["gain"]["interval"],
     }
@@ -606,7 +606,7 @@ def test_fuse_recordings(tmp_path):
     fitted = synthetic_recordings.fit(tmp_path, synthetic_recordings.events("one.mp4"))
     output = {
         "probabilities": sketch(fitted.predictions["probabilities"].to_pylist()),
-        "transitions": sketch([fitted.tensors["transitions"]]),
+        "transitions": sketch([fitted.tensors["hmm.transitions"]]),
         "metrics": [fitted.results["models"]["timeline"][name] for name in ("f1_50", "accuracy")],
     }
     check_golden("fuse", "recordings", output, probabilities=0.05, transitions=1e-4, metrics=0.01)

@@ -1,10 +1,10 @@
-"""Read a recording of any length frame by frame, on the clock of a video player, and store results along it."""
+"""Read a recording of any length frame by frame or window by window, on the clock of a video player."""
 
 import itertools
 import logging
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -12,22 +12,28 @@ import av
 import numpy as np
 from av.stream import Disposition
 
-from pipeline_lib.artifacts.atomic import atomic_path
-from pipeline_lib.artifacts.checksums import corruption_named
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.data.manifest.probe import READING_OPTIONS
 from pipeline_lib.data.video.decode import DecodingOptions, decode_video
 from pipeline_lib.data.video.in_memory import local_video, probe_video
 from pipeline_lib.data.video.reader import Box, Reader, VideoError, packet_timing, to_rgb
-from pipeline_lib.data.video.views import PAIR_SECONDS, STEPS_PER_WINDOW, frame_gap, sliding_views
+from pipeline_lib.data.video.views import PAIR_SECONDS, STEPS_PER_WINDOW, View, frame_gap, sliding_views
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
 
-BLOCK_STEPS = 128
 # The decoder waits for the models, so it gets the longest timeout that poll() accepts.
 _MAX_SECONDS = 2e6
+
+
+class Timing(NamedTuple):
+    """The attributes of a ``VideoReader`` that has read its whole video."""
+
+    fps: float
+    start: float
+    duration: float
+    missing: Sequence[tuple[float, float]] = ()
 
 
 class VideoReader:
@@ -70,6 +76,11 @@ class VideoReader:
     def missing(self) -> list[tuple[float, float]]:
         """The missing time of the first box."""
         return self.missing_by_region[0]
+
+    @property
+    def timing(self) -> Timing:
+        """The timing of the first box, which is final once the video has been read."""
+        return Timing(self.fps, self.start, self.duration, self.missing)
 
     @contextmanager
     def _track(self) -> Iterator[tuple[Any, Any]]:
@@ -146,99 +157,31 @@ class VideoReader:
         return (crops[0] for crops in self.crops(fps, frame_format))
 
 
-Arrays = dict[str, np.ndarray]
+def read_windows(
+    video: VideoReader, frame_format: FrameFormat, window: float, views: Mapping[str, View], first: int = 0
+) -> Iterator[dict[str, np.ndarray]]:
+    """Yield the ``sliding_views`` of a recording, and report the progress.
 
+    Args:
+        video: The recording.
+        frame_format: What it is decoded to.
+        window: Seconds per window.
+        views: The views to compute, by name.
+        first: The index of the first window to yield.
 
-def write_arrays(path: Path, arrays: Mapping[str, Any]) -> None:
-    """Write an ``.npz`` file atomically."""
-    with atomic_path(path) as temporary, temporary.open("wb") as file:
-        np.savez(file, **arrays)
-
-
-class Timing(NamedTuple):
-    """The attributes of a ``VideoReader`` that has read its whole video."""
-
-    fps: float
-    start: float
-    duration: float
-
-
-@dataclass(eq=False)
-class StoredSteps:
-    """Arrays with one row for each window of ``sliding_views``, in ``.npz`` files of ``BLOCK_STEPS`` rows.
-
-    Memory does not grow with the recording, and an interrupted ``write`` keeps its finished blocks.
-
-    Attributes:
-        path: The file with the ``Timing``, which is written last. The blocks lie beside it.
+    Raises:
+        UserError: If the recording has no window.
     """
+    if video.fps < 0.5 / PAIR_SECONDS:
+        logger.warning(f"{video.path} has only {video.fps:.3g} fps, so its motion features are unreliable.")
+    # The other frames are in no pair.
+    fps = video.fps / frame_gap(video.fps)
+    windows = sliding_views(video.frames(fps, frame_format), fps, window, views)
 
-    path: Path
-
-    def _block(self, index: int) -> Path:
-        return self.path.with_stem(f"{self.path.stem}-{index}")
-
-    @staticmethod
-    def _load(path: Path) -> Arrays:
-        # The archive has a CRC-32 for each array.
-        with corruption_named(path, "delete it and repeat the command"), np.load(path) as file:
-            return dict(file)
-
-    def _num_finished(self) -> int:
-        return next(index for index in itertools.count() if not self._block(index).is_file())
-
-    @property
-    def is_complete(self) -> bool:
-        """Whether all blocks are there."""
-        return self.path.is_file() and self._num_finished() == self._load(self.path)["num_blocks"]
-
-    @property
-    def timing(self) -> Timing:
-        """The timing of the video."""
-        return Timing(*self._load(self.path)["timing"].tolist())
-
-    def __len__(self) -> int:
-        return int(self._load(self.path)["num_steps"])
-
-    def __iter__(self) -> Iterator[Arrays]:
-        return map(self._load, map(self._block, range(self._load(self.path)["num_blocks"])))
-
-    def write(
-        self,
-        video: VideoReader,
-        frame_format: FrameFormat,
-        window: float,
-        side: int | None,
-        compute: Callable[[Iterator[Arrays]], Iterator[Arrays]],
-    ) -> None:
-        """Store the rows that ``compute`` yields for the views of ``sliding_views(…, window, side)``."""
-        if video.fps < 0.5 / PAIR_SECONDS:
-            logger.warning(f"{video.path} has only {video.fps:.3g} fps, so its motion features are unreliable.")
-        # The other frames are in no pair.
-        fps = video.fps / frame_gap(video.fps)
-        num_blocks = self._num_finished()
-        num_done = num_blocks * BLOCK_STEPS
-        rows = compute(
-            itertools.islice(sliding_views(video.frames(fps, frame_format), fps, window, side), num_done, None)
-        )
-        total = max(1, round(video.duration * STEPS_PER_WINDOW / window))
-        with Progress(video.path.name, total, "windows", min(num_done, total)) as progress:
-            for block in iter(lambda: list(itertools.islice(rows, BLOCK_STEPS)), []):
-                write_arrays(self._block(num_blocks), stack_rows(block))
-                num_blocks += 1
-                progress.advance(min(len(block), total - progress.count))
-        if not num_blocks:
+    total = max(1, round(video.duration * STEPS_PER_WINDOW / window))
+    with Progress(video.path.name, total, "windows", min(first, total)) as progress:
+        for arrays in itertools.islice(windows, first, None):
+            yield arrays
+            progress.advance(min(1, total - progress.count))
+        if not progress.count:
             raise UserError(f"{video.path} has too few frames to show any motion.")
-        # The last block may be short, and may come from an interrupted run.
-        last_block = next(iter(self._load(self._block(num_blocks - 1)).values()))
-        num_steps = (num_blocks - 1) * BLOCK_STEPS + len(last_block)
-        timing = Timing(video.fps, video.start, video.duration)
-        write_arrays(self.path, {"num_blocks": num_blocks, "num_steps": num_steps, "timing": timing})
-
-
-def stack_rows(rows: Sequence[Arrays], join: Callable[[list[np.ndarray]], np.ndarray] = np.stack) -> Arrays:
-    """Join the arrays of each name."""
-    arrays = {}
-    for name in rows[0]:
-        arrays[name] = join([row[name] for row in rows])
-    return arrays

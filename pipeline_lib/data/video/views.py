@@ -2,24 +2,21 @@
 
 This file needs only NumPy and OpenCV, because an export ships it as its preprocessing.
 
-A model has up to four views of a video. ``motion`` and ``appearance`` show the whole frame, and their ``_zoom``
-counterparts a square around what moves. Cross-validation chooses among them.
+Each encoder declares its inputs as ``View`` records. ``sample_views`` computes them for a clip, and ``sliding_views``
+for each window of a recording.
 """
 
 import itertools
 import math
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
-from typing import NamedTuple, TypeVar
+from typing import Literal, NamedTuple, TypeVar
 
 import cv2
 import numpy as np
 
 T = TypeVar("T")
-
-MOTION_VIEWS = ("motion", "motion_zoom")
-APPEARANCE_VIEWS = ("appearance", "appearance_zoom")
 
 NUM_PAIRS = 16
 PAIR_SECONDS = 1 / 14
@@ -33,6 +30,30 @@ _MAP_SIDE = 96
 _MIN_LEVELS = 160
 _MAX_GAIN = 16
 _MIN_BRIGHTNESS = 0.3
+
+
+class View(NamedTuple):
+    """An input of an encoder, which is computed from a clip or from a window of a recording.
+
+    Attributes:
+        kind: ``frames`` are uint8 RGB (num_frames, side, side, 3), evenly spaced in time. ``pairs`` are uint8 gray
+            (16, 2, 96, 128), evenly spaced pairs of frames that are 1/14 s apart.
+        zoom: Show a square around what moves instead of the whole frame.
+        num_frames: The number of ``frames``. In a recording, 2 gives two neighboring frames.
+        side: Their height and width in pixels.
+        stride: In a recording, this many consecutive windows share the view, which saves time.
+
+    Examples:
+        >>> from flowdistill import View
+        >>> View("frames", num_frames=8, side=112).zoom
+        False
+    """
+
+    kind: Literal["frames", "pairs"]
+    zoom: bool = False
+    num_frames: int = 4
+    side: int = 224
+    stride: int = 1
 
 
 class Square(NamedTuple):
@@ -126,26 +147,31 @@ def motion_square(pairs: np.ndarray) -> Square:
     )
 
 
-def sample_views(
-    frames: Sequence[np.ndarray], fps: float, names: Iterable[str], num_frames: int = 4, side: int = 224
-) -> dict[str, np.ndarray]:
-    """Compute views of a video.
+def _to_view(images: Iterable[np.ndarray], view: View, square: Square | None) -> np.ndarray:
+    """Crop the images of a view to the zoom's square if it has one, resize them, and stack them."""
+    if square is not None and view.zoom:
+        images = map(square.crop, images)
+    if view.kind == "frames":
+        return np.stack([resize(image, view.side, view.side) for image in images])
+    gray = np.stack([resize(image, MOTION_HEIGHT, MOTION_WIDTH) for image in images])
+    return gray.reshape(-1, 2, MOTION_HEIGHT, MOTION_WIDTH)
+
+
+def sample_views(frames: Sequence[np.ndarray], fps: float, views: Mapping[str, View]) -> dict[str, np.ndarray]:
+    """Compute views of a clip.
 
     Args:
         frames: uint8 RGB frames (H, W, 3). Only about 40 of them are read.
         fps: Their frame rate.
-        names: Any of ``MOTION_VIEWS`` and ``APPEARANCE_VIEWS``.
-        num_frames: Frames in an appearance view.
-        side: Their height and width in pixels.
+        views: The views to compute, by name.
 
     Returns:
-        uint8 arrays by name: gray pairs (16, 2, 96, 128) for motion, and RGB (num_frames, side, side, 3) for
-        appearance.
+        An array for each name, as ``View`` describes it.
 
     Examples:
-        >>> views = sample_views(np.zeros((30, 240, 320, 3), np.uint8), 30.0, ["motion", "appearance_zoom"])
-        >>> views["motion"].shape, views["appearance_zoom"].shape
-        ((16, 2, 96, 128), (4, 224, 224, 3))
+        >>> frames = np.zeros((30, 240, 320, 3), np.uint8)
+        >>> sample_views(frames, 30.0, {"close": View("frames", zoom=True)})["close"].shape
+        (4, 224, 224, 3)
     """
     read = cache(lambda position: np.ascontiguousarray(frames[position]))
     positions = pair_positions(len(frames), fps).ravel()
@@ -153,31 +179,24 @@ def sample_views(
     curve = tone_curve(gray[::4])
     gray = np.stack([cv2.LUT(image, curve) for image in gray])
     square = None
+    if any(view.zoom for view in views.values()):
+        square = motion_square(gray.reshape(NUM_PAIRS, 2, *gray.shape[1:])[::2])
 
-    views = {}
-    for name in names:
-        is_zoom = name.endswith("_zoom")
-        if name in MOTION_VIEWS:
-            images = list(gray)
-            shape = (NUM_PAIRS, 2, MOTION_HEIGHT, MOTION_WIDTH)
-            height, width = shape[2:]
-        else:
-            # The two appearance views take turns, so that together they see twice as many moments.
-            times = (np.arange(num_frames) + (0.75 if is_zoom else 0.25)) / num_frames
+    arrays = {}
+    for name, view in views.items():
+        images = list(gray)
+        if view.kind == "frames":
+            # The whole frame and the zoom take turns, so that together they see twice as many moments.
+            times = (np.arange(view.num_frames) + (0.75 if view.zoom else 0.25)) / view.num_frames
             images = [cv2.LUT(read(int(time * len(frames))), curve) for time in times]
-            shape = (num_frames, side, side, 3)
-            height = width = side
-        if is_zoom:
-            square = square or motion_square(gray.reshape(NUM_PAIRS, 2, *gray.shape[1:])[::2])
-            images = [square.crop(image) for image in images]
-        views[name] = np.stack([resize(image, height, width) for image in images]).reshape(shape)
-    return views
+        arrays[name] = _to_view(images, view, square)
+    return arrays
 
 
 STEPS_PER_WINDOW = 4
 """Windows along a recording overlap, so that this many cover each moment."""
-STEPS_PER_APPEARANCE = 3
-"""So many steps share an appearance view, which costs far more than motion."""
+_PAIRS_PER_STEP = NUM_PAIRS // STEPS_PER_WINDOW
+_MARGIN_PAIRS = (NUM_PAIRS - _PAIRS_PER_STEP) // 2
 
 
 def frame_gap(fps: float) -> int:
@@ -205,13 +224,39 @@ def _padded(items: Iterable[T], before: int, after: int) -> Iterator[T]:
     yield from last * after
 
 
-def _prepare_pair(pair: tuple[np.ndarray, np.ndarray]) -> tuple[np.ndarray, tuple[np.ndarray, np.ndarray]]:
-    gray = [resize(cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY), MOTION_HEIGHT, MOTION_WIDTH) for frame in pair]
-    return np.stack(gray), pair
+class _Pair(NamedTuple):
+    """Two frames of a recording: in RGB, in gray, and in gray at the size of a ``pairs`` view."""
+
+    rgb: tuple[np.ndarray, np.ndarray]
+    gray: np.ndarray
+    resized: np.ndarray
+
+
+def _prepare_pair(rgb: tuple[np.ndarray, np.ndarray]) -> _Pair:
+    gray = np.stack([cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY) for frame in rgb])
+    return _Pair(rgb, gray, _to_view(gray, View("pairs"), None)[0])
+
+
+def _window_view(pairs: Sequence[_Pair], view: View) -> np.ndarray:
+    """Compute a view from the ``NUM_PAIRS`` pairs of a window."""
+    square = motion_square(np.stack([pair.gray for pair in pairs[::2]])) if view.zoom else None
+    if view.kind == "pairs" and view.zoom:
+        return _to_view(np.concatenate([pair.gray for pair in pairs]), view, square)
+    if view.kind == "pairs":
+        return np.stack([pair.resized for pair in pairs])
+
+    if view.num_frames == 2:
+        # Look ahead to the middle of the steps that share this view.
+        frames = list(pairs[min(_MARGIN_PAIRS + _PAIRS_PER_STEP * view.stride // 2, NUM_PAIRS - 1)].rgb)
+    else:
+        times = (np.arange(view.num_frames) + 0.5) / view.num_frames
+        frames = [pairs[int(time * NUM_PAIRS)].rgb[0] for time in times]
+    images = _to_view(frames, view, square)
+    return np.asarray(tone_curve(images)[images])
 
 
 def sliding_views(
-    frames: Iterable[np.ndarray], fps: float, window: float, side: int | None = None
+    frames: Iterable[np.ndarray], fps: float, window: float, views: Mapping[str, View]
 ) -> Iterator[dict[str, np.ndarray]]:
     """Yield the views of windows along a recording, each as soon as its frames have arrived.
 
@@ -221,31 +266,27 @@ def sliding_views(
         frames: uint8 RGB frames (H, W, 3). At least two are needed for a window.
         fps: Their frame rate.
         window: Seconds per window.
-        side: The size of the appearance view in pixels. None leaves it out.
+        views: The views to compute, by name.
 
     Yields:
-        uint8 arrays. ``motion`` holds gray pairs (16, 2, 96, 128), of which only the last 4 are new. ``appearance`` is
-        one RGB pair (2, side, side, 3), and remains the same array for ``STEPS_PER_APPEARANCE`` steps.
+        An array for each name, as ``View`` describes it. Windows that share a view get the same array.
 
     Examples:
-        >>> windows = list(sliding_views(np.zeros((90, 48, 64, 3), np.uint8), 30.0, window=2.0))
+        >>> frames = np.zeros((90, 48, 64, 3), np.uint8)
+        >>> windows = list(sliding_views(frames, 30.0, 2.0, {"motion": View("pairs")}))
         >>> len(windows), windows[0]["motion"].shape
         (6, (16, 2, 96, 128))
     """
-    stride = NUM_PAIRS // STEPS_PER_WINDOW
-    margin = (NUM_PAIRS - stride) // 2
     pairs = map(_prepare_pair, _spaced_pairs(frames, fps, NUM_PAIRS / window))
-    recent = deque[tuple[np.ndarray, tuple[np.ndarray, np.ndarray]]](maxlen=NUM_PAIRS)
-    views = {}
-    for count, pair in enumerate(_padded(pairs, margin, margin + stride - 1), 1):
+    recent = deque[_Pair](maxlen=NUM_PAIRS)
+    arrays = {}
+    for count, pair in enumerate(_padded(pairs, _MARGIN_PAIRS, _MARGIN_PAIRS + _PAIRS_PER_STEP - 1), 1):
         recent.append(pair)
-        step, remainder = divmod(count - NUM_PAIRS, stride)
+        step, remainder = divmod(count - NUM_PAIRS, _PAIRS_PER_STEP)
         if step < 0 or remainder:
             continue
-        views["motion"] = np.stack([gray for gray, _ in recent])
-        if side and step % STEPS_PER_APPEARANCE == 0:
-            # Look ahead to the middle of the steps that share this view.
-            _, colors = recent[margin + stride * STEPS_PER_APPEARANCE // 2]
-            images = np.stack([resize(frame, side, side) for frame in colors])
-            views["appearance"] = tone_curve(images)[images]
-        yield dict(views)
+
+        for name, view in views.items():
+            if step % view.stride == 0:
+                arrays[name] = _window_view(list(recent), view)
+        yield dict(arrays)

@@ -182,7 +182,7 @@ def detect_actions(
         every: Seconds between keyframes, unless the boxes come from a CSV.
         k: Number of classes per box.
     """
-    clips = predictor.clip_adapter("--boxes")
+    clips = predictor.adapter.clip_network("--boxes")
     trained = clips.trained
     head = trained.config.head_settings
     if head is None or predictor.config.task != TASK.name:

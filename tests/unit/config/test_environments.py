@@ -58,6 +58,7 @@ def _training() -> list[str]:
         *ensemble_modules("classification"),
         *features_modules("s3dg_slim", "classification"),
         "pipeline_lib.fit.embed",
+        "pipeline_lib.encoders.appearance",
         "pipeline_lib.fit.clips",
         INCEPTION,
         RESNET,

@@ -4,7 +4,7 @@ import cv2
 import numpy as np
 import pytest
 
-from pipeline_lib.data.video.views import APPEARANCE_VIEWS, MOTION_VIEWS, pair_positions, sample_views, tone_curve
+from pipeline_lib.data.video.views import View, pair_positions, sample_views, tone_curve
 
 
 def scene(pan: int = 0, clock_every: int = 0) -> np.ndarray:
@@ -24,7 +24,7 @@ def scene(pan: int = 0, clock_every: int = 0) -> np.ndarray:
 
 @pytest.mark.parametrize("options", [{}, {"clock_every": 25}, {"clock_every": 1}, {"pan": 2}])
 def test_the_zoom_magnifies_the_subject_despite_a_clock_or_a_pan(options):
-    views = sample_views(scene(**options), 25, APPEARANCE_VIEWS)
+    views = sample_views(scene(**options), 25, {"whole": View("frames"), "zoom": View("frames", zoom=True)})
     whole, zoom = (np.mean(view[..., 0].astype(int) - view[..., 1] > 150, axis=(1, 2)) for view in views.values())
     assert (zoom > 3 * whole).all()
 
@@ -47,5 +47,6 @@ def test_only_dark_or_flat_video_is_adjusted():
 
 @pytest.mark.parametrize("shape", [(1, 8, 8), (3, 9, 700), (2, 300, 40)])
 def test_still_and_oddly_shaped_videos_give_views_of_the_usual_shape(shape):
-    views = sample_views(np.zeros((*shape, 3), np.uint8), 30, MOTION_VIEWS + APPEARANCE_VIEWS, num_frames=2, side=32)
+    wanted = {f"{kind} {zoom}": View(kind, zoom, 2, 32) for kind in ("pairs", "frames") for zoom in (False, True)}
+    views = sample_views(np.zeros((*shape, 3), np.uint8), 30, wanted)
     assert [view.shape for view in views.values()] == [(16, 2, 96, 128)] * 2 + [(2, 32, 32, 3)] * 2

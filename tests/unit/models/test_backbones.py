@@ -45,7 +45,7 @@ def test_each_family_gets_its_own_preprocessing_and_can_be_trained(family: str, 
     logits.square().sum().backward()
     assert logits.shape == (2, 3)
     assert [name for name, weight in model.named_parameters() if weight.requires_grad and weight.grad is None] == []
-    assert len(embed(name, frames)) == (2 if family in ("vit", "clip", "resnet", "xclip") else 1)
+    assert len(embed(name, frames)) == (3 if family in ("vit", "clip", "resnet", "xclip", "vjepa2") else 1)
     with torch.device("meta"):
         assert create_model("hub", backbone=name).endpoint_shapes()["features"][1:] == (1, 1, 1)
 
@@ -103,7 +103,7 @@ def test_int8_features_are_close_and_do_not_depend_on_the_batch(family: str, tmp
 
 
 def test_dinov2_gives_the_class_token_and_the_mean_token() -> None:
-    assert [len(part) for part in embed("facebook/dinov2-small", noise(1, 224))] == [2 * 384, 384]
+    assert [len(part) for part in embed("facebook/dinov2-small", noise(1, 224))] == [2 * 384, 384, 2 * 384]
 
 
 @pytest.mark.parametrize("as_tokens", [False, True])
@@ -117,7 +117,7 @@ def test_motion_pooling_weights_positions_by_their_squared_frame_differences(as_
     features = maps.flatten(0, 1)
     if as_tokens:
         features = torch.cat([torch.ones(6, 1, 5), features.flatten(2).transpose(1, 2)], dim=1)
-    moving, still = motion_pool(features, video)
+    moving, still = motion_pool(features, video).mean(dim=1)
     torch.testing.assert_close(moving, (patches[0, :, 0, 1] + 4 * patches[0, :, 1, 0]) / 5, atol=1e-3, rtol=0)
     torch.testing.assert_close(still, patches[1].mean(dim=(1, 2)), atol=1e-3, rtol=0)
 

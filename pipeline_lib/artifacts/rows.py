@@ -1,0 +1,106 @@
+"""Store arrays with one row per sample of a video, resumably and in bounded memory."""
+
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from pipeline_lib.artifacts.atomic import atomic_path
+from pipeline_lib.artifacts.checksums import corruption_named
+
+BLOCK_ROWS = 128
+
+Arrays = dict[str, np.ndarray]
+
+
+def write_arrays(path: Path, arrays: Mapping[str, Any]) -> None:
+    """Write an ``.npz`` file atomically."""
+    with atomic_path(path) as temporary, temporary.open("wb") as file:
+        np.savez(file, **arrays)
+
+
+def stack_rows(rows: Sequence[Arrays], join: Callable[[list[np.ndarray]], np.ndarray] = np.stack) -> Arrays:
+    """Join the arrays of each name."""
+    return {name: join([row[name] for row in rows]) for name in rows[0]}
+
+
+class StoredRows:
+    """Reads named arrays (N, …) from ``.npz`` files of ``BLOCK_ROWS`` rows.
+
+    Args:
+        path: The file with the last block and the attributes, which is written last. A clip has only this file. The
+            earlier blocks of a recording lie beside it, as ``NAME-0.npz`` and so on.
+        hint: What to do about a corrupt file, for the error message.
+    """
+
+    def __init__(self, path: Path, hint: str = "delete it and repeat the command") -> None:
+        self.path = path
+        self._hint = hint
+        self._length = 0
+
+    def block_path(self, index: int) -> Path:
+        """Return the file of a block other than the last."""
+        return self.path.with_stem(f"{self.path.stem}-{index}")
+
+    def _paths(self) -> list[Path]:
+        return [*map(self.block_path, range((len(self) - 1) // BLOCK_ROWS)), self.path]
+
+    def _load(self, path: Path, names: Iterable[str]) -> Arrays:
+        # The archive has a CRC-32 for each array.
+        with corruption_named(path, self._hint), np.load(path) as file:
+            return {name: file[name] for name in names}
+
+    def __len__(self) -> int:
+        self._length = self._length or int(self.attribute("num_rows"))
+        return self._length
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all files are there."""
+        return self.path.is_file() and all(path.is_file() for path in self._paths())
+
+    def attribute(self, name: str) -> np.ndarray:
+        """Return an array that describes the whole video."""
+        return self._load(self.path, [name])[name]
+
+    def blocks(self, names: Sequence[str]) -> Iterator[Arrays]:
+        """Yield all rows of some arrays, block by block."""
+        for path in self._paths():
+            yield self._load(path, names)
+
+    def read(self, name: str, rows: np.ndarray) -> np.ndarray:
+        """Return some ascending rows of an array. Only their blocks are read."""
+        paths = self._paths()
+        blocks, positions = np.divmod(rows, BLOCK_ROWS)
+        parts = []
+        for block in np.unique(blocks):
+            parts.append(self._load(paths[block], [name])[name][positions[blocks == block]])
+        return np.concatenate(parts)
+
+
+class RowWriter:
+    """Writes the files of ``StoredRows``, after the blocks that an interrupted writer has finished.
+
+    Attributes:
+        num_rows: The rows so far, which is the index of the next one to append.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._stored = StoredRows(path)
+        self._block: list[Arrays] = []
+        num_blocks = next(index for index in itertools.count() if not self._stored.block_path(index).is_file())
+        self.num_rows = num_blocks * BLOCK_ROWS
+
+    def append(self, row: Arrays) -> None:
+        """Add one row to each array."""
+        if len(self._block) == BLOCK_ROWS:
+            write_arrays(self._stored.block_path(self.num_rows // BLOCK_ROWS - 1), stack_rows(self._block))
+            self._block = []
+        self._block.append(row)
+        self.num_rows += 1
+
+    def finish(self, attributes: Mapping[str, Any]) -> None:
+        """Write the last block, with arrays that describe the whole video."""
+        write_arrays(self._stored.path, {**stack_rows(self._block), **attributes, "num_rows": self.num_rows})

@@ -1,0 +1,172 @@
+"""The interface of the frozen encoders of ``flowdistill fit``, built in or from a plug-in."""
+
+import pkgutil
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, ClassVar
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX, plugin_hashes
+from pipeline_lib.config.fusions import BUILTIN_ENCODERS, EncoderOptions, FeatureSpec, HeadOptions
+from pipeline_lib.config.registry import PLUGINS, plugin_modules
+from pipeline_lib.data.video.views import View
+from pipeline_lib.utils.errors import UserError
+
+
+class FrozenEncoder(nn.Module):
+    """Maps a view of one sample, which is a clip or a window of a recording, to named feature vectors.
+
+    A subclass sets ``views`` and ``outputs``, and implements ``forward``. It is never trained: ``fit`` stores its
+    features, and trains one head for each output of each view. See :func:`flowdistill.register_encoder` for an example.
+
+    Args:
+        options: The settings of the run. ``options.window`` is None for clips.
+
+    Attributes:
+        views: What ``forward`` is applied to: a view of the whole frame, one with ``zoom=True``, or both.
+        outputs: The keys of the result of ``forward``, each with the options of its head.
+        is_cpu_only: Whether the encoder must stay on the CPU.
+        is_saved_with_model: Whether the model file holds its ``state_dict``. Otherwise the file holds its ``identity``,
+            which is checked on loading.
+    """
+
+    views: Sequence[View]
+    outputs: Mapping[str, HeadOptions]
+    is_cpu_only = False
+    is_saved_with_model: ClassVar[bool] = False
+
+    def __init__(self, options: EncoderOptions) -> None:
+        super().__init__()
+        self.options = options
+
+    @classmethod
+    def identity(cls, options: EncoderOptions) -> dict[str, Any]:  # noqa: ARG003
+        """Return as JSON data what the features depend on besides code, such as the digest of a weights file."""
+        return {}
+
+    def forward(self, view: Tensor) -> dict[str, Tensor]:
+        """Map one view, in the shape that :class:`flowdistill.View` describes, to float32 vectors (D,) by name."""
+        raise NotImplementedError
+
+    def encode_batch(self, views: Tensor) -> list[dict[str, Tensor]]:
+        """Return ``forward`` of each of the stacked views (B, …). Override it to make better use of a GPU."""
+        return [self(view) for view in views]
+
+    def encode_window(self, view: np.ndarray, cache: dict[Any, Any], device: torch.device) -> dict[str, Tensor]:
+        """Return ``forward`` of the next window of a recording. Override it to reuse work on overlapping frames.
+
+        Args:
+            view: The window's view. Consecutive windows that share a view get the same array.
+            cache: Starts empty, and is passed again with the next window of this view and recording.
+            device: Where the encoder is.
+        """
+        if cache.get("view") is not view:
+            cache.update(view=view, features=self(torch.from_numpy(view).to(device)))
+        return dict(cache["features"])
+
+
+def encoder_class(name: str) -> type[FrozenEncoder]:
+    """Return a built-in or registered encoder. Only its own module is imported."""
+    if name in BUILTIN_ENCODERS:
+        encoder = pkgutil.resolve_name(BUILTIN_ENCODERS[name])
+    elif name in PLUGINS["encoder"]:
+        encoder = PLUGINS["encoder"][name].function
+    else:
+        raise UserError(f"The encoder `{name}` is not registered. Pass its file as --plugin, or as `plugins`.")
+    if not (isinstance(encoder, type) and issubclass(encoder, FrozenEncoder)):
+        raise UserError(f"The encoder `{name}` must be a subclass of flowdistill.FrozenEncoder.")
+    return encoder
+
+
+def encoder_identity(name: str, options: EncoderOptions) -> dict[str, Any]:
+    """Return the ``identity`` of an encoder and, for a plug-in, the hashes of its code."""
+    identity = encoder_class(name).identity(options)
+    for module in plugin_modules("encoder", name):
+        identity = identity | {"code": sorted(plugin_hashes(module.removeprefix(PLUGIN_PREFIX)).values())}
+    return identity
+
+
+class Encoders:
+    """Runs encoders on their views, and names the features ``VIEW.OUTPUT``.
+
+    Args:
+        names: The encoders to build.
+        options: The settings of the run.
+        device: Where those run that are not bound to the CPU.
+
+    Attributes:
+        modules: The frozen encoders by name.
+        views: Their views. Each is named after its encoder, with the suffix ``_zoom`` if it is a zoom.
+        features: The outputs of all views of each encoder.
+    """
+
+    def __init__(self, names: Iterable[str], options: EncoderOptions, device: torch.device) -> None:
+        self.device = device
+        self.modules: dict[str, FrozenEncoder] = {}
+        self.views: dict[str, View] = {}
+        self.features: dict[str, list[FeatureSpec]] = {}
+        self._by_view: dict[str, FrozenEncoder] = {}
+        for name in names:
+            # Randomly initialized weights have to be the same in every job, and at inference.
+            with torch.random.fork_rng(devices=[]):
+                torch.default_generator.manual_seed(0)
+                encoder = encoder_class(name)(options)
+            self._add(name, encoder.eval().requires_grad_(False).to(self._device_of(encoder)))
+
+    def _add(self, name: str, encoder: FrozenEncoder) -> None:
+        if not getattr(encoder, "views", None) or not getattr(encoder, "outputs", None):
+            raise UserError(f"The encoder `{name}` must set `views` and `outputs` (docs/plugins.md).")
+
+        self.modules[name] = encoder
+        self.features[name] = []
+        for view in encoder.views:
+            view_name = f"{name}_zoom" if view.zoom else name
+            if view_name in self.views:
+                raise UserError(f"The encoder `{name}` may have one view with zoom=True, and one without.")
+            self.views[view_name] = view
+            self._by_view[view_name] = encoder
+            for output, head in encoder.outputs.items():
+                self.features[name].append(FeatureSpec(encoder=name, view=view_name, output=output, head=head))
+
+    def views_of(self, names: Iterable[str]) -> dict[str, View]:
+        """Return the views of some of the encoders."""
+        return {feature.view: self.views[feature.view] for name in names for feature in self.features[name]}
+
+    def _device_of(self, encoder: FrozenEncoder) -> torch.device:
+        return torch.device("cpu") if encoder.is_cpu_only else self.device
+
+    def _to_arrays(self, view: str, outputs: Mapping[str, Tensor]) -> dict[str, np.ndarray]:
+        """Check an encoder's outputs, and round them to float16, in which they are stored."""
+        arrays = {}
+        for output in self._by_view[view].outputs:
+            if not isinstance(outputs, Mapping) or output not in outputs or outputs[output].ndim != 1:
+                raise UserError(f"The encoder of `{view}` must return a dict with `{output}` as a vector (D,).")
+            values = outputs[output].half()
+            if not values.isfinite().all():
+                raise UserError(f"The features {view}.{output} are not finite in float16. Choose another encoder.")
+            arrays[f"{view}.{output}"] = values.cpu().numpy()
+        return arrays
+
+    @torch.inference_mode()
+    def encode_clips(self, clips: Sequence[Mapping[str, np.ndarray]]) -> list[dict[str, np.ndarray]]:
+        """Map the views of each clip to its float16 features (D,) by name."""
+        features: list[dict[str, np.ndarray]] = [{} for _ in clips]
+        for name in clips[0]:
+            encoder = self._by_view[name]
+            batch = torch.from_numpy(np.stack([views[name] for views in clips])).to(self._device_of(encoder))
+            for row, outputs in zip(features, encoder.encode_batch(batch), strict=True):
+                row |= self._to_arrays(name, outputs)
+        return features
+
+    @torch.inference_mode()
+    def encode_windows(self, windows: Iterable[Mapping[str, np.ndarray]]) -> Iterator[dict[str, np.ndarray]]:
+        """Yield the float16 features (D,) by name of each of the consecutive windows of ``sliding_views``."""
+        caches: dict[str, dict[Any, Any]] = {name: {} for name in self.views}
+        for views in windows:
+            features = {}
+            for name, view in views.items():
+                encoder = self._by_view[name]
+                features |= self._to_arrays(name, encoder.encode_window(view, caches[name], self._device_of(encoder)))
+            yield features

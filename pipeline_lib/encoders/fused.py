@@ -1,0 +1,171 @@
+"""The model of ``flowdistill fit``, for clips and for recordings: a sum of heads on frozen encoders.
+
+Its weights file has these tensors, where NAME is that of some features. The scores of a sample have the shape (O, G, S)
+that ``fit.targets`` explains.
+
+- ``NAME.weight`` (O · G · S, D), which includes the fusion weights, and one ``bias`` (O, G, S).
+- ``NAME.frequencies`` for a head on random Fourier features.
+- ``NAME.references`` and ``NAME.threshold`` for ``Familiarity``.
+- ``encoders.ENCODER.…``: the encoders that are saved with the model.
+- ``hmm.…``: the arguments of ``hmm.decode``, for a model of events.
+"""
+
+from collections.abc import Mapping
+from functools import cached_property
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from pipeline_lib.config.fusions import FusedConfig
+from pipeline_lib.data.video.views import View
+from pipeline_lib.encoders.base import Encoders, encoder_class, encoder_identity
+from pipeline_lib.utils.errors import UserError
+
+
+def _with_prefix(tensors: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:
+    return {name.removeprefix(prefix): value for name, value in tensors.items() if name.startswith(prefix)}
+
+
+def fourier_features(features: Tensor, frequencies: Tensor) -> Tensor:
+    """Map features (…, D) and frequencies (D, M) to random Fourier features (…, 2M) (Rahimi and Recht 2007)."""
+    angles = features @ frequencies
+    return torch.cat([angles.cos(), angles.sin()], dim=-1)
+
+
+class Familiarity(nn.Module):
+    """Compares features with those of training videos, as in nearest-neighbor outlier detection (Sun et al. 2022).
+
+    Args:
+        references: Features (M, D) of unit length.
+        threshold: A scalar: the cosine to the nearest reference that nearly all held-out videos reach.
+    """
+
+    references: Tensor
+    threshold: Tensor
+
+    def __init__(self, references: Tensor, threshold: Tensor) -> None:
+        super().__init__()
+        self.register_buffer("references", references.float())
+        self.register_buffer("threshold", threshold)
+
+    def forward(self, features: Tensor) -> Tensor:
+        """Map features (…, D) to the cosine to the nearest reference minus the threshold. Negative is unfamiliar."""
+        return (F.normalize(features, dim=-1) @ self.references.T).amax(dim=-1) - self.threshold
+
+
+class _Head(nn.Module):
+    weight: Tensor
+    frequencies: Tensor | None
+
+    def __init__(self, weight: Tensor, frequencies: Tensor | None) -> None:
+        super().__init__()
+        self.register_buffer("weight", weight)
+        self.register_buffer("frequencies", frequencies)
+
+    def forward(self, features: Tensor) -> Tensor:
+        if self.frequencies is not None:
+            features = fourier_features(features, self.frequencies)
+        return self.weight @ features
+
+
+class FusedHeads(nn.Module):
+    """Classifies the features of one sample, and tells whether it is like the training samples.
+
+    Attributes:
+        inputs: The features that ``forward`` takes, by name and in its order.
+    """
+
+    bias: Tensor
+
+    def __init__(self, config: FusedConfig, tensors: Mapping[str, Tensor]) -> None:
+        super().__init__()
+        self.config = config
+        self.inputs = {feature.name: feature for feature in (*config.features, *config.familiarity)}
+        self.register_buffer("bias", tensors["bias"])
+
+        self.heads = nn.ModuleList()
+        for feature in config.features:
+            self.heads.append(_Head(tensors[f"{feature.name}.weight"], tensors.get(f"{feature.name}.frequencies")))
+
+        self.familiarities = nn.ModuleList()
+        for feature in config.familiarity:
+            references = tensors[f"{feature.name}.references"]
+            self.familiarities.append(Familiarity(references, tensors[f"{feature.name}.threshold"]))
+        self.eval()
+
+    def forward(self, *inputs: Tensor) -> tuple[Tensor, Tensor]:
+        """Classify float32 features (D,).
+
+        Returns:
+            The probabilities (num_classes,) of a clip, or the scores (O, G, S) of a window for ``hmm.decode``; and the
+            lowest ``Familiarity``, a scalar.
+        """
+        features = dict(zip(self.inputs, inputs, strict=True))
+        scores = self.bias
+        for feature, head in zip(self.config.features, self.heads, strict=True):
+            scores = scores + head(features[feature.name]).view(self.bias.shape)
+
+        margin = torch.ones(())
+        for feature, familiarity in zip(self.config.familiarity, self.familiarities, strict=True):
+            margin = torch.minimum(margin, familiarity(features[feature.name]))
+
+        if self.config.finds_events:
+            return scores, margin
+        probabilities = scores[0].softmax(dim=1)
+        return probabilities[:, 1] if self.config.multi_label else probabilities[0], margin
+
+    def classify(self, features: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:
+        """Return ``forward`` of stored features (D,) by name, as the arrays ``scores`` and ``familiarity``."""
+        scores, familiarity = self(*(torch.from_numpy(features[name]).float() for name in self.inputs))
+        return {"scores": scores.numpy(), "familiarity": familiarity.numpy()}
+
+
+class FusedModel:
+    """A model from ``fit``. Its encoders are built on first use, since stored features need none.
+
+    Args:
+        config: The model's configuration.
+        tensors: The tensors of its weights file.
+        device: Where the encoders run. The heads run on the CPU.
+        backbone: The folder of ``config.backbone``.
+
+    Attributes:
+        heads: Its ``FusedHeads``.
+        hmm: The keyword arguments of ``hmm.decode``. Empty for a model of clips.
+
+    Raises:
+        UserError: If an encoder is not registered, or is not the one that the model was trained with.
+    """
+
+    def __init__(
+        self, config: FusedConfig, tensors: Mapping[str, Tensor], device: torch.device, backbone: str | None = None
+    ) -> None:
+        self.config = config
+        self.device = device
+        self.heads = FusedHeads(config, tensors)
+        self.hmm = {name: values.numpy() for name, values in _with_prefix(tensors, "hmm.").items()}
+        self._states = _with_prefix(tensors, "encoders.")
+        self._options = config.encoder_options.model_copy(update={"backbone": backbone})
+
+        for name, record in config.encoders.items():
+            if not encoder_class(name).is_saved_with_model and encoder_identity(name, self._options) != record.identity:
+                raise UserError(
+                    f"The encoder `{name}` has other code or weights than the model was trained with. Restore them, or "
+                    "run `flowdistill fit` again."
+                )
+
+    @cached_property
+    def encoders(self) -> Encoders:
+        """The encoders whose features have a head."""
+        encoders = Encoders(self.config.encoders, self._options, self.device)
+        for name, module in encoders.modules.items():
+            if module.is_saved_with_model:
+                module.load_state_dict(_with_prefix(self._states, f"{name}."))
+        return encoders
+
+    @property
+    def views(self) -> dict[str, View]:
+        """The model's inputs, for ``sample_views`` or ``sliding_views``."""
+        return {name: self.encoders.views[name] for name in self.config.views}

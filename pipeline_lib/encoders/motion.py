@@ -1,0 +1,58 @@
+"""The encoder ``motion``: Fisher vectors of flow histograms that a small network estimates from frame pairs."""
+
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from pipeline_lib.artifacts.provenance import artifact_digest
+from pipeline_lib.config.fusions import MOTION_WEIGHTS, EncoderOptions, HeadOptions
+from pipeline_lib.data.video.views import STEPS_PER_WINDOW, View
+from pipeline_lib.encoders.base import FrozenEncoder
+from pipeline_lib.models.motion_encoder import load_motion_features
+
+
+class MotionEncoder(FrozenEncoder):
+    """Applies ``MotionFeatures``. A recording has many windows, so these get one view and no mirrored features."""
+
+    is_saved_with_model = True
+
+    def __init__(self, options: EncoderOptions) -> None:
+        super().__init__(options)
+        self.network = load_motion_features()
+        if options.window:
+            self.views = [View("pairs")]
+            self.outputs = {"plain": HeadOptions(standardize=False, familiarity=True)}
+        else:
+            self.views = [View("pairs"), View("pairs", zoom=True)]
+            self.outputs = {
+                "plain": HeadOptions(standardize=False),
+                "mirrored": HeadOptions(standardize=False, familiarity=True),
+            }
+
+    @classmethod
+    def identity(cls, options: EncoderOptions) -> dict[str, Any]:  # noqa: ARG003
+        """Return the digest of the shipped weights."""
+        return {"weights": artifact_digest(MOTION_WEIGHTS)}
+
+    def _describe(self, cells: Tensor) -> dict[str, Tensor]:
+        return self.network.describe(cells, mirrored="mirrored" in self.outputs)
+
+    def forward(self, view: Tensor) -> dict[str, Tensor]:
+        """Map uint8 gray pairs (16, 2, 96, 128) to float32 Fisher vectors."""
+        return self._describe(self.network.cells(view))
+
+    def encode_window(self, view: np.ndarray, cache: dict[Any, Any], device: torch.device) -> dict[str, Tensor]:
+        """Return ``forward``, but run the network only on the pairs that the previous window did not have."""
+        previous = dict(cache)
+        cache.clear()
+
+        cells = []
+        for pairs in np.split(view, STEPS_PER_WINDOW):
+            key = pairs.tobytes()
+            if key not in previous:
+                previous[key] = self.network.cells(torch.from_numpy(pairs).to(device))
+            cache[key] = previous[key]
+            cells.append(cache[key])
+        return self._describe(torch.cat(cells))

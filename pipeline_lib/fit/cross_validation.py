@@ -1,0 +1,244 @@
+"""Fit, fuse and apply the heads of each split, for clips and for recordings alike."""
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple, Protocol
+
+import numpy as np
+import torch
+from sklearn.model_selection import GroupKFold
+
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.config.fusions import FeatureSpec
+from pipeline_lib.encoders.fused import fourier_features
+from pipeline_lib.fit import heads
+from pipeline_lib.fit.fusion import Calibrator, FusionWeights, fuse_heads
+from pipeline_lib.fit.targets import NO_FOLD, UNKNOWN, Split, Targets, evenly_spaced, one_hot
+
+MAX_CALIBRATION_SAMPLES = 3000
+"""A few weights need no more held-out scores than this."""
+
+
+class FeatureSource(Protocol):
+    """What cross-validation needs of a ``FeatureStore``."""
+
+    specs: dict[str, FeatureSpec]
+
+    def features(self, name: str, ids: Sequence[str], rows: np.ndarray) -> np.ndarray:
+        """Return the features (len(rows), D) of some ascending samples of these videos."""
+
+
+class HeadKey(NamedTuple):
+    """Names a head: a ridge regression on some features, or a softmax regression."""
+
+    feature: FeatureSpec
+    is_logistic: bool = False
+
+
+def group_folds(groups: np.ndarray, max_folds: int) -> np.ndarray:
+    """Return a fold (N,) for each sample, such that groups stay whole. A single group is fold 0."""
+    folds = np.zeros(len(groups), int)
+    num_folds = min(max_folds, len(np.unique(groups)))
+    if num_folds > 1:
+        for fold, (_, held_out) in enumerate(GroupKFold(num_folds).split(groups, groups=groups)):
+            folds[held_out] = fold
+    return folds
+
+
+class SplitModel:
+    """The heads of one split. It reads no label outside ``split.train``.
+
+    Each head scores the held-out samples, and also each inner fold after it was fitted without that fold.
+
+    Attributes:
+        log_prior: (G, S), the weighted log frequency of each state in training.
+        scored_rows: The samples of the inner folds and the held-out ones, ascending.
+    """
+
+    def __init__(self, targets: Targets, split: Split) -> None:
+        self.targets = targets
+        self.split = split
+        self.scored_rows = np.flatnonzero(split.held_out | (split.inner_folds != NO_FOLD))
+        self._head_rows = np.flatnonzero(split.head_weights)
+        self._heads: dict[HeadKey, heads.Head] = {}
+        self._scores: dict[HeadKey, np.ndarray] = {}
+        self._votes: dict[HeadKey, np.ndarray] = {}
+        self._frequencies: dict[FeatureSpec, torch.Tensor] = {}
+        self._fusions: dict[tuple[HeadKey, ...], FusionWeights[HeadKey]] = {}
+
+        weights = split.fusion_weights[split.train]
+        counts = np.tensordot(weights, one_hot(targets.states[split.train], targets.num_states), 1) + weights.mean()
+        self.log_prior = np.log(counts / counts.sum(axis=1, keepdims=True))
+
+    def _inputs(self, feature: FeatureSpec, values: np.ndarray) -> np.ndarray:
+        """Convert stored features to the float32 inputs of their heads."""
+        inputs = heads.to_float(values)
+        if feature in self._frequencies:
+            return fourier_features(torch.from_numpy(inputs), self._frequencies[feature]).numpy()
+        return inputs
+
+    def _residuals(self, rows: np.ndarray, chains: np.ndarray) -> np.ndarray:
+        """Return the regression targets (len(rows), O · len(chains) · S): centered one-hot states, and 0 if unknown."""
+        states = self.targets.neighbor_states(rows, self.split.train)[:, :, chains]
+        encoded = one_hot(states, self.targets.num_states)
+        is_known = encoded.sum(axis=-1, keepdims=True)
+        weights = self.split.head_weights[rows].astype(np.float32)
+        mean = np.tensordot(weights, encoded, 1) / (np.tensordot(weights, is_known, 1) + 1e-9)
+        return np.asarray((encoded - is_known * mean).reshape(len(rows), -1))
+
+    def _penalty_loss(self, rows: np.ndarray, chains: np.ndarray) -> heads.Loss:
+        """Return the calibrated cross-entropy of the votes of some samples on themselves, as a function of them."""
+        positions = evenly_spaced(np.flatnonzero(self.split.inner_folds[rows] != NO_FOLD), MAX_CALIBRATION_SAMPLES)
+        states = self.targets.states[rows[positions]][:, chains]
+        calibrator = Calibrator(states, self.split.head_weights[rows[positions]], self.log_prior[chains])
+        shape = (len(positions), len(self.targets.offsets), len(chains), self.targets.num_states)
+        own_vote = [self.targets.offsets.index(0)]
+        return lambda scores: calibrator.fit_head(scores[positions].reshape(shape)[:, own_vote]).loss
+
+    def _problem(
+        self, feature: FeatureSpec, values: np.ndarray, value_rows: np.ndarray, rows: np.ndarray, targets: np.ndarray
+    ) -> heads.Problem:
+        sources = np.searchsorted(value_rows, rows)
+        return heads.Problem(
+            read=lambda positions: self._inputs(feature, values[sources[positions]]),
+            targets=targets,
+            sample_weights=self.split.head_weights[rows],
+            folds=self.split.inner_folds[rows],
+            num_folds=self.split.inner_folds.max() + 1,
+        )
+
+    def _fit_ridge(self, feature: FeatureSpec, values: np.ndarray, value_rows: np.ndarray) -> heads.Head:
+        """Fit each chain on the samples in which it is known. Chains with the same samples share one solve."""
+        columns = np.arange(np.prod(self.targets.shape)).reshape(self.targets.shape)
+        width = self._inputs(feature, values[:1]).shape[1]
+        head = {}
+        for fold in (NO_FOLD, *range(self.split.inner_folds.max() + 1)):
+            head[fold] = heads.Linear(np.zeros((width, columns.size), np.float32), np.zeros(columns.size, np.float32))
+
+        is_known = self.targets.states[self._head_rows].T != UNKNOWN
+        patterns = {pattern.tobytes(): pattern for pattern in is_known if pattern.any()}
+        standardize = feature.head.standardize and not feature.head.random_features
+        for pattern in patterns.values():
+            rows = self._head_rows[pattern]
+            chains = np.flatnonzero((is_known == pattern).all(axis=1))
+            problem = self._problem(feature, values, value_rows, rows, self._residuals(rows, chains))
+            for fold, linear in heads.fit_ridge(problem, self._penalty_loss(rows, chains), standardize).items():
+                head[fold].weight[:, columns[:, chains].ravel()] = linear.weight
+                head[fold].bias[columns[:, chains].ravel()] = linear.bias
+        return head
+
+    def fit_heads(self, feature: FeatureSpec, values: np.ndarray, value_rows: np.ndarray) -> None:
+        """Fit the heads on one kind of features. Then pass all samples to ``score``, and call ``finish``.
+
+        Args:
+            feature: The kind of features.
+            values: The features (len(value_rows), D).
+            value_rows: Ascending samples, which include those with ``split.head_weights``.
+        """
+        rows = self._head_rows
+        if feature.head.random_features:
+            sample = heads.to_float(values[np.searchsorted(value_rows, evenly_spaced(rows, heads.MAX_DUAL_SAMPLES))])
+            self._frequencies[feature] = torch.from_numpy(heads.random_frequencies(sample, feature.head.standardize))
+
+        fitted = {HeadKey(feature): self._fit_ridge(feature, values, value_rows)}
+        is_one_softmax = self.targets.shape[:2] == (1, 1)
+        if feature.head.logistic and is_one_softmax and len(rows) <= heads.MAX_DUAL_SAMPLES:
+            labels = one_hot(self.targets.states[rows, 0], self.targets.num_states)
+            problem = self._problem(feature, values, value_rows, rows, labels)
+            fitted[HeadKey(feature, is_logistic=True)] = heads.fit_logistic(problem)
+
+        self._heads |= fitted
+        self._scores = {key: np.zeros((len(self.scored_rows), *self.targets.shape), np.float32) for key in fitted}
+
+    def score(self, values: np.ndarray, rows: np.ndarray) -> None:
+        """Apply the latest heads to the features (len(rows), D) of those samples that are among ``scored_rows``."""
+        is_scored = np.isin(rows, self.scored_rows)
+        folds = self.split.inner_folds[rows]
+        for fold in np.unique(folds[is_scored]):
+            is_selected = is_scored & (folds == fold)
+            positions = np.searchsorted(self.scored_rows, rows[is_selected])
+            for key, scores in self._scores.items():
+                inputs = self._inputs(key.feature, values[is_selected])
+                scores[positions] = self._heads[key][fold].scores(inputs).reshape(-1, *self.targets.shape)
+
+    def finish(self) -> None:
+        """Reorder the latest scores by the sample that they vote on, and free the heads of the inner folds."""
+        rows = self.scored_rows
+        # Votes stay within a run of consecutive samples of one video and fold.
+        keys = np.stack([rows - np.arange(len(rows)), self.targets.videos[rows], self.split.inner_folds[rows]])
+        runs = np.diff(keys, prepend=keys[:, :1]).any(axis=0).cumsum()
+        first = np.searchsorted(runs, runs)[:, None]
+        last = np.searchsorted(runs, runs, side="right")[:, None] - 1
+        voters = np.clip(np.arange(len(rows))[:, None] - np.array(self.targets.offsets), first, last)
+
+        for key, scores in self._scores.items():
+            self._votes[key] = scores[voters, np.arange(len(self.targets.offsets))]
+            self._heads[key] = {NO_FOLD: self._heads[key][NO_FOLD]}
+        self._scores = {}
+
+    def fusion(self, encoders: Collection[str] | None = None) -> FusionWeights[HeadKey]:
+        """Weight the heads of some encoders, or of all, on the inner folds."""
+        keys = tuple(key for key in self._votes if encoders is None or key.feature.encoder in encoders)
+        if keys not in self._fusions:
+            inner_rows = np.flatnonzero(self.split.inner_folds != NO_FOLD)
+            rows = evenly_spaced(inner_rows, MAX_CALIBRATION_SAMPLES)
+            positions = np.searchsorted(self.scored_rows, rows)
+            calibrator = Calibrator(self.targets.states[rows], self.split.fusion_weights[rows], self.log_prior)
+            self._fusions[keys] = fuse_heads({key: self._votes[key][positions] for key in keys}, calibrator)
+        return self._fusions[keys]
+
+    def logits(self, rows: np.ndarray, fusion: FusionWeights[HeadKey]) -> np.ndarray:
+        """Return the fused logits (len(rows), G, S) of some of ``scored_rows``."""
+        return fusion.logits(self._votes, np.searchsorted(self.scored_rows, rows))
+
+    def tensors(self, fusion: FusionWeights[HeadKey]) -> dict[str, torch.Tensor]:
+        """Return the heads as ``FusedHeads`` takes them. Those on the same features add up to one linear layer."""
+        num_offsets, num_chains, num_states = self.targets.shape
+        arrays = {"bias": np.tile(fusion.bias / num_offsets, (num_offsets, 1, 1))}
+        for key, weights in fusion.weights.items():
+            name = key.feature.name
+            linear = self._heads[key][NO_FOLD]
+            factors = np.repeat(weights, num_chains * num_states)
+            arrays[f"{name}.weight"] = arrays.get(f"{name}.weight", 0) + (factors * linear.weight).T
+            arrays["bias"] += (factors * linear.bias).reshape(self.targets.shape)
+            if key.feature in self._frequencies:
+                arrays[f"{name}.frequencies"] = self._frequencies[key.feature].numpy()
+        return {name: torch.tensor(values, dtype=torch.float32) for name, values in arrays.items()}
+
+
+def cross_validate(targets: Targets, splits: Sequence[Split], source: FeatureSource) -> dict[Split, SplitModel]:
+    """Fit the heads of each split. Only the training samples of one kind of features are in memory at a time.
+
+    Args:
+        targets: The labels of all samples.
+        splits: The splits to fit.
+        source: The features of all samples.
+    """
+    models = {split: SplitModel(targets, split) for split in splits}
+    train_rows = np.flatnonzero(np.any([split.head_weights for split in splits], axis=0))
+    other_rows = np.setdiff1d(np.concatenate([model.scored_rows for model in models.values()]), train_rows)
+
+    with Progress("heads", len(source.specs) * len(splits), "heads") as progress:
+        for name, feature in source.specs.items():
+            values = source.features(name, targets.ids, train_rows)
+            for model in models.values():
+                model.fit_heads(feature, values, train_rows)
+                for positions in heads.blocks(np.arange(len(train_rows))):
+                    model.score(values[positions], train_rows[positions])
+                progress.advance()
+            del values
+
+            for rows in heads.blocks(other_rows):
+                block = source.features(name, targets.ids, rows)
+                for model in models.values():
+                    model.score(block, rows)
+            for model in models.values():
+                model.finish()
+    return models
+
+
+def view_weights(fusion: FusionWeights[HeadKey], specs: Mapping[str, FeatureSpec]) -> dict[str, float]:
+    """Sum the fusion weights of the heads of each view. A view that is not used gets 0."""
+    totals = dict.fromkeys((feature.view for feature in specs.values()), 0.0)
+    for key, weights in fusion.weights.items():
+        totals[key.feature.view] += float(weights.sum())
+    return totals

@@ -1,0 +1,125 @@
+"""Build the ONNX graph of a model from ``fit`` out of one graph per encoder, and one of its heads.
+
+Tracing a backbone takes minutes, and a refit does not change it. So each encoder is traced once, on one view, and kept.
+"""
+
+import io
+import logging
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import numpy as np
+import onnx
+import torch
+from onnx import compose, helper
+from torch import Tensor, nn
+
+from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.checksums import corruption_named, digest
+from pipeline_lib.encoders.base import FrozenEncoder
+from pipeline_lib.encoders.fused import FusedHeads, FusedModel
+
+logger = logging.getLogger(__name__)
+
+EXCLUDE_FROM_FINGERPRINT = True
+
+_OPSET = 20
+
+
+class _StoredOutputs(nn.Module):
+    """Returns the outputs of an encoder as a tuple, rounded as ``fit`` stores them."""
+
+    def __init__(self, encoder: FrozenEncoder) -> None:
+        super().__init__()
+        self.encoder = encoder
+
+    def forward(self, view: Tensor) -> tuple[Tensor, ...]:
+        outputs = self.encoder(view)
+        return tuple(outputs[name].half().float() for name in self.encoder.outputs)
+
+
+def _trace_encoder(model: FusedModel, name: str, view: np.ndarray, cache: Path | None) -> onnx.ModelProto:
+    """Trace an encoder on a view of this shape, or read an earlier trace from the folder ``cache``."""
+    key = digest([model.config.encoders[name].key, view.shape, torch.__version__])
+    path = cache / f"{name}-{key[:16]}.onnx" if cache else None
+    if path and path.is_file():
+        with corruption_named(path, "delete it and repeat the command"):
+            return onnx.load(path)
+
+    logger.info(f"Tracing the encoder {name}.")
+    encoder = _StoredOutputs(model.encoders.modules[name]).eval()
+    # The optimizer would take most of the time, and ONNX Runtime has its own.
+    program = torch.onnx.export(encoder, (torch.from_numpy(view),), opset_version=_OPSET, optimize=False, verbose=False)
+    assert program is not None
+    traced: onnx.ModelProto = program.model_proto
+    if path:
+        write_bytes(path, traced.SerializeToString())
+    return traced
+
+
+def _trace_heads(heads: FusedHeads, features: Mapping[str, np.ndarray]) -> onnx.ModelProto:
+    """Trace the heads with the TorchScript exporter, which starts several seconds faster."""
+    inputs = tuple(torch.from_numpy(features[name]).float() for name in heads.inputs)
+    buffer = io.BytesIO()
+    torch.onnx.export(heads, inputs, buffer, opset_version=_OPSET, dynamo=False)  # type: ignore[arg-type]
+    return onnx.load_from_string(buffer.getvalue())
+
+
+def _move_weights(source: onnx.GraphProto, target: onnx.GraphProto, prefix: str) -> list[str]:
+    """Move the initializers of a graph to another one under a prefix, and make them its last inputs instead."""
+    names = []
+    for tensor in source.initializer:
+        source.input.append(helper.make_tensor_value_info(tensor.name, tensor.data_type, tensor.dims))
+        tensor.name = prefix + tensor.name
+        target.initializer.append(tensor)
+        names.append(tensor.name)
+    source.ClearField("initializer")
+    return names
+
+
+def _call(
+    graph: onnx.GraphProto, callee: onnx.GraphProto, prefix: str, inputs: Sequence[str], outputs: Sequence[str]
+) -> None:
+    """Append a copy of the nodes of ``callee`` to a graph, between some of its values."""
+    renamed = compose.add_prefix_graph(callee, prefix)
+    for name, value in zip(inputs, renamed.input, strict=True):
+        graph.node.append(helper.make_node("Identity", [name], [value.name]))
+    graph.node.extend(renamed.node)
+    for name, value in zip(outputs, renamed.output, strict=True):
+        graph.node.append(helper.make_node("Identity", [value.name], [name]))
+
+
+def build_graph(
+    model: FusedModel, views: Mapping[str, np.ndarray], features: Mapping[str, np.ndarray], cache: Path | None
+) -> onnx.ModelProto:
+    """Build the graph from a sample's views to its ``probabilities`` or ``scores``, and its ``familiarity``.
+
+    Args:
+        model: The model, on the CPU.
+        views: The inputs of one sample.
+        features: Their features.
+        cache: A folder that keeps the traced encoders.
+    """
+    graph = helper.make_graph([], "model", [], [])
+    encoder_of = {feature.view: feature.encoder for feature in model.config.features}
+    traced = {}
+    for name, view in views.items():
+        encoder = encoder_of[name]
+        # Views of one shape share the trace and the weights of their encoder.
+        key = (encoder, view.shape)
+        if key not in traced:
+            callee = _trace_encoder(model, encoder, view, cache).graph
+            traced[key] = callee, _move_weights(callee, graph, f"weights/{name}/")
+
+        callee, weights = traced[key]
+        outputs = [f"{name}.{output}" for output in model.encoders.modules[encoder].outputs]
+        graph.input.append(helper.make_value_info(name, callee.input[0].type))
+        _call(graph, callee, f"encoders/{name}/", [name, *weights], outputs)
+
+    heads = _trace_heads(model.heads, features).graph
+    outputs = ["scores" if model.config.finds_events else "probabilities", "familiarity"]
+    weights = _move_weights(heads, graph, "head_weights/")
+    _call(graph, heads, "heads/", [*model.heads.inputs, *weights], outputs)
+    for name, value in zip(outputs, heads.output, strict=True):
+        graph.output.append(helper.make_value_info(name, value.type))
+    return helper.make_model(graph, ir_version=10, opset_imports=[helper.make_opsetid("", _OPSET)])
