@@ -96,7 +96,8 @@ class Model(nn.Module):
     def probabilities(self, features: Tensor, scale: float) -> np.ndarray:
         """Decode the logits times ``scale`` to probabilities (T, num_classes)."""
         logits = self.eval()(features)[-1].T.numpy()
-        return posterior(scale * logits[:, None], self.transitions[None])[:, 0]
+        uniform = np.full((1, len(self.transitions)), 1 / len(self.transitions))
+        return posterior(scale * logits[:, None], self.transitions[None], uniform)[:, 0]
 
 
 def train(features: list[Tensor], targets: list[Tensor], num_classes: int) -> Iterator[Model]:

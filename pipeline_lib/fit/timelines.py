@@ -187,6 +187,15 @@ class Steps:
             counts = np.where(is_switch, num_exits * entries / entries.sum(axis=2, keepdims=True), counts)
         return np.asarray(counts / counts.sum(axis=2, keepdims=True))
 
+    def initial(self, train: np.ndarray) -> np.ndarray:
+        """Estimate the initial distribution (G, S) from the first steps of the recordings."""
+        states = one_hot(self.targets.states[train], self.targets.num_states)
+        is_first = np.diff(self.targets.videos, prepend=-1)[train] != 0
+        # One more recording that starts at a random moment keeps every state possible.
+        frequencies = states.sum(axis=0) + 1
+        counts = states[is_first].sum(axis=0) + frequencies / frequencies.sum(axis=1, keepdims=True)
+        return np.asarray(counts / counts.sum(axis=1, keepdims=True))
+
     def active(self, probabilities: np.ndarray) -> np.ndarray:
         """Map class probabilities (T, C) to the classes of events that are predicted, as bool (T, C - 1)."""
         unfamiliar = np.zeros(len(probabilities), bool)
@@ -254,7 +263,8 @@ def choose_decoder(steps: Steps, model: SplitModel) -> Decoder:
         weights = {key: scale * values for key, values in fusion.weights.items()}
         # The transitions hold the prior, so it is taken out here.
         scaled = FusionWeights(weights, scale * (fusion.bias - model.log_prior))
-        return Decoder(scaled, {"transitions": steps.transitions(train, learns_order)}, learns_order)
+        parameters = {"transitions": steps.transitions(train, learns_order), "initial": steps.initial(train)}
+        return Decoder(scaled, parameters, learns_order)
 
     def f1(setting: tuple[float, bool]) -> float:
         predicted = []

@@ -20,28 +20,47 @@ def align_votes(scores: np.ndarray) -> np.ndarray:
     return np.asarray(scores[sources, np.arange(len(OFFSETS))])
 
 
-def posterior(logits: np.ndarray, transitions: np.ndarray) -> np.ndarray:
+def _normalize(values: np.ndarray) -> np.ndarray:
+    return np.asarray(values / values.sum(axis=-1, keepdims=True))
+
+
+def _forward(emissions: np.ndarray, transitions: np.ndarray, initial: np.ndarray) -> np.ndarray:
+    """Return alpha (T, G, S), the probability of each state given the observations up to its step."""
+    alpha = np.empty_like(emissions)
+    prior = initial
+    for step, emission in enumerate(emissions):
+        alpha[step] = _normalize(prior * emission)
+        prior = (alpha[step][:, None] @ transitions)[:, 0]
+    return alpha
+
+
+def _backward(emissions: np.ndarray, transitions: np.ndarray) -> np.ndarray:
+    """Return beta (T, G, S), the likelihood of the later observations given each state, scaled against underflow."""
+    beta = np.ones_like(emissions)
+    for step in reversed(range(len(emissions) - 1)):
+        following = emissions[step + 1] * beta[step + 1]
+        beta[step] = _normalize((transitions @ following[..., None])[..., 0])
+    return beta
+
+
+def posterior(logits: np.ndarray, transitions: np.ndarray, initial: np.ndarray) -> np.ndarray:
     """Compute the state probabilities (T, G, S) by the forward-backward algorithm (Rabiner 1989).
 
     Args:
         logits: Log-likelihoods (T, G, S), up to a constant for each step and chain.
         transitions: (G, S, S), the positive probability of going from a row's state to a column's.
+        initial: (G, S), the positive probability of each state at the first step.
     """
     emissions = np.exp(logits - logits.max(axis=-1, keepdims=True), dtype=np.float64)
-    result = emissions.copy()
-    passes = [(range(len(logits)), transitions), (range(len(logits))[::-1], transitions.swapaxes(1, 2))]
-    for steps, matrix in passes:
-        message = np.ones_like(emissions[0])
-        for step in steps:
-            result[step] *= message
-            message = message * emissions[step]
-            message = (message[:, None] @ matrix)[:, 0] / message.sum(axis=-1, keepdims=True)
-    return np.asarray(result / result.sum(axis=-1, keepdims=True))
+    alpha = _forward(emissions, transitions, initial)
+    beta = _backward(emissions, transitions)
+    return _normalize(alpha * beta)
 
 
-def decode(scores: np.ndarray, transitions: np.ndarray) -> np.ndarray:
+def decode(scores: np.ndarray, transitions: np.ndarray, initial: np.ndarray) -> np.ndarray:
     """Map the scores (T, len(OFFSETS), G, S) of consecutive windows to probabilities (T, C), background first."""
-    return class_probabilities(posterior(align_votes(scores).sum(axis=1), transitions))
+    logits = align_votes(scores).sum(axis=1)
+    return class_probabilities(posterior(logits, transitions, initial))
 
 
 def class_probabilities(states: np.ndarray) -> np.ndarray:

@@ -49,11 +49,13 @@ def test_the_posterior_is_the_sum_over_all_paths() -> None:
     rng = np.random.default_rng(0)
     logits = rng.normal(size=(5, 3))
     transitions = rng.dirichlet(np.ones(3), 3)
+    initial = rng.dirichlet(np.ones(3))
     expected = np.zeros((5, 3))
     for path in itertools.product(range(3), repeat=5):
-        expected[range(5), path] += np.exp(logits[range(5), path].sum()) * transitions[path[:-1], path[1:]].prod()
+        prior = initial[path[0]] * transitions[path[:-1], path[1:]].prod()
+        expected[range(5), path] += prior * np.exp(logits[range(5), path].sum())
     expected /= expected.sum(axis=1, keepdims=True)
-    np.testing.assert_allclose(posterior(logits[:, None], transitions[None])[:, 0], expected)
+    np.testing.assert_allclose(posterior(logits[:, None], transitions[None], initial[None])[:, 0], expected)
 
 
 def test_the_icc_is_that_of_a_two_way_anova() -> None:
