@@ -18,6 +18,7 @@ HEADER = "# flowdistill fit "
 MOTION_WEIGHTS = PACKAGE / "models" / "motion_encoder.safetensors"
 """The shipped motion encoder and its codebooks. The metadata holds the training's spec and provenance."""
 BUILTIN_ENCODERS = {
+    "activity": "pipeline_lib.encoders.activity:ActivityEncoder",
     "appearance": "pipeline_lib.encoders.appearance:AppearanceEncoder",
     "motion": "pipeline_lib.encoders.motion:MotionEncoder",
 }
@@ -66,9 +67,11 @@ class Fusion(Section):
     class_weights: bool = True
     """Weight each class by the inverse of its number of samples, in the heads and in the fusion."""
 
-    def encoder_names(self, window: float | None) -> list[str]:  # noqa: ARG002
+    def encoder_names(self, window: float | None) -> list[str]:
         """List all encoders for a dataset with this ``window``, which is None for clips."""
         names = ["motion", *self.encoders]
+        if window:
+            names.append("activity")
         if self.backbone:
             names.append("appearance")
         return sorted(set(names))

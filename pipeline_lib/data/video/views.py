@@ -37,7 +37,8 @@ class View(NamedTuple):
 
     Attributes:
         kind: ``frames`` are uint8 RGB (num_frames, side, side, 3), evenly spaced in time. ``pairs`` are uint8 gray
-            (16, 2, 96, 128), evenly spaced pairs of frames that are 1/14 s apart.
+            (16, 2, 96, 128), evenly spaced pairs of frames that are 1/14 s apart. ``activity`` is only for recordings:
+            float32 (42, 14), the ``activity_signals`` of the window's step, the 33 before it and the 8 after it.
         zoom: Show a square around what moves instead of the whole frame.
         num_frames: The number of ``frames``. In a recording, 2 gives two neighboring frames.
         side: Their height and width in pixels.
@@ -49,7 +50,7 @@ class View(NamedTuple):
         False
     """
 
-    kind: Literal["frames", "pairs"]
+    kind: Literal["frames", "pairs", "activity"]
     zoom: bool = False
     num_frames: int = 4
     side: int = 224
@@ -173,6 +174,9 @@ def sample_views(frames: Sequence[np.ndarray], fps: float, views: Mapping[str, V
         >>> sample_views(frames, 30.0, {"close": View("frames", zoom=True)})["close"].shape
         (4, 224, 224, 3)
     """
+    if any(view.kind == "activity" for view in views.values()):
+        raise ValueError("A view of the kind `activity` needs recordings with events, not clips.")
+
     read = cache(lambda position: np.ascontiguousarray(frames[position]))
     positions = pair_positions(len(frames), fps).ravel()
     gray = np.stack([cv2.cvtColor(read(position), cv2.COLOR_RGB2GRAY) for position in positions])
@@ -224,6 +228,169 @@ def _padded(items: Iterable[T], before: int, after: int) -> Iterator[T]:
     yield from last * after
 
 
+def _neighborhoods(items: Iterable[T], before: int, after: int) -> Iterator[list[T]]:
+    """Yield each item in a list with its neighbors. The first and the last item stand in for absent ones."""
+    recent = deque[T](maxlen=before + 1 + after)
+    for item in _padded(items, before, after):
+        recent.append(item)
+        if len(recent) == recent.maxlen:
+            yield list(recent)
+
+
+CONTEXT_BEFORE = 33
+CONTEXT_AFTER = 8
+"""The steps around a window's own in an ``activity`` view. Those after it delay a stream, so they are fewer."""
+_ACTIVITY_SHAPE = (48, 64)
+# Differences below these fractions of the median brightness are ignored.
+_FOREGROUND_FLOOR = 0.08
+_CHANGE_FLOOR = 0.02
+
+
+def _median(image: np.ndarray) -> float:
+    """Estimate the median of an image from every ninth pixel."""
+    values = np.sort(image[::3, ::3], axis=None)
+    return float(values[len(values) // 2])
+
+
+def _soft_mask(difference: np.ndarray, floor: float) -> np.ndarray:
+    """Map an absolute difference of images to [0, 1]: 0 up to its noise level, and 1 from twice that."""
+    noise = floor + 2 * _median(difference)
+    return np.asarray(np.clip(difference / noise - 1, 0, 1))
+
+
+def _differing_area(first: np.ndarray, second: np.ndarray) -> float:
+    """Return the fraction of two images in which they differ."""
+    return float(_soft_mask(cv2.absdiff(first, second), _FOREGROUND_FLOOR).mean())
+
+
+class _BackgroundModel:
+    """Estimates the empty scene as the per-pixel median of recent keyframes.
+
+    A running median or OpenCV's subtractors forget at a fixed rate, and so absorb a subject that rests. Here an image
+    becomes a keyframe when the foreground has moved, and otherwise only rarely. Intervals are counted in images.
+    """
+
+    NUM_KEYFRAMES = 31
+    MIN_INTERVAL = 8
+    MAX_INTERVAL = 240
+    MAX_SUBJECT_AREA = 0.3
+    """More foreground than this is a change of the light or of the camera, which is learned at the full rate."""
+
+    def __init__(self) -> None:
+        self._keyframes = deque[np.ndarray](maxlen=self.NUM_KEYFRAMES)
+        self._background = np.zeros(_ACTIVITY_SHAPE, np.float32)
+        self._interval = 0
+
+    def _is_keyframe(self, image: np.ndarray) -> bool:
+        if not self._keyframes or self._interval >= self.MAX_INTERVAL:
+            return True
+        if self._interval % self.MIN_INTERVAL:
+            return False
+
+        foreground_area = _differing_area(image, self._background)
+        # Without the limit, a moved piece of furniture would outweigh the subject, and stop the updates.
+        has_moved = _differing_area(image, self._keyframes[-1]) >= 0.7 * min(foreground_area, 0.03)
+        return has_moved or foreground_area > self.MAX_SUBJECT_AREA
+
+    def update(self, image: np.ndarray) -> np.ndarray:
+        """Take the next float32 image, and return the background."""
+        self._interval += 1
+        if self._is_keyframe(image):
+            self._interval = 0
+            self._keyframes.append(image)
+            ranked = np.sort(np.stack(self._keyframes, axis=-1))
+            self._background = ranked[..., len(self._keyframes) // 2].copy()
+        return self._background
+
+
+class _Blob(NamedTuple):
+    """The image moments of a soft mask. Positions and lengths are in half widths of the frame, from its center.
+
+    Attributes:
+        size: The square root of the fraction of the frame that it covers.
+        centroid: x + iy.
+        major: The standard deviation along its long axis.
+        minor: That along its short axis.
+        energy: The square root of the mean masked difference.
+    """
+
+    size: float
+    centroid: complex
+    major: float
+    minor: float
+    energy: float
+
+
+def _measure_blob(difference: np.ndarray, floor: float) -> _Blob:
+    """Measure the region in which an absolute difference of images exceeds its noise."""
+    mask = _soft_mask(difference, floor)
+    height, width = mask.shape
+    moments = cv2.moments(mask)
+    area = moments["m00"]
+    # One more pixel makes all measurements fade to 0 with the mask.
+    mass = area + 1
+
+    center = complex(width - 1, height - 1) / 2
+    centroid = (complex(moments["m10"], moments["m01"]) - area * center) / mass
+    # The eigenvalues of the covariance are variance ± spread.
+    variance = (moments["mu20"] + moments["mu02"]) / 2 / mass
+    spread = math.hypot((moments["mu20"] - moments["mu02"]) / 2, moments["mu11"]) / mass
+
+    unit = width / 2
+    return _Blob(
+        size=math.sqrt(area / mask.size),
+        centroid=centroid / unit,
+        major=math.sqrt(abs(variance + spread)) / unit,
+        minor=math.sqrt(abs(variance - spread)) / unit,
+        energy=math.sqrt(np.vdot(mask, difference) / mask.size),
+    )
+
+
+def _normalize_exposure(image: np.ndarray) -> np.ndarray:
+    """Shrink a uint8 gray image, and divide it by its brightness. The offset limits the gain in the dark."""
+    small = resize(image, *_ACTIVITY_SHAPE).astype(np.float32)
+    return small / (_median(small) + 8)
+
+
+def _blobs(images: Iterable[np.ndarray]) -> Iterator[tuple[_Blob, _Blob]]:
+    """Yield the foreground of each uint8 gray image, and the region that changes."""
+    model = _BackgroundModel()
+    for previous, image, following in _neighborhoods(map(_normalize_exposure, images), 1, 1):
+        foreground = cv2.absdiff(image, model.update(image))
+        change = cv2.absdiff(following, previous) / 2
+        yield _measure_blob(foreground, _FOREGROUND_FLOOR), _measure_blob(change, _CHANGE_FLOOR)
+
+
+def activity_signals(images: Iterable[np.ndarray]) -> Iterator[np.ndarray]:
+    """Describe the subject in front of a fixed camera, by measurements that mirroring does not change.
+
+    Args:
+        images: Consecutive uint8 gray images (H, W), four per step. Three are read ahead.
+
+    Yields:
+        float32 (14,) per image. Seven numbers describe the foreground, and seven the region that changes: size, major
+        and minor axis, distance from the center, speed, energy and contrast.
+    """
+    for neighbors in _neighborhoods(_blobs(images), 2, 2):
+        signals = []
+        for track in zip(*neighbors, strict=True):
+            blob = track[2]
+            velocity = (track[3].centroid + track[4].centroid - track[0].centroid - track[1].centroid) / 6
+            # The centroid of a few noisy pixels jumps, so speed is weighted by size.
+            speed = math.sqrt(abs(velocity) * blob.size)
+            contrast = blob.energy / (blob.size + 0.01)
+            signals += [blob.size, blob.major, blob.minor, abs(blob.centroid), speed, blob.energy, contrast]
+        yield np.array(signals, np.float32)
+
+
+def _activity_views(images: Iterable[np.ndarray]) -> Iterator[np.ndarray]:
+    """Yield the ``activity`` view of each step, from one gray image per pair."""
+    neighborhoods = _neighborhoods(activity_signals(images), 0, _PAIRS_PER_STEP - 1)
+    steps = (np.mean(signals, axis=0) for signals in itertools.islice(neighborhoods, 0, None, _PAIRS_PER_STEP))
+    for context in _neighborhoods(steps, CONTEXT_BEFORE, CONTEXT_AFTER):
+        yield np.array(context)
+
+
 class _Pair(NamedTuple):
     """Two frames of a recording: in RGB, in gray, and in gray at the size of a ``pairs`` view."""
 
@@ -260,7 +427,8 @@ def sliding_views(
 ) -> Iterator[dict[str, np.ndarray]]:
     """Yield the views of windows along a recording, each as soon as its frames have arrived.
 
-    Window i is centered at (i + 0.5) · ``window`` / 4 seconds after the first frame.
+    Window i is centered at (i + 0.5) · ``window`` / 4 seconds after the first frame. It needs the frames of half a
+    window after its center, and with an ``activity`` view those of 2.3 windows. Memory is bounded.
 
     Args:
         frames: uint8 RGB frames (H, W, 3). At least two are needed for a window.
@@ -277,16 +445,17 @@ def sliding_views(
         >>> len(windows), windows[0]["motion"].shape
         (6, (16, 2, 96, 128))
     """
-    pairs = map(_prepare_pair, _spaced_pairs(frames, fps, NUM_PAIRS / window))
-    recent = deque[_Pair](maxlen=NUM_PAIRS)
-    arrays = {}
-    for count, pair in enumerate(_padded(pairs, _MARGIN_PAIRS, _MARGIN_PAIRS + _PAIRS_PER_STEP - 1), 1):
-        recent.append(pair)
-        step, remainder = divmod(count - NUM_PAIRS, _PAIRS_PER_STEP)
-        if step < 0 or remainder:
-            continue
+    pairs: Iterator[_Pair] = map(_prepare_pair, _spaced_pairs(frames, fps, NUM_PAIRS / window))
+    contexts: Iterator[np.ndarray] = itertools.repeat(np.empty(0))
+    if any(view.kind == "activity" for view in views.values()):
+        pairs, pairs_ahead = itertools.tee(pairs)
+        contexts = _activity_views(pair.resized[0] for pair in pairs_ahead)
 
+    neighborhoods = _neighborhoods(pairs, _MARGIN_PAIRS, _MARGIN_PAIRS + _PAIRS_PER_STEP - 1)
+    arrays = {}
+    for step, window_pairs in enumerate(itertools.islice(neighborhoods, 0, None, _PAIRS_PER_STEP)):
+        context = next(contexts)
         for name, view in views.items():
             if step % view.stride == 0:
-                arrays[name] = _window_view(list(recent), view)
+                arrays[name] = context if view.kind == "activity" else _window_view(window_pairs, view)
         yield dict(arrays)

@@ -1,0 +1,44 @@
+"""The encoder ``activity``: the size, shape and speed of the subject of a recording, before and after each step."""
+
+import torch
+from torch import Tensor
+
+from pipeline_lib.config.fusions import EncoderOptions, HeadOptions
+from pipeline_lib.data.video.views import CONTEXT_AFTER, CONTEXT_BEFORE, View
+from pipeline_lib.encoders.base import FrozenEncoder
+from pipeline_lib.utils.errors import UserError
+
+TIME_SCALES = (1, 3, 5, 9, 17, CONTEXT_BEFORE)
+"""The numbers of steps that are averaged. After a step, the view ends at ``CONTEXT_AFTER``."""
+
+
+def _context_filters() -> Tensor:
+    """Build the filters (19, 42) for the step itself and, per time scale, the means before, after, and their change."""
+    offsets = torch.arange(-CONTEXT_BEFORE, CONTEXT_AFTER + 1)
+    filters = [(offsets == 0).float()]
+    for length in TIME_SCALES:
+        is_before = (offsets < 0) & (offsets >= -length)
+        is_after = (offsets > 0) & (offsets <= length)
+        before = is_before / is_before.sum()
+        after = is_after / is_after.sum()
+        filters += [before, after, after - before]
+    return torch.stack(filters)
+
+
+class ActivityEncoder(FrozenEncoder):
+    """Pools ``activity_signals`` at several time scales. They assume a fixed camera; else the fusion can drop them."""
+
+    filters: Tensor
+
+    def __init__(self, options: EncoderOptions) -> None:
+        super().__init__(options)
+        if not options.window:
+            raise UserError("The encoder `activity` needs recordings with events. Leave it out for clips.")
+
+        self.views = [View("activity")]
+        self.outputs = {"context": HeadOptions(random_features=True)}
+        self.register_buffer("filters", _context_filters(), persistent=False)
+
+    def forward(self, view: Tensor) -> dict[str, Tensor]:
+        """Map the float32 signals (42, 14) around a step to ``context`` (266,)."""
+        return {"context": (self.filters @ view).flatten()}
