@@ -35,6 +35,8 @@ from pipeline_lib.utils.errors import TooFewLabels, UserError
 NUM_INNER_FOLDS = 3
 EVIDENCE_SCALES = (0.5, 0.8, 0.3, 1.2, 0.15, 2.0)
 """Neighboring steps share their evidence, so it is scaled. Less means fewer changes of class. The first wins a tie."""
+BACKGROUND_BIASES = (0.0, 1.0, 2.0)
+"""Added to the log-likelihood of background, which is more varied than the heads can model. More means fewer events."""
 GAP_STEPS = 2 * max(hmm.OFFSETS) + STEPS_PER_WINDOW
 """In a split by time, training keeps this distance from the held-out steps."""
 MAX_MISSING_FRACTION = 0.25
@@ -253,33 +255,48 @@ class Decoder(NamedTuple):
         return hmm.class_probabilities(hmm.posterior(model.logits(rows, self.fusion), **self.parameters))
 
 
+def _f1_by_scale(steps: Steps, model: SplitModel, decoders: Sequence[Decoder]) -> list[float]:
+    """Return the F1@0.5 of the inner folds, each with its own decoder, for each of ``EVIDENCE_SCALES``."""
+    num_scales = len(EVIDENCE_SCALES)
+    predicted: list[list[np.ndarray]] = [[] for _ in EVIDENCE_SCALES]
+    truth = []
+    for fold, decoder in enumerate(decoders):
+        # Chains are independent, so one pass decodes all scales side by side.
+        parameters = {name: np.concatenate([values] * num_scales) for name, values in decoder.parameters.items()}
+        for rows in steps.runs(model.split.inner_folds == fold):
+            logits = model.logits(rows, decoder.fusion)
+            posteriors = hmm.posterior(np.hstack([scale * logits for scale in EVIDENCE_SCALES]), **parameters)
+
+            states = steps.targets.states[rows]
+            truth.append(steps.active(hmm.class_probabilities(one_hot(states, steps.targets.num_states))))
+            for runs, posterior in zip(predicted, np.hsplit(posteriors, num_scales), strict=True):
+                runs.append(steps.active(hmm.class_probabilities(posterior)) & (states != UNKNOWN))
+    return [segmental_f1(runs, truth, 0.5) if truth else 0.0 for runs in predicted]
+
+
 def choose_decoder(steps: Steps, model: SplitModel) -> Decoder:
     """Choose the decoder of a split by the F1@0.5 of its inner folds."""
     split = model.split
     fusion = model.fusion()
-    folds = [split.inner_folds == fold for fold in range(split.inner_folds.max() + 1)]
+    inner_trains = [split.train & (split.inner_folds != fold) for fold in range(split.inner_folds.max() + 1)]
 
-    def candidate(scale: float, learns_order: bool, train: np.ndarray) -> Decoder:
+    def candidate(scale: float, background_bias: float, learns_order: bool, train: np.ndarray) -> Decoder:
         weights = {key: scale * values for key, values in fusion.weights.items()}
         # The transitions hold the prior, so it is taken out here.
-        scaled = FusionWeights(weights, scale * (fusion.bias - model.log_prior))
+        bias = fusion.bias - model.log_prior
+        bias[:, 0] += background_bias
         parameters = {"transitions": steps.transitions(train, learns_order), "initial": steps.initial(train)}
-        return Decoder(scaled, parameters, learns_order)
-
-    def f1(setting: tuple[float, bool]) -> float:
-        predicted = []
-        truth = []
-        for fold in folds:
-            decoder = candidate(*setting, split.train & ~fold)
-            for rows in steps.runs(fold):
-                states = steps.targets.states[rows]
-                predicted.append(steps.active(decoder.decode(model, rows)) & (states != UNKNOWN))
-                truth.append(steps.active(hmm.class_probabilities(one_hot(states, steps.targets.num_states))))
-        return segmental_f1(predicted, truth, 0.5) if truth else 0.0
+        return Decoder(FusionWeights(weights, scale * bias), parameters, learns_order)
 
     orders = (False, True) if steps.targets.num_states > 1 + hmm.PHASES else (False,)
-    scale, learns_order = max(itertools.product(EVIDENCE_SCALES, orders), key=f1)
-    return candidate(scale, learns_order, split.train)
+    scores = {}
+    for background_bias, learns_order in itertools.product(BACKGROUND_BIASES, orders):
+        decoders = [candidate(1.0, background_bias, learns_order, train) for train in inner_trains]
+        for scale, f1 in zip(EVIDENCE_SCALES, _f1_by_scale(steps, model, decoders), strict=True):
+            scores[scale, background_bias, learns_order] = f1
+
+    scale, background_bias, learns_order = max(scores, key=scores.__getitem__)
+    return candidate(scale, background_bias, learns_order, split.train)
 
 
 def _familiarity(final: FusedHeads, store: FeatureStore, id: str) -> np.ndarray:
