@@ -14,7 +14,7 @@ from pipeline_lib.models.motion_encoder import load_motion_features
 
 
 class MotionEncoder(FrozenEncoder):
-    """Applies ``MotionFeatures``. A recording has many windows, so these get one view and no mirrored features."""
+    """Applies ``MotionFeatures``. A recording has many windows, so these get one vector of a third the size."""
 
     is_saved_with_model = True
 
@@ -37,10 +37,15 @@ class MotionEncoder(FrozenEncoder):
         return {"weights": artifact_digest(MOTION_WEIGHTS)}
 
     def _describe(self, cells: Tensor) -> dict[str, Tensor]:
-        return self.network.describe(cells, mirrored="mirrored" in self.outputs)
+        if not self.options.window:
+            return self.network.describe(cells)
+
+        # The codebooks are unrelated, so adding their vectors roughly preserves inner products, as in feature hashing.
+        vectors = self.network.describe(cells, mirrored=False)["plain"]
+        return {"plain": vectors.reshape(len(self.network.codebooks), -1).sum(dim=0)}
 
     def forward(self, view: Tensor) -> dict[str, Tensor]:
-        """Map uint8 gray pairs (16, 2, 96, 128) to float32 Fisher vectors."""
+        """Map uint8 gray pairs (16, 2, 96, 128) to float32 Fisher vectors: (19584,) of a clip, (6528,) of a window."""
         return self._describe(self.network.cells(view))
 
     def encode_window(self, view: np.ndarray, cache: dict[Any, Any], device: torch.device) -> dict[str, Tensor]:
