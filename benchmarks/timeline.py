@@ -1,11 +1,13 @@
 """Measure the timelines of `fit`: accuracy beside a frozen ResNet with a TCN, CPU time, and the speed of `predict`.
 
     python benchmarks/timeline.py --media FOLDER --output RUNS [egogestar] [rodents] [sparse]
+    python benchmarks/timeline.py --media FOLDER --output RUNS thermal_ceiling ceiling_falls --backbone none default
     python benchmarks/timeline.py --output RUNS --tcn --groups EGH,DFI jigsaws.csv
 
-The clips of each fold of accuracy.py are joined in random order into recordings, so these have cuts, which real
-recordings lack. In `sparse`, one behavior of the rodents is the only event, and the rest is background. A CSV holds
-the events of real, wholly annotated recordings, with the fold as `group`.
+A CSV holds the events of real, wholly annotated recordings, with their source as `group`. `thermal_ceiling`,
+`ceiling_falls` and `blinks` name such files in FOLDER. For the other sets, the clips of each fold of accuracy.py are
+joined in random order, so they have cuts, which real recordings lack. In `sparse`, one behavior of the rodents is the
+only event, and the rest is background.
 
 The same command resumes, and the CPU time of `fit` counts only this call. Speed is that of `predict --timeline` on 480p
 video, beside decoding it with ffmpeg.
@@ -31,6 +33,12 @@ from pipeline_lib.data.video.recording import VideoReader
 from pipeline_lib.inference.timeline import Timeline, read_timelines
 from pipeline_lib.metrics.segmentation import segmentation_metrics
 
+RECORDINGS = {
+    "thermal_ceiling": "thermal_ceiling/events.csv",
+    "ceiling_falls": "ceiling_falls/events_sparse.csv",
+    "blinks": "blinks/events.csv",
+}
+MAX_FOLDS = 5
 FPS = 25
 CLIPS_PER_RECORDING = 30
 RARE_CLASS = "grooming"
@@ -88,12 +96,12 @@ def join_dataset(media: Path, dataset: str, folder: Path) -> Path:
 
 def read_labels(table: pd.DataFrame) -> dict[str, Timeline]:
     """Return the labels of each video, with one row per frame."""
-    classes = (BACKGROUND, *sorted(set(table["label"]) - {BACKGROUND}))
+    classes = (BACKGROUND, *sorted(set(table["label"].dropna()) - {BACKGROUND}))
     labels = {}
     for path, rows in table.groupby("path"):
         video = VideoReader(Path(path), num_threads=1)
         times = video.start + (np.arange(round(video.duration * video.fps)) + 0.5) / video.fps
-        events = [Event(row.label, row.start, row.end) for row in rows.itertuples()]
+        events = [Event(row.label, row.start, row.end) for row in rows.dropna(subset="label").itertuples()]
         targets = active(events, classes, times)
         labels[path] = Timeline(path, classes, targets, np.zeros(len(times), bool), video.fps, video.start)
     return labels
@@ -111,14 +119,25 @@ def score(timelines: list[Timeline], labels: dict[str, Timeline], videos: set[st
     return {name: round(100 * value, 1) for name, value in segmentation_metrics(predicted, truth).items()}
 
 
-def accuracy(listing: Path, folder: Path, arguments: argparse.Namespace) -> dict:
-    """Run `fit` with each group as a fold, and score each model on all groups and on `--groups`."""
+def run_folder(folder: Path, backbone: str) -> Path:
+    """Return the output folder of `fit` with a backbone."""
+    return folder / f"run-{Path(backbone).name}"
+
+
+def accuracy(listing: Path, folder: Path, backbone: str, arguments: argparse.Namespace) -> dict:
+    """Run `fit` with folds of whole groups, and score each model on all groups and on `--groups`."""
     table = pd.read_csv(listing, dtype={"group": str})
     table["path"] = [str((listing.parent / path).resolve()) for path in table["path"]]
     labels = read_labels(table)
-    options = ["--folds", str(table["group"].nunique()), "--backbone", arguments.backbone]
-    cost = timed([*FLOWDISTILL, "fit", listing, "-o", folder / "run", *options])
-    fusion = folder / "run/output/fusions/model"
+
+    run = run_folder(folder, backbone)
+    options = ["--folds", str(min(table["group"].nunique(), MAX_FOLDS))]
+    if backbone != "default":
+        options += ["--backbone", backbone]
+    cost = timed([*FLOWDISTILL, "fit", listing, "-o", run, *options])
+    feature_bytes = sum(path.stat().st_size for path in (run / "output/embeddings").rglob("*.npz"))
+
+    fusion = run / "output/fusions/model"
     models = {"fit": read_timelines(fusion / "predictions.parquet")}
     if arguments.tcn:
         groups = dict(zip(table["path"], table["group"], strict=True))
@@ -129,6 +148,8 @@ def accuracy(listing: Path, folder: Path, arguments: argparse.Namespace) -> dict
         "minutes": round(minutes, 1),
         "event_fraction": round(float(np.concatenate([one.active.any(axis=1) for one in labels.values()]).mean()), 3),
         "cpu_seconds_per_minute": round(cost["cpu"] / minutes, 1),
+        "peak_memory_mib": cost["memory"],
+        "feature_mb_per_hour": round(feature_bytes / 1e6 / (minutes / 60), 1),
         "thresholds": json.loads((fusion / "results.json").read_text())["thresholds"],
     }
     for name, timelines in models.items():
@@ -148,14 +169,14 @@ def timed(command: list) -> dict:
     return {"wall": round(wall, 1), "cpu": round(cpu, 1), "memory": usage.ru_maxrss // 1024}
 
 
-def speed(folder: Path, minutes: int) -> dict:
+def speed(folder: Path, run: Path, minutes: int) -> dict:
     minute, video = folder / "minute.mkv", folder / "long.mkv"
     source = ["-stream_loop", "-1", "-i", folder / "group1_0.mp4", "-t", "60", "-vf", "scale=854:480,fps=30"]
     subprocess.run([*FFMPEG, *source, "-preset", "veryfast", minute], check=True)
     subprocess.run([*FFMPEG, "-stream_loop", str(minutes - 1), "-i", minute, "-c", "copy", video], check=True)
     return {
         "seconds": 60 * minutes,
-        "predict": timed([*FLOWDISTILL, "predict", folder / "run", video, "--timeline", "-o", folder / "long.csv"]),
+        "predict": timed([*FLOWDISTILL, "predict", run, video, "--timeline", "-o", folder / "long.csv"]),
         "decode": timed([*FFMPEG, "-i", video, "-f", "null", "-"]),
     }
 
@@ -165,25 +186,36 @@ def main() -> None:
     parser.add_argument("datasets", nargs="*", default=["egogestar", "rodents", "sparse"])
     parser.add_argument("--media", type=Path, default=MEDIA)
     parser.add_argument("--output", type=Path, default=Path("output/timeline"))
-    parser.add_argument("--backbone", default="none")
+    parser.add_argument("--backbone", nargs="+", default=["none"], help="each gets a run; `default` is that of fit")
     parser.add_argument("--tcn", action="store_true", help="also train the reference of tcn.py")
     parser.add_argument("--groups", help="also score only these groups, separated by commas")
     parser.add_argument(
         "--minutes", type=int, default=10, help="length of the video that is timed on a joined set; 0 skips it"
     )
     arguments = parser.parse_args()
+
     results = {}
     for dataset in arguments.datasets:
         folder = arguments.output / Path(dataset).stem
-        is_real = dataset.endswith(".csv")
-        listing = Path(dataset) if is_real else join_dataset(arguments.media.absolute(), dataset, folder)
-        results[dataset] = accuracy(listing, folder, arguments)
-        log(f"{dataset}: {results[dataset]}")
-    first = arguments.datasets[0]
-    if arguments.minutes and not first.endswith(".csv"):
-        results["speed"] = speed(arguments.output / first, arguments.minutes)
-    reference = results[first]["tcn"]["f1_50"] if arguments.tcn else DISTILLED_F1.get(first)
-    emit("timeline", results[first]["fit"]["f1_50"], "F1@0.5", reference, conditions=results)
+        if dataset in RECORDINGS:
+            listing = arguments.media / RECORDINGS[dataset]
+        elif dataset.endswith(".csv"):
+            listing = Path(dataset)
+        else:
+            listing = join_dataset(arguments.media.absolute(), dataset, folder)
+
+        results[dataset] = {}
+        for backbone in arguments.backbone:
+            results[dataset][backbone] = accuracy(listing, folder, backbone, arguments)
+            log(f"{dataset}, backbone {backbone}: {results[dataset][backbone]}")
+
+    dataset, backbone = arguments.datasets[0], arguments.backbone[0]
+    if arguments.minutes and dataset not in RECORDINGS and not dataset.endswith(".csv"):
+        folder = arguments.output / dataset
+        results["speed"] = speed(folder, run_folder(folder, backbone), arguments.minutes)
+    first = results[dataset][backbone]
+    reference = first["tcn"]["f1_50"] if arguments.tcn else DISTILLED_F1.get(dataset)
+    emit("timeline", first["fit"]["f1_50"], "F1@0.5", reference, conditions=results)
 
 
 if __name__ == "__main__":
