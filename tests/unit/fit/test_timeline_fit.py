@@ -42,6 +42,14 @@ def test_only_annotated_time_counts_but_all_is_predicted(tmp_path: Path) -> None
     assert unfamiliar == {"one": 0, "two": 0, "same": 0, "other": 1}
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("first_start", "state"), [(4, 0), (0, 1)])
+def test_the_initial_distribution_follows_how_recordings_start(first_start: int, state: int, tmp_path: Path) -> None:
+    labels = pd.concat([events("one.mp4"), events("two.mp4")]).replace({"start": {4: first_start}})
+    (initial,) = fit(tmp_path, labels).tensors["hmm.initial"]
+    assert initial[state] > 2 / 3 and initial.min() > 0
+
+
 def test_background_is_thinned_and_rare_events_are_not() -> None:
     labels = np.zeros(43_200, int)
     labels[1000:1240] = 1
