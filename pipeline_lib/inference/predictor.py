@@ -150,7 +150,8 @@ class Predictor:
         The first prediction comes once the window is full. A stream shorter than the window gives one prediction. If
         the model cannot keep up with a camera or a network stream, windows are skipped, so it never falls behind.
 
-        A model of events skips nothing. Its predictions describe the moment ``second``, and come 2.5 windows later.
+        A model of events skips nothing. Its predictions describe the moment ``second``, and come 4.3 windows later
+        (2.5 if it does not use the encoder ``activity``).
 
         Args:
             source: ``camera:0``, a URL such as ``rtsp://host/path``, a video file, a pipe, or an iterable of uint8 RGB

@@ -77,7 +77,8 @@ def test_recordings_are_not_divided_and_every_frame_gets_probabilities(recording
         )
         is_clear = (frames[label] - threshold).abs() > 1e-4
         assert label == "background" or ((frames[label] >= threshold) == inside)[is_clear].all()
-    assert np.load(recordings / "features/long.npy").shape == (-(-num_frames // 8), 19584)
+    width = sum({"activity": 266, "motion": 6528}[view] for view in config.views)
+    assert np.load(recordings / "features/long.npy").shape == (-(-num_frames // 8), width)
 
 
 def test_features_are_finished_once_and_never_mixed(recordings: Path, monkeypatch: pytest.MonkeyPatch) -> None:
