@@ -176,6 +176,8 @@ class FusedConfig(Section):
     """The median duration of the training clips in seconds, which is the window of a timeline or stream."""
     fps: float = 25.0
     """Their median frame rate, after resampling."""
+    point_classes: tuple[str, ...] = ()
+    """The classes whose events have no duration."""
     finds_events: bool = False
     """Whether it was trained on recordings with events. It then scores windows of ``window`` seconds."""
     thresholds: tuple[float, ...] | None = None

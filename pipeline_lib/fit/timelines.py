@@ -15,7 +15,16 @@ from scipy.ndimage import maximum_filter1d
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.fusions import FusionSpec
-from pipeline_lib.data.labels.events import BACKGROUND, Event, Span, active, is_multi_label, known
+from pipeline_lib.data.labels.events import (
+    BACKGROUND,
+    Event,
+    Span,
+    active,
+    is_multi_label,
+    known,
+    point_classes,
+    widen_points,
+)
 from pipeline_lib.data.labels.listing import listed_recordings
 from pipeline_lib.data.video.reader import missing_fraction
 from pipeline_lib.data.video.views import STEPS_PER_WINDOW
@@ -66,6 +75,7 @@ class Steps:
         recordings: The decodable recordings by id. ``timings`` and ``rows`` have the same keys.
         manifest: Their rows of the manifest.
         classes: ``background``, then the classes of events.
+        point_classes: The classes without a duration. In ``recordings``, their events last one step per phase.
         multi_label: Whether each class has a chain of its own.
         targets: The states of the steps. They are unknown in time that is not annotated, or is missing.
     """
@@ -74,6 +84,8 @@ class Steps:
         assert spec.window is not None
         self.fps = STEPS_PER_WINDOW / spec.window
         listed = listed_recordings(layout.manifest_folder(spec.fusion.dataset))
+        self.point_classes = tuple(point_classes(listed.values()))
+        listed = {id: widen_points(recording, hmm.PHASES / self.fps) for id, recording in listed.items()}
         self.recordings = {id: recording for id, recording in listed.items() if id not in store.rejected}
         if not self.recordings:
             raise UserError(f"No recording can be decoded: {store.rejected}.")
@@ -321,6 +333,7 @@ def _timelines(steps: Steps, probabilities: np.ndarray, final: FusedHeads, store
             fps=steps.fps,
             start=steps.timings[id].start,
             multi_label=steps.multi_label,
+            point_classes=steps.point_classes,
             missing=tuple(itertools.starmap(Span, steps.timings[id].missing)),
         )
     return timelines
@@ -341,7 +354,10 @@ def _comparisons(steps: Steps, splits: Splits, timelines: Mapping[str, Timeline]
         for span in recording.annotated:
             cropped = predicted.crop(span)
             if len(cropped.probabilities):
-                comparisons.append(Comparison(id, recording.group, cropped, truth.crop(span)))
+                is_known = known(recording, steps.classes, cropped.times)[:, 1:]
+                comparisons.append(
+                    Comparison(id, recording.group, cropped, truth.crop(span), is_known, steps.point_classes)
+                )
     return comparisons
 
 
@@ -358,6 +374,7 @@ def fit_timelines(spec: FusionSpec, layout: Layout, parameters: Mapping[str, Any
     config, tensors = assemble_model(
         spec, models[splits.final], decoder.fusion, store, parameters, steps.classes, thresholds
     )
+    config = config.model_copy(update={"point_classes": steps.point_classes})
     for name, values in decoder.parameters.items():
         tensors[f"hmm.{name}"] = torch.tensor(values, dtype=torch.float32)
 

@@ -420,6 +420,7 @@ class EventAdapter(ViewAdapter):
             fps=STEPS_PER_WINDOW / self.config.window,
             start=timing.start,
             multi_label=self.config.multi_label,
+            point_classes=self.config.point_classes,
             missing=tuple(itertools.starmap(Span, timing.missing)),
         )
         return timeline.resample(timing.fps, timing.duration)

@@ -33,6 +33,7 @@ class Timeline:
         region: The name of the region of the frame, or empty for the whole frame.
         missing: The spans in which the camera delivered no new picture. They have no events, and their
             probabilities mean nothing.
+        point_classes: The classes whose events have no duration.
 
     Examples:
         >>> probabilities = np.array([[0.9, 0.1], [0.2, 0.8], [0.4, 0.6]])
@@ -50,6 +51,7 @@ class Timeline:
     threshold: float | tuple[float, ...] = 0.5
     region: str = ""
     missing: tuple[Span, ...] = ()
+    point_classes: tuple[str, ...] = ()
 
     @property
     def seconds(self) -> float:
@@ -90,6 +92,15 @@ class Timeline:
 
     @property
     def events(self) -> list[Event]:
+        """The ``runs``, ordered by their start. For ``point_classes``, start and end are the middle of the run."""
+        events = []
+        for event in self.runs:
+            middle = round((event.start + event.end) / 2, 3)
+            events.append(event._replace(start=middle, end=middle) if event.label in self.point_classes else event)
+        return sorted(events, key=lambda event: event.start)
+
+    @property
+    def runs(self) -> list[Event]:
         """Runs of rows with one label, except background, ordered by their start."""
         names = self.event_classes
         events = []
@@ -181,5 +192,6 @@ def read_timelines(path: Path) -> list[Timeline]:
         row["probabilities"] = np.array(row["probabilities"], np.float32)
         row["unfamiliar"] = np.array(row["unfamiliar"])
         row["missing"] = tuple(itertools.starmap(Span, row.get("missing", ())))
+        row["point_classes"] = tuple(row.get("point_classes", ()))
         timelines.append(Timeline(**row))
     return timelines

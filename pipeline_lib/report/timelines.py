@@ -55,7 +55,8 @@ def write_events(file: TextIO, timelines: Sequence[Timeline], folder: Path) -> N
         rows = [(path, BACKGROUND, *span, "", True) for span in unmarked.unfamiliar_spans]
         for label, start, end, score in timeline.events:
             first, last = (round((second - timeline.start) * timeline.fps) for second in (start, end))
-            rows.append((path, label, start, end, f"{score:.4f}", bool(timeline.unfamiliar[first:last].any())))
+            is_unfamiliar = bool(timeline.unfamiliar[first : max(last, first + 1)].any())
+            rows.append((path, label, start, end, f"{score:.4f}", is_unfamiliar))
         rows.sort(key=lambda row: row[2])
         writer.writerows((*row, timeline.region) for row in rows or [(path, "", "", "", "", False)])
 
@@ -88,7 +89,7 @@ def write_boris(file: TextIO, timelines: Sequence[Timeline], _: Path) -> None:
         entries = observations.get(timeline.video, {}).get("events", [])
         for label, start, end, score in timeline.events:
             # Each entry is time, subject, behavior, modifier and comment.
-            entries += [[second, timeline.region, label, "", f"score {score:.2f}"] for second in (start, end)]
+            entries += [[second, timeline.region, label, "", f"score {score:.2f}"] for second in {start, end}]
         observations[timeline.video] = {
             "type": "MEDIA",
             "date": now,
@@ -104,7 +105,10 @@ def write_boris(file: TextIO, timelines: Sequence[Timeline], _: Path) -> None:
     regions = sorted({timeline.region for timeline in timelines} - {""})
     subjects = [{"key": "", "name": name, "description": ""} for name in regions]
     empty = dict.fromkeys(("key", "description", "category", "excluded", "coding map", "color"), "")
-    behaviors = [{**empty, "modifiers": {}, "type": "State event", "code": name} for name in timelines[0].event_classes]
+    behaviors = []
+    for name in timelines[0].event_classes:
+        kind = "Point event" if name in timelines[0].point_classes else "State event"
+        behaviors.append({**empty, "modifiers": {}, "type": kind, "code": name})
     project = {
         "project_format_version": "7.0",
         "project_name": "flowdistill",
@@ -128,7 +132,7 @@ def write_subtitles(file: TextIO, timelines: Sequence[Timeline], _: Path) -> Non
     """Write the events and the missing time of one video's regions as WebVTT cues."""
     cues = []
     for timeline in timelines:
-        for label, start, end, score in timeline.events:
+        for label, start, end, score in timeline.runs:
             cues.append((start, end, _caption(timeline, f"{label} ({score:.0%})")))
         for start, end in timeline.missing:
             cues.append((start, end, _caption(timeline, "(missing)")))

@@ -6,7 +6,7 @@ starts before the video, the first frame is later than 0.
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal, NamedTuple
 
 import numpy as np
@@ -180,6 +180,22 @@ def point_classes(recordings: Iterable[Recording]) -> list[str]:
     return sorted({event.label for event in events} - states)
 
 
+def widen_points(recording: Recording, seconds: float) -> Recording:
+    """Give each point event a duration of ``seconds`` around its time, so that a model of states can learn it.
+
+    Points that are close together get less, so that they stay separate events.
+    """
+    events = [event for event in recording.events if event.start < event.end]
+    points = sorted(event for event in recording.events if event.start == event.end)
+    times = np.unique([point.start for point in points])
+    gaps = np.diff(times, prepend=-np.inf, append=np.inf)
+    for point in points:
+        index = np.searchsorted(times, point.start)
+        radius = float(min(seconds / 2, gaps[index] / 3, gaps[index + 1] / 3))
+        events.append(point._replace(start=point.start - radius, end=point.end + radius))
+    return replace(recording, events=sorted(events, key=lambda event: event.start))
+
+
 def active(events: Iterable[Event], classes: Sequence[str], times: np.ndarray) -> np.ndarray:
     """Return which classes are active at ascending ``times``, as bool (T, C). Background is active if no other is."""
     targets = np.zeros((len(times), len(classes)), bool)
@@ -206,8 +222,3 @@ def known(recording: Recording, classes: Sequence[str], times: np.ndarray) -> np
     background = classes.index(BACKGROUND)
     mask[:, background] = mask.all(axis=1) | ~is_active[:, background]
     return np.asarray(mask & is_within(recording.annotated, times)[:, None])
-
-
-def find_overlap(events: Iterable[Event]) -> tuple[Event, Event] | None:
-    """Return the first pair of ``overlaps``."""
-    return next(overlaps(events), None)

@@ -134,6 +134,8 @@ def _class_sizes(scan: DatasetScan) -> list[str]:
             sizes.append(f"{label} ({counted(len(seconds), 'event')}, {sum(seconds):,.1f} s)")
         else:
             sizes.append(f"{label} ({counted(len(seconds), 'point event')})")
+    if not any(recording.annotated for recording in scan.recordings):
+        return []
     return [*sizes, f"{BACKGROUND} ({_background_seconds(scan.recordings):,.1f} s)"]
 
 

@@ -325,6 +325,9 @@ def _decode(container: "av.container.InputContainer", path: Path, head: bytes, d
     if fps and stream.guessed_rate and fps * (stream.time_base or 0) == 1:
         # For DV, libavformat reports the clock frequency (60,000 Hz) as the average frame rate.
         fps = min(fps, stream.guessed_rate)
+    if container.format.name in ("h264", "hevc"):
+        # libavformat reports 25 fps for any raw stream, whatever its own header says.
+        fps = stream.codec_context.framerate or fps
     declared = stream.frames
     if declared and fps and stream.duration and stream.time_base and not is_avi(head):
         # An edit list may drop frames on purpose, in which case the duration implies fewer frames.

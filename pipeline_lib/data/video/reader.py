@@ -65,6 +65,9 @@ def packet_timing(container: Any, track: Any) -> Timing:
 
     tick = float(track.time_base or 0)
     stated = [float(rate) for rate in (track.average_rate, track.guessed_rate) if rate]
+    if container.format.name in ("h264", "hevc") and track.codec_context.framerate:
+        # libavformat reports 25 fps for any raw stream, whatever its own header says.
+        stated = [float(track.codec_context.framerate)]
     timing = measure_timing(tick * np.diff(ticks), tick, stated)
     return timing if timing.fps else Timing(next(iter(stated), 25.0))
 

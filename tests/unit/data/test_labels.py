@@ -23,6 +23,7 @@ from pipeline_lib.data.labels.summary import describe_labels
 from pipeline_lib.data.manifest.build import build_manifest
 from pipeline_lib.data.manifest.data_checks import read_findings
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.data.video.reader import packet_timing
 from pipeline_lib.data.video.regions import Region, parse_regions, write_regions
 from pipeline_lib.utils.errors import UserError
 
@@ -673,3 +674,10 @@ def test_long_unlabeled_videos_are_recordings_unless_the_user_says_otherwise(fol
     assert list(through_manifest(scan_dataset(own).dataset, own)) == ["long"]
     warning = summary(own)["Warning"]
     assert [name in warning for name in ("broken.mp4", "camera.seq", "notes.txt")] == [True, True, False]
+
+
+def test_a_raw_stream_is_found_and_keeps_its_frame_rate(originals: Path, tmp_path: Path) -> None:
+    ffmpeg("-i", originals / "short.mp4", "-c", "copy", tmp_path / "a.h264")
+    assert scan_dataset(tmp_path, "recordings").recordings[0].seconds == pytest.approx(10)
+    with av.open(tmp_path / "a.h264") as container:
+        assert packet_timing(container, container.streams.video[0]).fps == 10
