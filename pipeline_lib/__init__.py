@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from pipeline_lib.inference.prediction import Prediction
     from pipeline_lib.inference.predictor import Predictor
     from pipeline_lib.motion.in_memory import compute_flow
+    from pipeline_lib.orchestration.features import RunFeatures
     from pipeline_lib.plugins import (
         Video,
         list_models,
@@ -33,6 +34,7 @@ __all__ = [
     "HeadOptions",
     "Prediction",
     "Predictor",
+    "RunFeatures",
     "UserError",
     "Video",
     "View",
@@ -63,6 +65,7 @@ _MODULES = {
     "FitResult": "fit.result",
     "list_models": "plugins",
     "load_model": "inference.load",
+    "RunFeatures": "orchestration.features",
     "UserError": "utils.errors",
     "Video": "plugins",
     "register_dataset": "plugins",

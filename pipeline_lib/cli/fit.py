@@ -20,6 +20,11 @@ def fit(
         str | None,
         Option(help="A timm or transformers model on the Hub, its folder, or `none`.", show_default="X-CLIP B/32"),
     ] = None,
+    plugins: Annotated[list[Path] | None, Option("--plugin", help="A file that adds encoders. Repeatable.")] = None,
+    encoders: Annotated[
+        list[str] | None,
+        Option("--encoder", help="A registered encoder to add. Repeatable.", show_default="those of --plugin"),
+    ] = None,
     folds: Annotated[
         int | None, Option(min=2, max=20, help="Cross-validation folds.", show_default="3; 2 beside a held-out set")
     ] = None,
@@ -60,6 +65,8 @@ def fit(
         videos,
         output,
         backbone=backbone,
+        plugins=plugins or (),
+        encoders=encoders or (),
         folds=folds,
         kind=kind,
         classes=[name.strip() for option in classes or () for name in option.split(",") if name.strip()],

@@ -19,13 +19,15 @@ from pipeline_lib.config.base import Section
 from pipeline_lib.config.data import MAX_AUTO_SHARDS
 from pipeline_lib.config.fusions import HEADER
 from pipeline_lib.config.merge import read_yaml
+from pipeline_lib.config.registry import PLUGINS, SOURCES
 from pipeline_lib.data.labels.scan import DatasetScan, Kind, scan_dataset
 from pipeline_lib.data.video.regions import Region, read_regions, write_regions
 from pipeline_lib.fit.history import MODELS
 from pipeline_lib.fit.report import HELD_OUT
 from pipeline_lib.models.options import DEFAULT_BACKBONE
 from pipeline_lib.models.pretrained import hub
-from pipeline_lib.utils.errors import UserError
+from pipeline_lib.plugins import load_plugins
+from pipeline_lib.utils.errors import UserError, nearest
 from pipeline_lib.utils.gpu import outdated_driver, visible_gpus
 from pipeline_lib.utils.storage import as_path
 from pipeline_lib.utils.text import load_template
@@ -47,6 +49,8 @@ class FitOptions(Section):
 
     labels: str
     backbone: str | None = None
+    plugins: list[str] = []
+    encoders: list[str] = []
     folds: int | None = Field(default=None, ge=2, le=20)
     kind: Kind | None = None
     classes: list[str] = []
@@ -168,12 +172,27 @@ def _num_shards(scan: DatasetScan, num_cores: int) -> int:
     return min(num_shards, MAX_AUTO_SHARDS)
 
 
+def _encoders(options: FitOptions) -> list[str]:
+    """Return the encoders that were named, or else those that the plug-ins register."""
+    load_plugins(options.plugins)
+    registered = PLUGINS["encoder"]
+    for name in options.encoders:
+        if name not in registered:
+            raise UserError(f"--encoder: no --plugin registers `{name}`. {nearest(name, registered)}")
+    provided = [name for name, plugin in registered.items() if SOURCES.get(plugin.module) in options.plugins]
+    if options.plugins and not options.encoders and not provided:
+        raise UserError(f"--plugin: no new encoder in {', '.join(options.plugins)}. Name one with --encoder.")
+    return options.encoders or provided
+
+
 def _config_text(scan: DatasetScan, options: FitOptions, num_cores: int) -> str:
     backbone = None if options.backbone == "none" else options.backbone or DEFAULT_BACKBONE
     has_held_out_set = any(video.subsets[0] in ("test", "validation") for video in scan.videos)
     num_shards = _num_shards(scan, num_cores)
     return load_template(__package__, DATA_FILES).render(
         yaml=_yaml,
+        plugins=options.plugins,
+        encoders=_encoders(options),
         dataset=scan.dataset,
         # Beside a held-out set, the folds only find doubtful labels.
         num_folds=options.folds or (2 if has_held_out_set else 3),

@@ -43,6 +43,8 @@ def fit(
     output: str | Path | None = None,
     *,
     backbone: str | None = None,
+    plugins: str | Path | Sequence[str | Path] = (),
+    encoders: Sequence[str] = (),
     folds: int | None = None,
     kind: Kind | None = None,
     classes: Sequence[str] | None = None,
@@ -65,6 +67,8 @@ def fit(
             start at the working directory.
         output: The folder for the config, the features, the model and the report. Omit it to refit a run.
         backbone: A timm or transformers model on the Hub, its folder, or ``"none"``. The default is X-CLIP B/32.
+        plugins: Python files or modules that register encoders (docs/plugins.md).
+        encoders: The registered encoders to use beside the built-in ones. The default is all those of ``plugins``.
         folds: Cross-validation folds. The default is 3, or 2 beside a held-out set.
         kind: ``"clips"`` or ``"recordings"``. By default, videos are recordings if their labels have times, or if
             they have no labels and last at least 30 s.
@@ -95,7 +99,11 @@ def fit(
     """
     if isinstance(regions, str | Path):
         regions = [str(regions)]
+    if isinstance(plugins, str | Path):
+        plugins = [plugins]
     given = {
+        "plugins": [_absolute(name) if name.endswith(".py") else name for name in map(str, plugins)] or None,
+        "encoders": encoders or None,
         "backbone": backbone,
         "folds": folds,
         "kind": kind,

@@ -8,10 +8,11 @@ import numpy as np
 import pandas as pd
 import pytest
 from model_card import follow_card
+from sklearn.linear_model import RidgeClassifier
 from small_fit import CLASSES, flowdistill, square_frames, write_clips, write_video
 from tiny_backbones import tiny_backbone
 
-from flowdistill import FitResult, fit
+from flowdistill import FitResult, RunFeatures, fit
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.stage import read_sidecar
 
@@ -172,3 +173,11 @@ def test_a_dataframe_is_fitted_and_no_model_is_lost(
     assert main(["history", "run", "--restore", "3"]) == 2
     assert main(["gc", "run", "--yes"]) == 0
     assert len(list(Path("run/models").iterdir())) == 2
+
+
+def test_stored_features_are_in_the_order_of_their_labels(fitted: Path) -> None:
+    features = RunFeatures(fitted / "my run")
+    labels = list(features.samples["label"])
+    assert labels == [Path(video).parent.name for video in features.samples["video"]]
+    inputs = features["motion.plain"]
+    assert RidgeClassifier().fit(inputs[::2], labels[::2]).score(inputs[1::2], labels[1::2]) == 1

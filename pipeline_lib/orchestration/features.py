@@ -1,0 +1,92 @@
+"""Read the stored features of a run of ``fit`` as arrays."""
+
+from contextlib import chdir
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.config.fusions import NAME, run_layout
+from pipeline_lib.config.load import find_project
+from pipeline_lib.data.labels.events import BACKGROUND, Recording, active, known
+from pipeline_lib.data.labels.listing import listed_recordings
+from pipeline_lib.data.manifest.schema import ACCEPTED, TEST, UNLABELED
+from pipeline_lib.data.video.reader import missing_fraction
+from pipeline_lib.data.video.views import STEPS_PER_WINDOW
+from pipeline_lib.encoders.store import FeatureStore
+from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.utils.errors import UserError, nearest
+
+
+class RunFeatures:
+    """The frozen features of a run of :func:`flowdistill.fit`, as arrays for scikit-learn. The run needs no labels.
+
+    Args:
+        run: The output folder.
+
+    Attributes:
+        names: The kinds of features, such as ``motion.plain`` and ``appearance.global``.
+        samples: One row per clip, or per window of a recording: ``id``, ``video``, ``group``, ``is_test`` and
+            ``label``. Several labels are joined by ``|``, and an unknown one is null. Windows also have the ``second``
+            of their center. Keep each ``group`` on one side of a split.
+
+    Raises:
+        UserError: If the folder is not a run, or its features are not complete.
+
+    Examples:
+        ```python
+        features = flowdistill.RunFeatures("run")
+        RidgeClassifier().fit(features["motion.plain"], features.samples["label"])
+        ```
+    """
+
+    def __init__(self, run: str | Path) -> None:
+        run = Path(run).absolute()
+        if run_layout(run) is None:
+            raise UserError(f"{run} is not an output folder of `fit`.")
+        project = find_project().absolute()
+        with chdir(run):
+            plan = load_plan(project, [run / "config.yaml"], requested=())
+            spec = plan.fusion(NAME)
+        layout = Layout(run / plan.layout.root)
+        self._store = FeatureStore(spec, layout)
+        self.names = list(self._store.specs)
+
+        manifest = read_table(layout.manifest(spec.fusion.dataset)).to_pandas()
+        if set(manifest["id"][manifest["status"] == ACCEPTED]) != {*self._store.ids, *self._store.rejected}:
+            raise UserError(f"The features of {run} are not up to date. Run `flowdistill fit` again, which resumes.")
+        videos = manifest.set_index("id").loc[self._store.ids].reset_index()
+        subsets = videos[f"subset_{spec.validation_split}"]
+        groups = videos["group"].where(videos["group"] != "", videos["id"])
+        samples = videos[["id"]].assign(video=videos["path"], group=groups, is_test=subsets == TEST)
+
+        if spec.window is None:
+            self.samples: pd.DataFrame = samples.assign(label=videos["labels"].map("|".join).mask(subsets == UNLABELED))
+        else:
+            recordings = listed_recordings(layout.manifest_folder(spec.fusion.dataset))
+            windows = [self._windows(id, recordings[id], spec.window) for id in self._store.ids]
+            self.samples = samples.merge(pd.concat(windows), on="id")
+
+    def _windows(self, id: str, recording: Recording, window: float) -> pd.DataFrame:
+        """List the windows of a recording with the classes at their centers."""
+        timing = self._store.timing(id)
+        step = window / STEPS_PER_WINDOW
+        times = timing.start + (np.arange(self._store.num_rows(id)) + 0.5) * step
+        classes = sorted({BACKGROUND, *recording.unscored, *(event.label for event in recording.events)})
+
+        # A point event gets the nearest window.
+        events = []
+        for event in recording.events:
+            margin = step / 2 if event.start == event.end else 0
+            events.append(event._replace(start=event.start - margin, end=event.end + margin))
+        labels = pd.Series(["|".join(np.compress(row, classes)) for row in active(events, classes, times)])
+        is_known = known(recording, classes, times).all(axis=1) & (missing_fraction(timing.missing, times, step) < 0.5)
+        return pd.DataFrame({"id": id, "second": times, "label": labels.where(is_known)})
+
+    def __getitem__(self, name: str) -> np.ndarray:
+        """Read one of ``names`` as float32 (len(samples), D)."""
+        if name not in self.names:
+            raise UserError(f"There are no features `{name}`. {nearest(str(name), self.names)}")
+        return self._store.features(name, self._store.ids).astype(np.float32)
