@@ -18,7 +18,9 @@ def fit(
     output: Annotated[Path | None, common.output_option("Folder for the config, the model and the report.")] = None,
     backbone: Annotated[
         str | None,
-        Option(help="A timm or transformers model on the Hub, its folder, or `none`.", show_default="X-CLIP B/32"),
+        Option(
+            help="A timm or transformers model on the Hub, its folder, `vjepa2` or `none`.", show_default="X-CLIP B/32"
+        ),
     ] = None,
     plugins: Annotated[list[Path] | None, Option("--plugin", help="A file that adds encoders. Repeatable.")] = None,
     encoders: Annotated[

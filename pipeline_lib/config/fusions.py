@@ -39,6 +39,17 @@ def annotation_files(run: Path) -> list[Path]:
     return [run / path for dataset in datasets.values() for path in dataset.get("annotations", {}).values()]
 
 
+def run_plugins(run: Path) -> list[str]:
+    """List the plug-ins that an output folder of ``flowdistill fit`` is configured with; none for any other path.
+
+    Files that have moved are left out, so that the user can name them.
+    """
+    sources = read_yaml(run / "config.yaml").get("plugins", []) if run_layout(run) else []
+    modules = [source for source in sources if not source.endswith(".py")]
+    files = [run / source for source in sources if source.endswith(".py")]
+    return modules + [str(file) for file in files if file.is_file()]
+
+
 def find_model(path: Path) -> Path | None:
     """Return the weights of the fused model that ``path`` is, or is the output folder of; None for any other path."""
     if path.suffix == ".safetensors" and path.is_file():

@@ -41,6 +41,10 @@ _MIN_CLIPS_PER_SHARD = 20
 _MAX_CLIPS_PER_SHARD = 1000
 _MAX_THREADS = 4
 _REGIONS = "regions.csv"
+_BACKBONE_ALIASES = {
+    "none": None,
+    "vjepa2": "facebook/vjepa2-vitl-fpc16-256-ssv2@4aa02df83918538fc21cfaf576382fa20e489a80",
+}
 _OPTIONS = ".options.json"
 
 
@@ -186,7 +190,8 @@ def _encoders(options: FitOptions) -> list[str]:
 
 
 def _config_text(scan: DatasetScan, options: FitOptions, num_cores: int) -> str:
-    backbone = None if options.backbone == "none" else options.backbone or DEFAULT_BACKBONE
+    name = options.backbone or DEFAULT_BACKBONE
+    backbone = _BACKBONE_ALIASES.get(name, name)
     has_held_out_set = any(video.subsets[0] in ("test", "validation") for video in scan.videos)
     num_shards = _num_shards(scan, num_cores)
     return load_template(__package__, DATA_FILES).render(

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Self
 
 import pandas as pd
 
+from pipeline_lib.config.fusions import run_plugins
 from pipeline_lib.fit.history import current_model
 from pipeline_lib.fit.report import HELD_OUT, read_results
 from pipeline_lib.utils.errors import UserError
@@ -59,4 +60,4 @@ class FitResult:
 
         if self.weights is None:
             raise UserError(f"No model was fitted. {self.needs or 'This was a dry run.'}")
-        return load_model(self.weights)
+        return load_model(self.weights, plugins=run_plugins(self.run))

@@ -7,7 +7,7 @@ from typing import Any
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, check_not_imported
-from pipeline_lib.config.fusions import FusedConfig, find_model, run_layout
+from pipeline_lib.config.fusions import FusedConfig, find_model, run_layout, run_plugins
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.encoders.fused import FusedModel
 from pipeline_lib.evaluation.evaluate import load_trained
@@ -48,6 +48,7 @@ def load_model(
         device: ``auto``, ``cpu`` or ``cuda``.
         num_threads: CPU threads for video decoding and optical flow.
         plugins: Plug-in files or modules to import first. A weights file only names its model and imports nothing.
+            For an output folder of ``fit``, the default is those in its config, so load only folders that you trust.
         backbone: The folder of the backbone of a model from ``fit``, if it is no longer where it was in the training.
 
     Raises:
@@ -62,7 +63,7 @@ def load_model(
         >>> predictor.model.training
         False
     """
-    load_plugins([plugins] if isinstance(plugins, str | Path) else plugins)
+    load_plugins([plugins] if isinstance(plugins, str | Path) else plugins or run_plugins(Path(name)))
     layout = Layout(Path(root))
     path = Path(name)
     is_file = path.suffix == ".safetensors"

@@ -66,7 +66,8 @@ def fit(
             the output folder of an earlier call, which is refitted with its options. Relative paths in a DataFrame
             start at the working directory.
         output: The folder for the config, the features, the model and the report. Omit it to refit a run.
-        backbone: A timm or transformers model on the Hub, its folder, or ``"none"``. The default is X-CLIP B/32.
+        backbone: A timm or transformers model on the Hub, its folder, ``"vjepa2"`` or ``"none"``. The default is
+            X-CLIP B/32.
         plugins: Python files or modules that register encoders (docs/plugins.md).
         encoders: The registered encoders to use beside the built-in ones. The default is all those of ``plugins``.
         folds: Cross-validation folds. The default is 3, or 2 beside a held-out set.
