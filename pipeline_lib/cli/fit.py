@@ -121,6 +121,11 @@ def review(
     check: Annotated[
         int | None, Option(min=1, metavar="N", help="With --output: write the N clips whose labels are most doubtful.")
     ] = None,
+    results: Annotated[
+        bool,
+        Option("--results", help="Print the bouts per recording, or the label of each clip. --output writes them."),
+    ] = False,
+    by_subject: Annotated[bool, Option("--by-subject", help="With --results: one row per subject and class.")] = False,
 ) -> None:
     """Label the videos that help the model most, correct wrong labels, and retrain, on a local web page."""
     from pipeline_lib.review.server import serve
@@ -128,14 +133,27 @@ def review(
 
     common.reject_options("--output", port=output and port)
     common.reject_options("--select", check=select and check)
+    common.reject_options("--results", select=results and select, check=results and check, port=results and port)
+    if by_subject and not results:
+        raise UserError("--by-subject needs --results.")
     if (select or check) and not output:
         raise UserError("--select and --check write a CSV. Name it with --output.")
     if output and output.exists():
         # It may well hold labels.
         raise UserError(f"{output} exists. Choose another --output, or delete it.")
+
     session = Session(run)
+    if unapplied := session.unapplied():
+        logger.warning(f"Edits of missing, changed or held-out videos are not applied: {', '.join(unapplied)}.")
     if output is None:
-        serve(session, port, browser)
+        if results:
+            print(session.results(by_subject).to_string(index=False, na_rep=""))
+        else:
+            serve(session, port, browser)
         return
-    write_bytes(output, session.selection(select, check) if select or check else session.merged_labels())
+
+    if results:
+        write_bytes(output, session.results_csv(by_subject))
+    else:
+        write_bytes(output, session.selection(select, check) if select or check else session.merged_labels())
     print(f"Wrote {output}")

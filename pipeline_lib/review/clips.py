@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
+import pandas as pd
 from sklearn.preprocessing import MultiLabelBinarizer
 
 from pipeline_lib.artifacts.checksums import digest
@@ -17,13 +18,21 @@ from pipeline_lib.artifacts.rows import write_arrays
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.fusions import NAME, FusionSpec
-from pipeline_lib.data.labels.edits import ClipKey, Edit, edit_clip, held_out_subset, latest_labels
+from pipeline_lib.data.labels.edits import (
+    CLIP_ACTIONS,
+    Edit,
+    VideoKey,
+    edit_clip,
+    edits_by_video,
+    held_out_subset,
+    latest_labels,
+)
 from pipeline_lib.data.labels.tables import NO_CLASS
 from pipeline_lib.data.manifest.build import list_videos
-from pipeline_lib.data.manifest.schema import TEST, UNLABELED
+from pipeline_lib.data.manifest.schema import TEST, UNLABELED, ListedVideo
 from pipeline_lib.encoders.store import FeatureStore
-from pipeline_lib.review.selection import choose_batch, decisions, label_margins, leave_one_out, project
-from pipeline_lib.review.videos import usable_videos
+from pipeline_lib.review.selection import choose_batch, decisions, label_margins, leave_one_out, project, ridge_scores
+from pipeline_lib.review.videos import read_or_recall, usable_videos
 
 logger = logging.getLogger(__name__)
 
@@ -57,19 +66,22 @@ class Clips:
     """
 
     kind = "clips"
-    actions = ("label", "unlabel", "skip")
+    actions = CLIP_ACTIONS
 
     def __init__(self, dataset: DatasetConfig, spec: FusionSpec, layout: Layout) -> None:
-        _, listed = list_videos(spec.fusion.dataset, dataset)
+        usable = usable_videos(spec, layout)
+        listed = read_or_recall(
+            lambda: list_videos(spec.fusion.dataset, dataset)[1], list[ListedVideo], usable.values()
+        )
         self._listed = {video.id: video for video in listed}
         self.classes = sorted({name for video in listed for name in video.labels})
         self._held_out_subset = held_out_subset({video.subsets[0] for video in listed})
         self._held_out_groups = {video.group for video in listed if video.subsets[0] == self._held_out_subset} - {""}
         self._usable = {}
-        for id, video in usable_videos(spec, layout).items():
+        for id, video in usable.items():
             if id in self._listed:
                 original = self._listed[id]
-                key = ClipKey(video.key.content, original.start, original.end)
+                key = VideoKey(video.key.content, original.start, original.end)
                 self._usable[id] = video._replace(name=original.names[0], key=key)
         if len(self._usable) < len(listed):
             logger.warning(f"{len(listed) - len(self._usable)} videos are left out: unusable, or new since `fit`.")
@@ -101,10 +113,10 @@ class Clips:
 
     def _labels(self, edits: Sequence[Edit]) -> dict[str, Labels]:
         """Return the current labels by id, of the clips that have them."""
-        latest = latest_labels(edits)
+        histories = edits_by_video(edits, (video.key for video in self._usable.values()))
         labels = {}
         for id, video in self._usable.items():
-            edited = edit_clip(self._listed[id], latest.get(video.key), self._held_out_subset)
+            edited = edit_clip(self._listed[id], histories[video.key], self._held_out_subset)
             if edited.subsets[0] != UNLABELED:
                 labels[id] = edited.labels
         return labels
@@ -170,6 +182,26 @@ class Clips:
             "num_random": len(random_hits),
             "num_random_correct": sum(random_hits),
         }
+
+    def results(self, edits: Sequence[Edit]) -> pd.DataFrame:
+        """Return one row per clip, whose ``source`` is ``hand``, ``predicted`` or ``unknown``."""
+        labels = self._labels(edits)
+        labeled = self._labeled(edits)
+        predictions = {}
+        if len(labeled.classes) > 1:
+            scores = ridge_scores(self._points, labeled.rows, labeled.targets, labeled.multi_label)
+            predictions = dict(zip(self._ids, map(labeled.names, decisions(scores, labeled.multi_label)), strict=True))
+
+        rows = []
+        for id, video in sorted(self._usable.items()):
+            row = video.describe(subject=self._listed[id].group, clip=video.name, label="", source="unknown")
+            if id in labels:
+                row.update(label="|".join(labels[id]) or NO_CLASS, source="hand")
+            elif id in predictions:
+                row.update(label="|".join(predictions[id]) or NO_CLASS, source="predicted")
+            rows.append(row)
+        table = pd.DataFrame(rows, columns=["subject", "clip", "start", "end", "label", "source"])
+        return table.dropna(axis="columns", how="all")
 
     def rows(self, edits: Sequence[Edit]) -> Iterator[dict[str, Any]]:
         """Yield the merged labels as rows of a CSV that ``fit`` reads."""

@@ -22,8 +22,8 @@ from werkzeug.serving import make_server
 from pipeline_lib.data.labels.edits import Edit
 from pipeline_lib.data.video.decode import DecodingError
 from pipeline_lib.review.recordings import Recordings
-from pipeline_lib.review.session import Session
-from pipeline_lib.review.videos import MAX_SECONDS, Video, preview
+from pipeline_lib.review.session import Session, revisions
+from pipeline_lib.review.videos import MAX_FPS, MAX_SECONDS, Video, frame_times, preview
 from pipeline_lib.utils.errors import UserError
 
 LOOPBACK = "127.0.0.1"
@@ -33,6 +33,8 @@ _HEADERS = {
     "Referrer-Policy": "same-origin",
     "X-Content-Type-Options": "nosniff",
 }
+# The report is one file with inline styles and images. The sandbox keeps it from using the API.
+_REPORT_POLICY = "sandbox allow-scripts; default-src 'unsafe-inline' data:"
 
 
 def _secure(app: Flask, token: str) -> None:
@@ -49,7 +51,8 @@ def _secure(app: Flask, token: str) -> None:
 
     @app.after_request
     def add_headers(response: Response) -> Response:
-        response.headers.update(_HEADERS)
+        for name, value in _HEADERS.items():
+            response.headers.setdefault(name, value)
         return response
 
     @app.errorhandler(HTTPException)
@@ -60,19 +63,16 @@ def _secure(app: Flask, token: str) -> None:
         return Response(str(error), error.code if isinstance(error, HTTPException) else 400, mimetype="text/plain")
 
 
-def create_app(session: Session, token: str) -> Flask:
-    """Build the WSGI application, which answers below ``/{token}/``."""
-    app = Flask(__name__, static_url_path=f"/{token}/static")
-    _secure(app, token)
-    api = Blueprint("api", __name__, url_prefix=f"/{token}")
+def _video(session: Session, key: str) -> Video:
+    return session.labels.videos.get(key) or abort(404, "This video is not in the run.")
 
-    def video_of(key: str) -> Video:
-        return session.labels.videos.get(key) or abort(404, "This video is not in the run.")
 
-    api.add_url_rule("/", "page", lambda: app.send_static_file("index.html"))
-    api.add_url_rule("/state", "state", session.state)
-    api.add_url_rule("/retrain", "training", session.training)
-    api.add_url_rule("/retrain", "retrain", session.retrain, methods=["POST"])
+def _add_label_routes(api: Blueprint, session: Session) -> None:
+    """Add the routes that read and edit labels."""
+
+    def with_revisions(videos: list[dict[str, Any]], edits: list[Edit]) -> list[dict[str, Any]]:
+        latest = revisions(edits)
+        return [video | {"revision": latest.get(_video(session, video["video"]).key, 0)} for video in videos]
 
     @api.post("/edits")
     def save() -> Any:
@@ -89,31 +89,79 @@ def create_app(session: Session, token: str) -> Flask:
 
     @api.get("/batch")
     def batch() -> Any:
-        return session.labels.batch(session.edits, request.args.get("size", 12, int))
+        edits = session.edits
+        return with_revisions(session.labels.batch(edits, request.args.get("size", 12, int)), edits)
 
     @api.get("/check")
     def check() -> Any:
-        return session.labels.suspects(session.edits)
+        edits = session.edits
+        return with_revisions(session.labels.suspects(edits), edits)
 
     @api.get("/recordings/<key>")
     def recording(key: str) -> Any:
         if not isinstance(session.labels, Recordings):
             abort(404)
-        return session.labels.recording(session.edits, video_of(key))
+        edits = session.edits
+        video = _video(session, key)
+        [description] = with_revisions([session.labels.recording(edits, video)], edits)
+        return description | {"regions": session.regions(video)}
+
+    @api.post("/regions/<key>")
+    def set_regions(key: str) -> Any:
+        body = request.get_json()
+        session.set_regions(_video(session, key), body["boxes"], body["for_all"])
+        return session.state()
+
+
+def _add_file_routes(api: Blueprint, session: Session) -> None:
+    """Add the routes of results and videos."""
+
+    @api.get("/results")
+    def results() -> Any:
+        table = session.results(request.args.get("by") == "subject")
+        return table.to_json(orient="records"), {"Content-Type": "application/json"}
+
+    @api.get("/results.csv")
+    def results_csv() -> Any:
+        return session.results_csv(request.args.get("by") == "subject"), {"Content-Type": "text/csv"}
+
+    @api.get("/report.html")
+    def report() -> Any:
+        return (session.run / "report.html").read_bytes(), {"Content-Security-Policy": _REPORT_POLICY}
+
+    @api.get("/frames/<key>")
+    def frames(key: str) -> Any:
+        video = _video(session, key)
+        return frame_times(video.file, video.decoding.stream, video.decoding.start_offset)
 
     @api.get("/videos/<key>")
     def original(key: str) -> Any:
         # Flask answers range requests. Browsers find out a video's container themselves.
-        return send_file(video_of(key).file, "video/mp4", download_name=key)
+        return send_file(_video(session, key).file, "video/mp4", download_name=key)
 
     @api.get("/previews/<key>")
     def transcoded(key: str) -> Any:
-        video = video_of(key)
+        video = _video(session, key)
         offset = request.args.get("offset", 0.0, float)
-        content = preview(video.file, video.decoding, offset, request.args.get("seconds", MAX_SECONDS, float))
+        seconds = request.args.get("seconds", MAX_SECONDS, float)
+        content = preview(video.file, video.decoding, offset, seconds, request.args.get("fps", MAX_FPS, float))
         # The key follows from the content, so the browser may keep the preview.
         return content, {"Content-Type": "video/mp4", "Cache-Control": "private, max-age=3600"}
 
+
+def create_app(session: Session, token: str) -> Flask:
+    """Build the WSGI application, which answers below ``/{token}/``."""
+    app = Flask(__name__, static_url_path=f"/{token}/static")
+    _secure(app, token)
+
+    api = Blueprint("api", __name__, url_prefix=f"/{token}")
+    api.add_url_rule("/", "page", lambda: app.send_static_file("index.html"))
+    api.add_url_rule("/state", "state", session.state)
+    api.add_url_rule("/retrain", "training", session.training)
+    api.add_url_rule("/retrain", "retrain", session.retrain, methods=["POST"])
+    api.add_url_rule("/cancel", "cancel", session.cancel, methods=["POST"])
+    _add_label_routes(api, session)
+    _add_file_routes(api, session)
     app.register_blueprint(api)
     return app
 

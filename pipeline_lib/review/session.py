@@ -1,14 +1,18 @@
 """Hold an output folder of ``flowdistill fit`` open for review: save edits, retrain, and keep the learning curve."""
 
+import csv
+import io
 import json
 import subprocess
 import sys
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import chdir
 from datetime import datetime
 from pathlib import Path
 from typing import Any
+
+import pandas as pd
 
 from pipeline_lib.artifacts.atomic import write_bytes, write_json
 from pipeline_lib.artifacts.layout import Layout
@@ -16,13 +20,55 @@ from pipeline_lib.artifacts.ledger import artifact_lock
 from pipeline_lib.artifacts.provenance import artifact_digest
 from pipeline_lib.config.fusions import NAME, run_layout
 from pipeline_lib.config.load import find_project
-from pipeline_lib.data.labels.edits import Edit, parse_edit, read_log, to_csv, without_undone
+from pipeline_lib.data.datasets.annotation_files import read_cells
+from pipeline_lib.data.labels.edits import (
+    CLASS_ACTIONS,
+    Edit,
+    VideoKey,
+    content_aliases,
+    edit_classes,
+    parse_edit,
+    read_log,
+    resolve_aliases,
+    to_csv,
+    unapplied_edits,
+    without_undone,
+)
+from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND
+from pipeline_lib.data.labels.tables import NO_CLASS, split_labels
 from pipeline_lib.data.manifest.content import file_identity
+from pipeline_lib.data.video.regions import (
+    ALL_VIDEOS,
+    Region,
+    make_region,
+    names_video,
+    read_regions,
+    regions_for,
+    write_regions,
+)
 from pipeline_lib.fit.report import read_results
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.review.clips import Clips
 from pipeline_lib.review.recordings import Recordings
+from pipeline_lib.review.videos import Video
 from pipeline_lib.utils.errors import UserError
+
+# A spreadsheet runs a cell that begins with one of these as a formula.
+_FORMULA_PREFIXES = ("=", "+", "-", "@")
+
+
+def check_name(name: str) -> None:
+    """Raise ``UserError`` unless the name of a class or subject reads back from a CSV as it was written."""
+    if name.startswith(_FORMULA_PREFIXES):
+        raise UserError(f"A name cannot begin with {name[0]}, because spreadsheets would run it as a formula.")
+    if split_labels(name) != [name]:
+        raise UserError(f"{name!r} would be read as a list. Write it without ; or | and without brackets around it.")
+
+
+def _as_text(cell: Any) -> Any:
+    """Keep a spreadsheet from running a cell as a formula."""
+    is_formula = isinstance(cell, str) and cell != NO_CLASS and cell.startswith(_FORMULA_PREFIXES)
+    return f"'{cell}" if is_formula else cell
 
 
 def _version(path: Path) -> tuple[int, int]:
@@ -50,26 +96,50 @@ class EditLog:
                 self._version = version
             return self._rows
 
-    def append(self, edits: Sequence[Edit], id: int | None = None) -> int:
+    def append(self, edits: Sequence[Edit], id: int | None = None, check: Callable[[], None] | None = None) -> int:
         """Add the rows of one step, and return its id once they are on the disk.
 
         The whole file is replaced atomically, so that neither a crash nor a concurrent ``fit`` sees half a step.
+
+        Args:
+            edits: The rows.
+            id: The step that they belong to, by default a new one.
+            check: Called while nobody else can write. It raises to refuse the step.
         """
         with self._lock, artifact_lock(self.path):
+            if check:
+                check()
             rows = self.rows()
             id = id or 1 + max((row.id for row in rows), default=0)
             time = datetime.now().astimezone().isoformat(timespec="seconds")
-            rows = rows + [edit.model_copy(update={"id": id, "time": time}) for edit in edits]
-            write_bytes(self.path, to_csv(Edit.model_fields, map(vars, rows)))
-            self._rows = rows
+            added = [edit.model_copy(update={"id": id, "time": time}) for edit in edits]
+            write_bytes(self.path, self._extended(added))
+            self._rows = [*rows, *added]
             self._version = _version(self.path)
         return id
+
+    def _extended(self, edits: Sequence[Edit]) -> bytes:
+        """Return the file with more rows. Columns that the user has added or reordered stay as they are."""
+        header, *rows = [cells for _, cells in read_cells(self.path)] if self.path.exists() else [[]]
+        header += [name for name in Edit.model_fields if name not in map(str.lower, header)]
+
+        text = io.StringIO()
+        writer = csv.writer(text, lineterminator="\n")
+        writer.writerows([header, *rows])
+        writer.writerows([vars(edit).get(name.lower()) for name in header] for edit in edits)
+        return text.getvalue().encode()
 
 
 def _table(rows: Sequence[Mapping[str, Any]], other_columns: Sequence[str]) -> bytes:
     """Format rows of videos as a CSV. Whole clips get no times, because ``fit`` would take those for events."""
     times = ["start", "end"] if any(row.get("end") for row in rows) else []
-    return to_csv(["path", "label", *times, *other_columns], rows)
+    region = ["region"] if any(row.get("region") for row in rows) else []
+    return to_csv(["path", *region, "label", *times, *other_columns], rows)
+
+
+def revisions(edits: Sequence[Edit]) -> dict[VideoKey, int]:
+    """Return the last step of each edited video. A tab sends it back to show that it has seen that step."""
+    return {edit.key: edit.id for edit in edits}
 
 
 class Session:
@@ -105,6 +175,9 @@ class Session:
                 raise UserError(f"{self.run} has no features yet. Run `flowdistill fit` again, which resumes.")
             self.log = EditLog(self.run / dataset.edits)
             self.labels = (Recordings if dataset.window else Clips)(dataset, spec, layout)
+        digests = {video.file: video.key.content for video in self.labels.videos.values()}
+        self._aliases = content_aliases(self.log.rows(), digests)
+        self._regions = self.run / dataset.regions if dataset.regions else None
         self._summary = layout.summary(spec.fusion.dataset)
         self._model = layout.fusion(NAME)
         self._loaded_version = self._results_version()
@@ -127,7 +200,11 @@ class Session:
     @property
     def edits(self) -> list[Edit]:
         """The edits that are in effect."""
-        return without_undone(self.log.rows())
+        return resolve_aliases(without_undone(self.log.rows()), self._aliases)
+
+    def unapplied(self) -> list[str]:
+        """Name the videos whose edits have no effect, because they are missing, changed or held out."""
+        return unapplied_edits(self.edits, {video.key for video in self.labels.videos.values()}, self.labels.actions)
 
     def state(self) -> dict[str, Any]:
         """Summarize the run for the page's header and sidebar."""
@@ -135,22 +212,89 @@ class Session:
         return self.labels.state(edits) | {
             "run": self.run.name,
             "kind": self.labels.kind,
-            # Classes keep their order, and so their keys, when others are added.
-            "classes": list(dict.fromkeys([*self.labels.classes, *(name for edit in edits for name in edit.labels)])),
+            "classes": edit_classes(self.labels.classes, edits),
+            "unapplied": self.unapplied(),
+            "has_report": (self.run / "report.html").is_file(),
             "curve": self._curve,
             "is_stale": _version(self.log.path) > _version(self._summary),
         }
 
+    def _parse(self, request: Mapping[str, Any]) -> Edit:
+        if request.get("action") in CLASS_ACTIONS:
+            return parse_edit(request, "The class")
+        video = self.labels.videos.get(request.get("video", ""))
+        if video is None or request.get("action") not in self.labels.actions:
+            raise UserError("This edit does not fit a video of the run. Reload the page.")
+        identity = {column: value for column, value in video.key._asdict().items() if value is not None}
+        return parse_edit({**request, **identity, "path": _as_text(video.name)}, video.name)
+
     def save(self, requests: Sequence[Mapping[str, Any]]) -> int:
-        """Validate and save the edits of one step, each of which names its ``video`` by key. Return the step's id."""
-        edits = []
-        for request in requests:
-            video = self.labels.videos.get(request.get("video", ""))
-            if video is None or request.get("action") not in self.labels.actions:
-                raise UserError("This edit does not fit a video of the run. Reload the page.")
-            identity = {column: value for column, value in video.key._asdict().items() if value is not None}
-            edits.append(parse_edit({**request, **identity, "path": video.name}, video.name))
-        return self.log.append(edits)
+        """Validate and save the edits of one step, and return its id.
+
+        Args:
+            requests: Fields of ``Edit``, the handle of the ``video``, and optionally the ``revision`` that was shown.
+
+        Raises:
+            UserError: If an edit or a new name is invalid, or if another tab has edited the video since.
+        """
+        edits = [self._parse(request) for request in requests]
+        names = {name for edit in edits for name in (*edit.labels, edit.name) if name}
+        for name in names.difference(edit_classes(self.labels.classes, self.edits)):
+            check_name(name)
+            if isinstance(self.labels, Recordings) and name.lower() in (ANNOTATED, BACKGROUND):
+                raise UserError(f"`{name}` has another meaning in files of labels. Choose another name.")
+
+        def check_revisions() -> None:
+            latest = revisions(self.edits)
+            for request, edit in zip(requests, edits, strict=True):
+                if request.get("revision") not in (None, latest.get(edit.key, 0)):
+                    raise UserError(f"Not saved: {edit.path} was edited in another tab. Reload the page to see that.")
+
+        return self.log.append(edits, check=check_revisions)
+
+    def _read_regions(self) -> dict[str, list[Region]]:
+        return read_regions(self._regions) if self._regions and self._regions.is_file() else {}
+
+    def regions(self, video: Video) -> list[Region]:
+        """Return all regions of a video's file."""
+        return regions_for(self._read_regions(), video.file)
+
+    def set_regions(self, video: Video, boxes: Mapping[str, Sequence[float]], for_all: bool) -> None:
+        """Replace the regions of a video's file. Each is then a recording that can be coded at once.
+
+        Args:
+            video: The recording on which they were drawn.
+            boxes: Left, top, width and height in pixels, by name.
+            for_all: Whether they also apply to all videos without regions of their own.
+        """
+        if self._regions is None:
+            raise UserError(f"{self.run}/config.yaml: set `regions: regions.csv` in the dataset, and restart `review`.")
+        with self._lock:
+            if self._fit and self._fit.poll() is None:
+                raise UserError("Regions cannot change during training. Wait for it, or cancel it.")
+            previous = self._read_regions()
+            regions = {path: own for path, own in previous.items() if not names_video(path, video.file)}
+            drawn = [make_region(name, box, "Region") for name, box in boxes.items()]
+            regions[ALL_VIDEOS if for_all else video.file] = drawn
+
+            write_regions(self._regions, regions)
+            try:
+                self._load()
+            except UserError:
+                write_regions(self._regions, previous)
+                raise
+
+    def results(self, by_subject: bool = False) -> pd.DataFrame:
+        """Return the bouts per recording or per subject, or one row per clip (docs/review.md)."""
+        if isinstance(self.labels, Recordings):
+            return self.labels.results(self.edits, by_subject)
+        if by_subject:
+            raise UserError("--by-subject applies to recordings. The table of clips has a column `subject`.")
+        return self.labels.results(self.edits)
+
+    def results_csv(self, by_subject: bool = False) -> bytes:
+        """Return ``results`` as a CSV that is safe to open in a spreadsheet."""
+        return str(self.results(by_subject).map(_as_text).convert_dtypes().to_csv(index=False)).encode()
 
     def merged_labels(self) -> bytes:
         """Return the user's labels with the edits applied, as a CSV that ``fit`` reads."""
@@ -173,6 +317,13 @@ class Session:
                 command = [sys.executable, "-m", "pipeline_lib", "fit", str(self.run)]
                 with self._fit_log.open("wb") as log:
                     self._fit = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        return self.training()
+
+    def cancel(self) -> dict[str, Any]:
+        """Stop the retraining. Its finished jobs are kept."""
+        with self._lock:
+            if self._fit:
+                self._fit.terminate()
         return self.training()
 
     def training(self) -> dict[str, Any]:

@@ -1,21 +1,32 @@
 """Find the videos of a run, name them for the page and the log of edits, and transcode them for the browser."""
 
 import io
+import logging
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from fractions import Fraction
-from typing import Any, NamedTuple
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
 
 import av
 import numpy as np
+from pydantic import TypeAdapter
 
+from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.fusions import FusionSpec
-from pipeline_lib.data.labels.edits import ClipKey
+from pipeline_lib.data.labels.edits import VideoKey
 from pipeline_lib.data.manifest.content import read_shard_list
 from pipeline_lib.data.video.decode import DecodingOptions, decode_video
-from pipeline_lib.utils.storage import local_copy
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import as_path, local_copy
+
+logger = logging.getLogger(__name__)
+
+Labels = TypeVar("Labels")
 
 SHORT_SIDE = 480
 MAX_FPS = 30.0
@@ -41,7 +52,7 @@ class Video(NamedTuple):
     id: str
     name: str
     file: str
-    key: ClipKey
+    key: VideoKey
     decoding: DecodingOptions
 
     @property
@@ -60,14 +71,54 @@ def usable_videos(spec: FusionSpec, layout: Layout) -> dict[str, Video]:
     frame_format = FrameFormat()
     for shard in shard_names(spec.num_shards):
         for entry in read_shard_list(layout.shard_list(spec.fusion.dataset, shard)):
-            key = ClipKey(entry["digest"], None, None)
+            key = VideoKey(entry["digest"], region=entry["region"][0] if entry.get("region") else "")
             decoding = DecodingOptions.of(entry, frame_format)
             videos[entry["id"]] = Video(entry["id"], entry["id"], entry["path"], key, decoding)
     return videos
 
 
-def preview(path: str, options: DecodingOptions, offset: float = 0.0, seconds: float = MAX_SECONDS) -> bytes:
-    """Encode at most ``seconds`` of a video as H.264, at a constant frame rate and without sound.
+def read_or_recall(read: Callable[[], Labels], schema: type[Labels], videos: Iterable[Video]) -> Labels:
+    """Read the user's labels, and keep a copy in the current run for when the videos are not at hand.
+
+    Args:
+        read: Reads the labels, which needs the videos.
+        schema: The type that it returns.
+        videos: The run's videos. The copy is used only if reading fails and some of them are missing.
+    """
+    copy = Path("review/labels.json")
+    adapter = TypeAdapter(schema, config={"ser_json_inf_nan": "constants"})
+    try:
+        labels = read()
+    except (UserError, OSError):
+        missing = [video.file for video in videos if not as_path(video.file).exists()]
+        if not missing or not copy.is_file():
+            raise
+        logger.warning(f"Videos are missing, such as {missing[0]}. Your own labels are as `review` last read them.")
+        return adapter.validate_json(copy.read_bytes())
+    write_bytes(copy, adapter.dump_json(labels))
+    return labels
+
+
+@lru_cache(maxsize=4)
+def frame_times(path: str, stream: int, first: float) -> list[float]:
+    """Read the ascending times of all frames from a video's packets, without decoding.
+
+    Args:
+        path: The video.
+        stream: The index among its video streams.
+        first: The time of its first frame in a player, in seconds.
+    """
+    with local_copy(path) as file, av.open(str(file)) as container:
+        video = container.streams.video[stream]
+        ticks = [packet.pts for packet in container.demux(video) if packet.pts is not None and not packet.is_discard]
+        times = np.unique(ticks) * float(video.time_base or 0)
+    return list((first + times - times[:1]).round(4).tolist())
+
+
+def preview(
+    path: str, options: DecodingOptions, offset: float = 0.0, seconds: float = MAX_SECONDS, fps: float = MAX_FPS
+) -> bytes:
+    """Encode at most ``seconds`` of a video as H.264, at a constant frame rate of at most ``fps``, and without sound.
 
     ``offset`` counts from the start of the clip that ``options`` select. The pipeline's own decoder reads it, so the
     preview has the times that training uses, and only that part is read.
@@ -79,7 +130,7 @@ def preview(path: str, options: DecodingOptions, offset: float = 0.0, seconds: f
     end = min(start + seconds, options.end or np.inf)
     # With `min_fps`, frames are selected by their timestamps, which keeps the times of a variable frame rate.
     options = replace(
-        options, start=start, end=end, short_side=SHORT_SIDE, fps=MAX_FPS, min_fps=options.source_fps, keep_corrupt=True
+        options, start=start, end=end, short_side=SHORT_SIDE, fps=fps, min_fps=options.source_fps, keep_corrupt=True
     )
     output = io.BytesIO()
     contrast = 0
@@ -101,5 +152,5 @@ def preview(path: str, options: DecodingOptions, offset: float = 0.0, seconds: f
                     container.mux(stream.encode(av.VideoFrame.from_ndarray(image, format="yuvj420p")))
             container.mux(stream.encode())
     if contrast < MIN_CONTRAST and not options.normalize_contrast:
-        return preview(path, replace(options, normalize_contrast=True))
+        return preview(path, replace(options, normalize_contrast=True), fps=fps)
     return output.getvalue()

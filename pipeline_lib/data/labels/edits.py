@@ -6,31 +6,40 @@ apply after it is moved or renamed. docs/review.md describes the columns.
 
 import csv
 import io
+from bisect import bisect_left, bisect_right, insort
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 from typing import Literal, NamedTuple, Self
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
 from pipeline_lib.data.datasets.annotation_files import parse_rows
-from pipeline_lib.data.labels.events import BACKGROUND, Event, Recording, Span, merge_spans
+from pipeline_lib.data.labels.events import BACKGROUND, Event, Recording, Span, merge_spans, subtract_spans
 from pipeline_lib.data.labels.tables import NO_CLASS
 from pipeline_lib.data.manifest.content import hash_file
 from pipeline_lib.data.manifest.data_checks import Finding
 from pipeline_lib.data.manifest.probe import Probe
-from pipeline_lib.data.manifest.schema import TEST, UNLABELED, ListedVideo
+from pipeline_lib.data.manifest.schema import TEST, UNLABELED, LabelNotes, ListedVideo
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.storage import as_path
 
+CLIP_ACTIONS = ("label", "unlabel", "skip")
+RECORDING_ACTIONS = ("add", "delete", "reviewed", "reject", "subject")
+CLASS_ACTIONS = ("define", "rename")
+"""These apply to all videos, including held-out ones, because all must name a class alike."""
+_PRINTABLE = r"^[^\x00-\x1f]*$"
 
-class ClipKey(NamedTuple):
-    """Identifies a clip by its file's content digest and, if it is a part of that file, its times in seconds."""
+
+class VideoKey(NamedTuple):
+    """Identifies a video by its file's content digest, the seconds of a trimmed clip, and a recording's region."""
 
     content: str
-    start: float | None
-    end: float | None
+    start: float | None = None
+    end: float | None = None
+    region: str = ""
 
 
 class Edit(BaseModel):
@@ -40,30 +49,38 @@ class Edit(BaseModel):
 
     id: int = 0
     time: str = ""
-    action: Literal["label", "unlabel", "skip", "add", "delete", "reviewed", "undo"]
+    action: Literal[
+        "label", "unlabel", "skip", "add", "delete", "reviewed", "reject", "subject", "define", "rename", "undo"
+    ]
     path: str = ""
     """Where the video was at the time. It is only for people to read."""
-    label: str = Field(default="", pattern=r"^[^\x00-\x1f]*$")
+    label: str = Field(default="", pattern=_PRINTABLE)
     start: float | None = Field(default=None, ge=0)
     end: float | None = None
     reason: str = ""
-    """Why the clip was shown: ``typical``, ``uncertain``, ``random`` or ``check``."""
+    """Why the clip was shown: ``typical``, ``uncertain``, ``random`` or ``check``. For an event, ``suggestion``."""
     content: str = ""
+    region: str = ""
+    name: str = Field(default="", pattern=_PRINTABLE)
+    """The subject, or the new name of the class ``label``. Renaming a class to nothing deletes it."""
 
     @model_validator(mode="after")
     def _check_action(self) -> Self:
-        if self.action != "undo" and not self.content:
+        if self.action not in ("undo", *CLASS_ACTIONS) and not self.content:
             raise ValueError("`content` is empty")
-        if self.action in ("label", "add", "delete") and not all(map(str.strip, self.label.split("|"))):
+        needs_label = self.action in ("label", "add", "delete", "reject", *CLASS_ACTIONS)
+        if needs_label and not all(map(str.strip, self.label.split("|"))):
             raise ValueError(f"`{self.action}` needs a label")
-        if self.action in ("add", "delete", "reviewed") and self.span.start >= self.span.end:
+        if self.action in ("add", "delete", "reject", "reviewed") and (self.end is None or self.span.start > self.end):
             raise ValueError(f"`{self.action}` needs a start before its end")
         return self
 
     @property
-    def key(self) -> ClipKey:
-        """The clip that this edit is about."""
-        return ClipKey(self.content, self.start, self.end)
+    def key(self) -> VideoKey:
+        """The clip or recording that this edit is about."""
+        if self.action in CLIP_ACTIONS:
+            return VideoKey(self.content, self.start, self.end)
+        return VideoKey(self.content, region=self.region)
 
     @property
     def span(self) -> Span:
@@ -112,102 +129,225 @@ def held_out_subset(subsets: Iterable[str]) -> str:
     return TEST if TEST in subsets else "validation"
 
 
-def latest_labels(edits: Iterable[Edit]) -> dict[ClipKey, Edit]:
+def latest_labels(edits: Iterable[Edit]) -> dict[VideoKey, Edit]:
     """Return the last ``label`` or ``unlabel`` of each clip."""
     return {edit.key: edit for edit in edits if edit.action in ("label", "unlabel")}
 
 
-def edit_clip(video: ListedVideo, edit: Edit | None, held_out: str) -> ListedVideo:
-    """Apply a clip's latest label, unless it is in the subset ``held_out``. A newly labeled clip is trained on."""
-    if edit is None or video.subsets[0] == held_out:
-        return video
-    if edit.action == "unlabel":
+def edits_by_video(edits: Iterable[Edit], keys: Iterable[VideoKey]) -> dict[VideoKey, list[Edit]]:
+    """Return the edits of each video together with the renamings of classes, in the order of the log."""
+    histories: dict[VideoKey, list[Edit]] = {key: [] for key in keys}
+    for edit in edits:
+        if edit.action == "rename":
+            for history in histories.values():
+                history.append(edit)
+        elif (key := edit.key) in histories:
+            histories[key].append(edit)
+    return histories
+
+
+def rename_labels(labels: Iterable[str], edit: Edit) -> tuple[str, ...]:
+    """Apply a ``rename`` to class names, and drop those that it deletes or duplicates."""
+    names = (edit.name if label == edit.label else label for label in labels)
+    return tuple(dict.fromkeys(filter(None, names)))
+
+
+def edit_classes(classes: Iterable[str], edits: Iterable[Edit]) -> list[str]:
+    """Return the classes after the edits. They keep their order, and so their keys, when others are added."""
+    names = dict.fromkeys(classes)
+    for edit in edits:
+        if edit.action == "rename":
+            names = dict.fromkeys(rename_labels(names, edit))
+        elif edit.action in ("label", "add", "define") and edit.label not in names:
+            names |= dict.fromkeys(edit.labels)
+    return list(names)
+
+
+def unapplied_edits(edits: Iterable[Edit], editable: Collection[VideoKey], actions: Collection[str]) -> list[str]:
+    """Name the videos whose edits have no effect.
+
+    Args:
+        edits: Those that were not undone.
+        editable: The videos that are in the dataset and not held out.
+        actions: ``CLIP_ACTIONS`` or ``RECORDING_ACTIONS``, by the kind of the dataset.
+    """
+    names = {}
+    for edit in edits:
+        if edit.action not in ("skip", *CLASS_ACTIONS) and (edit.action not in actions or edit.key not in editable):
+            names[edit.key] = edit.path or edit.content
+    return list(names.values())
+
+
+def _is_sampled(digest: str) -> bool:
+    return digest.startswith("sampled-")
+
+
+def content_aliases(edits: Iterable[Edit], digests: Mapping[str, str]) -> dict[str, str]:
+    """Map digests that were logged under another ``probe`` setting to the current ``digests``, which are by file.
+
+    A digest covers a whole file or only its ends. Files are read only if the log has a digest of the other kind.
+    """
+    unmatched = {edit.content for edit in edits if edit.action in CLIP_ACTIONS} - set(digests.values())
+    aliases = {}
+    for sampled in {_is_sampled(content) for content in unmatched}:
+        for file, digest in digests.items():
+            if digest and _is_sampled(digest) != sampled and as_path(file).is_file():
+                aliases[hash_file(as_path(file), whole=not sampled)] = digest
+    return aliases
+
+
+def resolve_aliases(edits: Iterable[Edit], aliases: Mapping[str, str]) -> list[Edit]:
+    """Replace the digests of edits by their ``content_aliases``."""
+    return [
+        edit.model_copy(update={"content": aliases[edit.content]}) if edit.content in aliases else edit
+        for edit in edits
+    ]
+
+
+def edit_clip(video: ListedVideo, edits: Iterable[Edit], held_out: str) -> ListedVideo:
+    """Apply edits to a clip. A newly labeled clip is trained on, and one whose only class is deleted is unlabeled.
+
+    Args:
+        video: The clip with the user's own labels.
+        edits: Its entry of ``edits_by_video``.
+        held_out: The subset in which only renamings apply.
+    """
+    is_editable = video.subsets[0] != held_out
+    labels = video.labels
+    is_labeled = UNLABELED not in video.subsets
+    for edit in edits:
+        if edit.action == "rename" and edit.label in labels:
+            labels = rename_labels(labels, edit)
+            is_labeled = is_labeled and bool(labels)
+        elif edit.action in ("label", "unlabel") and is_editable:
+            labels = edit.labels
+            is_labeled = edit.action == "label"
+
+    if not is_labeled:
         return video._replace(labels=(), subsets=(UNLABELED,))
-    subsets = ("train",) if UNLABELED in video.subsets else video.subsets
-    return video._replace(labels=edit.labels, subsets=subsets)
+    return video._replace(labels=labels, subsets=("train",) if UNLABELED in video.subsets else video.subsets)
 
 
 def edit_clips(
     videos: Sequence[ListedVideo], probes: Mapping[str, Probe], path: str
 ) -> tuple[list[ListedVideo], list[Finding]]:
-    """Apply the log at ``path`` to clips, given their probes by file. Also report which edits could be applied."""
+    """Apply a log to clips, and report which of its edits took effect.
+
+    Args:
+        videos: The clips with the user's own labels.
+        probes: Their probes, by file.
+        path: The log.
+    """
     edits = without_undone(read_log(Path(path)))
-    latest = latest_labels(edits)
+    digests = {file: probe.content_digest for file, probe in probes.items()}
+    edits = resolve_aliases(edits, content_aliases(edits, digests))
+    keys = [VideoKey(digests[video.path], video.start, video.end) for video in videos]
+    histories = edits_by_video(edits, keys)
     held_out = held_out_subset(video.subsets[0] for video in videos)
+
     edited = []
     editable = set()
-    for video in videos:
-        probe = probes[video.path]
-        key = ClipKey(probe.content_digest, video.start, video.end)
-        edited.append(edit_clip(video, latest.get(key), held_out))
-        if video.subsets[0] != held_out:
-            editable |= {probe.content_digest, probe.sampled_digest}
-    return edited, _findings(edits, editable, path)
+    for video, key in zip(videos, keys, strict=True):
+        edited.append(edit_clip(video, histories[key], held_out))
+        if video.subsets[0] != held_out and not video.reason:
+            editable.add(key)
 
-
-def recording_content(recording: Recording) -> str:
-    """Return the digest that names a recording in the log. It reads only both ends of the file."""
-    return hash_file(as_path(recording.file), whole=False)
-
-
-def cut_out(events: Iterable[Event], label: str, span: Span) -> list[Event]:
-    """Remove ``span`` from the events of one class, which may shorten or divide them."""
-    kept = []
-    for event in events:
-        if event.label != label:
-            kept.append(event)
-            continue
-        if event.start < span.start:
-            kept.append(event._replace(end=min(event.end, span.start)))
-        if event.end > span.end:
-            kept.append(event._replace(start=max(event.start, span.end)))
-    return kept
-
-
-def edit_recording(recording: Recording, edits: Sequence[Edit]) -> Recording:
-    """Apply a recording's own edits. The reviewed spans and the time of each event count as annotated."""
-    events = recording.events
-    spans = list(recording.annotated)
-    for edit in edits:
-        if edit.action == "reviewed":
-            spans.append(edit.span)
-        else:
-            events = cut_out(events, edit.label, edit.span)
-        if edit.action == "add" and edit.label != BACKGROUND:
-            events.append(Event(edit.label, *edit.span))
-    spans += [Span(event.start, event.end) for event in events]
-    subset = "train" if spans and recording.subset == UNLABELED else recording.subset
-    events = sorted(events, key=lambda event: event.start)
-    return replace(recording, events=events, annotated=merge_spans(spans), subset=subset)
-
-
-def edit_recordings(recordings: Sequence[Recording], path: str) -> list[Recording]:
-    """Apply the log at ``path`` to recordings."""
-    by_content = defaultdict(list)
-    for edit in without_undone(read_log(Path(path))):
-        by_content[edit.content].append(edit)
-    held_out = held_out_subset(recording.subset for recording in recordings)
-    edited = []
-    for recording in recordings:
-        content = recording_content(recording)
-        if content in by_content and recording.subset != held_out:
-            recording = edit_recording(recording, by_content[content])
-        edited.append(recording)
-    return edited
-
-
-def _findings(edits: Sequence[Edit], editable: set[str], path: str) -> list[Finding]:
-    """Count the videos that the log at ``path`` changes, and name those whose digest is not ``editable``."""
-    names = {edit.content: edit.path for edit in edits if edit.action != "skip"}
-    unused = [name for content, name in names.items() if content not in editable]
     findings = []
-    if len(names) > len(unused):
+    applied = editable & latest_labels(edits).keys()
+    if applied:
         problem = f"Labels were edited in {path}."
-        findings.append(Finding("edits", "info", problem, len(names) - len(unused), "They replace your own."))
+        findings.append(Finding("edits", "info", problem, len(applied), "They replace your own."))
+    unused = unapplied_edits(edits, editable, CLIP_ACTIONS)
     if unused:
-        problem = f"{path} has edits of videos that are missing, re-encoded or held out."
+        problem = f"{path} has edits of videos that are missing, re-encoded, trimmed differently or held out."
         advice = "They stay in that file, and apply again when the videos are back."
         findings.append(
             Finding("unused_edits", "warning", problem, len(unused), "They are not applied.", advice, first_few(unused))
         )
-    return findings
+    return edited, findings
+
+
+def recording_key(recording: Recording) -> VideoKey:
+    """Return what names a recording in the log. It reads only both ends of the file."""
+    content = hash_file(as_path(recording.file), whole=False)
+    return VideoKey(content, region=recording.region.name if recording.region else "")
+
+
+def _cut_out(bouts: list[Span], span: Span) -> None:
+    """Remove ``span`` in place from sorted, disjoint bouts, which may shorten or divide them."""
+    if span.start == span.end:
+        bouts[bisect_left(bouts, span) : bisect_right(bouts, span)] = []
+        return
+
+    first = bisect_right(bouts, span.start, key=lambda bout: bout.end)
+    last = bisect_left(bouts, span.end, key=lambda bout: bout.start)
+    if first < last:
+        remainders = [Span(bouts[first].start, span.start), Span(span.end, bouts[last - 1].end)]
+        bouts[first:last] = [part for part in remainders if part.start < part.end]
+
+
+def _rename_spans(spans: dict[str, list[Span]], edit: Edit) -> None:
+    """Apply a ``rename`` in place to spans by class. Spans that then overlap are joined."""
+    moved = spans.pop(edit.label, [])
+    if edit.name and moved:
+        spans[edit.name] = merge_spans({*spans.get(edit.name, []), *moved}, join_adjacent=False)
+
+
+def edit_recording(recording: Recording, edits: Iterable[Edit], held_out: str) -> Recording:
+    """Apply edits to a recording. The reviewed spans and the time of each event count as annotated.
+
+    Args:
+        recording: The recording with the user's own events.
+        edits: Its entry of ``edits_by_video``.
+        held_out: The subset in which only renamings apply.
+    """
+    bouts: dict[str, list[Span]] = defaultdict(list)
+    for event in recording.events:
+        insort(bouts[event.label], Span(event.start, event.end))
+    unscored = dict(recording.unscored)
+    group = recording.group
+    reviewed = []
+
+    for edit in edits:
+        if edit.action == "rename":
+            _rename_spans(bouts, edit)
+            _rename_spans(unscored, edit)
+        elif recording.subset == held_out:
+            continue
+        elif edit.action == "subject":
+            group = edit.name
+        elif edit.action == "reviewed":
+            reviewed.append(edit.span)
+        elif edit.action in ("add", "delete"):
+            _cut_out(bouts[edit.label], edit.span)
+            if edit.action == "add":
+                insort(bouts[edit.label], edit.span)
+
+    events = [Event(label, *span) for label, spans in bouts.items() if label != BACKGROUND for span in spans]
+    events.sort(key=lambda event: event.start)
+    spans = chain(recording.annotated, reviewed, *bouts.values())
+    annotated = merge_spans(span for span in spans if span.start < span.end)
+    unscored = {label: subtract_spans(spans, reviewed) for label, spans in unscored.items()}
+    subset = "train" if annotated and recording.subset == UNLABELED else recording.subset
+    return replace(recording, events=events, annotated=annotated, unscored=unscored, subset=subset, group=group)
+
+
+def edit_recordings(recordings: Sequence[Recording], path: str, notes: LabelNotes) -> list[Recording]:
+    """Apply a log to recordings.
+
+    Args:
+        recordings: The recordings with the user's own events.
+        path: The log.
+        notes: Receives a warning that names the recordings whose edits have no effect.
+    """
+    edits = without_undone(read_log(Path(path)))
+    if not edits:
+        return list(recordings)
+    keys = [recording_key(recording) for recording in recordings]
+    histories = edits_by_video(edits, keys)
+    held_out = held_out_subset(recording.subset for recording in recordings)
+
+    editable = {key for key, recording in zip(keys, recordings, strict=True) if recording.subset != held_out}
+    for name in unapplied_edits(edits, editable, RECORDING_ACTIONS):
+        notes.warn("Edits are not applied, because their video or region is missing, re-encoded or held out: {}.", name)
+    return [edit_recording(one, histories[key], held_out) for key, one in zip(keys, recordings, strict=True)]

@@ -397,4 +397,4 @@ def read_recordings(dataset: DatasetConfig, notes: LabelNotes | None = None) -> 
         except UserError as error:
             problems.append(str(error))
     raise_bad_rows(problems)
-    return edit_recordings(listed, dataset.edits) if dataset.edits else listed
+    return edit_recordings(listed, dataset.edits, notes) if dataset.edits else listed

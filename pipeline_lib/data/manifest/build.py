@@ -462,7 +462,8 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
         # Several videos may be parts of one source, but only one can be a file that was cut already.
         videos = list(_reject_same_files(_part_of_source(video, probes[video.path]) for video in videos))
         edit_checks: list[Finding] = []
-        if dataset.edits:
+        # Recordings are edited as they are read.
+        if dataset.edits and not dataset.window:
             videos, edit_checks = edit_clips(videos, probes, dataset.edits)
         usable = {video.id: probes[video.path] for video in videos if not _reason(video, probes[video.path], dataset)}
         videos, origin, findings = _group_and_split(listing, videos, usable, dataset, output)

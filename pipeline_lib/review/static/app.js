@@ -2,34 +2,60 @@
 
 import { checkView, labelView } from "./clips.js";
 import {
-  CLASS_KEYS, NO_CLASS, byId, colored, counted, element, enqueue, get, percent, post, setState, showEmpty, state, undo,
+  CLASS_KEYS, NO_CLASS, byId, colored, counted, element, enqueue, get, percent, post, save, setState, showError, state, undo,
 } from "./common.js";
 import { recordingsView } from "./recordings.js";
+import { resultsView } from "./results.js";
 
-const VIEWS = { "#label": labelView, "#check": checkView, "#recordings": recordingsView };
+const VIEWS = { "#label": labelView, "#check": checkView, "#recordings": recordingsView, "#results": resultsView };
 const KEY_NAMES = { " ": "Space", Escape: "Esc", ArrowLeft: "←", ArrowRight: "→", ArrowUp: "↑", ArrowDown: "↓" };
 const METRICS = { top1: "accuracy", map: "mAP", f1_50: "F1@0.5" };
 const HELD_OUT = { folds: "in cross-validation", validation: "on your validation set", test: "on your test set" };
-const RESERVED_NAMES = { clips: [NO_CLASS], recordings: [NO_CLASS, "annotated", "background"] };
 const POLL_MILLISECONDS = 500;
-const OTHER_KIND = {
-  clips: ["This run has long recordings", "Label and Check are for trimmed clips. Events are reviewed under Recordings."],
-  recordings: ["This run has trimmed clips", "Recordings is for runs on time-stamped events. Use Label and Check."],
-};
 
-const dialog = byId("training");
+let isTraining = false;
+let isCanceled = false;
 let view = null;
 
 const keyName = (key) => KEY_NAMES[key] ?? key[0].toUpperCase() + key.slice(1);
 
 function commands() {
   const offered = (view?.commands ?? []).filter((command) => command.isOffered?.() ?? true);
-  return [...offered, { keys: ["u"], text: "undo", run: undo }, { keys: ["t"], run: retrain }];
+  return [
+    ...offered,
+    { keys: ["u"], text: "undo", run: undoStep },
+    { keys: ["t"], help: "retrain in the background", run: retrain },
+    { keys: ["l"], help: `open ${state.kind === "clips" ? "Label" : "Recordings"}`, run: () => navigate("#label") },
+    ...(state.kind === "clips" ? [{ keys: ["c"], help: "open Check", run: () => navigate("#check") }] : []),
+    { keys: ["v"], text: "results", run: () => navigate("#results") },
+    { keys: ["?"], text: "all keys", run: showHelp },
+  ];
+}
+
+async function undoStep() {
+  await undo();
+  if (view === resultsView) {
+    await view.refresh();
+  }
+}
+
+function navigate(hash) {
+  history.pushState(null, "", hash);
+  return openView();
+}
+
+const classKeyText = () => (state.kind === "clips" ? "label" : "start, stop a bout");
+
+function showHelp() {
+  const entries = [{ keys: ["1", "2", "3"], help: classKeyText() }, { keys: ["n"], help: "name a class" }, ...commands()];
+  const keysOf = (entry) => element("span", "", ...entry.keys.map((key) => element("kbd", "", keyName(key))));
+  byId("key-list").replaceChildren(...entries.map((entry) => element("p", "", keysOf(entry), entry.help ?? entry.text)));
+  byId("help").showModal();
 }
 
 function drawKeys() {
-  const text = state.kind === "clips" ? "label" : "add or relabel";
-  byId("keys").replaceChildren(element("span", "", element("kbd", "", "1"), "…", element("kbd", "", "9"), text));
+  const classKeys = element("span", "", element("kbd", "", "1"), "…", element("kbd", "", "9"), classKeyText());
+  byId("keys").replaceChildren(view.chooseClass ? classKeys : "");
   for (const command of commands().filter((entry) => entry.text)) {
     const keys = command.keys.map((key) => element("kbd", "", keyName(key)));
     const isButton = keys.length === 1;
@@ -42,7 +68,31 @@ function drawKeys() {
 }
 
 function chooseClass(name) {
-  enqueue(() => view?.chooseClass(name));
+  const time = view?.keyTime?.();
+  enqueue(() => view.chooseClass?.(name, time));
+}
+
+// Another spelling of a class would silently become a second class.
+const findClass = (name) => state.classes.find((entry) => entry.toLowerCase() === name.toLowerCase());
+
+async function defineClass(label) {
+  const refresh = () => view.refresh?.();
+  await save([{ action: "define", label }], `class ${label}`, refresh);
+  await refresh();
+}
+
+async function renameClass(label) {
+  await view.close?.();
+  const answer = prompt(`Rename “${label}”. The name of another class merges the two, and an empty name deletes it.`, label)?.trim() ?? label;
+  const other = findClass(answer) === label ? undefined : findClass(answer);
+  try {
+    if (answer !== label) {
+      const outcome = other ? `merged into ${other}` : `renamed to ${answer}`;
+      await save([{ action: "rename", label, name: other ?? answer }], `${label} ${answer ? outcome : "deleted"}`, openView);
+    }
+  } finally {
+    await openView();
+  }
 }
 
 function drawClasses() {
@@ -53,11 +103,16 @@ function drawClasses() {
     const row = element("button", "", key, swatch, element("span", "name", name), element("span", "count", count));
     row.title = name;
     row.onclick = () => chooseClass(name);
-    return row;
+    const rename = element("button", "rename", "✎");
+    rename.title = `Rename, merge or delete ${name}`;
+    rename.onclick = () => enqueue(() => renameClass(name));
+    return element("div", "", row, rename);
   });
   byId("classes").replaceChildren(...rows);
   byId("class-names").replaceChildren(...state.classes.map((name) => new Option(name)));
   byId("progress").textContent = state.progress;
+  byId("unapplied").hidden = state.unapplied.length === 0;
+  byId("unapplied").textContent = `Edits of ${counted(state.unapplied.length, "video")} are not applied (missing, changed or held out): ${state.unapplied.slice(0, 3).join(", ")}`;
 }
 
 function svgElement(tag, attributes, ...children) {
@@ -97,6 +152,7 @@ function drawModel() {
   const points = state.curve.map((point) => ({ ...point, random_accuracy: point.num_random_correct / point.num_random }));
   const last = points.at(-1);
   byId("stale").textContent = state.is_stale && last ? "labels have changed" : "";
+  byId("report").hidden = !state.has_report;
   byId("curve").replaceChildren();
   byId("caveat").replaceChildren();
   if (!last) {
@@ -106,6 +162,9 @@ function drawModel() {
   const [figure, meaning] = accuracyOf(last);
   byId("accuracy").replaceChildren(element("b", "", figure), meaning);
   drawCurve(points.filter((point) => point.metric === last.metric));
+  if (state.lacks_background) {
+    byId("caveat").append(element("p", "", element("b", "", "Almost no background is marked, so this score means little.")));
+  }
   // Nothing is ever chosen or edited in the user's own held-out set.
   if (["test", "validation"].includes(last.held_out)) {
     return;
@@ -119,56 +178,65 @@ function drawModel() {
   }
 }
 
-function drawTraining(title, training) {
-  dialog.querySelector("h2").textContent = title;
-  dialog.querySelector("progress").hidden = training.exit_code !== null;
-  dialog.querySelector("form").hidden = training.exit_code === null;
-  dialog.querySelector("pre").textContent = training.log;
-  dialog.querySelector("pre").scrollTop = dialog.querySelector("pre").scrollHeight;
+function drawTraining(text, log) {
+  byId("training").hidden = false;
+  byId("training-state").textContent = text;
+  byId("cancel").hidden = !isTraining;
+  byId("retrain").disabled = isTraining;
+  byId("log").querySelector("pre").textContent = log;
 }
 
-/** Show the log of `fit` until it ends, and then the view with the new model. */
+function outcomeOf(training) {
+  if (training.exit_code !== 0) {
+    return isCanceled ? "Training was canceled." : "Training failed: see the log. Your labels are saved.";
+  }
+  return training.log.match(/No (new )?model yet.*/)?.[0] ?? "Training has finished.";
+}
+
+/** Follow `fit` while the user goes on working, and then show the new model's suggestions. */
 async function followTraining(training) {
-  // Twelve playing videos would take the CPU from `fit`.
-  view?.close();
-  dialog.showModal();
+  isTraining = true;
+  isCanceled = false;
   try {
     while (training.exit_code === null) {
-      drawTraining("Retraining…", training);
+      drawTraining(isCanceled ? "Canceling…" : "Training… You can keep working.", training.log);
       await new Promise((resolve) => setTimeout(resolve, POLL_MILLISECONDS));
       training = await get("retrain");
     }
-    setState(await get("state"));
+    enqueue(async () => {
+      setState(await get("state"));
+      await view.refresh?.();
+    }, { always: true });
   } catch (error) {
-    dialog.close();
-    throw error;
+    showError(error);
   }
-  let title = "Retraining failed. Your labels are saved.";
-  if (training.exit_code === 0) {
-    title = state.curve.length > 0 ? `Retrained: ${accuracyOf(state.curve.at(-1)).join(" ")}` : "No model yet. Label another class.";
-  }
-  drawTraining(title, training);
-  dialog.querySelector("button").focus();
-  await openView();
+  isTraining = false;
+  drawTraining(outcomeOf(training), training.log);
 }
 
 async function retrain() {
-  await followTraining(await post("retrain"));
+  const question =
+    `Only ${Math.round(state.background_seconds)} s are marked as background, so the model will see events everywhere. ` +
+    "Press D (done up to here) or F (finish this recording) where you have coded every bout.\n\nTrain anyway?";
+  if (!isTraining && (!state.lacks_background || confirm(question))) {
+    followTraining(await post("retrain"));
+  }
 }
 
 async function openView() {
-  view?.close();
-  view = VIEWS[location.hash] ?? labelView;
+  await view?.close?.();
+  const isOffered = (hash) => hash in VIEWS && (VIEWS[hash].kind ?? state.kind) === state.kind;
+  if (!isOffered(location.hash)) {
+    const clipView = state.num_unlabeled > 0 ? "#label" : "#check";
+    history.replaceState(null, "", state.kind === "clips" ? clipView : "#recordings");
+  }
+  view = VIEWS[location.hash];
   for (const link of document.querySelectorAll("nav a")) {
-    link.classList.toggle("unused", VIEWS[link.hash].kind !== state.kind);
+    link.hidden = !isOffered(link.hash);
     link.ariaCurrent = VIEWS[link.hash] === view ? "page" : null;
   }
-  if (view.kind !== state.kind) {
-    showEmpty(...OTHER_KIND[view.kind]);
-    view = null;
-  }
   drawKeys();
-  await view?.open();
+  await view.open();
 }
 
 function handleKey(event) {
@@ -178,7 +246,7 @@ function handleKey(event) {
   if (event.key === "Escape" && isTyping) {
     event.target.blur();
   }
-  if (isTyping || isPressing || dialog.open || event.altKey) {
+  if (isTyping || isPressing || document.querySelector("dialog[open]") || event.altKey) {
     return;
   }
   let key = event.key.length === 1 ? event.key.toLowerCase() : event.key;
@@ -194,11 +262,10 @@ function handleKey(event) {
   if (command) {
     enqueue(() => command.run(key, event));
   } else if (classIndex >= 0) {
-    enqueue(() => state.classes[classIndex] && view?.chooseClass(state.classes[classIndex]));
+    const time = view?.keyTime?.();
+    enqueue(() => state.classes[classIndex] && view.chooseClass?.(state.classes[classIndex], time));
   } else if (key === "n") {
     byId("class-name").focus();
-  } else if (key === "l" || key === "c") {
-    location.hash = key === "l" ? "#label" : "#check";
   } else {
     return;
   }
@@ -211,22 +278,28 @@ document.addEventListener("keydown", handleKey);
 // After a click, keys belong to the view again.
 document.addEventListener("click", (event) => event.detail && event.target.closest("button, a, [type=checkbox]")?.blur());
 window.addEventListener("hashchange", () => enqueue(openView, { always: true }));
-dialog.oncancel = (event) => dialog.querySelector("form").hidden && event.preventDefault();
+byId("show-log").onclick = () => byId("log").showModal();
+byId("cancel").onclick = () => {
+  isCanceled = true;
+  enqueue(() => post("cancel"));
+};
 byId("retrain").onclick = () => enqueue(retrain);
 byId("multi-label").onchange = drawKeys;
 byId("class-form").onsubmit = (event) => {
   event.preventDefault();
   const input = byId("class-name");
   const name = input.value.trim();
-  // Another spelling of a class would silently become a second class.
-  const existing = state.classes.find((entry) => entry.toLowerCase() === name.toLowerCase());
   if (name.includes("|")) {
     input.setCustomValidity("A name cannot contain |, which separates labels.");
-  } else if (RESERVED_NAMES[state.kind].includes(name)) {
+  } else if (name === NO_CLASS) {
     input.setCustomValidity("This name has another meaning in files of labels. Choose another.");
   }
   if (input.reportValidity() && name) {
-    chooseClass(existing ?? name);
+    if (view.kind === "clips" || findClass(name)) {
+      chooseClass(findClass(name) ?? name);
+    } else {
+      enqueue(() => defineClass(name));
+    }
     input.value = "";
     input.blur();
   }
@@ -239,9 +312,8 @@ enqueue(async () => {
   setState(await get("state"));
   byId("run").textContent = state.run;
   byId("multi-label").checked = state.multi_label;
-  if (!(location.hash in VIEWS)) {
-    const clipView = state.num_unlabeled > 0 ? "#label" : "#check";
-    history.replaceState(null, "", state.kind === "clips" ? clipView : "#recordings");
+  await openView();
+  if (training.exit_code === null) {
+    followTraining(training);
   }
-  await (training.exit_code === null ? followTraining(training) : openView());
 });

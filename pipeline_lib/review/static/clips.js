@@ -31,13 +31,14 @@ function chipsOf(labels, className, suffix = "") {
 
 function captionOf(clip) {
   const chips = element("div", "chips");
+  const lines = [chips];
   if (clip.labels) {
-    chips.append(...chipsOf(clip.labels, ""));
+    chips.append(page.view === "check" ? element("span", "owner", "Your label") : "", ...chipsOf(clip.labels, ""));
   } else if (clip.done) {
     chips.append(page.view === "label" ? "skipped" : "label removed");
   }
   if (page.view === "check") {
-    chips.append("model", ...chipsOf(clip.prediction, "predicted"));
+    lines.push(element("div", "chips", element("span", "owner", "Model says"), ...chipsOf(clip.prediction, "predicted")));
   } else if (!clip.done) {
     chips.append(...(clip.prediction ? chipsOf(clip.prediction, "predicted", "?") : ["unlabeled"]));
   }
@@ -46,7 +47,7 @@ function captionOf(clip) {
   }
   const file = element("div", "file name", clip.name);
   file.title = [clip.name, REASONS[clip.reason]].filter(Boolean).join("\n");
-  return element("figcaption", "", chips, file);
+  return element("figcaption", "", ...lines, file);
 }
 
 function draw() {
@@ -218,10 +219,10 @@ async function advance() {
 /** Save a decision about the current clip. `labels` is null if it is left without a label. */
 async function decide(action, labels, description) {
   const clip = page.clips[current];
-  const before = { page, current, labels: clip.labels, done: clip.done };
+  const before = { page, current, labels: clip.labels, done: clip.done, revision: clip.revision };
   const label = labels ? labels.join("|") || NO_CLASS : "";
-  await save([{ action, video: clip.video, label, reason: clip.reason }], description, () => {
-    Object.assign(clip, { labels: before.labels, done: before.done });
+  const revision = await save([{ action, video: clip.video, revision: clip.revision, label, reason: clip.reason }], description, () => {
+    Object.assign(clip, { labels: before.labels, done: before.done, revision: before.revision });
     if (location.hash === `#${before.page.view}`) {
       if (page !== before.page) {
         showPage(before.page);
@@ -229,7 +230,7 @@ async function decide(action, labels, description) {
       moveTo(before.current);
     }
   });
-  Object.assign(clip, { labels, done: true });
+  Object.assign(clip, { labels, done: true, revision });
   draw();
 }
 

@@ -3,7 +3,7 @@
 
 const PALETTE = ["#2f6fc4", "#c9631a", "#1f8a5b", "#c23b4e", "#7d55c7", "#8a6240", "#c2479c", "#0f8b9c", "#7f8416", "#5c6675"];
 // The letters that no command uses.
-export const CLASS_KEYS = [..."1234567890qweyadfghkzvbm"];
+export const CLASS_KEYS = [..."1234567890qwyahkz"];
 export const NO_CLASS = "-";
 
 /** The server's summary of the run: see `Session.state`. */
@@ -64,6 +64,10 @@ export function setState(newState) {
   document.dispatchEvent(new Event("statechange"));
 }
 
+export function showStatus(text) {
+  byId("status").textContent = text;
+}
+
 export function showError(error) {
   byId("status").textContent = "";
   byId("error").textContent = error.message;
@@ -121,13 +125,14 @@ window.addEventListener("beforeunload", (event) => {
 // A tab undoes only its own steps.
 const steps = [];
 
-/** Save the edits of one step. It is confirmed once they are on the disk. `restore` shows the view as it was before. */
+/** Save the edits of one step, and return its id once they are on the disk. `restore` shows the view as it was before. */
 export async function save(edits, description, restore) {
   byId("status").textContent = "";
   const answer = await post("edits", edits);
   steps.push({ id: answer.id, description, restore });
   setState(answer.state);
   byId("status").textContent = `✓ Saved: ${description}`;
+  return answer.id;
 }
 
 export async function undo() {

@@ -1,9 +1,11 @@
 // Play a recording: the file itself if the browser can decode it, and otherwise previews of a few seconds each.
 
-import { request, showError } from "./common.js";
+import { get, request, showError } from "./common.js";
 
 const SEGMENT_SECONDS = 6;
 const SEGMENTS_AHEAD = 2;
+// Times are saved in milliseconds.
+const ROUNDING_SECONDS = 0.0006;
 
 const nextEvent = (target, name) => new Promise((resolve) => target.addEventListener(name, resolve, { once: true }));
 
@@ -30,10 +32,12 @@ function isBuffered(buffer, time) {
 async function feed(video, source, recording) {
   const buffer = source.addSourceBuffer('video/mp4; codecs="avc1.42C01F"');
   const requested = new Set();
+  // Segments hold whole frames, so that each frame keeps its time.
+  const length = Math.ceil(SEGMENT_SECONDS * recording.fps) / recording.fps;
   while (source.readyState !== "closed") {
-    const first = Math.floor(video.currentTime / SEGMENT_SECONDS);
-    const starts = Array.from({ length: 1 + SEGMENTS_AHEAD }, (_, index) => (first + index) * SEGMENT_SECONDS);
-    const endOf = (start) => Math.min(start + SEGMENT_SECONDS, recording.seconds);
+    const first = Math.floor(video.currentTime / length);
+    const starts = Array.from({ length: 1 + SEGMENTS_AHEAD }, (_, index) => (first + index) * length);
+    const endOf = (start) => Math.min(start + length, recording.seconds);
     // The browser may evict a segment. A segment that fails is tried again after the next seek.
     const start = starts.find((time) => time < recording.seconds && !requested.has(time) && !isBuffered(buffer, (time + endOf(time)) / 2));
     video.onseeking = () => requested.clear();
@@ -43,7 +47,7 @@ async function feed(video, source, recording) {
     }
     requested.add(start);
     try {
-      const response = await request(`previews/${recording.video}?offset=${start}&seconds=${SEGMENT_SECONDS}`);
+      const response = await request(`previews/${recording.video}?offset=${start}&seconds=${length}&fps=${recording.fps}`);
       const content = await response.arrayBuffer();
       if (source.readyState !== "closed") {
         buffer.timestampOffset = start;
@@ -54,6 +58,22 @@ async function feed(video, source, recording) {
       showError(error);
     }
   }
+}
+
+/** Return the conversions between a recording's frame numbers, which count from 0, and the times at which they begin. */
+export async function frameClock(recording) {
+  const times = recording.has_variable_rate ? await get(`frames/${recording.video}`) : [];
+  const count = times.length || Math.round((recording.seconds - recording.first_frame) * recording.fps);
+  const timeOf = (frame) => (frame >= count ? recording.seconds : (times[frame] ?? recording.first_frame + frame / recording.fps));
+  const frameAt = (time) => {
+    let [low, high] = [0, count];
+    while (low < high) {
+      const middle = Math.ceil((low + high) / 2);
+      [low, high] = timeOf(middle) <= time + ROUNDING_SECONDS ? [middle, high] : [low, middle - 1];
+    }
+    return low;
+  };
+  return { count, timeOf, frameAt };
 }
 
 export async function openRecording(video, recording) {

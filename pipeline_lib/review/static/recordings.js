@@ -2,20 +2,30 @@
 // An item is a labeled event, a suggestion in time without labels, or a held-out prediction beside the labels.
 
 import {
-  byId, colorOf, colored, dropWaitingCommands, element, enqueue, get, isMultiLabel, percent, save, showSection, state,
+  byId, colorOf, colored, counted, dropWaitingCommands, element, enqueue, get, isMultiLabel, percent, save, showEmpty,
+  showSection, showStatus, state,
 } from "./common.js";
-import { openRecording } from "./player.js";
+import { frameClock, openRecording } from "./player.js";
+import { showRegions } from "./regions.js";
 
-const MIN_SECONDS = 0.04;
-const NEW_EVENT_SECONDS = 1;
-const MAX_SPANS = 1e6;
+const SPEEDS = [0.25, 0.5, 1, 1.5, 2, 4, 8];
+const VIEW_SECONDS = 60;
+// The overview shows the rest. Thousands of bars would slow down playback.
+const MAX_VIEW_SECONDS = 1800;
 const TICK_SECONDS = [0.5, 1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200];
 
 const player = byId("player");
 let recording = null;
 let items = [];
 let selected = null;
-let span = { start: 0, end: 1 };
+let frames = null;
+// The start of each bout that is being coded, by class.
+const running = new Map();
+// The time at which the playback of a selected item pauses.
+let stopAt = Infinity;
+let animation = 0;
+// The span that J has chosen, if any.
+let span = null;
 let view = { start: 0, end: 1 };
 // The spans that this tab has jumped to, so that J moves on even if none is marked.
 let visited = [];
@@ -23,6 +33,12 @@ let visited = [];
 const clamp = (value, low, high) => Math.max(low, Math.min(value, high));
 const overlaps = (one, other) => one.start < other.end && other.start < one.end;
 const rounded = (seconds) => Math.round(1000 * seconds) / 1000;
+const snapped = (time) => rounded(frames.timeOf(frames.frameAt(time)));
+const currentFrame = () => Math.min(frames.frameAt(player.currentTime), frames.count - 1);
+const now = () => snapped(player.ended ? recording.seconds : player.currentTime);
+const isVisible = (part) => part.start <= view.end && part.end >= view.start;
+const isAllVisible = (part) => part.start >= view.start && part.end <= view.end + 0.001;
+const ofKind = (kind) => items.filter((item) => item.kind === kind);
 const offsetOf = (time) => `${(100 * (time - view.start)) / (view.end - view.start)}%`;
 
 function clock(seconds, digits = 0) {
@@ -52,16 +68,22 @@ function handles() {
 function timeAt(event) {
   const box = byId("axis").getBoundingClientRect();
   const time = view.start + ((event.clientX - box.left) / box.width) * (view.end - view.start);
-  return clamp(time, 0, recording.seconds);
+  return snapped(time);
 }
 
-function seek(time) {
-  player.currentTime = clamp(time, 0, recording.seconds - MIN_SECONDS);
+function seekFrame(number) {
+  const frame = clamp(number, 0, frames.count - 1);
+  stopAt = Infinity;
+  // At a frame's edge, rounding would decide which frame the browser shows.
+  player.currentTime = (frames.timeOf(frame) + frames.timeOf(frame + 1)) / 2;
   drawPlayhead();
 }
 
+const seek = (time) => seekFrame(frames.frameAt(time));
+const viewLength = (seconds) => Math.min(Math.max(seconds, 1), recording.seconds, MAX_VIEW_SECONDS);
+
 function setView(center, seconds) {
-  const length = clamp(seconds, Math.min(2, recording.seconds), recording.seconds);
+  const length = viewLength(seconds);
   const start = clamp(center - length / 2, 0, recording.seconds - length);
   view = { start, end: start + length };
   draw();
@@ -87,9 +109,9 @@ function drag(down, node, intervalAt, finish) {
 
 function withEdge(interval, edge, time) {
   if (edge === "start") {
-    return { start: Math.min(time, interval.end - MIN_SECONDS), end: interval.end };
+    return { start: Math.min(time, interval.end - 1 / recording.fps), end: interval.end };
   }
-  return { start: interval.start, end: Math.max(time, interval.start + MIN_SECONDS) };
+  return { start: interval.start, end: Math.max(time, interval.start + 1 / recording.fps) };
 }
 
 /** Drag an interval by an edge, which the video follows, or as a whole. */
@@ -112,6 +134,9 @@ function createItem(item) {
   node.classList.toggle("selected", item === selected);
   node.title = `${item.label} (${item.kind}), ${clock(item.start, 1)} to ${clock(item.end, 1)}`;
   node.onpointerdown = (down) => {
+    if (item.kind === "prediction") {
+      return;
+    }
     dragInterval(down, node, item, (interval) => (interval ? replace(item, { ...item, ...interval }) : select(item)));
   };
   return node;
@@ -120,8 +145,11 @@ function createItem(item) {
 function createTrack(name) {
   const lane = element("div", "lane");
   lane.append(...recording.annotated.filter((part) => overlaps(part, view)).map((part) => bar("annotated", part)));
-  lane.append(bar("span", span));
-  lane.append(...items.filter((item) => item.label === name && overlaps(item, view)).map(createItem));
+  lane.append(span ? bar("span", span) : "");
+  lane.append(...items.filter((item) => item.label === name && isVisible(item)).map(createItem));
+  if (running.has(name)) {
+    lane.appendChild(colored(element("div", "event running"), name)).dataset.start = running.get(name);
+  }
   lane.onpointerdown = (down) => {
     const origin = timeAt(down);
     const node = lane.appendChild(colored(element("div", "event"), name));
@@ -134,10 +162,12 @@ function createTrack(name) {
 
 function drawAxis() {
   const step = TICK_SECONDS.find((seconds) => (view.end - view.start) / seconds <= 12) ?? TICK_SECONDS.at(-1);
-  const spanBar = bar("span", span, ...handles());
-  spanBar.title = "The span under review. Drag it or its ends.";
-  spanBar.onpointerdown = (down) => dragInterval(down, spanBar, span, (interval) => setSpan(interval ?? span));
-  byId("axis").replaceChildren(spanBar);
+  byId("axis").replaceChildren();
+  if (span) {
+    const spanBar = byId("axis").appendChild(bar("span", span, ...handles()));
+    spanBar.title = "The span under review. Drag it or its ends.";
+    spanBar.onpointerdown = (down) => dragInterval(down, spanBar, span, (interval) => setSpan(interval ?? span));
+  }
   for (let time = Math.ceil(view.start / step) * step; time < view.end; time += step) {
     const tick = element("span", "tick", clock(time, step < 1 ? 1 : 0));
     tick.style.left = offsetOf(time);
@@ -169,13 +199,35 @@ function drawOverview() {
 
 function drawPlayhead() {
   byId("recordings").style.setProperty("--playhead", offsetOf(player.currentTime));
-  byId("clock").textContent = `${player.paused ? "▶" : "❚❚"} ${clock(player.currentTime, 1)} / ${clock(recording.seconds)}`;
+  const time = `${clock(player.currentTime, 1)} / ${clock(recording.seconds)}`;
+  byId("clock").textContent = `${time} · frame ${currentFrame()} · ${player.playbackRate}×${player.muted ? " · muted" : ""}`;
+  for (const node of document.querySelectorAll(".event.running")) {
+    const start = Number(node.dataset.start);
+    position(node, { start: Math.min(start, now()), end: Math.max(start, now()) });
+  }
+}
+
+function hint() {
+  if (state.classes.length === 0) {
+    return "Press N to name your first class.";
+  }
+  if (running.size > 0) {
+    return "Press its key again to stop the bout. Esc discards it.";
+  }
+  if (selected) {
+    return selected.kind === "label" ? "I and O move its ends, E changes its class, X deletes it." : "Enter accepts this suggestion, and X rejects it.";
+  }
+  if (span) {
+    return `Code ${clock(span.start)} to ${clock(span.end)}, then press R.`;
+  }
+  const count = recording.suggestions.length;
+  return count > 0 ? `${counted(count, "suggestion")}: ↓ plays the next.` : "A class's key starts and stops its bout.";
 }
 
 function draw() {
-  const seconds = recording.annotated.reduce((sum, part) => sum + part.end - part.start, 0);
-  const title = element("b", "", `Span ${clock(span.start, 1)} to ${clock(span.end, 1)}.`);
-  byId("span-title").replaceChildren(title, ` ${percent(seconds / recording.seconds)} is annotated.`);
+  byId("hint").textContent = hint();
+  byId("subject").firstChild.textContent = recording.subject || "Subject";
+  byId("running").replaceChildren(...[...running.keys()].map((name) => colored(element("span", "chip", `● ${name}`), name)));
   byId("ethogram").classList.toggle("many", state.classes.length > 7);
   byId("ethogram").replaceChildren(...state.classes.map(createTrack));
   drawAxis();
@@ -187,36 +239,56 @@ function followPlayhead() {
   if (!recording) {
     return;
   }
+  if (player.currentTime >= stopAt) {
+    player.pause();
+    seek(stopAt);
+  }
   if (player.currentTime < view.start || player.currentTime > view.end) {
     const length = view.end - view.start;
     setView(player.currentTime + 0.4 * length, length);
   }
   drawPlayhead();
+  cancelAnimationFrame(animation);
   if (!player.paused) {
-    requestAnimationFrame(followPlayhead);
+    animation = requestAnimationFrame(followPlayhead);
   }
 }
 
 /** Fetch a recording's events, and give it to the player if it is another one. */
 async function load(video) {
   const isOther = video !== recording?.video;
-  recording = await get(`recordings/${video}`);
-  recording.annotated = recording.annotated.map(([start, end]) => ({ start, end }));
-  const ofKind = (kind, events) => events.map(([label, start, end]) => ({ label, start, end, kind }));
-  items = [...ofKind("prediction", recording.predictions), ...ofKind("suggestion", recording.suggestions), ...ofKind("label", recording.events)];
-  selected = null;
-  byId("recording").value = video;
   if (isOther) {
+    await stopBouts();
+  }
+  const loaded = await get(`recordings/${video}`);
+  frames = isOther ? await frameClock(loaded) : frames;
+  recording = loaded;
+  recording.annotated = recording.annotated.map(([start, end]) => ({ start, end }));
+  const itemsOf = (kind, events) => events.map(([label, start, end]) => ({ label, start, end, kind }));
+  items = [...itemsOf("prediction", recording.predictions), ...itemsOf("suggestion", recording.suggestions), ...itemsOf("label", recording.events)];
+  selected = null;
+
+  byId("recording").replaceChildren(...state.recordings.map((entry) => new Option(`${percent(entry.done)} · ${entry.name}`, entry.video)));
+  byId("recording").value = video;
+  showRegions(recording);
+  if (isOther) {
+    span = null;
     await openRecording(player, recording);
+    // Continue where the coding stopped.
+    const done = recording.annotated[0];
+    seek(done?.start === 0 && done.end < recording.seconds - 0.1 ? done.end : 0);
+    setView(player.currentTime, VIEW_SECONDS);
+    dropWaitingCommands();
+  } else {
+    draw();
   }
 }
 
-async function showSpan(video, interval) {
-  await load(video);
-  span = { start: interval.start, end: Math.min(interval.end, recording.seconds) };
-  setView((span.start + span.end) / 2, 1.6 * (span.end - span.start));
-  seek(span.start);
-  dropWaitingCommands();
+async function nextRecording(step) {
+  const next = state.recordings[byId("recording").selectedIndex + step];
+  if (next) {
+    await load(next.video);
+  }
 }
 
 function setSpan(interval) {
@@ -224,10 +296,16 @@ function setSpan(interval) {
   draw();
 }
 
-/** Jump to the most uncertain span that is neither reviewed nor visited, of one recording or of all. */
-async function nextSpan(video = "") {
-  const ranked = await get("batch", { size: video ? MAX_SPANS : visited.length + 1 });
-  const spans = ranked.filter((entry) => !video || entry.video === video);
+function reveal(interval) {
+  if (!isAllVisible(interval)) {
+    setView((interval.start + interval.end) / 2, Math.max(view.end - view.start, 1.3 * (interval.end - interval.start)));
+  }
+}
+
+/** Jump to the most uncertain span that is neither reviewed nor visited. */
+async function nextSpan() {
+  await stopBouts();
+  const spans = await get("batch", { size: visited.length + 1 });
   const idOf = (entry) => `${entry.video} ${entry.start}`;
   let next = spans.find((entry) => !visited.includes(idOf(entry)));
   if (!next) {
@@ -235,142 +313,327 @@ async function nextSpan(video = "") {
     next = spans[0];
   }
   if (!next) {
-    byId("status").textContent = "Everything is reviewed";
-    await showSpan(byId("recording").value, { start: 0, end: 10 });
+    showStatus("Everything is reviewed");
+    setSpan(null);
     return;
   }
+
   visited.push(idOf(next));
-  await showSpan(next.video, next);
+  await load(next.video);
+  span = { start: next.start, end: Math.min(next.end, recording.seconds) };
+  setView((span.start + span.end) / 2, 1.6 * (span.end - span.start));
+  seek(span.start);
+  dropWaitingCommands();
 }
 
 function select(item, time = item?.start) {
   selected = item;
   seek(time ?? player.currentTime);
+  if (item) {
+    reveal(item);
+  }
   draw();
+}
+
+/** Select the next or previous item of a kind. A suggestion is played once. */
+function selectNeighbor(kind, step, time = now()) {
+  const candidates = ofKind(kind);
+  let neighbor = candidates[candidates.indexOf(selected) + step];
+  if (!candidates.includes(selected)) {
+    neighbor = step > 0 ? candidates.find((item) => item.end > time) : candidates.findLast((item) => item.start < time);
+  }
+  if (!neighbor || running.size > 0) {
+    return;
+  }
+  select(neighbor);
+  if (kind === "suggestion") {
+    stopAt = neighbor.end;
+    play();
+  }
+}
+
+const editOf = (action, { label = "", start, end }) => ({ action, label, start: rounded(start), end: rounded(end) });
+
+async function saveEdits(edits, description) {
+  const { video, revision } = recording;
+  const before = { span, time: now() };
+  await save(edits.map((edit) => ({ ...edit, video, revision })), description, async () => {
+    const hasMoved = video !== recording.video || span !== before.span;
+    await load(video);
+    if (hasMoved) {
+      setSpan(before.span);
+      goToFrame(frames.frameAt(before.time));
+    }
+  });
+  await load(video);
+}
+
+/** Replace an item, or null, by an event. Other hand labels change only if the user agrees. */
+async function replace(item, event) {
+  const isInTheWay = (other) => other !== item && overlaps(other, event) && (other.label === event.label || !isMultiLabel());
+  const others = ofKind("label").filter(isInTheWay);
+  if (others.length > 0) {
+    player.pause();
+    if (!confirm(`This ${event.label} overlaps ${counted(others.length, "coded bout")}. Overwrite the time that they share?`)) {
+      showStatus("Not saved");
+      draw();
+      return;
+    }
+  }
+
+  const edits = item ? [editOf(item.kind === "label" ? "delete" : "reject", item)] : [];
+  const joined = { ...event };
+  for (const other of others) {
+    if (other.label === event.label) {
+      Object.assign(joined, { start: Math.min(joined.start, other.start), end: Math.max(joined.end, other.end) });
+    } else {
+      edits.push(editOf("delete", { ...event, label: other.label }));
+    }
+  }
+  edits.push({ ...editOf("add", joined), reason: item?.kind === "suggestion" ? "suggestion" : "" });
+  await saveEdits(edits, `${event.label}, ${clock(joined.start, 1)} to ${clock(joined.end, 1)}`);
+  if (item) {
+    selected = ofKind("label").find((other) => other.label === event.label && other.start === rounded(joined.start)) ?? null;
+    draw();
+  }
+}
+
+/** Stop running bouts and save them. One that stops on its first frame is dropped. */
+async function stopBouts(labels = [...running.keys()], time = recording && now()) {
+  for (const label of labels) {
+    const start = running.get(label);
+    if (start !== time) {
+      await replace(null, { label, start: Math.min(start, time), end: Math.max(start, time) });
+    }
+    running.delete(label);
+    draw();
+  }
+}
+
+/** Start or stop a bout. Starting one stops the others, unless several classes can be active at once. */
+async function chooseClass(label, time = now()) {
+  selected = null;
+  stopAt = Infinity;
+  if (running.has(label)) {
+    await stopBouts([label], time);
+  } else if (state.point_classes.includes(label)) {
+    await savePoint(label, time);
+  } else {
+    await stopBouts(isMultiLabel() ? [] : [...running.keys()], time);
+    running.set(label, time);
+    draw();
+  }
+}
+
+async function savePoint(label, time) {
+  await saveEdits([editOf("add", { label, start: time, end: time })], `${label} at ${clock(time, 1)}`);
+  running.delete(label);
+  draw();
+}
+
+/** Make a command that acts on the selected item. An item that has left the screen is only shown again. */
+function onSelected(command) {
+  return (...values) => selected && (isVisible(selected) ? command(selected, ...values) : select(selected));
+}
+
+async function decide(item, action, outcome) {
+  await saveEdits([{ ...editOf(action, item), reason: "suggestion" }], `${item.label} ${outcome}`);
+  selectNeighbor("suggestion", 1, item.start);
+}
+
+const accept = (item) => item.kind === "suggestion" && decide(item, "add", "accepted");
+
+function remove(item) {
+  return item.kind === "label" ? saveEdits([editOf("delete", item)], `${item.label} deleted`) : decide(item, "reject", "rejected");
+}
+
+function relabel(item) {
+  const answer = prompt(`Class of this bout: ${state.classes.map((name, index) => `${index + 1} ${name}`).join(", ")}`)?.trim();
+  const label = state.classes.includes(answer) ? answer : state.classes[answer - 1];
+  return label ? replace(item, { ...item, label }) : showStatus("Not changed");
+}
+
+/** Make the uncoded time of an interval background, and return whether that happened. No event changes. */
+async function markDone(interval) {
+  const text = `${clock(interval.start)} to ${clock(interval.end)}`;
+  const count = ofKind("suggestion").filter((item) => overlaps(item, interval)).length;
+  if (running.size > 0) {
+    throw new Error(`Stop the running bout first: ${[...running.keys()].join(", ")}.`);
+  }
+  if (interval.end <= interval.start || (count > 0 && !confirm(`${counted(count, "suggestion")} from ${text} will become background. Continue?`))) {
+    return false;
+  }
+  await saveEdits([{ ...editOf("reviewed", interval), reason: span ? "uncertain" : "" }], `${text} is done`);
+  return true;
+}
+
+const doneUpToHere = () => markDone({ start: span?.start ?? 0, end: now() });
+
+async function finishRecording() {
+  if (await markDone({ start: 0, end: recording.seconds })) {
+    await nextRecording(1);
+  }
+}
+
+async function finishSpan() {
+  if (!span) {
+    showStatus("J chooses a span. D marks everything up to here as done.");
+  } else if (!isAllVisible(span)) {
+    seek(span.start);
+    reveal(span);
+    showStatus("Press R again to mark this span as done");
+  } else if (await markDone(span)) {
+    await nextSpan();
+  }
+}
+
+async function setSubject() {
+  const name = prompt(`Subject of ${recording.name}`, recording.subject)?.trim();
+  if (name !== undefined) {
+    await saveEdits([{ action: "subject", name }], `subject ${name}`);
+  }
+}
+
+function goToFrame(frame) {
+  seekFrame(frame);
   followPlayhead();
 }
 
-function selectNeighbor(step) {
-  const candidates = items.filter(({ kind }) => kind !== "prediction").sort((one, other) => one.start - other.start);
-  let neighbor = candidates[candidates.indexOf(selected) + step];
-  if (!candidates.includes(selected)) {
-    neighbor = step > 0 ? candidates.find((item) => item.end > player.currentTime + MIN_SECONDS) : candidates.findLast((item) => item.start < player.currentTime);
+function askForFrame() {
+  const answer = prompt("Go to a frame number, or to a time such as 1:23.5");
+  const value = answer?.split(":").reduce((total, part) => 60 * total + Number(part), 0);
+  if (answer && Number.isFinite(value)) {
+    goToFrame(/[:.]/.test(answer) ? frames.frameAt(value) : value);
   }
-  select(neighbor ?? selected);
 }
 
-function editOf(action, { label = "", start, end }) {
-  return { action, video: recording.video, label, start: rounded(start), end: rounded(end) };
-}
-
-/** List the edits that add an event. It displaces the other classes, unless several can be active at once. */
-function editsToAdd(event) {
-  const others = items.filter((item) => item.kind !== "prediction" && item.label !== event.label && overlaps(item, event));
-  const displaced = isMultiLabel() ? [] : [...new Set(others.map((item) => item.label))];
-  return [...displaced.map((label) => editOf("delete", { ...event, label })), editOf("add", event)];
-}
-
-async function saveEdits(edits, description) {
-  const before = { video: recording.video, span };
-  await save(edits.filter((edit) => edit.start < edit.end), description, async () => {
-    if (before.video !== recording.video || before.span !== span) {
-      return showSpan(before.video, before.span);
-    }
-    await load(recording.video);
-    draw();
-  });
-  await load(recording.video);
-}
-
-/** Replace an item by an event. Either may be null, to add or to delete. */
-async function replace(item, event) {
-  const edits = item && item.kind !== "prediction" ? [editOf("delete", item)] : [];
-  if (event) {
-    edits.push(...editsToAdd(event));
+function step(direction, bySeconds) {
+  if (bySeconds) {
+    goToFrame(frames.frameAt(player.currentTime + 2 * direction));
+  } else {
+    player.pause();
+    goToFrame(currentFrame() + direction);
   }
-  if (edits.length > 0) {
-    await saveEdits(edits, event ? `${event.label} at ${clock(event.start, 1)}` : `${item.label} deleted`);
-    selected = items.find((other) => event && other.kind === "label" && other.label === event.label && other.start === rounded(event.start)) ?? null;
+}
+
+function changeSpeed(direction) {
+  player.defaultPlaybackRate = SPEEDS[clamp(SPEEDS.indexOf(player.playbackRate) + direction, 0, SPEEDS.length - 1)];
+  player.playbackRate = player.defaultPlaybackRate;
+  drawPlayhead();
+}
+
+/** Zoom so that the time `anchor` stays where it is. */
+function zoom(factor, anchor = player.currentTime) {
+  const length = viewLength(factor * (view.end - view.start));
+  setView(anchor + (((view.start + view.end) / 2 - anchor) * length) / (view.end - view.start), length);
+}
+
+function cancel() {
+  if (running.size === 0 && !selected) {
+    span = null;
   }
+  running.clear();
+  selected = null;
+  showRegions(recording);
   draw();
 }
 
-async function markReviewed() {
-  const edits = [];
-  for (const item of items.filter((other) => other.kind === "suggestion" && overlaps(other, span))) {
-    const event = { label: item.label, start: Math.max(item.start, span.start), end: Math.min(item.end, span.end) };
-    // An event that continues one of a neighboring span stays one event.
-    for (const other of items.filter(({ kind, label }) => kind === "label" && label === item.label)) {
-      event.start = other.end === event.start ? other.start : event.start;
-      event.end = other.start === event.end ? other.end : event.end;
-    }
-    edits.push(editOf("add", event));
+const play = () => void player.play().catch(() => {});
+const togglePlayback = () => (player.paused ? play() : player.pause());
+
+async function open() {
+  const find = (test) => state.recordings.find(test);
+  const current = find(({ video }) => video === recording?.video) ?? find(({ path }) => path === recording?.path);
+  const entry = current ?? find(({ done }) => done < 0.999) ?? state.recordings[0];
+  if (!entry) {
+    showEmpty("Nothing to code", "All recordings are held out.");
+    return;
   }
-  await saveEdits([...edits, editOf("reviewed", span)], `${clock(span.start)} to ${clock(span.end)} reviewed`);
-  await nextSpan();
+  showSection("recordings");
+  visited = [];
+  await load(entry.video);
 }
-
-function chooseClass(label) {
-  const start = Math.min(player.currentTime, recording.seconds - MIN_SECONDS);
-  const interval = selected ?? { start, end: Math.min(start + NEW_EVENT_SECONDS, recording.seconds) };
-  return replace(selected, { ...interval, label });
-}
-
-const togglePlayback = () => (player.paused ? player.play().catch(() => {}) : player.pause());
-const zoom = (factor, center = player.currentTime) => setView(center, factor * (view.end - view.start));
 
 export const recordingsView = {
   kind: "recordings",
-  async open() {
-    showSection("recordings");
-    byId("recording").replaceChildren(...state.recordings.map(({ name, video }) => new Option(name, video)));
-    visited = [];
-    await nextSpan();
+  open,
+  refresh: open,
+  close() {
+    player.pause();
+    return stopBouts();
   },
-  close: () => player.pause(),
   chooseClass,
+  // A key counts at the moment it is pressed, even if the previous bout is still being saved.
+  keyTime: () => (player.paused ? undefined : now()),
   commands: [
-    { keys: [" "], text: "play", run: () => void togglePlayback() },
+    { keys: [" "], text: "play", run: togglePlayback },
     {
       keys: ["ArrowLeft", "ArrowRight"],
-      text: "seek",
-      run: (key, event) => select(selected, player.currentTime + (key === "ArrowLeft" ? -1 : 1) * (event?.shiftKey ? MIN_SECONDS : 0.5)),
+      text: "frame",
+      help: "one frame; with Shift, 2 s",
+      run: (key, event) => step(key === "ArrowLeft" ? -1 : 1, event.shiftKey),
     },
-    { keys: ["ArrowUp", "ArrowDown"], text: "select", run: (key) => selectNeighbor(key === "ArrowUp" ? -1 : 1) },
-    { keys: ["Escape"], text: "deselect", run: () => select(null) },
-    { keys: ["Enter"], text: "accept", run: () => selected && replace(selected, selected) },
+    { keys: [",", "."], text: "speed", help: "slower, faster (0.25× to 8×)", run: (key) => changeSpeed(key === "," ? -1 : 1) },
+    {
+      keys: ["ArrowUp", "ArrowDown"],
+      text: "suggestion",
+      help: "previous, next suggestion; with Shift, coded bout",
+      run: (key, event) => selectNeighbor(event.shiftKey || !recording.suggestions.length ? "label" : "suggestion", key === "ArrowUp" ? -1 : 1),
+    },
+    { keys: ["Enter"], text: "accept", run: onSelected(accept) },
+    { keys: ["x"], aliases: ["Delete", "Backspace"], text: "reject, delete", run: onSelected(remove) },
     {
       keys: ["i", "o"],
-      text: "start, end here",
-      run: (key) => selected && replace(selected, { ...selected, ...withEdge(selected, key === "i" ? "start" : "end", player.currentTime) }),
+      help: "move the selected bout's start, end here",
+      run: onSelected((item, key) => replace(item, { ...item, ...withEdge(item, key === "i" ? "start" : "end", now()) })),
     },
-    { keys: ["x"], aliases: ["Delete", "Backspace"], text: "delete", run: () => replace(selected, null) },
-    { keys: ["[", "]"], text: "span", run: (key) => setSpan(withEdge(span, key === "[" ? "start" : "end", player.currentTime)) },
-    { keys: ["+", "-"], aliases: ["="], text: "zoom", run: (key) => zoom(key === "-" ? 2 : 0.5) },
-    { keys: ["j"], run: () => nextSpan() },
-    { keys: ["r"], run: markReviewed },
+    { keys: ["e"], help: "change the selected bout's class", run: onSelected(relabel) },
+    { keys: ["p"], help: "save the running bout as a point event", run: () => running.size > 0 && savePoint(...[...running].at(-1)) },
+    { keys: ["Escape"], help: "discard the running bout, deselect", run: cancel },
+    { keys: ["d"], help: "done up to here: the rest is background", button: "done", run: doneUpToHere },
+    { keys: ["f"], help: "finish this recording, open the next", button: "finish", run: finishRecording },
+    { keys: ["j"], text: "most uncertain span", run: nextSpan },
+    { keys: ["r"], help: "this span is done, go to the next", run: finishSpan },
+    { keys: ["PageUp", "PageDown"], help: "previous, next recording", run: (key) => nextRecording(key === "PageUp" ? -1 : 1) },
+    { keys: ["g"], help: "go to a frame or time", run: askForFrame },
+    { keys: ["+", "-"], aliases: ["="], help: "zoom, as does the wheel", run: (key) => zoom(key === "-" ? 2 : 0.5) },
+    { keys: ["m"], help: "sound on, off", run: () => (player.muted = !player.muted) },
+    { keys: ["s"], help: "set the subject", button: "subject", run: setSubject },
+    { keys: ["b"], help: "draw regions", button: "draw-regions", run: () => stopBouts().then(() => showRegions(recording, true)) },
   ],
 };
 
+for (const command of recordingsView.commands.filter(({ button }) => button)) {
+  Object.assign(byId(command.button), { title: command.help, onclick: () => enqueue(command.run) });
+}
 player.onplay = followPlayhead;
 player.onpause = followPlayhead;
+player.onvolumechange = followPlayhead;
+player.onended = () => enqueue(() => stopBouts());
 player.onclick = togglePlayback;
 window.addEventListener("resize", () => recording && draw());
-byId("next-span").onclick = () => enqueue(nextSpan);
-byId("mark-reviewed").onclick = () => enqueue(markReviewed);
+window.addEventListener("beforeunload", (event) => running.size > 0 && event.preventDefault());
+document.addEventListener("regionschange", () => enqueue(open));
 byId("recording").onchange = (event) => {
+  const video = event.target.value;
   event.target.blur();
-  enqueue(() => nextSpan(event.target.value));
+  enqueue(() => load(video));
 };
 byId("axis").onpointerdown = (down) => {
   seek(timeAt(down));
   window.onpointermove = (move) => move.buttons && seek(timeAt(move));
   window.onpointerup = () => (window.onpointermove = null);
 };
-// A click in the overview moves the span there, so that what is marked as reviewed is what is shown.
-byId("overview").onclick = (event) => {
-  const length = span.end - span.start;
-  const time = (event.offsetX / event.target.clientWidth) * recording.seconds;
-  const start = clamp(time, 0, recording.seconds - length);
-  enqueue(() => showSpan(recording.video, { start, end: start + length }));
+byId("recordings").onwheel = (event) => {
+  if (!event.target.closest(".lane, #axis")) {
+    return;
+  }
+  event.preventDefault();
+  const length = view.end - view.start;
+  if (Math.abs(event.deltaX) > Math.abs(event.deltaY)) {
+    setView(view.start + length * (0.5 + event.deltaX / 1000), length);
+  } else {
+    zoom(Math.exp(event.deltaY / 400), timeAt(event));
+  }
 };
+byId("overview").onclick = (event) => goToFrame(frames.frameAt((event.offsetX / event.target.clientWidth) * recording.seconds));

@@ -1,0 +1,85 @@
+// Show the regions of a recording over its video, and let the user draw them.
+
+import { byId, element, enqueue, post, setState, showStatus, state } from "./common.js";
+
+const MIN_SIDE = 16;
+
+const player = byId("player");
+const layer = byId("regions");
+let recording = null;
+// Left, top, width and height in the video's pixels, by name.
+let boxes = new Map();
+
+const isDrawing = () => !byId("region-tools").hidden;
+
+function place(node, box) {
+  ["left", "top", "width", "height"].forEach((side, index) => {
+    node.style[side] = `${(100 * box[index]) / recording.size[index % 2]}%`;
+  });
+  return node;
+}
+
+function draw() {
+  const [width, height] = recording.size;
+  const scale = Math.min(player.clientWidth / width, player.clientHeight / height);
+  Object.assign(layer.style, { width: `${scale * width}px`, height: `${scale * height}px` });
+  layer.classList.toggle("drawing", isDrawing());
+  layer.replaceChildren();
+  for (const [name, box] of boxes) {
+    const title = element("span", "", isDrawing() ? `${name} ✕` : name);
+    title.onclick = () => {
+      boxes.delete(name);
+      draw();
+    };
+    layer.append(place(element("div", name === recording.region && !isDrawing() ? "current" : "", title), box));
+  }
+}
+
+/** Show the saved regions of a recording, and optionally the tools that change them. */
+export function showRegions(shown, drawing = false) {
+  recording = shown;
+  boxes = new Map(recording.regions.map(([name, ...box]) => [name, box]));
+  byId("region-tools").hidden = !drawing;
+  byId("coding-tools").hidden = drawing;
+  draw();
+}
+
+function pixelAt(event) {
+  const frame = layer.getBoundingClientRect();
+  const fractions = [(event.clientX - frame.left) / frame.width, (event.clientY - frame.top) / frame.height];
+  return fractions.map((fraction, axis) => Math.round(Math.max(0, Math.min(fraction, 1)) * recording.size[axis]));
+}
+
+async function saveRegions(forAll) {
+  const affected = state.recordings.filter((entry) => entry.done > 0 && (forAll || entry.path === recording.path));
+  const orphans = affected.filter((entry) => (entry.region ? !boxes.has(entry.region) : boxes.size > 0));
+  const names = orphans.map((entry) => entry.name).join(", ");
+  if (names && !confirm(`What you coded in ${names} belongs to none of these regions. It is kept, but no longer applies. Save?`)) {
+    return;
+  }
+  setState(await post(`regions/${recording.video}`, { boxes: Object.fromEntries(boxes), for_all: forAll }));
+  showStatus("✓ Regions saved. The next training computes their features.");
+  document.dispatchEvent(new Event("regionschange"));
+}
+
+layer.onpointerdown = (down) => {
+  const [left, top] = pixelAt(down);
+  const boxTo = ([x, y]) => [Math.min(left, x), Math.min(top, y), Math.abs(x - left), Math.abs(y - top)];
+  const node = element("div", "");
+  window.onpointermove = (move) => layer.append(place(node, boxTo(pixelAt(move))));
+  window.onpointerup = (up) => {
+    window.onpointermove = null;
+    window.onpointerup = null;
+    const box = boxTo(pixelAt(up));
+    const name = Math.min(box[2], box[3]) >= MIN_SIDE && prompt("Name of this region", `arena ${boxes.size + 1}`)?.trim();
+    node.remove();
+    if (name) {
+      boxes.set(name, box);
+      draw();
+    }
+  };
+};
+new ResizeObserver(() => recording && draw()).observe(player);
+byId("regions-all").onclick = () => enqueue(() => saveRegions(true));
+byId("regions-one").onclick = () => enqueue(() => saveRegions(false));
+byId("regions-cancel").onclick = () => showRegions(recording);
