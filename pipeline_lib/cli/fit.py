@@ -1,5 +1,6 @@
 """Train a model on a user's own videos with one command, and review their labels in the browser."""
 
+import logging
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -8,6 +9,8 @@ from typer import Argument, Option
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.cli import common
 from pipeline_lib.utils.errors import UserError
+
+logger = logging.getLogger(__name__)
 
 
 def fit(

@@ -17,7 +17,7 @@ from pipeline_lib.artifacts.provenance import artifacts_digest
 from pipeline_lib.artifacts.rows import write_arrays
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.config.fusions import NAME, FusionSpec
+from pipeline_lib.config.fusions import FusionSpec
 from pipeline_lib.data.labels.edits import (
     CLIP_ACTIONS,
     Edit,
@@ -68,7 +68,7 @@ class Clips:
     kind = "clips"
     actions = CLIP_ACTIONS
 
-    def __init__(self, dataset: DatasetConfig, spec: FusionSpec, layout: Layout) -> None:
+    def __init__(self, dataset: DatasetConfig, spec: FusionSpec, layout: Layout, weights: Path | None) -> None:
         usable = usable_videos(spec, layout)
         listed = read_or_recall(
             lambda: list_videos(spec.fusion.dataset, dataset)[1], list[ListedVideo], usable.values()
@@ -99,8 +99,8 @@ class Clips:
             write_arrays(cache, {version: project(store, self._ids)})
         self._points = np.load(cache)[version]
         self._is_correct: dict[str, bool] = {}
-        predictions = layout.fusion(NAME).with_name(FUSION_PREDICTIONS)
-        if predictions.is_file():
+        if weights:
+            predictions = weights.with_name(FUSION_PREDICTIONS)
             rows = read_table(predictions).select(["id", "label", "prediction"]).to_pylist()
             self._is_correct = {row["id"]: row["label"] == row["prediction"] for row in rows}
 

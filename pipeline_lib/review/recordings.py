@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import reduce
 from itertools import pairwise
+from pathlib import Path
 from random import Random
 from typing import Any, NoReturn
 
@@ -11,8 +12,9 @@ import numpy as np
 import pandas as pd
 
 from pipeline_lib.artifacts.layout import FUSION_PREDICTIONS, Layout
+from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.config.fusions import NAME, FusionSpec
+from pipeline_lib.config.fusions import FusionSpec
 from pipeline_lib.data.labels.edits import (
     RECORDING_ACTIONS,
     Edit,
@@ -26,6 +28,7 @@ from pipeline_lib.data.labels.edits import (
 )
 from pipeline_lib.data.labels.events import (
     ANNOTATED,
+    UNSCORED,
     Event,
     Recording,
     Span,
@@ -112,9 +115,11 @@ class Recordings:
     kind = "recordings"
     actions = RECORDING_ACTIONS
 
-    def __init__(self, dataset: DatasetConfig, spec: FusionSpec, layout: Layout) -> None:
+    def __init__(self, dataset: DatasetConfig, spec: FusionSpec, layout: Layout, weights: Path | None) -> None:
         self._window = spec.window or 0.0
         usable = {video.file: video for video in usable_videos(spec, layout).values()}
+        manifest = read_table(layout.manifest(spec.fusion.dataset), ["path", "width", "height"])
+        self._sizes = {row["path"]: (row["width"], row["height"]) for row in manifest.to_pylist()}
         schema = list[tuple[VideoKey, Recording]]
         self._originals = read_or_recall(lambda: _read_originals(dataset), schema, usable.values())
         recordings = [recording for _, recording in self._originals]
@@ -130,8 +135,7 @@ class Recordings:
                 self.videos[video.handle] = video
                 self._indices[key] = index
 
-        predictions = layout.fusion(NAME).with_name(FUSION_PREDICTIONS)
-        timelines = read_timelines(predictions) if predictions.is_file() else []
+        timelines = read_timelines(weights.with_name(FUSION_PREDICTIONS)) if weights else []
         by_source = {(timeline.video, timeline.region): timeline for timeline in timelines}
         self._timelines = [by_source.get((original.file, key.region)) for key, original in self._originals]
         self._predictions = [timeline.events if timeline else [] for timeline in self._timelines]
@@ -205,7 +209,7 @@ class Recordings:
             seconds=recording.seconds,
             fps=video.decoding.source_fps,
             first_frame=video.decoding.start_offset,
-            has_variable_rate=video.decoding.min_fps is not None,
+            size=self._sizes[video.file],
             events=recording.events,
             annotated=recording.annotated,
             predictions=predictions,
@@ -257,3 +261,10 @@ class Recordings:
                 yield row
             for event in [*recording.events, *(Event(ANNOTATED, *span) for span in recording.annotated)]:
                 yield row | {"label": event.label, "start": event.start, "end": event.end}
+            for label, spans in recording.unscored.items():
+                for span in spans:
+                    yield row | {
+                        "label": UNSCORED + label,
+                        "start": span.start,
+                        "end": min(span.end, recording.seconds),
+                    }

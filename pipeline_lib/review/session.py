@@ -46,6 +46,7 @@ from pipeline_lib.data.video.regions import (
     regions_for,
     write_regions,
 )
+from pipeline_lib.fit.history import current_model
 from pipeline_lib.fit.report import read_results
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.review.clips import Clips
@@ -171,23 +172,24 @@ class Session:
             layout = Layout(self.run / plan.layout.root)
             if not dataset.edits:
                 raise UserError(f"{self.run}/config.yaml: set datasets.{spec.fusion.dataset}.edits to edits.csv.")
-            if not all(shard.is_file() for shard in spec.embedding_shards(layout)):
+            # Recordings can be coded before they have features.
+            if not dataset.window and not all(shard.is_file() for shard in spec.embedding_shards(layout)):
                 raise UserError(f"{self.run} has no features yet. Run `flowdistill fit` again, which resumes.")
             self.log = EditLog(self.run / dataset.edits)
-            self.labels = (Recordings if dataset.window else Clips)(dataset, spec, layout)
+            weights = current_model(self.run)
+            self.labels = (Recordings if dataset.window else Clips)(dataset, spec, layout, weights)
         digests = {video.file: video.key.content for video in self.labels.videos.values()}
         self._aliases = content_aliases(self.log.rows(), digests)
         self._regions = self.run / dataset.regions if dataset.regions else None
         self._summary = layout.summary(spec.fusion.dataset)
-        self._model = layout.fusion(NAME)
         self._loaded_version = self._results_version()
         curve_file = self.run / "review" / "curve.json"
         self._curve = json.loads(curve_file.read_bytes()) if curve_file.is_file() else []
-        if not self._model.is_file():
+        if weights is None:
             return
-        model = artifact_digest(self._model)
+        model = artifact_digest(weights)
         if not self._curve or self._curve[-1]["model"] != model:
-            results = read_results(self._model)
+            results = read_results(weights)
             metric = results["metric"]
             accuracy = results["models"][results["final"]][metric]
             point = {"model": model, "metric": metric, "accuracy": accuracy, "held_out": results["held_out"]}
@@ -195,7 +197,7 @@ class Session:
             write_json(curve_file, self._curve)
 
     def _results_version(self) -> tuple[int, int]:
-        return max(_version(self._summary), _version(self._model))
+        return max(_version(self._summary), _version(current_model(self.run) or self._summary))
 
     @property
     def edits(self) -> list[Edit]:
@@ -311,7 +313,7 @@ class Session:
         return _table(rows, ["suggestion", "reason"])
 
     def retrain(self) -> dict[str, Any]:
-        """Start the command that made the run, unless it is running already."""
+        """Start ``fit`` in the background with the run's options, unless it is running already."""
         with self._lock:
             if self._fit is None or self._fit.poll() is not None:
                 command = [sys.executable, "-m", "pipeline_lib", "fit", str(self.run)]

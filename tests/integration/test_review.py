@@ -23,6 +23,7 @@ from playwright.sync_api import Browser, Page, sync_playwright
 from small_fit import CLASSES, flowdistill, square_frames, write_video
 
 from pipeline_lib.data.video.decode import DecodingOptions
+from pipeline_lib.review.session import Session
 from pipeline_lib.review.videos import preview
 
 HOSTILE = '<img src=x onerror="window.attacked=1">'
@@ -102,6 +103,19 @@ def name_class(page: Page, name: str) -> None:
     press(page, "Enter")
 
 
+def answer(page: Page, key: str, text: str = "") -> None:
+    """Press a key that asks a question, and accept it."""
+    page.once("dialog", lambda dialog: dialog.accept(text))
+    press(page, key)
+
+
+def retrain(page: Page) -> None:
+    press(page, "t")
+    page.wait_for_selector("#retrain:enabled")
+    press(page)
+    assert "failed" not in page.inner_text("#training-state"), page.text_content("#log pre")
+
+
 def test_keys_label_skip_and_undo_and_nobody_else_gets_in(browser: Browser, folder: Path) -> None:
     with served(folder) as url:
         page = open_page(browser, url)
@@ -113,6 +127,8 @@ def test_keys_label_skip_and_undo_and_nobody_else_gets_in(browser: Browser, fold
         assert page.inner_text("#classes .name") == HOSTILE
         assert page.locator("main img, aside img").count() == 0
         assert page.evaluate("window.attacked") is None
+        press(page, "v")
+        assert sorted(page.locator("td:last-child").all_inner_texts()) == ["hand"] * 2 + ["unknown"] * 10
         page.close()
 
         address = urlsplit(url)
@@ -149,9 +165,9 @@ def test_from_no_labels_to_a_model_whose_labels_survive_moved_videos(browser: Br
             else:
                 keys[label] = str(len(keys) + 1)
                 name_class(page, label)
-        press(page, "t")
-        assert page.locator("#curve .accuracy circle").count() == 1, page.inner_text("dialog")
-        press(page, "Enter", "c")
+        retrain(page)
+        assert page.locator("#curve .accuracy circle").count() == 1
+        press(page, "c")
         page.wait_for_selector("#filters")
         page.select_option("#class-filter", "rise")
         press(page)
@@ -244,10 +260,12 @@ def test_an_event_is_corrected_in_a_recording_that_browsers_cannot_decode(browse
 
     with served(tmp_path) as url:
         page = open_page(browser, url)
-        name = page.inner_text("#recording option:checked")
+        name = page.inner_text("#recording option:checked").partition(" · ")[2]
         page.wait_for_function("() => document.querySelector('#player').videoWidth === 96")
         # Relabel the first event, and delete the third.
-        press(page, "ArrowDown", "2", "ArrowDown", "ArrowDown", "x", "r")
+        press(page, "Shift+ArrowDown")
+        answer(page, "e", "rise")
+        press(page, "Shift+ArrowDown", "Shift+ArrowDown", "x", "f")
         page.close()
     flowdistill(tmp_path, "fit", "events.csv", *FIT)
     events = pd.read_parquet(tmp_path / "run/output/manifests/videos/events.parquet")
@@ -260,3 +278,62 @@ def test_an_event_is_corrected_in_a_recording_that_browsers_cannot_decode(browse
     flowdistill(tmp_path, "review", "run", "-o", "merged.csv")
     flowdistill(tmp_path, "fit", "merged.csv", "-o", "other", "--backbone", "none", "--dry-run")
     pd.testing.assert_frame_equal(pd.read_parquet(tmp_path / "other/output/manifests/videos/events.parquet"), events)
+
+
+def code_bouts(page: Page, bouts: list[tuple[int, int]]) -> None:
+    """Code bouts of the first class from their first frame to the one after their last."""
+    for frame in np.ravel(bouts):
+        answer(page, "g", str(frame + 1))
+        press(page, "ArrowLeft", "1")
+
+
+def page_table(url: str, name: str) -> pd.DataFrame:
+    return pd.read_csv(io.BytesIO(fetch(url + name)[1]))
+
+
+def shown_frame(page: Page) -> int:
+    """Read the number of the displayed frame from the position of its bar."""
+    page.wait_for_function("() => !player.seeking && player.readyState > 1")
+    return page.evaluate("""async () => {
+        await new Promise((resolve) => requestAnimationFrame(() => requestAnimationFrame(resolve)));
+        const context = new OffscreenCanvas(96, 72).getContext("2d");
+        context.drawImage(player, 0, 0);
+        return context.getImageData(0, 0, 96, 1).data.findIndex((value, index) => index % 4 === 0 && value > 200) / 4;
+    }""")
+
+
+def test_unlabeled_recordings_are_coded_to_the_frame_and_tabulated(browser: Browser, tmp_path: Path) -> None:
+    for seed, name in enumerate(["=a.mp4", "b.avi"]):
+        frames = np.concatenate([square_frames("fall", seed)] * 5)
+        frames[np.arange(60), :8, np.arange(60)] = 255
+        write_video(tmp_path / "videos" / name, frames)
+    flowdistill(tmp_path, "fit", "videos", *FIT, "--kind", "recordings", "--dry-run")
+    bouts = [(4, 11), (20, 22), (31, 52)]
+
+    with served(tmp_path) as url:
+        page = open_page(browser, url)
+        name_class(page, "groom")
+        code_bouts(page, bouts)
+        assert shown_frame(page) == 52
+        # No background is marked, so the page asks, and Playwright declines.
+        press(page, "t")
+        assert not page.is_visible("#training")
+        answer(page, "s", "rat")
+        press(page, "f")
+        code_bouts(page, [(15, 30)])
+        assert shown_frame(page) == 30
+        answer(page, "s", "rat")
+        press(page, "d", "v", "s")
+        cells = page.locator("td").all_inner_texts()
+        assert cells == ["rat", "groom", "4", "3.00", "0.75", "0.63", "8.00", "75%", "0%", "25%"]
+        page.close()
+
+        assert list(page_table(url, "results.csv")["recording"]) == ["'=a.mp4", "b.avi"]
+        video = json.loads(fetch(f"{url}batch")[1])[0]
+        edit = {"action": "add", "video": video["video"], "label": "groom", "start": 3, "end": 4}
+        for refused in ({"revision": video["revision"] - 1}, {"label": "groom; face"}, {"label": "=1+1"}):
+            assert fetch(f"{url}edits", [edit | refused])[0] == 400
+
+    shutil.rmtree(tmp_path / "videos")
+    events = pd.read_csv(io.BytesIO(Session(tmp_path / "run").merged_labels())).query("label == 'groom'")
+    np.testing.assert_allclose(15 * events[["start", "end"]], [*bouts, (15, 30)], atol=0.01)

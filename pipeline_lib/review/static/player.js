@@ -1,6 +1,6 @@
 // Play a recording: the file itself if the browser can decode it, and otherwise previews of a few seconds each.
 
-import { get, request, showError } from "./common.js";
+import { request, showError } from "./common.js";
 
 const SEGMENT_SECONDS = 6;
 const SEGMENTS_AHEAD = 2;
@@ -61,8 +61,7 @@ async function feed(video, source, recording) {
 }
 
 /** Return the conversions between a recording's frame numbers, which count from 0, and the times at which they begin. */
-export async function frameClock(recording) {
-  const times = recording.has_variable_rate ? await get(`frames/${recording.video}`) : [];
+export function frameClock(recording, times = []) {
   const count = times.length || Math.round((recording.seconds - recording.first_frame) * recording.fps);
   const timeOf = (frame) => (frame >= count ? recording.seconds : (times[frame] ?? recording.first_frame + frame / recording.fps));
   const frameAt = (time) => {
@@ -76,13 +75,15 @@ export async function frameClock(recording) {
   return { count, timeOf, frameAt };
 }
 
+/** Give a recording to the player, and return whether it plays the file itself. */
 export async function openRecording(video, recording) {
   if (await playsFile(video, recording)) {
-    return;
+    return true;
   }
   const source = new MediaSource();
   video.src = URL.createObjectURL(source);
   await nextEvent(source, "sourceopen");
   source.duration = recording.seconds;
   feed(video, source, recording);
+  return false;
 }

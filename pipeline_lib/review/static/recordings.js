@@ -3,7 +3,7 @@
 
 import {
   byId, colorOf, colored, counted, dropWaitingCommands, element, enqueue, get, isMultiLabel, percent, save, showEmpty,
-  showSection, showStatus, state,
+  showError, showSection, showStatus, state,
 } from "./common.js";
 import { frameClock, openRecording } from "./player.js";
 import { showRegions } from "./regions.js";
@@ -254,6 +254,16 @@ function followPlayhead() {
   }
 }
 
+/** Step by the file's own timestamps, since its frame rate may vary. Those of a long file arrive while the user works. */
+function loadFrameTimes(video) {
+  const loading = get(`frames/${video}`).then((times) => {
+    if (video === recording.video) {
+      frames = frameClock(recording, times);
+    }
+  }, showError);
+  return Promise.race([loading, new Promise((resolve) => setTimeout(resolve, 2000))]);
+}
+
 /** Fetch a recording's events, and give it to the player if it is another one. */
 async function load(video) {
   const isOther = video !== recording?.video;
@@ -261,7 +271,7 @@ async function load(video) {
     await stopBouts();
   }
   const loaded = await get(`recordings/${video}`);
-  frames = isOther ? await frameClock(loaded) : frames;
+  frames = isOther ? frameClock(loaded) : frames;
   recording = loaded;
   recording.annotated = recording.annotated.map(([start, end]) => ({ start, end }));
   const itemsOf = (kind, events) => events.map(([label, start, end]) => ({ label, start, end, kind }));
@@ -273,7 +283,9 @@ async function load(video) {
   showRegions(recording);
   if (isOther) {
     span = null;
-    await openRecording(player, recording);
+    if (await openRecording(player, recording)) {
+      await loadFrameTimes(video);
+    }
     // Continue where the coding stopped.
     const done = recording.annotated[0];
     seek(done?.start === 0 && done.end < recording.seconds - 0.1 ? done.end : 0);

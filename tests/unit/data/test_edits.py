@@ -1,0 +1,188 @@
+"""The log of edits against per-frame arrays, and the table of bouts against hand calculations."""
+
+from copy import deepcopy
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+
+from pipeline_lib.data.labels.edits import (
+    Edit,
+    VideoKey,
+    edit_clip,
+    edit_clips,
+    edit_recording,
+    edit_recordings,
+    edits_by_video,
+    latest_labels,
+    recording_key,
+    without_undone,
+)
+from pipeline_lib.data.labels.events import Event, Recording, Span
+from pipeline_lib.data.manifest.content import hash_file
+from pipeline_lib.data.manifest.probe import Probe
+from pipeline_lib.data.manifest.schema import LabelNotes, ListedVideo
+from pipeline_lib.review.bouts import bout_table, measure, suggest
+from pipeline_lib.review.session import EditLog
+
+NUM_FRAMES = 12
+CLASSES = ("a", "b", "c")
+SUBSETS = ("train", "unlabeled", "test")
+labels = st.sampled_from(CLASSES)
+subsets = st.sampled_from(SUBSETS)
+spans = st.sampled_from([Span(start, end) for end in range(NUM_FRAMES + 1) for start in range(end)])
+events = st.builds(lambda label, span: Event(label, *span), labels, spans)
+
+
+def coverage(intervals: list[Span] | list[Event]) -> np.ndarray:
+    """Count the intervals on each frame."""
+    counts = np.zeros(NUM_FRAMES, int)
+    for interval in intervals:
+        counts[int(interval.start) : int(interval.end)] += 1
+    return counts
+
+
+def original(subset: str) -> Recording:
+    if subset == "unlabeled":
+        return Recording("r", "r", "", subset, NUM_FRAMES)
+    return Recording("r", "r", "", subset, NUM_FRAMES, [Event("a", 2, 5)], [Span(0, 6)])
+
+
+class Editing(RuleBasedStateMachine):
+    """Each subset has a clip, and a region of one recording. Undo restores a copy of the expected state."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.log = []
+        self.history = []
+        self.clips = {"train": "a", "unlabeled": "", "test": "a"}
+        self.frames = {}
+        for subset in SUBSETS:
+            own = {"a": original(subset).events, "b": [], "c": [], "reviewed": original(subset).annotated}
+            self.frames[subset] = {name: coverage(intervals) for name, intervals in own.items()}
+
+    def record(self, **fields: object) -> None:
+        self.history.append((len(self.log), deepcopy(self.frames), dict(self.clips)))
+        self.log.append(Edit(id=len(self.log), **fields))
+
+    @rule(subset=subsets, action=st.sampled_from(["add", "delete", "reviewed", "reject"]), label=labels, span=spans)
+    def edit_span(self, subset: str, action: str, label: str, span: Span) -> None:
+        self.record(action=action, content="r", region=subset, label=label, **span._asdict())
+        if subset != "test" and action != "reject":
+            self.frames[subset][action if action == "reviewed" else label][slice(*span)] = action != "delete"
+
+    @rule(subset=subsets, label=labels | st.just(""))
+    def label_clip(self, subset: str, label: str) -> None:
+        self.record(action="label" if label else "unlabel", content=subset, label=label)
+        assert latest_labels(without_undone(self.log))[VideoKey(subset)].label == label
+        if subset != "test":
+            self.clips[subset] = label
+
+    @rule(label=labels, name=labels | st.just(""))
+    def rename(self, label: str, name: str) -> None:
+        self.record(action="rename", label=label, name=name)
+        self.clips = {subset: name if own == label else own for subset, own in self.clips.items()}
+        for frames in self.frames.values():
+            moved = frames[label]
+            frames[label] = coverage([])
+            if name:
+                frames[name] |= moved
+
+    @precondition(lambda self: self.history)
+    @rule()
+    def undo(self) -> None:
+        id, self.frames, self.clips = self.history.pop()
+        self.log.append(Edit(id=id, action="undo"))
+
+    @invariant()
+    def recordings_match(self) -> None:
+        keys = [VideoKey("r", region=subset) for subset in SUBSETS]
+        for key, edits in edits_by_video(without_undone(self.log), keys).items():
+            recording = edit_recording(original(key.region), edits, "test")
+            frames = self.frames[key.region]
+            for label in CLASSES:
+                assert (coverage([event for event in recording.events if event.label == label]) == frames[label]).all()
+            is_annotated = sum(frames.values()) > 0
+            assert (coverage(recording.annotated) == is_annotated).all()
+            assert (recording.subset != "unlabeled") == is_annotated.any()
+
+    @invariant()
+    def clips_match(self) -> None:
+        for (subset, *_), edits in edits_by_video(without_undone(self.log), map(VideoKey, SUBSETS)).items():
+            clip = edit_clip(ListedVideo("c", () if subset == "unlabeled" else ("a",), (subset,), ()), edits, "test")
+            assert clip.labels == tuple(self.clips[subset])
+            assert clip.subsets == (subset.replace("unlabeled", "train") if clip.labels else "unlabeled",)
+
+
+TestEditing = Editing.TestCase
+TestEditing.settings = settings(max_examples=30, stateful_step_count=30, deadline=None, derandomize=True)
+
+
+def test_a_point_event_is_added_once_and_deleted() -> None:
+    steps = [("add", 1), ("add", 3), ("add", 3), ("delete", 1)]
+    edits = [Edit(action=action, content="r", label="a", start=time, end=time) for action, time in steps]
+    assert edit_recording(original("unlabeled"), edits, "test").events == [Event("a", 3, 3)]
+
+
+@pytest.mark.parametrize("whole", [False, True])
+def test_an_edit_survives_another_probe_and_is_named_after_another_trim(tmp_path: Path, whole: bool) -> None:
+    file = tmp_path / "a.mp4"
+    file.write_bytes(b"video")
+    log = EditLog(tmp_path / "edits.csv")
+    log.append([Edit(action="label", content=hash_file(file, whole), label="b", path="a.mp4")])
+    probes = {str(file): Probe(content_digest=hash_file(file, not whole))}
+    clip = ListedVideo("a", ("a",), ("train",), (), path=str(file))
+
+    for video, expected in ((clip, ("b", "edits")), (clip._replace(start=1, end=2), ("a", "unused_edits"))):
+        [edited], [finding] = edit_clips([video], probes, str(log.path))
+        assert (*edited.labels, finding.check) == expected
+
+
+def test_edits_of_a_region_that_is_gone_are_named(tmp_path: Path) -> None:
+    recording = Recording("r", __file__, "", "unlabeled", 9)
+    log = EditLog(tmp_path / "edits.csv")
+    content = recording_key(recording).content
+    log.append([Edit(action="reviewed", content=content, region="left", path="r (left)", end=5)])
+    notes = LabelNotes()
+    assert edit_recordings([recording], str(log.path), notes) == [recording]
+    assert "r (left)" in str(notes)
+
+
+def test_saving_keeps_the_columns_of_the_user(tmp_path: Path) -> None:
+    path = tmp_path / "edits.csv"
+    path.write_text('Note,id,action,content,label\n"dark, ask Kim",1,label,x,a\n')
+    EditLog(path).append([Edit(action="label", content="y", label="b")])
+    assert pd.read_csv(path)["Note"][0] == "dark, ask Kim"
+    assert [(edit.id, edit.label) for edit in EditLog(path).rows()] == [(1, "a"), (2, "b")]
+
+
+def additions(added: list[Event]) -> list[Edit]:
+    return [Edit(action="add", content="r", label=label, start=start, end=end) for label, start, end, _ in added]
+
+
+@settings(max_examples=50, deadline=None)
+@given(st.lists(events, max_size=3), st.lists(events, max_size=4))
+def test_accepted_suggestions_leave_hand_labels_alone(coded: list[Event], predictions: list[Event]) -> None:
+    recording = edit_recording(original("unlabeled"), additions(coded), "test")
+    suggestions = suggest(recording, predictions)
+    assert not (coverage(suggestions) * coverage(coded)).any()
+    assert set(edit_recording(recording, additions(suggestions), "test").events) == {*recording.events, *suggestions}
+    assert not suggest(recording, predictions, dismissed=suggestions)
+
+
+def test_results_take_hand_labels_first_and_never_count_unknown_time_as_zero() -> None:
+    coded = Recording("1", "1", "rat", "train", 100, [Event("a", 10, 20), Event("a", 35, 40)], [Span(0, 40)])
+    # The first is in coded background, and the second is a bout that was coded.
+    suggestions = suggest(coded, [Event("a", 1, 5), Event("a", 36, 44), Event("a", 60, 63)])
+    unseen = Recording("2", "2", "rat", "unlabeled", 100)
+    rows = [measure(coded, "a", suggestions, [Span(0, 90)]), measure(unseen, "a", [], [])]
+
+    table = bout_table(rows)
+    assert list(table.loc[0, "bouts":]) == [3, 18, 6, 10, 100, 0.4, 0.5, 0.1]
+    assert table.loc[1, "bouts":"latency_seconds"].isna().all()
+    assert list(bout_table(rows, by_subject=True).loc[0]) == ["rat", "a", 3, 18, 6, 10, 200, 0.2, 0.25, 0.55]
+    assert bout_table([]).empty
