@@ -138,7 +138,13 @@ class Recordings:
         timelines = read_timelines(weights.with_name(FUSION_PREDICTIONS)) if weights else []
         by_source = {(timeline.video, timeline.region): timeline for timeline in timelines}
         self._timelines = [by_source.get((original.file, key.region)) for key, original in self._originals]
-        self._predictions = [timeline.events if timeline else [] for timeline in self._timelines]
+        self._predictions: list[list[Event]] = []
+        for original, timeline in zip(recordings, self._timelines, strict=True):
+            if timeline and original.file in usable:
+                # As in `predict`, events begin and end on frames.
+                fps = usable[original.file].decoding.source_fps or timeline.fps
+                timeline = timeline.resample(fps, original.seconds - timeline.start)
+            self._predictions.append(timeline.events if timeline else [])
 
     def _edited(self, edits: Sequence[Edit]) -> list[Recording]:
         histories = edits_by_video(edits, (key for key, _ in self._originals))

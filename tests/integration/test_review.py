@@ -337,3 +337,41 @@ def test_unlabeled_recordings_are_coded_to_the_frame_and_tabulated(browser: Brow
     shutil.rmtree(tmp_path / "videos")
     events = pd.read_csv(io.BytesIO(Session(tmp_path / "run").merged_labels())).query("label == 'groom'")
     np.testing.assert_allclose(15 * events[["start", "end"]], [*bouts, (15, 30)], atol=0.01)
+
+
+@pytest.mark.slow
+@pytest.mark.media
+def test_four_real_recordings_are_coded_by_keyboard(browser: Browser, media: Path, tmp_path: Path) -> None:
+    truth = pd.read_csv(media / "ceiling_falls/events_sparse.csv").query("label == 'get_up'")
+    truth = (
+        truth[truth["path"].isin(sorted(set(truth["path"]))[:4])].groupby("path").head(2).sort_values(["path", "start"])
+    )
+    frames = (25 * truth[["start", "end"]]).round().astype(int)
+    (tmp_path / "videos").mkdir()
+    for path in set(truth["path"]):
+        shutil.copy(media / "ceiling_falls" / path, tmp_path / path)
+    flowdistill(tmp_path, "fit", "videos", *FIT, "--dry-run")
+
+    with served(tmp_path) as url:
+        page = open_page(browser, url)
+        name_class(page, "get_up")
+        for _, bouts in frames.groupby(truth["path"]):
+            code_bouts(page, bouts.to_numpy())
+            press(page, "f")
+        press(page, "v")
+        assert page.locator("td:nth-child(4)").all_inner_texts() == list(map(str, truth.groupby("path").size()))
+        events = page_table(url, "labels.csv").query("label == 'get_up'")
+        np.testing.assert_allclose(25 * events[["start", "end"]], frames, atol=0.02)
+
+        # A new region is a recording of its own, to which the bouts of the whole frame do not apply.
+        press(page, "l", "b")
+        page.on("dialog", lambda dialog: dialog.accept("bed"))
+        page.drag_and_drop("#regions", "#regions", source_position={"x": 0.5, "y": 0.5})
+        page.click("#regions-one")
+        press(page)
+        assert page.is_visible("#unapplied")
+        size = page.evaluate("[player.videoWidth, player.videoHeight]")
+        page.close()
+    np.testing.assert_allclose(2 * pd.read_csv(tmp_path / "run/regions.csv")[["width", "height"]], [size], atol=3)
+    flowdistill(tmp_path, "review", "run", "--results", "-o", "bouts.csv")
+    assert list(pd.read_csv(tmp_path / "bouts.csv")["region"].fillna("")) == ["", "", "", "bed"]

@@ -8,7 +8,7 @@ import { recordingsView } from "./recordings.js";
 import { resultsView } from "./results.js";
 
 const VIEWS = { "#label": labelView, "#check": checkView, "#recordings": recordingsView, "#results": resultsView };
-const KEY_NAMES = { " ": "Space", Escape: "Esc", ArrowLeft: "←", ArrowRight: "→", ArrowUp: "↑", ArrowDown: "↓" };
+const KEY_NAMES = { " ": "Space", Escape: "Esc", PageUp: "PgUp", PageDown: "PgDn", ArrowLeft: "←", ArrowRight: "→", ArrowUp: "↑", ArrowDown: "↓" };
 const METRICS = { top1: "accuracy", map: "mAP", f1_50: "F1@0.5" };
 const HELD_OUT = { folds: "in cross-validation", validation: "on your validation set", test: "on your test set" };
 const POLL_MILLISECONDS = 500;
@@ -259,10 +259,12 @@ function handleKey(event) {
   if (event.repeat && !key.startsWith("Arrow")) {
     return;
   }
-  if (command) {
-    enqueue(() => command.run(key, event));
+  const time = view?.keyTime?.();
+  if (command?.isUrgent?.()) {
+    command.run(key, event);
+  } else if (command) {
+    enqueue(() => command.run(key, event, time));
   } else if (classIndex >= 0) {
-    const time = view?.keyTime?.();
     enqueue(() => state.classes[classIndex] && view.chooseClass?.(state.classes[classIndex], time));
   } else if (key === "n") {
     byId("class-name").focus();

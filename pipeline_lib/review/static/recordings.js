@@ -333,6 +333,7 @@ async function nextSpan() {
   visited.push(idOf(next));
   await load(next.video);
   span = { start: next.start, end: Math.min(next.end, recording.seconds) };
+  player.pause();
   setView((span.start + span.end) / 2, 1.6 * (span.end - span.start));
   seek(span.start);
   dropWaitingCommands();
@@ -451,6 +452,8 @@ function onSelected(command) {
 async function decide(item, action, outcome) {
   await saveEdits([{ ...editOf(action, item), reason: "suggestion" }], `${item.label} ${outcome}`);
   selectNeighbor("suggestion", 1, item.start);
+  // A key that was typed ahead must not decide a suggestion that nobody has seen.
+  dropWaitingCommands();
 }
 
 const accept = (item) => item.kind === "suggestion" && decide(item, "add", "accepted");
@@ -460,6 +463,7 @@ function remove(item) {
 }
 
 function relabel(item) {
+  player.pause();
   const answer = prompt(`Class of this bout: ${state.classes.map((name, index) => `${index + 1} ${name}`).join(", ")}`)?.trim();
   const label = state.classes.includes(answer) ? answer : state.classes[answer - 1];
   return label ? replace(item, { ...item, label }) : showStatus("Not changed");
@@ -479,7 +483,7 @@ async function markDone(interval) {
   return true;
 }
 
-const doneUpToHere = () => markDone({ start: span?.start ?? 0, end: now() });
+const doneUpToHere = (key, event, time = now()) => markDone({ start: span?.start ?? 0, end: time });
 
 async function finishRecording() {
   if (await markDone({ start: 0, end: recording.seconds })) {
@@ -500,6 +504,7 @@ async function finishSpan() {
 }
 
 async function setSubject() {
+  player.pause();
   const name = prompt(`Subject of ${recording.name}`, recording.subject)?.trim();
   if (name !== undefined) {
     await saveEdits([{ action: "subject", name }], `subject ${name}`);
@@ -578,7 +583,7 @@ export const recordingsView = {
   // A key counts at the moment it is pressed, even if the previous bout is still being saved.
   keyTime: () => (player.paused ? undefined : now()),
   commands: [
-    { keys: [" "], text: "play", run: togglePlayback },
+    { keys: [" "], text: "play", run: togglePlayback, isUrgent: () => !player.paused },
     {
       keys: ["ArrowLeft", "ArrowRight"],
       text: "frame",
