@@ -2,15 +2,19 @@
 
     python benchmarks/labeling.py RUN [RUN ...]
 
-Each RUN is a finished `fit` on clips with a test set, such as benchmarks/accuracy.py leaves. No video is decoded.
+Each RUN is a finished `fit` on clips with a test set, such as benchmarks/accuracy.py leaves, or on fully
+annotated recordings, as from benchmarks/timeline.py. No video is decoded.
 
 - Label: the training labels are hidden, and revealed for the clips that are chosen, in batches as on the page. The
   heads and the fusion of `fit` are trained on them and scored on the test set. The reference labels random clips.
 - Check: some training labels are changed at random. Counted are those in the first tenth of the list.
+- Recordings: one fold is held out. The user codes 30% of the other time in three rounds, in the spans that `J` offers,
+  and retrains after each. The references code the same time from the start of the first recording, and everything.
 """
 
 import argparse
 from contextlib import chdir
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -20,48 +24,41 @@ from scipy.stats import sem
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.fusions import NAME, FusionSpec
 from pipeline_lib.config.load import find_project
-from pipeline_lib.fit.clips import LabeledVideos, Split
-from pipeline_lib.fit.embed import Embeddings, encoder_of
-from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.data.labels.events import Span, active, is_within, merge_spans
+from pipeline_lib.encoders.store import FeatureStore
+from pipeline_lib.fit.clips import LabeledVideos, predict_held_out
+from pipeline_lib.fit.cross_validation import cross_validate
+from pipeline_lib.fit.timelines import Steps, choose_decoder, split_steps
+from pipeline_lib.inference.timeline import Timeline
+from pipeline_lib.metrics.segmentation import segmental_f1
+from pipeline_lib.orchestration.plan import Plan, load_plan
+from pipeline_lib.review.recordings import rank_spans
 from pipeline_lib.review.selection import choose_batch, label_margins, leave_one_out, project
 
 BATCH_SIZE = 12
 WRONG_FRACTION = 0.05
-
-
-def rotate(features: np.ndarray) -> np.ndarray:
-    """Express features (N, D) in N dimensions. A head that does not standardize them gives the same scores, faster."""
-    features = features - features.mean(axis=0)
-    values, vectors = np.linalg.eigh(features @ features.T)
-    return vectors * np.sqrt(values.clip(0))
+WATCHED_FRACTIONS = (0.1, 0.2, 0.3)
 
 
 class Simulation:
     """The videos and features of the run in the current folder."""
 
-    def __init__(self, project_folder: Path) -> None:
-        plan = load_plan(project_folder, [Path("config.yaml").absolute()], requested=())
+    def __init__(self, plan: Plan) -> None:
         self.spec: FusionSpec = plan.fusion(NAME)
-        embeddings = Embeddings(self.spec, plan.layout)
+        self.store = FeatureStore(self.spec, plan.layout)
         manifest = read_table(plan.layout.manifest(self.spec.fusion.dataset)).to_pandas()
-        self.videos = LabeledVideos.from_manifest(manifest[manifest["id"].isin(embeddings.ids)])
+        self.videos = LabeledVideos.from_manifest(manifest[manifest["id"].isin(self.store.ids)])
         ids = list(self.videos.table["id"])
-        self.features = {}
-        for name in embeddings.names:
-            features = embeddings.features(name, ids).astype(np.float32)
-            self.features[name] = rotate(features) if encoder_of(name) == "motion" else features
         self.train = self.videos.rows(self.spec.final_split, "train")
         self.test = self.videos.rows(self.spec.final_split, "validation")
         if not len(self.test) or self.videos.multi_label:
             raise SystemExit(f"{Path.cwd()} needs a test set, and one label per clip.")
-        self.points = project(embeddings, [ids[row] for row in self.train])
+        self.points = project(self.store, [ids[row] for row in self.train])
 
     def accuracy(self, train: np.ndarray) -> float:
         """Train on some rows as `fit` does, and return the test accuracy in percent."""
-        split = Split(self.videos, train, self.test, self.spec.fusion.class_weights)
-        for name, features in self.features.items():
-            split.add_heads(name, features)
-        predictions = split.predict(tuple(self.features))
+        split = self.videos.split(train, self.test, self.spec.fusion.class_weights)
+        predictions = predict_held_out(self.videos, cross_validate(self.videos.targets, [split], self.store)[split])
         return 100 * float(np.mean(predictions.decisions == self.videos.labels[self.test]))
 
     def choose(self, order: np.ndarray, count: int) -> np.ndarray:
@@ -104,20 +101,107 @@ def measure(simulation: Simulation, per_class: int, num_draws: int, num_planting
     return means | {"standard_error_of_gain": round(float(sem(np.subtract(chosen, random))), 1)}
 
 
+class Coding:
+    """The recordings and features of the run in the current folder. Masks have one entry per step."""
+
+    def __init__(self, plan: Plan) -> None:
+        self.spec = plan.fusion(NAME)
+        self.store = FeatureStore(self.spec, plan.layout)
+        self.steps = Steps(self.spec, plan.layout, self.store)
+        splits, is_split_by_time = split_steps(self.spec, self.steps)
+        if is_split_by_time:
+            raise SystemExit(f"{Path.cwd()} needs events in several groups.")
+        self.folds = splits.folds
+
+    def ids(self, mask: np.ndarray) -> list[str]:
+        """Return the recordings that have a step in a mask."""
+        return [id for id, rows in self.steps.rows.items() if mask[rows].any()]
+
+    def predict(self, train: np.ndarray, shown: np.ndarray) -> dict[str, Timeline]:
+        """Train on a mask as `fit` does, and predict the recordings in another."""
+        steps = self.steps
+        ids = self.ids(shown)
+        is_predicted = np.isin(steps.targets.ids, ids)[steps.targets.videos] & ~train
+        split = steps.split(train, is_predicted, self.spec.fusion.class_weights)
+        model = cross_validate(steps.targets, [split], self.store)[split]
+        decoder = choose_decoder(steps, model)
+
+        probabilities = np.zeros((len(train), len(steps.classes)))
+        for rows in steps.runs(is_predicted):
+            probabilities[rows] = decoder.decode(model, rows)
+        timelines = {}
+        for id in ids:
+            own = probabilities[steps.rows[id]]
+            start = steps.timings[id].start
+            timelines[id] = Timeline(
+                id, steps.classes, own, np.zeros(len(own), bool), steps.fps, start, steps.multi_label
+            )
+        return timelines
+
+    def choose(self, pool: np.ndarray) -> np.ndarray:
+        """Return the steps of a mask that the user codes by following the page."""
+        steps = self.steps
+        ids = self.ids(pool)
+        recordings = [
+            replace(steps.recordings[id], seconds=steps.timings[id].duration, events=[], annotated=[]) for id in ids
+        ]
+        reviewed: list[list[Span]] = [[] for _ in ids]
+        watched = np.zeros_like(pool)
+
+        for fraction in WATCHED_FRACTIONS:
+            timelines = self.predict(watched, pool) if steps.has_event[watched].any() else {}
+            for index, span in rank_spans(recordings, list(map(timelines.get, ids)), reviewed, self.spec.window):
+                if watched.sum() >= fraction * pool.sum():
+                    break
+                reviewed[index] = merge_spans([*reviewed[index], span])
+                rows = steps.rows[ids[index]]
+                watched[rows] = is_within(reviewed[index], (np.arange(rows.stop - rows.start) + 0.5) / steps.fps)
+        return watched
+
+    def f1(self, train: np.ndarray, test: np.ndarray) -> float:
+        """Train on a mask, and return the F1@0.5 of the recordings in another, in percent."""
+        predicted = []
+        truth = []
+        for id, timeline in self.predict(train, test).items():
+            timing = self.steps.timings[id]
+            recording = self.steps.recordings[id]
+            frames = timeline.resample(timing.fps, timing.duration)
+            predicted.append(frames.active & is_within(recording.annotated, frames.times)[:, None])
+            truth.append(active(recording.events, frames.classes, frames.times)[:, 1:])
+        return 100 * segmental_f1(predicted, truth, 0.5)
+
+    def measure(self, num_folds: int) -> dict[str, float]:
+        """Average the F1@0.5 of each way to code over the first folds."""
+        scores = []
+        for fold in self.folds[:num_folds]:
+            chosen = self.choose(fold.train)
+            first = fold.train & (fold.train.cumsum() <= chosen.sum())
+            scores.append([self.f1(train, fold.held_out) for train in (chosen, first, fold.train)])
+        return dict(zip(("chosen", "from_start", "all"), np.mean(scores, axis=0).round(1).tolist(), strict=True))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("runs", nargs="+", type=Path)
     parser.add_argument("--per-class", type=int, default=5, help="labels per class, on average")
-    parser.add_argument("--draws", type=int, default=10, help="simulated users")
+    parser.add_argument("--draws", type=int, default=10, help="simulated users; for recordings, at most one per fold")
     parser.add_argument("--plantings", type=int, default=20, help="sets of wrong labels")
     arguments = parser.parse_args()
     project_folder = find_project().absolute()
     results = {}
     for run in arguments.runs:
         with chdir(run):
-            simulation = Simulation(project_folder)
-        results[run.name] = measure(simulation, arguments.per_class, arguments.draws, arguments.plantings)
+            plan = load_plan(project_folder, [Path("config.yaml").absolute()], requested=())
+            if plan.fusion(NAME).window:
+                scores = Coding(plan).measure(arguments.draws)
+                conditions = {"run": run.name, "draws": arguments.draws, **scores}
+                emit("labeling_f1", scores["chosen"], "%", scores["all"], conditions=conditions)
+                continue
+            results[run.name] = measure(Simulation(plan), arguments.per_class, arguments.draws, arguments.plantings)
         log(f"{run.name}: {results[run.name]}")
+    if not results:
+        return
+
     chosen = np.mean([result["chosen"] for result in results.values()])
     random = np.mean([result["random"] for result in results.values()])
     conditions = {"labels_per_class": arguments.per_class, "draws": arguments.draws, "runs": results}

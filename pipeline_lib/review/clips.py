@@ -17,11 +17,12 @@ from pipeline_lib.artifacts.provenance import artifacts_digest
 from pipeline_lib.artifacts.rows import write_arrays
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.config.fusions import FusionSpec
+from pipeline_lib.config.fusions import FusedConfig, FusionSpec
 from pipeline_lib.data.labels.edits import (
     CLIP_ACTIONS,
     Edit,
     VideoKey,
+    current_names,
     edit_clip,
     edits_by_video,
     held_out_subset,
@@ -30,8 +31,10 @@ from pipeline_lib.data.labels.edits import (
 from pipeline_lib.data.labels.tables import NO_CLASS
 from pipeline_lib.data.manifest.build import list_videos
 from pipeline_lib.data.manifest.schema import TEST, UNLABELED, ListedVideo
+from pipeline_lib.encoders.fused import FusedHeads
 from pipeline_lib.encoders.store import FeatureStore
-from pipeline_lib.review.selection import choose_batch, decisions, label_margins, leave_one_out, project, ridge_scores
+from pipeline_lib.models.io import load_weights
+from pipeline_lib.review.selection import choose_batch, decisions, label_margins, leave_one_out, project
 from pipeline_lib.review.videos import read_or_recall, usable_videos
 
 logger = logging.getLogger(__name__)
@@ -98,6 +101,9 @@ class Clips:
             logger.info(f"Reading the features of {len(self._ids):,} clips")
             write_arrays(cache, {version: project(store, self._ids)})
         self._points = np.load(cache)[version]
+        self._store = store
+        self._weights = weights
+        self._predictions: dict[str, Labels] = {}
         self._is_correct: dict[str, bool] = {}
         if weights:
             predictions = weights.with_name(FUSION_PREDICTIONS)
@@ -183,14 +189,31 @@ class Clips:
             "num_random_correct": sum(random_hits),
         }
 
+    def _predict(self, ids: set[str]) -> None:
+        """Add the model's classes of some clips to ``_predictions``, from their stored features."""
+        if self._weights is None:
+            return
+        tensors, metadata = load_weights(self._weights)
+        config = FusedConfig.model_validate(metadata["config"])
+        heads = FusedHeads(config, tensors)
+        # A restored model may need features that the run no longer has.
+        if not heads.inputs.keys() <= self._store.specs.keys():
+            return
+
+        for id in ids.intersection(self._store.ids) - self._predictions.keys():
+            scores = heads.classify({name: self._store.features(name, [id])[0] for name in heads.inputs})["scores"]
+            is_present = scores >= np.array(config.thresholds or scores.max())
+            self._predictions[id] = tuple(compress(config.classes, is_present))
+
     def results(self, edits: Sequence[Edit]) -> pd.DataFrame:
         """Return one row per clip, whose ``source`` is ``hand``, ``predicted`` or ``unknown``."""
         labels = self._labels(edits)
-        labeled = self._labeled(edits)
+        self._predict(self._usable.keys() - labels.keys())
+        names = current_names(set(chain(*self._predictions.values())), self.classes, edits)
         predictions = {}
-        if len(labeled.classes) > 1:
-            scores = ridge_scores(self._points, labeled.rows, labeled.targets, labeled.multi_label)
-            predictions = dict(zip(self._ids, map(labeled.names, decisions(scores, labeled.multi_label)), strict=True))
+        for id, predicted in self._predictions.items():
+            if names.keys() >= set(predicted):
+                predictions[id] = sorted({names[label] for label in predicted})
 
         rows = []
         for id, video in sorted(self._usable.items()):

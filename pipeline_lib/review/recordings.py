@@ -2,7 +2,6 @@
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from functools import reduce
 from itertools import pairwise
 from pathlib import Path
 from random import Random
@@ -19,12 +18,12 @@ from pipeline_lib.data.labels.edits import (
     RECORDING_ACTIONS,
     Edit,
     VideoKey,
+    current_names,
     edit_classes,
     edit_recording,
     edits_by_video,
     held_out_subset,
     recording_key,
-    rename_labels,
 )
 from pipeline_lib.data.labels.events import (
     ANNOTATED,
@@ -153,14 +152,7 @@ class Recordings:
     def _model_classes(self, index: int, edits: Sequence[Edit]) -> dict[str, str]:
         """Map the classes that were predicted for a recording to their current names, except deleted ones."""
         timeline = self._timelines[index]
-        classes = edit_classes(self.classes, edits)
-        renamings = [edit for edit in edits if edit.action == "rename"]
-        current = {}
-        for label in timeline.event_classes if timeline else []:
-            names = (label,) if label in classes else reduce(rename_labels, renamings, (label,))
-            if names and names[0] in classes:
-                current[label] = names[0]
-        return current
+        return current_names(timeline.event_classes if timeline else [], self.classes, edits)
 
     def _suggest(self, index: int, recording: Recording, edits: Sequence[Edit]) -> tuple[list[Event], list[Event]]:
         """Return the predicted events of a recording under the current class names, and the undecided ones."""

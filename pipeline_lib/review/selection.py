@@ -84,12 +84,6 @@ def decisions(scores: np.ndarray, multi_label: bool) -> np.ndarray:
     return np.asarray(np.eye(scores.shape[1], dtype=bool)[scores.argmax(axis=1)])
 
 
-def ridge_scores(points: np.ndarray, labeled: np.ndarray, targets: np.ndarray, multi_label: bool) -> np.ndarray:
-    """Score all points (N, num_classes) by a ridge regression from the rows ``labeled`` to their ``targets``."""
-    model = Ridge(PENALTY).fit(points[labeled], targets, _sample_weights(targets, multi_label))
-    return np.asarray(model.predict(points))
-
-
 def leave_one_out(points: np.ndarray, targets: np.ndarray, multi_label: bool) -> np.ndarray:
     """Score each point (N, num_classes) by a ridge regression on all others, in closed form.
 
@@ -142,7 +136,8 @@ def choose_batch(
     suggestions = None
     reason = "typical"
     if num_classes > 1:
-        scores = ridge_scores(points, labeled, targets, multi_label)
+        model = Ridge(PENALTY).fit(points[labeled], targets, _sample_weights(targets, multi_label))
+        scores = model.predict(points)
         suggestions = decisions(scores, multi_label)
         if len(labeled) >= max(MIN_TYPICAL, TYPICAL_PER_CLASS * num_classes):
             reason = "uncertain"

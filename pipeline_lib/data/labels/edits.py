@@ -10,6 +10,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import reduce
 from itertools import chain
 from pathlib import Path
 from typing import Literal, NamedTuple, Self
@@ -161,6 +162,26 @@ def edit_classes(classes: Iterable[str], edits: Iterable[Edit]) -> list[str]:
         elif edit.action in ("label", "add", "define") and edit.label not in names:
             names |= dict.fromkeys(edit.labels)
     return list(names)
+
+
+def current_names(labels: Iterable[str], classes: Iterable[str], edits: Sequence[Edit]) -> dict[str, str]:
+    """Map a model's classes to their current names. Those that no longer exist are left out.
+
+    Args:
+        labels: The classes at the time of training.
+        classes: Those of the user's own labels.
+        edits: Those that were not undone.
+    """
+    existing = edit_classes(classes, edits)
+    renamings = [edit for edit in edits if edit.action == "rename"]
+    current = {}
+    for label in labels:
+        names: tuple[str, ...] = (label,)
+        if label not in existing:
+            names = reduce(rename_labels, renamings, names)
+        if names and names[0] in existing:
+            current[label] = names[0]
+    return current
 
 
 def unapplied_edits(edits: Iterable[Edit], editable: Collection[VideoKey], actions: Collection[str]) -> list[str]:
