@@ -1,6 +1,16 @@
-"""From raw video to motion-distilled networks. `flowdistill list experiments` lists the targets."""
+"""From raw video to motion-distilled networks. `flowdistill list experiments` lists the targets.
 
+    videos → manifest → frames → optical flow → teacher → student → evaluation → report
+
+rules/data.smk goes as far as the flow, rules/train.smk trains, and rules/evaluate.smk evaluates and reports.
+A rule's `output` is an empty token, because Snakemake deletes outputs before a job starts. Its docstring names the
+files that it really reads and writes, below the `output` folder of config.yaml.
+"""
+
+import os
 import signal
+import sys
+from pathlib import Path
 
 from snakemake.utils import min_version
 
@@ -11,12 +21,20 @@ min_version("9.17")
 # the Snakemake process above it has to survive until then.
 signal.signal(signal.SIGUSR1, signal.SIG_IGN)
 
+# A cluster's node reads this file again for each job. It takes the library, the rules and the configuration from the
+# snapshot that the run made when it started (pipeline_lib/orchestration/snapshot.py).
+NODE_SNAPSHOT = os.environ.get("FLOWDISTILL_SNAPSHOT") if "--target-jobs" in sys.argv else None
+CODE = ""
+if NODE_SNAPSHOT:
+    CODE = str(Path(NODE_SNAPSHOT).with_name(Path(NODE_SNAPSHOT, "code.txt").read_text()))
+    sys.path.insert(0, CODE)
 
-include: "rules/common.smk"
-include: "rules/data.smk"
-include: "rules/train.smk"
-include: "rules/evaluate.smk"
-include: "rules/targets.smk"
+
+include: os.path.join(CODE, "rules/common.smk")
+include: os.path.join(CODE, "rules/data.smk")
+include: os.path.join(CODE, "rules/train.smk")
+include: os.path.join(CODE, "rules/evaluate.smk")
+include: os.path.join(CODE, "rules/targets.smk")
 
 
 rule all:
@@ -27,6 +45,7 @@ rule all:
 
 
 onstart:
+    freeze_run()
     end_jobs_on_interrupt()
     interrupt_with_watcher()
     if CONFIG.time_limit_minutes is not None:

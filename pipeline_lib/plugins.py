@@ -3,6 +3,7 @@
 import fnmatch
 import importlib
 import inspect
+import os
 import sys
 import traceback
 from collections.abc import Callable, Iterable, Sequence
@@ -21,6 +22,7 @@ from pipeline_lib.config.registry import FORMATS, PLUGINS, SOURCES, Format, Plug
 from pipeline_lib.models.options import PluginOptions
 from pipeline_lib.models.pretrained.sources import SOURCES as PRETRAINED
 from pipeline_lib.models.registry import NETWORKS, ModelEntry
+from pipeline_lib.utils.caches import SNAPSHOT
 from pipeline_lib.utils.errors import UserError
 
 EXCLUDE_FROM_FINGERPRINT = True
@@ -279,10 +281,21 @@ def list_models(pattern: str = "*", *, pretrained: bool = False) -> list[str]:
 
 
 def _import(source: str) -> None:
+    path = Path(source).expanduser().absolute()
+    # A job imports the copy that was made when its run started.
+    if SNAPSHOT in os.environ:
+        frozen = Path(os.environ[SNAPSHOT], "plugins")
+        if str(frozen) not in sys.path:
+            sys.path.insert(0, str(frozen))
+        if (frozen / path.name).is_file():
+            path = frozen / path.name
+
     if not source.endswith(".py"):
+        # Jobs start with PYTHONSAFEPATH, which leaves out the working folder.
+        if sys.flags.safe_path and "" not in sys.path:
+            sys.path.append("")
         importlib.import_module(source)
         return
-    path = Path(source).expanduser().absolute()
     if not path.is_file():
         raise UserError(f"{path} does not exist.")
     # A regular import lets the file import its neighbors, and lets worker processes unpickle its classes.

@@ -17,7 +17,7 @@ from pathlib import Path
 from snakemake.exceptions import WorkflowError
 
 from pipeline_lib.artifacts.progress import STATUS_FOLDER, log_to_stderr, publish_plan
-from pipeline_lib.utils.caches import PACKAGE, linked_package
+from pipeline_lib.utils.caches import PACKAGE, SNAPSHOT, linked_package
 
 # Snakemake looks beside the Snakefile first, so each clone runs its own library.
 from pipeline_lib.utils.cpu import cores, visible_cores
@@ -25,13 +25,14 @@ from pipeline_lib.utils.gpu import CORES_PER_GPU, visible_gpus, outdated_driver
 from pipeline_lib.config.experiments import PUBLISHERS
 from pipeline_lib.config.data import MissingDataError, check_data
 from pipeline_lib.config.validate import RULES
-from pipeline_lib.utils.errors import UserError, nearest
+from pipeline_lib.utils.errors import UserError, machine_fault, nearest
 from pipeline_lib.orchestration.interrupts import end_jobs_on_interrupt, interrupt_after, interrupt_with_watcher
 from pipeline_lib.orchestration.flags import read_flags
 from pipeline_lib.orchestration.jobs import STAGE_RULES, UnknownArtifactError
 from pipeline_lib.orchestration.pretrained import check_fetchable, fetch_named_weights
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.reruns import Reruns
+from pipeline_lib.orchestration.snapshot import code_folder, load_snapshot_plan, take_snapshot
 
 log_to_stderr()
 PROJECT = Path(inspect.getfile(lambda: None)).absolute().parent.parent
@@ -39,10 +40,18 @@ PROJECT = Path(inspect.getfile(lambda: None)).absolute().parent.parent
 # Jobs call `python`: Snakemake's own, unless a conda environment puts its interpreter first. Both use this clone's library.
 SEARCH_PATH = [str(Path(sys.executable).parent), str(PROJECT.joinpath("profiles", "slurm")), *os.get_exec_path()]
 os.environ.update(PATH=os.pathsep.join(SEARCH_PATH))
-# PYTHONPATH cannot hold a folder with a colon in its name.
-IS_IMPORTABLE = (PROJECT / PACKAGE.name).is_dir() and os.pathsep not in str(PROJECT)
-LIBRARY = shlex.quote(str(PROJECT if IS_IMPORTABLE else linked_package()))
-shell.prefix("set -euo pipefail; export PYTHONPATH={LIBRARY}${{PYTHONPATH:+:$PYTHONPATH}}; ")
+
+
+def use_library(package):
+    """Make jobs import this copy of the library. The rules set PYTHONSAFEPATH, or the working folder would come first."""
+    # PYTHONPATH cannot hold a folder with a colon in its name, and site-packages would shadow a conda environment.
+    is_importable = (package.parent / "rules" / "common.smk").is_file() and os.pathsep not in str(package)
+    library = shlex.quote(str(package.parent if is_importable else linked_package(package)))
+    shell.prefix("set -euo pipefail; export PYTHONPATH={library}${{PYTHONPATH:+:$PYTHONPATH}}; ")
+
+
+LIBRARY = PROJECT / PACKAGE.name
+use_library(LIBRARY if LIBRARY.is_dir() else PACKAGE)
 
 
 def log_message(message):
@@ -79,7 +88,10 @@ def requested_names():
 with combine_errors():
     FLAGS = read_flags(sys.argv)
     check_folder_name("project", PROJECT)
-    PLAN = load_plan(PROJECT, changes=config, requested=requested_names())
+    if NODE_SNAPSHOT:
+        PLAN = load_snapshot_plan(Path(NODE_SNAPSHOT))
+    else:
+        PLAN = load_plan(PROJECT, changes=config, requested=requested_names())
     check_folder_name("output", PLAN.layout.root)
 CONFIG = PLAN.configuration
 LAYOUT = PLAN.layout
@@ -276,6 +288,20 @@ def fetch_pretrained_weights():
     """Fail now rather than after days of frame extraction, and download here, because compute nodes are often offline."""
     check_fetchable(runs_to_train(), is_dry=False)
     fetch_named_weights(CONFIG, RERUNS.scheduled)
+
+
+@combine_errors()
+def freeze_run():
+    """Make all jobs of this run use the code and configuration as they are now."""
+    # `flowdistill fit` trains no network, and a refit has to start at once.
+    if CONFIG.fusions and not runs_to_train():
+        return
+    try:
+        snapshot = take_snapshot(PLAN, PROJECT, RERUNS.run_id)
+    except OSError as error:
+        raise UserError(machine_fault(error) or f"cannot copy the code to {LAYOUT.snapshots()}: {error}") from error
+    os.environ[SNAPSHOT] = str(snapshot)
+    use_library(code_folder(snapshot) / PACKAGE.name)
 
 
 def remove_tokens():

@@ -14,6 +14,11 @@ PROPOSALS = Artifact(LAYOUT.proposals(*PROPOSAL_SHARD), "proposals", *PROPOSAL_S
 
 # Optional: no other stage asks for it. It has no code identity, because no edit should fetch videos again.
 rule fetch_videos:
+    """Download a source's videos.
+
+    Reads the lists that `downloads.SOURCE` names.
+    Writes its `destination` folder, and downloads/SOURCE/summary.json.
+    """
     input:
         lambda wildcards: PLAN.download_lists(wildcards.source),
     output:
@@ -29,10 +34,15 @@ rule fetch_videos:
     params:
         spec=lambda wildcards: PLAN.download(wildcards.source).model_dump_json(),
     shell:
-        "exec python -m pipeline_lib job download --spec {params.spec:q} --output {output:q} &> {log:q}"
+        "PYTHONSAFEPATH=1 exec python -m pipeline_lib job download --spec {params.spec:q} --output {output:q} &> {log:q}"
 
 
 rule generate_videos:
+    """Render a synthetic dataset.
+
+    Reads nothing.
+    Writes videos and annotations in media/DATASET/.
+    """
     input:
         VIDEOS.inputs,
     output:
@@ -45,13 +55,18 @@ rule generate_videos:
     params:
         arguments=VIDEOS.arguments,
     shell:
-        "exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
+        "PYTHONSAFEPATH=1 exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
 # After a checkpoint, Snakemake forgets the jobs that --until or --omit-from leave last, and reports success.
 if FLAGS.is_partial:
 
     rule manifest:
+        """Validate a dataset's videos, and assign them to shards.
+
+        Reads its annotations and videos.
+        Writes manifest.parquet, summary.json and shards/SHARD.json in manifests/DATASET/.
+        """
         input:
             MANIFEST.inputs,
         output:
@@ -64,11 +79,16 @@ if FLAGS.is_partial:
         params:
             arguments=MANIFEST.arguments,
         shell:
-            "exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
+            "PYTHONSAFEPATH=1 exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 else:
 
     checkpoint manifest:
+        """Validate a dataset's videos, and assign them to shards.
+
+        Reads its annotations and videos.
+        Writes manifest.parquet, summary.json and shards/SHARD.json in manifests/DATASET/.
+        """
         input:
             MANIFEST.inputs,
         output:
@@ -81,10 +101,15 @@ else:
         params:
             arguments=MANIFEST.arguments,
         shell:
-            "exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
+            "PYTHONSAFEPATH=1 exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
 rule extract_frames:
+    """Decode one shard of videos to JPEG frames.
+
+    Reads manifests/DATASET/shards/SHARD.json and its videos.
+    Writes frames/DATASET/FORMAT/SHARD.h5.
+    """
     input:
         FRAMES.inputs,
     output:
@@ -97,10 +122,15 @@ rule extract_frames:
     params:
         arguments=FRAMES.arguments,
     shell:
-        "exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
+        "PYTHONSAFEPATH=1 exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
 rule extract_motion:
+    """Compute the optical flow, or another motion, of one shard.
+
+    Reads frames/DATASET/FORMAT/SHARD.h5.
+    Writes motion/DATASET/FORMAT/MOTION/SHARD.h5.
+    """
     input:
         MOTION.inputs,
     output:
@@ -120,7 +150,7 @@ rule extract_motion:
     params:
         arguments=MOTION.arguments,
     shell:
-        "exec {resources.launcher} -m pipeline_lib {params.arguments:q} &> {log:q}"
+        "PYTHONSAFEPATH=1 exec {resources.launcher} -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
 # After the first motion of all shards, or both jobs would compute the same flow at once.
@@ -140,6 +170,11 @@ use rule extract_motion as extract_motion_on_cpu with:
 
 
 rule motion_strength:
+    """Measure how much each frame moves, for MoDist's sampling.
+
+    Reads motion/DATASET/FORMAT/MOTION/SHARD.h5.
+    Writes SHARD.strength.parquet beside it.
+    """
     input:
         STRENGTH.inputs,
     output:
@@ -153,10 +188,15 @@ rule motion_strength:
     params:
         arguments=STRENGTH.arguments,
     shell:
-        "exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
+        "PYTHONSAFEPATH=1 exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
 rule propose:
+    """Propose person boxes on the keyframes of one shard.
+
+    Reads frames/DATASET/FORMAT/SHARD.h5 and the manifest.
+    Writes proposals/DATASET/FORMAT/PROPOSALS/SHARD.parquet.
+    """
     input:
         PROPOSALS.inputs,
     output:
@@ -175,7 +215,7 @@ rule propose:
     params:
         arguments=PROPOSALS.arguments,
     shell:
-        "exec {resources.launcher} -m pipeline_lib {params.arguments:q} &> {log:q}"
+        "PYTHONSAFEPATH=1 exec {resources.launcher} -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
 use rule propose as propose_without_detector with:

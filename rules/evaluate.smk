@@ -13,6 +13,11 @@ REPORT = Artifact(LAYOUT.report("{target}"), "report", "{target}")
 
 
 rule evaluate_run:
+    """Evaluate a trained network.
+
+    Reads experiments/EXPERIMENT/SPLIT-SEED/weights.safetensors, the manifest, and all shards.
+    Writes scores.h5 and metrics.json in evaluations/EXPERIMENT/SPLIT-SEED/PROTOCOL/.
+    """
     input:
         SCORES.inputs,
     output:
@@ -32,9 +37,10 @@ rule evaluate_run:
     params:
         arguments=SCORES.arguments,
     shell:
-        "exec {resources.launcher} -m pipeline_lib {params.arguments:q} &> {log:q}"
+        "PYTHONSAFEPATH=1 exec {resources.launcher} -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
+# Reads the same files; writes retrieval.json with nearest-neighbor recall and k-NN accuracy.
 use rule evaluate_run as retrieve with:
     input:
         RETRIEVAL.inputs,
@@ -46,6 +52,7 @@ use rule evaluate_run as retrieve with:
         arguments=RETRIEVAL.arguments,
 
 
+# Reads the same files; writes features.parquet with one pooled feature vector per video.
 use rule evaluate_run as features with:
     input:
         FEATURES.inputs,
@@ -57,6 +64,7 @@ use rule evaluate_run as features with:
         arguments=FEATURES.arguments,
 
 
+# Reads the scores.h5 of its members; writes their average as scores.h5, and metrics.json.
 use rule evaluate_run as ensemble with:
     wildcard_constraints:
         experiment=one_of(PLAN.names_of_stage("ensemble")),
@@ -66,6 +74,7 @@ use rule evaluate_run as ensemble with:
         gpu_permille=0,
 
 
+# Reads one shard's videos; writes frozen features to embeddings/.videos/, and the shard's table of them.
 use rule evaluate_run as embed with:
     input:
         EMBEDDINGS.inputs,
@@ -80,6 +89,7 @@ use rule evaluate_run as embed with:
         arguments=EMBEDDINGS.arguments,
 
 
+# Reads the manifest and all embeddings; writes the model, results.json and report.html in fusions/FUSION/.
 use rule evaluate_run as fuse with:
     input:
         FUSION.inputs,
@@ -97,6 +107,11 @@ use rule evaluate_run as fuse with:
 
 
 rule write_report:
+    """Write a target's report.
+
+    Reads the manifests, training logs and evaluations behind it.
+    Writes report/TARGET.html.
+    """
     input:
         REPORT.inputs,
     output:
@@ -111,4 +126,4 @@ rule write_report:
     params:
         arguments=REPORT.arguments,
     shell:
-        "exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
+        "PYTHONSAFEPATH=1 exec python -m pipeline_lib {params.arguments:q} &> {log:q}"

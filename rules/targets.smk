@@ -4,6 +4,11 @@ STORED = Artifact(LAYOUT.root / "{artifact}", "restore", "{artifact}")
 
 
 rule restore:
+    """Bring back a result of an earlier configuration.
+
+    Reads .versions/ beside the result.
+    Writes the result at its usual path.
+    """
     output:
         STORED.token,
     log:
@@ -16,7 +21,7 @@ rule restore:
     params:
         arguments=STORED.arguments,
     shell:
-        "exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
+        "PYTHONSAFEPATH=1 exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
 # Snakemake leaves an `update` output in place, so this rule only stands for the job that writes the file.

@@ -4,6 +4,11 @@ WEIGHTS = Artifact(LAYOUT.weights("{experiment}", "{split}", "{seed}"), "train",
 
 
 rule import_weights:
+    """Download and convert pretrained weights.
+
+    Reads the publisher's checkpoint.
+    Writes the safetensors file in `output`, which is not a token.
+    """
     output:
         LAYOUT.imported("{source}"),
     log:
@@ -17,10 +22,15 @@ rule import_weights:
     params:
         root=lambda wildcards, output: Path(output[0]).parents[2],
     shell:
-        "exec python -m pipeline_lib job import-weights --source {wildcards.source:q} --root {params.root:q} --output {output:q} &> {log:q}"
+        "PYTHONSAFEPATH=1 exec python -m pipeline_lib job import-weights --source {wildcards.source:q} --root {params.root:q} --output {output:q} &> {log:q}"
 
 
 rule train_teacher:
+    """Train a network, or resume its training.
+
+    Reads the manifest, all frames or motion shards, and the teacher's and the initial weights, if any.
+    Writes experiments/EXPERIMENT/SPLIT-SEED/weights.safetensors and metrics.jsonl; checkpoints/ until it ends.
+    """
     input:
         WEIGHTS.inputs,
     output:
@@ -41,7 +51,7 @@ rule train_teacher:
     params:
         arguments=WEIGHTS.arguments,
     shell:
-        "exec {resources.launcher} -m pipeline_lib {params.arguments:q} &> {log:q}"
+        "PYTHONSAFEPATH=1 exec {resources.launcher} -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
 use rule train_teacher as train_baseline with:

@@ -173,19 +173,29 @@ def source_hashes(modules: Iterable[str]) -> dict[str, str]:
     return {name: hashes[name][:_HASH_LENGTH] for name in sorted(hashes)}
 
 
+def plugin_root(module: str) -> Path:
+    """Return the entry of ``sys.path`` from which a plug-in was imported."""
+    file = Path(str(sys.modules[module].__file__))
+    return file.parents[module.count(".") + (file.stem == "__init__")]
+
+
+def is_installed(root: Path) -> bool:
+    """Return whether an entry of ``sys.path`` holds installed packages."""
+    return root.name in ("site-packages", "dist-packages")
+
+
 def plugin_hashes(module: str) -> dict[str, str]:
     """Hash an imported plug-in and what it imports from its own package or folder, by relative file name."""
     package = module.partition(".")[0]
-    file = Path(str(sys.modules[module].__file__))
-    root = file.parents[module.count(".") + (file.stem == "__init__")]
-    is_installed = root.name in ("site-packages", "dist-packages")
+    root = plugin_root(module)
     hashes: dict[str, str] = {}
     queue = [module]
     for name in queue:
         parts = name.split(".")
         candidates = (Path(*parts, "__init__.py"), Path(*parts[:-1], f"{parts[-1]}.py"))
         path = next((path for path in candidates if (root / path).is_file()), None)
-        if path is None or str(path) in hashes or parts[0] == PACKAGE.name or (is_installed and parts[0] != package):
+        is_library = parts[0] == PACKAGE.name or (is_installed(root) and parts[0] != package)
+        if path is None or str(path) in hashes or is_library:
             continue
         tree = ast.parse((root / path).read_bytes(), filename=str(root / path))
         hashes[str(path)] = digest(_canonical(tree))[:_HASH_LENGTH]

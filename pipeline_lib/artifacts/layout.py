@@ -143,6 +143,10 @@ class Layout:
         """Return a file in the ledger's folder for an artifact, which is given by its path below the root."""
         return self.root / ".jobs" / artifact / name
 
+    def snapshots(self) -> Path:
+        """Return the folder with the frozen code and configuration of each run."""
+        return self.root / ".jobs" / ".snapshots"
+
     def download_summary(self, download: str) -> Path:
         """Return the file with a download's counts and failures."""
         return self.root / "downloads" / download / SUMMARY

@@ -24,6 +24,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import asdict, dataclass, field
 from functools import lru_cache
 from pathlib import Path
@@ -331,6 +332,11 @@ def activate(artifact: Path, digest: str) -> None:
         shutil.rmtree(folder)
 
 
+CLAIMANT: ContextVar[dict[str, Any] | None] = ContextVar("claimant", default=None)
+"""The description of the running training. ``claim`` stores it, so that a plan can tell whether it would resume."""
+CLAIMANT_FILE = "job.json"
+
+
 def claim(folder: Path, digest: str) -> None:
     """Make ``folder`` hold the unfinished work (checkpoints, a journal) of ``digest``, keeping that of any other."""
     marker = folder / "digest"
@@ -340,8 +346,14 @@ def claim(folder: Path, digest: str) -> None:
         return
     if current.isalnum():
         _move(folder, version_folder(folder, current))
-        logger.info(f"Unfinished work of another configuration is kept in {version_folder(folder, current)}")
+        logger.warning(
+            "warning: not resuming, because the code, the configuration or an input has changed. The unfinished work "
+            f"is kept in {version_folder(folder, current)}"
+        )
     _move(version_folder(folder, digest), folder)
+    description = CLAIMANT.get()
+    if description is not None:
+        write_checked_json(folder / CLAIMANT_FILE, description)
     write_bytes(marker, digest.encode())
 
 

@@ -68,9 +68,15 @@ def torch_versions(device: str) -> dict[str, str]:
     return versions
 
 
+COMMIT_FILE = ".flowdistill-commit"
+"""Names the commit in a snapshot of the code, which has no repository."""
+
+
 @cache
 def project_commit() -> str | None:
     """Return the git commit of this package; None if it does not run from a clone."""
+    if PACKAGE.with_name(COMMIT_FILE).is_file():
+        return PACKAGE.with_name(COMMIT_FILE).read_text(encoding="utf-8") or None
     # An explicit folder, because git would otherwise report a user's repository that contains the environment.
     command = ["git", f"--git-dir={PACKAGE.parent / '.git'}", "rev-parse", "--verify", "--quiet", "HEAD"]
     try:

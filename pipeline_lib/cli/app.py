@@ -56,7 +56,7 @@ def _root(
     from pipeline_lib.data.video.ffmpeg import ffmpeg_executable, ffmpeg_version
     from pipeline_lib.utils.device import choose_device
 
-    device = choose_device("auto")
+    device = choose_device("auto", without_gpu="warn")
     name = torch.cuda.get_device_name(device) if device.type == "cuda" else f"{os.cpu_count()} cores"
     print(f"flowdistill {__version__}")
     print(f"python {platform.python_version()}, torch {torch.__version__}, snakemake {metadata.version('snakemake')}")

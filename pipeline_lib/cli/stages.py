@@ -291,6 +291,20 @@ def stage_parser() -> argparse.ArgumentParser:
     return parser
 
 
+def _link_attempt_log(log: Path) -> Path | None:
+    """Hard-link a job's log to ``{log}.1``, ``{log}.2``, …, because Snakemake deletes it before a retry."""
+    attempt = 1
+    while Path(f"{log}.{attempt}").exists():
+        attempt += 1
+    link = Path(f"{log}.{attempt}")
+    try:
+        link.hardlink_to(log)
+    except OSError as error:
+        logger.info(f"A retry would replace this log, because it cannot be linked ({error.strerror}).")
+        return None
+    return link
+
+
 def run_job(words: list[str]) -> int:
     """Run the arguments that follow ``job`` and return the exit status."""
     if len(words) < 3 or words[1].startswith("-"):
@@ -308,7 +322,9 @@ def run_job(words: list[str]) -> int:
 
     layout = Layout(Path(root))
     artifact = layout.root / fields["name"]
-    publish(job=fields["name"], log=fields.pop("log", ""))
+    log = fields.pop("log", "")
+    publish(job=fields["name"], log=log)
+    attempt_log = _link_attempt_log(Path(log)) if log else None
     start = time.monotonic()
     outcome = "failed"
     try:
@@ -326,4 +342,6 @@ def run_job(words: list[str]) -> int:
             outcome = "stopped"
         return status
     finally:
+        if attempt_log is not None and outcome not in ("failed", "stopped"):
+            attempt_log.unlink(missing_ok=True)
         publish(outcome=outcome, seconds=time.monotonic() - start)

@@ -129,6 +129,9 @@ def estimate(
 
 def doctor(
     seconds: Annotated[float, Option(min=0, help="Duration of each measurement on the GPU.")] = 20.0,
+    profile: Annotated[
+        Path | None, Option(help="Also submit a job with this Snakemake profile that checks collectives across nodes.")
+    ] = None,
     *,
     config: common.ConfigOptions,
 ) -> int:
@@ -139,11 +142,11 @@ def doctor(
     from pipeline_lib.orchestration.doctor import Doctor
 
     plan = config.plan
-    checks = Doctor(plan, seconds)
+    checks = Doctor(plan, seconds, profile)
     status = 0
-    for name, passed, finding in checks.run():
-        print(f"{'ok' if passed else 'FAILED':8}{name:14}{finding}", flush=True)
-        status |= not passed
+    for name, outcome, finding in checks.run():
+        print(f"{outcome:8}{name:14}{finding}", flush=True)
+        status |= outcome == "FAILED"
     # A run on a login node must not replace the rates of a GPU node.
     if checks.device.type == "cuda":
         write_checked_json(plan.layout.speeds(), {"gpu": torch.cuda.get_device_name(), "rates": checks.rates})

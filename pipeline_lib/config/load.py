@@ -248,6 +248,11 @@ def _resolve(
     for setting in settings:
         _apply_setting(sources, setting)
     expand_variants(sources)
+    return validate(sources, base), sources
+
+
+def validate(sources: Sources, base: Path) -> Config:
+    """Load the plug-ins and validate merged configuration values. ``base`` is the path of config.yaml."""
     plugins = sources.values.get("plugins", [])
     try:
         if not isinstance(plugins, list):
@@ -268,4 +273,4 @@ def _resolve(
         for name, value in dataset.annotations.items():
             if value is not None and WORKFLOW_FOLDER in Path(value).parents:
                 dataset.annotations[name] = str(base.parent / value)
-    return configuration, sources
+    return configuration.as_trial() if configuration.trial else configuration

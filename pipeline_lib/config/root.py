@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import Discriminator, Field, PositiveInt, Tag, TypeAdapter, field_validator, model_validator
 
 from pipeline_lib.config.base import PathText, PositiveFraction, Section
-from pipeline_lib.config.data import DatasetConfig, FrameFormat, Motion, Name
+from pipeline_lib.config.data import DatasetConfig, Filter, FrameFormat, Motion, Name
 from pipeline_lib.config.experiments import (
     IMAGENET,
     IMPORTED,
@@ -31,6 +31,9 @@ from pipeline_lib.tasks.detection.proposals_config import Proposals
 SELECTED = "selected"
 """Reserved name for whatever ``select`` names."""
 
+_TRIAL_VIDEOS = {"train": 8, "validation": 4}
+_TRIAL_SCALE = 2e-5
+
 
 class Hardware(Section):
     """Hardware settings. They affect results only through rounding, so changing them reruns nothing."""
@@ -47,6 +50,8 @@ class Hardware(Section):
     """
     local_disk: str | None = None
     """Folder on the node's own disk, e.g. ``$SLURM_TMPDIR``, to which a training copies as many shards as fit."""
+    collective_timeout_minutes: float = Field(default=30.0, gt=0, le=1e6, exclude_if=lambda minutes: minutes == 30)
+    """How long a rank waits for the others before the training fails. Copying to ``local_disk`` does not count."""
     compile: bool = False
     """Compile the model with torch.compile. On a GPU this pays off after a few thousand steps."""
     cuda_graph: bool = True
@@ -109,8 +114,27 @@ class Config(Section):
     """
     debug_scale: PositiveFraction = 1.0
     """Multiplies every recipe's steps and batch size, for quick test runs."""
+    trial: bool = False
+    """Try the real chain on 8 training and 4 validation videos, with 3 of D3D's 140,000 steps, in ``{output}_trial``.
+
+    Set ``debug_scale`` too for a longer trial.
+    """
     time_limit_minutes: float | None = Field(default=None, gt=0, le=1e6)
     """Stop this long after the first job starts, as with Ctrl-C. The same command resumes. null: no limit."""
+
+    def as_trial(self) -> Self:
+        """Return the configuration that ``trial`` stands for. Models, frame formats and protocols stay as they are."""
+        datasets = {}
+        for name, dataset in self.datasets.items():
+            # A subset takes all of its parent's few videos, of which its own filter might leave none.
+            sample = Filter() if dataset.subset_of else dataset.filter.model_copy(update={"total": _TRIAL_VIDEOS})
+            # In so small a sample, the fraction of unusable videos says little.
+            changes = {"filter": sample, "num_shards": 2, "max_reject_fraction": 1.0}
+            datasets[name] = dataset.model_copy(update=changes)
+
+        scale = _TRIAL_SCALE if self.debug_scale == 1.0 else self.debug_scale
+        output = f"{normpath(self.output)}_trial"
+        return self.model_copy(update={"datasets": datasets, "debug_scale": scale, "output": output})
 
     def named(self) -> dict[str, Target]:
         """Return the targets by name with their tables' experiments added, and each table that has experiments."""

@@ -29,6 +29,10 @@ class MotionMethod(ABC):
     """Whether ``motion`` takes RGB instead of grayscale frames."""
     versions: tuple[str, ...] = ()
     """Packages whose version can affect the output."""
+    warmup_calls = 0
+    """Calls with one shape after which ``motion`` only replays a CUDA graph."""
+    gpu_tolerance = 0.05
+    """Mean endpoint error in pixels by which a working GPU may differ from the CPU."""
 
     def __init__(self, kind: Motion, device: torch.device, num_threads: int = 1) -> None:
         self.device = device

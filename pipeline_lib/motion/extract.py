@@ -36,6 +36,7 @@ from pipeline_lib.data.video.shards import Shard, ShardPart, ShardVideo
 from pipeline_lib.data.video.timing import THUMBNAIL_SIDE
 from pipeline_lib.motion.base import FramePairs, MotionMethod, create_method, shard_parameters, with_flow_of
 from pipeline_lib.motion.quantize import encode_image, stack_channels
+from pipeline_lib.motion.self_test import check_against_cpu
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError, gpu_is_full
 
@@ -192,9 +193,9 @@ def _store(targets: Sequence[_Target], video: _Video) -> None:
 
 
 def _log_estimate(spec: MotionSpec, pairs_per_second: float, pairs_left: int) -> None:
-    """Log the expected duration on a CPU, if it is long or a GPU was asked for."""
+    """Log the expected duration on a CPU, if it is long."""
     minutes = pairs_left / pairs_per_second / 60
-    if spec.device == "cuda" or minutes > 10:
+    if minutes > 10:
         logger.info(
             f"{spec.motion_kind.method} on the CPU: {pairs_per_second:.2f} pairs/s, about {minutes:.0f} min "
             f"for the {pairs_left} pairs left in this shard (a GPU is many times faster)"
@@ -240,7 +241,7 @@ def extract_motion(
     """
     kind = spec.motion_kind
     # A job that needs no GPU has reserved none, so it must stay on the CPU.
-    device = choose_device(spec.device if kind.uses_gpu else "cpu", without_gpu="warn")
+    device = choose_device(spec.device if kind.uses_gpu else "cpu")
     skipped = eval_only or ()
 
     def describe(stage: Stage, kind: Motion, method: MotionMethod) -> tuple[dict, dict, dict]:
@@ -260,6 +261,11 @@ def extract_motion(
         shard = Shard(frames)
         if stage.reuse(*describe(stage, kind, method)):
             return {}
+        if method.device.type == "cuda" and shard.videos:
+            # The shard's frame size, within what every method accepts and the CPU computes in seconds.
+            height, width = np.clip([shard.videos[0].height, shard.videos[0].width], 32, 340).tolist()
+            logger.info(check_against_cpu(kind, method, 2, height, width))
+
         part = parts.enter_context(ShardPart(output, stage.record["digest"]))
         targets = [target(kind, method, output, part)]
         for other in also:
@@ -273,6 +279,7 @@ def extract_motion(
             # Keep it inside this job's partial shard until it is finished, so that no other lock is needed.
             other_part = parts.enter_context(ShardPart(part.folder / other.motion, record["digest"]))
             targets.append(target(other_kind, other_method, path, other_part))
+
         metrics = _run(shard, targets, spec, num_threads) | {"videos_resumed": part.resumed}
         part.check_rejects(len(shard.videos), max_failed_fraction, spec.dataset)
         for other_target in targets[1:]:

@@ -354,6 +354,8 @@ class RAFTMethod(MotionMethod):
 
     color = True
     versions = ("torchvision",)
+    # The GPU computes in half precision.
+    gpu_tolerance = 0.25
 
     def __init__(self, kind: Motion, device: torch.device, num_threads: int) -> None:
         super().__init__(kind, device, num_threads)

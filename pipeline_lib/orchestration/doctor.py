@@ -1,12 +1,16 @@
 """Check this machine's installation and GPUs, and measure the rates that the cost estimate uses."""
 
 import itertools
+import logging
 import multiprocessing
+import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import cached_property
+from pathlib import Path
+from typing import Literal
 
 import cv2
 import numpy as np
@@ -17,16 +21,17 @@ from pipeline_lib.config.data import Motion
 from pipeline_lib.config.objectives import Distillation
 from pipeline_lib.data.loading.batches import to_model_input
 from pipeline_lib.data.loading.dataset import ClipReader, TrainingClips
-from pipeline_lib.data.synthetic.objects import pattern
 from pipeline_lib.data.video.ffmpeg import ffmpeg_version
 from pipeline_lib.data.video.in_memory import encode_frames
 from pipeline_lib.models.build import autocast, build_network, to_device
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.extract import motion_images
 from pipeline_lib.motion.in_memory import JpegFlow, memory_index
+from pipeline_lib.motion.self_test import SHIFT, check_against_cpu, check_flow, moving_texture
 from pipeline_lib.objectives.base import Outputs, TrainModule
 from pipeline_lib.objectives.distillation import DistillationObjective
 from pipeline_lib.orchestration.plan import Plan
+from pipeline_lib.orchestration.terminal import snakemake_command
 from pipeline_lib.report.paper_tables.complexity import count
 from pipeline_lib.training.train import prepare_torch
 from pipeline_lib.training.trainer import CHECKED_STEPS, GraphedPass
@@ -34,18 +39,13 @@ from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.gpu import outdated_driver, visible_gpus
 
-SHIFT = 2
-"""Motion of the test video, in pixels per frame to the right."""
-MAX_FLOW_ERROR = 0.05
-"""Mean endpoint error allowed, in pixels."""
+logger = logging.getLogger(__name__)
+
 NCCL_SECONDS = 90
 
 
-def moving_texture(num_frames: int, height: int, width: int) -> np.ndarray:
-    """Return uint8 (T, H, W, 3) frames of a texture that moves by ``SHIFT``."""
-    random = np.random.default_rng(0)
-    texture = np.dstack([255 * pattern("noise", height, width + SHIFT * num_frames, 12, random) for _ in range(3)])
-    return np.stack([np.roll(texture, SHIFT * t, axis=1)[:, -width:] for t in range(num_frames)]).astype(np.uint8)
+class SkippedError(Exception):
+    """A check cannot run here. The message says why."""
 
 
 def calls_per_second(function: Callable[[], object], seconds: float) -> float:
@@ -76,7 +76,9 @@ class Doctor:
         rates: Fields of ``Speeds`` that have been measured, each over ``seconds``.
     """
 
-    def __init__(self, plan: Plan, seconds: float) -> None:
+    def __init__(self, plan: Plan, seconds: float, profile: Path | None = None) -> None:
+        self.plan = plan
+        self.profile = profile
         self.config = plan.configuration
         self.spec = plan.run("d3d_k400").training
         self.recipe = self.spec.recipe
@@ -84,14 +86,17 @@ class Doctor:
         self.device = torch.device("cpu")
         self.rates: dict[str, float] = {}
 
-    def run(self) -> Iterator[tuple[str, bool, str]]:
-        """Yield the name, success and finding of each check. A failure does not stop the others."""
-        for check in (self.installation, self.driver, self.flow, self.loader, self.training, self.nccl):
+    def run(self) -> Iterator[tuple[str, Literal["ok", "skipped", "FAILED"], str]]:
+        """Yield the name, outcome and finding of each check. A failure does not stop the others."""
+        local = (self.installation, self.driver, self.flow, self.raft, self.loader, self.training, self.nccl)
+        for check in (*local, self.collectives):
             try:
-                yield check.__name__, True, check()
+                yield check.__name__, "ok", check()
+            except SkippedError as reason:
+                yield check.__name__, "skipped", str(reason)
             except Exception as error:
                 is_explained = isinstance(error, UserError)
-                yield check.__name__, False, str(error) if is_explained else f"{type(error).__name__}: {error}"
+                yield check.__name__, "FAILED", str(error) if is_explained else f"{type(error).__name__}: {error}"
 
     def installation(self) -> str:
         """Check that ffmpeg works."""
@@ -100,7 +105,7 @@ class Doctor:
     def driver(self) -> str:
         """Select the GPU for the other checks, if there is one."""
         if not (visible_gpus() or torch.cuda.is_available() or self.config.hardware.device == "cuda"):
-            return "no GPU here, so only the installation is checked"
+            raise SkippedError("no GPU here, so only the installation is checked")
         problem = outdated_driver()
         if problem:
             raise UserError(problem)
@@ -111,17 +116,29 @@ class Doctor:
         )
 
     def flow(self) -> str:
-        """Compare the CPU's TV-L1 with the true motion and Triton's with the CPU's, and time the latter."""
+        """Compare TV-L1 from a CUDA graph with the CPU's, and time it. Without a GPU, compare with the true motion."""
         motion = Motion(method="tvl1")
         frames = np.ascontiguousarray(moving_texture(65, 256, 340)[..., 0])
-        expected = create_method(motion, torch.device("cpu"), 1).motion(frames[:3], 1)
-        finding = "the CPU's TV-L1 " + _flow_error(expected, torch.tensor([SHIFT, 0]).view(2, 1, 1), "the true motion")
-        if self.device.type == "cpu":
-            return finding
         method = create_method(motion, self.device, 1)
-        finding = "Triton's TV-L1 " + _flow_error(method.motion(frames, 1)[:2].cpu(), expected, "the CPU's")
+        if self.device.type == "cpu":
+            true_flow = torch.tensor([SHIFT, 0]).view(2, 1, 1)
+            return check_flow(method.motion(frames[:3], 1), true_flow, 0.05, "tvl1 on the CPU", "the true motion")
+
+        finding = check_against_cpu(motion, method, 64, 256, 340)
         rate = self.rates["gpu_pairs"] = 64 * calls_per_second(lambda: motion_images([method], frames, 1), self.seconds)
         return f"{finding}; {rate:,.0f} pairs/s at 340 × 256"
+
+    def raft(self) -> str:
+        """Compare RAFT on the GPU with the CPU's, with the settings and weights of MoDist's motion."""
+        if self.device.type == "cpu":
+            raise SkippedError("it needs a GPU")
+        motion = self.config.motions["flow_edges"]
+        try:
+            method = create_method(motion, self.device, 1)
+        except UserError as error:
+            # Compute nodes are often offline, and D3D does not need RAFT's weights.
+            raise SkippedError(str(error)) from error
+        return check_against_cpu(motion, method, method.pairs_per_call(256, 340), 256, 340)
 
     @cached_property
     def _clips(self) -> TrainingClips:
@@ -184,7 +201,7 @@ class Doctor:
     def nccl(self) -> str:
         """Sum a tensor over all GPUs, with one process each."""
         if self.device.type == "cpu":
-            return "skipped"
+            raise SkippedError("it needs a GPU")
         torch.cuda.empty_cache()
         world_size = torch.cuda.device_count()
         deadline = time.monotonic() + NCCL_SECONDS
@@ -201,9 +218,21 @@ class Doctor:
         gpus = "1 GPU" if world_size == 1 else f"{world_size} GPUs"
         return f"an all-reduce over {gpus} gives the right sum"
 
+    def collectives(self) -> str:
+        """Submit a job with the resources that the profile gives a distillation, and check its collectives."""
+        if self.profile is None:
+            raise SkippedError("--profile checks them across the nodes of a cluster")
+        project = self.plan.base.parent.absolute()
+        logs = self.plan.layout.log("doctor").parent.absolute()
+        logs.mkdir(parents=True, exist_ok=True)
+        folder = Path(tempfile.mkdtemp(prefix="doctor-", dir=logs))
 
-def _flow_error(flow: torch.Tensor, expected: torch.Tensor, reference: str) -> str:
-    error = float((flow - expected).norm(dim=1).mean())
-    if not error <= MAX_FLOW_ERROR:
-        raise UserError(f"TV-L1 is {error:.3f} px from {reference}. Do not extract flow with this installation.")
-    return f"is within {error:.3f} px of {reference}"
+        values = [f"folder={folder}", f"launchers={project}/profiles/slurm", f"device={self.config.hardware.device}"]
+        options = ["--profile", str(self.profile), "--retries", "0", "--nolock", "--config", *values]
+        command = snakemake_command(project, ["distill"], options, "rules/doctor.smk")
+        logger.info(f"Waiting for a job of {self.profile}. Its logs are in {folder}.")
+        with (folder / "snakemake.log").open("w") as log:
+            status = subprocess.call(command, stdout=log, stderr=log)
+        if status:
+            raise UserError(f"the job failed: see the logs in {folder}. NCCL_DEBUG=INFO makes them say more.")
+        return (folder / "result.txt").read_text(encoding="utf-8")

@@ -125,14 +125,14 @@ class Plan:
         self.configuration = with_shards(configuration, self.layout)
         self.targets = configuration.named()
         self._runs: dict[str, list[Run]] = {}
-        self._sources = sources
-        self._base = base
+        self.sources = sources
+        self.base = base
         self._checked = sources.users_experiments()
 
     @cached_property
     def published(self) -> Config:
         """The built-in configuration, with the papers' experiments at full scale and their initial weights."""
-        return as_published(load(self._base)[0])
+        return as_published(load(self.base)[0])
 
     # Names
 
@@ -207,7 +207,7 @@ class Plan:
         for source in ancestors(self.configuration, name):
             self._check(source)
         if name not in self._checked:
-            check_experiments(self.configuration, self._sources, [name])
+            check_experiments(self.configuration, self.sources, [name])
             self._checked.add(name)
 
     def _numbers(self, name: str, key: Literal["splits", "seeds"]) -> list[int]:
@@ -339,7 +339,7 @@ class Plan:
         """List the datasets that a target needs, including those of its teachers and ``init_from`` runs."""
         runs = with_sources(self.runs(*self.experiments_of(name)))
         names = dict.fromkeys(run.experiment for run in runs)
-        check_experiments(self.configuration, self._sources, names, compatibility=True)
+        check_experiments(self.configuration, self.sources, names, compatibility=True)
         check_starts(runs)
         return list(dict.fromkeys(run.dataset for run in runs))
 

@@ -1,6 +1,7 @@
 """Record a job in the ledger. This runs inside the job, in its minimal environment."""
 
 from collections.abc import Callable
+from contextvars import copy_context
 from typing import Any
 
 from pipeline_lib.artifacts import ledger
@@ -27,7 +28,10 @@ def run_and_record(layout: Layout, job: ledger.Job, token: str, run: Callable[[]
     # The current token exists, so Snakemake asks for it only if it is forced, as through its Python API.
     asks_to_force = token.startswith("force-") or token == state.token
     is_forced = asks_to_force and ledger.begin_forced(layout, job, description)
-    status = run()
+    context = copy_context()
+    if job.stage == "train":
+        context.run(ledger.CLAIMANT.set, description)
+    status = context.run(run)
     if status != 0:
         return status
 

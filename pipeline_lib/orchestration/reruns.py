@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from pipeline_lib.artifacts import ledger
-from pipeline_lib.artifacts.checksums import digest
+from pipeline_lib.artifacts.checksums import digest, read_checked_json
 from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.artifacts.layout import FUSION, SCORES, SUMMARY, SYNTHETIC, WEIGHTS, Layout
 from pipeline_lib.artifacts.ledger import Job, State, describe, read_state
@@ -287,20 +287,50 @@ class Reruns:
             words += ["--also", json.dumps([other.model_dump(mode="json") for other in specs])]
         return [*head, json.dumps(asdict(job) | {"log": log}), *words]
 
+    def checkpoint_warning(self, name: str) -> str:
+        """Say why an artifact's job will not, or may not, resume from its checkpoint; empty if nothing is at stake."""
+        job = self.job(name)
+        decision = self.decide(name)
+        if job.stage != "train" or decision.action != "run":
+            return ""
+        folder = (self.layout.root / name).with_name("checkpoints")
+        checkpoint = max(folder.glob("step_*.pt"), default=None)
+        if checkpoint is None:
+            return ""
+
+        try:
+            started = read_checked_json(folder / ledger.CLAIMANT_FILE)
+        except UserError:
+            return f"note: {checkpoint} is set aside if its code, configuration or inputs have changed."
+        planned = decision.description or started | {"parameters": job.parameters, "code": self._code(job)}
+        changes = _changes(started, planned)
+        if changes:
+            return f"warning: {checkpoint} is set aside, not resumed: {changes}. Undo that to resume from it."
+        if decision.description is None:
+            return f"note: {checkpoint} is set aside if the jobs before this training change its inputs."
+        return ""
+
     def explain(self) -> str:
-        """Say why existing results are replaced, each reason once; empty if there is nothing new to say."""
+        """Say why results are replaced and checkpoints set aside, each reason once; empty if there is nothing new."""
         lines = []
+        messages = []
         for name in reversed(self.closure(self.requested)):
+            warning = self.checkpoint_warning(name)
+            if warning and warning not in self._explained:
+                self._explained.add(warning)
+                messages.append(warning)
+
             reason = self.decide(name).reason
             is_shard = name.startswith(("frames/", "motion/", "proposals/", "embeddings/"))
             line = f"{name.rpartition('/')[0] if is_shard else name}: {reason}"
             if reason and line not in self._explained:
                 self._explained.add(line)
                 lines.append(line)
-        if not lines:
-            return ""
-        title = "Out of date (jobs that depend on these recompute only if the content changes):"
-        return f"{title}\n  " + first_few(lines, _MAX_LINES, "\n  ")
+
+        if lines:
+            title = "Out of date (jobs that depend on these recompute only if the content changes):"
+            messages.insert(0, f"{title}\n  " + first_few(lines, _MAX_LINES, "\n  "))
+        return "\n".join(messages)
 
     def outdated(self) -> list[str]:
         """Decide everything anew after a run, and return the requested artifacts that are not up to date."""

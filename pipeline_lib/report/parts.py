@@ -30,5 +30,8 @@ def split_tile(findings: Sequence[Finding]) -> Tile:
     note = f" The data checks below have {counted(others, 'other warning')}." if others else ""
     if doubts:
         return Tile(question, "With care", " ".join(dict.fromkeys(doubts)) + note, "bad")
+    for finding in findings:
+        if finding.check == SPLIT and finding.level == "skipped":
+            return Tile(question, "Not checked", f"{finding.found}{note}")
     split = next(finding for finding in findings if finding.check == SPLIT)
     return Tile(question, "No leakage found", f"{split.found} {split.done}{note}", "" if others else "good")

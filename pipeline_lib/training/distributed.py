@@ -4,6 +4,7 @@ import logging
 import os
 import pickle
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
@@ -112,6 +113,22 @@ class DistContext:
             raise (result if isinstance(result, UserError) else UserError("another node failed; see its log"))
         return cast(Result, result)
 
+    def without_timeout(self, work: Callable[[], Result], device: torch.device) -> Result:
+        """Call ``work`` on every rank, and return its result once all have finished, however long that takes.
+
+        It runs in a thread and must use no collective. Meanwhile the ranks meet every second in an all-reduce on
+        ``device``, so none waits long enough for the timeout, while a dead rank is still noticed.
+        """
+        if self.world_size == 1:
+            return work()
+        with ThreadPoolExecutor(1) as pool:
+            future = pool.submit(work)
+            while self.sum(torch.tensor(int(not future.done()), device=device)):
+                if wait([future], timeout=1.0).done:
+                    # Raise an error now, and not after the slowest rank.
+                    future.result()
+            return future.result()
+
     def broadcast_object(self, value: object) -> object:
         """Broadcast a picklable object from rank 0."""
         if self.world_size == 1:
@@ -122,10 +139,10 @@ class DistContext:
 
 
 @contextmanager
-def init_distributed(device_type: str) -> Iterator[DistContext]:
+def init_distributed(device_type: str, timeout_minutes: float) -> Iterator[DistContext]:
     """Initialize the process group from torchrun's environment, with NCCL for ``cuda`` and gloo for ``cpu``.
 
-    Without torchrun, yields a single-process context.
+    Without torchrun, yields a single-process context. A collective fails after waiting ``timeout_minutes`` for a rank.
     """
     world_size = int(os.environ.get("WORLD_SIZE", "1"))
     if world_size == 1:
@@ -134,8 +151,7 @@ def init_distributed(device_type: str) -> Iterator[DistContext]:
     local_rank = int(os.environ["LOCAL_RANK"])
     if device_type == "cuda":
         torch.cuda.set_device(local_rank)
-    # Rank 0 can take longer than NCCL's default 10-minute timeout to index millions of videos.
-    dist.init_process_group("nccl" if device_type == "cuda" else "gloo", timeout=timedelta(minutes=30))
+    dist.init_process_group("nccl" if device_type == "cuda" else "gloo", timeout=timedelta(minutes=timeout_minutes))
     yield DistContext(dist.get_rank(), world_size, local_rank, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
     # Deliberately skipped on errors: NCCL would deadlock with the ranks that are waiting in a collective. This rank
     # should exit with its error, and torchrun then stops the others.

@@ -148,7 +148,7 @@ def train(
     device = choose_device(spec.hardware.device)
     prepare_torch(spec.hardware, device)
     with (
-        init_distributed(device.type) as ranks,
+        init_distributed(device.type, spec.hardware.collective_timeout_minutes) as ranks,
         Stage("train", training_modules(spec), output / WEIGHTS, exclusive=ranks.is_main) as stage,
     ):
         if device.type == "cuda":

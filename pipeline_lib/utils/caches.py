@@ -12,6 +12,9 @@ EXCLUDE_FROM_FINGERPRINT = True
 
 PACKAGE = Path(__file__).resolve().parents[1]
 
+SNAPSHOT = "FLOWDISTILL_SNAPSHOT"
+"""The environment variable that tells a job the folder of its run's frozen code and configuration."""
+
 
 def prepare_caches() -> None:
     """Point each library without a writable cache at a temporary folder, unless its variable is already set.
@@ -37,14 +40,14 @@ def prepare_caches() -> None:
             os.environ[name] = str(folder / name.lower())
 
 
-def linked_package() -> Path:
+def linked_package(package: Path = PACKAGE) -> Path:
     """Return a folder that holds only links to this package, to import it without the rest of site-packages."""
-    folder = (private_folder() or Path(tempfile.mkdtemp())) / hashlib.sha256(bytes(PACKAGE)).hexdigest()[:16]
+    folder = (private_folder() or Path(tempfile.mkdtemp())) / hashlib.sha256(bytes(package)).hexdigest()[:16]
     folder.mkdir(exist_ok=True)
     # Plug-ins import the public name.
     for name in (PACKAGE.name, "flowdistill"):
         with suppress(FileExistsError):
-            (folder / name).symlink_to(PACKAGE.with_name(name))
+            (folder / name).symlink_to(package.with_name(name))
     return folder
 
 

@@ -1,6 +1,7 @@
 """Resolve ``hardware.device`` and the number of data loader workers for this machine."""
 
 import logging
+import os
 import re
 from typing import Literal
 
@@ -8,7 +9,7 @@ import torch
 
 from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.gpu import CORES_PER_GPU, visible_gpus
+from pipeline_lib.utils.gpu import CORES_PER_GPU, driver_version, visible_gpus
 
 logger = logging.getLogger(__name__)
 
@@ -43,13 +44,26 @@ def _unusable() -> str:
                 # The driver's own error stands at the end: "… cudaGetDeviceCount(). … Error 803: …".
                 start = message.find("Error ")
                 reason = message[start:] if start > 0 else message.partition(". ")[0]
-    if not reason:
-        return ""
+    return _with_requirements(reason) if reason else ""
+
+
+def _with_requirements(reason: str) -> str:
+    """Add this machine's driver, this build of torch and the builds that match each driver to a reason."""
+    build = f"CUDA {torch.version.cuda}" if torch.version.cuda else "the CPU only"
+    # The minimum versions are those of NVIDIA's CUDA Toolkit release notes, under minor version compatibility.
     return (
-        f"torch cannot use the GPU here ({reason}). Restart the machine if its driver was just updated; otherwise "
-        "install a newer driver, or a torch build that matches the driver and GPU (docs/cluster.md, Software "
-        "environments)"
+        f"torch cannot use the GPU here ({reason}). NVIDIA driver: {driver_version() or 'not found'}; torch "
+        f"{torch.__version__} is built for {build}. The build for CUDA 13 needs driver 580, and the one for CUDA 12.6 "
+        "needs driver 525 (docs/cluster.md, Software environments). Restart the machine if its driver was just updated"
     )
+
+
+def _was_given_gpus() -> bool:
+    """Return whether SLURM, the workflow or the user has assigned GPUs to this process."""
+    # Outside of a cluster, installing the CPU build of torch is a choice of the CPU.
+    if torch.version.cuda is None and "SLURM_JOB_ID" not in os.environ:
+        return False
+    return bool(os.environ.get("CUDA_VISIBLE_DEVICES") and visible_gpus())
 
 
 def choose_device(name: str, *, without_gpu: Literal["refuse", "warn"] = "refuse") -> torch.device:
@@ -57,7 +71,8 @@ def choose_device(name: str, *, without_gpu: Literal["refuse", "warn"] = "refuse
 
     Args:
         name: The configured device.
-        without_gpu: What to do if ``cuda`` is unavailable: ``refuse``, or ``warn`` and fall back to the CPU.
+        without_gpu: What to do if torch cannot use a GPU that was asked for or assigned to this process: ``refuse``
+            with a ``UserError``, or ``warn`` and fall back to the CPU.
     """
     if name not in ("auto", "cpu", "cuda"):
         raise UserError(
@@ -68,8 +83,11 @@ def choose_device(name: str, *, without_gpu: Literal["refuse", "warn"] = "refuse
     unusable = _unusable()
     if torch.cuda.is_available() and not unusable:
         return torch.device("cuda")
-    if name == "cuda" and without_gpu == "refuse":
-        raise UserError(f"hardware.device: cuda, but {unusable or 'torch sees no GPU here'}; use auto or cpu")
+
+    if without_gpu == "refuse" and (name == "cuda" or _was_given_gpus()):
+        request = "hardware.device: cuda" if name == "cuda" else "This job was given a GPU"
+        problem = unusable or _with_requirements("it sees none")
+        raise UserError(f"{request}, but {problem}. To run on the CPU, set hardware.device: cpu (or --device cpu).")
     if name == "cuda" or unusable:
         problem = unusable or "hardware.device: cuda, but no CUDA device here"
         logger.warning(f"warning: {problem}: running on the CPU")

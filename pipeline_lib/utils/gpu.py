@@ -59,10 +59,16 @@ def visible_gpus() -> dict[str, str]:
     return {name: installed.get(name, name) for name in takewhile(re.compile(r"\d|GPU-|MIG-").match, names)}
 
 
+def driver_version() -> str:
+    """Return the version of the NVIDIA driver, such as ``550.54.15``, or "" without one."""
+    match = re.search(r"^\d+(\.\d+)+$", _query_gpus("driver_version"), re.MULTILINE)
+    return match[0] if match else ""
+
+
 def outdated_driver() -> str | None:
     """Return a warning if the NVIDIA driver is known to be too old for this torch build, else None.
 
-    torch then sees no GPU, and ``hardware.device: auto`` falls back to the CPU with a note only in the job logs.
+    Unlike ``choose_device`` it does not import torch, so the workflow can warn before any job starts.
     """
     try:
         needed = int(version("nvidia-cuda-runtime").partition(".")[0])

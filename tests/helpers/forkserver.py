@@ -174,7 +174,9 @@ def run(arguments: list[str], sources: Sources) -> int:
 
     is_module = arguments[0] == "-m"
     library = [entry for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry]
-    sys.path[:0] = [str(Path.cwd()) if is_module else str(Path(arguments[0]).resolve().parent), *library]
+    sys.path[:0] = library
+    if not os.environ.get("PYTHONSAFEPATH"):
+        sys.path.insert(0, str(Path.cwd() if is_module else Path(arguments[0]).resolve().parent))
     checkout = next((Path(entry) for entry in sys.path if (Path(entry) / "pipeline_lib").is_dir()), REPOSITORY)
     if checkout != REPOSITORY and state(checkout) != sources:
         for name in [name for name in sys.modules if name.split(".")[0] == "pipeline_lib"]:

@@ -31,6 +31,9 @@ def site_profile(project: Project, retries: int = 3, source: str = "slurm", **tr
     for rule, resources in profile["set-resources"].items():
         changed = {key: SMALLER.get(key, value) for key, value in resources.items()}
         profile["set-resources"][rule] = changed | (training if "launcher" in changed else {})
+    # The nodes' GPUs exist in name only.
+    config = project.folder / "config.yaml"
+    config.write_text(config.read_text().replace("device: auto", "device: cpu"))
     folder = project.folder / "profiles/site"
     folder.mkdir(exist_ok=True)
     (folder / "config.yaml").write_text(yaml.safe_dump(profile), encoding="utf-8")

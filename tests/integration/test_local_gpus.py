@@ -17,7 +17,9 @@ pytestmark = pytest.mark.slow
 def machine(sources: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Project:
     """The small project on a machine whose driver names two GPUs; torch sees none, so that the CPU computes."""
     pretend_gpus(tmp_path, monkeypatch, "0, GPU-a", "1, GPU-b")
-    return sources.copy(tmp_path / "project")
+    project = sources.copy(tmp_path / "project")
+    project.edit("pipeline_lib/utils/device.py", " or _was_given_gpus()", "")
+    return project
 
 
 def test_a_lock_is_removed_without_a_number_of_cores(machine: Project) -> None:

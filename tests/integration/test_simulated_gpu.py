@@ -37,6 +37,7 @@ from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.training.distributed import DistContext
 from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer
+from pipeline_lib.utils.errors import UserError
 
 pytestmark = pytest.mark.skipif(torch.version.cuda is None, reason="this torch has no CUDA code to simulate")
 
@@ -387,6 +388,23 @@ def test_the_flow_stage_gives_the_cpus_flow(method, weights, tmp_path):
     assert bool(replays) == (method == "tvl1")
 
 
+def extracted_with_stale_graph(*arguments):
+    from pipeline_lib.motion.tvl1.gpu import BatchedTVL1
+
+    call = BatchedTVL1.__call__
+    BatchedTVL1.__call__ = lambda self, frames: call(self, frames) if self._graph is None else self._flow
+    return extracted(*arguments)
+
+
+@pytest.mark.slow
+def test_the_flow_stage_writes_nothing_if_a_replay_ignores_its_input(tmp_path):
+    frames = make_packed_set(tmp_path, "squares", 1, 0, 1, lengths=(2,)).layout.frames("squares", "short36", "000")
+    motion = Motion(method="tvl1", parameters={"num_scales": 1, "num_warps": 1, "iterations": 4})
+    with pytest.raises(UserError, match="from the CPU's"):
+        on_gpus(extracted_with_stale_graph, motion, frames, tmp_path / "gpu.h5", "cuda")
+    assert not (tmp_path / "gpu.h5").exists()
+
+
 class NumberedClips(torch.utils.data.Dataset):
     def __getitems__(self, indices):
         return {"rgb": empty_clips((len(indices), 100_000)).fill_(indices[0])}
@@ -407,6 +425,7 @@ def test_pinned_batches_outlive_the_workers_buffers():
 # Triton's kernels are compiled and launched here, but compute nothing. So the check has to fail, unless it is lenient.
 DOCTOR = """
 from pipeline_lib.__main__ import main
+from pipeline_lib.motion.raft import MotionMethod, RAFTMethod
 from pipeline_lib.orchestration import doctor
 
 def flow(self, check=doctor.Doctor.flow):
@@ -414,7 +433,7 @@ def flow(self, check=doctor.Doctor.flow):
         check(self)
     except doctor.UserError as error:
         print("refused:", error)
-    doctor.MAX_FLOW_ERROR = 10
+    MotionMethod.gpu_tolerance = RAFTMethod.gpu_tolerance = 10
     return check(self)
 
 doctor.Doctor.flow = flow
@@ -427,7 +446,7 @@ def test_doctor_checks_two_gpus_and_writes_their_rates(repository, tmp_path):
     command, variables = [sys.executable, "-c", DOCTOR.format(output=tmp_path)], os.environ | environment(2, False)
     done = subprocess.run(command, cwd=repository, env=variables, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "refused: TV-L1" in done.stdout and "over 2 GPUs" in done.stdout
+    assert "refused: tvl1" in done.stdout and "over 2 GPUs" in done.stdout
     rates = json.loads((tmp_path / "speeds.json").read_text())["rates"]
     assert set(rates) == {"gpu_pairs", "gpu_teraflops", "core_frames"} and all(rates.values())
 

@@ -240,6 +240,7 @@ def test_predict_runs_its_shards_as_jobs_and_survives_a_canceled_one(sources: Pr
     slurm.site_profile(project)
     expected = make_videos(project.folder)
     command = [sys.executable, "-m", "flowdistill", *PREDICT, "-o", "out.parquet", "--profile", "profiles/site"]
+    command += ["--device", "cpu"]
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
     run = Run(command, cwd=project.folder, **pipes)
     while run.poll() is None and not any(path.stat().st_size for path in project.folder.rglob("journal")):

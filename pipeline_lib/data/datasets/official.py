@@ -6,6 +6,7 @@ YouTube video is a separate video.
 """
 
 import re
+from collections import Counter
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -57,7 +58,7 @@ def read_sports1m(dataset: DatasetConfig) -> Listing:
                 raise UserError(f"{path}:{line}: label {max(numbers)}, but {len(classes)} classes are listed.")
             labels = [str(label) if classes is None else classes[label] for label in numbers]
             videos.append(_named_by_id(match[1], key, *labels))
-    return Listing(videos, all_sources(dataset), classes)
+    return Listing(videos, all_sources(dataset), classes, knows_sources=True)
 
 
 def _segment(key: str, youtube_id: str, start: float, end: float, label: str, split: str) -> ListedVideo:
@@ -109,7 +110,18 @@ def read_kinetics(dataset: DatasetConfig) -> Listing:
             videos += _read_json(path, key)
         else:
             videos += parse_rows(path, ("label", "youtube_id", "time_start", "time_end"), partial(_csv_segment, key))
-    return Listing(videos, all_sources(dataset), class_list(dataset))
+    return Listing(_group_by_youtube_id(videos), all_sources(dataset), class_list(dataset), knows_sources=True)
+
+
+def _group_by_youtube_id(videos: list[ListedVideo]) -> list[ListedVideo]:
+    """Give the segments of one YouTube video its ID as their group. An only segment is its own source anyway."""
+    youtube_ids = {video.id: video.names[1] for video in videos}
+    num_segments = Counter(youtube_ids.values())
+    grouped = []
+    for video in videos:
+        youtube_id = youtube_ids[video.id]
+        grouped.append(video._replace(group=youtube_id) if num_segments[youtube_id] > 1 else video)
+    return grouped
 
 
 def read_something_v1(dataset: DatasetConfig) -> Listing:

@@ -400,7 +400,17 @@ def _group_and_split(
         details.append(f"Videos belong together if they share {' or '.join(grouping.evidence)}.")
     if TEST in subsets:
         details.append("The test set is kept apart.")
-    return videos, SplitOrigin(" ".join(summary), " ".join(details), grouping.doubt, bool(pool)), grouping.findings
+
+    knows_sources = listing.knows_sources or dataset.is_synthetic or any(video.group for video in labeled)
+    origin = SplitOrigin(
+        " ".join(summary),
+        " ".join(details),
+        grouping.doubt,
+        is_automatic=bool(pool),
+        is_official=not pool and not FORMATS[dataset.format].is_custom,
+        is_checked=knows_sources or dataset.infers_groups,
+    )
+    return videos, origin, grouping.findings
 
 
 def _parameters(spec: ManifestSpec) -> dict[str, Any]:
@@ -567,7 +577,8 @@ def build_subset(spec: ManifestSpec, output: Path) -> dict[str, Any]:
             keyframes.update(annotations[KEYFRAMES]["status"].to_pylist())
         inherited = [finding for finding in read_findings(parent_folder) if finding.check in ("flips", "one_scene")]
         doubt = SAME_SCENE_DOUBT if any(finding.check == "one_scene" for finding in inherited) else ""
-        origin = SplitOrigin(f"The split is that of {dataset.subset_of}.", doubt=doubt)
+        is_checked = all(finding.level != "skipped" for finding in read_findings(parent_folder))
+        origin = SplitOrigin(f"The split is that of {dataset.subset_of}.", doubt=doubt, is_checked=is_checked)
         findings = manifest_findings(columns, dataset.num_splits, bool(keyframes), origin) + inherited
         summary = {
             "format": parent.format,

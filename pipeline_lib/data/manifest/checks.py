@@ -168,12 +168,16 @@ class SplitOrigin(NamedTuple):
         details: What keeps videos together.
         doubt: Why the split may leak even if no group is divided.
         is_automatic: Whether it was drawn here, and not given by the user.
+        is_official: Whether it is a published dataset's.
+        is_checked: Whether groups, file names or scenes could reveal videos of one source.
     """
 
     summary: str
     details: str = ""
     doubt: str = ""
     is_automatic: bool = False
+    is_official: bool = False
+    is_checked: bool = True
 
 
 def _split_finding(columns: Columns, num_splits: int, origin: SplitOrigin) -> Finding:
@@ -185,6 +189,10 @@ def _split_finding(columns: Columns, num_splits: int, origin: SplitOrigin) -> Fi
             # Validation videos guide the choice of a model, so they can leak into the test set too.
             if subset in ("validation", TEST) and any((group, other) in used for other in _LISTS if other != subset):
                 leaked[id] = group  # noqa: PERF403
+
+    if not leaked and not origin.doubt and not origin.is_checked:
+        message = f"{origin.summary} Leakage was not checked: nothing tells which videos share a source."
+        return Finding(SPLIT, "skipped", message, 0, origin.details)
     if not leaked:
         message = f"{origin.summary} {origin.doubt or 'No leakage was found.'}"
         num_videos = columns["status"].count(ACCEPTED)
@@ -195,7 +203,9 @@ def _split_finding(columns: Columns, num_splits: int, origin: SplitOrigin) -> Fi
         f"{counted(len(groups), 'group')} that the other side has too."
     )
     advice = "Move each group to one side, or give no subsets."
-    if origin.is_automatic:
+    if origin.is_official:
+        advice = "The official split is kept, so that results stay comparable. Check that its lists are of one release."
+    elif origin.is_automatic:
         advice += " If new videos have joined earlier groups, delete split.json beside the manifest to split anew."
     return Finding(SPLIT, "warning", message, len(leaked), origin.details, advice, first_few(groups, 10))
 

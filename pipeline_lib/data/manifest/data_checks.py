@@ -96,7 +96,7 @@ class Finding:
 
     Attributes:
         check: Stable name of the check, such as ``duplicates``.
-        level: ``warning`` if the user should act, or read the results with care.
+        level: ``warning`` if the user should act, or read the results with care; ``skipped`` if it could not run.
         found: What was found, in ``num_videos`` videos.
         done: What the pipeline did about it.
         advice: What the user can do, or empty.
@@ -105,7 +105,7 @@ class Finding:
     """
 
     check: str
-    level: Literal["info", "warning"]
+    level: Literal["info", "warning", "skipped"]
     found: str
     num_videos: int
     done: str

@@ -134,6 +134,7 @@ class Listing:
         skipped: Number of ignored files in the video directories, by reason.
         drawn: Ids of the videos that are split automatically. Their subsets are final only in the manifest.
         tables: Further annotations by file name, which are stored beside the manifest.
+        knows_sources: Whether videos without a common ``group`` are known to come from different source videos.
         notes: How the user's own labels were read.
     """
 
@@ -147,6 +148,7 @@ class Listing:
     drawn: set[str] = field(default_factory=set)
     tables: dict[str, pa.Table] = field(default_factory=dict)
     notes: LabelNotes = field(default_factory=LabelNotes)
+    knows_sources: bool = False
 
 
 def subset_columns(num_splits: int) -> list[str]:

@@ -80,8 +80,9 @@ class TVL1OnGPU(MotionMethod):
     def __init__(self, kind: Motion, device: torch.device) -> None:
         super().__init__(kind, device)
         # Imported lazily because CPU-only installs have no Triton.
-        from pipeline_lib.motion.tvl1.gpu import BatchedTVL1
+        from pipeline_lib.motion.tvl1.gpu import CALLS_BEFORE_CAPTURE, BatchedTVL1
 
+        self.warmup_calls = CALLS_BEFORE_CAPTURE + 1
         # One solver per shape. Their graphs hold memory, so only the four most recently used are kept.
         self._solver = lru_cache(maxsize=4)(partial(BatchedTVL1, parameters=self.settings, device=device))
 

@@ -113,7 +113,7 @@ def read_ava(dataset: DatasetConfig) -> Listing:
     keyframes += [Keyframe(video, time, EXCLUDED) for video, time in sorted(excluded)]
     seconds = set(product({video for video, _ in labels}, map(float, range(FIRST_KEYFRAME, LAST_KEYFRAME + 1))))
     keyframes += [Keyframe(video, time, UNNAMED) for video, time in sorted(seconds - listed - excluded)]
-    return Listing(videos, all_sources(dataset), sorted(actions.values()), boxes, keyframes)
+    return Listing(videos, all_sources(dataset), sorted(actions.values()), boxes, keyframes, knows_sources=True)
 
 
 def read_boxes_table(dataset: DatasetConfig) -> Listing:

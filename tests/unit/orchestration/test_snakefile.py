@@ -131,4 +131,5 @@ def test_jobs_in_conda_environments_find_the_library_from_any_folder(
     monkeypatch.setenv("PATH", f"{programs}:{os.environ['PATH']}")
     snakefile = str(repository / "Snakefile")
     snakemake(tmp_path, "--sdm", "conda", "--snakefile", snakefile, "--", "output/media/synthetic/train.csv")
-    assert (tmp_path / "found").read_text() == f"{repository}\n"
+    library = Path((tmp_path / "found").read_text().strip().split(os.pathsep)[0])
+    assert (library / "pipeline_lib/__main__.py").read_bytes() == (repository / "pipeline_lib/__main__.py").read_bytes()
