@@ -199,7 +199,8 @@ def train(
         teacher = load_teacher(spec, layout, index.classes, device)
         losses = partial(objective.losses, teacher=teacher)
         workers = loader_workers(num_workers, device, ranks.local_world_size)
-        clips = training_clips(index, objective, spec)
+        # Copying shards to `hardware.local_disk` can take hours longer on one node than on another.
+        clips = ranks.without_timeout(partial(training_clips, index, objective, spec), device)
         starts = clips.start_counts() if ranks.is_main and isinstance(clips, PairedClips) else None
         if starts is not None:
             ranks.log(

@@ -9,7 +9,7 @@ import torch
 
 from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.gpu import CORES_PER_GPU, driver_version, visible_gpus
+from pipeline_lib.utils.gpu import CORES_PER_GPU, installed_driver, visible_gpus
 
 logger = logging.getLogger(__name__)
 
@@ -52,7 +52,7 @@ def _with_requirements(reason: str) -> str:
     build = f"CUDA {torch.version.cuda}" if torch.version.cuda else "the CPU only"
     # The minimum versions are those of NVIDIA's CUDA Toolkit release notes, under minor version compatibility.
     return (
-        f"torch cannot use the GPU here ({reason}). NVIDIA driver: {driver_version() or 'not found'}; torch "
+        f"torch cannot use the GPU here ({reason}). NVIDIA driver: {installed_driver() or 'not found'}; torch "
         f"{torch.__version__} is built for {build}. The build for CUDA 13 needs driver 580, and the one for CUDA 12.6 "
         "needs driver 525 (docs/cluster.md, Software environments). Restart the machine if its driver was just updated"
     )

@@ -59,7 +59,7 @@ def visible_gpus() -> dict[str, str]:
     return {name: installed.get(name, name) for name in takewhile(re.compile(r"\d|GPU-|MIG-").match, names)}
 
 
-def driver_version() -> str:
+def installed_driver() -> str:
     """Return the version of the NVIDIA driver, such as ``550.54.15``, or "" without one."""
     match = re.search(r"^\d+(\.\d+)+$", _query_gpus("driver_version"), re.MULTILINE)
     return match[0] if match else ""
@@ -71,7 +71,9 @@ def outdated_driver() -> str | None:
     Unlike ``choose_device`` it does not import torch, so the workflow can warn before any job starts.
     """
     try:
-        needed = int(version("nvidia-cuda-runtime").partition(".")[0])
+        # A build such as 2.12.1+cu126 may have replaced the default one, whose CUDA runtime then stays installed.
+        build = re.search(r"\+cu(\d\d)", version("torch"))
+        needed = int(build[1] if build else version("nvidia-cuda-runtime").partition(".")[0])
         driver = ctypes.CDLL("libcuda.so.1")
     except (PackageNotFoundError, OSError):
         return None

@@ -1,6 +1,7 @@
 """The cluster profile on a real SLURM: the stages, two tasks of one training, jobs that end before their work does."""
 
 import re
+import shutil
 import subprocess
 import sys
 import time
@@ -17,6 +18,8 @@ from many_videos import PREDICT, check_rows, make_videos
 from safetensors.torch import load_file
 from small_project import Project, Run, wait_for
 
+from pipeline_lib.orchestration.doctor import Doctor
+from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.training.checkpoints import Checkpoints
 
 pytestmark = [
@@ -251,3 +254,48 @@ def test_predict_runs_its_shards_as_jobs_and_survives_a_canceled_one(sources: Pr
     outcome = slurm.finish(run)
     assert outcome.status == 1 and f"{len(expected)} done, 1 failed" in outcome.text, outcome.text
     check_rows(pd.read_parquet(project.folder / "out.parquet"), expected)
+
+
+def test_a_retry_resumes_whatever_happens_to_the_clone(sources: Project, tmp_path: Path) -> None:
+    project = sources.copy(tmp_path / "project")
+    project.edit("small.yaml", "    steps: 10\n", "    steps: 100000\n")
+    slurm.site_profile(project, retries=1, launcher="python")
+    project.succeed("baseline_demo/frames")
+    checkpoints = (project.folder / WEIGHTS).with_name("checkpoints")
+    removed = ("pipeline_lib", "rules", "workflow")
+
+    with slurm.start(project, WEIGHTS) as run:
+        wait_for(lambda: time.sleep(0.2) or any(checkpoints.glob("step_*.pt")) or run.poll() is not None, 400)
+        assert run.poll() is None, slurm.finish(run).text
+        project.edit("small.yaml", "lr: 0.01", "lr: 0.02")
+        for name in removed:
+            (project.folder / name).rename(tmp_path / name)
+        (project.folder / "pipeline_lib").mkdir()
+        (project.folder / "pipeline_lib/__init__.py").write_text("half an edit")
+        subprocess.run(["scancel", "--signal=USR1", training_job(project)], check=True)
+
+        wait_for(lambda: time.sleep(0.2) or resumed(project) or run.poll() is not None, 400)
+        assert resumed(project), slurm.finish(run).text
+        subprocess.run(["scancel", "--signal=USR1", training_job(project)], check=True)
+        slurm.finish(run)
+
+    first, _ = sorted(project.output.glob("logs/train/baseline_demo/1-0/*.log.*"))
+    assert f"stopped after step {project.resumed_step('baseline_demo')};" in first.read_text()
+
+    # A new run takes the edit, and announces what that costs.
+    shutil.rmtree(project.folder / "pipeline_lib")
+    for name in removed:
+        (tmp_path / name).rename(project.folder / name)
+    assert re.search(r"step_\d+\.pt.*0\.01 → 0\.02", project.plan(WEIGHTS).text)
+    project.edit("small.yaml", "lr: 0.02", "lr: 0.01")
+    assert "checkpoints/step_" not in project.plan(WEIGHTS).text
+
+
+def test_doctor_checks_collectives_on_the_nodes_of_the_profile(
+    sources: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    project = sources.copy(tmp_path / "project")
+    slurm.site_profile(project, nodes=num_nodes(), **TWO_TASKS)
+    monkeypatch.chdir(project.folder)
+    monkeypatch.setenv("PROCESSES_PER_TASK", "1")
+    assert "2 node" in Doctor(load_plan(project.folder), 0, Path("profiles/site")).collectives()

@@ -12,7 +12,7 @@ from pipeline_lib.utils.errors import UserError
 
 HOLDER = (
     "import sys, time; from pathlib import Path; from pipeline_lib.artifacts.ledger import artifact_lock\n"
-    "with artifact_lock(Path(sys.argv[1])):\n"
+    "with artifact_lock(Path(sys.argv[1]), 0.0):\n"
     "    print('held', flush=True); time.sleep(60)\n"
 )
 
@@ -44,6 +44,8 @@ def test_a_second_writer_goes_on_when_the_first_is_killed(tmp_path: Path) -> Non
 
 
 def test_the_lock_is_free_after_the_block(tmp_path: Path) -> None:
-    for _ in range(2):
-        with artifact_lock(tmp_path / "x.h5", 0.0):
-            pass
+    with artifact_lock(tmp_path / "x.h5", 0.0):
+        pass
+    # A process can always retake its own POSIX lock, so another one has to try.
+    with start_holder(tmp_path / "x.h5") as process:
+        process.kill()

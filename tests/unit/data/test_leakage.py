@@ -391,3 +391,25 @@ def test_real_recordings_are_found_without_their_group_column(
     assert precision >= min_precision and recall >= min_recall
     assert "contradicting_labels" not in findings
     assert read_summary(tmp_path / "summary.json").is_flip_safe == is_flip_safe
+
+
+@pytest.mark.parametrize(("held_out_id", "level"), [("aaaaaaaaaaa", "warning"), ("bbbbbbbbbbb", "info")])
+def test_a_youtube_id_on_both_sides_of_kinetics_is_reported_and_stays(
+    tmp_path: Path, held_out_id: str, level: str
+) -> None:
+    annotations = {}
+    for subset, youtube_id, start in (("train", "aaaaaaaaaaa", 0), ("validation", held_out_id, 10)):
+        write(tmp_path / f"videos/{youtube_id}_{start:06d}_{start + 10:06d}.mp4", start)
+        path = tmp_path / f"{subset}.csv"
+        path.write_text(f"label,youtube_id,time_start,time_end\nrun,{youtube_id},{start},{start + 10}\n")
+        annotations[subset] = str(path)
+
+    rows, findings = build(tmp_path / "videos", tmp_path / "out", format="kinetics", annotations=annotations)
+    assert findings["split"].level == level
+    assert [row["subset_1"] for row in rows.values()] == ["train", "validation"]
+
+
+def test_a_split_whose_sources_are_unknown_is_not_green(tmp_path: Path) -> None:
+    fill(tmp_path / "videos", range(10))
+    _, findings = build(tmp_path / "videos", tmp_path / "out", infer_groups=False)
+    assert findings["split"].level == "skipped" and split_tile([findings["split"]]).tone == ""

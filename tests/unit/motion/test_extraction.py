@@ -216,16 +216,19 @@ def test_wrong_parameters_name_the_nearest(tmp_path: Path) -> None:
         make_spec(method="farneback", frame_offset=0)
 
 
-def test_absent_gpu_is_a_warning_with_an_estimate(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("device", "assigned"), [("cuda", ""), ("auto", "0")])
+def test_a_job_that_cannot_use_its_gpu_fails(
+    device: str, assigned: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # So that a machine with a GPU tests it too.
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setenv("SLURM_JOB_ID", "1")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", assigned)
     frames = write_frames_shard(tmp_path / "frames.h5", {"v": moving_frames(3, 32, 32, (1, 0))})
-    extract_motion(make_spec(device="cuda", method="tvl1"), frames, tmp_path / "motion.h5", 1)
-    message = capsys.readouterr().err
-    assert "CUDA" in message and " min" in message
-    assert choose_device("cuda", without_gpu="warn").type == "cpu"
+    with pytest.raises(UserError, match="driver") as error:
+        extract_motion(make_spec(device=device, method="tvl1"), frames, tmp_path / "motion.h5", 1)
+    assert torch.__version__ in str(error.value) and not (tmp_path / "motion.h5").exists()
+    assert choose_device(device, without_gpu="warn").type == "cpu"
 
 
 @pytest.mark.parametrize(
