@@ -33,7 +33,7 @@ from pipeline_lib.data.loading.augmentations import (
 )
 from pipeline_lib.data.loading.batches import as_words
 from pipeline_lib.data.loading.columns import shared_folder
-from pipeline_lib.data.loading.decoding import FrameCache, decode_frames, decode_motion, read_encoded
+from pipeline_lib.data.loading.decoding import FrameCache, StoredFrameError, decode_frames, decode_motion, read_encoded
 from pipeline_lib.data.loading.index import FLOW_STORED, ClipIndex, OpenShards
 from pipeline_lib.data.loading.sampling import (
     AUGMENTATION,
@@ -134,10 +134,15 @@ class ClipReader:
             for batch_index, clip in zip(batch_indices, clips, strict=True):
                 padding[batch_index] = [frame is None for frame in clip]
             out = [pixels[i] for i in batch_indices]
-            if name == "flow":
-                decode_motion(clips, *self._shape(video), video_requests, out, cache)
-            else:
-                decode_frames(clips, video_requests, out, cache)
+            try:
+                if name == "flow":
+                    decode_motion(clips, *self._shape(video), video_requests, out, cache)
+                else:
+                    decode_frames(clips, video_requests, out, cache)
+            except StoredFrameError as error:
+                raise UserError(
+                    f"{paths[index.shards[video]]}: {error}. Delete the shard, and run the same target again."
+                ) from error
         pixels[padding] = 0
         return tensor
 

@@ -1,6 +1,7 @@
 """Decode, resize and crop JPEG frames."""
 
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeAlias
 
 import cv2
@@ -17,6 +18,18 @@ Encoded: TypeAlias = Sequence[memoryview | None]
 """The JPEGs of a clip in order, with None for padded frames (``pad_mode: pad``)."""
 FrameCache: TypeAlias = dict[object, np.ndarray]
 """Decoded frames by their JPEG and how it was decoded."""
+
+
+class StoredFrameError(ValueError):
+    """A stored frame has the right checksum, but cannot be decoded or has the wrong shape."""
+
+
+@contextmanager
+def _explain_invalid_jpeg() -> Iterator[None]:
+    try:
+        yield
+    except ValueError as error:
+        raise StoredFrameError(f"a stored frame is not a valid JPEG ({error})") from error
 
 
 def read_encoded(shard: "FrameSource", first: int, video_frames: int, requests: Sequence[ClipRequest]) -> list[Encoded]:
@@ -110,14 +123,16 @@ def _decoded(
     scratch = None
     for jpeg, destinations in frames.values():
         if scratch is None:
-            height, width, _, _ = simplejpeg.decode_jpeg_header(jpeg)
+            with _explain_invalid_jpeg():
+                height, width, _, _ = simplejpeg.decode_jpeg_header(jpeg)
             min_height, min_width = _decode_size(height, width, requests)
             # Reuse one buffer to avoid page faults from per-frame allocation.
             scratch = np.empty(3 * height * width, np.uint8)
         key = None if cache is None else (bytes(jpeg), color, min_height, min_width)
         image = None if cache is None else cache.get(key)
         if image is None:
-            image = simplejpeg.decode_jpeg(jpeg, color, min_height=min_height, min_width=min_width, buffer=scratch)
+            with _explain_invalid_jpeg():
+                image = simplejpeg.decode_jpeg(jpeg, color, min_height=min_height, min_width=min_width, buffer=scratch)
             if cache is not None:
                 cache[key] = image.copy()
         yield destinations, image, (height, width)
@@ -175,8 +190,13 @@ def decode_motion(
     Each frame is a grayscale JPEG with its channels stacked vertically. ``height`` and ``width`` are those of the
     stored RGB frames.
     """
+    num_channels = out[0].shape[-1]
+    expected = (num_channels * padded(height), width)
+
+    def planes(image: np.ndarray) -> np.ndarray:
+        if image.shape[:2] != expected:
+            raise StoredFrameError(f"a motion frame has the shape {image.shape[:2]}, but its video needs {expected}")
+        return image.reshape(num_channels, -1, width)[:, :height]
+
     frames = _decoded(clips, "GRAY", (), cache)
-    # Unlike a shape with -1, this fails if the motion is not that of these frames.
-    stacked_shape = (out[0].shape[-1], padded(height), width)
-    planes = ((positions, image.reshape(stacked_shape)[:, :height], (height, width)) for positions, image, _ in frames)
-    _write(planes, requests, out)
+    _write(((positions, planes(image), (height, width)) for positions, image, _ in frames), requests, out)
