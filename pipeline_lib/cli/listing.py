@@ -114,7 +114,7 @@ def tables(
     config: common.ConfigOptions,
 ) -> None:
     """List the papers' tables and figures, and what you need to reproduce each."""
-    from pipeline_lib.report.paper_tables.fidelity import counted, metric_names, missing
+    from pipeline_lib.orchestration.paper_tables import counted, metric_names, missing
     from pipeline_lib.utils.text import text_table
 
     plan = config.plan

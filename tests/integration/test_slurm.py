@@ -270,7 +270,7 @@ def test_a_retry_resumes_whatever_happens_to_the_clone(sources: Project, tmp_pat
         project.edit("small.yaml", "lr: 0.01", "lr: 0.02")
         for name in removed:
             (project.folder / name).rename(tmp_path / name)
-        (project.folder / "pipeline_lib").mkdir()
+            (project.folder / name).mkdir()
         (project.folder / "pipeline_lib/__init__.py").write_text("half an edit")
         subprocess.run(["scancel", "--signal=USR1", training_job(project)], check=True)
 
@@ -283,8 +283,8 @@ def test_a_retry_resumes_whatever_happens_to_the_clone(sources: Project, tmp_pat
     assert f"stopped after step {project.resumed_step('baseline_demo')};" in first.read_text()
 
     # A new run takes the edit, and announces what that costs.
-    shutil.rmtree(project.folder / "pipeline_lib")
     for name in removed:
+        shutil.rmtree(project.folder / name)
         (tmp_path / name).rename(project.folder / name)
     assert re.search(r"step_\d+\.pt.*0\.01 → 0\.02", project.plan(WEIGHTS).text)
     project.edit("small.yaml", "lr: 0.02", "lr: 0.01")

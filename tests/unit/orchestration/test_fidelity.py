@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from pipeline_lib.report.paper_tables.fidelity import as_published, differences
+from pipeline_lib.orchestration.fidelity import as_published, differences
 
 
 def found(plan: Any, published: Any, name: str) -> list[str]:

@@ -1,51 +1,15 @@
-"""What a paper's table needs, its documentation, and how a configured experiment differs from the paper's setup.
+"""Describe how a configured experiment differs from the paper's setup.
 
 Users can override any value of the built-in experiments, after which results are no longer comparable with the paper's.
 Each experiment and its dependencies are therefore diffed key by key against the built-in configuration.
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pipeline_lib.config.base import flatten
-from pipeline_lib.config.data import missing_data
 from pipeline_lib.config.experiments import IMAGENET, RANDOM, Experiment
 from pipeline_lib.config.root import Config
 from pipeline_lib.orchestration.run import Run, with_sources
-from pipeline_lib.report.paper_tables.config import METRICS, PaperTable
-from pipeline_lib.utils.errors import UserError
-
-if TYPE_CHECKING:
-    from pipeline_lib.orchestration.plan import Plan
-
-
-def missing(plan: "Plan", name: str) -> dict[str, str]:
-    """Return description → short name of the datasets and pretrained weights that are still needed to run a table."""
-    try:
-        runs = with_sources(plan.runs(*plan.configuration.tables[name].experiments))
-    except UserError as error:
-        return {str(error): "a change of the config"}
-    needs = {}
-    for dataset in dict.fromkeys(run.dataset for run in runs):
-        problems = missing_data(dataset, plan.configuration.datasets[dataset])
-        if problems:
-            needs[f"dataset {dataset}: {problems[0]}"] = dataset
-    for path in (path for run in runs if not run.members for path in run.source_weights):
-        if not path.is_file() and plan.layout.root / "imported" in path.parents:
-            needs[f"weights {plan.layout.key(path)}, which are fetched"] = path.stem
-    return needs
-
-
-def counted(table: PaperTable) -> str:
-    """Summarize how many of a table's rows can be reproduced, e.g. ``6 of 9 rows``."""
-    reproduced = sum(bool(row.ours or row.command) for row in table.rows)
-    quoted = sum(row.quoted is not None for row in table.rows)
-    return f"{reproduced} of {len(table.rows) - quoted} rows" + (f", {quoted} quoted" if quoted else "")
-
-
-def metric_names(table: PaperTable) -> str:
-    """Return the distinct metrics of a table's columns, e.g. ``top-1 over videos, parameters``."""
-    return ", ".join(dict.fromkeys(METRICS[column.metric][1] for column in table.columns.values()))
-
 
 MAX_LISTED_KEYS = 6
 """Maximum number of differing keys listed per experiment. The rest are only counted."""
