@@ -1,10 +1,10 @@
 """Run `predict` and `features` over files, folders, globs and streams, and report their results."""
 
 import glob
-import itertools
 import logging
 import os
 import shutil
+import signal
 import sys
 import time
 from collections import deque
@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from pydantic import BaseModel
 
@@ -27,6 +27,7 @@ from pipeline_lib.data.manifest.matching import UNKNOWN_FILES, VIDEO_SUFFIXES, F
 from pipeline_lib.inference.prediction import Prediction, average_predictions
 from pipeline_lib.inference.video import without_secrets
 from pipeline_lib.orchestration.batch import WRITERS, Batch, RankedClass, Result, Worker
+from pipeline_lib.orchestration.stream_log import append_results
 from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.storage import as_path, is_remote
@@ -76,6 +77,9 @@ def to_result(video: str, prediction: Prediction, top: int | None) -> Result:
     return Result(
         video=video,
         second=prediction.second and round(prediction.second, 3),
+        time=prediction.time.isoformat(timespec="milliseconds") if prediction.time else None,
+        region=prediction.region or None,
+        problem="missing" if prediction.missing else None,
         classes=[RankedClass(label=label, probability=round(value, 6)) for label, value in ranked],
         unfamiliar=prediction.unfamiliar,
         num_frames=prediction.num_frames,
@@ -252,26 +256,33 @@ def write_results(
 
 
 def predict_stream(
-    predictor: "Predictor", address: str, every: float, window: float | None, num_clips: int | None, top: int | None
-) -> Iterator[Result]:
-    """Classify the windows of a camera, a URL or standard input until it ends or the user presses Ctrl-C."""
+    predictor: "Predictor", address: str, output: Path | None, top: int | None, as_json: bool, **options: Any
+) -> int:
+    """Classify a stream until it ends, or until Ctrl-C or SIGTERM, and return the exit status.
+
+    Args:
+        predictor: The model.
+        address: A camera, a URL, or ``-`` for standard input.
+        output: The log to append to. None prints the results.
+        top: As in ``to_result``.
+        as_json: Whether to print JSON lines.
+        **options: Arguments of ``Predictor.stream``.
+    """
     if address == STDIN and sys.stdin.isatty():
         raise UserError("-: standard input is a terminal. Pipe a video into it: predict - … < VIDEO")
-    # Without a buffer, because Python cannot exit while another thread waits for a buffered file.
-    source = open(0, "rb", buffering=0, closefd=False) if address == STDIN else address
-    with suppress(KeyboardInterrupt):
-        for prediction in predictor.stream(source, every=every, window=window, num_clips=num_clips):
-            yield to_result(without_secrets(address), prediction, top)
+    predictions = predictor.stream(sys.stdin.buffer if address == STDIN else address, **options)
+    results = (to_result(without_secrets(address), prediction, top) for prediction in predictions)
 
-
-def write_stream(results: Iterator[Result], output: Path) -> int:
-    """Write results as they arrive, and not atomically, because a stream that breaks off cannot be read again."""
-    # An earlier output stays if the stream gives nothing.
-    first = next(results, None)
-    if first is None:
-        return 1
-    output.parent.mkdir(parents=True, exist_ok=True)
-    WRITERS[output.suffix](output, itertools.chain([first], results), (*Classify.columns, "second"), 0)
+    handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        with suppress(KeyboardInterrupt):
+            if output:
+                append_results(output, results)
+            else:
+                for result in results:
+                    print(result.to_json() if as_json else _format_result(result), flush=True)
+    finally:
+        signal.signal(signal.SIGTERM, handler)
     return 0
 
 
@@ -291,10 +302,11 @@ def print_results(results: Iterable[Result], as_json: bool) -> int:
 def _format_result(result: Result) -> str:
     """Format a prediction as a table for a video, or as one line for a window of a stream."""
     rows = [[ranked.label, f"{100 * ranked.probability:.1f} %"] for ranked in result.classes or ()]
-    rows = rows or [["none", ""]]
+    rows = rows or [[result.problem or "none", ""]]
     mark = " (unfamiliar)" if result.unfamiliar else ""
     if result.second is not None:
-        return f"{result.second:8.2f} s  {', '.join(map(' '.join, rows))}{mark}"
+        labels = ", ".join(map(" ".join, rows))
+        return "  ".join(filter(None, [result.time, f"{result.second:8.2f} s", result.region, labels + mark]))
     return f"{result.video}{mark}\n{text_table(['label', 'probability'], rows)}\n"
 
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from datetime import datetime
 
 import numpy as np
 
@@ -23,6 +24,9 @@ class Prediction:
         thresholds: The probability from which each class is present, for a multi-label model from ``fit``.
         unfamiliar: Whether the video is unlike all training videos, so that the probabilities mean little, however
             high they are. None if the model cannot tell: only those from ``fit`` can.
+        region: The name of the region of the frame, or empty for the whole frame.
+        time: The time of day of ``second`` in the local time zone, for a camera, a network stream or a pipe.
+        missing: Whether the stream delivered no new picture. The probabilities are then NaN, and there are no labels.
     """
 
     classes: tuple[str, ...]
@@ -32,6 +36,14 @@ class Prediction:
     second: float | None = None
     thresholds: tuple[float, ...] | None = None
     unfamiliar: bool | None = None
+    region: str = ""
+    time: datetime | None = None
+    missing: bool = False
+
+    @classmethod
+    def blank(cls, classes: tuple[str, ...], region: str, second: float | None = None) -> "Prediction":
+        """Return the prediction for missing time."""
+        return cls(classes, np.full(len(classes), np.nan), 0, 0, second, region=region, missing=True)
 
     @property
     def labels(self) -> list[tuple[str, float]]:
@@ -52,7 +64,7 @@ class Prediction:
             >>> Prediction(("run", "sit", "wave"), np.array([0.2, 0.1, 0.7]), num_clips=1, num_frames=16).topk(2)
             [('wave', 0.7), ('run', 0.2)]
         """
-        return top_classes(self.classes, self.probabilities, k)
+        return [] if self.missing else top_classes(self.classes, self.probabilities, k)
 
 
 def top_classes(classes: Sequence[str], probabilities: np.ndarray, k: int) -> list[tuple[str, float]]:

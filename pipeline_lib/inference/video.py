@@ -4,6 +4,7 @@ Streams are cut into windows in constant memory.
 """
 
 import io
+import logging
 import math
 import os
 import queue
@@ -14,9 +15,10 @@ import tempfile
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import closing, contextmanager, suppress
-from dataclasses import replace
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, TypeAlias, TypeVar
 
@@ -26,21 +28,25 @@ import simplejpeg
 
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.data.loading.sampling import DEFAULT_FPS
-from pipeline_lib.data.manifest.probe import Probe
-from pipeline_lib.data.manifest.probe_pool import probe_safely
-from pipeline_lib.data.video.decode import DecodingError, DecodingOptions, decode_video
-from pipeline_lib.data.video.in_memory import (
-    FrameEncoder,
-    Frames,
-    JpegVideo,
-    is_kept,
-    local_video,
-    probe_video,
-    stored_fps,
-    to_uint8,
+from pipeline_lib.data.video.ffmpeg import FORMATS, PROTOCOLS
+from pipeline_lib.data.video.in_memory import Frames, JpegVideo, stored_fps, to_uint8
+from pipeline_lib.data.video.reader import (
+    MAX_MPEG_GAP_SECONDS,
+    Box,
+    Planes,
+    Reader,
+    TimedFrame,
+    VideoError,
+    intact_frames,
+    missing_fraction,
 )
+from pipeline_lib.data.video.recording import VideoReader
+from pipeline_lib.data.video.timing import Timing
+from pipeline_lib.inference.prediction import Prediction
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path
+
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 VideoFile: TypeAlias = str | os.PathLike[str] | bytes | BinaryIO
@@ -49,38 +55,94 @@ Source: TypeAlias = "VideoFile | Iterable[Frames]"
 ChooseFormat: TypeAlias = Callable[[float | None], FrameFormat]
 """Maps the frame rate of a source to the frame format in which a model takes it."""
 
-# A pipe may pause for a long time and never end. poll() accepts at most 2³¹ ms.
-_STALL_SECONDS = 86_400.0
-_TOTAL_SECONDS = 1e9
-# A pipe is probed when this much has arrived, and again at each doubling until the header and a few frames are there.
-_CHUNK_BYTES = 1 << 15
-_MAX_HEAD_BYTES = 1 << 28
+_MAX_BACKOFF_SECONDS = 30.0
 _CAMERA_TIMEOUT_SECONDS = 20.0
 # Some cameras state the rate of their clock, 90 kHz, as their frame rate.
 _MAX_CAMERA_FPS = 240
 
 
-class Stream(NamedTuple):
+class StreamError(UserError):
+    """A camera, a network stream or a pipe cannot be opened, or broke off."""
+
+
+class _Connection:
+    """The frames of an open camera, network stream or pipe.
+
+    Attributes:
+        reader: Reads them, and closes the container at the end.
+        is_live: Whether the source has no known end.
+        error: Why the frames ended early, or empty.
+    """
+
+    def __init__(self, container: Any, max_jump: float) -> None:
+        track = container.streams.best("video")
+        if track is None:
+            container.close()
+            raise VideoError("it has no video")
+        self.is_live = container.duration is None and container.size <= 0
+        self.error = ""
+
+        rates = (float(rate) for rate in (track.average_rate, track.guessed_rate) if rate and rate <= _MAX_CAMERA_FPS)
+        fps = next(rates, DEFAULT_FPS)
+        self._starts: deque[float] = deque(maxlen=math.ceil(10 * fps))
+        aspect = float(track.sample_aspect_ratio or 1)
+        # Cameras slow down in the dark, so the rate counts as variable.
+        self.reader = Reader(self._frames(container, track, fps, max_jump), Timing(fps, min_fps=fps), aspect)
+
+    def _frames(self, container: Any, track: Any, fps: float, max_jump: float) -> Iterator[TimedFrame]:
+        with container:
+            try:
+                for second, frame in intact_frames(container, track, fps, max_jump):
+                    self._starts.append(time.time() - second)
+                    yield second, frame
+            except av.FFmpegError as error:
+                # Ending normally lets a model finish the frames that did arrive.
+                self.error = "timed out" if isinstance(error, av.ExitError) else str(error.strerror)
+
+    @property
+    def start_time(self) -> float:
+        """The Unix time of second 0, by the least delayed recent frame, so that it follows a drifting camera clock."""
+        return min(self._starts.copy())
+
+
+@dataclass(frozen=True)
+class Stream:
     """The frames of a source in a model's frame format.
 
     Attributes:
-        jpegs: The frames, evenly spaced in time.
+        crops: Evenly spaced frames, each with one crop per region.
         fps: Their rate.
         frame_format: Their format.
+        reader: Has the size of the frames, and the missing time so far.
         is_live: Whether the source goes on while nobody reads it.
+        connection: That of a camera, a network stream or a pipe.
     """
 
-    jpegs: Generator[bytes, None, None]
+    crops: Generator[tuple[Planes, ...], None, None]
     fps: float
     frame_format: FrameFormat
+    reader: Reader
     is_live: bool = False
+    connection: _Connection | None = None
+
+    def missing_fraction(self, region: int, times: np.ndarray, window: float) -> np.ndarray:
+        """Return how much of the recent windows around ``times`` is missing in the region with this index."""
+        return missing_fraction(self.reader.missing[region][-1000:], times, window)
+
+    def time_of_day(self, second: float) -> datetime | None:
+        """Return when a recent moment arrived. Files and iterables have no time of day."""
+        return _local_time(self.connection.start_time + second) if self.connection else None
 
 
 class Window(NamedTuple):
-    """Consecutive frames of a stream, which end ``second`` seconds after its start."""
+    """Consecutive frames of each region of a stream, which end ``second`` seconds after its start."""
 
-    video: JpegVideo
+    videos: list[JpegVideo]
     second: float
+
+
+def _local_time(unix_time: float) -> datetime:
+    return datetime.fromtimestamp(unix_time, UTC).astimezone()
 
 
 def is_file(video: object) -> bool:
@@ -132,114 +194,95 @@ def as_file(video: Any) -> Iterator[Path]:
 
 
 @contextmanager
-def open_stream(source: Any, fps: float, choose_format: ChooseFormat) -> Iterator[Stream]:
-    """Open a ``Source``. ``fps`` is its frame rate if it is an iterable of frames."""
-    if is_camera(source):
-        yield _open_camera(source, choose_format)
-    elif not is_file(source):
-        yield _encode(source, fps, choose_format(fps))
-    elif hasattr(source, "read") and not (hasattr(source, "seekable") and source.seekable()):
+def open_stream(
+    source: Any, fps: float, choose_format: ChooseFormat, boxes: Sequence[Box | None] = (None,)
+) -> Iterator[Stream]:
+    """Open a source, to decode it once for all its regions.
+
+    Args:
+        source: A ``Source``.
+        fps: Its frame rate, if it is an iterable of frames.
+        choose_format: Gives the format of the crops.
+        boxes: The regions. None is the whole frame.
+
+    Raises:
+        StreamError: If a connection cannot be opened or, when the context exits, if it broke off.
+    """
+
+    def stream(reader: Reader, connection: _Connection | None = None) -> Stream:
+        frame_format = choose_format(reader.fps)
+        rate = stored_fps(reader.fps, frame_format)
+        crops = reader.planes(
+            rate, frame_format.short_side, boxes, frame_format.square, frame_format.normalize_contrast
+        )
+        is_live = is_camera(source) and connection is not None and connection.is_live
+        return Stream(crops, rate, frame_format, reader, is_live, connection)
+
+    name = without_secrets(source) if is_camera(source) else "the stream"
+    is_pipe = hasattr(source, "read") and not (hasattr(source, "seekable") and source.seekable())
+    try:
+        if is_camera(source) or is_pipe:
+            with _open_pipe(source) if is_pipe else nullcontext(_open_camera(source)) as connection:
+                yield stream(connection.reader, connection)
+            if connection.error:
+                raise StreamError(f"{name} broke off ({connection.error}).")
+        elif is_file(source):
+            with as_file(source) as path, VideoReader(path, 1).open() as reader:
+                yield stream(reader)
+        else:
+            yield stream(Reader(_timed_frames(source, fps), Timing(fps)))
+    except VideoError as error:
+        raise UserError(f"{name}: {error}.") from None
+
+
+def _timed_frames(frames: Iterable[Frames], fps: float) -> Iterator[TimedFrame]:
+    shape = None
+    for position, item in enumerate(frames):
+        frame = to_uint8(item, ndim=3)
+        shape = shape or frame.shape
+        if frame.shape != shape:
+            raise UserError(f"frame {position} has shape {frame.shape}, but the stream started with {shape}.")
+        # The caller may reuse its buffer.
+        yield position / fps, av.VideoFrame.from_numpy_buffer(frame.copy(), format="rgb24")
+
+
+class _Pipe:
+    """Gives FFmpeg the bytes of a file object as they arrive, and keeps the exception that FFmpeg would swallow."""
+
+    def __init__(self, source: Any) -> None:
+        # `read` would wait for a whole chunk.
+        self._read: Callable[[int], bytes] = getattr(source, "read1", source.read)
+        self.error: BaseException | None = None
+
+    def read(self, size: int) -> bytes:
+        """Return at most ``size`` bytes, and none after an exception."""
         try:
-            with _as_fifo(source) as (fifo, probe), _decode(fifo, probe, choose_format) as stream:
-                yield stream
-        except DecodingError as error:
-            raise UserError(
-                f"the stream: {error}. Use a container that can be read without seeking, for example: "
-                "ffmpeg -i VIDEO -c copy -f nut - | flowdistill predict MODEL -"
-            ) from None
-    else:
-        with as_file(source) as path:
-            probe = probe_video(path)
-            with local_video(path) as file, _decode(file, probe, choose_format) as stream:
-                yield stream
-
-
-def _encode(frames: Iterable[Frames], fps: float, frame_format: FrameFormat) -> Stream:
-    """Resample, scale and encode uint8 RGB frames as they arrive."""
-
-    def jpegs() -> Generator[bytes, None, None]:
-        for position, item in enumerate(frames):
-            frame = to_uint8(item, ndim=3)
-            if position == 0:
-                shape = frame.shape
-                encode = FrameEncoder(shape[0], shape[1], frame_format)
-            if frame.shape != shape:
-                raise UserError(f"frame {position} has shape {frame.shape}, but the stream started with {shape}.")
-            if is_kept(position, fps, frame_format):
-                yield encode(frame)
-
-    return Stream(jpegs(), stored_fps(fps, frame_format), frame_format)
+            return b"" if self.error else self._read(size)
+        except (Exception, KeyboardInterrupt) as error:
+            self.error = error
+            return b""
 
 
 @contextmanager
-def _decode(path: Path, probe: Probe, choose_format: ChooseFormat) -> Iterator[Stream]:
-    """Decode a file or a named pipe as the frames stage does."""
-    frame_format = choose_format(probe.fps)
-    # A pipe cannot be checked in advance, so ffmpeg reports its corrupt frames.
-    options = DecodingOptions.of(
-        probe.to_json(),
-        frame_format,
-        keep_corrupt=True,
-        show_errors=True,
-        stall_seconds=_STALL_SECONDS,
-        total_seconds=_TOTAL_SECONDS,
-    )
-    if path.is_fifo():
-        # Only the first frames were timed, so all are selected by their timestamps.
-        options = replace(options, fps=options.output_fps, min_fps=probe.fps)
-    with decode_video(path, options) as raw:
-        jpegs = (simplejpeg.encode_jpeg_yuv_planes(*planes, frame_format.jpeg_quality) for planes in raw)
-        yield Stream(jpegs, options.output_fps or DEFAULT_FPS, frame_format)
+def _open_pipe(source: Any) -> Iterator[_Connection]:
+    """Open a file object that cannot seek."""
+    pipe = _Pipe(source)
+    options = {"protocol_whitelist": PROTOCOLS, "format_whitelist": FORMATS}
+    try:
+        connection = _Connection(av.open(pipe, "r", options=options, metadata_errors="replace"), MAX_MPEG_GAP_SECONDS)
+    except (av.FFmpegError, VideoError):
+        raise pipe.error or StreamError(
+            "the stream: not a video that can be read without seeking. Convert it, for example: "
+            "ffmpeg -i VIDEO -c copy -f nut - | flowdistill predict MODEL -"
+        ) from None
+    yield connection
+    if isinstance(pipe.error, KeyboardInterrupt):
+        raise pipe.error
+    if pipe.error:
+        raise StreamError(f"the stream broke off: {pipe.error}.")
 
 
-def _probe_head(chunks: Iterator[bytes], head: Path) -> Probe:
-    """Copy chunks to the file ``head`` until it holds enough to be probed."""
-    next_size = _CHUNK_BYTES
-    with open(head, "wb", buffering=0) as file:
-        for chunk in chunks:
-            file.write(chunk)
-            if file.tell() < next_size:
-                continue
-            probe = probe_safely(str(head), decode=False)
-            is_hopeless = probe.problem.startswith("not a video") or file.tell() >= _MAX_HEAD_BYTES
-            if is_hopeless or (probe.usable and not probe.problem):
-                return probe
-            next_size = 2 * file.tell()
-    return probe_safely(str(head), decode=False)
-
-
-@contextmanager
-def _as_fifo(source: Any) -> Iterator[tuple[Path, Probe]]:
-    """Probe a file object that cannot seek, and yield a named pipe from which all of it can be read."""
-    # `read` would wait for a whole chunk.
-    read = getattr(source, "read1", source.read)
-    chunks = iter(lambda: read(_CHUNK_BYTES), b"")
-    errors: list[Exception] = []
-
-    def feed(fifo: Path, first_chunk: bytes) -> None:
-        # The reader may stop first.
-        with suppress(BrokenPipeError), open(fifo, "wb", buffering=0) as pipe:
-            pipe.write(first_chunk)
-            try:
-                for chunk in chunks:
-                    pipe.write(chunk)
-            except Exception as error:
-                errors.append(error)
-
-    with tempfile.TemporaryDirectory() as folder:
-        head = Path(folder, "head")
-        probe = _probe_head(chunks, head)
-        if not probe.usable:
-            raise DecodingError(probe.problem)
-        fifo = Path(folder, "pipe")
-        os.mkfifo(fifo)
-        threading.Thread(target=feed, args=(fifo, head.read_bytes()), daemon=True).start()
-        yield fifo, probe
-    if errors:
-        raise UserError(f"the stream broke off: {errors[0]}.")
-
-
-def _open_camera(address: str, choose_format: ChooseFormat) -> Stream:
+def _open_camera(address: str) -> _Connection:
     """Connect to a camera or a network stream."""
     name = without_secrets(address)
     device = re.fullmatch(r"camera:(\d+)", address)
@@ -259,51 +302,80 @@ def _open_camera(address: str, choose_format: ChooseFormat) -> Stream:
         options["protocol_whitelist"] = "crypto,http,https,httpproxy,rtmp,rtmps,rtp,srt,srtp,tcp,tls,udp"
     try:
         container = av.open(address, "r", container_format, options=options, timeout=_CAMERA_TIMEOUT_SECONDS)
+        # A longer pause would have ended the connection, so a larger jump is a reset of the camera's clock.
+        return _Connection(container, max_jump=2 * _CAMERA_TIMEOUT_SECONDS)
     except av.FFmpegError as error:
         # The exception itself quotes the address with its password.
-        raise UserError(f"{name}: cannot open the stream ({error.strerror}).") from None
-    track = container.streams.best("video")
-    if track is None:
-        container.close()
-        raise UserError(f"{name}: the stream has no video.")
-    rates = (float(rate) for rate in (track.average_rate, track.guessed_rate) if rate and rate <= _MAX_CAMERA_FPS)
-    fps = next(rates, DEFAULT_FPS)
-    stream = _encode(_camera_frames(container, track, fps, name), fps, choose_format(fps))
-    return stream._replace(is_live=container.duration is None)
+        raise StreamError(f"{name}: cannot open the stream ({error.strerror}).") from None
+    except VideoError as error:
+        raise StreamError(f"{name}: {error}.") from None
 
 
-def _decodable_frames(container: Any, track: Any, name: str) -> Iterator[Any]:
-    """Yield the frames of a track, skipping damaged packets, and close the container at the end."""
-    with container:
-        try:
-            for packet in container.demux(track):
-                with suppress(av.InvalidDataError):
-                    yield from packet.decode()
-        except av.FFmpegError as error:
-            raise UserError(f"{name}: the stream broke off ({error.strerror}).") from None
+def watch(
+    connect: Callable[[], AbstractContextManager[Stream]],
+    predict: Callable[[Stream], Iterator[Prediction]],
+    blanks: Sequence[Prediction],
+    every: float,
+    reconnect: float,
+) -> Iterator[Prediction]:
+    """Yield the predictions of a stream with their time of day, and reconnect a live one with exponential backoff.
 
+    Args:
+        connect: Opens the stream.
+        predict: Yields the predictions of one connection, whose seconds start at 0.
+        blanks: The ``missing`` prediction of each region, which is repeated during an outage.
+        every: Seconds between those.
+        reconnect: The longest outage to wait for, in seconds.
 
-def _camera_frames(container: Any, track: Any, fps: float, name: str) -> Iterator[np.ndarray]:
-    """Yield upright RGB frames at a constant rate, repeating or dropping some, as cameras slow down in the dark."""
-    # Motion JPEG over HTTP has no timestamps, and FFmpeg would make them up.
-    has_clock = container.format.name != "mpjpeg"
-    aspect = track.sample_aspect_ratio or 1
-    size: dict[str, int] = {}
+    Raises:
+        StreamError: If the first connection fails, or an outage lasts too long.
+    """
+    # The latest prediction, in seconds of the whole stream, and the Unix time of second 0.
+    latest = 0.0
     origin = None
-    count = 0
-    for frame in _decodable_frames(container, track, name):
-        size = size or {"width": round(frame.width * aspect), "height": frame.height}
-        image = np.rot90(frame.to_ndarray(format="rgb24", **size), round(frame.rotation / 90))
-        timestamp = frame.time if has_clock else time.monotonic()
-        second = count / fps
-        if timestamp is not None:
-            # A longer pause would have ended the connection, so the camera has reset its clock.
-            if origin is None or abs(timestamp - origin - second) > _CAMERA_TIMEOUT_SECONDS:
-                origin = timestamp - second
-            second = timestamp - origin
-        while count <= round(second * fps):
-            count += 1
-            yield image
+    lost_at = None
+    backoff = 1.0
+
+    def outage(until: float) -> Iterator[Prediction]:
+        nonlocal latest
+        while origin is not None and latest + 1.5 * every <= until:
+            latest += every
+            yield from (replace(blank, second=latest, time=_local_time(origin + latest)) for blank in blanks)
+
+    while True:
+        problem = "The camera closed the connection."
+        try:
+            with connect() as stream:
+                offset = None
+                for prediction in predict(stream):
+                    assert prediction.second is not None
+                    moment = stream.time_of_day(prediction.second)
+                    if offset is None and origin is not None and moment:
+                        logger.warning(f"The stream is back at {moment:%F %T}.")
+                        offset = max(moment.timestamp() - origin, latest + every / 2) - prediction.second
+                        yield from outage(offset + prediction.second)
+                    offset = offset or 0.0
+                    latest = offset + prediction.second
+                    origin = moment.timestamp() - latest if moment and stream.is_live else None
+                    lost_at = None
+                    yield replace(prediction, second=latest, time=moment)
+        except StreamError as error:
+            if origin is None:
+                raise
+            problem = str(error)
+        if origin is None:
+            return
+
+        if lost_at is None:
+            logger.warning(f"{problem} No picture since {_local_time(origin + latest):%F %T}.")
+            lost_at = time.monotonic()
+            backoff = 1.0
+        yield from outage(time.time() - origin)
+        remaining = lost_at + reconnect - time.monotonic()
+        if remaining <= 0:
+            raise StreamError(f"{problem} Gave up reconnecting after {reconnect:g} s.")
+        time.sleep(min(backoff, remaining))
+        backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)
 
 
 def sliding_windows(stream: Stream, length: int, step: int) -> Iterator[Window]:
@@ -317,14 +389,17 @@ def sliding_windows(stream: Stream, length: int, step: int) -> Iterator[Window]:
 
 
 def _all_windows(stream: Stream, length: int, step: int) -> Generator[Window, None, None]:
-    jpegs: deque[bytes] = deque(maxlen=length)
+    jpegs: deque[list[bytes]] = deque(maxlen=length)
+    quality = stream.frame_format.jpeg_quality
 
     def window(count: int) -> Window:
-        return Window(JpegVideo.from_jpegs(list(jpegs), stream.fps, stream.frame_format.fps), count / stream.fps)
+        regions = zip(*jpegs, strict=True)
+        videos = [JpegVideo.from_jpegs(frames, stream.fps, stream.frame_format.fps) for frames in regions]
+        return Window(videos, count / stream.fps)
 
-    with closing(stream.jpegs):
-        for count, jpeg in enumerate(stream.jpegs, 1):
-            jpegs.append(jpeg)
+    with closing(stream.crops):
+        for count, crops in enumerate(stream.crops, 1):
+            jpegs.append([simplejpeg.encode_jpeg_yuv_planes(*planes, quality) for planes in crops])
             if count >= length and (count - length) % step == 0:
                 yield window(count)
     if 0 < len(jpegs) < length:

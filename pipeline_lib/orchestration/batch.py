@@ -29,9 +29,11 @@ from pipeline_lib.orchestration.terminal import find_profile, run_workflow
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import StorageError, as_path
 
-_COLUMN_TYPES = {
+COLUMN_TYPES = {
     "video": pa.string(),
     "second": pa.float64(),
+    "time": pa.string(),
+    "region": pa.string(),
     "rank": pa.int32(),
     "label": pa.string(),
     "probability": pa.float64(),
@@ -61,6 +63,8 @@ class Result(BaseModel):
     Attributes:
         video: The name of the video, as the user gave it.
         second: The end of a stream's window.
+        time: Its time of day, in ISO 8601 with the UTC offset.
+        region: As in ``Prediction``.
         classes: The most probable classes first.
         unfamiliar: As in ``Prediction``.
         num_frames: As in ``Prediction``.
@@ -74,6 +78,8 @@ class Result(BaseModel):
 
     video: str
     second: float | None = None
+    time: str | None = None
+    region: str | None = None
     classes: list[RankedClass] | None = None
     unfamiliar: bool | None = None
     num_frames: int | None = None
@@ -99,8 +105,7 @@ class Result(BaseModel):
 
 def _write_csv(path: Path, results: Iterable[Result], columns: Sequence[str], num_features: int) -> None:
     scalars = [name for name in columns if name != "features"]
-    # Line buffering lets others follow the rows of a stream.
-    with open(path, "w", buffering=1, encoding="utf-8", newline="") as file:
+    with open(path, "w", encoding="utf-8", newline="") as file:
         writer = csv.writer(file)
         writer.writerow([*scalars, *(f"feature_{number}" for number in range(num_features))])
         for result in results:
@@ -110,7 +115,7 @@ def _write_csv(path: Path, results: Iterable[Result], columns: Sequence[str], nu
 
 
 def _write_parquet(path: Path, results: Iterable[Result], columns: Sequence[str], num_features: int) -> None:
-    schema = pa.schema({name: _COLUMN_TYPES[name] for name in columns})
+    schema = pa.schema({name: COLUMN_TYPES[name] for name in columns})
     rows_per_group = _ROW_GROUP_BYTES // (_BYTES_PER_ROW + 4 * num_features)
     rows: list[dict[str, Any]] = []
     with pq.ParquetWriter(path, schema, use_dictionary=False) as writer:
@@ -123,7 +128,7 @@ def _write_parquet(path: Path, results: Iterable[Result], columns: Sequence[str]
 
 
 def _write_json(path: Path, results: Iterable[Result], *_: object) -> None:
-    with open(path, "w", buffering=1, encoding="utf-8") as file:
+    with open(path, "w", encoding="utf-8") as file:
         file.write("[")
         for number, result in enumerate(results):
             file.write(",\n" if number else "\n")

@@ -35,7 +35,7 @@ MIN_FROZEN_SECONDS = 1.0
 # Gaps are filled with frames, so a broken timestamp could cause endless work.
 _MAX_GAP_SECONDS = 86_400.0
 # MPEG streams may be joined from parts with unrelated clocks. A larger jump is such a joint rather than a gap.
-_MAX_MPEG_GAP_SECONDS = 3600.0
+MAX_MPEG_GAP_SECONDS = 3600.0
 # Damage lasts until the next keyframe, but some streams have none and heal gradually.
 _MAX_DAMAGE_SECONDS = 10.0
 # The size of the decoded picture buffer of H.264.
@@ -155,7 +155,7 @@ class _Graph:
         self._filters = filters
         self._source = ""
 
-    def __call__(self, frame: av.VideoFrame) -> list[av.VideoFrame]:
+    def __call__(self, frame: av.VideoFrame) -> av.VideoFrame:
         source = (
             f"video_size={frame.width}x{frame.height}:pix_fmt={frame.format.name}:time_base=1/1000000"
             f":colorspace={int(frame.colorspace)}:range={int(frame.color_range)}"
@@ -166,16 +166,13 @@ class _Graph:
             self._graph.threads = 1
             nodes = itertools.starmap(self._graph.add, [("buffer", source), *self._filters, ("buffersink", None)])
             self._graph.link_nodes(*nodes).configure()
-        return self.push(frame)
-
-    def push(self, frame: av.VideoFrame | None) -> list[av.VideoFrame]:
-        """Add a frame, or None at the end, and return the frames that are ready."""
         self._graph.vpush(frame)
-        outputs = []
-        with suppress(BlockingIOError, EOFError):
-            while True:
-                outputs.append(self._graph.vpull())
-        return outputs
+        return self._graph.vpull()
+
+    def flush(self) -> av.VideoFrame:
+        """Return the frame that a filter has held back."""
+        self._graph.vpush(None)
+        return self._graph.vpull()
 
 
 def _deinterlaced(frames: Iterable[TimedFrame]) -> Iterator[TimedFrame]:
@@ -183,11 +180,10 @@ def _deinterlaced(frames: Iterable[TimedFrame]) -> Iterator[TimedFrame]:
     # The filter returns each frame once it has seen the next.
     previous = 0.0
     for second, frame in frames:
-        for output in graph(frame):
-            yield previous, output
+        with suppress(BlockingIOError):
+            yield previous, graph(frame)
         previous = second
-    for output in graph.push(None):
-        yield previous, output
+    yield previous, graph.flush()
 
 
 def _upright_filters(frame: av.VideoFrame) -> list[_Filter]:
@@ -210,8 +206,9 @@ def _upright_filters(frame: av.VideoFrame) -> list[_Filter]:
 def _to_planes(frame: av.VideoFrame) -> Planes:
     """Copy the planes of a YUV 4:2:0 frame, and expand limited range (ITU-R BT.601) faster than FFmpeg would."""
     # They share a buffer because libjpeg-turbo reads past a luma plane of odd size.
-    sizes = [plane.height * plane.width for plane in frame.planes]
-    buffers = np.split(np.empty(sum(sizes), np.uint8), np.cumsum(sizes[:2]))
+    height, width = frame.height, frame.width
+    data = np.empty(height * width + 2 * ((height + 1) // 2) * ((width + 1) // 2), np.uint8)
+    buffers = [data[: height * width], *data[height * width :].reshape(2, -1)]
     # The last term breaks a tie that CPUs round differently.
     chroma = (255 / 224, 128 - 128 * 255 / 224 - 1 / 512)
     levels = [(1.0, 0.0)] * 3 if frame.color_range == _FULL_RANGE else [(255 / 219, -16 * 255 / 219), chroma, chroma]
@@ -249,7 +246,7 @@ class _Change(NamedTuple):
         """Compare two uint8 thumbnails (128, 128)."""
         blocks = cv2.resize(cv2.absdiff(first, second).astype(np.float32), (32, 32), interpolation=cv2.INTER_AREA)
         num_faint = np.count_nonzero((blocks > 0) & (blocks < 8))
-        motion = float(np.maximum(blocks - 12, 0).mean())
+        motion = cv2.mean(np.maximum(blocks - 12, 0))[0]
         return cls(bool(blocks.max() < 0.75), bool(num_faint > 0.6 * blocks.size), motion)
 
 
@@ -432,7 +429,7 @@ class Reader:
     def of_track(cls, container: Any, track: Any, timing: Timing, unused_bits: int = 0) -> "Reader":
         """Read a video stream of an open PyAV container, whose ``packet_timing`` is ``timing``."""
         assert timing.fps is not None
-        max_jump = _MAX_MPEG_GAP_SECONDS if container.format.name in ("mpeg", "mpegts") else math.inf
+        max_jump = MAX_MPEG_GAP_SECONDS if container.format.name in ("mpeg", "mpegts") else math.inf
         frames = intact_frames(container, track, timing.fps, max_jump)
         # A header that does not count the frames has only an estimate.
         duration = float(track.duration * track.time_base) if track.frames and track.duration else 0.0
@@ -505,7 +502,7 @@ class Reader:
                 raise VideoError(f"clock gap: no frame comes for {end - start:.0f} s after {start:.0f} s")
             num_copies = math.ceil((end - _NEAREST * self._period) * fps) - count
             if num_copies > 0:
-                crops = tuple(_to_planes(graph(frame)[0]) for graph in graphs)
+                crops = tuple(_to_planes(graph(frame)) for graph in graphs)
                 for detector, (luma, _, _) in zip(detectors, crops, strict=True):
                     detector.add_frame(start, luma)
             if end - start > max(MIN_GAP_SECONDS, MIN_GAP_FRAMES / self.fps):
