@@ -1,9 +1,13 @@
 """Network streams from a real server: their clock, a slow consumer, and their passwords."""
 
+import shutil
+import sys
+import pandas as pd
+from dataclasses import replace
 import socket
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -60,11 +64,12 @@ def camera(filters: str = "null") -> Iterator[Stream]:
 
 def test_the_time_of_a_window_survives_dropped_frames() -> None:
     with camera(r"select=not(between(n\,30\,49))") as stream:
-        windows = list(sliding_windows(stream._replace(is_live=False), round(stream.fps / 2), round(stream.fps)))
+        windows = list(sliding_windows(replace(stream, is_live=False), round(stream.fps / 2), round(stream.fps)))
     assert [window.second for window in windows] == pytest.approx([0.5, 1.5, 2.5, 3.5], abs=0.1)
-    levels = [window.video[-1].mean() for window in windows]
+    levels = [window.videos[0][-1].mean() for window in windows]
     # The second window ends in the gap, which repeats a neighbor.
     np.testing.assert_allclose(np.delete(levels, 1), [60, 140, 180], atol=6)
+    np.testing.assert_allclose(stream.reader.missing, [[(1.2, 2)]], atol=0.05)
 
 
 def test_a_slow_consumer_gets_the_newest_window_of_a_live_stream() -> None:
@@ -75,6 +80,56 @@ def test_a_slow_consumer_gets_the_newest_window_of_a_live_stream() -> None:
             time.sleep(0.5)
     assert len(seconds) < 30 and seconds == sorted(set(seconds))
     assert seconds[-1] == pytest.approx(4, abs=0.1)
+
+
+@pytest.mark.skipif(not shutil.which("mediamtx"), reason="needs the RTSP server mediamtx, e.g. from conda-forge")
+def test_the_log_of_an_rtsp_camera_survives_an_outage_a_kill_and_a_restart(tmp_path: Path) -> None:
+    make_run(Layout(tmp_path), training_spec("baseline"))
+    address = free_address()
+    url = f"rtsp://{address}/live"
+    unused = "".join(f"{protocol}: false\n" for protocol in ("rtmp", "hls", "webrtc", "srt"))
+    (tmp_path / "server.yml").write_text(f"{unused}rtspAddress: {address}\nrtspTransports: [tcp]\npaths:\n  live:\n")
+    source = f"-v fatal -re -f lavfi -i testsrc2=size={WIDTH}x{HEIGHT} -c:v libx264 -tune zerolatency -g 10"
+    publish = [ffmpeg_executable(), *source.split(), "-rtsp_transport", "tcp", "-f", "rtsp", url]
+    log = tmp_path / "log.csv"
+    predict = [sys.executable, "-m", "pipeline_lib", "predict", url, "--experiment", "baseline", "--root", tmp_path]
+    predict += ["--top", "1", "-o", log]
+
+    def wait_for(condition: Callable[[pd.DataFrame], bool]) -> None:
+        deadline = time.monotonic() + 120
+        while not (log.exists() and condition(pd.read_csv(log))):
+            assert client.poll() is None and time.monotonic() < deadline
+            time.sleep(0.5)
+
+    def start(command: list) -> subprocess.Popen:
+        process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.DEVNULL, cwd=tmp_path))
+        stack.callback(process.kill)
+        return process
+
+    began = pd.Timestamp.now("UTC")
+    with ExitStack() as stack:
+        start(["mediamtx", "server.yml"])
+        time.sleep(3)
+        publisher = start(publish)
+        client = start(predict)
+        wait_for(lambda rows: len(rows) >= 2)
+        publisher.kill()
+        wait_for(lambda rows: (rows["problem"] == "missing").sum() >= 2)
+        start(publish)
+        wait_for(lambda rows: rows["label"].tail(2).notna().all())
+
+        client.kill()
+        client.wait()
+        before = pd.read_csv(log)
+        client = start(predict)
+        wait_for(lambda rows: len(rows) > len(before))
+        client.terminate()
+        assert client.wait(30) == 0
+
+    rows = pd.read_csv(log)
+    pd.testing.assert_frame_equal(rows.head(len(before)), before)
+    assert (rows["label"].isna() == (rows["problem"] == "missing")).all() and before["second"].is_monotonic_increasing
+    assert pd.to_datetime(rows["time"], utc=True).between(began, pd.Timestamp.now("UTC")).all()
 
 
 def test_the_password_of_a_camera_is_never_shown(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
