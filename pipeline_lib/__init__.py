@@ -8,6 +8,7 @@ from pipeline_lib.utils.caches import prepare_caches
 if TYPE_CHECKING:
     from pipeline_lib.config.fusions import HeadOptions
     from pipeline_lib.data.loading.clip_dataset import ClipDataset
+    from pipeline_lib.data.video.regions import Region
     from pipeline_lib.data.video.views import View
     from pipeline_lib.encoders.base import FrozenEncoder
     from pipeline_lib.fit.result import FitResult
@@ -34,6 +35,7 @@ __all__ = [
     "HeadOptions",
     "Prediction",
     "Predictor",
+    "Region",
     "RunFeatures",
     "UserError",
     "Video",
@@ -57,6 +59,7 @@ _MODULES = {
     "FrozenEncoder": "encoders.base",
     "HeadOptions": "config.fusions",
     "View": "data.video.views",
+    "Region": "data.video.regions",
     "Prediction": "inference.prediction",
     "Predictor": "inference.predictor",
     "compute_flow": "motion.in_memory",

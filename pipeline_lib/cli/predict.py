@@ -1,5 +1,6 @@
 """Classify videos and streams, detect actions, and extract features."""
 
+import math
 import shutil
 import sys
 from collections import Counter
@@ -12,11 +13,17 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from typer import Argument, Option
 
 from pipeline_lib.cli import common
+from pipeline_lib.data.video.regions import Region, Regions, parse_regions, read_regions, regions_for
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path
 
 if TYPE_CHECKING:
     from pipeline_lib.inference.predictor import Predictor
+
+_model_option = partial(Option, rich_help_panel="Other models than a run")
+_clip_option = partial(Option, rich_help_panel="Clips")
+_stream_option = partial(Option, rich_help_panel="Streams")
+_timeline_option = partial(Option, rich_help_panel="Timelines of recordings")
 
 Profile = Annotated[
     Path | None, Option(help="Run as Snakemake jobs with this profile: slurm, default (this machine), or a folder.")
@@ -31,52 +38,70 @@ def predict(
             "lists; or one stream: camera:0, rtsp://…, or - for standard input."
         ),
     ],
-    experiment: Annotated[list[str] | None, Option(help="Trained experiment. Repeat it to ensemble.")] = None,
+    experiment: Annotated[list[str] | None, _model_option(help="Trained experiment. Repeat it to ensemble.")] = None,
     weights: Annotated[
-        list[str] | None, Option(help="Pretrained model (torchvision/r2plus1d_18) or .safetensors file. Repeatable.")
+        list[str] | None,
+        _model_option(help="Pretrained model (torchvision/r2plus1d_18) or .safetensors file. Repeatable."),
     ] = None,
     average: Annotated[
-        Literal["scores", "logits"] | None, Option(help="What an ensemble averages.", show_default="scores")
+        Literal["scores", "logits"] | None, _model_option(help="What an ensemble averages.", show_default="scores")
     ] = None,
     clips: Annotated[
-        str | None, Option(help="Uniformly spaced clips, or all_frames.", show_default="10; 1 for a stream")
+        str | None, _clip_option(help="Uniformly spaced clips, or all_frames.", show_default="10; 1 for a stream")
     ] = None,
-    crops: Annotated[Literal[1, 3] | None, Option(help="Crops per clip.", show_default="1")] = None,
+    crops: Annotated[Literal[1, 3] | None, _clip_option(help="Crops per clip.", show_default="1")] = None,
     every: Annotated[
-        float | None, Option(help="Seconds between predictions, for a stream or --boxes.", show_default="1")
+        float | None, _stream_option(help="Seconds between predictions, for a stream or --boxes.", show_default="1")
     ] = None,
     window: Annotated[
-        float | None, Option(help="Seconds per prediction of a stream.", show_default="as in training")
+        float | None, _stream_option(help="Seconds per prediction of a stream.", show_default="as in training")
     ] = None,
     boxes: Annotated[
         str | None,
-        Option(
+        _clip_option(
             help="Detect actions in these boxes and write an annotated video: `persons` (torchvision's Faster R-CNN), "
             "a person detector on the Hugging Face Hub, or a CSV."
         ),
     ] = None,
     top: Annotated[
-        int | None, Option(min=1, help="Classes to show.", show_default="5; 3 per box; if multi-label, those present")
+        int | None,
+        _clip_option(min=1, help="Classes to show.", show_default="5; 3 per box; if multi-label, those present"),
     ] = None,
     timeline: Annotated[
-        bool, Option("--timeline", help="Find events in long videos, with a model from `fit`.")
+        bool, _timeline_option("--timeline", help="Find events in long videos, with a model from `fit`.")
     ] = False,
     probabilities: Annotated[
-        Path | None, Option(help="With --timeline: a .csv with each frame's probabilities.")
+        Path | None, _timeline_option(help="With --timeline: a .csv with each frame's probabilities.")
     ] = None,
     summary: Annotated[
-        Path | None, Option(help="With --timeline: a .csv with the bouts, durations and latency of each class.")
+        Path | None,
+        _timeline_option(help="With --timeline: a .csv with the bouts, durations and latency of each class."),
     ] = None,
-    bin_seconds: Annotated[float | None, Option("--bin", min=1, help="Seconds per time bin of --summary.")] = None,
+    bin_seconds: Annotated[
+        float | None, _timeline_option("--bin", min=1, help="Seconds per time bin of --summary.")
+    ] = None,
     threshold: Annotated[
         float | None,
-        Option(min=0.001, max=0.999, help="With --timeline: the probability of an event.", show_default="0.5"),
+        _timeline_option(
+            min=0.001, max=0.999, help="With --timeline: the probability of an event.", show_default="0.5"
+        ),
+    ] = None,
+    region: Annotated[
+        list[str] | None,
+        _timeline_option(
+            help="An arena, as NAME=LEFT,TOP,WIDTH,HEIGHT in pixels, or a CSV of them. Repeatable. Also for a stream. "
+            "`none` is the whole frame.",
+            show_default="the run's",
+        ),
+    ] = None,
+    reconnect: Annotated[
+        float | None, _stream_option(min=0, help="Seconds to wait for a lost camera.", show_default="forever")
     ] = None,
     outputs: Annotated[
         list[Path] | None,
         common.output_option(
-            "A .csv, .parquet or .json file; the same command resumes. With --boxes: .mp4. With --timeline, "
-            "repeatable: .csv, .boris, .vtt, .html, .mp4."
+            "A .csv, .parquet or .json file; the same command resumes, and a stream appends. With --boxes: .mp4. "
+            "With --timeline, repeatable: .csv, .boris, .vtt, .html, .mp4."
         ),
     ] = None,
     profile: Profile = None,
@@ -84,8 +109,15 @@ def predict(
     *,
     options: common.ModelOptions,
 ) -> int:
-    """Classify videos or a stream, or detect actions, with trained or pretrained models."""
-    from pipeline_lib.inference.video import is_camera
+    """Classify videos or a stream, or detect actions, with trained or pretrained models.
+
+    Classify clips: `flowdistill predict run clips -o labels.csv`
+
+    Count bouts: `flowdistill predict run recordings --timeline --summary bouts.csv`
+
+    Watch a camera: `flowdistill predict run rtsp://host/live -o log.csv`
+    """
+    from pipeline_lib.inference.video import is_camera, without_secrets
 
     outputs = outputs or []
     models = [*(experiment or ()), *(weights or ())]
@@ -100,13 +132,20 @@ def predict(
         if seconds is not None and not seconds > 0:
             raise UserError(f"--{name} {seconds:g}: expected a positive number.")
     is_stream = any(video == common.STDIN or is_camera(video) for video in videos)
+    if not any(map(is_camera, videos)):
+        common.reject_options("files and pipes", reconnect=reconnect is not None)
+    if not (timeline or is_stream):
+        common.reject_options("video files without --timeline", region=region)
+    regions = _choose_regions(region, Path(models[0]))
 
     if timeline:
         common.reject_options("--timeline", experiment=experiment, weights=weights, top=top, json=as_json, boxes=boxes)
         common.reject_options("--timeline", clips=clips, crops=crops, every=every, window=window, profile=profile)
         if is_stream:
             raise UserError("--timeline needs video files. Without it, a stream gets a prediction --every second.")
-        return write_timelines(models[0], videos, outputs, probabilities, summary, bin_seconds, threshold, options)
+        return write_timelines(
+            models[0], videos, regions, outputs, probabilities, summary, bin_seconds, threshold, options
+        )
     common.reject_options("predictions without --timeline", summary=summary, bin=bin_seconds, threshold=threshold)
     if probabilities or len(outputs) > 1:
         raise UserError("--probabilities and a second --output need --timeline.")
@@ -130,8 +169,18 @@ def predict(
         if not is_single or num_clips == "all_frames":
             raise UserError("a stream takes exactly one model, no other videos, and a numeric --clips.")
         common.reject_options("a stream", crops=crops, profile=profile)
-        windows = batch.predict_stream(options.load(models[0]), videos[0], every or 1.0, window, num_clips, top)
-        return batch.write_stream(windows, output) if output else batch.print_results(windows, as_json)
+        return batch.predict_stream(
+            options.load(models[0]),
+            videos[0],
+            output,
+            top,
+            as_json,
+            every=every or 1.0,
+            window=window,
+            num_clips=num_clips,
+            regions=_regions_of(regions, without_secrets(videos[0])),
+            reconnect=math.inf if reconnect is None else reconnect,
+        )
 
     common.reject_options("video files", every=every, window=window)
     for model in models:
@@ -144,6 +193,22 @@ def predict(
     if output:
         return batch.write_results(task, options, files, output, profile)
     return batch.print_results(batch.iterate_results(task, options, files), as_json)
+
+
+def _choose_regions(options: list[str] | None, run: Path) -> Regions:
+    """Return the regions of ``--region``, or else those of the run."""
+    if options:
+        return {} if options == ["none"] else parse_regions(options)
+    path = run / "regions.csv"
+    return read_regions(path) if path.is_file() else {}
+
+
+def _regions_of(regions: Regions, video: str) -> list[Region]:
+    """Return the regions of a video, and warn if only other videos have some."""
+    matches = regions_for(regions, video)
+    if regions and not matches:
+        print(f"{video} has no regions, so its whole frame is one. Name them with --region.", file=sys.stderr)
+    return matches
 
 
 def _check_run(run: str, videos: list[str], outputs: Iterable[Path | None]) -> None:
@@ -229,6 +294,7 @@ def infer_shard(shard: str, log: Path, threads: Annotated[int, Option()]) -> Non
 def write_timelines(
     run: str,
     patterns: Sequence[str],
+    regions: Regions,
     outputs: Sequence[Path],
     probabilities: Path | None,
     summary: Path | None,
@@ -261,13 +327,15 @@ def write_timelines(
     # Finished windows stay here until the outputs are written, so that the same command resumes.
     cache = writers[0][0].with_name(f".{writers[0][0].name}.part") if writers else None
     timelines = []
+    has_failed = False
     for video, problem in videos.items():
         try:
             if problem:
                 raise UserError(f"{video}: {problem}.")
-            timeline = predictor.timeline(as_path(video), cache=cache)
-            timelines.append(replace(timeline, threshold=threshold or timeline.threshold))
+            for timeline in predictor.timelines(as_path(video), _regions_of(regions, video), cache=cache):
+                timelines.append(replace(timeline, threshold=threshold or timeline.threshold))
         except UserError as error:
+            has_failed = True
             print(error if Path(video).name in str(error) else f"{video}: {error}", file=sys.stderr, flush=True)
     if not writers:
         files.write_events(sys.stdout, timelines, Path())
@@ -276,7 +344,7 @@ def write_timelines(
             files.write(path, timelines, writer)
         num_events = sum(len(timeline.events) for timeline in timelines)
         print(f"{', '.join(str(path) for path, _ in writers)}: {num_events} events")
-    if len(timelines) < len(videos):
+    if has_failed:
         return 1
     if cache:
         shutil.rmtree(cache, ignore_errors=True)

@@ -189,6 +189,8 @@ class FusedConfig(Section):
     """Their median frame rate, after resampling."""
     point_classes: tuple[str, ...] = ()
     """The classes whose events have no duration."""
+    aspect_ratios: tuple[float, ...] = ()
+    """The distinct ratios of width to height among the training videos or regions."""
     finds_events: bool = False
     """Whether it was trained on recordings with events. It then scores windows of ``window`` seconds."""
     thresholds: tuple[float, ...] | None = None

@@ -18,6 +18,7 @@ from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.fusions import EncoderRecord, FeatureSpec, FusionSpec
 from pipeline_lib.data.manifest.content import hash_file
 from pipeline_lib.data.video.recording import Timing
+from pipeline_lib.data.video.regions import Region
 
 
 def features_path(layout: Layout, video: Mapping[str, Any], encoder: EncoderRecord) -> Path:
@@ -27,11 +28,13 @@ def features_path(layout: Layout, video: Mapping[str, Any], encoder: EncoderReco
     return layout.video_features(digest([content, part, encoder.key]))
 
 
-def find_features(layout: Layout, file: Path, encoders: Mapping[str, EncoderRecord]) -> dict[str, StoredRows]:
-    """Return the features of a whole video file by encoder, if a run holds all of them, and otherwise nothing."""
+def find_features(
+    layout: Layout, file: Path, encoders: Mapping[str, EncoderRecord], region: Region | None = None
+) -> dict[str, StoredRows]:
+    """Return the features of a file or its region by encoder, if a run holds all of them, and otherwise nothing."""
     # The kind of digest depends on how the manifest probed its videos.
     for whole in (False, True):
-        video = {"digest": hash_file(file, whole)}
+        video = {"digest": hash_file(file, whole), "region": region and list(region)}
         stored = {name: StoredRows(features_path(layout, video, encoder)) for name, encoder in encoders.items()}
         if all(rows.is_complete for rows in stored.values()):
             return stored

@@ -30,7 +30,8 @@ from pipeline_lib.data.manifest.content import read_shard_list, videos_digest
 from pipeline_lib.data.video.decode import DecodingError
 from pipeline_lib.data.video.extract_frames import extract_video
 from pipeline_lib.data.video.in_memory import JpegVideo
-from pipeline_lib.data.video.recording import Timing, VideoReader, read_windows
+from pipeline_lib.data.video.recording import Timing, VideoReader, per_region, read_windows
+from pipeline_lib.data.video.regions import Region
 from pipeline_lib.data.video.views import View, resize, sample_views, tone_curve
 from pipeline_lib.encoders.base import Encoders, encoder_identity
 from pipeline_lib.encoders.store import feature_attributes, features_path
@@ -94,7 +95,7 @@ def _decode_clip(spec: EmbeddingSpec, views: Mapping[str, View], task: _Task) ->
     except DecodingError as error:
         return error
     video = JpegVideo.from_jpegs(encoded.frames, encoded.fps or _DEFAULT_FPS)
-    timing = Timing(video.fps, 0.0, len(video) / video.fps)
+    timing = Timing(video.fps, 0.0, len(video) / video.fps, aspect_ratio=video.width / video.height)
     return _Clip(sample_views(video, video.fps, views), timing, _preview(video))
 
 
@@ -133,34 +134,44 @@ def _embed_clips(spec: EmbeddingSpec, encoders: Encoders, tasks: Sequence[_Task]
                 yield task.entry["id"], ""
 
 
-def _embed_recording(spec: EmbeddingSpec, encoders: Encoders, task: _Task) -> None:
-    """Write the features of the windows of a recording, after those that an interrupted job has finished."""
+def _embed_recording(spec: EmbeddingSpec, encoders: Encoders, tasks: Sequence[_Task]) -> None:
+    """Write the features of the regions of one file, after the windows that an interrupted job has finished."""
     assert spec.window is not None
-    video = VideoReader(as_path(task.entry["path"]), spec.num_threads)
-    writers = {encoder: RowWriter(path) for encoder, path in task.files.items()}
+    boxes = [Region(*task.entry["region"]).box if task.entry.get("region") else None for task in tasks]
+    video = VideoReader(as_path(tasks[0].entry["path"]), spec.num_threads, boxes)
+    writers = {}
+    for region, task in enumerate(tasks):
+        for encoder, path in task.files.items():
+            writers[region, encoder] = RowWriter(path)
     first = min(writer.num_rows for writer in writers.values())
 
-    windows = read_windows(video, spec.frames.frames, spec.window, encoders.views_of(writers), first)
-    for step, features in enumerate(encoders.encode_windows(windows), first):
-        for encoder, writer in writers.items():
+    views = encoders.views_of(encoder for _, encoder in writers)
+    windows = read_windows(video, spec.frames.frames, spec.window, views, first)
+    for step, features in enumerate(per_region(encoders.encode_windows, windows, len(tasks)), first):
+        for (region, encoder), writer in writers.items():
             if step == writer.num_rows:
-                writer.append({feature.name: features[feature.name] for feature in encoders.features[encoder]})
+                writer.append({feature.name: features[region][feature.name] for feature in encoders.features[encoder]})
 
-    for encoder, writer in writers.items():
-        writer.finish(feature_attributes(encoders.features[encoder], video.timing))
+    for (region, encoder), writer in writers.items():
+        writer.finish(feature_attributes(encoders.features[encoder], video.timings[region]))
 
 
 def _embed_recordings(spec: EmbeddingSpec, encoders: Encoders, tasks: Sequence[_Task]) -> Iterator[tuple[str, str]]:
     """Write the features of recordings. Yield the id of each, with the reason if it was rejected."""
+    by_path: dict[str, list[_Task]] = {}
     for task in tasks:
+        by_path.setdefault(task.entry["path"], []).append(task)
+
+    for path, regions in by_path.items():
         reason = ""
         try:
-            _embed_recording(spec, encoders, task)
+            _embed_recording(spec, encoders, regions)
         except StorageError:
             raise
         except UserError as error:
-            reason = str(error).removeprefix(f"{task.entry['path']}: ").removesuffix(".")
-        yield task.entry["id"], reason
+            reason = str(error).removeprefix(f"{path}: ").removesuffix(".")
+        for task in regions:
+            yield task.entry["id"], reason
 
 
 def _encoder_options(spec: EmbeddingSpec) -> EncoderOptions:

@@ -101,6 +101,7 @@ def assemble_model(
         int8=spec.fusion.int8,
         window=spec.window or float(np.median([timing.duration for timing in timings])),
         fps=float(np.median([timing.fps for timing in timings])),
+        aspect_ratios=tuple(sorted({round(timing.aspect_ratio, 2) for timing in timings} - {0})),
         finds_events=spec.window is not None,
         thresholds=thresholds,
     )

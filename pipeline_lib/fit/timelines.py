@@ -26,7 +26,7 @@ from pipeline_lib.data.labels.events import (
     widen_points,
 )
 from pipeline_lib.data.labels.listing import listed_recordings
-from pipeline_lib.data.video.reader import missing_fraction
+from pipeline_lib.data.video.reader import MAX_MISSING_FRACTION, missing_fraction
 from pipeline_lib.data.video.views import STEPS_PER_WINDOW
 from pipeline_lib.encoders.fused import FusedHeads
 from pipeline_lib.encoders.store import FeatureStore
@@ -48,8 +48,6 @@ BACKGROUND_BIASES = (0.0, 1.0, 2.0)
 """Added to the log-likelihood of background, which is more varied than the heads can model. More means fewer events."""
 GAP_STEPS = 2 * max(hmm.OFFSETS) + STEPS_PER_WINDOW
 """In a split by time, training keeps this distance from the held-out steps."""
-MAX_MISSING_FRACTION = 0.25
-"""A window of which more is missing is not trained on."""
 
 
 def subsample_frequent_labels(labels: np.ndarray, count: int) -> np.ndarray:
@@ -334,6 +332,7 @@ def _timelines(steps: Steps, probabilities: np.ndarray, final: FusedHeads, store
             start=steps.timings[id].start,
             multi_label=steps.multi_label,
             point_classes=steps.point_classes,
+            region=recording.region.name if recording.region else "",
             missing=tuple(itertools.starmap(Span, steps.timings[id].missing)),
         )
     return timelines

@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import simplejpeg
 import torch
 from torch import Tensor
 
@@ -34,14 +33,16 @@ from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import DEFAULT_FPS, StoredVideo, clip_span, stored_stride
 from pipeline_lib.data.manifest.content import file_identity
 from pipeline_lib.data.video.in_memory import JpegVideo
-from pipeline_lib.data.video.recording import Timing, VideoReader, read_windows
+from pipeline_lib.data.video.reader import MAX_MISSING_FRACTION, missing_fraction, to_rgb
+from pipeline_lib.data.video.recording import Timing, VideoReader, per_region, read_windows
+from pipeline_lib.data.video.regions import Region
 from pipeline_lib.data.video.views import PAIR_SECONDS, STEPS_PER_WINDOW, sample_views, sliding_views
 from pipeline_lib.encoders.fused import FusedModel
 from pipeline_lib.encoders.store import feature_attributes, find_features, read_timing
 from pipeline_lib.evaluation.evaluate import TrainedNetwork
 from pipeline_lib.inference.prediction import Prediction
 from pipeline_lib.inference.timeline import Timeline, find_unfamiliar
-from pipeline_lib.inference.video import Stream, newest, open_stream, sliding_windows
+from pipeline_lib.inference.video import Stream, boxes_of, newest, sliding_windows
 from pipeline_lib.metrics.classification import softmax
 from pipeline_lib.models import hmm
 from pipeline_lib.motion.base import MotionMethod, create_method
@@ -60,6 +61,8 @@ DELAY_STEPS = max(hmm.OFFSETS) + 2
 _HISTORY_STEPS = 64
 # Network streams arrive in bursts, so a live stream skips windows only once this many wait.
 _BACKLOG_STEPS = 8
+# 4:3 and 16:9 differ by more than this factor, and regions that are drawn by hand by less.
+_MAX_ASPECT_FACTOR = 1.25
 
 
 class Adapter(ABC):
@@ -109,6 +112,9 @@ class Adapter(ABC):
     def check_length(self, seconds: float, name: str) -> None:
         """Warn if the duration of the video ``name`` does not suit the model."""
 
+    def check_shape(self, ratio: float, name: str) -> None:
+        """Warn if the ratio of width to height of the video ``name`` does not suit the model."""
+
     def check_window(self, window: float | None) -> None:
         """Raise ``UserError`` if a stream cannot be cut into windows of this many seconds."""
 
@@ -119,11 +125,17 @@ class Adapter(ABC):
     def stream(self, stream: Stream, every: float, window: float | None, protocol: EvalConfig) -> Iterator[Prediction]:
         """Yield what ``Predictor.stream`` yields."""
         length = max(1, round(window * stream.fps)) if window else self.window(stream.fps, stream.frame_format)
-        for video, second in sliding_windows(stream, length, step=max(1, round(every * stream.fps))):
-            yield replace(self.classify(video, protocol), second=second)
+        for videos, second in sliding_windows(stream, length, step=max(1, round(every * stream.fps))):
+            seconds = len(videos[0]) / stream.fps
+            for region, (name, video) in enumerate(zip(stream.regions, videos, strict=True)):
+                fraction = missing_fraction(stream.missing(region), np.array([second - seconds / 2]), seconds)
+                if fraction.item() > MAX_MISSING_FRACTION:
+                    yield Prediction.blank(self.classes, name, second)
+                else:
+                    yield replace(self.classify(video, protocol), second=second, region=name)
 
-    def timeline(self, path: Path, cache: Path | None) -> Timeline:
-        """Compute what ``Predictor.timeline`` returns. The folder ``cache`` belongs to this model alone."""
+    def timelines(self, path: Path, regions: Sequence[Region | None], cache: Path | None) -> list[Timeline]:
+        """Compute a timeline per region, where None is the whole frame. ``cache`` belongs to this model alone."""
         raise UserError("A timeline needs a model from `flowdistill fit`.")
 
     def clip_network(self, purpose: str) -> "ClipAdapter":
@@ -296,6 +308,16 @@ class ViewAdapter(Adapter):
         elif seconds < typical / 5:
             logger.warning(f"{lengths} The prediction is unreliable.")
 
+    def check_shape(self, ratio: float, name: str) -> None:
+        """Warn if a frame is much wider or narrower than all training videos, since views squeeze it to one size."""
+        trained = self.config.aspect_ratios
+        if trained and not min(trained) / _MAX_ASPECT_FACTOR <= ratio <= max(trained) * _MAX_ASPECT_FACTOR:
+            nearest = min(trained, key=lambda other: abs(other - ratio))
+            logger.warning(
+                f"{name} has an aspect ratio of {ratio:.2f}, but the nearest in training is {nearest:.2f}, so results "
+                "may be unreliable. If it shows several arenas, name each with --region."
+            )
+
     def views(self, frames: Sequence[np.ndarray], fps: float) -> Arrays:
         """Return the model's inputs for a video that is taken as one sample."""
         return sample_views(frames, fps, self.model.views)
@@ -303,11 +325,11 @@ class ViewAdapter(Adapter):
     def _encode(self, video: JpegVideo) -> Arrays:
         return self.model.encoders.encode_clips([self.views(video, video.fps)])[0]
 
-    def _stored_scores(self, video: object) -> tuple[list[Arrays], Timing] | None:
+    def _stored_scores(self, video: object, region: Region | None = None) -> tuple[list[Arrays], Timing] | None:
         """Classify each sample of a local file whose features the run holds, and return the file's timing too."""
         if self.layout is None or not isinstance(video, str | Path) or not Path(str(video)).is_file():
             return None
-        stored = find_features(self.layout, Path(video), self.config.encoders)
+        stored = find_features(self.layout, Path(video), self.config.encoders, region)
         if not stored:
             return None
 
@@ -350,19 +372,45 @@ class ViewAdapter(Adapter):
         parts = [features[feature.name] for feature in self.config.features if branch in (None, feature.view)]
         return torch.from_numpy(np.concatenate(parts)).float()
 
-    def timeline(self, path: Path, cache: Path | None) -> Timeline:
+    def _timeline(
+        self, path: Path, region: Region | None, timing: Timing, times: np.ndarray, rows: tuple[np.ndarray, np.ndarray]
+    ) -> Timeline:
+        """Interpolate ``rows``, the probabilities and unfamiliarity at ``times`` after the start, to every frame."""
+        timeline = Timeline(
+            str(path),
+            self.classes,
+            *rows,
+            fps=timing.fps,
+            start=timing.start,
+            multi_label=self.config.multi_label,
+            point_classes=self.config.point_classes,
+            region=region.name if region else "",
+            missing=tuple(itertools.starmap(Span, timing.missing)),
+        )
+        self.check_shape(timing.aspect_ratio, timeline.name)
+        timeline = timeline.resample(timing.fps, timing.duration, timing.start + times)
+        return replace(timeline, unfamiliar=timeline.unfamiliar & ~timeline.is_missing)
+
+    def timelines(self, path: Path, regions: Sequence[Region | None], cache: Path | None) -> list[Timeline]:
         """Interpolate between overlapping windows, since a model of clips has no temporal model."""
         config = self.config
-        video = VideoReader(path, self.num_threads)
-        with open_stream(path, self.default_fps, partial(self.frame_format, name=str(path))) as stream:
+        video = VideoReader(path, self.num_threads, boxes_of(regions))
+        with video.open() as reader:
+            stream = Stream.of(reader, self.frame_format(reader.fps, str(path)), regions)
             predictions = list(self.stream(stream, config.window / 2, None, EvalConfig()))
 
-        probabilities = np.stack([prediction.probabilities for prediction in predictions])
-        unfamiliar = np.array([prediction.unfamiliar for prediction in predictions])
-        ends = np.array([prediction.second for prediction in predictions])
-        timeline = Timeline(str(path), config.classes, probabilities, unfamiliar, 1.0, video.start, config.multi_label)
-        timeline = replace(timeline, threshold=config.thresholds or timeline.threshold)
-        return timeline.resample(video.fps, video.duration or ends[-1], video.start + ends - config.window / 2)
+        timelines = []
+        for index, (region, timing) in enumerate(zip(regions, video.timings, strict=True)):
+            scored = [prediction for prediction in predictions[index :: len(regions)] if not prediction.missing]
+            if not scored:
+                raise UserError(f"{path}: too many frames are missing to classify any window.")
+            probabilities = np.stack([prediction.probabilities for prediction in scored])
+            unfamiliar = np.array([prediction.unfamiliar for prediction in scored])
+            ends = np.array([prediction.second for prediction in scored])
+            timing = timing._replace(duration=timing.duration or ends[-1])
+            timeline = self._timeline(path, region, timing, ends - config.window / 2, (probabilities, unfamiliar))
+            timelines.append(replace(timeline, threshold=config.thresholds or timeline.threshold))
+        return timelines
 
 
 class EventAdapter(ViewAdapter):
@@ -388,76 +436,100 @@ class EventAdapter(ViewAdapter):
         """Yield the ``scores`` and the ``familiarity`` of consecutive windows."""
         return map(self.model.heads.classify, self.model.encoders.encode_windows(windows))
 
-    def _decode(self, rows: Arrays) -> tuple[np.ndarray, np.ndarray]:
-        """Return the probabilities (T, C) of consecutive windows, and which of them are unfamiliar."""
-        return hmm.decode(rows["scores"], **self.model.hmm), find_unfamiliar(rows["familiarity"])
+    def _decode(
+        self, rows: Arrays, times: np.ndarray, missing: Sequence[tuple[float, float]]
+    ) -> tuple[np.ndarray, np.ndarray]:
+        """Return the probabilities (T, C) of consecutive windows around ``times``, and which are unfamiliar."""
+        # Equal scores are no evidence for any state.
+        is_observed = missing_fraction(missing, times, self.config.window) <= MAX_MISSING_FRACTION
+        probabilities = hmm.decode(rows["scores"] * is_observed[:, None, None, None], **self.model.hmm)
+        return probabilities, find_unfamiliar(rows["familiarity"] * is_observed)
 
-    def _score_file(self, path: Path, cache: Path) -> tuple[Arrays, Timing]:
-        """Score all windows of a file: from the run's features, or after those that are finished in ``cache``."""
-        from_run = self._stored_scores(path)
-        if from_run is not None:
-            scores, timing = from_run
-            return stack_rows(scores), timing
+    def _step_times(self, first: int, end: int) -> np.ndarray:
+        """Return the middle of some steps, in seconds after the first frame."""
+        return np.asarray((np.arange(first, end) + 0.5) * self.config.window / STEPS_PER_WINDOW)
 
-        video = VideoReader(path, self.num_threads)
-        stored = StoredRows(cache / f"{digest([self.device.type, str(path.resolve()), file_identity(path)])}.npz")
-        if not stored.is_complete:
-            config = self.config
-            writer = RowWriter(stored.path)
-            windows = read_windows(video, config.frame_format, config.window, self.model.views, writer.num_rows)
-            for row in self._score(windows):
-                writer.append(row)
-            writer.finish(feature_attributes([], video.timing))
-        return stack_rows(list(stored.blocks(["scores", "familiarity"])), np.concatenate), read_timing(stored)
+    def _score_file(self, path: Path, regions: Sequence[Region | None], cache: Path) -> list[tuple[Arrays, Timing]]:
+        """Score all windows of each region: from the run's features, or after those that are finished in ``cache``."""
+        from_run = [self._stored_scores(path, region) for region in regions]
+        if all(from_run):
+            return [(stack_rows(scores), timing) for scores, timing in filter(None, from_run)]
 
-    def timeline(self, path: Path, cache: Path | None) -> Timeline:
+        video = VideoReader(path, self.num_threads, boxes_of(regions))
+        identity = [self.device.type, str(path.resolve()), file_identity(path)]
+        stored = [StoredRows(cache / f"{digest([identity, region])}.npz") for region in regions]
+        if not all(rows.is_complete for rows in stored):
+            writers = [RowWriter(rows.path) for rows in stored]
+            first = min(writer.num_rows for writer in writers)
+            windows = read_windows(video, self.config.frame_format, self.config.window, self.model.views, first)
+            for step, outputs in enumerate(per_region(self._score, windows, len(regions)), first):
+                for writer, row in zip(writers, outputs, strict=True):
+                    if step == writer.num_rows:
+                        writer.append(row)
+            for writer, timing in zip(writers, video.timings, strict=True):
+                writer.finish(feature_attributes([], timing))
+
+        names = ["scores", "familiarity"]
+        return [(stack_rows(list(rows.blocks(names)), np.concatenate), read_timing(rows)) for rows in stored]
+
+    def timelines(self, path: Path, regions: Sequence[Region | None], cache: Path | None) -> list[Timeline]:
         with tempfile.TemporaryDirectory() as temporary:
-            rows, timing = self._score_file(path, cache or Path(temporary))
-        timeline = Timeline(
-            str(path),
-            self.classes,
-            *self._decode(rows),
-            fps=STEPS_PER_WINDOW / self.config.window,
-            start=timing.start,
-            multi_label=self.config.multi_label,
-            point_classes=self.config.point_classes,
-            missing=tuple(itertools.starmap(Span, timing.missing)),
-        )
-        return timeline.resample(timing.fps, timing.duration)
+            scored = self._score_file(path, regions, cache or Path(temporary))
+
+        timelines = []
+        for region, (rows, timing) in zip(regions, scored, strict=True):
+            times = self._step_times(0, len(rows["scores"]))
+            decoded = self._decode(rows, timing.start + times, timing.missing)
+            timelines.append(self._timeline(path, region, timing, times, decoded))
+        return timelines
+
+    def _score_stream(self, stream: Stream) -> Iterator[tuple[Arrays, ...]]:
+        """Yield the scores of each region for every step. A window also stands for the skipped ones before it."""
+        slide = partial(sliding_views, fps=stream.fps, window=self.config.window, views=self.model.views)
+
+        def windows() -> Generator[tuple[int, tuple[Arrays, ...]], None, None]:
+            with closing(stream.crops):
+                frames = (tuple(map(to_rgb, crops)) for crops in stream.crops)
+                yield from enumerate(per_region(slide, frames, len(stream.regions)))
+
+        numbered, copy = itertools.tee(newest(windows(), _BACKLOG_STEPS) if stream.is_live else windows())
+        scores = per_region(self._score, (arrays for _, arrays in copy), len(stream.regions))
+        previous = -1
+        for (index, _), rows in zip(numbered, scores, strict=True):
+            yield from itertools.repeat(rows, index - previous)
+            previous = index
 
     def stream(self, stream: Stream, every: float, window: float | None, protocol: EvalConfig) -> Iterator[Prediction]:
         """Yield the prediction of a step for every ``every`` seconds, ``DELAY_STEPS`` after its own window."""
         config = self.config
-        views = self.model.views
-        step_seconds = config.window / STEPS_PER_WINDOW
-        stride = max(1, round(every / step_seconds))
-        history: deque[Arrays] = deque(maxlen=_HISTORY_STEPS)
+        stride = max(1, round(every * STEPS_PER_WINDOW / config.window))
+        history: deque[tuple[Arrays, ...]] = deque(maxlen=_HISTORY_STEPS)
 
-        def predictions(steps: Sequence[int], count: int) -> Iterator[Prediction]:
-            for step in steps:
-                if step >= 0 and step % stride == 0:
-                    probabilities, unfamiliar = self._decode(stack_rows(history))
-                    yield Prediction(
-                        config.classes,
-                        probabilities[step - count].astype(np.float64),
-                        num_clips=len(config.views),
-                        num_frames=round(config.window * stream.fps),
-                        second=(step + 0.5) * step_seconds,
-                        thresholds=config.thresholds,
-                        unfamiliar=bool(unfamiliar[step - count]),
-                    )
+        def predictions(step: int, count: int) -> Iterator[Prediction]:
+            if step < 0 or step % stride:
+                return
+            times = self._step_times(count - len(history), count)
+            second = float(times[step - count])
+            for region, name in enumerate(stream.regions):
+                missing = stream.missing(region)
+                if any(start <= second < end for start, end in missing):
+                    yield Prediction.blank(self.classes, name, second)
+                    continue
+                probabilities, unfamiliar = self._decode(stack_rows([rows[region] for rows in history]), times, missing)
+                yield Prediction(
+                    config.classes,
+                    probabilities[step - count].astype(np.float64),
+                    num_clips=len(config.views),
+                    num_frames=round(config.window * stream.fps),
+                    second=second,
+                    thresholds=config.thresholds,
+                    unfamiliar=bool(unfamiliar[step - count]),
+                    region=name,
+                )
 
-        def windows() -> Generator[tuple[int, Arrays], None, None]:
-            with closing(stream.jpegs):
-                frames = map(simplejpeg.decode_jpeg, stream.jpegs)
-                yield from enumerate(sliding_views(frames, stream.fps, config.window, views))
-
-        numbered, copy = itertools.tee(newest(windows(), _BACKLOG_STEPS) if stream.is_live else windows())
         count = 0
-        for (index, _), row in zip(numbered, self._score(arrays for _, arrays in copy), strict=True):
-            # A window also stands for the skipped ones before it.
-            while count <= index:
-                history.append(row)
-                count += 1
-                yield from predictions([count - 1 - DELAY_STEPS], count)
-        yield from predictions(range(count - DELAY_STEPS, count), count)
+        for count, rows in enumerate(self._score_stream(stream), 1):
+            history.append(rows)
+            yield from predictions(count - 1 - DELAY_STEPS, count)
+        for step in range(count - DELAY_STEPS, count):
+            yield from predictions(step, count)

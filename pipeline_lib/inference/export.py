@@ -25,7 +25,7 @@ from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.registry import CHANNELS, streams
-from pipeline_lib.data.video import views
+from pipeline_lib.data.video import reader, timing, views
 from pipeline_lib.inference.adapters import Adapter, ClipAdapter, EventAdapter, ViewAdapter
 from pipeline_lib.models import hmm
 from pipeline_lib.models.inception3d import InceptionHead
@@ -46,7 +46,7 @@ INT8_TOLERANCE = 0.1
 """The same with int8 layers, where a difference in the last bit can round an activation to the next of 256 levels."""
 
 _AXES = {0: "batch", 2: "frames", 3: "height", 4: "width"}
-_ONNX_FILES = ("model.onnx", "views.py", "hmm.py")
+_ONNX_FILES = ("model.onnx", "views.py", "hmm.py", "reader.py", "timing.py")
 _FILES = ("README.md", "model.safetensors", *_ONNX_FILES)
 _FOOTER = b"\n<!-- Written by `flowdistill export`. Remove this line to keep it from replacing the file. -->\n"
 
@@ -139,6 +139,8 @@ def export_model(adapter: Adapter, weights: Path, folder: Path, onnx: bool) -> N
     elif isinstance(adapter, ViewAdapter):
         context["shapes"] = _export_fused_model(adapter, folder / "model.onnx")
         write_bytes(folder / "views.py", Path(views.__file__).read_bytes())
+        write_bytes(folder / "timing.py", Path(timing.__file__).read_bytes())
+        write_bytes(folder / "reader.py", Path(reader.__file__).read_bytes().replace(b"pipeline_lib.data.video.", b""))
         if isinstance(adapter, EventAdapter):
             write_bytes(folder / "hmm.py", Path(hmm.__file__).read_bytes())
     template = load_template(__package__, DATA_FILES)

@@ -2,7 +2,7 @@
 
 import logging
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Literal, TypeAlias
@@ -10,8 +10,9 @@ from typing import Literal, TypeAlias
 import torch
 
 from pipeline_lib.artifacts.checksums import file_digest
-from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.data.video.in_memory import JpegVideo, decode_file, encode_frames, probe_video, to_uint8
+from pipeline_lib.data.video.recording import aspect_ratio, describe_missing
+from pipeline_lib.data.video.regions import Region, make_region
 from pipeline_lib.inference.adapters import Adapter
 from pipeline_lib.inference.export import export_model
 from pipeline_lib.inference.gradcam.compute import GradCam, Over, grad_cam
@@ -19,13 +20,16 @@ from pipeline_lib.inference.prediction import Prediction
 from pipeline_lib.inference.timeline import Timeline
 from pipeline_lib.inference.video import (
     Source,
+    Stream,
     Video,
     VideoFile,
     as_file,
+    boxes_of,
     check_fps,
     is_file,
     open_stream,
     video_name,
+    watch,
 )
 from pipeline_lib.tasks.flow_probe.scores import PredictedFlow
 from pipeline_lib.utils.errors import UserError
@@ -33,6 +37,14 @@ from pipeline_lib.utils.errors import UserError
 logger = logging.getLogger(__name__)
 
 NumClips: TypeAlias = int | Literal["all_frames"]
+
+
+def _validate_regions(regions: Sequence[Region]) -> Sequence[Region | None]:
+    """Return the regions or, if there are none, one None for the whole frame."""
+    valid = [make_region(name, box, "regions") for name, *box in regions]
+    if len({region.name for region in valid}) < len(valid):
+        raise UserError("regions: give each region its own name.")
+    return valid if valid else [None]
 
 
 class Predictor:
@@ -123,18 +135,36 @@ class Predictor:
             >>> load_model("run").timeline("long.mp4").events[0]  # doctest: +SKIP
             Event(label='walking', start=0.0, end=3.6, score=0.93)
         """
+        return self.timelines(video, (), cache=cache)[0]
+
+    def timelines(self, video: VideoFile, regions: Sequence[Region], *, cache: Path | None = None) -> list[Timeline]:
+        """Compute the :meth:`timeline` of each region of a video, which is decoded only once.
+
+        Args:
+            video: The video.
+            regions: Named rectangles, such as one per arena. Without any, the whole frame is the only region.
+            cache: As in :meth:`timeline`.
+
+        Raises:
+            UserError: As :meth:`timeline` does, or if a region is invalid or lies outside the frame.
+
+        Examples:
+            >>> from flowdistill import Region, load_model
+            >>> regions = [Region("left", 0, 0, 640, 480), Region("right", 640, 0, 640, 480)]
+            >>> left, right = load_model("run").timelines("cages.mp4", regions)  # doctest: +SKIP
+        """
         if not is_file(video):
             raise UserError("a timeline needs a video file. For frames, use `stream`.")
         with as_file(video) as path:
-            timeline = self.adapter.timeline(path, cache and cache / self.digest[:16])
+            timelines = self.adapter.timelines(path, _validate_regions(regions), cache and cache / self.digest[:16])
 
-        if timeline.unfamiliar.any():
-            seconds = timeline.unfamiliar.sum() / timeline.fps
-            duration = timeline.seconds - timeline.start
-            logger.warning(
-                f"{path}: {seconds:.0f} of {duration:.0f} s are unlike the training videos, and marked unfamiliar."
-            )
-        return timeline
+        for timeline in timelines:
+            if timeline.missing:
+                logger.warning(f"{timeline.name}: {describe_missing(timeline.missing)}")
+            if timeline.unfamiliar.any():
+                share = f"{timeline.unfamiliar.sum() / timeline.fps:.0f} of {timeline.seconds - timeline.start:.0f} s"
+                logger.warning(f"{timeline.name}: {share} are unlike the training videos, and marked unfamiliar.")
+        return timelines
 
     def stream(
         self,
@@ -144,6 +174,8 @@ class Predictor:
         window: float | None = None,
         fps: float | None = None,
         num_clips: int | None = None,
+        regions: Sequence[Region] = (),
+        reconnect: float = math.inf,
     ) -> Iterator[Prediction]:
         """Classify a sliding window over a stream, in constant memory.
 
@@ -160,9 +192,12 @@ class Predictor:
             window: Seconds per prediction. Defaults to the span of a training clip.
             fps: Frame rate of an iterable of frames.
             num_clips: Number of uniformly spaced clips per window, 1 by default.
+            regions: Named rectangles, each of which gets its own predictions. By default the whole frame does.
+            reconnect: For how many seconds to try to reconnect a lost camera. The predictions are ``missing``
+                meanwhile, as they are whenever no new picture arrives.
 
         Raises:
-            UserError: If the source cannot be read or breaks off, or if a frame or an argument is invalid.
+            UserError: If the source cannot be read or stays lost, or if a frame or an argument is invalid.
 
         Examples:
             >>> import numpy as np
@@ -178,14 +213,17 @@ class Predictor:
         check_fps(fps, is_file(source))
         self.adapter.check_classifier()
         protocol = self.adapter.protocol(num_clips, None, default_clips=1)
-        # A generator would raise the errors above only at its first item.
-        return self._stream(source, every, window, fps or self.adapter.default_fps, protocol)
+        crops = _validate_regions(regions)
 
-    def _stream(
-        self, source: Source, every: float, window: float | None, fps: float, protocol: EvalConfig
-    ) -> Iterator[Prediction]:
-        with open_stream(source, fps, partial(self.adapter.frame_format, name="The stream")) as stream:
-            yield from self.adapter.stream(stream, every, window, protocol)
+        def predict(stream: Stream) -> Iterator[Prediction]:
+            for name, box in zip(stream.regions, boxes_of(crops), strict=True):
+                self.adapter.check_shape(aspect_ratio(box, stream.reader.size), name or "The stream")
+            return self.adapter.stream(stream, every, window, protocol)
+
+        choose_format = partial(self.adapter.frame_format, name="The stream")
+        connect = partial(open_stream, source, fps or self.adapter.default_fps, choose_format, crops)
+        blanks = [Prediction.blank(self.classes, region.name if region else "") for region in crops]
+        return watch(connect, predict, blanks, every, reconnect)
 
     def features(
         self,

@@ -23,7 +23,6 @@ from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, TypeAlias, TypeVar
 
 import av
-import numpy as np
 import simplejpeg
 
 from pipeline_lib.config.data import FrameFormat
@@ -38,9 +37,9 @@ from pipeline_lib.data.video.reader import (
     TimedFrame,
     VideoError,
     intact_frames,
-    missing_fraction,
 )
 from pipeline_lib.data.video.recording import VideoReader
+from pipeline_lib.data.video.regions import Region
 from pipeline_lib.data.video.timing import Timing
 from pipeline_lib.inference.prediction import Prediction
 from pipeline_lib.utils.errors import UserError
@@ -114,6 +113,7 @@ class Stream:
         fps: Their rate.
         frame_format: Their format.
         reader: Has the size of the frames, and the missing time so far.
+        regions: The name of each crop, which is empty for the whole frame.
         is_live: Whether the source goes on while nobody reads it.
         connection: That of a camera, a network stream or a pipe.
     """
@@ -122,12 +122,21 @@ class Stream:
     fps: float
     frame_format: FrameFormat
     reader: Reader
+    regions: Sequence[str]
     is_live: bool = False
     connection: _Connection | None = None
 
-    def missing_fraction(self, region: int, times: np.ndarray, window: float) -> np.ndarray:
-        """Return how much of the recent windows around ``times`` is missing in the region with this index."""
-        return missing_fraction(self.reader.missing[region][-1000:], times, window)
+    @classmethod
+    def of(cls, reader: Reader, frame_format: FrameFormat, regions: Sequence[Region | None]) -> "Stream":
+        """Read some regions in a frame format. None is the whole frame."""
+        fps = stored_fps(reader.fps, frame_format)
+        scaling = frame_format.model_dump(include={"short_side", "square", "normalize_contrast"})
+        crops = reader.planes(fps, boxes=boxes_of(regions), **scaling)
+        return cls(crops, fps, frame_format, reader, [region.name if region else "" for region in regions])
+
+    def missing(self, region: int) -> list[tuple[float, float]]:
+        """Return the recent spans of missing time in the region with this index."""
+        return self.reader.missing[region][-1000:]
 
     def time_of_day(self, second: float) -> datetime | None:
         """Return when a recent moment arrived. Files and iterables have no time of day."""
@@ -139,6 +148,11 @@ class Window(NamedTuple):
 
     videos: list[JpegVideo]
     second: float
+
+
+def boxes_of(regions: Sequence[Region | None]) -> list[Box | None]:
+    """Return the box of each region. None is the whole frame."""
+    return [region.box if region else None for region in regions]
 
 
 def _local_time(unix_time: float) -> datetime:
@@ -195,7 +209,7 @@ def as_file(video: Any) -> Iterator[Path]:
 
 @contextmanager
 def open_stream(
-    source: Any, fps: float, choose_format: ChooseFormat, boxes: Sequence[Box | None] = (None,)
+    source: Any, fps: float, choose_format: ChooseFormat, regions: Sequence[Region | None] = (None,)
 ) -> Iterator[Stream]:
     """Open a source, to decode it once for all its regions.
 
@@ -203,20 +217,15 @@ def open_stream(
         source: A ``Source``.
         fps: Its frame rate, if it is an iterable of frames.
         choose_format: Gives the format of the crops.
-        boxes: The regions. None is the whole frame.
+        regions: What to crop. None is the whole frame.
 
     Raises:
         StreamError: If a connection cannot be opened or, when the context exits, if it broke off.
     """
 
     def stream(reader: Reader, connection: _Connection | None = None) -> Stream:
-        frame_format = choose_format(reader.fps)
-        rate = stored_fps(reader.fps, frame_format)
-        crops = reader.planes(
-            rate, frame_format.short_side, boxes, frame_format.square, frame_format.normalize_contrast
-        )
         is_live = is_camera(source) and connection is not None and connection.is_live
-        return Stream(crops, rate, frame_format, reader, is_live, connection)
+        return replace(Stream.of(reader, choose_format(reader.fps), regions), is_live=is_live, connection=connection)
 
     name = without_secrets(source) if is_camera(source) else "the stream"
     is_pipe = hasattr(source, "read") and not (hasattr(source, "seekable") and source.seekable())

@@ -85,11 +85,12 @@ def test_the_model_card_alone_gives_the_labels_of_predict(
     changes = {
         "large": "-vf scale=640:480",
         "fast": "-vf fps=60",
+        "variable": r"-vf select=lt(n\,4)+mod(n\,2) -fps_mode passthrough",
         "flat": "-vf lutyuv=y=val/16+120",
         "wide_pixels": "-vf scale=48:72,setsar=2",
     }
     for number, (name, options) in enumerate(changes.items()):
-        ffmpeg("-i", videos[2 * number], *options.split(), "-qp", 0, tmp_path / f"{name}.mp4")
+        ffmpeg("-i", videos[number], *options.split(), "-qp", 0, tmp_path / f"{name}.mp4")
         videos.append(tmp_path / f"{name}.mp4")
     ffmpeg("-display_rotation", 180, "-i", videos[0], "-c", "copy", tmp_path / "rotated.mp4")
     videos.append(tmp_path / "rotated.mp4")

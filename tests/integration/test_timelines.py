@@ -6,6 +6,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import av
@@ -13,12 +14,11 @@ import cv2
 import numpy as np
 import pandas as pd
 import pytest
-import simplejpeg
 from small_fit import flowdistill, write_video
 
-from pipeline_lib import load_model
+from pipeline_lib import Region, load_model
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
-from pipeline_lib.inference.video import Stream
+from pipeline_lib.inference.video import open_stream
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -88,6 +88,33 @@ def test_a_stream_and_the_script_of_the_export_agree_with_the_timeline(folder: P
     assert np.abs(np.load(folder / "export/out.npy") - expected).mean() < 0.02
 
 
+def test_tiles_give_the_timelines_of_the_videos_alone_and_a_gap_has_no_event(
+    folder: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def ffmpeg(arguments: str) -> None:
+        subprocess.run([ffmpeg_executable(), "-v", "error", *arguments.split()], cwd=folder, check=True)
+
+    for name, start in {"a": 0, "b": 7}.items():
+        gap = r"select=not(between(t\,9\,14))"
+        ffmpeg(f"-ss {start} -t 16 -i silent.mp4 -vf {gap} -fps_mode passthrough -qp 0 {name}.mp4")
+    ffmpeg("-i a.mp4 -i b.mp4 -filter_complex hstack -fps_mode passthrough -qp 0 both.mp4")
+    predictor = load_model(folder / "run", device="cpu")
+    regions = [Region("a", 0, 0, 96, 72), Region("b", 96, 0, 96, 72)]
+
+    streamed = list(predictor.stream(folder / "both.mp4", regions=regions))
+    for tile, label in zip(predictor.timelines(folder / "both.mp4", regions), ["fall", "rise"], strict=True):
+        assert [event.label for event in tile.events] == [label]
+        assert tile.events == predictor.timeline(folder / f"{tile.region}.mp4").events
+        np.testing.assert_allclose(tile.missing, [(9, 14)], atol=0.1)
+        steps = [step for step in streamed if step.region == tile.region]
+        assert steps[4].labels[0][0] == label
+        assert [int(step.second) for step in steps if step.missing] == [9, 10, 11, 12, 13]
+
+    assert "--region" not in caplog.text
+    predictor.timeline(folder / "both.mp4")
+    assert "--region" in caplog.text
+
+
 def test_an_interrupted_timeline_resumes(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     predictor = load_model(folder / "run", device="cpu")
     expected = predictor.timeline(folder / "silent.mp4", cache=tmp_path)
@@ -106,8 +133,8 @@ def test_a_live_stream_skips_windows_but_no_prediction(folder: Path, monkeypatch
     predictor = load_model(folder / "run", device="cpu")
     delivered = []
 
-    def jpegs() -> Iterator[bytes]:
-        yield from [simplejpeg.encode_jpeg(np.zeros((72, 96, 3), np.uint8))] * 15 * 20
+    def frames() -> Iterator[np.ndarray]:
+        yield from [np.zeros((72, 96, 3), np.uint8)] * 15 * 20
         delivered.append(True)
 
     calls = []
@@ -120,8 +147,9 @@ def test_a_live_stream_skips_windows_but_no_prediction(folder: Path, monkeypatch
         return classify(features)
 
     monkeypatch.setattr(predictor.model.heads, "classify", slow_classify)
-    stream = Stream(jpegs(), 15, predictor.config.frame_format, is_live=True)
-    seconds = [prediction.second for prediction in predictor.adapter.stream(stream, 1, None, None)]
+    with open_stream(frames(), 15, lambda _: predictor.config.frame_format) as stream:
+        predictions = predictor.adapter.stream(replace(stream, is_live=True), 1, None, None)
+        seconds = [prediction.second for prediction in predictions]
     assert seconds == [second + 0.25 for second in range(20)]
     assert len(calls) < 20
 

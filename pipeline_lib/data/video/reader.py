@@ -31,6 +31,8 @@ MIN_GAP_SECONDS = 0.5
 MIN_GAP_FRAMES = 4
 MIN_FROZEN_SECONDS = 1.0
 """Frames that a recorder repeats for less time are not missing time."""
+MAX_MISSING_FRACTION = 0.25
+"""A window of which more is missing is no evidence, in training or in prediction."""
 
 # Gaps are filled with frames, so a broken timestamp could cause endless work.
 _MAX_GAP_SECONDS = 86_400.0

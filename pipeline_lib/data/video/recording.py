@@ -2,11 +2,12 @@
 
 import itertools
 import logging
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import av
 import numpy as np
@@ -23,6 +24,9 @@ from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
 
+T = TypeVar("T")
+U = TypeVar("U")
+
 # The decoder waits for the models, so it gets the longest timeout that poll() accepts.
 _MAX_SECONDS = 2e6
 
@@ -34,6 +38,7 @@ class Timing(NamedTuple):
     start: float
     duration: float
     missing: Sequence[tuple[float, float]] = ()
+    aspect_ratio: float = 0.0
 
 
 class VideoReader:
@@ -78,9 +83,12 @@ class VideoReader:
         return self.missing_by_region[0]
 
     @property
-    def timing(self) -> Timing:
-        """The timing of the first box, which is final once the video has been read."""
-        return Timing(self.fps, self.start, self.duration, self.missing)
+    def timings(self) -> list[Timing]:
+        """The timing of each box, which is final once the video has been read."""
+        return [
+            Timing(self.fps, self.start, self.duration, missing, aspect_ratio(box, self.size))
+            for box, missing in zip(self.boxes, self.missing_by_region, strict=True)
+        ]
 
     @contextmanager
     def _track(self) -> Iterator[tuple[Any, Any]]:
@@ -102,9 +110,14 @@ class VideoReader:
 
     @contextmanager
     def open(self) -> Iterator[Reader]:
-        """Yield a reader at the first frame."""
+        """Yield a reader at the first frame, and keep the missing time that it finds."""
         with self._track() as (container, track):
-            yield Reader.of_track(container, track, self._timing, self._probe.unused_bits)
+            reader = Reader.of_track(container, track, self._timing, self._probe.unused_bits)
+            yield reader
+        self.missing_by_region = [
+            [(round(self.start + start, 3), round(self.start + end, 3)) for start, end in spans]
+            for spans in reader.missing
+        ]
 
     def _options(self, frame_format: FrameFormat) -> DecodingOptions:
         return DecodingOptions.of(self._probe.to_json(), frame_format, num_threads=self._num_threads)
@@ -147,20 +160,61 @@ class VideoReader:
                 yield tuple(map(to_rgb, crops))
 
         self._set_duration(count, fps)
-        self.missing_by_region = [
-            [(round(self.start + start, 3), round(self.start + end, 3)) for start, end in spans]
-            for spans in reader.missing
-        ]
 
     def frames(self, fps: float, frame_format: FrameFormat) -> Iterator[np.ndarray]:
         """Yield the ``crops`` of the first box."""
         return (crops[0] for crops in self.crops(fps, frame_format))
 
 
+def aspect_ratio(box: Box | None, size: tuple[int, int]) -> float:
+    """Return the width of a box divided by its height. None is the whole frame, whose width and height are ``size``."""
+    width, height = box[2:] if box else size
+    return width / height
+
+
+def describe_missing(spans: Sequence[tuple[float, float]]) -> str:
+    """Name some missing time in one sentence."""
+    total = sum(end - start for start, end in spans)
+    listed = ", ".join(f"{start:.1f} to {end:.1f} s" for start, end in spans[:3])
+    more = f" and {len(spans) - 3} more" if len(spans) > 3 else ""
+    return f"{total:.1f} s have no new picture ({listed}{more}), and are left out as missing time."
+
+
+def per_region(
+    transform: Callable[[Iterator[T]], Iterable[U]], items: Iterable[Sequence[T]], num_regions: int
+) -> Iterator[tuple[U, ...]]:
+    """Run a stateful transform along each region in lockstep, so that one pass over a video serves all.
+
+    Args:
+        transform: Maps the values of one region to its outputs.
+        items: One value per region for each moment.
+        num_regions: The length of an item.
+
+    Examples:
+        >>> list(per_region(itertools.accumulate, [(1, 10), (2, 20)], 2))
+        [(1, 10), (3, 30)]
+    """
+    source = iter(items)
+    # itertools.tee would keep dozens of frames alive.
+    queues = [deque[T]() for _ in range(num_regions)]
+
+    def values(pending: deque[T]) -> Iterator[T]:
+        while True:
+            if not pending:
+                item = next(source, None)
+                if item is None:
+                    return
+                for queue, value in zip(queues, item, strict=True):
+                    queue.append(value)
+            yield pending.popleft()
+
+    return zip(*(transform(values(queue)) for queue in queues), strict=True)
+
+
 def read_windows(
     video: VideoReader, frame_format: FrameFormat, window: float, views: Mapping[str, View], first: int = 0
-) -> Iterator[dict[str, np.ndarray]]:
-    """Yield the ``sliding_views`` of a recording, and report the progress.
+) -> Iterator[tuple[dict[str, np.ndarray], ...]]:
+    """Yield the ``sliding_views`` of each box of a recording, and report the progress.
 
     Args:
         video: The recording.
@@ -176,7 +230,8 @@ def read_windows(
         logger.warning(f"{video.path} has only {video.fps:.3g} fps, so its motion features are unreliable.")
     # The other frames are in no pair.
     fps = video.fps / frame_gap(video.fps)
-    windows = sliding_views(video.frames(fps, frame_format), fps, window, views)
+    crops = video.crops(fps, frame_format)
+    windows = per_region(lambda frames: sliding_views(frames, fps, window, views), crops, len(video.boxes))
 
     total = max(1, round(video.duration * STEPS_PER_WINDOW / window))
     with Progress(video.path.name, total, "windows", min(first, total)) as progress:

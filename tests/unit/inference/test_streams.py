@@ -1,17 +1,17 @@
 """Network streams from a real server: their clock, a slow consumer, and their passwords."""
 
 import shutil
-import sys
-import pandas as pd
-from dataclasses import replace
 import socket
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pytest
 from small_tree import HEIGHT, WIDTH, make_run, training_spec
 
