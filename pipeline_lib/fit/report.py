@@ -174,6 +174,10 @@ def sentences(results: Mapping[str, Any]) -> dict[str, str]:
     if results.get("rejected"):
         id, reason = next(iter(results["rejected"].items()))
         text["evaluation"] += f" Left out as undecodable: {len(results['rejected'])}, such as {id} ({reason})."
+    if results.get("missing"):
+        id, ((start, end), *_) = next(iter(results["missing"].items()))
+        example = f"{id} from {start:.1f} to {end:.1f} s"
+        text["evaluation"] += f" Recordings with missing time left out: {len(results['missing'])}, such as {example}."
     if results["held_out"] == "test":
         training = f"It was trained on all labels outside the test set ({trained})."
     else:

@@ -392,6 +392,7 @@ def fit_timelines(spec: FusionSpec, layout: Layout, parameters: Mapping[str, Any
         "classes": steps.classes,
         "backbone": spec.fusion.backbone,
         "rejected": store.rejected,
+        "missing": {id: timing.missing for id, timing in steps.timings.items() if timing.missing},
         "weights": view_weights(decoder.fusion, store.specs),
         "learns_order": decoder.learns_order,
     }

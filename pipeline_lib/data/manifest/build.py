@@ -91,6 +91,11 @@ def shard_index(id: str, num_shards: int) -> int:
     return int.from_bytes(hashlib.sha256(id.encode()).digest(), "big") % num_shards
 
 
+def _shard_of(video: ListedVideo, num_shards: int) -> int:
+    """Put the regions of a file into one shard, whose job then decodes it once."""
+    return shard_index(video.id.rpartition("@")[0] if video.region else video.id, num_shards)
+
+
 def _probe_all(
     files: Mapping[str, Path], dataset: DatasetConfig, cache_file: Path, num_workers: int
 ) -> tuple[dict[str, Probe], int]:
@@ -238,7 +243,7 @@ def _columns(
         for name, subset in zip(subsets, video.subsets, strict=True):
             columns[name].append(subset)
         columns["fps"].append(probe.fps or dataset.fps)
-        columns["shard"].append(shards[shard_index(video.id, dataset.shards)])
+        columns["shard"].append(shards[_shard_of(video, dataset.shards)])
         unusable_status = REJECTED if video.path or video.reason else MISSING
         columns["status"].append(unusable_status if reason else ACCEPTED)
         columns["reason"].append(reason)
@@ -277,7 +282,7 @@ def _shard_lists(
     """Yield one shard's entries at a time, because all of them would need more memory than anything else here."""
     shards: list[list[ListedVideo]] = [[] for _ in range(dataset.shards)]
     for video in videos:
-        shards[shard_index(video.id, dataset.shards)].append(video)
+        shards[_shard_of(video, dataset.shards)].append(video)
     for members in shards:
         yield [_shard_entry(video, probes[video.path], dataset) for video in members]
 
