@@ -1,6 +1,6 @@
 """Compare `flowdistill fit` with its defaults against frozen X-CLIP features + logistic regression, on the same splits.
 
-    python benchmarks/accuracy.py --media FOLDER --output RUNS [--backbone none] [DATASET ...]
+    python benchmarks/accuracy.py --media FOLDER --output RUNS [--backbone vjepa2] [DATASET ...]
 
 FOLDER holds the eight datasets of docs/results.md, which take 1 to 3 CPU hours together. Each split is one call of
 `fit` with a test set. They share a folder in RUNS, so the first one pays for the features, and the others are refits.
@@ -143,7 +143,8 @@ def measure(media: Path, dataset: str, output: Path, options: list[str]) -> dict
         test = table[table["subset"] == "test"].set_index("path")
         # A video that `fit` rejects counts as a mistake.
         parts.append(test.assign(fit=predictions, reference=reference_predictions(table, features)))
-        branches.append({name: len(test) * metrics["top1"] for name, metrics in results["models"].items()})
+        encoders = results["models"].keys() & {"appearance", "motion"}
+        branches.append({name: len(test) * results["models"][name]["top1"] for name in sorted(encoders)})
         seconds.append(round(spent))
     videos = pd.concat(parts)
     top1 = (pd.DataFrame(branches).sum() / len(videos)).to_dict()
@@ -166,7 +167,7 @@ def main() -> None:
     parser.add_argument("datasets", nargs="*", default=DATASETS)
     parser.add_argument("--media", type=Path, default=MEDIA)
     parser.add_argument("--output", type=Path, default=Path("output/accuracy"))
-    parser.add_argument("--backbone", choices=["none"], help="measure `fit --backbone none`")
+    parser.add_argument("--backbone", choices=["none", "vjepa2"], help="measure `fit` with this backbone")
     arguments = parser.parse_args()
     arguments.output.mkdir(parents=True, exist_ok=True)
     options = ["--backbone", arguments.backbone] if arguments.backbone else []

@@ -16,7 +16,7 @@ from common import emit
 
 from pipeline_lib.config.fusions import NAME
 from pipeline_lib.config.load import find_project
-from pipeline_lib.fit.embed import Embeddings
+from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.fit.heads import Neighbors, fit_neighbors
 from pipeline_lib.orchestration.plan import load_plan
 
@@ -28,9 +28,9 @@ def read_run(run: Path) -> tuple[dict[str, np.ndarray], np.ndarray]:
     project = find_project().absolute()
     with chdir(run):
         plan = load_plan(project, [Path("config.yaml")], requested=())
-        embeddings = Embeddings(plan.fusion(NAME), plan.layout)
-        groups = pd.read_parquet(plan.layout.manifest("videos")).set_index("id")["group"][embeddings.ids]
-        return {name: embeddings.features(name, embeddings.ids) for name in FEATURES}, groups.to_numpy(str)
+        store = FeatureStore(plan.fusion(NAME), plan.layout)
+        groups = pd.read_parquet(plan.layout.manifest("videos")).set_index("id")["group"][store.ids]
+        return {name: store.features(name, store.ids) for name in FEATURES}, groups.to_numpy(str)
 
 
 def is_unfamiliar(neighbors: Neighbors, features: np.ndarray) -> np.ndarray:

@@ -2,7 +2,7 @@
 
     python benchmarks/heads.py [--videos 5000 20000] [--multi-label]
 
-The features are synthetic, with the eight kinds and widths of the default model, and 400 classes. The reference is
+The features are synthetic, with eight kinds of the default model and their widths, and 400 classes. The reference is
 the larger size's time if it grew linearly, so a ratio of 1 or more means at most linear growth. Generating the features
 stands in for reading them. The default sizes take about 7 CPU minutes.
 """
@@ -36,7 +36,7 @@ WIDTHS = {"motion": {"plain": 19_584, "mirrored": 19_584}, "appearance": {"globa
 class StoredFeatures(SyntheticFeatures):
     """Synthetic features with images of the usual size, for the report."""
 
-    def preview(self, *_: str) -> bytes:
+    def preview(self, *_: object) -> bytes:
         """Return as many bytes as a JPEG of eight frames has."""
         return bytes(22_000)
 
@@ -58,9 +58,9 @@ def measure(num_videos: int, multi_label: bool) -> dict[str, float]:
     features = StoredFeatures(present, kinds)
     validation = cross_validate(present, features)
     heads_seconds = time.process_time() - start
-    results = summarize(validation, tuple(kinds))
+    results = summarize(validation)
     fusion_seconds = time.process_time() - start - heads_seconds
-    predictions = predictions_table(validation, tuple(kinds))
+    predictions = predictions_table(validation)
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         split = {"check": "split", "level": "info", "found": "", "num_videos": num_videos, "done": ""}

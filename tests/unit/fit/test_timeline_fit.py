@@ -50,6 +50,16 @@ def test_the_initial_distribution_follows_how_recordings_start(first_start: int,
     assert initial[state] > 2 / 3 and initial.min() > 0
 
 
+def test_the_labels_of_a_test_recording_change_no_tensor_of_the_model(tmp_path: Path) -> None:
+    held_out = events("held.mp4", "test")
+    relabeled = pd.concat([held_out.assign(label="a"), held_out.assign(label="b", end=held_out["end"] + 4)])
+    first = fit(tmp_path / "first", pd.concat([events("one.mp4"), held_out]))
+    second = fit(tmp_path / "second", pd.concat([events("one.mp4"), relabeled]))
+    assert first.config == second.config
+    for name, tensor in first.tensors.items():
+        assert tensor.equal(second.tensors[name]), name
+
+
 def test_background_is_thinned_and_rare_events_are_not() -> None:
     labels = np.zeros(43_200, int)
     labels[1000:1240] = 1

@@ -102,6 +102,28 @@ def test_int8_features_are_close_and_do_not_depend_on_the_batch(family: str, tmp
     assert backbone.embed(torch.stack([clip // 4, clip]))["global"][1].equal(features)
 
 
+def test_a_rotation_keeps_outlier_channels_from_ruining_int8() -> None:
+    from pipeline_lib.models.backbone import Int8Linear, RotatedInt8Linear
+
+    torch.manual_seed(0)
+    linear = torch.nn.Linear(64, 32).requires_grad_(False)
+    linear.weight[:, 5] /= 50
+    features = torch.randn(40, 64)
+    features[:, 5] *= 50
+    plain, rotated = ((layer(linear)(features) - linear(features)).std() for layer in (Int8Linear, RotatedInt8Linear))
+    assert rotated < plain / 5
+
+
+def test_playing_a_clip_backward_negates_the_trend_of_an_image_model(tmp_path: Path) -> None:
+    name = tiny_backbone("vit", tmp_path)
+    frames = noise(4, SIDE)
+    _, moving, trend = embed(name, frames)
+    _, reversed_moving, reversed_trend = embed(name, frames[::-1].copy())
+    assert trend.abs().max() > 0.01
+    torch.testing.assert_close(reversed_moving, moving)
+    torch.testing.assert_close(reversed_trend, -trend)
+
+
 def test_dinov2_gives_the_class_token_and_the_mean_token() -> None:
     assert [len(part) for part in embed("facebook/dinov2-small", noise(1, 224))] == [2 * 384, 384, 2 * 384]
 

@@ -1,0 +1,27 @@
+"""Stored rows equal the arrays that were written, wherever the writer was interrupted."""
+
+import numpy as np
+import pytest
+
+from pipeline_lib.artifacts.rows import BLOCK_ROWS, RowWriter, StoredRows
+
+
+@pytest.mark.parametrize("num_rows", [1, BLOCK_ROWS, BLOCK_ROWS + 1, 3 * BLOCK_ROWS])
+def test_a_writer_that_is_killed_before_it_finishes_loses_at_most_a_block(num_rows, tmp_path):
+    values = np.arange(2 * num_rows).reshape(-1, 2)
+    path = tmp_path / "video.npz"
+    killed = RowWriter(path)
+    for row in values:
+        killed.append({"values": row})
+    assert not StoredRows(path).is_complete
+
+    resumed = RowWriter(path)
+    assert resumed.num_rows >= num_rows - BLOCK_ROWS
+    for row in values[resumed.num_rows :]:
+        resumed.append({"values": row})
+    resumed.finish({})
+
+    stored = StoredRows(path)
+    assert stored.is_complete
+    np.testing.assert_array_equal(np.concatenate([block["values"] for block in stored.blocks(["values"])]), values)
+    np.testing.assert_array_equal(stored.read("values", np.arange(0, num_rows, 32)), values[::32])
