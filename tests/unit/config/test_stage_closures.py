@@ -124,6 +124,7 @@ def test_manifests_know_neither_frames_nor_flow_nor_networks(closures: dict[str,
         }
         assert [module for module in modules if module.startswith("data.video")] == [
             "data.video.ffmpeg",
+            "data.video.regions",
             "data.video.timing",
         ]
         assert importers[name.split()[1]] in modules
