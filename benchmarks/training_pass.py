@@ -23,9 +23,10 @@ from simulated_gpu import counters, on_gpus
 
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.training.cuda_graphs import CHECKED_STEPS
 from pipeline_lib.training.inputs import MicroBatches
 from pipeline_lib.training.train import train
-from pipeline_lib.training.trainer import CHECKED_STEPS, Trainer
+from pipeline_lib.training.trainer import Trainer
 
 
 def on_packed_set(spec: TrainingSpec, packed: PackedSet, steps: int, num_passes: int, **hardware) -> TrainingSpec:

@@ -256,8 +256,9 @@ class MotionDistillation(ObjectiveSettings):
     ``CONTRASTIVE_HIDDEN_DIM: 2048`` from the official code (amazon-science/self-supervised-maclr,
     slowfast/config/defaults.py; ContrastiveCodeHead in slowfast/models/head_helper.py). If null, each head uses its
     pathway's feature dimension."""
-    projection_norm: bool = False
-    """Use BatchNorm in the projection heads, as in SimCLR. The paper does not specify this."""
+    projection_norm: bool = True
+    """Use BatchNorm in the projection heads, as in SimCLR. The paper does not specify this. Without it, the cross-modal
+    loss can collapse the embeddings (docs/results.md)."""
     motion_network: ModelConfig = ModelConfig(name="modist_motion_r50")
     """Model of the motion pathway. It is discarded after pretraining."""
     motion_frames: PositiveInt = 16

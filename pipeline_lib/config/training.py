@@ -246,7 +246,7 @@ class Recipe(Section):
     sync_bn: bool = False
     """Synchronize BatchNorm statistics across the micro-batches of all processes."""
     batch_norm_momentum: PositiveFraction | None = None
-    """Overrides the model's BatchNorm momentum. Short runs need a larger value than the papers' 0.001."""
+    """Overrides the model's BatchNorm momentum. If null, that is raised where the run is too short for it."""
     precise_bn_batches: NonNegativeInt = 0
     """Number of batches used to recompute BatchNorm running statistics after training (precise BN). 0 disables it."""
     frozen_batch_norm: bool = False
@@ -276,6 +276,8 @@ class Recipe(Section):
     the lowest training loss."""
     max_skipped_steps: NonNegativeInt = Field(default=0, exclude=True)
     """Number of steps with a non-finite loss or gradient to skip before aborting the run."""
+    stop_on_collapse: bool = Field(default=True, exclude=True)
+    """Fail, and keep the checkpoint, if the training stops learning (docs/training.md). If false, only warn."""
 
     @property
     def runtime_options(self) -> dict[str, Any]:
@@ -385,6 +387,9 @@ class Recipe(Section):
             "precise_bn_batches": self.precise_bn_batches and shorter(self.precise_bn_batches),
             "schedule": schedule.model_copy(update=schedule_changes),
         }
+        if self.batch_norm_momentum is not None:
+            # The initial statistics must decay as far as in the full run.
+            changes["batch_norm_momentum"] = 1 - (1 - self.batch_norm_momentum) ** (1 / debug_scale)
         return self.model_copy(update=changes)
 
 

@@ -1,15 +1,17 @@
 """Base classes of training objectives, which wrap a model for training and compute named losses."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias
 
 import torch.nn.functional as F
 from torch import Tensor, nn
+from torch.utils.data import Dataset
 
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.registry import streams
-from pipeline_lib.models.base import VideoNetwork
+from pipeline_lib.data.loading.dataset import Batch, ClipReader, TrainingClips
+from pipeline_lib.models.base import LOGITS, VideoNetwork
 from pipeline_lib.training.distributed import DistContext
 
 Outputs: TypeAlias = dict[str, Tensor]
@@ -46,7 +48,10 @@ class TrainingObjective(ABC):
         settings: The spec's ``objective``. Subclasses annotate its type.
         modality: The model's input.
         modalities: What a batch must contain for the model, the teacher and the loss: ``rgb``, ``flow`` or both.
+        num_views: Number of clips per sample and modality.
     """
+
+    num_views = 1
 
     def __init__(self, spec: TrainingSpec) -> None:
         self.spec = spec
@@ -63,19 +68,55 @@ class TrainingObjective(ABC):
         """Wrap the model for training, adding any modules that the objective needs."""
         return TrainModule(network)
 
+    @property
+    def teacher_endpoints(self) -> tuple[str, ...]:
+        """The teacher's layers that the loss reads, if there is a teacher."""
+        return (LOGITS,)
+
+    def training_clips(self, reader: ClipReader, flip: bool, no_flip_labels: frozenset[int]) -> Dataset[Batch]:
+        """Build the training dataset, which is indexed by global sample index.
+
+        Args:
+            reader: Reads clips of the training videos.
+            flip: Whether to flip clips horizontally at random.
+            no_flip_labels: Indices of the classes that a flip would change.
+        """
+        recipe = self.spec.recipe
+        return TrainingClips(
+            reader, recipe.sampling, self.spec.seed, flip, no_flip_labels, recipe.mixup, recipe.global_batch_size
+        )
+
+    def summarize_clips(self, clips: Dataset[Batch]) -> dict[str, Any]:  # noqa: ARG002
+        """Log statistics of the result of ``training_clips``, and return them for the weights' metadata."""
+        return {}
+
+    def collapse_symptom(self, means: Mapping[str, float]) -> str | None:  # noqa: ARG002
+        """Describe the collapse that the means of ``losses`` over many steps show, or return None."""
+        return None
+
     @abstractmethod
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
         """Return named scalar losses. ``total`` is minimized and the others are only logged.
 
-        ``batch`` comes from ``to_model_input``. ``teacher`` is frozen and in eval mode.
+        Each is a mean over the clips, so that the gradient does not depend on how a batch is split.
+
+        Args:
+            student: The result of ``attach``.
+            batch: A micro-batch from ``to_model_input``.
+            teacher: The teacher, frozen and in eval mode, if the objective needs one.
         """
 
 
 def cross_entropy(logits: Tensor, batch: Outputs, label_smoothing: float = 0.0) -> Tensor:
     """Compute the mean cross-entropy of float32 (B, num_classes) logits and the batch's ``labels``.
 
-    With mixup, this is λ · CE(labels) + (1 − λ) · CE(other_labels), where λ is the batch's ``share``. Its
-    ``class_weights`` (num_classes,) are optional.
+    With mixup, this is λ · CE(labels) + (1 − λ) · CE(other_labels), where λ is the batch's ``share``.
+
+    Args:
+        logits: The model's output.
+        batch: Holds int64 ``labels`` (B,) and optionally ``class_weights`` (num_classes,). The weights must average 1
+            over the dataset: normalizing them per micro-batch would take most of a rare class's weight away.
+        label_smoothing: Probability that is spread evenly over all classes.
     """
 
     def mean_loss(labels: Tensor) -> Tensor:
@@ -84,7 +125,7 @@ def cross_entropy(logits: Tensor, batch: Outputs, label_smoothing: float = 0.0) 
         # torch's `weight` also scales the smoothing, which would give a rare class most of every target.
         weights = batch["class_weights"][labels]
         losses = F.cross_entropy(logits, labels, reduction="none", label_smoothing=label_smoothing)
-        return (weights * losses).sum() / weights.sum()
+        return (weights * losses).mean()
 
     return _mixed(mean_loss, batch)
 

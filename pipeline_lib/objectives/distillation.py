@@ -19,13 +19,22 @@ from pipeline_lib.objectives.base import Forward, Outputs, TrainingObjective, Tr
 from pipeline_lib.utils.errors import UserError
 
 
-def distance(kind: str, student: Tensor, teacher: Tensor, temperature: float = 1.0) -> Tensor:
+def distance(
+    kind: str, student: Tensor, teacher: Tensor, temperature: float = 1.0, global_batch_size: int | None = None
+) -> Tensor:
     """Compute the distillation loss between (B, C, …) outputs as a float32 scalar. The teacher's are detached.
 
     ``mse`` averages squared differences over all elements. ``mse_literal`` is equation 2 as written: their sum divided
     by max(N − 1, 1) for N clips. λ is meant to balance the two losses (section 5.6), and the paper's λ = 100 for
     convolutional layers only does so with ``mse``. ``kl`` is T² · KL(teacher ‖ student) with a softmax at temperature T
     over dimension 1, averaged over the other dimensions (Hinton et al. 2015, equation 1 and section 2).
+
+    Args:
+        kind: One of these names, or that of a plug-in.
+        student: The student's output.
+        teacher: The teacher's output, of the same shape.
+        temperature: T of ``kl``.
+        global_batch_size: N of ``mse_literal``, if the outputs are those of a micro-batch.
     """
     student = student.float()
     teacher = teacher.detach().float()
@@ -35,7 +44,9 @@ def distance(kind: str, student: Tensor, teacher: Tensor, temperature: float = 1
     if kind == "mse":
         return F.mse_loss(student, teacher)
     if kind == "mse_literal":
-        return (student - teacher).square().sum() / max(student.shape[0] - 1, 1)
+        num_clips = global_batch_size or len(student)
+        per_clip = (student - teacher).square().sum() / len(student)
+        return per_clip * num_clips / max(num_clips - 1, 1)
     log_student = F.log_softmax(student / temperature, dim=1)
     log_teacher = F.log_softmax(teacher / temperature, dim=1)
     divergence = (log_teacher.exp() * (log_teacher - log_student)).sum(dim=1)
@@ -111,6 +122,11 @@ class DistillationObjective(TrainingObjective):
             layer = self.settings.teacher_layer_name
             self.target = teacher.endpoint_shapes([layer], *self.clip)[layer]
 
+    @property
+    def teacher_endpoints(self) -> tuple[str, ...]:
+        """The teacher's layer that is distilled."""
+        return (self.settings.teacher_layer_name,)
+
     def attach(self, network: VideoNetwork) -> TrainModule:
         """Wrap the student, adding an adapter if its feature shape differs from the teacher's."""
         settings = self.settings
@@ -131,6 +147,7 @@ class DistillationObjective(TrainingObjective):
         teacher_endpoint = settings.teacher_layer_name
         with torch.no_grad():
             target = teacher(input_clip(batch, self.teacher_modality), (teacher_endpoint,))[teacher_endpoint]
+
         features = outputs[settings.endpoint]
         if settings.pooled and features.dim() == 5:
             features = features.float().mean(dim=(2, 3, 4))
@@ -141,9 +158,12 @@ class DistillationObjective(TrainingObjective):
                 f"and {teacher_endpoint} has {tuple(target.shape[1:])} in the teacher. Set objective.adapter: auto, or "
                 "choose other endpoints."
             )
+
         logits = outputs[LOGITS].float()
         ce_loss = cross_entropy(logits, batch)
-        distill_loss = distance(settings.distance, features, target, settings.temperature)
+        distill_loss = distance(
+            settings.distance, features, target, settings.temperature, self.spec.recipe.global_batch_size
+        )
         return {
             "total": settings.ce_weight * ce_loss + settings.distill_weight * distill_loss,
             "action": ce_loss.detach(),

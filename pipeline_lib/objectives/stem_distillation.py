@@ -29,6 +29,11 @@ class StemDistillationObjective(TrainingObjective):
 
     settings: StemDistillation
 
+    @property
+    def teacher_endpoints(self) -> tuple[str, ...]:
+        """The layers whose features are matched."""
+        return tuple(self.settings.endpoints)
+
     def attach(self, network: VideoNetwork) -> TrainModule:
         """Freeze all layers after the earliest endpoint."""
         network.freeze_after(min(self.settings.endpoints, key=network.endpoints.index))
@@ -37,7 +42,7 @@ class StemDistillationObjective(TrainingObjective):
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
         """Return the relative error at each endpoint, and their sum as ``total``."""
         assert teacher is not None
-        endpoints = tuple(self.settings.endpoints)
+        endpoints = self.teacher_endpoints
         with torch.no_grad():
             targets = teacher(batch["flow"], endpoints)
         errors = {}

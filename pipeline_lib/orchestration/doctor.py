@@ -33,8 +33,8 @@ from pipeline_lib.objectives.distillation import DistillationObjective
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.terminal import snakemake_command
 from pipeline_lib.report.paper_tables.complexity import count
+from pipeline_lib.training.cuda_graphs import CHECKED_STEPS, GraphedPass
 from pipeline_lib.training.train import prepare_torch
-from pipeline_lib.training.trainer import CHECKED_STEPS, GraphedPass
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.gpu import outdated_driver, visible_gpus

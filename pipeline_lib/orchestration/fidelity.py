@@ -24,6 +24,7 @@ _LOGGING_KEYS = {
     "val_every",
     "validation_videos",
     "max_skipped_steps",
+    "stop_on_collapse",
 }
 # Dataset keys for file locations and validation rather than for the choice of videos.
 _LOCATION_KEYS = {

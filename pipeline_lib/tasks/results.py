@@ -286,7 +286,12 @@ class Presentation(ABC):
             for column in self.columns
             if column.reported and column.is_informative(metrics)
         ]
-        return f"{', '.join(values) or 'without labels'} ({metrics['num_videos']} videos, {metrics['num_clips']} clips)"
+        text = f"{', '.join(values) or 'without labels'} ({metrics['num_videos']} videos, {metrics['num_clips']} clips)"
+        return f"{text}: not significantly above chance" if self.is_at_chance(metrics) else text
+
+    def is_at_chance(self, metrics: Mapping[str, Any]) -> bool:  # noqa: ARG002
+        """Return whether the ``metrics.json`` of one evaluation is no better than guessing, if the task can tell."""
+        return False
 
     def sections(self, results: Sequence[Result]) -> list[Section]:  # noqa: ARG002
         """Render the task's own report sections."""

@@ -19,6 +19,9 @@ from pipeline_lib.utils.errors import UserError
 
 Batch = TypeVar("Batch")
 
+MAX_INITIAL_WEIGHT = 1e-4
+"""Weight that the initial running statistics may keep after a training. Their variance of 1 can be far too large."""
+
 
 class _FrozenStats(nn.Module):
     """Makes a BatchNorm layer always use its running statistics. The affine parameters remain trainable."""
@@ -57,13 +60,24 @@ def batch_norms(network: nn.Module) -> list[_BatchNorm]:
 
 
 def set_momentum(network: nn.Module, momentum: float) -> None:
-    """Set the momentum of all unfrozen BatchNorm layers.
-
-    With S3D-G's 0.001 (TF-slim decay 0.999) the running statistics take thousands of steps to converge, so short
-    recipes override it.
-    """
+    """Set the momentum of all unfrozen BatchNorm layers."""
     for module in batch_norms(network):
         module.momentum = momentum
+
+
+def adapt_momentum(network: nn.Module, num_steps: int) -> float | None:
+    """Raise the momentum of the BatchNorm layers whose running statistics would not converge in ``num_steps``.
+
+    Otherwise the model's output in eval mode hardly depends on its input. Gradients are not affected.
+
+    Returns:
+        The new momentum, or None if no layer needs it.
+    """
+    momentum: float = 1 - MAX_INITIAL_WEIGHT ** (1 / num_steps)
+    slow_norms = [norm for norm in batch_norms(network) if norm.momentum and norm.momentum < momentum]
+    for norm in slow_norms:
+        norm.momentum = momentum
+    return momentum if slow_norms else None
 
 
 @torch.no_grad()
@@ -145,6 +159,67 @@ class CpuSyncBatchNorm(nn.SyncBatchNorm):
         self.running_var.lerp_(variance * (count / max(count - 1, 1)), momentum)
 
 
+def _dense(values: torch.Tensor) -> torch.Tensor:
+    """Return a tensor in a memory format that the fused kernels accept, without a copy if it is channels-last."""
+    formats = (torch.channels_last, torch.channels_last_3d)
+    return values if any(values.is_contiguous(memory_format=format) for format in formats) else values.contiguous()
+
+
+class _CudaSyncNormalize(torch.autograd.Function):
+    """Batch normalization over all ranks, with one collective in each direction."""
+
+    @staticmethod
+    def forward(
+        ctx: Any, input: torch.Tensor, weight: torch.Tensor | None, bias: torch.Tensor | None, norm: _BatchNorm
+    ) -> torch.Tensor:
+        assert norm.momentum is not None
+        channels = input.shape[1]
+        mean, invstd = torch.batch_norm_stats(input, norm.eps)
+        local = torch.cat([mean, invstd, mean.new_full((1,), input.numel() // channels)])
+        gathered = local.new_empty(dist.get_world_size(), len(local))
+        dist.all_gather_into_tensor(gathered, local)
+
+        means = gathered[:, :channels].contiguous()
+        invstds = gathered[:, channels:-1].contiguous()
+        counts = gathered[:, -1].contiguous()
+        mean, invstd = torch.batch_norm_gather_stats_with_counts(
+            input, means, invstds, norm.running_mean, norm.running_var, norm.momentum, norm.eps, counts
+        )
+
+        ctx.save_for_backward(input, mean, invstd, weight, counts.int())
+        return torch.batch_norm_elemt(input, weight, bias, mean, invstd, norm.eps)
+
+    @staticmethod
+    def backward(ctx: Any, grad_output: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
+        input, mean, invstd, weight, counts = ctx.saved_tensors
+        _, trains_weight, trains_bias, _ = ctx.needs_input_grad
+        operands = (_dense(grad_output), input, mean, invstd, weight)
+        *local_sums, grad_weight, grad_bias = torch.batch_norm_backward_reduce(
+            *operands, True, trains_weight, trains_bias
+        )
+
+        sums = torch.stack(local_sums)
+        dist.all_reduce(sums)
+        grad_input = torch.batch_norm_backward_elemt(*operands, sums[0], sums[1], counts)
+        return grad_input, grad_weight if trains_weight else None, grad_bias if trains_bias else None, None
+
+
+class CudaSyncBatchNorm(nn.SyncBatchNorm):
+    """SyncBatchNorm with torch's fused kernels, but without host synchronization.
+
+    ``nn.SyncBatchNorm`` waits for the GPU three times per layer to drop ranks with an empty batch, which
+    ``plan_batches`` rules out.
+    """
+
+    def forward(self, input: torch.Tensor) -> torch.Tensor:
+        """Normalize an input of shape (B, C, ...)."""
+        if not self.training or self.momentum is None or self.num_batches_tracked is None:
+            return super().forward(input)
+        self.num_batches_tracked.add_(1)
+        normalize: Callable[..., torch.Tensor] = _CudaSyncNormalize.apply
+        return normalize(_dense(input), self.weight, self.bias, self)
+
+
 def synchronize(network: nn.Module, device: torch.device) -> int:
     """Make all unfrozen BatchNorm layers normalize over all ranks, and return their number.
 
@@ -161,7 +236,7 @@ def synchronize(network: nn.Module, device: torch.device) -> int:
 
 
 def _sync_class(norm: _BatchNorm, device: torch.device) -> Any:
-    sync_class = nn.SyncBatchNorm if device.type == "cuda" else CpuSyncBatchNorm
+    sync_class = CudaSyncBatchNorm if device.type == "cuda" else CpuSyncBatchNorm
     if type(norm).forward in (_BatchNorm.forward, nn.SyncBatchNorm.forward):
         return sync_class
     # Imported here, because timm takes seconds to load.

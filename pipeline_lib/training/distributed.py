@@ -66,19 +66,15 @@ class DistContext:
         sizes = [len(flat) for flat in gradients]
         torch._foreach_copy_(gradients, torch.split(self.sum(torch.cat(gradients)), sizes))
 
-    def _gather(self, values: torch.Tensor) -> list[torch.Tensor]:
-        parts = [torch.empty_like(values) for _ in range(self.world_size)]
-        dist.all_gather(parts, values)
-        return parts
+    def gather_rows(self, values: torch.Tensor, rows: torch.Tensor, num_rows: int) -> torch.Tensor:
+        """Assemble a tensor whose rows are spread over the ranks, in one collective and without host synchronization.
 
-    def gather_rows(self, values: torch.Tensor) -> list[torch.Tensor]:
-        """All-gather tensors whose first dimension may differ, in rank order."""
-        if self.world_size == 1:
-            return [values]
-        counts = torch.cat(self._gather(torch.tensor([len(values)], device=values.device))).tolist()
-        padded = values.new_zeros((max(counts), *values.shape[1:]))
-        padded[: len(values)] = values
-        return [part[:count] for part, count in zip(self._gather(padded), counts, strict=True)]
+        Args:
+            values: This rank's rows, (N, ...). N may differ between ranks.
+            rows: Their int64 positions in the result, (N,). Each position belongs to one rank.
+            num_rows: Number of rows over all ranks.
+        """
+        return self.sum(values.new_zeros((num_rows, *values.shape[1:])).index_copy_(0, rows, values))
 
     def share(self, tensors: Iterable[torch.Tensor]) -> None:
         """Broadcast tensors from rank 0 in place."""

@@ -8,11 +8,10 @@ import shutil
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import accumulate, chain
+from itertools import accumulate
 from pathlib import Path
-from typing import Any, Protocol, cast
+from typing import Any
 
-import torch
 from torch.utils.data import Dataset
 
 from pipeline_lib.artifacts.atomic import atomic_path
@@ -21,20 +20,17 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.ledger import artifact_lock
 from pipeline_lib.artifacts.provenance import artifact_digest
 from pipeline_lib.config.job_specs import TrainingSpec
-from pipeline_lib.config.objectives import MotionDistillation
 from pipeline_lib.config.registry import TASKS, eval_modalities
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.data.loading.dataset import (
     Batch,
     ClipReader,
-    TrainingClips,
     clip_loader,
     directional_labels,
     micro_batch_samples,
 )
 from pipeline_lib.data.loading.index import ClipIndex, build_index
 from pipeline_lib.objectives.base import TrainingObjective
-from pipeline_lib.objectives.modist.views import NUM_VIEWS, PairedClips
 from pipeline_lib.training.validation import curve_videos
 from pipeline_lib.utils.errors import UserError
 
@@ -135,6 +131,7 @@ def plan_batches(recipe: Recipe, world_size: int, synchronized: bool = False) ->
             f"{min(groups)} clips (recipe.micro_batch_size: {size}, recipe.global_batch_size: {total}). Use at most "
             f"{min(groups)} processes, or a larger micro_batch_size that divides global_batch_size."
         )
+
     parts: list[list[Part]] = [[] for _ in range(world_size)]
     offset = 0
     for group, num_clips in enumerate(groups):
@@ -229,46 +226,23 @@ def stage_shards(index: ClipIndex, modalities: Sequence[str], local_disk: str) -
     return replace(index, frames_paths=frames_paths, motion_paths=motion_paths)
 
 
-class KeyframeObjective(Protocol):
-    """An objective with ``needs_keyframes``, which builds its own dataset."""
-
-    def training_clips(self, reader: ClipReader, flip: bool, no_flip_labels: frozenset[int]) -> Dataset[Batch]:
-        """Build the dataset of clips around keyframes."""
-        ...
-
-
 def training_clips(index: ClipIndex, objective: TrainingObjective, spec: TrainingSpec) -> Dataset[Batch]:
     """Build the training dataset, indexed by global sample index.
 
     Each sample is one clip, or two views of a video for contrastive objectives.
     """
-    sampling = spec.recipe.sampling
-    seed = spec.seed
     if spec.hardware.local_disk is not None:
         index = stage_shards(index, objective.modalities, spec.hardware.local_disk)
     reader = ClipReader(index, objective.modalities)
     flip_mode = spec.horizontal_flip
-    if isinstance(spec.objective, MotionDistillation):
-        # Without labels we cannot tell which clips are safe to flip, so flip only if all are.
-        return PairedClips(reader, sampling, seed, flip_mode == "allowed", settings=spec.objective)
     no_flip_labels = directional_labels(index.classes) if flip_mode == "by_label" else frozenset()
-    flip = flip_mode != "forbidden"
-    recipe = spec.recipe
-    if spec.objective.needs_keyframes:
-        return cast(KeyframeObjective, objective).training_clips(reader, flip, no_flip_labels)
-    clips = TrainingClips(reader, sampling, seed, flip, no_flip_labels, recipe.mixup, recipe.global_batch_size)
-    clips.multi_label = getattr(spec.objective, "multi_label", False)
-    if getattr(spec.objective, "class_weights", False):
-        counts = torch.tensor(list(chain.from_iterable(index.labels))).bincount(minlength=len(index.classes))
-        clips.class_weights = 1 / counts.clamp(min=1)
-    return clips
+    return objective.training_clips(reader, flip_mode != "forbidden", no_flip_labels)
 
 
 def clip_bytes(spec: TrainingSpec, objective: TrainingObjective) -> int:
     """Return the size of one sample's pixels in bytes, assuming three channels per modality and view."""
     sampling = spec.recipe.sampling
-    num_views = NUM_VIEWS if isinstance(spec.objective, MotionDistillation) else 1
-    return 3 * sampling.num_frames * sampling.crop**2 * len(objective.modalities) * num_views
+    return 3 * sampling.num_frames * sampling.crop**2 * len(objective.modalities) * objective.num_views
 
 
 @dataclass(frozen=True)
@@ -289,6 +263,10 @@ class MicroBatches:
     def largest(self, rank: int) -> Batch:
         """Load a rank's first micro-batch, which is its largest, in the main process."""
         return next(replace(self, num_workers=0).of_rank(rank, 0, 1))
+
+    def first_clips(self, num_steps: int) -> Iterator[Batch]:
+        """Load the first clip of each of ``num_steps`` steps in the main process. All ranks get the same ones."""
+        return replace(self, num_workers=0)._load(range(num_steps), [(0, 1)])
 
     def of_all_ranks(self, first_step: int, num_batches: int) -> Iterator[Batch]:
         """Iterate over at least ``num_batches`` batches on a single rank, rounded up to whole steps.

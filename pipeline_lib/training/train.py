@@ -32,17 +32,18 @@ from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Hardware
 from pipeline_lib.config.stage_modules import training_modules
-from pipeline_lib.data.loading.batches import to_model_input
+from pipeline_lib.data.loading.batches import input_clip, to_model_input
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import INITIALIZATION, generator
 from pipeline_lib.models.base import TwoStreams, VideoNetwork
 from pipeline_lib.models.build import autocast, build_network, load_network, to_device
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.objectives.base import TrainingObjective, TrainModule
-from pipeline_lib.objectives.modist.views import PairedClips
 from pipeline_lib.tasks.base import load_task
 from pipeline_lib.training import batch_norm
 from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED, STOP_SIGNALS, CheckpointPolicy, Checkpoints
+from pipeline_lib.training.collapse import CollapseMonitor, ignores_input
+from pipeline_lib.training.cuda_graphs import trial_pass
 from pipeline_lib.training.distributed import DistContext, init_distributed
 from pipeline_lib.training.initialize import initialize, same_classes, summarize_keys
 from pipeline_lib.training.inputs import (
@@ -56,7 +57,7 @@ from pipeline_lib.training.inputs import (
 )
 from pipeline_lib.training.metrics_log import MetricsLog, peak_gigabytes
 from pipeline_lib.training.optimizers import describe_lr
-from pipeline_lib.training.trainer import Losses, Runtime, Trainer, trial_pass
+from pipeline_lib.training.trainer import Losses, Runtime, Trainer
 from pipeline_lib.training.validation import Validation
 from pipeline_lib.utils.device import choose_device, loader_workers
 from pipeline_lib.utils.errors import UserError, gpu_is_full
@@ -66,6 +67,7 @@ from pipeline_lib.utils.signals import catch_signals
 _SPARE_FRACTION = 0.05
 # Per trainable parameter: the gradient, up to two optimizer moments, and the EMA.
 _STATE_COPIES = 4
+_TEACHER_CHECK_CLIPS = 4
 
 
 @contextmanager
@@ -154,7 +156,7 @@ def train(
         if device.type == "cuda":
             device = torch.device("cuda", ranks.local_rank)
 
-        # What is read, and whether this training has been done already.
+        # Index the data, and return early if the weights are up to date.
         objective = build_objective(spec)
         index = ranks.once_per_node(lambda: open_train_index(spec, layout, objective, overfit))
         recipe = spec.recipe.in_steps(len(index))
@@ -162,8 +164,9 @@ def train(
         if flip_mode == "auto":
             flip_mode = "allowed" if read_summary(layout.summary(spec.dataset)).is_flip_safe else "forbidden"
         spec = spec.model_copy(update={"recipe": recipe, "horizontal_flip": flip_mode})
+        objective.spec = spec
         validation_index = ranks.once_per_node(lambda: open_val_index(spec, layout))
-        # A list that only draws a curve shapes no weights: one more video in it must not train again.
+        # Validation videos affect the weights only if they select a checkpoint.
         indexes = {"clips": index}
         if validation_index is not None and recipe.val_every:
             indexes["validation"] = validation_index
@@ -184,31 +187,18 @@ def train(
                 "value"
             )
 
-        # What is trained, and what it learns from.
-        network = first_network(spec, layout, index.classes, ranks)
-        module = objective.attach(network)
-        for attribute, path in further_starts(spec, layout).items():
-            initialize(getattr(network.aux_head, attribute), path)
-            ranks.log(f"{attribute} started from {path}")
-        if recipe.frozen_batch_norm:
-            num_frozen = batch_norm.freeze(module)
-            ranks.log(f"recipe.frozen_batch_norm: froze {num_frozen} BatchNorm layers")
-        if recipe.batch_norm_momentum is not None:
-            batch_norm.set_momentum(module, recipe.batch_norm_momentum)
-        to_device(module, device)
+        # Build the model, the teacher and the data loaders.
+        module = to_device(build_module(objective, layout, index.classes, ranks), device)
         teacher = load_teacher(spec, layout, index.classes, device)
         losses = partial(objective.losses, teacher=teacher)
         workers = loader_workers(num_workers, device, ranks.local_world_size)
         # Copying shards to `hardware.local_disk` can take hours longer on one node than on another.
         clips = ranks.without_timeout(partial(training_clips, index, objective, spec), device)
-        starts = clips.start_counts() if ranks.is_main and isinstance(clips, PairedClips) else None
-        if starts is not None:
-            ranks.log(
-                f"motion threshold: it allows {starts.starts_allowed} of {starts.starts} starts; "
-                f"{starts.none_allowed} of {starts.videos} videos have no start that it allows, and "
-                f"give their strongest clips; {starts.one_allowed} have one, which is both motion views"
-            )
+        clip_stats = objective.summarize_clips(clips) if ranks.is_main else {}
         batches = MicroBatches(clips, plan, workers, device.type == "cuda", clip_bytes(spec, objective))
+        if teacher is not None:
+            check_teacher(teacher, objective, batches, device)
+
         cuda_graph = device.type == "cuda" and is_capturable(spec)
         if not keeps_activations(spec, module, losses, batches, device, ranks):
             apply_activation_checkpointing(module)
@@ -226,7 +216,7 @@ def train(
                 validation_index, recipe, task, spec.modality, spec.seed, plan.micro_batch, ranks, workers
             )
 
-        # What is written on the way.
+        # Set up checkpointing and logging.
         checkpoints = Checkpoints(output / "checkpoints", stage.record["digest"], recipe.keep_checkpoints)
         if ranks.is_main:
             claim(checkpoints.folder, checkpoints.digest)
@@ -235,11 +225,14 @@ def train(
         label = f"train {spec.experiment} {spec.split}-{spec.seed}"
         metrics = MetricsLog(recipe, label, device, log if ranks.is_main else None, output / "tensorboard")
         policy = CheckpointPolicy(recipe, checkpoints, writes=ranks.is_main)
+        collapse = CollapseMonitor(recipe, objective, index.labels)
 
-        # From here on the running step is finished after a signal; before, there is no state to lose.
+        # Train. From here on, a stop signal lets the current step finish and saves a checkpoint.
         with catch_signals(STOP_SIGNALS) as signals:
             runtime = Runtime(device, ranks, spec.hardware.compile, cuda_graph, signals)
-            trainer = Trainer(module, losses, batches, index, recipe, spec.seed, runtime, metrics, policy, validation)
+            trainer = Trainer(
+                module, losses, batches, index, recipe, spec.seed, runtime, metrics, policy, validation, collapse
+            )
             trainer.resume()
             if trainer.step:
                 ranks.log(f"resuming after step {trainer.step}")
@@ -268,7 +261,6 @@ def train(
                     "peak_gigabytes": round(peak_gigabytes(device), 3),
                     "cpu_seconds": round(cpu_seconds, 2),
                 }
-                clip_stats = {} if starts is None else {"motion_starts": starts._asdict()}
                 finish(stage, trained, bytes(metrics.content), spec, index, clip_stats, measurements)
                 ranks.log(f"time in this run: {format_phase_times(seconds)}")
                 shutil.rmtree(checkpoints.folder, ignore_errors=True)
@@ -285,10 +277,9 @@ def memory_message(spec: TrainingSpec, plan: BatchPlan) -> str:
         remedies.append("set hardware.activation_checkpointing: auto (the same weights, about a third slower)")
     if plan.synchronized or spec.recipe.micro_batch_size is None:
         remedies.append("use more GPUs (hardware.gpus_per_training, or the cluster profile)")
-    if not plan.synchronized:
-        remedies.append(
-            "set a smaller recipe.micro_batch_size, which restarts the training and changes the BatchNorm statistics"
-        )
+    remedies.append(
+        "set a smaller recipe.micro_batch_size, which restarts the training and changes the BatchNorm statistics"
+    )
     return (
         f"experiment {spec.experiment}: the GPU is out of memory with {plan.micro_batch} clips per forward "
         f"pass. {'; or '.join(remedies)}."
@@ -376,6 +367,28 @@ def first_network(spec: TrainingSpec, layout: Layout, classes: Sequence[str], ra
     return network
 
 
+def build_module(
+    objective: TrainingObjective, layout: Layout, classes: Sequence[str], ranks: DistContext
+) -> TrainModule:
+    """Build the objective's training wrapper on the CPU, with its initial weights and the recipe's BatchNorm."""
+    spec = objective.spec
+    network = first_network(spec, layout, classes, ranks)
+    module = objective.attach(network)
+    for attribute, path in further_starts(spec, layout).items():
+        initialize(getattr(network.aux_head, attribute), path)
+        ranks.log(f"{attribute} started from {path}")
+
+    recipe = spec.recipe
+    if recipe.frozen_batch_norm:
+        num_frozen = batch_norm.freeze(module)
+        ranks.log(f"recipe.frozen_batch_norm: froze {num_frozen} BatchNorm layers")
+    elif recipe.batch_norm_momentum is not None:
+        batch_norm.set_momentum(module, recipe.batch_norm_momentum)
+    elif momentum := batch_norm.adapt_momentum(module, recipe.num_steps):
+        ranks.log(f"BatchNorm momentum raised to {momentum:.2g}, so that the statistics converge in this short run")
+    return module
+
+
 def is_capturable(spec: TrainingSpec) -> bool:
     """Return whether the settings allow a CUDA graph. A plug-in may keep state in Python, which a replay would skip."""
     has_plugins = any(name.startswith(PLUGIN_PREFIX) for name in training_modules(spec))
@@ -431,6 +444,24 @@ def load_teacher(spec: TrainingSpec, layout: Layout, classes: Sequence[str], dev
             f"{spec.dataset}. Set objective.endpoint to features, or choose a teacher with the same classes."
         )
     return to_device(TrainModule(network), device).eval()
+
+
+def check_teacher(
+    teacher: nn.Module, objective: TrainingObjective, batches: MicroBatches, device: torch.device
+) -> None:
+    """Raise ``UserError`` if a distilled output of the teacher is the same for different training clips."""
+    spec = objective.spec
+    assert spec.teacher is not None
+    inputs = [to_model_input(batch, device) for batch in batches.first_clips(_TEACHER_CHECK_CLIPS)]
+    clips = torch.cat([input_clip(batch, spec.teacher.modality) for batch in inputs])
+
+    for endpoint in objective.teacher_endpoints:
+        if ignores_input(teacher, endpoint, clips):
+            raise UserError(
+                f"experiment {spec.experiment}: the output `{endpoint}` of its teacher {spec.teacher.experiment} does "
+                "not depend on the input, so there is nothing to distill. Usually the teacher's BatchNorm statistics "
+                "have not converged: set recipe.precise_bn_batches: 20 for the teacher, or train it for longer."
+            )
 
 
 def finish(

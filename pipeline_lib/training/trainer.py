@@ -1,16 +1,9 @@
-"""The training loop, shared by all objectives.
-
-Python launches kernels too slowly for a fast GPU, so passes are replayed from a CUDA graph. It holds one micro-batch,
-teacher included. Seeding, gradient accumulation and the all-reduce stay outside of it, so each rank can fall back to
-eager mode on its own.
-"""
+"""The training loop, shared by all objectives."""
 
 import logging
 import math
 import time
-import warnings
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias, cast
 
@@ -26,6 +19,8 @@ from pipeline_lib.models.build import autocast
 from pipeline_lib.objectives.base import Forward, Outputs, TrainModule
 from pipeline_lib.training import batch_norm
 from pipeline_lib.training.checkpoints import CheckpointPolicy
+from pipeline_lib.training.collapse import CollapseMonitor
+from pipeline_lib.training.cuda_graphs import GraphedPass, GraphError
 from pipeline_lib.training.distributed import DistContext
 from pipeline_lib.training.inputs import MicroBatches, Part
 from pipeline_lib.training.metrics_log import MetricsLog, PhaseTimes, cpu_seconds
@@ -41,153 +36,6 @@ from pipeline_lib.training.validation import Validation
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
-
-CHECKED_STEPS = 3
-"""Number of steps in which a new graph is compared with eager mode. Their inputs, weights and seeds differ."""
-TOLERANCE = 0.05
-"""Relative L2 error allowed. Atomic sums reorder bfloat16 roundings, whereas a stale input gives an error near 1."""
-
-
-class GraphError(Exception):
-    """A pass cannot be captured, or its graph differs from eager mode."""
-
-
-class _Result(NamedTuple):
-    losses: Outputs
-    gradients: dict[nn.Parameter, Tensor]
-
-
-class _Graph(NamedTuple):
-    graph: torch.cuda.CUDAGraph
-    inputs: Outputs
-    result: _Result
-    checked_steps: set[int]
-
-    def replay(self, batch: Outputs) -> _Result:
-        for name, tensor in self.inputs.items():
-            tensor.copy_(batch[name])
-        self.graph.replay()
-        return self.result
-
-
-@contextmanager
-def trial_pass(module: nn.Module) -> Iterator[None]:
-    """Restore a module's gradients and BatchNorm statistics afterwards."""
-    gradients = [(weight, weight.grad) for weight in module.parameters()]
-    buffers = [(buffer, buffer.clone()) for buffer in module.buffers()]
-    try:
-        yield
-    finally:
-        for weight, gradient in gradients:
-            weight.grad = gradient
-        with torch.no_grad():
-            for buffer, saved in buffers:
-                buffer.copy_(saved)
-
-
-class GraphedPass:
-    """A training pass of a module on the current GPU, with one CUDA graph per batch shape.
-
-    ``forward`` maps a batch to its named losses. It must run the same operators for all batches of one shape, and keep
-    no state outside the module's buffers.
-    """
-
-    def __init__(self, module: nn.Module, forward: Callable[[Outputs], Outputs]) -> None:
-        self._module = module
-        self._forward = forward
-        self._weights = [weight for weight in module.parameters() if weight.requires_grad]
-        self._graphs: dict[frozenset, _Graph] = {}
-        # The graphs can share memory, because each result is used before the next replay.
-        self._pool = torch.cuda.graph_pool_handle()
-        self._stream = torch.cuda.Stream()  # type: ignore[no-untyped-call]
-
-    def __call__(self, batch: Outputs, scale: float, seed: int, step: int) -> Outputs:
-        """Add ``scale`` times the gradients of ``total`` to ``.grad``. Return the losses, valid until the next call.
-
-        Raises:
-            GraphError: If the caller has to run this pass eagerly. Gradients and buffers are then unchanged.
-        """
-        shapes = frozenset((name, tensor.shape) for name, tensor in batch.items())
-        try:
-            if shapes not in self._graphs:
-                self._graphs[shapes] = self._capture(batch, seed)
-            graph = self._graphs[shapes]
-            if len(graph.checked_steps) < CHECKED_STEPS and step not in graph.checked_steps:
-                self._compare(graph, batch, seed)
-                graph.checked_steps.add(step)
-        except RuntimeError as error:
-            # Ending a failed capture raises a second error, which hides the cause.
-            raise GraphError(str(error.__context__ or error).partition("\n")[0]) from error
-        torch.manual_seed(seed)
-        losses, gradients = graph.replay(batch)
-        with_grad = [weight for weight in gradients if weight.grad is not None]
-        without_grad = [weight for weight in gradients if weight.grad is None]
-        if with_grad:
-            sums = [cast(Tensor, weight.grad) for weight in with_grad]
-            torch._foreach_add_(sums, [gradients[weight] for weight in with_grad], alpha=scale)
-        if without_grad:
-            scaled_gradients = torch._foreach_mul([gradients[weight] for weight in without_grad], scale)
-            for weight, gradient in zip(without_grad, scaled_gradients, strict=True):
-                weight.grad = gradient
-        return losses
-
-    def _run(self, batch: Outputs) -> _Result:
-        """Run the pass eagerly. Unlike ``autograd.grad``, ``backward`` gives the strides that fused optimizers need."""
-        for weight in self._weights:
-            weight.grad = None
-        losses = self._forward(batch)
-        torch.autograd.backward(losses["total"])
-        gradients = {weight: weight.grad for weight in self._weights if weight.grad is not None}
-        return _Result({name: loss.detach() for name, loss in losses.items()}, gradients)
-
-    def _capture(self, batch: Outputs, seed: int) -> _Graph:
-        graph = torch.cuda.CUDAGraph()
-        inputs = {name: tensor.clone() for name, tensor in batch.items()}
-        with trial_pass(self._module):
-            torch.manual_seed(seed)
-            self._stream.wait_stream(torch.cuda.current_stream())
-            try:
-                with torch.cuda.stream(self._stream):
-                    # Warm up, because cuDNN's search for kernels and torch.compile cannot be captured.
-                    self._run(inputs)
-                    # `thread_local` lets the loader's and NCCL's threads keep calling CUDA.
-                    with torch.cuda.graph(graph, self._pool, self._stream, "thread_local"), _no_host_sync():
-                        return _Graph(graph, inputs, self._run(inputs), set())
-            finally:
-                torch.cuda.current_stream().wait_stream(self._stream)
-
-    def _compare(self, graph: _Graph, batch: Outputs, seed: int) -> None:
-        results = []
-        for run in (self._run, graph.replay):
-            with trial_pass(self._module):
-                torch.manual_seed(seed)
-                losses, gradients = run(batch)
-                buffers = [buffer for buffer in self._module.buffers() if buffer.is_floating_point()]
-                groups = {"loss": [losses["total"]], "gradients": gradients.values(), "buffers": buffers}
-                results.append({name: _flat(tensors) for name, tensors in groups.items() if tensors})
-        eager, replayed = results
-        for name, expected in eager.items():
-            error, norm = torch.stack([torch.dist(replayed[name], expected), expected.norm()]).tolist()
-            if error > TOLERANCE * norm:
-                raise GraphError(f"the graph differs from eager mode in its {name}: by {error:.3g} of {norm:.3g}")
-
-
-def _flat(tensors: Iterable[Tensor]) -> Tensor:
-    # A step with a non-finite loss is the trainer's to report.
-    return torch.cat([tensor.flatten() for tensor in tensors]).float().nan_to_num_(0.0, 0.0, 0.0)
-
-
-@contextmanager
-def _no_host_sync() -> Iterator[None]:
-    """Raise before a synchronization reaches CUDA, where it would leave the capture in a broken state."""
-    with warnings.catch_warnings(action="ignore"):  # torch calls the mode a prototype.
-        mode = torch.cuda.get_sync_debug_mode()
-        torch.cuda.set_sync_debug_mode("error")
-    try:
-        yield
-    finally:
-        torch.cuda.set_sync_debug_mode(mode)
-
 
 Losses: TypeAlias = Callable[[Forward, Outputs], Outputs]
 """An objective's ``losses``, with its teacher already bound."""
@@ -236,6 +84,7 @@ class Trainer:
     metrics: MetricsLog
     policy: CheckpointPolicy
     validation: Validation | None
+    collapse: CollapseMonitor
 
     def __post_init__(self) -> None:
         module = self.module
@@ -246,6 +95,7 @@ class Trainer:
         self.runtime.ranks.share(tensor.detach() for tensor in (*module.parameters(), *module.buffers()))
         self._model: Any = torch.compile(module) if self.runtime.compile else module
         self._graphed = GraphedPass(module, self._forward) if self.runtime.cuda_graph else None
+
         self.weights = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self.schedule = scaled(recipe.schedule, recipe.global_batch_size)
         self.optimizer = build_optimizer(module, recipe.optimizer, self.schedule.lr)
@@ -257,6 +107,8 @@ class Trainer:
 
     def run(self) -> bool:
         """Train until the last step and return True. On a stop signal, save a checkpoint and return False."""
+        self._stop_if_collapsed()
+
         num_steps = self.recipe.num_steps
         self.module.train()
         batches = self.batches.of_rank(self.runtime.ranks.rank, self.step, num_steps)
@@ -266,14 +118,29 @@ class Trainer:
                 stop = self._train_step(batches, lr)
                 self.step += 1
                 self.metrics.step_done(self.step, lr)
+                self.collapse.step_done(self.step)
+
                 validated = self._validate()
-                if stop or validated or self.policy.is_due(self.step):
+                if stop or validated or self.collapse.must_stop or self.policy.is_due(self.step):
                     self._save()
+                self._stop_if_collapsed()
                 if stop and self.step < num_steps:
                     return False
+
         # PreciseBN may need the graphs' memory.
         self._graphed = None
         return True
+
+    def _stop_if_collapsed(self) -> None:
+        if not self.collapse.must_stop:
+            return
+        # torchrun ends all ranks when one fails, so wait until rank 0 has saved.
+        self.runtime.ranks.barrier()
+        raise UserError(
+            f"the training has collapsed: {self.collapse.symptom}. Its checkpoint is kept in "
+            f"{self.policy.checkpoints.folder}. Check the data and the learning rate, or set "
+            "recipe.stop_on_collapse: false to resume from there."
+        )
 
     def _train_step(self, batches: Iterator[Batch], lr: float) -> bool:
         """Run one optimizer step. Return True if any rank received a stop signal."""
@@ -282,6 +149,7 @@ class Trainer:
             group["lr"] = lr
         self.skipped.remember()
         self.module.begin_step()
+
         sums: dict[str, torch.Tensor] = {}
         videos: list[torch.Tensor] = []
         for part in plan.parts[self.runtime.ranks.rank]:
@@ -292,6 +160,7 @@ class Trainer:
             for name, value in self._accumulate(batch, part).items():
                 value = value.detach().double() * plan.weight(part)
                 sums[name] = sums[name] + value if name in sums else value
+
         with self.times.phase("communication"):
             outcome = self._reduce(sums)
         with self.times.phase("optimizer"):
@@ -314,6 +183,7 @@ class Trainer:
                 logger.warning(f"warning: training without a CUDA graph, which may be slower: {error}")
             self._graphed = None
             torch.cuda.empty_cache()
+
         torch.manual_seed(seed)
         with self.times.phase("forward"):
             losses = self._forward(batch)
@@ -325,6 +195,9 @@ class Trainer:
         with autocast(self.runtime.device, self.recipe.precision):
             return self.losses(self._model, batch)
 
+    def _grad_norm(self) -> Tensor:
+        return nn.utils.get_total_norm([weight.grad for weight in self.weights if weight.grad is not None])
+
     def _reduce(self, sums: dict[str, torch.Tensor]) -> _StepOutcome:
         """Sum the losses and gradients over all ranks, and check that they are finite.
 
@@ -333,14 +206,16 @@ class Trainer:
         ranks = self.runtime.ranks
         names = sorted(sums)
         losses = torch.stack([sums[name] for name in names])
-        gradient_norm = nn.utils.get_total_norm([weight.grad for weight in self.weights if weight.grad is not None])
+        gradient_norm = self._grad_norm()
         flags = torch.tensor([bool(self.runtime.signals), *(weight.grad is None for weight in self.weights)])
         totals = ranks.sum(torch.cat([losses, gradient_norm.to(losses)[None], flags.to(losses, non_blocking=True)]))
         values = totals.tolist()
         norm_sum, num_stops, *num_missing = values[len(names) :]
+
         # As in a single process, the optimizer skips the weights that no micro-batch has used.
         used = [weight for weight, count in zip(self.weights, num_missing, strict=True) if count < ranks.world_size]
         ranks.sum_gradients(used)
+
         means = dict(zip(names, totals[: len(names)] / self.batches.plan.total_weight, strict=True))
         not_finite = None
         if not all(map(math.isfinite, values[: len(names)])):
@@ -351,13 +226,17 @@ class Trainer:
 
     def _update(self, means: dict[str, torch.Tensor]) -> None:
         """Clip gradients, step the optimizer, run the objective's hook, update the EMA and log the losses."""
+        grad_norm = self._grad_norm()
         if self.recipe.optimizer.max_grad_norm is not None:
-            nn.utils.clip_grad_norm_(self.weights, self.recipe.optimizer.max_grad_norm)
+            nn.utils.clip_grads_with_norm_(self.weights, self.recipe.optimizer.max_grad_norm, grad_norm)
         self.optimizer.step()
         self.module.end_step(self.runtime.ranks)
         if self.average is not None:
             self.average.update_parameters(self.module)
+
+        means = means | {"grad_norm": grad_norm.double()}
         self.metrics.losses.add(means)
+        self.collapse.meter.add(means)
         self.policy.losses.add({"total": means["total"]})
 
     def _not_finite_error(self, quantity: str, videos: list[torch.Tensor]) -> UserError:
@@ -373,7 +252,7 @@ class Trainer:
         """Validate if due. Return True if the result takes part in model selection."""
         if self.validation is None or not self.validation.is_due(self.step):
             return False
-        module = self.kept
+        module = self.eval_module
         # Switch modes on the wrapper, which knows which submodules must stay in eval mode during training.
         was_training = module.training
         module.eval()
@@ -398,6 +277,7 @@ class Trainer:
             "optimizer": self.optimizer.state_dict(),
             "average": None if self.average is None else self.average.state_dict(),
             "metrics": self.metrics.state(),
+            "collapse": self.collapse.state(),
             "skipped": self.skipped.count,
             "elapsed": self.elapsed,
             "cpu_seconds": self.cpu_seconds,
@@ -416,11 +296,14 @@ class Trainer:
             )
         if checkpoint is None:
             return
+
         self.step, state = checkpoint
         self._load_weights(state)
         self.optimizer.load_state_dict(state["optimizer"])
         self.metrics.restore(state["metrics"])
         self.policy.restore(state["saving"])
+        if "collapse" in state:
+            self.collapse.restore(state["collapse"])
         self.skipped.count = state["skipped"]
         self._start_time -= state["elapsed"]
         self._cpu_origin -= state["cpu_seconds"]
@@ -441,7 +324,7 @@ class Trainer:
         return cpu_seconds() - self._cpu_origin
 
     @property
-    def kept(self) -> TrainModule:
+    def eval_module(self) -> TrainModule:
         """The module to validate and export: the EMA if enabled, otherwise the trained module."""
         return self.module if self.average is None else cast(TrainModule, self.average.module)
 
@@ -454,7 +337,7 @@ class Trainer:
             self._load_best()
         if self.recipe.precise_bn_batches:
             self._precise_bn()
-        return self.kept.finished()
+        return self.eval_module.finished()
 
     def _load_best(self) -> None:
         checkpoint = self.policy.checkpoints.best()
@@ -466,7 +349,7 @@ class Trainer:
         logger.info(f"the best weights are those of step {step}")
 
     def _precise_bn(self) -> None:
-        module = self.kept
+        module = self.eval_module
         # The other ranks have exited, so SyncBatchNorm cannot be used.
         batch_norm.separate(module)
         # Use batches past the last step, which have not contributed to the running statistics.

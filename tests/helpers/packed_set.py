@@ -183,6 +183,8 @@ def tiny_training(packed: PackedSet, **changes: object) -> TrainingSpec:
 def tiny_teacher(packed: PackedSet, **changes: object) -> TrainingSpec:
     """As ``tiny_training``, on the exact flow."""
     flow = {"experiment": "flow_tiny", "stage": "train_teacher", "modality": "flow", "motion": "exact"}
+    # The trainer then chooses a momentum at which the statistics converge. A constant teacher would be refused.
+    changes["recipe"] = {"batch_norm_momentum": None, **changes.get("recipe", {})}  # type: ignore[dict-item]
     return tiny_training(packed, **{**flow, **changes})
 
 
@@ -202,6 +204,7 @@ def tiny_modist(packed: PackedSet, **changes: object) -> TrainingSpec:
         "dimension": 8,
         # The recorded losses belong to heads as wide as the features and to blocks that do not start as shortcuts.
         "hidden_width": None,
+        "projection_norm": False,
         "motion_network": {
             "name": "modist_motion_r50",
             "options": {"depth": 18, "width": 8, "zero_init_final_norm": False},

@@ -35,6 +35,7 @@ from pipeline_lib.motion.extract import decode_frame, extract_motion
 from pipeline_lib.objectives import classification
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.training.distributed import DistContext
+from pipeline_lib.training.inputs import plan_batches
 from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer
 from pipeline_lib.utils.errors import UserError
@@ -228,10 +229,12 @@ def profiled(repository, packed, tmp_path, monkeypatch):
     server().submit(exec, f"import sys; sys.path.append({str(repository / 'benchmarks')!r})").result()
     benchmark = importlib.import_module("training_pass")
 
-    def profile(experiment: str, world_size: int = 1, **variables: str) -> list[dict[str, float]]:
+    def profile(experiment: str, world_size: int = 1, share_of: int = 32, **variables: str) -> list[dict[str, float]]:
         spec, num_passes = load_plan(repository).run(experiment).training, 2 * world_size
-        if spec.recipe.sync_bn:  # MoDist's share of one of eight GPUs
-            recipe, num_passes = spec.recipe.model_copy(update={"micro_batch_size": 32 * world_size}), 2
+        if spec.recipe.sync_bn:  # Each rank gets the share of one of `share_of` GPUs.
+            plan = plan_batches(spec.recipe, share_of, synchronized=True)
+            num_passes = plan.accum_steps
+            recipe = spec.recipe.model_copy(update={"micro_batch_size": plan.micro_batch * world_size})
             spec = spec.model_copy(update={"recipe": recipe, "motion_kind": Motion(method="tvl1")})
         benchmark.write_teacher(spec, packed)
         spec = benchmark.on_packed_set(spec, packed, 4, num_passes)
@@ -257,6 +260,21 @@ def test_a_step_at_the_papers_size_synchronizes_once(experiment, world_size, gib
 def test_synchronizations_and_memory_of_modist(profiled):
     (step,) = profiled("modist_k400")
     assert step["syncs"] == 1 and 9 < step["gib"] <= 11
+
+
+@pytest.mark.slow
+def test_modist_communicates_little_with_the_share_of_64_gpus(profiled):
+    for step in profiled("modist_k400", 2, share_of=64):
+        assert (step["syncs"], step["collectives"]) == (1, 336)
+
+
+@pytest.mark.slow
+def test_synchronized_batch_norm_on_uneven_gpus_equals_one_cpu(packed, tmp_path):
+    recipe = RECIPE | {"global_batch_size": 7, "precision": "float32"}
+    spec = tiny_modist(packed, recipe=recipe, objective={"projection_norm": True, "losses": ["visual"]})
+    train(spec, packed.root, tmp_path / "cpu", 0)
+    on_gpus(training, on_cuda(spec), packed.root, tmp_path / "gpu", world_size=2)
+    assert_same_training(tmp_path / "gpu", tmp_path / "cpu", 1e-3)
 
 
 @pytest.mark.slow

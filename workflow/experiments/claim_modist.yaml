@@ -10,7 +10,6 @@ _contrast: &contrast
   bank_size: 128
   hidden_width: null
   momentum: 0.98
-  projection_norm: true
   temperature: 0.5
   threshold: 0.0
 

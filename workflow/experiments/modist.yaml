@@ -20,7 +20,6 @@ modist_demo:
     bank_size: 240
     hidden_width: null
     momentum: 0.98
-    projection_norm: true
     motion_frames: 8
     motion_stride: 2
     temperature: &demo_temperature 0.2
@@ -38,7 +37,6 @@ rgb_only_demo:
     bank_size: 240
     hidden_width: null
     momentum: 0.98
-    projection_norm: true
     temperature: *demo_temperature
 
 _demo_linear: &demo_linear

@@ -9,8 +9,9 @@ schedule:
   warmup_steps: 1170     # 5 epochs
 steps: 140400            # 600 epochs
 global_batch_size: 1024       # divides the banks' 65,536 rows
-micro_batch_size: 256    # over all processes: 8 GPUs × 32 videos, of two clips each, in 4 passes
-sync_bn: true   # so that batch statistics do not tell a query its key
+# BatchNorm sees the whole batch, so that its statistics do not tell a query its key. One pass per step also keeps the collectives
+# few: each accumulated pass would repeat three per layer. On few GPUs, set a micro_batch_size.
+sync_bn: true
 sampling:
   num_frames: 8
   stride: 8

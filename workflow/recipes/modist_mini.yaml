@@ -8,7 +8,6 @@ schedule:
   warmup_steps: 295      # 5 epochs
 steps: 5900              # 100 epochs
 global_batch_size: 1024
-micro_batch_size: 256
 sync_bn: true
 sampling:
   num_frames: 8

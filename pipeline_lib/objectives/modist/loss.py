@@ -5,17 +5,27 @@ equations 1 to 3. Only the visual pathway is exported.
 """
 
 import copy
+import logging
+from collections.abc import Mapping
 from typing import Any, cast
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+from torch.utils.data import Dataset
 
 from pipeline_lib.config.objectives import MotionDistillation
+from pipeline_lib.data.loading.dataset import Batch, ClipReader
 from pipeline_lib.models.base import LOGITS, ProjectionHead, VideoNetwork
 from pipeline_lib.models.build import build_model
 from pipeline_lib.objectives.base import Forward, Outputs, TrainingObjective, TrainModule
+from pipeline_lib.objectives.modist.views import NUM_VIEWS, PairedClips
 from pipeline_lib.training.distributed import DistContext
+
+logger = logging.getLogger(__name__)
+
+MIN_MARGIN = 0.01
+"""The embeddings have collapsed if a query's cosine with its key exceeds that with the bank by less than this."""
 
 EMPTY = -1
 """Video index that marks an empty bank entry."""
@@ -62,6 +72,10 @@ class MemoryBank(nn.Module):
         filled = self.video_index != EMPTY
         other_video = self.video_index != video_index[:, None]
         return filled & other_video
+
+    def centroid(self) -> Tensor:
+        """Return the mean (D,) of the embeddings, or zeros if the bank is empty."""
+        return self.embeddings.sum(dim=0) / (self.video_index != EMPTY).sum().clamp(min=1)
 
     @torch.no_grad()
     def enqueue(self, keys: Tensor, video_index: Tensor, labels: Tensor) -> None:
@@ -127,10 +141,14 @@ class MoDistModule(TrainModule):
             the world size or on gradient accumulation.
     """
 
-    def __init__(self, network: VideoNetwork, settings: MotionDistillation, motion: VideoNetwork | None) -> None:
+    def __init__(
+        self, network: VideoNetwork, settings: MotionDistillation, motion: VideoNetwork | None, global_batch_size: int
+    ) -> None:
         super().__init__(network)
         self.settings = settings
         self.motion = motion
+        self.global_batch_size = global_batch_size
+
         backbones = {VISUAL: network} if motion is None else {VISUAL: network, MOTION: motion}
         self.projections = nn.ModuleDict()
         self.momentum: Any = nn.ModuleDict()
@@ -162,15 +180,14 @@ class MoDistModule(TrainModule):
         """Compute the losses of a ``PairedClips`` batch, whose ``rgb`` and ``flow`` hold B queries, then B keys.
 
         Returns:
-            Scalars: ``total`` and its terms (``visual``, ``motion``, ``cross``); ``positive``, the mean cosine
-                similarity of visual queries and their keys; and ``knn_top1``, the k-NN accuracy of visual queries
-                against the bank. Labels are only used for ``knn_top1``, which is not part of the loss.
+            Scalars: ``total``, its terms (``visual``, ``motion``, ``cross``), and the values of ``_monitors``.
         """
         assert isinstance(batch, dict) and not names
         videos = batch["videos"]
         clips = {VISUAL: batch["rgb"]}
         if self.motion is not None:
             clips[MOTION] = batch["flow"]
+
         batch_size = len(videos)
         queries = {name: self._online(name, views[:batch_size]) for name, views in clips.items()}
         keys = {name: self._keys(name, views[batch_size:]) for name, views in clips.items()}
@@ -178,8 +195,26 @@ class MoDistModule(TrainModule):
             sample_info = {name: batch[name] for name in ("samples", "videos", "labels")}
             self._remember({**sample_info, **keys})
         with torch.autocast(videos.device.type, enabled=False):
-            correct = (vote(self.banks[VISUAL], queries[VISUAL], videos) == batch["labels"]) & (batch["labels"] >= 0)
-            return {**self._losses(queries, keys, videos), "knn_top1": correct.float().mean()}
+            return self._losses(queries, keys, videos) | self._monitors(queries[VISUAL], keys[VISUAL], batch)
+
+    @torch.no_grad()
+    def _monitors(self, queries: Tensor, keys: Tensor, batch: Outputs) -> Outputs:
+        """Measure the visual embeddings (B, D) for the log. Nothing else uses the labels.
+
+        Returns:
+            ``positive`` and ``negative``, the mean cosine of a query with its key and with the bank; ``spread``, the
+            RMS distance of the bank's embeddings from their mean, from 0 (collapsed) to 1; and ``knn_top1``, the k-NN
+            accuracy of the queries.
+        """
+        bank = self.banks[VISUAL]
+        centroid = bank.centroid()
+        correct = (vote(bank, queries, batch["videos"]) == batch["labels"]) & (batch["labels"] >= 0)
+        return {
+            "positive": (queries * keys).sum(dim=1).mean(),
+            "negative": (queries * centroid).sum(dim=1).mean(),
+            "spread": (1 - centroid.square().sum()).clamp(min=0).sqrt(),
+            "knn_top1": correct.float().mean(),
+        }
 
     # torch.compile would recompile for every list length, i.e. for every gradient accumulation step.
     @torch.compiler.disable  # type: ignore[untyped-decorator]
@@ -201,8 +236,7 @@ class MoDistModule(TrainModule):
         if "cross" in self.settings.losses:
             terms["cross"] = contrast(VISUAL, MOTION) + contrast(MOTION, VISUAL)
         total = torch.stack(list(terms.values())).sum()
-        positive = (queries[VISUAL].detach() * keys[VISUAL]).sum(dim=1).mean()
-        return {"total": total, **{name: term.detach() for name, term in terms.items()}, "positive": positive}
+        return {"total": total, **{name: term.detach() for name, term in terms.items()}}
 
     def begin_step(self) -> None:
         """Update the momentum encoders, once per step and before its keys are computed."""
@@ -216,13 +250,12 @@ class MoDistModule(TrainModule):
         """Gather the step's keys from all ranks and enqueue them in global batch order."""
         if not self._pending:
             return
-        gathered = {}
-        for name in self._pending[0]:
-            local_rows = torch.cat([entry[name] for entry in self._pending])
-            gathered[name] = torch.cat(ranks.gather_rows(local_rows))
-        order = gathered["samples"].argsort()
+        local = {name: torch.cat([entry[name] for entry in self._pending]) for name in self._pending[0]}
+        rows = local.pop("samples") % self.global_batch_size
+        gathered = {name: ranks.gather_rows(values, rows, self.global_batch_size) for name, values in local.items()}
+
         for name, bank in self.banks.items():
-            bank.enqueue(gathered[name][order], gathered["videos"][order], gathered["labels"][order])
+            bank.enqueue(gathered[name], gathered["videos"], gathered["labels"])
         self._pending.clear()
 
 
@@ -230,6 +263,39 @@ class MotionDistillationObjective(TrainingObjective):
     """MoDist's loss L = Lv + Lm + Lmv (equation 3), or a subset of its terms."""
 
     settings: MotionDistillation
+    num_views = NUM_VIEWS
+
+    def training_clips(self, reader: ClipReader, flip: bool, no_flip_labels: frozenset[int]) -> PairedClips:  # noqa: ARG002
+        """Build the dataset of two views per video."""
+        # Without labels we cannot tell which clips are safe to flip, so flip only if all are.
+        flip = flip and self.spec.horizontal_flip == "allowed"
+        return PairedClips(reader, self.spec.recipe.sampling, self.spec.seed, flip, settings=self.settings)
+
+    def summarize_clips(self, clips: Dataset[Batch]) -> dict[str, Any]:
+        """Log and return how many motion clips pass the threshold γ."""
+        assert isinstance(clips, PairedClips)
+        starts = clips.start_counts()
+        if starts is None:
+            return {}
+        logger.info(
+            f"motion threshold: {starts.starts_allowed} of {starts.starts} clips pass; {starts.none_allowed} of "
+            f"{starts.videos} videos have none and use their strongest clips; {starts.one_allowed} have one, which "
+            "serves as both motion views"
+        )
+        return {"motion_starts": starts._asdict()}
+
+    def collapse_symptom(self, means: Mapping[str, float]) -> str | None:
+        """Report a collapse if queries are as close to other videos as to their own.
+
+        The spread alone would not do, because BatchNorm in the heads also spreads embeddings that are pure noise.
+        """
+        if means["positive"] - means["negative"] >= MIN_MARGIN:
+            return None
+        advice = "" if self.settings.projection_norm else "; objective.projection_norm: true may prevent this"
+        return (
+            f"the embeddings did not tell videos apart (cosine {means['positive']:.3f} within a video and "
+            f"{means['negative']:.3f} between videos, spread {means['spread']:.3f}){advice}"
+        )
 
     def attach(self, network: VideoNetwork) -> TrainModule:
         """Remove the classifier and add the motion pathway, projection heads, momentum encoders and memory banks."""
@@ -238,10 +304,10 @@ class MotionDistillationObjective(TrainingObjective):
             kind = self.spec.motion_kind
             assert kind is not None
             motion = build_model(self.settings.motion_network, num_classes=1, in_channels=len(kind.channels))
-        return MoDistModule(network, self.settings, motion)
+        return MoDistModule(network, self.settings, motion, self.spec.recipe.global_batch_size)
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
-        """Return ``total``, its terms, ``positive`` and ``knn_top1``. See ``MoDistModule.forward``."""
+        """Return ``total``, its terms and the monitors. See ``MoDistModule.forward``."""
         assert teacher is None
         inputs = {name: batch[name] for name in (*self.modalities, "samples", "videos", "labels")}
         return student(inputs, ())  # type: ignore[arg-type]

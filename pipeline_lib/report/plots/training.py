@@ -25,8 +25,8 @@ ACCURACIES = {
     ),
 }
 """Logged accuracy → the title of its panel and its sentence in the caption."""
-NON_LOSSES = (*ACCURACIES, "lr", "positive")
-"""Logged quantities that are not losses. ``positive`` is a cosine similarity."""
+NON_LOSSES = (*ACCURACIES, "lr", "grad_norm", "positive", "negative", "spread")
+"""Logged quantities that are not losses. The last three describe MoDist's embeddings."""
 VALIDATION = "validation_loss"
 DASHES = ("-", "--", ":", "-.")
 """Line styles, advanced each time the colors wrap around."""

@@ -1,6 +1,6 @@
 """Report content for classification: accuracies, confusion, mistakes and the distance of two models' logits."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -78,6 +78,14 @@ class ClassificationPresentation(Presentation):
         Column("calibration_error", "Calib. error", "The calibration error is the ECE with 15 bins.", reported=False),
     )
     class_metric = "accuracy"
+
+    def is_at_chance(self, metrics: Mapping[str, Any]) -> bool:
+        """Return whether Video@1's 95% CI reaches down to the accuracy of always guessing the most frequent class."""
+        low = metrics["metrics"].get("video_top1_interval_low")
+        counts = [row["num_videos"] for row in metrics.get("per_class", ())]
+        if low is None or not counts:
+            return False
+        return bool(low <= max(counts) / metrics["num_videos"])
 
     def difference(self, split: SplitRuns, groups: Groups) -> Difference:
         """Compute the Video@1 difference."""

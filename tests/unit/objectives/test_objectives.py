@@ -5,6 +5,7 @@ from bare_objectives import objective_of
 
 from pipeline_lib.config.objectives import BUILTIN_DISTANCES, Classification, Distillation
 from pipeline_lib.objectives.base import cross_entropy
+from pipeline_lib.objectives.classification import balanced_weights
 from pipeline_lib.objectives.distillation import Adapter, distance, resampling
 from pipeline_lib.utils.errors import UserError
 
@@ -121,6 +122,17 @@ def test_class_weights_weigh_clips_and_leave_the_smoothed_targets_alone() -> Non
     logits = targets.log().requires_grad_()
     cross_entropy(logits, {"labels": labels, "class_weights": weights}, 0.1).backward()
     assert logits.grad.abs().max() < 1e-6
-    logits = torch.randn(3, 3)
-    expected = torch.nn.functional.cross_entropy(logits, labels, weights)
-    assert cross_entropy(logits, {"labels": labels, "class_weights": weights}) == pytest.approx(expected.item())
+
+
+@pytest.mark.parametrize("micro_batch_size", [1, 6, 150])
+def test_a_rare_class_gets_half_of_the_gradient(micro_batch_size: int) -> None:
+    labels = (torch.arange(150) % 50 == 0).long()
+    weights = balanced_weights(labels[:, None].tolist(), num_classes=3)
+    logits = torch.zeros(150, 3, requires_grad=True)
+
+    batches = [{"labels": part, "class_weights": weights} for part in labels.split(micro_batch_size)]
+    loss = torch.stack(list(map(cross_entropy, logits.split(micro_batch_size), batches))).mean()
+    loss.backward()
+
+    assert logits.grad[labels == 1].abs().sum() / logits.grad.abs().sum() == pytest.approx(0.5, rel=1e-5)
+    torch.testing.assert_close(loss, torch.nn.functional.cross_entropy(logits, labels, weights))

@@ -291,7 +291,12 @@ def test_rewording_a_recipes_source_trains_nothing_again(planned: Any) -> None:
 
 
 def test_how_a_training_is_looked_after_is_no_part_of_it(planned: Any) -> None:
-    runtime_options = {"save_every_minutes": 3.0, "keep_checkpoints": 5, "max_skipped_steps": 7}
+    runtime_options = {
+        "save_every_minutes": 3.0,
+        "keep_checkpoints": 5,
+        "max_skipped_steps": 7,
+        "stop_on_collapse": False,
+    }
     before, after = planned(), planned({"recipes": {"demo_rgb": runtime_options}})
     assert trainings(before) == trainings(after)
     assert after.run("d3d_demo", "1", "0").recipe.runtime_options == runtime_options

@@ -13,6 +13,7 @@ from pipeline_lib.models.layers import batch_norm
 from pipeline_lib.objectives.classification import LinearProbe
 from pipeline_lib.training.batch_norm import (
     CpuSyncBatchNorm,
+    CudaSyncBatchNorm,
     batch_norms,
     freeze,
     reestimate,
@@ -23,7 +24,7 @@ from pipeline_lib.utils.errors import UserError
 
 
 @pytest.mark.parametrize("scale", [True, False])
-@pytest.mark.parametrize(("device", "kind"), [("cpu", CpuSyncBatchNorm), ("cuda", nn.SyncBatchNorm)])
+@pytest.mark.parametrize(("device", "kind"), [("cpu", CpuSyncBatchNorm), ("cuda", CudaSyncBatchNorm)])
 def test_synchronized_norms_hold_the_same_tensors_and_can_be_undone(device, kind, scale):
     network = nn.Sequential(nn.Conv3d(3, 4, 1), nn.Sequential(batch_norm(4, eps=0.01, momentum=0.3, scale=scale)))
     network.eval()
