@@ -19,7 +19,7 @@ from pipeline_lib.utils.errors import UserError
 
 Batch = TypeVar("Batch")
 
-MAX_INITIAL_WEIGHT = 1e-4
+MAX_INITIAL_WEIGHT = 1e-3
 """Weight that the initial running statistics may keep after a training. Their variance of 1 can be far too large."""
 
 

@@ -99,6 +99,13 @@ def test_every_stage_has_a_version_and_every_version_names_a_stage_or_module() -
     assert all(isinstance(version, int) and version >= 1 for version in versions.values())
 
 
+def test_a_training_depends_on_no_other_objective(closures: dict[str, list[str]]) -> None:
+    for experiment, objective in (("baseline_demo", "classification"), ("d3d_demo", "distillation")):
+        modules = {name for name in closures[f"train {experiment}"] if name.startswith("objectives.")}
+        assert modules == {"objectives.base", f"objectives.{objective}"}
+    assert "objectives.modist.views" in closures["train modist_demo"]
+
+
 def test_frames_know_neither_flow_nor_networks(closures: dict[str, list[str]]) -> None:
     assert packages(closures["frames"]) <= {"artifacts", "data.manifest", "data.video"}
     known = [name for name in closures["frames"] if name.startswith("data.manifest")]
