@@ -8,6 +8,7 @@ Whether checkpointing is needed is decided by a dry run, because cuDNN's workspa
 """
 
 import importlib
+import logging
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
@@ -63,11 +64,15 @@ from pipeline_lib.utils.device import choose_device, loader_workers
 from pipeline_lib.utils.errors import UserError, gpu_is_full
 from pipeline_lib.utils.signals import catch_signals
 
+logger = logging.getLogger(__name__)
+
 # GPU memory headroom for fragmentation and for batches with more boxes than the dry run.
 _SPARE_FRACTION = 0.05
 # Per trainable parameter: the gradient, up to two optimizer moments, and the EMA.
 _STATE_COPIES = 4
 _TEACHER_CHECK_CLIPS = 4
+# A shorter training only tests that the workflow runs, so a useless teacher must not stop it.
+_SMOKE_TEST_STEPS = 50
 
 
 @contextmanager
@@ -456,12 +461,16 @@ def check_teacher(
     clips = torch.cat([input_clip(batch, spec.teacher.modality) for batch in inputs])
 
     for endpoint in objective.teacher_endpoints:
-        if ignores_input(teacher, endpoint, clips):
-            raise UserError(
-                f"experiment {spec.experiment}: the output `{endpoint}` of its teacher {spec.teacher.experiment} does "
-                "not depend on the input, so there is nothing to distill. Usually the teacher's BatchNorm statistics "
-                "have not converged: set recipe.precise_bn_batches: 20 for the teacher, or train it for longer."
-            )
+        if not ignores_input(teacher, endpoint, clips):
+            continue
+        message = (
+            f"experiment {spec.experiment}: the output `{endpoint}` of its teacher {spec.teacher.experiment} does not "
+            "depend on the input, so there is nothing to distill. Train the teacher for longer, or set its "
+            "recipe.precise_bn_batches to 20 in case its BatchNorm statistics have not converged."
+        )
+        if spec.recipe.num_steps >= _SMOKE_TEST_STEPS:
+            raise UserError(message)
+        logger.warning(f"warning: {message}")
 
 
 def finish(

@@ -183,8 +183,6 @@ def tiny_training(packed: PackedSet, **changes: object) -> TrainingSpec:
 def tiny_teacher(packed: PackedSet, **changes: object) -> TrainingSpec:
     """As ``tiny_training``, on the exact flow."""
     flow = {"experiment": "flow_tiny", "stage": "train_teacher", "modality": "flow", "motion": "exact"}
-    # The trainer then chooses a momentum at which the statistics converge. A constant teacher would be refused.
-    changes["recipe"] = {"batch_norm_momentum": None, **changes.get("recipe", {})}  # type: ignore[dict-item]
     return tiny_training(packed, **{**flow, **changes})
 
 
