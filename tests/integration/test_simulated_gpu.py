@@ -115,9 +115,15 @@ def training(spec: TrainingSpec, root: Path, output: Path, plant=None) -> dict:
 EAGER = ("modist", "flow_histograms", "detection", "joint_detection")
 
 
+def skip_teacher_check() -> None:
+    """Leave out the only pass that is meant to run in float32."""
+    sys.modules[train.__module__].check_teacher = lambda *_: None
+
+
 def test_distillation_is_captured_on_two_gpus(packed, tmp_path):
     spec = on_cuda(specified(packed, "distillation", steps=1))
-    for rank, result in enumerate(on_gpus(training, spec, packed.root, tmp_path, world_size=2, values=False)):
+    results = on_gpus(training, spec, packed.root, tmp_path, skip_teacher_check, world_size=2, values=False)
+    for rank, result in enumerate(results):
         assert result["devices_used"] == 1 << rank and result["dtypes"] == {torch.bfloat16}
         assert result["captures"] == 1 and not result["warnings"]
 
