@@ -21,10 +21,10 @@ def packed(tmp_path_factory):
 @pytest.mark.slow
 def test_a_short_training_gives_a_usable_teacher_and_a_constant_one_is_refused(packed, tmp_path, monkeypatch):
     monkeypatch.setattr("pipeline_lib.training.train._SMOKE_TEST_STEPS", 1)
-    model = {"name": "s3dg_slim", "options": {"depth_multiplier": 0.25}}
+    model = {"name": "s3dg_slim", "options": {"depth_multiplier": 0.5}}
 
     def distill(name, momentum):
-        recipe = {"steps": 8, "save_every": 8, "batch_norm_momentum": momentum}
+        recipe = {"steps": 3, "schedule": {"lr": 1e-4}, "batch_norm_momentum": momentum}
         teacher = tiny_teacher(packed, experiment=name, model=model, recipe=recipe)
         train(teacher, packed.root, packed.layout.experiment(name, "1", "0"), 0)
         changes = {"objective": {"name": "distillation"}, "recipe": {"steps": 1}}
