@@ -165,7 +165,7 @@ class Encoders:
         """Yield the float16 features (D,) by name of each of the consecutive windows of ``sliding_views``."""
         caches: dict[str, dict[Any, Any]] = {name: {} for name in self.views}
         for views in windows:
-            features = {}
+            features: dict[str, np.ndarray] = {}
             for name, view in views.items():
                 encoder = self._by_view[name]
                 features |= self._to_arrays(name, encoder.encode_window(view, caches[name], self._device_of(encoder)))

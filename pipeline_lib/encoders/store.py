@@ -104,7 +104,7 @@ class FeatureStore:
 
         bounds = np.searchsorted(rows, starts)
         features = np.empty((0, 0), np.float16)
-        for video in np.flatnonzero(np.diff(bounds)):
+        for video in np.flatnonzero(np.diff(bounds)).tolist():
             positions = slice(bounds[video], bounds[video + 1])
             part = self._rows[ids[video]][self.specs[name].encoder].read(name, rows[positions] - starts[video])
             if not len(features):

@@ -112,7 +112,7 @@ def _load_fused_model(path: Path, backbone: str | Path | None, device: str) -> F
             raise UserError(f"{path} uses no backbone, so it cannot take {backbone}.")
         return FusedModel(config, tensors, choose_device(device))
     try:
-        folder = fetch(str(backbone or config.backbone), config.backbone_digest)
+        folder = fetch(str(backbone or config.backbone), config.encoders["appearance"].identity["backbone"])
     except UserError as error:
         hint = "If the backbone is in another folder, pass it as --backbone, or as `backbone` to load_model."
         raise UserError(str(error) if backbone else f"{error} {hint}") from None

@@ -193,7 +193,7 @@ def _upright_filters(frame: av.VideoFrame) -> list[_Filter]:
     matrix = frame.side_data.get("DISPLAYMATRIX")
     if matrix is None:
         return []
-    a, b, _, c, d = np.frombuffer(bytes(matrix), np.int32)[:5].tolist()
+    a, b, _, c, d = np.frombuffer(bytes(matrix), np.int32)[:5].tolist()  # type: ignore[call-overload]
     filters: list[_Filter] = []
     if abs(b) > abs(a):
         filters.append(("transpose", None))
