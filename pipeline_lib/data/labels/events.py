@@ -24,6 +24,7 @@ _OVERLAP_SECONDS = 0.1
 # A class that shares no more of its time with others loses little in a model with one label at a time.
 _MAX_OVERLAP_FRACTION = 0.1
 _SLIP_SECONDS = 1.0
+_MAX_UNSCORED_FRACTION = 0.1
 
 
 class Event(NamedTuple):
@@ -152,11 +153,24 @@ def overlaps(events: Iterable[Event]) -> Iterator[tuple[Event, Event]]:
         running.append(event)
 
 
+def is_partly_scored(recordings: Sequence[Recording]) -> bool:
+    """Return whether some class is unscored in more than a tenth of the annotated time."""
+    unscored = 0.0
+    for recording in recordings:
+        unscored += total_seconds(span for spans in recording.unscored.values() for span in spans)
+    return unscored > _MAX_UNSCORED_FRACTION * sum(total_seconds(recording.annotated) for recording in recordings)
+
+
 def is_multi_label(recordings: Iterable[Recording]) -> bool:
     """Return whether a model must predict several classes at once. Pass only recordings that are trained on.
 
     That is so if a class shares more than a tenth of its time with others, unless that is one overlap of up to 1 s.
+    It is also so for partly scored recordings, from which one label at a time could not learn where a class is absent.
     """
+    recordings = list(recordings)
+    if is_partly_scored(recordings):
+        return True
+
     seconds: dict[str, float] = defaultdict(float)
     shared: dict[str, list[float]] = defaultdict(list)
     for recording in recordings:

@@ -17,7 +17,7 @@ from pipeline_lib.data.datasets.annotation_files import SUBSET_ALIASES, read_lis
 from pipeline_lib.data.datasets.custom import class_videos, subfolders
 from pipeline_lib.data.labels import boris
 from pipeline_lib.data.labels.classes import ClassMap
-from pipeline_lib.data.labels.events import Recording, is_multi_label, overlaps
+from pipeline_lib.data.labels.events import Recording, is_multi_label, is_partly_scored, overlaps
 from pipeline_lib.data.labels.formats import TABLE_SUFFIXES, read_rows, video_beside
 from pipeline_lib.data.labels.listing import listed_video
 from pipeline_lib.data.labels.recordings import probe_duration, read_recordings
@@ -76,6 +76,8 @@ class DatasetScan:
     def multi_label_reason(self) -> str:
         """The first clip or overlap that a model with one label at a time could not learn, or empty."""
         trained = [recording for recording in self.recordings if recording.subset != TEST]
+        if is_partly_scored(trained):
+            return "because some classes were not scored everywhere"
         if is_multi_label(trained):
             for recording in trained:
                 for first, second in overlaps(recording.events):

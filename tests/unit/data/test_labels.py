@@ -612,6 +612,7 @@ def test_a_class_that_was_not_scored_is_unknown(folder: Path, cell: str | None) 
 
     classes, times = ["background", "freeze", "walk"], np.array([1.0, 9.0, 11.0])
     assert short.events == [Event("walk", 0, 2)]
+    assert scan.multi_label_reason
     assert known(short, classes, times).tolist() == [[1, 0, 1], [0, 0, 1], [0, 0, 0]]
     assert known(long, classes, times).tolist() == [[1, 1, 1], [1, 1, 1], [0, 0, 0]]
 
