@@ -52,7 +52,7 @@ def write_events(file: TextIO, timelines: Sequence[Timeline], folder: Path) -> N
     for timeline in timelines:
         path = _link(timeline.video, folder)
         unmarked = replace(timeline, unfamiliar=timeline.unfamiliar & ~timeline.active.any(axis=1))
-        rows = [(path, BACKGROUND, *span, "", True) for span in unmarked.unfamiliar_spans]
+        rows: list[tuple] = [(path, BACKGROUND, *span, "", True) for span in unmarked.unfamiliar_spans]
         for label, start, end, score in timeline.events:
             first, last = (round((second - timeline.start) * timeline.fps) for second in (start, end))
             is_unfamiliar = bool(timeline.unfamiliar[first : max(last, first + 1)].any())
