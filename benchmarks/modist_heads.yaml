@@ -4,7 +4,6 @@ datasets:
 experiments:
   heads_default:
     extends: modist_demo
-    seeds: [0, 1, 2]
     model: {name: modist_r18, options: {width: 8, zero_init_final_norm: true}}
     objective:
       bank_size: 64
@@ -22,9 +21,4 @@ experiments:
       sampling: {num_frames: 2, crop: 32, short_side: [32, 36]}
   heads_plain:
     extends: heads_default
-    seeds: [0]
     objective: {projection_norm: false}
-  heads_plain_rgb_only:
-    extends: heads_plain
-    motion: null
-    objective: {losses: [visual]}

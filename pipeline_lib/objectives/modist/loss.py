@@ -24,7 +24,7 @@ from pipeline_lib.training.distributed import DistContext
 
 logger = logging.getLogger(__name__)
 
-MIN_MARGIN = 0.01
+MIN_MARGIN = 0.05
 """The embeddings have collapsed if a query's cosine with its key exceeds that with the bank by less than this."""
 
 EMPTY = -1
