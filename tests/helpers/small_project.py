@@ -140,6 +140,9 @@ class Project:
         command = [sys.executable if cold else forkserver.python(), *self.command(*arguments)[1:]]
         command[3:3] = options
         environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+        # Jobs import from a snapshot and not from the clone, so a test puts its own distributions here.
+        if (self.folder / "installed").is_dir():
+            environment["PYTHONPATH"] = str(self.folder / "installed")
         return Run(
             command,
             cwd=self.folder,

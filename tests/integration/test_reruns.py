@@ -112,8 +112,8 @@ def change_what_does_not_matter(project: Project) -> None:
     append(project, "pipeline_lib/models/inception3d.py", "\n# A comment.\n")
     project.edit("small.yaml", "    save_every: 2\n", "    save_every: 7\n    log_every: 3\n")
     append(project, "small.yaml", "hardware: {compile: false, num_threads: 1, gpus_per_training: 4, device: cpu}\n")
-    (project.folder / "numpy-9.9.dist-info").mkdir()
-    (project.folder / "numpy-9.9.dist-info/METADATA").write_text("Name: numpy\nVersion: 9.9\n")
+    (project.folder / "installed/numpy-9.9.dist-info").mkdir(parents=True)
+    (project.folder / "installed/numpy-9.9.dist-info/METADATA").write_text("Name: numpy\nVersion: 9.9\n")
 
 
 def test_updates_docstrings_and_runtime_options_rerun_nothing(project: Project) -> None:

@@ -517,9 +517,11 @@ class Reader:
 
 def open_video(path: str, unused_bits: int | None = None) -> Reader:
     """Open a video file that you trust. Videos with 16 bits per sample need the ``unused_bits`` of ``Reader``."""
-    with av.open(path) as container:
+    # A playlist must not make the reader open a network connection.
+    options = {"protocol_whitelist": "file"}
+    with av.open(path, options=options) as container:
         timing = packet_timing(container, container.streams.best("video"))
-    container = av.open(path)
+    container = av.open(path, options=options)
     track: Any = container.streams.best("video")
     if unused_bits is None and track.format.components[0].bits == 16:
         raise VideoError(f"{path} has 16 bits per sample: pass `unused_bits`, e.g. 4 for a 12-bit camera")
