@@ -16,12 +16,13 @@ _TIMEOUT_MINUTES = 3
 
 
 def check_collectives(device_name: str, result: Path) -> None:
-    """Broadcast, all-gather and all-reduce over all ranks, and write a sentence about it to ``result``."""
+    """Broadcast, gather and all-reduce over all ranks, and write a sentence about it to ``result``."""
     device = choose_device(device_name)
     with init_distributed(device.type, _TIMEOUT_MINUTES) as ranks:
         size = ranks.world_size
         first_rank = ranks.broadcast_object(ranks.rank)
-        all_ranks = torch.cat(ranks.gather_rows(torch.tensor([ranks.rank], device=device))).tolist()
+        rank = torch.tensor([ranks.rank], device=device)
+        all_ranks = ranks.gather_rows(rank, rows=rank, num_rows=size).tolist()
 
         values = torch.full((_NUM_VALUES,), ranks.rank + 1.0, device=device)
         start = time.perf_counter()

@@ -103,7 +103,7 @@ def _copy_plugins(folder: Path) -> None:
     """Copy the loaded plug-ins and the neighbors that they import. Installed packages belong to the environment."""
     modules = {name.removeprefix(PLUGIN_PREFIX) for name in SOURCES}
     modules |= {Path(source).stem if source.endswith(".py") else source for source in SOURCES.values()}
-    copied_folders: set[Path] = set()
+    copied_folders: set[tuple[Path, Path]] = set()
     for module in modules:
         root = plugin_root(module)
         if is_installed(root):

@@ -323,7 +323,10 @@ def test_unlabeled_recordings_are_coded_to_the_frame_and_tabulated(browser: Brow
         code_bouts(page, [(15, 30)])
         assert shown_frame(page) == 30
         answer(page, "s", "rat")
-        press(page, "d", "v", "s")
+        press(page, "d", "v")
+        # A key belongs to the view that is shown when it is pressed.
+        page.wait_for_selector("#table td")
+        press(page, "s")
         cells = page.locator("td").all_inner_texts()
         assert cells == ["rat", "groom", "4", "3.00", "0.75", "0.63", "8.00", "75%", "0%", "25%"]
         page.close()
