@@ -20,6 +20,7 @@ from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.fusions import FusionSpec
 from pipeline_lib.data.labels.edits import VideoKey
 from pipeline_lib.data.manifest.content import read_shard_list
+from pipeline_lib.data.manifest.probe import READING_OPTIONS
 from pipeline_lib.data.video.decode import DecodingOptions, decode_video
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path, local_copy
@@ -108,7 +109,7 @@ def frame_times(path: str, stream: int, first: float) -> list[float]:
         stream: The index among its video streams.
         first: The time of its first frame in a player, in seconds.
     """
-    with local_copy(path) as file, av.open(str(file)) as container:
+    with local_copy(path) as file, av.open(f"file:{file}", options=READING_OPTIONS) as container:
         video = container.streams.video[stream]
         ticks = [packet.pts for packet in container.demux(video) if packet.pts is not None and not packet.is_discard]
         times = np.unique(ticks) * float(video.time_base or 0)
