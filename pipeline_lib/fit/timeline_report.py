@@ -66,7 +66,7 @@ class Comparison:
 
     @cached_property
     def is_scored(self) -> np.ndarray:
-        """Where each class is known and the camera delivered a picture, as bool (T, C)."""
+        """Where each class is known and the camera delivered an image, as bool (T, C)."""
         known = np.ones_like(self.truth.active) if self.known is None else self.known
         return np.asarray(known & ~self.predicted.is_missing[:, None])
 

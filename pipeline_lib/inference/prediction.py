@@ -26,7 +26,7 @@ class Prediction:
             high they are. None if the model cannot tell: only those from ``fit`` can.
         region: The name of the region of the frame, or empty for the whole frame.
         time: The time of day of ``second`` in the local time zone, for a camera, a network stream or a pipe.
-        missing: Whether the stream delivered no new picture. The probabilities are then NaN, and there are no labels.
+        missing: Whether the stream delivered no new image. The probabilities are then NaN, and there are no labels.
     """
 
     classes: tuple[str, ...]

@@ -194,7 +194,7 @@ class Predictor:
             num_clips: Number of uniformly spaced clips per window, 1 by default.
             regions: Named rectangles, each of which gets its own predictions. By default the whole frame does.
             reconnect: For how many seconds to try to reconnect a lost camera. The predictions are ``missing``
-                meanwhile, as they are whenever no new picture arrives.
+                meanwhile, as they are whenever no new image arrives.
 
         Raises:
             UserError: If the source cannot be read or stays lost, or if a frame or an argument is invalid.

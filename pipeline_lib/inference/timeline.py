@@ -31,7 +31,7 @@ class Timeline:
         threshold: The probability from which there is an event. Lower values find more, with more false alarms.
             A tuple has one value for each of ``classes``.
         region: The name of the region of the frame, or empty for the whole frame.
-        missing: The spans in which the camera delivered no new picture. They have no events, and their
+        missing: The spans in which the camera delivered no new image. They have no events, and their
             probabilities mean nothing.
         point_classes: The classes whose events have no duration.
 

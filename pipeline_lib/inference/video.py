@@ -376,7 +376,7 @@ def watch(
             return
 
         if lost_at is None:
-            logger.warning(f"{problem} No picture since {_local_time(origin + latest):%F %T}.")
+            logger.warning(f"{problem} No image since {_local_time(origin + latest):%F %T}.")
             lost_at = time.monotonic()
             backoff = 1.0
         yield from outage(time.time() - origin)

@@ -1,4 +1,4 @@
-"""Read a file or a stream by its timestamps, crop and scale its frames, and find the time without a new picture.
+"""Read a file or a stream by its timestamps, crop and scale its frames, and find the time without a new image.
 
 This file needs only PyAV, NumPy, OpenCV and ``timing.py``, because an export ships it as its video reader.
 """
@@ -270,13 +270,13 @@ class _Standstill:
 
 
 class MissingTime:
-    """Finds the time in which a camera delivered no new picture, in constant memory and as the frames arrive.
+    """Finds the time in which a camera delivered no new image, in constant memory and as the frames arrive.
 
     That is a gap in the timestamps, or a frame that a recorder repeated. Compression turns a still scene into
     identical frames too, so repeats count only with one of two further signs:
 
-    - The sensor's noise stops. A live picture shows it in every frame or, if compressed, in every keyframe.
-    - The picture stops in mid-motion, and goes on with a jump.
+    - The sensor's noise stops. A live image shows it in every frame or, if compressed, in every keyframe.
+    - The image stops in mid-motion, and goes on with a jump.
 
     Args:
         fps: The rate at which frames usually arrive.

@@ -52,7 +52,7 @@ class VideoReader:
     Attributes:
         size: Width and height as a player shows them.
         missing_by_region: For each box, the (start, end) on the player's clock in which the camera delivered no new
-            picture. It is set once ``crops`` or ``frames`` has ended.
+            image. It is set once ``crops`` or ``frames`` has ended.
         fps: The frame rate. If it varies, the rate that the video sustains.
         start: The time of the first frame in a player, in seconds. It is above 0 if the sound starts earlier.
         duration: Seconds from the first frame to the end: as the header states them, and after reading as they are.
@@ -177,7 +177,7 @@ def describe_missing(spans: Sequence[tuple[float, float]]) -> str:
     total = sum(end - start for start, end in spans)
     listed = ", ".join(f"{start:.1f} to {end:.1f} s" for start, end in spans[:3])
     more = f" and {len(spans) - 3} more" if len(spans) > 3 else ""
-    return f"{total:.1f} s have no new picture ({listed}{more}), and are left out as missing time."
+    return f"{total:.1f} s have no new image ({listed}{more}), and are left out as missing time."
 
 
 def per_region(

@@ -38,7 +38,7 @@ def record(path: Path, options: str = "") -> Path:
         pytest.param("-vf trim=end=12,tpad=stop=60:stop_mode=clone -crf 10", [12, 16], id="repeated while still"),
     ],
 )
-def test_only_time_without_a_new_picture_is_missing(tmp_path: Path, options: str, expected: list[float]) -> None:
+def test_only_time_without_a_new_image_is_missing(tmp_path: Path, options: str, expected: list[float]) -> None:
     reader = open_video(str(record(tmp_path / "a.mkv", options)))
     assert len(list(reader.planes(15, 48))) == pytest.approx(240, abs=1)
     assert np.ravel(reader.missing).tolist() == pytest.approx(expected, abs=0.3)
