@@ -1,6 +1,7 @@
 """With BatchNorm frozen, no objective's gradient depends on how the global batch is split."""
 
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -25,11 +26,11 @@ OBJECTIVES = [
     {"name": "detection"},
     {"name": "joint_detection", "image_init": "random", "image_depth": 18, "image_width": 8, "anchor_sizes": [16]},
 ]
-DEPEND_ON_MICRO_BATCH_SIZE = {
-    "flow_histograms": "draws its noise per micro-batch, as dropout does",
-    "joint_detection": "samples its anchors and proposals per micro-batch",
-}
-"""These are only tested to be independent of the number of ranks."""
+
+
+def without_noise():
+    """Turn off the augmentation of ``flow_histograms``, which is drawn per micro-batch, as dropout is."""
+    return patch("pipeline_lib.objectives.flow_histograms._degrade", lambda clips: clips)
 
 
 def save_gradient(path: Path):
@@ -41,7 +42,7 @@ def save_gradient(path: Path):
 
 
 def train_and_save_gradient(environment, spec, root, output, log):
-    with save_gradient(root / f"rank{environment['RANK']}.pt"):
+    with without_noise(), save_gradient(root / f"rank{environment['RANK']}.pt"):
         train_as_rank(environment, spec, root, output, log)
 
 
@@ -73,9 +74,9 @@ def test_every_objective_is_covered():
 def test_uneven_micro_batches_on_two_ranks_give_the_gradient_of_one_process(objective, tmp_path):
     make_dataset = make_packed_boxes if objective["name"].endswith("detection") else make_packed_set
     packed = make_dataset(tmp_path, num_train=5, num_validation=1)
-    reference = build_spec(packed, objective, 2 if objective["name"] in DEPEND_ON_MICRO_BATCH_SIZE else 5)
+    reference = build_spec(packed, objective, 5)
 
-    with save_gradient(tmp_path / "reference.pt"):
+    with without_noise(), save_gradient(tmp_path / "reference.pt"):
         train(reference, packed.root, tmp_path / "one", 0)
     train_in_processes(build_spec(packed, objective, 2), packed, tmp_path / "two", 2, train_and_save_gradient)
 
