@@ -130,6 +130,8 @@ class EncoderRecord(Section):
     """The encoder that computed some features."""
 
     identity: dict[str, Any]
+    code: str
+    """The digest of the code that computed them."""
     key: str
     """The digest of its identity, its code and the decoding. Stored features are named after it and their video."""
 

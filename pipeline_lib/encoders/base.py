@@ -8,9 +8,11 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX, plugin_hashes
+from pipeline_lib.artifacts.checksums import digest
+from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX, code_identity, plugin_hashes
 from pipeline_lib.config.fusions import BUILTIN_ENCODERS, EncoderOptions, FeatureSpec, HeadOptions
 from pipeline_lib.config.registry import PLUGINS, plugin_modules
+from pipeline_lib.config.stage_modules import embedding_modules
 from pipeline_lib.data.video.views import View
 from pipeline_lib.utils.errors import UserError
 
@@ -86,6 +88,13 @@ def encoder_identity(name: str, options: EncoderOptions) -> dict[str, Any]:
     for module in plugin_modules("encoder", name):
         identity = identity | {"code": sorted(plugin_hashes(module.removeprefix(PLUGIN_PREFIX)).values())}
     return identity
+
+
+def encoder_code(name: str) -> str:
+    """Return a digest of the code that computes an encoder's features, from the decoding on."""
+    code = code_identity("embed", embedding_modules(name))
+    # Without the names of the files, a plug-in can be moved.
+    return digest([code["version"], sorted(code["edits"].values())])
 
 
 class Encoders:

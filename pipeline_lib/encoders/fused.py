@@ -10,6 +10,7 @@ that ``fit.targets`` explains.
 - ``hmm.…``: the arguments of ``hmm.decode``, for a model of events.
 """
 
+import logging
 from collections.abc import Mapping
 from functools import cached_property
 
@@ -20,8 +21,10 @@ from torch.nn import functional as F
 
 from pipeline_lib.config.fusions import FusedConfig
 from pipeline_lib.data.video.views import View
-from pipeline_lib.encoders.base import Encoders, encoder_class, encoder_identity
+from pipeline_lib.encoders.base import Encoders, encoder_class, encoder_code, encoder_identity
 from pipeline_lib.utils.errors import UserError
+
+logger = logging.getLogger(__name__)
 
 
 def _with_prefix(tensors: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:
@@ -155,6 +158,14 @@ class FusedModel:
                     f"The encoder `{name}` has other code or weights than the model was trained with. Restore them, or "
                     "run `flowdistill fit` again."
                 )
+
+        # Many updates leave a given model's features as they are, so this is not an error.
+        changed = [name for name, record in config.encoders.items() if encoder_code(name) != record.code]
+        if changed:
+            logger.warning(
+                f"The code that computes the features ({', '.join(changed)}) has changed since this model was trained, "
+                "so its predictions may be wrong. Run `flowdistill fit` again."
+            )
 
     @cached_property
     def encoders(self) -> Encoders:

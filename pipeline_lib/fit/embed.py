@@ -16,7 +16,6 @@ import simplejpeg
 import torch
 
 from pipeline_lib.artifacts.checksums import digest
-from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.provenance import distribution_versions
@@ -33,7 +32,7 @@ from pipeline_lib.data.video.in_memory import JpegVideo
 from pipeline_lib.data.video.recording import Timing, VideoReader, per_region, read_windows
 from pipeline_lib.data.video.regions import Region
 from pipeline_lib.data.video.views import View, resize, sample_views, tone_curve
-from pipeline_lib.encoders.base import Encoders, encoder_identity
+from pipeline_lib.encoders.base import Encoders, encoder_code, encoder_identity
 from pipeline_lib.encoders.store import feature_attributes, features_path
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
@@ -184,8 +183,8 @@ def encoder_records(spec: EmbeddingSpec) -> dict[str, EncoderRecord]:
     records = {}
     for name in spec.encoders:
         identity = encoder_identity(name, _encoder_options(spec))
-        code = code_identity("embed", embedding_modules(name))
-        records[name] = EncoderRecord(identity=identity, key=digest([name, identity, code, decoding]))
+        code = encoder_code(name)
+        records[name] = EncoderRecord(identity=identity, code=code, key=digest([name, identity, code, decoding]))
     return records
 
 

@@ -17,6 +17,7 @@ from pipeline_lib.config.fusions import FeatureSpec, Fusion, FusionSpec, HeadOpt
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.data.manifest.build import build_manifest
 from pipeline_lib.data.video.recording import Timing
+from pipeline_lib.encoders.base import encoder_code
 from pipeline_lib.encoders.store import feature_attributes
 from pipeline_lib.fit.fuse import Fitted
 from pipeline_lib.fit.timelines import fit_timelines
@@ -92,5 +93,6 @@ def write_run(
 def fit(folder: Path, labels: pd.DataFrame, **options: Any) -> Fitted:
     """Fit on the result of ``write_run``."""
     layout = write_run(folder, labels, **options)
-    encoders = {feature.encoder: {"identity": {}, "key": ""} for feature in (FEATURE, AUXILIARY)}
+    names = [FEATURE.encoder, AUXILIARY.encoder]
+    encoders = {name: {"identity": {}, "code": encoder_code(name), "key": ""} for name in names}
     return fit_timelines(SPEC, layout, {"frames": {"frames": {}}, "encoders": encoders})

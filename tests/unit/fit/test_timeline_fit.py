@@ -8,6 +8,7 @@ import pytest
 import torch
 from synthetic_recordings import AUXILIARY, FEATURE, SPEC, events, fit
 
+from pipeline_lib.artifacts import fingerprint
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.encoders.fused import FusedModel
 from pipeline_lib.encoders.store import FeatureStore
@@ -91,6 +92,22 @@ def test_held_out_probabilities_are_those_of_the_saved_model_without_the_missing
 
     (row,) = [row for row in fitted.predictions.to_pylist() if row["video"].endswith("held.mp4")]
     np.testing.assert_allclose(row["probabilities"], expected, atol=1e-3)
+
+
+@pytest.mark.slow
+def test_a_model_warns_once_the_code_of_its_features_has_changed(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fitted = fit(tmp_path, events("one.mp4"))
+    caplog.clear()
+    FusedModel(fitted.config, fitted.tensors, torch.device("cpu"))
+    assert not caplog.records
+
+    lock = fingerprint.read_lock()
+    lock["versions"]["embed"] += 1
+    monkeypatch.setattr(fingerprint, "read_lock", lambda: lock)
+    FusedModel(fitted.config, fitted.tensors, torch.device("cpu"))
+    assert FEATURE.encoder in caplog.text
 
 
 def test_background_is_thinned_and_rare_events_are_not() -> None:
