@@ -166,3 +166,22 @@ def test_a_refit_with_overlapping_labels_decodes_nothing(folder: Path) -> None:
     flowdistill(folder, "fit", "events.csv", "-o", "run", "--backbone", "none")
     assert before and stored() == before
     assert pd.read_csv(folder / "run/held_out.csv")["label"].value_counts()["move"] == len(EVENTS)
+
+
+def test_each_region_is_trained_on_its_own_labels(folder: Path) -> None:
+    # Upside down, the right half falls while the left one rises.
+    tiles = "-v error -t 44 -i silent.mp4 -filter_complex split[a][b];[b]vflip[c];[a][c]hstack arenas.mp4"
+    subprocess.run([ffmpeg_executable(), *tiles.split()], cwd=folder, check=True)
+    left = pd.DataFrame(EVENTS[:6], columns=["label", "start", "end"]).assign(path="arenas.mp4", region="left")
+    left[["start", "end"]] -= LATE
+    right = left.assign(region="right", label=left["label"].map({"rise": "fall", "fall": "rise"}))
+    labels = pd.concat([left, right])
+    labels.to_csv(folder / "arenas.csv", index=False)
+
+    regions = ["--region", "left=0,0,96,72", "--region", "right=96,0,96,72"]
+    flowdistill(folder, "fit", "arenas.csv", "-o", "arenas", "--backbone", "none", *regions)
+    flowdistill(folder, "predict", "arenas", "arenas.mp4", "--timeline", "-o", "found.csv")
+
+    found = pd.read_csv(folder / "found.csv").query("label != 'background'").sort_values(["region", "start"])
+    np.testing.assert_array_equal(found[["region", "label"]], labels[["region", "label"]])
+    np.testing.assert_allclose(found[["start", "end"]], labels[["start", "end"]], atol=0.6)

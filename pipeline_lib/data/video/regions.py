@@ -1,4 +1,4 @@
-"""Named rectangles of a video, such as the arenas that one camera films side by side (docs/labels.md)."""
+"""Named rectangles of a video, such as the arenas that one camera records side by side (docs/labels.md)."""
 
 import csv
 import io
