@@ -22,7 +22,8 @@ class MotionEncoder(FrozenEncoder):
         super().__init__(options)
         self.network = load_motion_features()
         if options.window:
-            self.views = [View("pairs")]
+            # This zoom encloses all motion, so it can stand in for the whole frame.
+            self.views = [View("pairs", zoom=True)]
             self.outputs = {"plain": HeadOptions(standardize=False, familiarity=True)}
         else:
             self.views = [View("pairs"), View("pairs", zoom=True)]

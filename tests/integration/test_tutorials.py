@@ -77,7 +77,7 @@ def test_recordings_are_not_divided_and_every_frame_gets_probabilities(recording
         )
         is_clear = (frames[label] - threshold).abs() > 1e-4
         assert label == "background" or ((frames[label] >= threshold) == inside)[is_clear].all()
-    width = sum({"activity": 266, "motion": 6528}[view] for view in config.views)
+    width = sum({"activity": 266, "motion_zoom": 6528}[view] for view in config.views)
     assert np.load(recordings / "features/long.npy").shape == (-(-num_frames // 8), width)
 
 

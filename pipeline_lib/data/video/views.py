@@ -26,6 +26,8 @@ MOTION_WIDTH = 128
 
 MIN_ZOOM_SIDE = 0.35
 """Smallest side of a zoom, as a fraction of the short side of the frame."""
+_ZOOM_DECAY = 0.9
+"""In a recording, the weight of earlier motion in the zoom falls by this factor per step."""
 _MAP_SIDE = 96
 _MIN_LEVELS = 160
 _MAX_GAIN = 16
@@ -39,7 +41,7 @@ class View(NamedTuple):
         kind: ``frames`` are uint8 RGB (num_frames, side, side, 3), evenly spaced in time. ``pairs`` are uint8 gray
             (16, 2, 96, 128), evenly spaced pairs of frames that are 1/14 s apart. ``activity`` is only for recordings:
             float32 (42, 14), the ``activity_signals`` of the window's step, the 33 before it and the 8 after it.
-        zoom: Show a square around what moves instead of the whole frame.
+        zoom: Crop a clip to a square around what moves most, and a recording to a box around all its recent motion.
         num_frames: The number of ``frames``. In a recording, 2 gives two neighboring frames.
         side: Their height and width in pixels.
         stride: In a recording, this many consecutive windows share the view, which saves time.
@@ -57,16 +59,17 @@ class View(NamedTuple):
     stride: int = 1
 
 
-class Square(NamedTuple):
-    """A square region of a frame, in pixels."""
+class _Box(NamedTuple):
+    """A rectangle of a frame, in pixels."""
 
     top: int
     left: int
-    side: int
+    height: int
+    width: int
 
     def crop(self, image: np.ndarray) -> np.ndarray:
         """Return this region of an image (H, W, …)."""
-        return image[self.top : self.top + self.side, self.left : self.left + self.side]
+        return image[self.top : self.top + self.height, self.left : self.left + self.width]
 
 
 def pair_positions(num_frames: int, fps: float) -> np.ndarray:
@@ -119,45 +122,55 @@ def _change(first: np.ndarray, second: np.ndarray) -> np.ndarray:
     return np.asarray(np.clip(difference / noise - 1, 0, 1))
 
 
-def motion_square(pairs: np.ndarray) -> Square:
-    """Find the square around the region that moves most in gray pairs, uint8 (N, 2, H, W).
-
-    A still video gets its central square.
-    """
+def _motion_map(pairs: np.ndarray) -> np.ndarray:
+    """Sum the change in gray pairs, uint8 (N, 2, H, W), to a float32 image whose short side is ``_MAP_SIDE``."""
     height, width = pairs.shape[2:]
-    short_side = min(height, width)
-    scale = _MAP_SIDE / short_side
+    scale = _MAP_SIDE / min(height, width)
     map_shape = round(height * scale), round(width * scale)
     motion = np.zeros(map_shape, np.float32)
     for pair in pairs:
         first, second = (resize(image, *map_shape).astype(np.float32) for image in pair)
         motion += _change(first, second)
+
     # Clocks and captions lie along the upper and lower edge.
     edge_distance = np.minimum(np.arange(map_shape[0]), np.arange(map_shape[0])[::-1]) / map_shape[0]
     motion *= np.clip(edge_distance / 0.2, 0.1, 1)[:, None] ** 2
+    return motion
+
+
+def _bounds(mass: np.ndarray) -> np.ndarray:
+    """Return the first and the last index of the central 96% of a distribution (N,)."""
+    return np.searchsorted(mass.cumsum() / mass.sum(), [0.02, 0.98])
+
+
+def _motion_square(motion: np.ndarray, height: int, width: int) -> _Box:
+    """Find the square of a frame around the strongest region of its ``_motion_map``, or the central one if none."""
+    short_side = min(height, width)
     if motion.sum() < 1:
-        return Square((height - short_side) // 2, (width - short_side) // 2, short_side)
+        return _Box((height - short_side) // 2, (width - short_side) // 2, short_side, short_side)
 
     density = cv2.GaussianBlur(motion, (0, 0), 0.05 * _MAP_SIDE)
     _, regions = cv2.connectedComponents((density > 0.15 * density.max()).astype(np.uint8))
     masses = np.bincount(regions.ravel(), motion.ravel())
-    motion *= regions == 1 + masses[1:].argmax()
+    motion = motion * (regions == 1 + masses[1:].argmax())
 
-    top, bottom = np.searchsorted(motion.sum(axis=1).cumsum() / motion.sum(), [0.02, 0.98]) / scale
-    left, right = np.searchsorted(motion.sum(axis=0).cumsum() / motion.sum(), [0.02, 0.98]) / scale
+    scale = _MAP_SIDE / short_side
+    top, bottom = _bounds(motion.sum(axis=1)) / scale
+    left, right = _bounds(motion.sum(axis=0)) / scale
     extent = 1.4 * max(bottom - top, right - left)
     side = math.ceil(np.clip(extent, MIN_ZOOM_SIDE * short_side, short_side))
-    return Square(
+    return _Box(
         top=round(np.clip((top + bottom - side) / 2, 0, height - side)),
         left=round(np.clip((left + right - side) / 2, 0, width - side)),
-        side=side,
+        height=side,
+        width=side,
     )
 
 
-def _to_view(images: Iterable[np.ndarray], view: View, square: Square | None) -> np.ndarray:
-    """Crop the images of a view to the zoom's square if it has one, resize them, and stack them."""
-    if square is not None and view.zoom:
-        images = map(square.crop, images)
+def _to_view(images: Iterable[np.ndarray], view: View, box: _Box | None) -> np.ndarray:
+    """Crop the images of a view to the zoom's box if it has one, resize them, and stack them."""
+    if box is not None and view.zoom:
+        images = map(box.crop, images)
     if view.kind == "frames":
         return np.stack([resize(image, view.side, view.side) for image in images])
     gray = np.stack([resize(image, MOTION_HEIGHT, MOTION_WIDTH) for image in images])
@@ -190,7 +203,9 @@ def sample_views(frames: Sequence[np.ndarray], fps: float, views: Mapping[str, V
     gray = np.stack([cv2.LUT(image, curve) for image in gray])
     square = None
     if any(view.zoom for view in views.values()):
-        square = motion_square(gray.reshape(NUM_PAIRS, 2, *gray.shape[1:])[::2])
+        height, width = gray.shape[1:]
+        motion = _motion_map(gray.reshape(NUM_PAIRS, 2, height, width)[::2])
+        square = _motion_square(motion, height, width)
 
     arrays = {}
     for name, view in views.items():
@@ -420,25 +435,63 @@ def _activity_views(images: Iterable[np.ndarray]) -> Iterator[np.ndarray]:
 
 
 class _Pair(NamedTuple):
-    """Two frames of a recording: in RGB, in gray, and in gray at the size of a ``pairs`` view."""
+    """Two frames of a recording.
+
+    Attributes:
+        rgb: The frames as they were decoded.
+        gray: The same in gray, (2, H, W).
+        resized: Those at the size of a ``pairs`` view.
+        box: Where the subject is. None is the whole frame.
+        zoomed: That box at the size of a ``pairs`` view.
+    """
 
     rgb: tuple[np.ndarray, np.ndarray]
     gray: np.ndarray
     resized: np.ndarray
+    box: _Box | None
+    zoomed: np.ndarray
 
 
 def _prepare_pair(rgb: tuple[np.ndarray, np.ndarray]) -> _Pair:
     gray = np.stack([cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY) for frame in rgb])
-    return _Pair(rgb, gray, _to_view(gray, View("pairs"), None)[0])
+    resized = _to_view(gray, View("pairs"), None)[0]
+    return _Pair(rgb, gray, resized, None, resized)
+
+
+def _enclosing_box(motion: np.ndarray, height: int, width: int) -> _Box:
+    """Find a box with the shape of the frame around all of a ``_motion_map``, so that no second actor is cut off."""
+    top, bottom = (_bounds(motion.sum(axis=1)) + 0.5) / motion.shape[0]
+    left, right = (_bounds(motion.sum(axis=0)) + 0.5) / motion.shape[1]
+    scale = np.clip(1.5 * max(bottom - top, right - left), MIN_ZOOM_SIDE, 1)
+    return _Box(
+        top=int(height * np.clip((top + bottom - scale) / 2, 0, 1 - scale)),
+        left=int(width * np.clip((left + right - scale) / 2, 0, 1 - scale)),
+        height=math.ceil(scale * height),
+        width=math.ceil(scale * width),
+    )
+
+
+def _follow_subject(pairs: Iterable[_Pair]) -> Iterator[_Pair]:
+    """Zoom each pair to the recent motion. While nothing moves, the zoom stays where it is.
+
+    It changes only between the quarters of a window, so overlapping windows share their crops, and the work on them.
+    """
+    recent = np.zeros((MOTION_HEIGHT, MOTION_WIDTH), np.float32)
+    box = None
+    for quarter in slide(pairs, _PAIRS_PER_STEP, _PAIRS_PER_STEP, start=-(_MARGIN_PAIRS % _PAIRS_PER_STEP)):
+        motion = _motion_map(np.stack([pair.resized for pair in quarter[::2]]))
+        if motion.sum() >= 1:
+            recent = _ZOOM_DECAY * recent + motion
+            box = _enclosing_box(recent, *quarter[0].gray.shape[1:])
+
+        for pair in quarter:
+            yield pair._replace(box=box, zoomed=_to_view(pair.gray, View("pairs", zoom=True), box)[0])
 
 
 def _window_view(pairs: Sequence[_Pair], view: View) -> np.ndarray:
     """Compute a view from the ``NUM_PAIRS`` pairs of a window."""
-    square = motion_square(np.stack([pair.gray for pair in pairs[::2]])) if view.zoom else None
-    if view.kind == "pairs" and view.zoom:
-        return _to_view(np.concatenate([pair.gray for pair in pairs]), view, square)
     if view.kind == "pairs":
-        return np.stack([pair.resized for pair in pairs])
+        return np.stack([pair.zoomed if view.zoom else pair.resized for pair in pairs])
 
     if view.num_frames == 2:
         # Look ahead to the middle of the steps that share this view.
@@ -446,7 +499,7 @@ def _window_view(pairs: Sequence[_Pair], view: View) -> np.ndarray:
     else:
         times = (np.arange(view.num_frames) + 0.5) / view.num_frames
         frames = [pairs[int(time * NUM_PAIRS)].rgb[0] for time in times]
-    images = _to_view(frames, view, square)
+    images = _to_view(frames, view, pairs[-1].box)
     return np.asarray(tone_curve(images)[images])
 
 
@@ -478,6 +531,8 @@ def sliding_views(
     if any(view.kind == "activity" for view in views.values()):
         pairs, pairs_ahead = itertools.tee(pairs)
         contexts = _activity_views(pair.resized[0] for pair in pairs_ahead)
+    if any(view.zoom for view in views.values()):
+        pairs = _follow_subject(pairs)
 
     neighborhoods = _neighborhoods(pairs, _MARGIN_PAIRS, _MARGIN_PAIRS + _PAIRS_PER_STEP - 1)
     arrays = {}

@@ -1,0 +1,54 @@
+"""The zoom of recordings enlarges a small subject, follows it, and cuts off nothing that moves."""
+
+import numpy as np
+import pytest
+
+from pipeline_lib.data.video.views import MIN_ZOOM_SIDE, View, sliding_views
+
+FPS = 14
+VIEWS = {"whole": View("pairs"), "zoom": View("pairs", zoom=True), "color": View("frames", zoom=True, side=96)}
+
+
+def shaking(seconds: int, *corners: tuple[int, int]) -> np.ndarray:
+    """Draw a bright square that shakes at each (top, left)."""
+    frames = np.full((seconds * FPS, 192, 256, 3), 80, np.uint8)
+    for index, frame in enumerate(frames):
+        for top, left in corners:
+            shifted = left + 4 * (index % 2)
+            frame[top : top + 16, shifted : shifted + 16] = 250
+    return frames
+
+
+def windows(*parts: np.ndarray) -> list[dict[str, np.ndarray]]:
+    return list(sliding_views(np.concatenate(parts), FPS, 2.0, VIEWS))
+
+
+def magnification(window: dict[str, np.ndarray], view: str = "zoom") -> float:
+    return np.sqrt((window[view] > 165).mean() / (window["whole"] > 165).mean())
+
+
+@pytest.mark.parametrize("view", ["zoom", "color"])
+def test_a_small_subject_is_enlarged_and_stays_so_while_it_rests(view):
+    frames = shaking(2, (120, 200))
+    for window in windows(frames, frames[-1:].repeat(30 * FPS, axis=0))[::20]:
+        assert magnification(window, view) == pytest.approx(1 / MIN_ZOOM_SIDE, rel=0.05)
+
+
+def test_a_subject_that_jumps_is_never_lost_and_is_centered_again():
+    views = windows(shaking(10, (120, 200)), shaking(25, (50, 60)))
+    assert all((window["zoom"] > 165).any(axis=(2, 3)).mean() > 0.9 for window in views)
+
+    rows, columns = np.nonzero(views[-1]["zoom"].max(axis=(0, 1)) > 165)
+    assert (rows.mean(), columns.mean()) == pytest.approx((48, 64), abs=3)
+
+
+@pytest.mark.parametrize("corners", [[], [(60, 20), (120, 220)]])
+def test_a_still_scene_and_distant_actors_get_the_whole_frame(corners):
+    for window in windows(shaking(3, *corners)):
+        np.testing.assert_array_equal(window["zoom"], window["whole"])
+
+
+def test_overlapping_windows_share_their_crops():
+    views = windows(shaking(2, (120, 200)), shaking(2, (100, 120)))
+    zooms = np.stack([window["zoom"] for window in views])
+    np.testing.assert_array_equal(zooms[:-1, 4:], zooms[1:, :-4])
