@@ -105,7 +105,7 @@ def history(
     from pipeline_lib.fit.history import history_text, restore_model, saved_models, stale_export_warning
 
     if not saved_models(run):
-        raise UserError(f"{run} holds no model from `flowdistill fit`.")
+        raise UserError(f"{run} has no history of models. `flowdistill fit` starts one.")
     if restore is not None:
         restore_model(run, restore)
     print(f"{history_text(run)}\n{stale_export_warning(run)}".rstrip())

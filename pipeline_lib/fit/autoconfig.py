@@ -3,6 +3,7 @@
 import itertools
 import json
 import logging
+import shlex
 import tempfile
 from collections.abc import Mapping
 from contextlib import suppress
@@ -35,6 +36,9 @@ from pipeline_lib.utils.text import load_template
 logger = logging.getLogger(__name__)
 
 DATA_FILES = ("config.yaml.j2",)
+
+DATAFRAME = ".dataframe.csv"
+"""The labels that were given as a DataFrame. The path stays relative, so that a run can be moved or copied."""
 
 # Loading the backbone takes as long as embedding this many clips, so no job gets fewer.
 _MIN_CLIPS_PER_SHARD = 20
@@ -104,8 +108,8 @@ def check_output(run: Path, options: FitOptions, force: bool) -> None:
     if stored and stored != options and not force:
         changed = [f"{name}: {value or 'default'}" for name, value in stored if value != getattr(options, name)]
         raise UserError(
-            f"{run} was made with other options ({'; '.join(changed)}). Keep them with `flowdistill fit {run}`, or "
-            "pass --force to rewrite its config."
+            f"{run} was made with other options ({'; '.join(changed)}). Repeat them, or pass --force to rewrite its "
+            f"config. `flowdistill fit {shlex.quote(str(run))}` refits it with its own labels and options."
         )
 
 
@@ -132,13 +136,21 @@ def _choose_regions(run: Path, options: FitOptions) -> dict[str, list[Region]]:
     return options.regions
 
 
-def _scan(options: FitOptions, regions: dict[str, list[Region]]) -> DatasetScan:
+def _scan(run: Path, options: FitOptions, regions: dict[str, list[Region]]) -> DatasetScan:
+    """Read the labels, and infer the config of their dataset."""
+    is_dataframe = options.labels == DATAFRAME
+    labels = run / DATAFRAME if is_dataframe else as_path(options.labels)
+
     # The run keeps its own regions until the new ones have been checked.
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, _REGIONS)
         write_regions(path, regions)
-        labels = as_path(options.labels)
-        return scan_dataset(labels, options.kind, options.columns, options.classes, path if regions else None)
+        scan = scan_dataset(labels, options.kind, options.columns, options.classes, path if regions else None)
+
+    if not is_dataframe:
+        return scan
+    annotations = dict.fromkeys(scan.dataset.annotations, DATAFRAME)
+    return replace(scan, dataset=scan.dataset.model_copy(update={"annotations": annotations}))
 
 
 def write_config(run: Path, options: FitOptions, num_cores: int) -> None:
@@ -150,7 +162,7 @@ def write_config(run: Path, options: FitOptions, num_cores: int) -> None:
         num_cores: Determines the number of shards, and of threads per shard.
     """
     regions = _choose_regions(run, options)
-    scan = _scan(options, regions)
+    scan = _scan(run, options, regions)
     text = _config_text(_choose_window(run, scan, options.window), options, num_cores).encode()
 
     config = run / "config.yaml"

@@ -9,7 +9,7 @@ import pandas as pd
 
 from pipeline_lib.config.fusions import run_plugins
 from pipeline_lib.fit.evaluation import read_results
-from pipeline_lib.fit.history import current_model
+from pipeline_lib.fit.history import MODELS, current_model
 from pipeline_lib.fit.report import HELD_OUT
 from pipeline_lib.utils.errors import UserError
 
@@ -44,7 +44,7 @@ class FitResult:
         run = Path(run).absolute()
         weights = current_model(run)
         if weights is None:
-            raise UserError(f"{run} has no model yet. Run `flowdistill fit`.")
+            raise UserError(f"{run} has no results of a model in {MODELS}/. Run `flowdistill fit`.")
 
         results = read_results(weights)
         # Classes and groups may be called 01 or NA.

@@ -6,6 +6,7 @@ import re
 import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, chdir, contextmanager
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,7 @@ from pipeline_lib.data.datasets.scan import Kind, read_dataset, with_edits
 from pipeline_lib.data.datasets.summary import describe_labels
 from pipeline_lib.data.manifest.data_checks import findings_text, read_findings
 from pipeline_lib.data.video.regions import parse_regions
-from pipeline_lib.fit.autoconfig import FitOptions, check_output, read_options, write_config
+from pipeline_lib.fit.autoconfig import DATAFRAME, FitOptions, check_output, read_options, write_config
 from pipeline_lib.fit.evaluation import read_results
 from pipeline_lib.fit.history import add_model, stale_export_warning
 from pipeline_lib.fit.report import HELD_OUT, next_commands, results_text
@@ -35,8 +36,6 @@ from pipeline_lib.utils.errors import TooFewLabels, UserError
 from pipeline_lib.utils.storage import as_path
 
 logger = logging.getLogger(__name__)
-
-_DATAFRAME = "dataframe.csv"
 
 
 def fit(
@@ -65,7 +64,7 @@ def fit(
     Args:
         labels: A folder of videos, a file of labels (docs/labels.md), a DataFrame with the columns of such a CSV, or
             the output folder of an earlier call, which is refitted with its options. Relative paths in a DataFrame
-            start at the working directory.
+            start at the working directory. It replaces the labels that the run keeps, also in a dry run.
         output: The folder for the config, the features, the model and the report. Omit it to refit a run.
         backbone: A timm or transformers model on the Hub, its folder, ``"vjepa2"`` or ``"none"``. The default is
             X-CLIP B/32.
@@ -101,6 +100,8 @@ def fit(
     """
     if isinstance(regions, str | Path):
         regions = [str(regions)]
+    if isinstance(classes, str):
+        classes = [classes]
     if isinstance(plugins, str | Path):
         plugins = [plugins]
     given = {
@@ -109,7 +110,7 @@ def fit(
         "backbone": backbone,
         "folds": folds,
         "kind": kind,
-        "classes": classes or None,
+        "classes": None if classes is None else list(map(str, classes)) or None,
         "regions": parse_regions(regions or ()) or None,
         "columns": columns or None,
         "window": window,
@@ -120,7 +121,7 @@ def fit(
 
     with _locked(run):
         if isinstance(labels, pd.DataFrame):
-            _write_labels(run / _DATAFRAME, labels, options.columns.get("path", "path"))
+            _write_labels(run / DATAFRAME, labels, options.columns.get("path", "path"))
         if force or read_options(run) is None:
             write_config(run, options, cores or cpu.cores())
 
@@ -154,7 +155,8 @@ def _print(text: str) -> None:
 
 def _absolute(path: str | Path) -> str:
     """Make a path or URL absolute. Links are not resolved, because the paths in a CSV may go through them."""
-    return str(as_path(os.path.normpath(as_path(path).absolute())))
+    expanded = as_path(os.path.expanduser(str(path)))  # noqa: PTH111
+    return str(as_path(os.path.normpath(expanded.absolute())))
 
 
 def _resolve(
@@ -162,8 +164,8 @@ def _resolve(
 ) -> tuple[Path, FitOptions]:
     """Return the run's folder and its options. For a refit, those that are not ``given`` are the stored ones."""
     if output is not None:
-        source = Path(output, _DATAFRAME) if isinstance(labels, pd.DataFrame) else labels
-        return Path(output), FitOptions.parse({"labels": _absolute(source), **given})
+        source = DATAFRAME if isinstance(labels, pd.DataFrame) else _absolute(labels)
+        return Path(output), FitOptions.parse({"labels": source, **given})
     if not isinstance(labels, pd.DataFrame) and run_layout(Path(labels)):
         stored = read_options(Path(labels))
         if stored:
@@ -182,14 +184,17 @@ def _locked(run: Path) -> Iterator[None]:
 
 
 def _write_labels(path: Path, labels: pd.DataFrame, path_column: str) -> None:
-    """Write a DataFrame as a label file, with absolute paths and with lists of classes as ``a|b``."""
+    """Write a DataFrame as a label file, with absolute paths, times in seconds, and lists of classes as ``a|b``."""
     if path_column not in labels or labels[path_column].isna().any():
         raise UserError(f"Each row needs its video in the column `{path_column}`. Or pass columns={{'path': NAME}}.")
 
-    def join(cell: Any) -> Any:
+    def to_cell(cell: Any) -> Any:
+        if isinstance(cell, timedelta):
+            return cell.total_seconds()
         return "|".join(sorted(map(str, cell))) if pd.api.types.is_list_like(cell) else cell
 
-    table = labels.map(join)
+    # One missing label makes a column of integers float, which would rename the class 1 to 1.0.
+    table = labels.map(to_cell).convert_dtypes()
     table[path_column] = table[path_column].map(_absolute)
     write_bytes(path, table.to_csv(index=False).encode())
 
@@ -262,7 +267,7 @@ def _embed(project: Path, plan: Plan, cores: int | None) -> None:
         except UserError as error:
             raise UserError(f"{error} To use another folder or none, pass --backbone and --force.") from None
 
-    logger.info("Computing the features of new videos. Training follows, and is not part of the estimate.")
+    logger.info("Computing the features of any new videos. Training follows, and is not part of the estimate.")
     arguments = ["--configfile", str(Path("config.yaml").absolute()), "--cores", str(cores or "all")]
     if run_workflow(project, list(map(str, shards)), arguments, name="fit", quiet=True):
         raise UserError("Not all features were computed. Finished work is kept, and the same command resumes.")

@@ -181,6 +181,20 @@ def test_a_run_is_refitted_with_its_stored_options(fitted: Path) -> None:
 
 
 @pytest.mark.slow
+def test_a_run_on_a_dataframe_can_be_moved_and_keeps_integer_classes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    write_clips(Path("clips"), range(4))
+    labels = pd.DataFrame({"path": sorted(Path("clips").glob("*/*.mp4")), "label": [0, 0, 0, 0, 1, 1, 1, None]})
+    fit(labels, "run", backbone="none", classes=np.arange(2), dry_run=True)
+
+    Path("run").rename("moved")
+    assert fit("moved").model.classes == ("0", "1")
+    assert flowdistill(tmp_path, "review", "moved", "--results").count(".mp4") == len(labels)
+
+
+@pytest.mark.slow
 def test_a_dataframe_is_fitted_and_no_model_is_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -198,7 +212,7 @@ def test_a_dataframe_is_fitted_and_no_model_is_lost(
     assert model.read_bytes() == first.weights.read_bytes()
 
     labels.assign(path=[video.absolute() for video in videos], label=labels["label"].str.upper()).to_csv(
-        "run/dataframe.csv", index=False
+        "run/.dataframe.csv", index=False
     )
     printed = flowdistill(tmp_path, "fit", "run")
     assert len(printed.splitlines()) <= 15 and "flowdistill export run -o elsewhere" in printed
