@@ -130,7 +130,7 @@ def test_a_refit_decodes_only_new_videos_and_reports_the_wrong_label(copied: Pat
     (copied / "my clips/rise/renamed.mp4").unlink()
     flowdistill(copied, *FIT)
     flowdistill(copied, "gc", "my run", "--yes")
-    assert len(list(run.rglob("*.npz"))) == 15
+    assert len(list(run.rglob(".videos/*/*.npz"))) == 15
     assert not runs_a_job(copied)
 
 
