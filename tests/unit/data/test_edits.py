@@ -144,6 +144,17 @@ def test_an_edit_survives_another_probe_and_is_named_after_another_trim(tmp_path
         assert (*edited.labels, finding.check) == expected
 
 
+@pytest.mark.parametrize("subset", ["train", "unlabeled", "test"])
+def test_an_edit_of_a_recording_is_either_applied_or_named(subset: str, tmp_path: Path) -> None:
+    recording = Recording("r", __file__, "", subset, 9)
+    log = EditLog(tmp_path / "edits.csv")
+    log.append([Edit(action="add", content=recording_key(recording).content, path="cage", label="a", start=1, end=5)])
+    notes = LabelNotes()
+    held_out = Recording("t", pytest.__file__, "", "test", 9)
+    edited, _ = edit_recordings([recording, held_out], str(log.path), notes)
+    assert ("cage" in str(notes)) == (not edited.events) == (subset == "test")
+
+
 def test_edits_of_a_region_that_is_gone_are_named(tmp_path: Path) -> None:
     recording = Recording("r", __file__, "", "unlabeled", 9)
     log = EditLog(tmp_path / "edits.csv")

@@ -699,3 +699,34 @@ def test_label_studio_regions_that_are_not_labels_over_time_give_no_events(folde
     ]
     tasks = [{"data": {"video": "short.mp4"}, "annotations": [{"result": regions}]}]
     assert scan_dataset(write(folder / "export.json", json.dumps(tasks))).recordings[0].events == [Event("white", 2, 4)]
+
+
+def test_frames_without_timestamps_are_counted_at_the_frame_rate(folder: Path) -> None:
+    ffmpeg("-i", folder / "short.mp4", "-c", "copy", folder / "raw.h264")
+    rows = [f"raw.h264,{frame},{'white' if 20 <= frame < 40 else ''}" for frame in range(100)]
+    (recording,) = scan_dataset(write(folder / "frames.csv", "path,frame,label", *rows)).recordings
+    assert [event[1:3] for event in recording.events] == [pytest.approx((2, 4))]
+
+
+def test_a_path_from_another_machine_and_the_bare_name_are_one_recording(folder: Path) -> None:
+    labels = events_csv(folder, "C:/monday/short.mp4,walk,1,2", "short.mp4,walk,4,5")
+    (recording,) = scan_dataset(labels).recordings
+    assert len(recording.events) == 2
+
+
+def test_regions_of_a_video_that_is_not_there_are_named(folder: Path, tmp_path: Path) -> None:
+    regions = tmp_path / "regions.csv"
+    write_regions(regions, {name: [Region("all", 0, 0, 32, 32)] for name in ("short.mp4", "typo.mp4")})
+    labels = events_csv(folder, "short.mp4,walk,1,5")
+    assert "typo.mp4" in describe_labels(scan_dataset(labels, regions=regions), labels)
+
+
+def test_an_empty_file_of_one_rater_does_not_cancel_the_labels_of_another(folder: Path) -> None:
+    document = Eaf()
+    document.add_linked_file("file:///C:/short.mp4", mimetype="video/mp4")
+    document.to_file(folder / "empty.eaf")
+    document.add_annotation("default", 1000, 2000, "walk")
+    document.to_file(folder / "coded.eaf")
+
+    (recording,) = [recording for recording in scan_dataset(folder).recordings if recording.annotated]
+    assert (recording.annotated, recording.events) == ([(0, 10)], [Event("walk", 1, 2)])

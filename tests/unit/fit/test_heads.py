@@ -204,6 +204,15 @@ def test_an_informative_branch_is_credited_and_a_useless_one_left_out():
     assert results.gain["interval"][0] > 0.3
     assert [name for name, weight in results.weights.items() if weight] == ["motion"]
     assert "appearance" not in results.final
+    assert results.models.keys() - {"appearance", "motion"} == {results.final}
+
+
+def test_the_gain_of_a_plug_in_is_not_credited_to_motion():
+    present = one_hot(150, 3)
+    signals = {"motion.plain": (10, 0), "appearance.global": (10, 1), "other.few": (10, 8)}
+    results = summarize(cross_validate(present, SyntheticFeatures(present, signals)))
+    assert results.score - results.models["appearance"]["top1"] > 0.2
+    assert abs(results.gain["mean"]) < 0.1
 
 
 def test_several_labels_per_video_get_a_threshold_each():

@@ -116,3 +116,10 @@ def test_background_is_thinned_and_rare_events_are_not() -> None:
     kept = subsample_frequent_labels(labels, 5000)
     assert list(np.bincount(labels[kept])) == [4760, 240]
     assert np.diff(kept).max() <= 10
+
+
+def test_overlapping_events_are_all_scored(tmp_path: Path) -> None:
+    labels = pd.concat([events("one.mp4"), events("held.mp4", "test")])
+    fitted = fit(tmp_path, pd.concat([labels, labels.assign(label="any")]))
+    alarms = fitted.results.thresholds["0.5"]
+    assert (alarms["events"], alarms["recall"]) == (12, 1)

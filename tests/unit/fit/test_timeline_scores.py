@@ -71,7 +71,7 @@ def test_points_match_within_a_second() -> None:
 
 @pytest.mark.parametrize(("truth", "name", "found"), [("aa......", "background", "0.0"), ("abbbbbb.", "b", "50.0")])
 def test_the_baseline_always_answers_the_most_frequent_class(truth: str, name: str, found: str) -> None:
-    header, rows = table(summarize([compare(truth, truth)]))
+    header, rows = table(summarize([compare("a" * len(truth), truth)]))
     baseline = dict(zip(header, rows[0], strict=True))
     assert (baseline["model"], baseline["frame acc."], baseline["found"]) == (f"always {name}", "75.0", found)
 
@@ -100,6 +100,7 @@ def test_the_report_plots_the_agreement_and_gives_an_icc_from_ten_recordings(num
 
     page = timeline_report.timelines_report(summarize(comparisons), comparisons, tmp_path)
     assert ("+1.0 ± 0.0" in page) == (num_recordings == 10)
+    assert f"Median: video{num_recordings // 2 + 1}," in page
     assert "Worst: video1, F1@0.5 0.0" in page
     assert f"Best: video{num_recordings}, F1@0.5 100.0" in page
 

@@ -7,6 +7,7 @@ from scipy import stats
 from pipeline_lib.metrics.intervals import (
     Difference,
     Estimate,
+    Interval,
     ResampledGroups,
     bootstrap,
     difference_of_videos,
@@ -149,3 +150,14 @@ def test_draws_on_one_side_of_the_difference_add_no_margin_on_the_other() -> Non
     runs = (np.array([0.6]), np.array([0.5]))
     assert Difference.of_runs(*runs, np.array([0.3, 0.4]), 8).low == pytest.approx(0.1)
     assert Difference.of_runs(*runs, np.array([-0.3, -0.4]), 8).high == pytest.approx(0.1)
+
+
+def test_splits_combine_their_degrees_of_freedom_as_in_welchs_test():
+    samples = [np.array([1.0, 4, 2, 9]), np.array([3.0, 1, 2, 5, 4, 3, 7])]
+    splits = [Difference(0, 0.3 * stats.sem(one), 0.5 * stats.sem(one), 50, group_dof=len(one) - 1) for one in samples]
+    assert Difference.of_splits(splits).group_dof == pytest.approx(stats.ttest_ind(*samples, equal_var=False).df)
+
+
+def test_the_ends_of_an_interval_are_rounded_outward():
+    interval = Interval(0.2, 0.1239, 0.3211)
+    assert (interval.format(), interval.format(signed=True)) == ("12.3 to 32.2", "+12.3 to +32.2")

@@ -10,10 +10,11 @@ import torch.nn.functional as F
 from scipy.special import softmax
 from scipy.stats import norm
 
+from pipeline_lib.config.model_options import MotionEncoderOptions
 from pipeline_lib.models.fisher import mirror
 from pipeline_lib.models.io import load_weights
-from pipeline_lib.models.motion_encoder import WEIGHTS, MotionFeatures, load_motion_features
-from pipeline_lib.objectives.flow_histograms import flow_histograms
+from pipeline_lib.models.motion_encoder import WEIGHTS, MotionFeatures, build, load_motion_features, motion_features_of
+from pipeline_lib.objectives.flow_histograms import TrainEncoder, flow_histograms
 from pipeline_lib.orchestration.plan import load_plan
 
 
@@ -112,3 +113,13 @@ def test_the_shipped_weights_come_from_the_target(repository: Path) -> None:
     assert spec["recipe"]["steps"] == configuration.recipes["motion_encoder"].steps
     assert metadata["provenance"]["parameters"]["dataset"] == spec["dataset"]
     assert WEIGHTS.stat().st_size < 1_000_000
+
+
+def test_a_finished_training_has_mixtures_of_whitened_blocks(features: MotionFeatures) -> None:
+    network = build(MotionEncoderOptions(), num_classes=1, in_channels=3)
+    motion_features_of(network).encoder.load_state_dict(features.encoder.state_dict())
+
+    for codebook in motion_features_of(TrainEncoder(network, codebook_clips=2).finished()).codebooks:
+        second_moments = codebook.priors @ (codebook.means.square() + codebook.variances)
+        np.testing.assert_allclose((codebook.priors @ codebook.means)[:-3], 0, atol=1e-3)
+        np.testing.assert_allclose(second_moments[:-3], 1, atol=0.03)

@@ -208,3 +208,21 @@ def test_the_action_loss_sums_sigmoids_over_the_classes(packed: PackedSet, activ
 
     losses = objective.losses(module.train(), to_model_input(clips.__getitems__([0, 1]), torch.device("cpu")))
     assert losses["actions"].item() == pytest.approx(expected, rel=1e-4)
+
+
+def test_a_quarter_of_the_proposals_are_people_and_only_those_regress_a_box(
+    packed: PackedSet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    objective, clips, module = prepared(packed)
+    for parameter in module.head.parameters():
+        torch.nn.init.zeros_(parameter)
+    batch = to_model_input(clips.__getitems__([0]), torch.device("cpu"))
+    batch |= {"boxes": torch.tensor([[0.0, 2, 20, 12, 30]]), "targets": torch.eye(3)[:1]}
+    proposals = torch.tensor([[4.0, 20, 14, 30], [40, 0, 60, 20]]).repeat(100, 1)
+    rpn_losses = {"loss_objectness": torch.tensor(0.3), "loss_rpn_box_reg": torch.tensor(0.7)}
+    monkeypatch.setattr(module.head, "propose", lambda *_: ([proposals], rpn_losses))
+
+    losses = objective.losses(module.train(), batch)
+    # The box is off by a fifth of its width, which the box coder scales by 10. Smooth L1 of 2 is 1.5.
+    assert losses["boxes"].item() == pytest.approx(1.5 / 4)
+    assert losses["total"].item() == pytest.approx(0.3 + losses["actions"].item() + 2 * (0.7 + 1.5 / 4))

@@ -99,3 +99,13 @@ def test_chance_is_the_accuracy_of_the_most_frequent_class(counts, correct, expe
         "num_videos": 100,
     }
     assert load_presentation("classification").is_at_chance(metrics) == expected
+
+
+@pytest.mark.parametrize(
+    ("positive", "negative", "spread", "expected"),
+    [(0.71, 0.01, 0.99, False), (0.2, 0.1, 0.9, False), (0.99, 0.98, 0.12, True), (0.01, 0.0, 0.99, True)],
+)
+def test_modist_has_collapsed_if_its_embeddings_are_all_equal_or_noise(packed, positive, negative, spread, expected):
+    objective = build_objective(tiny_modist(packed))
+    symptom = objective.collapse_symptom({"positive": positive, "negative": negative, "spread": spread})
+    assert (symptom is not None) == expected

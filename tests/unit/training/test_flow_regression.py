@@ -151,3 +151,13 @@ def test_a_network_decodes_the_flow_that_it_sees():
 def test_logits_have_no_grid():
     with pytest.raises(ValueError, match="endpoint: "):
         FlowRegression(endpoint="logits")
+
+
+def test_the_total_is_the_weighted_sum_of_the_action_and_flow_losses():
+    settings = FlowRegression(decoder="none", endpoint="predicted_flow", ce_weight=3.0, flow_weight=0.5)
+    outputs = {"logits": torch.zeros(1, 4), "predicted_flow": torch.ones(1, 3, 1, 2, 2)}
+    batch = {"rgb": None, "flow": torch.zeros(1, 2, 1, 2, 2), "labels": torch.tensor([1])}
+
+    losses = objective_of(settings, bound=2.5).losses(lambda *_: outputs, batch)
+    # Without motion, only the magnitude counts: one of three channels.
+    assert losses["total"].item() == pytest.approx(3 * math.log(4) + 0.5 * 2.5**2 / 3)
