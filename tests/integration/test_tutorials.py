@@ -69,7 +69,8 @@ def test_recordings_are_not_divided_and_every_frame_gets_probabilities(recording
     with av.open(recordings / "long.mp4") as video:
         num_frames = sum(1 for _ in video.decode(video=0))
     frames, events = (pd.read_csv(recordings / name) for name in ("frames.csv", "predicted.csv"))
-    assert len(frames) == num_frames and list(events) == ["path", "label", "start", "end", "score", "unfamiliar"]
+    assert len(frames) == num_frames
+    assert list(events) == ["path", "label", "start", "end", "score", "unfamiliar", "region"]
     config = load_model(recordings / "run").config
     for label, threshold in zip(config.classes, config.thresholds, strict=True):
         inside = sum(
