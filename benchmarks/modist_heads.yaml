@@ -26,6 +26,9 @@ experiments:
     seeds: [0]
     objective: {projection_norm: false, motion_frames: 2, motion_network: {options: {num_frames: 2}}}
     overrides: {steps: 100, log_every: 20, sampling: {num_frames: 2}}
+  heads_plain_visual:
+    extends: heads_plain
+    objective: {losses: [visual]}
 
   # Linear probes on real video. Set datasets.egogestar.videos.
   heads_gestures:
