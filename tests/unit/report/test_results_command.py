@@ -85,7 +85,8 @@ def test_report_writes_to_its_place_and_prints_the_table(tree: Layout, capsys: p
     assert str(tree.report("small")) in shown
     assert tree.report("small").is_file()
     value = 100 * Evaluation(ScoreFile(tree.scores("both", "1", "0", "p"))).summary()["video_top1"]
-    assert re.search(rf"both +RGB +{value:.1f}", shown)
+    # The footnote says that these untrained models are at chance.
+    assert re.search(rf"both \[1\] +RGB +{value:.1f}", shown)
 
 
 @pytest.mark.slow
