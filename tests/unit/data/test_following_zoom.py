@@ -3,7 +3,9 @@
 import numpy as np
 import pytest
 
+from pipeline_lib.config.fusions import EncoderOptions
 from pipeline_lib.data.video.views import MIN_ZOOM_SIDE, View, sliding_views
+from pipeline_lib.encoders.motion import MotionEncoder
 
 FPS = 14
 VIEWS = {"whole": View("pairs"), "zoom": View("pairs", zoom=True), "color": View("frames", zoom=True, side=96)}
@@ -52,3 +54,9 @@ def test_overlapping_windows_share_their_crops():
     views = windows(shaking(2, (120, 200)), shaking(2, (100, 120)))
     zooms = np.stack([window["zoom"] for window in views])
     np.testing.assert_array_equal(zooms[:-1, 4:], zooms[1:, :-4])
+
+
+def test_the_motion_encoder_sees_a_small_subject_enlarged():
+    (view,) = MotionEncoder(EncoderOptions(window=2.0)).views
+    window = next(sliding_views(shaking(2, (120, 200)), FPS, 2.0, VIEWS | {"motion": view}))
+    assert magnification(window, "motion") > 2

@@ -1,11 +1,16 @@
 """The settings that `fit` chooses."""
 
+import shutil
 from pathlib import Path
 
+import numpy as np
+import pandas as pd
 import pytest
 import yaml
 from small_fit import square_frames, write_clips, write_video
 
+from flowdistill import fit
+from pipeline_lib.data.datasets.events import listed_recordings
 from pipeline_lib.data.video.regions import parse_regions, read_regions, write_regions
 from pipeline_lib.fit.autoconfig import FitOptions, check_output, read_options, write_config
 from pipeline_lib.utils.errors import UserError
@@ -100,3 +105,19 @@ def test_regions_that_were_drawn_stay_until_the_option_changes(clips: FitOptions
     for given in (parse_regions(["right=48,0,48,72"]), {}):
         write_config(path.parent, options.model_copy(update={"regions": given}), 1)
         assert read_regions(path) == given
+
+
+def test_a_moved_run_reads_the_types_of_its_dataframe(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    for name, level in (("a", 50), ("empty", 150)):
+        write_video(tmp_path / f"{name}.mp4", np.full((150, 32, 32, 3), level, np.uint8))
+    starts = pd.to_timedelta([1.5, 6, None], unit="s")
+    labels = pd.DataFrame({"path": ["~/a.mp4", "~/a.mp4", "~/empty.mp4"], "label": [1, 2, None], "start": starts})
+    labels["end"] = starts + pd.Timedelta(seconds=2)
+    fit(labels, tmp_path / "run", backbone="none", dry_run=True)
+
+    moved = (tmp_path / "run").rename(tmp_path / "moved")
+    shutil.rmtree(moved / "output")
+    fit(moved, dry_run=True)
+    events = listed_recordings(moved / "output/manifests/videos")["a"].events
+    assert [event[:3] for event in events] == [("1", 1.5, 3.5), ("2", 6, 8)]

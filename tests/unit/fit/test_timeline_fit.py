@@ -94,7 +94,6 @@ def test_held_out_probabilities_are_those_of_the_saved_model_without_the_missing
     np.testing.assert_allclose(row["probabilities"], expected, atol=1e-3)
 
 
-@pytest.mark.slow
 def test_a_model_warns_once_the_code_of_its_features_has_changed(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
