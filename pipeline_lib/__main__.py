@@ -85,6 +85,9 @@ def script() -> NoReturn:
     sys.stderr = io.TextIOWrapper(log, sys.stderr.encoding, "backslashreplace", line_buffering=True)
     sys.excepthook = _print_uncaught
     sys.unraisablehook = _repeat_interrupt
+
+    # Importing torch creates a million objects, which the default threshold scans many times.
+    gc.set_threshold(50_000)
     status = main()
     # Python would search all of torch's objects for cycles before it ends, which costs every job most of a second.
     gc.freeze()
