@@ -23,7 +23,9 @@ IMPORTS = (
     *("pipeline_lib.training.train", "pipeline_lib.evaluation.evaluate", "pipeline_lib.evaluation.ensemble"),
     *("pipeline_lib.report.build", "pipeline_lib.orchestration.reruns"),
     # What these import only when they need it.
-    *("scipy.stats", "sklearn.metrics", "torch.utils.tensorboard"),
+    *("scipy.stats", "sklearn.metrics", "torch.utils.tensorboard", "matplotlib.figure"),
+    # This also brings torch's compiler, which every training imports.
+    "torchvision",
 )
 REIMPORT = "FORKSERVER_REIMPORT"
 """With this environment variable, a program imports the library anew, and shares only its dependencies."""
@@ -103,6 +105,7 @@ def serve(path: str) -> None:
     import signal
 
     parent = os.getppid()
+    gc.set_threshold(50_000)
     for name in IMPORTS:
         importlib.import_module(name)
     # It imports Snakemake's plugins.

@@ -206,9 +206,11 @@ def copy_sources(repository: Path, folder: Path) -> Project:
             shutil.copytree(source, folder / name, ignore=shutil.ignore_patterns("__pycache__"))
         else:
             shutil.copy2(source, folder / name)
-    # As on main, also where the tests run on a contributor's branch.
+
+    # The lock must be current on a contributor's branch too. An untouched copy shares the fork server's imports.
     lock = read_lock() | {"sources": package_hashes()}
-    write_json(folder / "pipeline_lib" / "stages.lock", lock)
+    if lock != read_lock():
+        write_json(folder / "pipeline_lib" / "stages.lock", lock)
     return Project(folder)
 
 
