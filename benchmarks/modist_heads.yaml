@@ -1,6 +1,11 @@
 # MoDist's default heads, temperature and initialization, at a size that takes minutes on a CPU (docs/results.md).
 datasets:
   synthetic_long: {synthetic: {num_train: 192, num_validation: 8, num_frames: 24}, num_shards: 1}
+  synthetic_probe:
+    format: synthetic
+    synthetic: {family: motions, num_train: 480, num_validation: 160, num_frames: 40, short_side: 64, seed: 1}
+    horizontal_flip: forbidden
+    num_shards: 2
 experiments:
   heads_default:
     extends: modist_demo
@@ -30,16 +35,33 @@ experiments:
     extends: heads_plain
     objective: {losses: [visual]}
 
+  # Linear probes on synthetic video, at the size of demo_modist.
+  heads_synthetic:
+    extends: modist_demo
+    dataset: synthetic_probe
+    seeds: [0, 1, 2]
+    model: {options: {zero_init_final_norm: true}}
+    objective: &default_heads
+      hidden_width: 2048
+      temperature: 0.1
+      motion_network: {options: {zero_init_final_norm: true}}
+  heads_synthetic_linear:
+    extends: modist_demo_linear
+    dataset: synthetic_probe
+    seeds: [0, 1, 2]
+    init_from: heads_synthetic
+  heads_synthetic_random_linear:
+    extends: random_demo_linear
+    dataset: synthetic_probe
+    model: {options: {zero_init_final_norm: true}}
+
   # Linear probes on real video. Set datasets.egogestar.videos.
   heads_gestures:
     extends: egogestar_modist
     splits: [1]
     seeds: [0]
     model: {options: {zero_init_final_norm: true}}
-    objective:
-      hidden_width: 2048
-      temperature: 0.1
-      motion_network: {options: {zero_init_final_norm: true}}
+    objective: *default_heads
   heads_gestures_linear:
     extends: egogestar_modist_linear
     splits: [1]
