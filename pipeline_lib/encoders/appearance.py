@@ -34,6 +34,8 @@ class AppearanceEncoder(FrozenEncoder):
             self.views = [whole._replace(num_frames=2, stride=STEPS_PER_VIEW)]
             # Two neighboring frames show no trend.
             outputs.pop("trend", None)
+            # A view spans several steps, so it can blur the boundaries of events.
+            outputs = {name: head.model_copy(update={"auxiliary": True}) for name, head in outputs.items()}
         elif self.network.backbone.family == "vjepa2":
             # A second view would double the time of the whole fit.
             self.views = [whole._replace(zoom=True)]

@@ -376,8 +376,8 @@ def _tune_decoder(steps: Steps, model: SplitModel, fusion: FusionWeights[HeadKey
 def choose_decoder(steps: Steps, model: SplitModel, features: Collection[FeatureSpec]) -> Decoder:
     """Choose the heads and the decoder of a split by the F1@0.5 of its inner folds.
 
-    Auxiliary heads have to raise that score. They can tell a class by what usually precedes it, and would overrule
-    equally good heads that see the event itself.
+    Each auxiliary encoder has to raise that score. It can tell a class by its scene or by what usually precedes it, and
+    would overrule equally good heads that see the event itself.
 
     Args:
         steps: The labels.
@@ -386,22 +386,27 @@ def choose_decoder(steps: Steps, model: SplitModel, features: Collection[Feature
     """
     fusion = model.fusion()
     decoder, f1 = _tune_decoder(steps, model, fusion)
-
     primary = {feature.encoder for feature in features if not feature.head.auxiliary}
-    uses_auxiliary = any(key.feature.encoder not in primary for key in fusion.weights)
-    if not primary or not uses_auxiliary or f1 == 0:
+    if not primary or f1 == 0:
         return decoder
-    primary_decoder, primary_f1 = _tune_decoder(steps, model, model.fusion(primary))
-    return primary_decoder if primary_f1 >= f1 else decoder
+
+    # Smaller subsets come later, and win a tie.
+    auxiliary = sorted({key.feature.encoder for key in fusion.weights} - primary)
+    for size in reversed(range(len(auxiliary))):
+        for subset in itertools.combinations(auxiliary, size):
+            candidate, candidate_f1 = _tune_decoder(steps, model, model.fusion(primary.union(subset)))
+            if candidate_f1 >= f1:
+                decoder, f1 = candidate, candidate_f1
+    return decoder
 
 
 def _with_familiarity(fusion: FusionWeights[HeadKey], features: Collection[FeatureSpec]) -> FusionWeights[HeadKey]:
-    """Add a head of weight 0 if the model would otherwise compute no features that tell unfamiliar video."""
-    candidates = [feature for feature in features if feature.head.familiarity]
-    views = {key.feature.view for key in fusion.weights}
-    if not candidates or any(feature.view in views for feature in candidates):
-        return fusion
-    return fusion._replace(weights=fusion.weights | {HeadKey(candidates[0]): np.zeros(len(hmm.OFFSETS))})
+    """Add heads of weight 0, so that an encoder that does not help to find events still tells unfamiliar video."""
+    weights = dict(fusion.weights)
+    for feature in features:
+        if feature.head.familiarity and not any(key.feature.view == feature.view for key in weights):
+            weights[HeadKey(feature)] = np.zeros(len(hmm.OFFSETS))
+    return fusion._replace(weights=weights)
 
 
 def _familiarity(final: FusedHeads, store: FeatureStore, id: str) -> np.ndarray:

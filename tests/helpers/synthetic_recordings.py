@@ -27,6 +27,7 @@ FEATURE = FeatureSpec(
     encoder="motion", view="motion", output="plain", head=HeadOptions(standardize=False, familiarity=True)
 )
 AUXILIARY = FeatureSpec(encoder="activity", view="activity", output="context", head=HeadOptions(auxiliary=True))
+APPEARANCE = FeatureSpec(encoder="appearance", view="appearance", output="global", head=HeadOptions(auxiliary=True))
 SPEC = FusionSpec(
     name="m", fusion=Fusion(dataset="d", frame_format="f"), num_shards=1, num_folds=3, window=2, num_threads=1
 )
@@ -93,6 +94,6 @@ def write_run(
 def fit(folder: Path, labels: pd.DataFrame, **options: Any) -> Fitted:
     """Fit on the result of ``write_run``."""
     layout = write_run(folder, labels, **options)
-    names = [FEATURE.encoder, AUXILIARY.encoder]
+    names = [FEATURE.encoder, AUXILIARY.encoder, APPEARANCE.encoder]
     encoders = {name: {"identity": {}, "code": encoder_code(name), "key": ""} for name in names}
     return fit_timelines(SPEC, layout, {"frames": {"frames": {}}, "encoders": encoders})

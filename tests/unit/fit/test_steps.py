@@ -6,8 +6,11 @@ from dataclasses import replace
 import numpy as np
 import pandas as pd
 import pytest
-from synthetic_recordings import AUXILIARY, FEATURE, SPEC, events, write_run
+from synthetic_recordings import APPEARANCE, AUXILIARY, FEATURE, SPEC, events, fit, write_run
+from tiny_backbones import tiny_backbone
 
+from pipeline_lib.config.fusions import EncoderOptions
+from pipeline_lib.encoders.appearance import AppearanceEncoder
 from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.fit.cross_validation import cross_validate
 from pipeline_lib.fit.targets import NO_FOLD, UNKNOWN, Targets
@@ -151,13 +154,27 @@ def test_a_vote_reaches_the_step_at_its_offset_and_the_ends_are_repeated():
     np.testing.assert_array_equal(background, 1 - first - second)
 
 
-@pytest.mark.parametrize(("motion_signal", "used"), [(2, "motion"), (0, "activity")])
-def test_auxiliary_heads_are_kept_only_if_they_find_more_events(motion_signal, used, tmp_path):
+@pytest.mark.parametrize(
+    ("motion", "activity", "appearance", "used"),
+    [(2, 4, 4, "motion"), (0, 4, 0.5, "activity"), (0, 0.5, 4, "appearance")],
+)
+def test_each_auxiliary_encoder_is_kept_only_if_it_finds_more_events(motion, activity, appearance, used, tmp_path):
     labels = pd.concat([events("a.mp4"), events("b.mp4")])
-    layout = write_run(tmp_path, labels, signals={FEATURE: motion_signal, AUXILIARY: 4})
+    layout = write_run(tmp_path, labels, signals={FEATURE: motion, AUXILIARY: activity, APPEARANCE: appearance})
     store = FeatureStore(SPEC, layout)
     steps = Steps(SPEC, layout, store)
     split = split_steps(SPEC, steps)[0].final
+    model = cross_validate(steps.targets, [split], store)[split]
+    assert {AUXILIARY, APPEARANCE} <= {key.feature for key in model.fusion().weights}
 
-    decoder = choose_decoder(steps, cross_validate(steps.targets, [split], store)[split], store.specs.values())
+    decoder = choose_decoder(steps, model, store.specs.values())
     assert [key.feature.encoder for key in decoder.fusion.weights] == [used]
+
+
+def test_a_backbone_that_adds_nothing_only_tells_unfamiliar_video(tmp_path):
+    encoder = AppearanceEncoder(EncoderOptions(backbone=str(tiny_backbone("vit", tmp_path / "vit")), window=2))
+    feature = APPEARANCE.model_copy(update={"head": encoder.outputs["global"]})
+    fitted = fit(tmp_path, pd.concat([events("a.mp4"), events("b.mp4")]), signals={FEATURE: 2, feature: 4})
+
+    assert not fitted.tensors[f"{feature.name}.weight"].any()
+    assert set(fitted.config.familiarity) == {FEATURE, feature}
