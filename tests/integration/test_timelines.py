@@ -81,11 +81,23 @@ def test_a_stream_and_the_script_of_the_export_agree_with_the_timeline(folder: P
     streamed = np.stack([step.probabilities for step in predictor.stream(folder / "silent.mp4", every=0.5)])
     assert np.abs(streamed - expected).mean() < 0.02
     assert predictor.features(folder / "silent.mp4").ndim == 1
+
     predictor.export(folder / "export")
     script = re.findall(r"```python\n(.*?)```", (folder / "export/README.md").read_text(), re.DOTALL)[1]
-    script = script.replace('print(timeline("video.mp4").round(2))', 'numpy.save("out.npy", timeline("../silent.mp4"))')
-    subprocess.run([sys.executable, "-c", script], cwd=folder / "export", check=True)
-    assert np.abs(np.load(folder / "export/out.npy") - expected).mean() < 0.02
+
+    def run_script(video: str) -> list[np.ndarray]:
+        code = script.replace('print(timeline("video.mp4"))', f'numpy.savez("out.npz", *timeline("../{video}"))')
+        subprocess.run([sys.executable, "-c", code], cwd=folder / "export", check=True)
+        return list(np.load(folder / "export/out.npz").values())
+
+    probabilities, unfamiliar = run_script("silent.mp4")
+    assert np.abs(probabilities - expected).mean() < 0.02
+    assert not unfamiliar.any()
+
+    write_video(folder / "noise.mp4", np.random.RandomState(0).randint(0, 256, (90, 72, 96, 3), np.uint8))
+    _, unfamiliar = run_script("noise.mp4")
+    assert predictor.timeline(folder / "noise.mp4").unfamiliar.all()
+    assert unfamiliar.all()
 
 
 def test_tiles_give_the_timelines_of_the_videos_alone_and_a_gap_has_no_event(
