@@ -103,13 +103,19 @@ def _view_title(view: str) -> str:
     return f"{encoder} of the {'whole frame' if view == encoder else 'moving region'}"
 
 
-def _views_sentence(weights: Mapping[str, float]) -> str:
-    used = {view for view, weight in weights.items() if weight}
-    unused = set(weights) - used
-    sentence = f"It uses the {', and the '.join(_view_title(view) for view in sorted(used))}."
+def _used_views(results: Evaluation) -> str:
+    """List in words the views that have a weight in a model."""
+    return ", and ".join(f"the {_view_title(view)}" for view, weight in sorted(results.weights.items()) if weight)
+
+
+def _views_sentence(results: Evaluation) -> str:
+    sentence = f"It uses {_used_views(results)}."
+    unused = sorted(view for view, weight in results.weights.items() if not weight)
+    if results.finds_events and "appearance" in unused:
+        unused.remove("appearance")
+        sentence += " The backbone did not help, and only flags unfamiliar video: `--backbone none` is faster."
     if unused:
-        left_out = ", ".join(_view_title(view) for view in sorted(unused))
-        sentence += f" Left out, because they added no accuracy: {left_out}."
+        sentence += f" Left out, because they did not help: {', '.join(map(_view_title, unused))}."
     return sentence
 
 
@@ -128,7 +134,7 @@ def counting_verdict(per_class: Mapping[str, Mapping[str, float]]) -> Tile:
     parts = {
         "Bouts can be counted for {}.": good,
         "Bouts cannot be counted without checking them for {}.": bad,
-        f"To tell whether bouts can be counted, label at least {MIN_COUNTED_EVENTS} of {{}}.": rare,
+        f"To tell whether bouts can be counted, label at least {MIN_COUNTED_EVENTS} bouts each of {{}}.": rare,
     }
     detail = " ".join(text.format(first_few(names, 4, ", ")) for text, names in parts.items() if names)
     question = "Can it count bouts?"
@@ -178,7 +184,7 @@ def sentences(results: Evaluation) -> dict[str, str]:
         training = f"It was trained on all labels outside the test set ({trained})."
     else:
         training = f"After the evaluation it was refitted on all labels ({trained})."
-    text["final"] = f"* `predict` uses this model. {training} {_views_sentence(results.weights)}"
+    text["final"] = f"* `predict` uses this model. {training} {_views_sentence(results)}"
     if not results.score:
         text["warning"] = "Do not use this model: it got nothing right, and needs more labels."
     return text
@@ -194,11 +200,17 @@ def evaluations(results: Evaluation) -> dict[str, Any]:
     return {protocol: {"num_videos": results.num_evaluated, "metrics": metrics}}
 
 
-def results_text(results: Evaluation, brief: bool = False) -> str:
-    """Format the table and the sentences for a terminal. ``brief`` leaves out those that describe the model."""
+def results_text(results: Evaluation, previous: Evaluation | None = None) -> str:
+    """Format the table and the sentences for a terminal. After a ``previous`` model, only a change is described."""
+    text = sentences(results)
+    if previous:
+        text.pop("motion", None)
+        del text["final"]
+        if _used_views(results) != _used_views(previous):
+            text["final"] = f"* Now uses {_used_views(results)}."
+
     width = min(shutil.get_terminal_size().columns, 120)
-    omitted = ("motion", "final") if brief else ()
-    paragraphs = [textwrap.fill(text, width) for key, text in sentences(results).items() if key not in omitted]
+    paragraphs = [textwrap.fill(paragraph, width) for paragraph in text.values()]
     return "\n".join([text_table(*table(results, without=("f1_25", "f1_10", "edit"))), *paragraphs])
 
 

@@ -13,6 +13,7 @@ from typing import Any
 import pandas as pd
 
 from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.checksums import CorruptFileError
 from pipeline_lib.artifacts.layout import FUSION, FUSION_REPORT
 from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
 from pipeline_lib.artifacts.manifest_summary import read_summary
@@ -23,8 +24,8 @@ from pipeline_lib.data.datasets.summary import describe_labels
 from pipeline_lib.data.manifest.data_checks import findings_text, read_findings
 from pipeline_lib.data.video.regions import parse_regions
 from pipeline_lib.fit.autoconfig import DATAFRAME, FitOptions, check_output, read_options, write_config
-from pipeline_lib.fit.evaluation import read_results
-from pipeline_lib.fit.history import add_model, stale_export_warning
+from pipeline_lib.fit.evaluation import Evaluation, read_results
+from pipeline_lib.fit.history import add_model, current_model, stale_export_warning
 from pipeline_lib.fit.report import HELD_OUT, next_commands, results_text
 from pipeline_lib.fit.result import FitResult
 from pipeline_lib.models.pretrained import hub
@@ -137,16 +138,25 @@ def fit(
             show(f"No new model yet: {error}\nNext: flowdistill review {shlex.quote(str(run))}")
             return FitResult(run.absolute(), needs=str(error))
 
-        is_refit = (run / FUSION).exists()
+        previous = _current_results(run)
         add_model(run, weights)
         results = read_results(weights)
-        show(results_text(results, brief=is_refit))
+        show(results_text(results, previous))
         show(f"Wrote {run / FUSION}, {run / FUSION_REPORT} and {run / HELD_OUT}")
-        if not is_refit:
+        if previous is None:
             show(f"Next: {next_commands(results, shlex.quote(str(run)))[0]}")
         if warning := stale_export_warning(run):
             logger.warning(warning)
         return FitResult.load(run)
+
+
+def _current_results(run: Path) -> Evaluation | None:
+    """Read the evaluation of a run's current model, if it has one. A damaged one must not prevent its replacement."""
+    model = current_model(run)
+    try:
+        return read_results(model) if model else None
+    except (OSError, CorruptFileError):
+        return None
 
 
 def _print(text: str) -> None:

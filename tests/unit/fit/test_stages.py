@@ -144,7 +144,7 @@ def test_the_table_has_percentages_and_ends_with_the_saved_model():
 def test_motion_is_credited_only_if_the_interval_excludes_zero(mean, verdict):
     results = replace(RESULTS, gain={"mean": mean, "interval": [mean - 0.1, mean + 0.1]})
     assert re.search(f"{verdict}.*{re.escape(f'{100 * mean:+.1f}')}", results_text(results))
-    assert verdict not in results_text(results, brief=True)
+    assert verdict not in results_text(results, previous=results)
 
 
 @pytest.mark.parametrize(
@@ -173,3 +173,16 @@ def test_the_summary_names_what_was_left_out_and_a_useless_model():
     assert set(text) == {"evaluation", "final"}
     assert "warning" in sentences(replace(RESULTS, models={"both": {"top1": 0}}))
     assert "--timeline" not in next_commands(RESULTS)[0]
+
+
+def test_a_refit_names_its_views_only_if_they_have_changed():
+    reweighted = replace(RESULTS, weights={view: 2 * weight for view, weight in RESULTS.weights.items()})
+    assert "motion" not in results_text(reweighted, previous=RESULTS)
+    assert "activity" in results_text(replace(RESULTS, weights={"activity": 1.0}), previous=RESULTS)
+
+
+@pytest.mark.parametrize("weight", [0.0, 1.0])
+def test_a_timeline_suggests_dropping_a_backbone_without_weight(weight):
+    results = replace(RESULTS, metric="f1_50", models={"both": {"f1_50": 0.9}})
+    text = sentences(replace(results, weights={"motion": 1.0, "appearance": weight}))["final"]
+    assert ("--backbone none" in text) == (weight == 0)
