@@ -11,7 +11,8 @@ from datetime import datetime
 from pathlib import Path
 
 from pipeline_lib.artifacts.atomic import write_bytes
-from pipeline_lib.artifacts.layout import COMPANIONS, FUSION
+from pipeline_lib.artifacts.checksums import CorruptFileError
+from pipeline_lib.artifacts.layout import COMPANIONS, FUSION, FUSION_RESULTS
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.provenance import read_weights_file
 from pipeline_lib.config.fusions import run_layout
@@ -93,14 +94,14 @@ def history_text(run: Path) -> str:
     current = current_model(run)
     rows = []
     for number, model in saved_models(run).items():
-        results = read_results(model)
-        rows.append(
-            [
-                f"{number} (current)" if model == current else str(number),
-                f"{datetime.fromtimestamp(model.stat().st_mtime):%Y-%m-%d %H:%M}",
-                str(results.num_train),
-                f"{100 * results.score:.1f} {METRICS[results.metric]}",
-                results.held_out,
-            ]
-        )
+        name = f"{number} (current)" if model == current else str(number)
+        fitted = f"{datetime.fromtimestamp(model.stat().st_mtime):%Y-%m-%d %H:%M}"
+        try:
+            results = read_results(model)
+        except (OSError, CorruptFileError):
+            rows.append([name, fitted, "", "", f"{FUSION_RESULTS} is missing or damaged"])
+            continue
+
+        score = f"{100 * results.score:.1f} {METRICS[results.metric]}"
+        rows.append([name, fitted, str(results.num_train), score, results.held_out])
     return text_table(["model", "fitted", "videos", "score", "held out"], rows)

@@ -98,6 +98,10 @@ def test_clips_become_a_model_whose_evaluation_report_and_history_agree(tmp_path
     with pytest.raises(UserError, match="1, 2"):
         history.restore_model(run, 3)
 
+    # A damaged model must not hide those that could replace it.
+    second.weights.with_name("results.json").unlink()
+    assert re.search(r"1 \(current\).* 100\.0 .*\n *2 .*results\.json", history.history_text(run))
+
 
 @pytest.mark.parametrize("window", [None, 1.0], ids=["clips", "recordings"])
 def test_undecodable_videos_are_named_and_fail_a_shard_only_beyond_the_limit(window, tmp_path):
