@@ -326,7 +326,7 @@ d3d_table6:
       λ is 1, and 100 at layer 4F (section 5.6). The paper prints no weight and no unit for the flow loss. Here
       it has a weight of 0.01, and gradients are clipped, because at S3D-G's rate it would be infinite otherwise.
       So it starts at a hundredth of the action loss. With a weight of 1 the two would be comparable, but the decoder's
-      loss then grows tenfold even with clipping.
+      loss then stays near that of predicting no motion, or grows, even with clipping.
     - >-
       The layers that predict the flow of "3D CNN flow" are trained as section 5.2 trains what predicts flow. They start from
       random weights; the paper does not say from which.
