@@ -4,6 +4,7 @@ import shutil
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import onnxruntime
@@ -13,7 +14,7 @@ from documents import REPOSITORY, blocks
 from small_fit import flowdistill, square_frames, write_video
 
 from flowdistill import UserError, load_model
-from pipeline_lib.config.registry import PLUGINS
+from pipeline_lib.config.registry import PLUGINS, SOURCES
 
 pytestmark = pytest.mark.slow
 
@@ -27,7 +28,8 @@ def plugin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setitem(PLUGINS, "encoder", {})
     (tmp_path / "color.py").write_text(code)
-    yield tmp_path / "color.py"
+    with patch.dict(SOURCES):
+        yield tmp_path / "color.py"
     sys.modules.pop("color", None)
 
 
