@@ -99,6 +99,8 @@ def test_clips_become_a_model_whose_evaluation_report_and_history_agree(tmp_path
         history.restore_model(run, 3)
 
     # A damaged model must not hide those that could replace it.
+    second.weights.with_name("results.json").write_text("{}")
+    assert "results.json" in history.history_text(run)
     second.weights.with_name("results.json").unlink()
     assert re.search(r"1 \(current\).* 100\.0 .*\n *2 .*results\.json", history.history_text(run))
 
