@@ -14,7 +14,7 @@ import numpy as np
 import pandas as pd
 from common import emit
 
-from pipeline_lib.config.fusions import NAME
+from pipeline_lib.config.fit import NAME
 from pipeline_lib.config_loader.load import find_project
 from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.fit.heads import Neighbors, fit_neighbors

@@ -22,7 +22,7 @@ from common import emit, log
 from scipy.stats import sem
 
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.fusions import NAME, FusionSpec
+from pipeline_lib.config.fit import NAME, FusionSpec
 from pipeline_lib.config_loader.load import find_project
 from pipeline_lib.data.labels.events import Span, active, is_within, merge_spans
 from pipeline_lib.encoders.store import FeatureStore

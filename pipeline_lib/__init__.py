@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 from pipeline_lib.utils.caches import prepare_caches
 
 if TYPE_CHECKING:
-    from pipeline_lib.config.fusions import HeadOptions
+    from pipeline_lib.config.fit import HeadOptions
     from pipeline_lib.data.loading.clip_dataset import ClipDataset
     from pipeline_lib.data.video.regions import Region
     from pipeline_lib.data.video.views import View
@@ -57,7 +57,7 @@ __version__ = "0.1.0"
 _MODULES = {
     "ClipDataset": "data.loading.clip_dataset",
     "FrozenEncoder": "encoders.base",
-    "HeadOptions": "config.fusions",
+    "HeadOptions": "config.fit",
     "View": "data.video.views",
     "Region": "data.video.regions",
     "Prediction": "inference.prediction",

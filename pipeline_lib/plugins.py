@@ -16,7 +16,7 @@ from pydantic import create_model
 
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
 from pipeline_lib.config.base import Section
-from pipeline_lib.config.fusions import BUILTIN_ENCODERS
+from pipeline_lib.config.fit import BUILTIN_ENCODERS
 from pipeline_lib.config.model_options import PluginOptions
 from pipeline_lib.config.model_registry import NETWORKS, ModelEntry
 from pipeline_lib.config.objectives import BUILTIN_DISTANCES, BUILTIN_OBJECTIVES

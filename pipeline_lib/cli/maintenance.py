@@ -103,7 +103,7 @@ def gc(
     config: common.ConfigOptions,
 ) -> None:
     """List superseded and unreferenced results; remove them with --yes."""
-    from pipeline_lib.config.fusions import run_layout
+    from pipeline_lib.config.fit import run_layout
     from pipeline_lib.config_loader.load import find_project
 
     if run is None:

@@ -56,7 +56,7 @@ def export(
     backbone: common.Backbone = None,
 ) -> None:
     """Export a trained model as ONNX and safetensors, with a model card."""
-    from pipeline_lib.config.fusions import find_model
+    from pipeline_lib.config.fit import find_model
 
     predictor = common.ModelOptions(**vars(options), device="cpu", plugins=plugins, backbone=backbone).load(model)
     path = Path(model)

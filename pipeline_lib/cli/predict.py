@@ -226,7 +226,7 @@ def _regions_of(regions: Regions, video: str) -> list[Region]:
 
 
 def _check_run(run: str, videos: list[str], outputs: Iterable[Path | None]) -> None:
-    from pipeline_lib.config.fusions import annotation_files, find_model
+    from pipeline_lib.config.fit import annotation_files, find_model
 
     if find_model(Path(run)) is None:
         raise UserError(f"{run} is not an output folder of `fit`. Give one first, or --experiment or --weights.")
@@ -239,7 +239,7 @@ def _check_run(run: str, videos: list[str], outputs: Iterable[Path | None]) -> N
 def _check_classifiers(models: Iterable[str]) -> None:
     """Raise ``UserError`` if a model detects events, which would otherwise fail on every video."""
     from pipeline_lib.artifacts.provenance import read_metadata
-    from pipeline_lib.config.fusions import find_model
+    from pipeline_lib.config.fit import find_model
 
     for model in models:
         path = find_model(Path(model))

@@ -27,7 +27,7 @@ from pipeline_lib.artifacts.progress import publish
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.cli.errors import report_errors
 from pipeline_lib.config import job_specs as specs
-from pipeline_lib.config.fusions import FusionSpec
+from pipeline_lib.config.fit import FusionSpec
 from pipeline_lib.orchestration.record import run_and_record
 from pipeline_lib.utils.errors import UserError
 
@@ -233,7 +233,7 @@ def embed(spec: Json[specs.EmbeddingSpec], videos: Path, output: Path, max_faile
 
 def fuse(spec: Json[FusionSpec], root: Path) -> None:
     """Fit and evaluate linear heads on frozen features, and write the final model and its report."""
-    from pipeline_lib.fit.fuse import fuse
+    from pipeline_lib.fit.assemble import fuse
 
     if spec.window:
         from pipeline_lib.fit.timelines import fit_timelines

@@ -23,7 +23,7 @@ from pipeline_lib.config.experiments import (
     Target,
     qualify_weights_name,
 )
-from pipeline_lib.config.fusions import Fusion
+from pipeline_lib.config.fit import Fusion
 from pipeline_lib.config.paper_tables import PaperTable
 from pipeline_lib.config.proposals import Proposals
 from pipeline_lib.config.training import Recipe

@@ -1,7 +1,7 @@
 """List the entry modules of each stage's code identity, without importing torch (Snakemake imports this)."""
 
 from pipeline_lib.config.data import DatasetConfig, Motion
-from pipeline_lib.config.fusions import BUILTIN_ENCODERS
+from pipeline_lib.config.fit import BUILTIN_ENCODERS
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.model_registry import resolve
 from pipeline_lib.config.motions import METHODS

@@ -3,7 +3,7 @@
 import torch
 from torch import Tensor
 
-from pipeline_lib.config.fusions import EncoderOptions, HeadOptions
+from pipeline_lib.config.fit import EncoderOptions, HeadOptions
 from pipeline_lib.data.video.views import CONTEXT_AFTER, CONTEXT_BEFORE, View
 from pipeline_lib.encoders.base import FrozenEncoder
 from pipeline_lib.utils.errors import UserError

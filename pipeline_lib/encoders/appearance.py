@@ -4,7 +4,7 @@ from typing import Any
 
 from torch import Tensor
 
-from pipeline_lib.config.fusions import EncoderOptions, HeadOptions
+from pipeline_lib.config.fit import EncoderOptions, HeadOptions
 from pipeline_lib.data.video.views import View
 from pipeline_lib.encoders.base import FrozenEncoder
 from pipeline_lib.models.pretrained import hub

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX, code_identity, plugin_hashes
-from pipeline_lib.config.fusions import BUILTIN_ENCODERS, EncoderOptions, FeatureSpec, HeadOptions
+from pipeline_lib.config.fit import BUILTIN_ENCODERS, EncoderOptions, FeatureSpec, HeadOptions
 from pipeline_lib.config.registry import PLUGINS, plugin_modules
 from pipeline_lib.config.stage_modules import embedding_modules
 from pipeline_lib.data.video.views import View

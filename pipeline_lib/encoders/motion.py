@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from pipeline_lib.artifacts.provenance import artifact_digest
-from pipeline_lib.config.fusions import MOTION_WEIGHTS, EncoderOptions, HeadOptions
+from pipeline_lib.config.fit import MOTION_WEIGHTS, EncoderOptions, HeadOptions
 from pipeline_lib.data.video.views import STEPS_PER_WINDOW, View
 from pipeline_lib.encoders.base import FrozenEncoder
 from pipeline_lib.models.motion_encoder import load_motion_features

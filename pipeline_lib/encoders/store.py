@@ -15,7 +15,7 @@ from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.rows import StoredRows
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.fusions import EncoderRecord, FeatureSpec, FusionSpec
+from pipeline_lib.config.fit import EncoderRecord, FeatureSpec, FusionSpec
 from pipeline_lib.data.video.content import hash_file
 from pipeline_lib.data.video.recording import Timing
 from pipeline_lib.data.video.regions import Region

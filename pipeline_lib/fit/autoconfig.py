@@ -18,7 +18,7 @@ from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.layout import FUSION, FUSION_REPORT
 from pipeline_lib.config.base import Section
 from pipeline_lib.config.data import MAX_AUTO_SHARDS
-from pipeline_lib.config.fusions import HEADER
+from pipeline_lib.config.fit import HEADER
 from pipeline_lib.config.merge import read_yaml
 from pipeline_lib.config.model_options import DEFAULT_BACKBONE
 from pipeline_lib.config.registry import PLUGINS, SOURCES

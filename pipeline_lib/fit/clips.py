@@ -13,14 +13,14 @@ from sklearn.utils.class_weight import compute_sample_weight
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.fusions import FeatureSpec, FusionSpec
+from pipeline_lib.config.fit import FeatureSpec, FusionSpec
 from pipeline_lib.data.listing.schema import ACCEPTED
 from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.fit import heads
+from pipeline_lib.fit.assemble import Fitted, assemble_model
+from pipeline_lib.fit.calibration import choose_thresholds
 from pipeline_lib.fit.cross_validation import FeatureSource, SplitModel, cross_validate, group_folds, view_weights
-from pipeline_lib.fit.evaluation import Evaluation
-from pipeline_lib.fit.fuse import Fitted, assemble_model
-from pipeline_lib.fit.fusion import choose_thresholds
+from pipeline_lib.fit.evaluation import FitEvaluation
 from pipeline_lib.fit.report import clips_report
 from pipeline_lib.fit.targets import NO_FOLD, Split, Splits, Targets
 from pipeline_lib.metrics.classification import ClassificationResult, evaluate_predictions, per_class
@@ -260,7 +260,7 @@ class ClipModels:
         return evaluate_predictions(predictions.probabilities, predictions.decisions, labels, groups)
 
 
-def summarize(fitted: ClipModels) -> Evaluation:
+def summarize(fitted: ClipModels) -> FitEvaluation:
     """Evaluate each encoder alone and their fusion on the held-out videos."""
     videos = fitted.videos
     encoders = sorted({feature.encoder for feature in fitted.specs.values()})
@@ -287,7 +287,7 @@ def summarize(fitted: ClipModels) -> Evaluation:
         labels = videos.labels[predictions.rows]
         class_metrics = per_class(videos.classes, predictions.probabilities, predictions.decisions, labels)
 
-    return Evaluation(
+    return FitEvaluation(
         metric="map" if videos.multi_label else "top1",
         models={name: result.metrics | {"interval": result.interval[1:]} for name, result in scored.items()},
         final=final,

@@ -8,10 +8,10 @@ import torch
 from sklearn.model_selection import GroupKFold
 
 from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.config.fusions import FeatureSpec
-from pipeline_lib.encoders.fused import fourier_features
+from pipeline_lib.config.fit import FeatureSpec
+from pipeline_lib.encoders.fitted_model import fourier_features
 from pipeline_lib.fit import heads
-from pipeline_lib.fit.fusion import Calibrator, FusionWeights, fuse_heads
+from pipeline_lib.fit.calibration import Calibrator, FusionWeights, fuse_heads
 from pipeline_lib.fit.targets import NO_FOLD, UNKNOWN, Split, Targets, evenly_spaced, one_hot
 
 MAX_CALIBRATION_SAMPLES = 3000

@@ -22,7 +22,7 @@ from pipeline_lib.artifacts.provenance import distribution_versions
 from pipeline_lib.artifacts.rows import Arrays, RowWriter, StoredRows
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import write_table
-from pipeline_lib.config.fusions import EncoderOptions, EncoderRecord
+from pipeline_lib.config.fit import EncoderOptions, EncoderRecord
 from pipeline_lib.config.job_specs import EmbeddingSpec
 from pipeline_lib.config.stage_modules import embedding_modules
 from pipeline_lib.data.video.content import read_shard_list, videos_digest

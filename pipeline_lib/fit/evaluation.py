@@ -11,7 +11,7 @@ from pipeline_lib.artifacts.provenance import check_companion
 
 
 @dataclass(frozen=True, kw_only=True)
-class Evaluation:
+class FitEvaluation:
     """The metrics of a model of clips or of events, and how they were measured.
 
     Attributes:
@@ -74,9 +74,9 @@ class Evaluation:
         return low, high
 
 
-def read_results(model: Path) -> Evaluation:
+def read_results(model: Path) -> FitEvaluation:
     """Read the evaluation that lies next to a model's weights, and check that it belongs to them."""
     path = model.with_name(FUSION_RESULTS)
     content = path.read_bytes()
     check_companion(model, path, content)
-    return Evaluation(**json.loads(content))
+    return FitEvaluation(**json.loads(content))

@@ -272,7 +272,7 @@ def fit_logistic(problem: Problem) -> Head:
 
 
 class Neighbors(NamedTuple):
-    """Training samples that tell familiar from unfamiliar inputs, as ``encoders.fused.Familiarity`` stores them.
+    """Training samples that tell familiar from unfamiliar inputs, as ``encoders.fitted_model.Familiarity`` stores them.
 
     Attributes:
         references: float16 (M, D), features of unit length.

@@ -15,7 +15,7 @@ from pipeline_lib.artifacts.checksums import CorruptFileError
 from pipeline_lib.artifacts.layout import COMPANIONS, FUSION, FUSION_RESULTS
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.provenance import read_weights_file
-from pipeline_lib.config.fusions import run_layout
+from pipeline_lib.config.fit import run_layout
 from pipeline_lib.fit.evaluation import read_results
 from pipeline_lib.fit.report import METRICS, publish
 from pipeline_lib.utils.errors import UserError

@@ -16,7 +16,7 @@ from pipeline_lib.artifacts.atomic import atomic_path, write_bytes
 from pipeline_lib.artifacts.layout import FUSION_PREDICTIONS, FUSION_REPORT
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.data.manifest.data_checks import findings_html, read_findings
-from pipeline_lib.fit.evaluation import Evaluation, read_results
+from pipeline_lib.fit.evaluation import FitEvaluation, read_results
 from pipeline_lib.metrics.intervals import Interval
 from pipeline_lib.report.parts import Tile, split_tile, verdict_tile
 from pipeline_lib.utils.errors import counted, first_few
@@ -63,11 +63,11 @@ class Mistake(NamedTuple):
     preview: str
 
 
-def _count(results: Evaluation, num_videos: int) -> str:
+def _count(results: FitEvaluation, num_videos: int) -> str:
     return counted(num_videos, "recording" if results.finds_events else "video")
 
 
-def table(results: Evaluation, without: tuple[str, ...] = ()) -> tuple[list[str], list[list[str]]]:
+def table(results: FitEvaluation, without: tuple[str, ...] = ()) -> tuple[list[str], list[list[str]]]:
     """Format the header, and one row per model with the final one last. Metrics are percentages."""
     final = results.final
     keys = [key for key in METRICS if key in results.models[final] and key not in without]
@@ -103,12 +103,12 @@ def _view_title(view: str) -> str:
     return f"{encoder} of the {'whole frame' if view == encoder else 'moving region'}"
 
 
-def _used_views(results: Evaluation) -> str:
+def _used_views(results: FitEvaluation) -> str:
     """List in words the views that have a weight in a model."""
     return ", and ".join(f"the {_view_title(view)}" for view, weight in sorted(results.weights.items()) if weight)
 
 
-def _views_sentence(results: Evaluation) -> str:
+def _views_sentence(results: FitEvaluation) -> str:
     sentence = f"It uses {_used_views(results)}."
     unused = sorted(view for view, weight in results.weights.items() if not weight)
     if results.finds_events and "appearance" in unused:
@@ -145,7 +145,7 @@ def counting_verdict(per_class: Mapping[str, Mapping[str, float]]) -> Tile:
     return Tile(question, "Of some classes" if good else "Too few to tell", detail)
 
 
-def sentences(results: Evaluation) -> dict[str, str]:
+def sentences(results: FitEvaluation) -> dict[str, str]:
     """Describe an evaluation in sentences, by topic.
 
     Returns:
@@ -190,7 +190,7 @@ def sentences(results: Evaluation) -> dict[str, str]:
     return text
 
 
-def evaluations(results: Evaluation) -> dict[str, Any]:
+def evaluations(results: FitEvaluation) -> dict[str, Any]:
     """Return the final model's metrics as a weights file stores them for its model card."""
     low, high = results.interval
     metrics = results.metrics | {f"{results.metric}_low": low, f"{results.metric}_high": high}
@@ -200,7 +200,7 @@ def evaluations(results: Evaluation) -> dict[str, Any]:
     return {protocol: {"num_videos": results.num_evaluated, "metrics": metrics}}
 
 
-def results_text(results: Evaluation, previous: Evaluation | None = None) -> str:
+def results_text(results: FitEvaluation, previous: FitEvaluation | None = None) -> str:
     """Format the table and the sentences for a terminal. After a ``previous`` model, only a change is described."""
     text = sentences(results)
     if previous:
@@ -214,7 +214,7 @@ def results_text(results: Evaluation, previous: Evaluation | None = None) -> str
     return "\n".join([text_table(*table(results, without=("f1_25", "f1_10", "edit"))), *paragraphs])
 
 
-def next_commands(results: Evaluation, run: str = "RUN") -> list[str]:
+def next_commands(results: FitEvaluation, run: str = "RUN") -> list[str]:
     """Return the commands that use and improve the model."""
     if results.finds_events:
         predict = f"flowdistill predict {run} long.mp4 --timeline -o predicted.csv -o timeline.html"
@@ -223,7 +223,7 @@ def next_commands(results: Evaluation, run: str = "RUN") -> list[str]:
     return [predict, f"flowdistill review {run}", f"flowdistill export {run}"]
 
 
-def page_context(results: Evaluation, manifest: Path) -> dict[str, Any]:
+def page_context(results: FitEvaluation, manifest: Path) -> dict[str, Any]:
     """Return what the reports on clips and on recordings share. ``manifest`` is the folder with the data checks."""
     findings = read_findings(manifest)
     text = sentences(results)
@@ -249,7 +249,7 @@ def page_context(results: Evaluation, manifest: Path) -> dict[str, Any]:
     }
 
 
-def _reported(predictions: pd.DataFrame, results: Evaluation) -> pd.DataFrame:
+def _reported(predictions: pd.DataFrame, results: FitEvaluation) -> pd.DataFrame:
     """Select the predictions that the metrics are computed from."""
     subset = "train" if results.held_out == "folds" else results.held_out
     return predictions[predictions["subset"] == subset].reset_index(drop=True)
@@ -273,7 +273,7 @@ def _mistakes(predictions: pd.DataFrame, classes: Sequence[str], store: "Feature
     return mistakes
 
 
-def clips_report(results: Evaluation, predictions: pd.DataFrame, store: "FeatureStore", manifest: Path) -> str:
+def clips_report(results: FitEvaluation, predictions: pd.DataFrame, store: "FeatureStore", manifest: Path) -> str:
     """Render the self-contained HTML report of a model of clips.
 
     Args:
@@ -328,7 +328,7 @@ def publish(model: Path, folder: Path, run: str) -> None:
         write_held_out(folder / HELD_OUT, read_table(model.with_name(FUSION_PREDICTIONS)).to_pandas(), results)
 
 
-def write_held_out(path: Path, predictions: pd.DataFrame, results: Evaluation) -> None:
+def write_held_out(path: Path, predictions: pd.DataFrame, results: FitEvaluation) -> None:
     """Write the predictions of clips that the metrics are computed from as CSV, with a column per class.
 
     Args:

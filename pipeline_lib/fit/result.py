@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Self
 
 import pandas as pd
 
-from pipeline_lib.config.fusions import run_plugins
+from pipeline_lib.config.fit import run_plugins
 from pipeline_lib.fit.evaluation import read_results
 from pipeline_lib.fit.history import MODELS, current_model
 from pipeline_lib.fit.report import HELD_OUT

@@ -13,7 +13,7 @@ from markupsafe import Markup
 from matplotlib.figure import Figure
 
 from pipeline_lib.data.labels.events import BACKGROUND
-from pipeline_lib.fit.evaluation import Evaluation
+from pipeline_lib.fit.evaluation import FitEvaluation
 from pipeline_lib.fit.report import page_context
 from pipeline_lib.inference.timeline import Timeline
 from pipeline_lib.metrics.intervals import bootstrap
@@ -152,7 +152,7 @@ def _majority_baseline(comparisons: Sequence[Comparison]) -> tuple[str, list[Com
     return majority, constant
 
 
-def summarize(comparisons: Sequence[Comparison]) -> Evaluation:
+def summarize(comparisons: Sequence[Comparison]) -> FitEvaluation:
     """Score held-out timelines against their labels. The caller adds how the model was trained."""
     comparisons = [one for one in comparisons if one.is_scored.any()]
     if not comparisons:
@@ -165,7 +165,7 @@ def summarize(comparisons: Sequence[Comparison]) -> Evaluation:
     thresholds = {}
     for threshold in THRESHOLDS:
         thresholds[str(threshold)] = _alarms([one.at_threshold(threshold) for one in comparisons])
-    return Evaluation(
+    return FitEvaluation(
         metric="f1_50",
         final="timeline",
         models={
@@ -210,7 +210,7 @@ def _summaries(comparisons: Sequence[Comparison]) -> tuple[pd.DataFrame, pd.Data
     return pd.concat(predicted, ignore_index=True), pd.concat(truth, ignore_index=True)
 
 
-def timelines_report(results: Evaluation, comparisons: Sequence[Comparison], manifest: Path) -> str:
+def timelines_report(results: FitEvaluation, comparisons: Sequence[Comparison], manifest: Path) -> str:
     """Render the report as a self-contained HTML page.
 
     Args:

@@ -14,7 +14,7 @@ from scipy.ndimage import maximum_filter1d
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.fusions import FeatureSpec, FusionSpec
+from pipeline_lib.config.fit import FeatureSpec, FusionSpec
 from pipeline_lib.data.datasets.events import listed_recordings
 from pipeline_lib.data.labels.events import (
     BACKGROUND,
@@ -28,12 +28,12 @@ from pipeline_lib.data.labels.events import (
 )
 from pipeline_lib.data.video.reader import MAX_MISSING_FRACTION, missing_fraction
 from pipeline_lib.data.video.views import STEPS_PER_WINDOW
-from pipeline_lib.encoders.fused import FusedHeads
+from pipeline_lib.encoders.fitted_model import FusedHeads
 from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.fit import heads
+from pipeline_lib.fit.assemble import Fitted, assemble_model
+from pipeline_lib.fit.calibration import FusionWeights
 from pipeline_lib.fit.cross_validation import HeadKey, SplitModel, cross_validate, group_folds, view_weights
-from pipeline_lib.fit.fuse import Fitted, assemble_model
-from pipeline_lib.fit.fusion import FusionWeights
 from pipeline_lib.fit.targets import NO_FOLD, UNKNOWN, Split, Splits, Targets, evenly_spaced, one_hot
 from pipeline_lib.fit.timeline_report import Comparison, summarize, timelines_report
 from pipeline_lib.inference.timeline import Timeline, find_unfamiliar, timelines_table

@@ -37,7 +37,7 @@ from pipeline_lib.data.video.reader import MAX_MISSING_FRACTION, missing_fractio
 from pipeline_lib.data.video.recording import Timing, VideoReader, per_region, read_windows
 from pipeline_lib.data.video.regions import Region
 from pipeline_lib.data.video.views import PAIR_SECONDS, STEPS_PER_WINDOW, sample_views, sliding_views
-from pipeline_lib.encoders.fused import FusedModel
+from pipeline_lib.encoders.fitted_model import FusedModel
 from pipeline_lib.encoders.store import feature_attributes, find_features, read_timing
 from pipeline_lib.evaluation.evaluate import TrainedNetwork
 from pipeline_lib.inference.prediction import Prediction

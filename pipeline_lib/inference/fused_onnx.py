@@ -21,7 +21,7 @@ from pipeline_lib.artifacts.checksums import corruption_named, digest
 from pipeline_lib.artifacts.rows import Arrays, write_arrays
 from pipeline_lib.data.video.views import View, resize
 from pipeline_lib.encoders.base import FrozenEncoder
-from pipeline_lib.encoders.fused import FusedHeads, FusedModel
+from pipeline_lib.encoders.fitted_model import FusedHeads, FusedModel
 from pipeline_lib.inference.adapters import ViewAdapter
 
 logger = logging.getLogger(__name__)

@@ -7,9 +7,9 @@ from typing import Any
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, check_not_imported
-from pipeline_lib.config.fusions import FusedConfig, find_model, run_layout, run_plugins
+from pipeline_lib.config.fit import FusedConfig, find_model, run_layout, run_plugins
 from pipeline_lib.config.models import ModelConfig
-from pipeline_lib.encoders.fused import FusedModel
+from pipeline_lib.encoders.fitted_model import FusedModel
 from pipeline_lib.evaluation.evaluate import load_trained
 from pipeline_lib.inference.adapters import ClipAdapter, EventAdapter, ViewAdapter
 from pipeline_lib.inference.predictor import Predictor

@@ -40,7 +40,7 @@ from pipeline_lib.data.video.reader import (
 )
 from pipeline_lib.data.video.recording import VideoReader
 from pipeline_lib.data.video.regions import Region
-from pipeline_lib.data.video.timing import Timing, main_stream, video_streams
+from pipeline_lib.data.video.timing import FrameRate, main_stream, video_streams
 from pipeline_lib.data.video.views import slide
 from pipeline_lib.inference.prediction import Prediction
 from pipeline_lib.utils.errors import UserError
@@ -87,7 +87,7 @@ class _Connection:
         self._starts: deque[float] = deque(maxlen=math.ceil(10 * fps))
         aspect = float(track.sample_aspect_ratio or 1)
         # Cameras slow down in the dark, so the rate counts as variable.
-        self.reader = Reader(self._frames(container, track, fps, max_jump), Timing(fps, min_fps=fps), aspect)
+        self.reader = Reader(self._frames(container, track, fps, max_jump), FrameRate(fps, min_fps=fps), aspect)
 
     def _frames(self, container: Any, track: Any, fps: float, max_jump: float) -> Iterator[TimedFrame]:
         with container:
@@ -246,7 +246,7 @@ def open_stream(
             with as_file(source) as path, VideoReader(path, 1).open() as reader:
                 yield stream(reader)
         else:
-            yield stream(Reader(_timed_frames(source, fps), Timing(fps)))
+            yield stream(Reader(_timed_frames(source, fps), FrameRate(fps)))
     except VideoError as error:
         raise UserError(f"{name}: {error}.") from None
 

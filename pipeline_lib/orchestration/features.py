@@ -8,7 +8,7 @@ import pandas as pd
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.fusions import NAME, run_layout
+from pipeline_lib.config.fit import NAME, run_layout
 from pipeline_lib.config_loader.load import find_project
 from pipeline_lib.data.datasets.events import listed_recordings
 from pipeline_lib.data.labels.events import BACKGROUND, Recording, active, known

@@ -17,14 +17,14 @@ from pipeline_lib.artifacts.checksums import CorruptFileError
 from pipeline_lib.artifacts.layout import FUSION, FUSION_REPORT
 from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
 from pipeline_lib.artifacts.manifest_summary import read_summary
-from pipeline_lib.config.fusions import NAME, run_layout
+from pipeline_lib.config.fit import NAME, run_layout
 from pipeline_lib.config_loader.load import find_project
 from pipeline_lib.data.datasets.scan import Kind, read_dataset, with_edits
 from pipeline_lib.data.datasets.summary import describe_labels
 from pipeline_lib.data.manifest.data_checks import findings_text, read_findings
 from pipeline_lib.data.video.regions import parse_regions
 from pipeline_lib.fit.autoconfig import DATAFRAME, FitOptions, check_output, read_options, write_config
-from pipeline_lib.fit.evaluation import Evaluation, read_results
+from pipeline_lib.fit.evaluation import FitEvaluation, read_results
 from pipeline_lib.fit.history import add_model, current_model, stale_export_warning
 from pipeline_lib.fit.report import HELD_OUT, next_commands, results_text
 from pipeline_lib.fit.result import FitResult
@@ -150,7 +150,7 @@ def fit(
         return FitResult.load(run)
 
 
-def _current_results(run: Path) -> Evaluation | None:
+def _current_results(run: Path) -> FitEvaluation | None:
     """Read the evaluation of a run's current model, if it has one. A damaged one must not prevent its replacement."""
     model = current_model(run)
     try:

@@ -14,7 +14,7 @@ from pipeline_lib.config import stage_modules
 from pipeline_lib.config.base import Section, non_default
 from pipeline_lib.config.data import check_data
 from pipeline_lib.config.experiments import Ensemble
-from pipeline_lib.config.fusions import MOTION_WEIGHTS
+from pipeline_lib.config.fit import MOTION_WEIGHTS
 from pipeline_lib.config.proposals import BoxFile, TorchvisionDetector
 from pipeline_lib.config.registry import FORMATS, PLUGINS, plugin_sources
 from pipeline_lib.data.listing.matching import videos_fingerprint

@@ -18,7 +18,7 @@ from pipeline_lib.artifacts.ledger import read_state
 from pipeline_lib.artifacts.provenance import read_record
 from pipeline_lib.config.data import MAX_AUTO_SHARDS, DatasetConfig, missing_data
 from pipeline_lib.config.experiments import Ensemble, Experiment, Target, check_not_imported, member_name
-from pipeline_lib.config.fusions import FusionSpec
+from pipeline_lib.config.fit import FusionSpec
 from pipeline_lib.config.job_specs import (
     DownloadSpec,
     EmbeddingSpec,

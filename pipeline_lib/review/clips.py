@@ -17,7 +17,7 @@ from pipeline_lib.artifacts.provenance import artifacts_digest
 from pipeline_lib.artifacts.rows import write_arrays
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.config.fusions import FusedConfig, FusionSpec
+from pipeline_lib.config.fit import FusedConfig, FusionSpec
 from pipeline_lib.data.labels.edits import (
     CLIP_ACTIONS,
     Edit,
@@ -31,7 +31,7 @@ from pipeline_lib.data.labels.edits import (
 from pipeline_lib.data.labels.tables import NO_CLASS
 from pipeline_lib.data.listing.schema import TEST, UNLABELED, ListedVideo
 from pipeline_lib.data.manifest.build import list_videos
-from pipeline_lib.encoders.fused import FusedHeads
+from pipeline_lib.encoders.fitted_model import FusedHeads
 from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.review.selection import choose_batch, decisions, label_margins, leave_one_out, project

@@ -13,7 +13,7 @@ import pandas as pd
 from pipeline_lib.artifacts.layout import FUSION_PREDICTIONS, Layout
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.config.fusions import FusionSpec
+from pipeline_lib.config.fit import FusionSpec
 from pipeline_lib.data.labels.edits import (
     RECORDING_ACTIONS,
     Edit,
@@ -44,7 +44,7 @@ from pipeline_lib.data.listing.schema import UNLABELED
 from pipeline_lib.inference.timeline import Timeline, read_timelines
 from pipeline_lib.review.bouts import bout_table, measure, suggest
 from pipeline_lib.review.selection import label_margins, margins
-from pipeline_lib.review.videos import Video, read_or_recall, usable_videos
+from pipeline_lib.review.videos import ReviewVideo, read_or_recall, usable_videos
 from pipeline_lib.utils.errors import UserError
 
 WINDOWS_PER_SPAN = 5
@@ -133,7 +133,7 @@ class Recordings:
 
         self._held_out_subset = held_out_subset({recording.subset for recording in recordings})
         held_out_groups = {one.group or one.title for one in recordings if one.subset == self._held_out_subset}
-        self.videos: dict[str, Video] = {}
+        self.videos: dict[str, ReviewVideo] = {}
         self._indices: dict[VideoKey, int] = {}
         for index, (key, original) in sorted(enumerate(self._originals), key=lambda entry: entry[1][1].title):
             if original.file in usable and (original.group or original.title) not in held_out_groups:
@@ -203,7 +203,7 @@ class Recordings:
             "lacks_background": lacks_background,
         }
 
-    def recording(self, edits: Sequence[Edit], video: Video) -> dict[str, Any]:
+    def recording(self, edits: Sequence[Edit], video: ReviewVideo) -> dict[str, Any]:
         """Describe a recording for the editor."""
         index = self._indices[video.key]
         key, original = self._originals[index]

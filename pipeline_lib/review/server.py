@@ -23,7 +23,7 @@ from pipeline_lib.data.labels.edits import Edit
 from pipeline_lib.data.video.decode import DecodingError
 from pipeline_lib.review.recordings import Recordings
 from pipeline_lib.review.session import Session, revisions
-from pipeline_lib.review.videos import MAX_FPS, MAX_SECONDS, Video, audio_preview, frame_times, preview
+from pipeline_lib.review.videos import MAX_FPS, MAX_SECONDS, ReviewVideo, audio_preview, frame_times, preview
 from pipeline_lib.utils.errors import UserError
 
 LOOPBACK = "127.0.0.1"
@@ -65,7 +65,7 @@ def _secure(app: Flask, token: str) -> None:
         return Response(str(error), error.code if isinstance(error, HTTPException) else 400, mimetype="text/plain")
 
 
-def _video(session: Session, key: str) -> Video:
+def _video(session: Session, key: str) -> ReviewVideo:
     return session.labels.videos.get(key) or abort(404, "This video is not in the run.")
 
 

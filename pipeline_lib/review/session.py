@@ -18,7 +18,7 @@ from pipeline_lib.artifacts.atomic import write_bytes, write_json
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.provenance import artifact_digest
-from pipeline_lib.config.fusions import NAME, run_layout
+from pipeline_lib.config.fit import NAME, run_layout
 from pipeline_lib.config_loader.load import find_project
 from pipeline_lib.data.labels.edits import (
     CLASS_ACTIONS,
@@ -51,7 +51,7 @@ from pipeline_lib.fit.history import current_model
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.review.clips import Clips
 from pipeline_lib.review.recordings import Recordings
-from pipeline_lib.review.videos import Video
+from pipeline_lib.review.videos import ReviewVideo
 from pipeline_lib.utils.errors import UserError
 
 # A spreadsheet runs a cell that begins with one of these as a formula.
@@ -262,11 +262,11 @@ class Session:
     def _read_regions(self) -> dict[str, list[Region]]:
         return read_regions(self._regions) if self._regions and self._regions.is_file() else {}
 
-    def regions(self, video: Video) -> list[Region]:
+    def regions(self, video: ReviewVideo) -> list[Region]:
         """Return all regions of a video's file."""
         return regions_for(self._read_regions(), video.file)
 
-    def set_regions(self, video: Video, boxes: Mapping[str, Sequence[float]], for_all: bool) -> None:
+    def set_regions(self, video: ReviewVideo, boxes: Mapping[str, Sequence[float]], for_all: bool) -> None:
         """Replace the regions of a video's file. Each is then a recording that can be coded at once.
 
         Args:

@@ -18,7 +18,7 @@ from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.config.fusions import FusionSpec
+from pipeline_lib.config.fit import FusionSpec
 from pipeline_lib.data.labels.edits import VideoKey
 from pipeline_lib.data.video.content import read_shard_list
 from pipeline_lib.data.video.decode import DecodingOptions, decode_video
@@ -41,7 +41,7 @@ _CONTAINER_OPTIONS = {"movflags": "frag_keyframe+empty_moov+default_base_moof"}
 _ENCODER_OPTIONS = {"preset": "ultrafast", "tune": "zerolatency", "crf": "24", "g": "30"}
 
 
-class Video(NamedTuple):
+class ReviewVideo(NamedTuple):
     """A clip or recording that the page may show and edit.
 
     Attributes:
@@ -68,7 +68,7 @@ class Video(NamedTuple):
         return {"video": self.handle, "name": self.name, "path": self.file} | self.key._asdict() | fields
 
 
-def usable_videos(spec: FusionSpec, layout: Layout) -> dict[str, Video]:
+def usable_videos(spec: FusionSpec, layout: Layout) -> dict[str, ReviewVideo]:
     """Return the videos that the manifest has accepted, by id."""
     videos = {}
     frame_format = FrameFormat()
@@ -76,11 +76,11 @@ def usable_videos(spec: FusionSpec, layout: Layout) -> dict[str, Video]:
         for entry in read_shard_list(layout.shard_list(spec.fusion.dataset, shard)):
             key = VideoKey(entry["digest"], region=entry["region"][0] if entry.get("region") else "")
             decoding = DecodingOptions.of(entry, frame_format)
-            videos[entry["id"]] = Video(entry["id"], entry["id"], entry["path"], key, decoding)
+            videos[entry["id"]] = ReviewVideo(entry["id"], entry["id"], entry["path"], key, decoding)
     return videos
 
 
-def read_or_recall(read: Callable[[], Labels], schema: type[Labels], videos: Iterable[Video]) -> Labels:
+def read_or_recall(read: Callable[[], Labels], schema: type[Labels], videos: Iterable[ReviewVideo]) -> Labels:
     """Read the user's labels, and keep a copy in the current run for when the videos are not at hand.
 
     Args:

@@ -5,7 +5,7 @@ import pandas as pd
 import scipy.sparse
 import torch
 
-from pipeline_lib.config.fusions import FeatureSpec, Fusion, FusionSpec, HeadOptions
+from pipeline_lib.config.fit import FeatureSpec, Fusion, FusionSpec, HeadOptions
 from pipeline_lib.fit.clips import ClipModels, LabeledVideos
 
 SPEC = FusionSpec(name="m", fusion=Fusion(dataset="d", frame_format="f"), num_shards=1, num_folds=3, num_threads=1)

@@ -13,13 +13,13 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.rows import RowWriter
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.config.fusions import FeatureSpec, Fusion, FusionSpec, HeadOptions
+from pipeline_lib.config.fit import FeatureSpec, Fusion, FusionSpec, HeadOptions
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.data.manifest.build import build_manifest
 from pipeline_lib.data.video.recording import Timing
 from pipeline_lib.encoders.base import encoder_code
 from pipeline_lib.encoders.store import feature_attributes
-from pipeline_lib.fit.fuse import Fitted
+from pipeline_lib.fit.assemble import Fitted
 from pipeline_lib.fit.timelines import fit_timelines
 
 SECONDS = 60

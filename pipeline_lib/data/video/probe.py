@@ -32,7 +32,7 @@ from pipeline_lib.data.video.ffmpeg import FORMATS, PROTOCOLS, SQUARE_TOLERANCE,
 from pipeline_lib.data.video.signatures import SignatureBuilder
 from pipeline_lib.data.video.timing import (
     THUMBNAIL_SIDE,
-    Timing,
+    FrameRate,
     distinct_frames,
     frame_change,
     main_stream,
@@ -491,7 +491,7 @@ def _read_packets(
 
 def _stream_timing(
     container: InputContainer, stream: av.VideoStream, scan: _StreamScan, header: _Header
-) -> tuple[np.ndarray, Timing]:
+) -> tuple[np.ndarray, FrameRate]:
     """Return the seconds between consecutive frames, and the frame rate that they imply."""
     tick = float(stream.time_base or 0)
     if scan.decodes_all:

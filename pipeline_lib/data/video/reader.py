@@ -16,7 +16,7 @@ import av
 import cv2
 import numpy as np
 
-from pipeline_lib.data.video.timing import Timing, main_stream, measure_timing
+from pipeline_lib.data.video.timing import FrameRate, main_stream, measure_timing
 
 Box: TypeAlias = tuple[int, int, int, int]
 """Left, top, width and height, in pixels of the frame as a player shows it."""
@@ -53,7 +53,7 @@ class VideoError(ValueError):
     """A video cannot be read as requested."""
 
 
-def packet_timing(container: Any, track: Any) -> Timing:
+def packet_timing(container: Any, track: Any) -> FrameRate:
     """Measure the frame rate of a file's video track. This reads all packets, but decodes none."""
     # AVI stores no presentation times, and MPEG only some.
     clock = "dts" if container.format.name in ("avi", "mpeg", "mpegts") else "pts"
@@ -71,7 +71,7 @@ def packet_timing(container: Any, track: Any) -> Timing:
         # libavformat reports 25 fps for any raw stream, whatever its own header says.
         stated = [float(track.codec_context.framerate)]
     timing = measure_timing(tick * np.diff(ticks), tick, stated)
-    return timing if timing.fps else Timing(next(iter(stated), 25.0))
+    return timing if timing.fps else FrameRate(next(iter(stated), 25.0))
 
 
 def _decode(container: Any, track: Any) -> Iterator[av.VideoFrame | None]:
@@ -399,7 +399,7 @@ class Reader:
     def __init__(
         self,
         frames: Iterator[TimedFrame],
-        timing: Timing,
+        timing: FrameRate,
         pixel_aspect: float = 1.0,
         duration: float = 0.0,
         unused_bits: int = 0,
@@ -428,7 +428,7 @@ class Reader:
             self._frames = _without_jitter(self._frames, timing.fps)
 
     @classmethod
-    def of_track(cls, container: Any, track: Any, timing: Timing, unused_bits: int = 0) -> "Reader":
+    def of_track(cls, container: Any, track: Any, timing: FrameRate, unused_bits: int = 0) -> "Reader":
         """Create a reader of a video stream.
 
         Args:

@@ -48,7 +48,7 @@ def main_stream(container: Any) -> Any:
 
 
 @dataclass(frozen=True)
-class Timing:
+class FrameRate:
     """The frame rate of a video, as measured from its timestamps.
 
     Attributes:
@@ -62,7 +62,7 @@ class Timing:
     problem: str = ""
 
 
-def measure_timing(intervals: np.ndarray, tick: float, stated: Iterable[float | None]) -> Timing:
+def measure_timing(intervals: np.ndarray, tick: float, stated: Iterable[float | None]) -> FrameRate:
     """Measure the frame rate.
 
     Args:
@@ -71,14 +71,14 @@ def measure_timing(intervals: np.ndarray, tick: float, stated: Iterable[float | 
         stated: Nominal rates. The first that agrees with the timestamps is used, since it has no rounding error.
     """
     if not (intervals > 0).any():
-        return Timing()
+        return FrameRate()
 
     typical = np.quantile(intervals[intervals > 0], 0.75, method="lower")
     # A step back is either half of a swap, which cancels, or the start of a joined recording.
     running = np.sort(intervals[np.abs(intervals) <= _PAUSE * typical])
     seconds = float(running.sum())
     if seconds <= 0:
-        return Timing()
+        return FrameRate()
 
     tolerance = max(min(1.01 * tick, seconds / 50), seconds / 500)
     agreeing = (rate for rate in stated if rate and abs(len(running) / rate - seconds) <= tolerance)
@@ -94,8 +94,8 @@ def measure_timing(intervals: np.ndarray, tick: float, stated: Iterable[float | 
     longest = int(intervals.argmax())
     if intervals[longest] > max(_GAP_SECONDS, _GAP_FRAMES * typical):
         problem = f"clock gap: frame {longest + 1} comes {intervals[longest]:.0f} s after the one before"
-        return Timing(fps, min_fps, problem)
-    return Timing(fps, min_fps)
+        return FrameRate(fps, min_fps, problem)
+    return FrameRate(fps, min_fps)
 
 
 def frame_change(first: np.ndarray, second: np.ndarray) -> float:

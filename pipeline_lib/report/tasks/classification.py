@@ -22,7 +22,7 @@ from pipeline_lib.report.results import (
     SplitRuns,
     per_class,
 )
-from pipeline_lib.tasks.classification.metrics import Evaluation
+from pipeline_lib.tasks.classification.metrics import ClassificationMetrics
 from pipeline_lib.tasks.classification.scores import ScoreFile, same_clips
 from pipeline_lib.tasks.files import common_ids
 from pipeline_lib.utils.errors import UserError
@@ -91,7 +91,7 @@ class ClassificationPresentation(Presentation):
         """Compute the Video@1 difference."""
         runs = [ScoreFile(path) for path in split.paths]
         ids = common_ids(runs, split.names)
-        correct = np.array([Evaluation(run).videos["top1"].loc[ids] for run in runs], float)
+        correct = np.array([ClassificationMetrics(run).videos["top1"].loc[ids] for run in runs], float)
         resampled = ResampledGroups.of(ids, groups)
         difference = difference_of_videos(*split.separate(correct), split.paired, resampled)
         if difference.mean == difference.below == difference.above == 0:
@@ -112,7 +112,7 @@ class ClassificationPresentation(Presentation):
         videos = [runs[0].videos[row] for row in runs[0].rows(ids)]
         # Compare class names, because the two models may index classes differently.
         predicted = np.stack(
-            [np.array(run.classes, object)[Evaluation(run).videos["prediction"].loc[ids]] for run in runs]
+            [np.array(run.classes, object)[ClassificationMetrics(run).videos["prediction"].loc[ids]] for run in runs]
         )
         entries = []
         for name in runs[0].classes:
@@ -141,7 +141,7 @@ class ClassificationPresentation(Presentation):
     def mistakes(self, predictions: Path) -> list[Mistake]:
         """List the videos whose top-1 class is none of their labels, by descending confidence and then by id."""
         scores = ScoreFile(predictions)
-        results = Evaluation(scores).videos.to_dict("records")
+        results = ClassificationMetrics(scores).videos.to_dict("records")
         mistakes = [
             Mistake(video.id, ", ".join(video.labels), scores.classes[result["prediction"]], result["confidence"])
             for video, result in zip(scores.videos, results, strict=True)
@@ -159,7 +159,7 @@ def _confusion(result: Result) -> dict[str, Any]:
     """Build the ``rows`` of the first run's confusion matrix or, with many classes, its most confused ``pairs``."""
     scores = ScoreFile(result.runs[0].predictions)
     classes = scores.classes
-    matrix = Evaluation(scores).confusion
+    matrix = ClassificationMetrics(scores).confusion
     totals = matrix.sum(axis=1)
     rows = []
     pairs = []

@@ -26,7 +26,7 @@ from pipeline_lib.report.results import (
     per_class,
 )
 from pipeline_lib.tasks.detection.boxes import MIN_IOU, overlap
-from pipeline_lib.tasks.detection.metrics import Evaluation
+from pipeline_lib.tasks.detection.metrics import DetectionMetrics
 from pipeline_lib.tasks.detection.scores import DetectionFile
 from pipeline_lib.tasks.files import common_ids
 from pipeline_lib.utils.errors import UserError
@@ -110,13 +110,13 @@ def _load_keyframes(
         yield {"id": video.id, "time": video.times[item.keyframe], **image, **_annotations(file, item)}
 
 
-def _compared(split: SplitRuns) -> tuple[list[Evaluation], list[str], list[np.ndarray]]:
+def _compared(split: SplitRuns) -> tuple[list[DetectionMetrics], list[str], list[np.ndarray]]:
     """Load comparable evaluations.
 
     Returns:
         The evaluations, their common video ids, and for each the index into these ids of every keyframe, or −1.
     """
-    runs = [Evaluation(path) for path in split.paths]
+    runs = [DetectionMetrics(path) for path in split.paths]
     ids = common_ids([run.file for run in runs], split.names)
     pair = " and ".join(split.names)
     if any(run.names != runs[0].names for run in runs):

@@ -54,7 +54,7 @@ def evaluate_video(logits: np.ndarray, labels: list[int]) -> VideoResult:
     )
 
 
-class Evaluation:
+class ClassificationMetrics:
     """Classification metrics, computed in one streaming pass that keeps a few values per video.
 
     Attributes:
@@ -118,5 +118,5 @@ def compute_metrics(predictions: Path) -> dict[str, Any]:
     # Subsets with withheld labels are predicted for an external evaluation server.
     if not any(video.labels for video in scores.videos):
         return scores.summary({}) | content | {"per_class": []}
-    evaluation = Evaluation(scores)
+    evaluation = ClassificationMetrics(scores)
     return scores.summary(evaluation.summary()) | content | {"per_class": evaluation.class_table()}

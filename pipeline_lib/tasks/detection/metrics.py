@@ -29,7 +29,7 @@ from pipeline_lib.tasks.files import overflow_error
 from pipeline_lib.utils.errors import UserError
 
 
-class Evaluation:
+class DetectionMetrics:
     """A detection file with its stored protocol, which selects the classes and the evaluator.
 
     Attributes:
@@ -111,7 +111,7 @@ class Evaluation:
 
 def compute_metrics(predictions: Path) -> dict[str, Any]:
     """Compute the contents of ``metrics.json`` for a detection file."""
-    evaluation = Evaluation(predictions)
+    evaluation = DetectionMetrics(predictions)
     file = evaluation.file
     matches = evaluation.match(evaluation.evaluator)
     false_positives, num_empty = false_positives_on_empty(evaluation.people, evaluation.detections, evaluation.statuses)

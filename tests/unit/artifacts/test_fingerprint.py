@@ -8,7 +8,7 @@ import pytest
 
 from pipeline_lib.artifacts import fingerprint
 from pipeline_lib.artifacts.fingerprint import code_identity, package_hashes, read_lock, source_hashes
-from pipeline_lib.config.fusions import MOTION_WEIGHTS
+from pipeline_lib.config.fit import MOTION_WEIGHTS
 
 SOURCES = {
     "__init__": "",

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from pipeline_lib.config.fusions import EncoderOptions
+from pipeline_lib.config.fit import EncoderOptions
 from pipeline_lib.data.video.views import CONTEXT_BEFORE, View, activity_signals, sliding_views
 from pipeline_lib.encoders.activity import ActivityEncoder
 

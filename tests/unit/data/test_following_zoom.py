@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from pipeline_lib.config.fusions import EncoderOptions
+from pipeline_lib.config.fit import EncoderOptions
 from pipeline_lib.data.video.views import MIN_ZOOM_SIDE, View, sliding_views
 from pipeline_lib.encoders.motion import MotionEncoder
 

@@ -12,9 +12,9 @@ from sklearn.metrics.pairwise import cosine_similarity, rbf_kernel
 from synthetic_features import SPEC, SyntheticFeatures, labeled_videos
 
 from pipeline_lib.fit import heads
+from pipeline_lib.fit.calibration import DEFAULT_WEIGHT, Calibrator, choose_thresholds, fuse_heads
 from pipeline_lib.fit.clips import inner_folds, split_videos
 from pipeline_lib.fit.cross_validation import cross_validate, view_weights
-from pipeline_lib.fit.fusion import DEFAULT_WEIGHT, Calibrator, choose_thresholds, fuse_heads
 from pipeline_lib.fit.targets import NO_FOLD, UNKNOWN, Split, Targets, evenly_spaced
 from pipeline_lib.utils.errors import TooFewLabels
 

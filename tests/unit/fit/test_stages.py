@@ -21,10 +21,10 @@ from pipeline_lib.data.manifest.build import build_manifest
 from pipeline_lib.data.video.content import write_shard_list
 from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.fit import history
+from pipeline_lib.fit.assemble import fuse
 from pipeline_lib.fit.clips import fit_clips
 from pipeline_lib.fit.embed import PREVIEW_FRAMES, embed
-from pipeline_lib.fit.evaluation import Evaluation, read_results
-from pipeline_lib.fit.fuse import fuse
+from pipeline_lib.fit.evaluation import FitEvaluation, read_results
 from pipeline_lib.fit.report import clips_report, evaluations, next_commands, results_text, sentences, table
 from pipeline_lib.utils.errors import UserError
 
@@ -129,7 +129,7 @@ def test_undecodable_videos_are_named_and_fail_a_shard_only_beyond_the_limit(win
         run(3, 0.6)
 
 
-RESULTS = Evaluation(
+RESULTS = FitEvaluation(
     metric="top1",
     models={"both": {"top1": 0.75, "interval": [0.6, 0.9], "false_alarms_per_hour": 2.5}, "one": {"top1": 0.5}},
     final="both",

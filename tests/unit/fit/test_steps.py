@@ -9,7 +9,7 @@ import pytest
 from synthetic_recordings import APPEARANCE, AUXILIARY, FEATURE, SPEC, events, fit, write_run
 from tiny_backbones import tiny_backbone
 
-from pipeline_lib.config.fusions import EncoderOptions
+from pipeline_lib.config.fit import EncoderOptions
 from pipeline_lib.encoders.appearance import AppearanceEncoder
 from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.fit.cross_validation import cross_validate

@@ -10,7 +10,7 @@ from synthetic_recordings import AUXILIARY, FEATURE, SPEC, events, fit
 
 from pipeline_lib.artifacts import fingerprint
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.encoders.fused import FusedModel
+from pipeline_lib.encoders.fitted_model import FusedModel
 from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.fit.timelines import subsample_frequent_labels
 from pipeline_lib.models import hmm

@@ -31,7 +31,7 @@ from pipeline_lib.report.collect import Report, collect
 from pipeline_lib.report.results import EvaluatedRun, Result, SplitRuns
 from pipeline_lib.report.results_table import reported_for, result_tables, results_text
 from pipeline_lib.report.tasks import classification as classification_report
-from pipeline_lib.tasks.classification.metrics import Evaluation
+from pipeline_lib.tasks.classification.metrics import ClassificationMetrics
 from pipeline_lib.tasks.classification.scores import ScoreFile, write_scores
 from pipeline_lib.tasks.files import manifest_hash
 from pipeline_lib.utils.errors import UserError
@@ -134,7 +134,7 @@ def test_the_page_says_what_the_score_files_say(tree: Layout) -> None:
     report = collect(SPECIFICATION, tree.root)
     text = text_of(page(report))
     scores = ScoreFile(tree.scores("d3d", "1", "0", "two_clips"))
-    value = 100 * Evaluation(scores).summary()["video_top1"]
+    value = 100 * ClassificationMetrics(scores).summary()["video_top1"]
     assert f"{value:.1f}" in text
     assert f"{value - 75.9:+.1f}".replace("-", "−") in text
     baseline = ScoreFile(tree.scores("baseline", "1", "0", "two_clips"))

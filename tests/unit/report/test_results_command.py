@@ -16,7 +16,7 @@ from pipeline_lib.config.job_specs import (
     ReportedExperiment,
     ReportSpec,
 )
-from pipeline_lib.tasks.classification.metrics import Evaluation
+from pipeline_lib.tasks.classification.metrics import ClassificationMetrics
 from pipeline_lib.tasks.classification.scores import ScoreFile
 
 
@@ -42,7 +42,7 @@ def test_compare_prints_the_paired_difference(tree: Layout, capsys: pytest.Captu
     paths = [tree.scores(name, "1", "0", "p") for name in ("d3d", "baseline")]
     assert main(["analyze", "compare", *map(str, paths), "--json"]) == 0
     record = json.loads(capsys.readouterr().out)
-    first, second = (Evaluation(ScoreFile(path)).summary()["video_top1"] for path in paths)
+    first, second = (ClassificationMetrics(ScoreFile(path)).summary()["video_top1"] for path in paths)
     assert record["video_top1_difference"]["mean"] == pytest.approx(first - second)
     assert record["video_top1_difference"]["num_videos"] == 6
     assert len(record["per_class"]) == 3
@@ -84,7 +84,7 @@ def test_report_writes_to_its_place_and_prints_the_table(tree: Layout, capsys: p
     shown = capsys.readouterr().out
     assert str(tree.report("small")) in shown
     assert tree.report("small").is_file()
-    value = 100 * Evaluation(ScoreFile(tree.scores("both", "1", "0", "p"))).summary()["video_top1"]
+    value = 100 * ClassificationMetrics(ScoreFile(tree.scores("both", "1", "0", "p"))).summary()["video_top1"]
     # The footnote says that these untrained models are at chance.
     assert re.search(rf"both \[1\] +RGB +{value:.1f}", shown)
 

@@ -17,7 +17,7 @@ from pipeline_lib.objectives import detection
 from pipeline_lib.report.tasks.detection import PRESENTATION
 from pipeline_lib.tasks.detection.average_precision import match_detections, mean_average_precision
 from pipeline_lib.tasks.detection.boxes import Boxes
-from pipeline_lib.tasks.detection.metrics import Evaluation
+from pipeline_lib.tasks.detection.metrics import DetectionMetrics
 from pipeline_lib.tasks.detection.predictions import combine
 from pipeline_lib.tasks.detection.scores import DetectionFile, check, first_keyframes
 from pipeline_lib.training.inputs import open_train_index, training_clips
@@ -63,7 +63,7 @@ def test_a_trained_detector_knows_what_is_in_its_boxes(packed, spec):
 @pytest.mark.slow
 def test_truth_that_is_shuffled_between_people_leaves_a_detector_a_guess(packed, spec):
     run_evaluation(packed, spec)
-    evaluation = Evaluation(packed.layout.scores("tiny", "1", "0", "all"))
+    evaluation = DetectionMetrics(packed.layout.scores("tiny", "1", "0", "all"))
     file, actual = evaluation.file, evaluation.detections
     truth = Boxes.concatenate(
         [

@@ -20,7 +20,7 @@ from pipeline_lib.report.tasks.detection import (
     chosen_keyframes,
 )
 from pipeline_lib.tasks.detection.boxes import Boxes
-from pipeline_lib.tasks.detection.metrics import Evaluation, compute_metrics
+from pipeline_lib.tasks.detection.metrics import DetectionMetrics, compute_metrics
 from pipeline_lib.tasks.detection.predictions import combine
 from pipeline_lib.tasks.detection.scores import EvalVideo, Scored, write_detections
 from pipeline_lib.utils.errors import UserError
@@ -71,13 +71,13 @@ def test_tubes_and_boxes_are_evaluated_alike_where_people_keep_their_places(writ
 
 
 def test_without_whole_videos_there_are_no_tubes(written: Path) -> None:
-    evaluation = Evaluation(written)
+    evaluation = DetectionMetrics(written)
     object.__setattr__(evaluation.file.videos[0], "frames", np.arange(0, 2 * FRAMES, 2))
     assert evaluation.tubes() == {}
 
 
 def test_a_single_keyframe_of_each_video_makes_no_tubes(written: Path) -> None:
-    evaluation = Evaluation(written)
+    evaluation = DetectionMetrics(written)
     for video in evaluation.file.videos:
         object.__setattr__(video, "frames", np.zeros(1, np.int64))
     assert evaluation.tubes() == {}
@@ -94,7 +94,7 @@ def test_somebody_whose_action_does_not_count_is_still_somebody(tmp_path: Path) 
 
 
 def test_a_box_may_cover_two_people_who_stand_close_together(written: Path) -> None:
-    evaluation = Evaluation(written)
+    evaluation = DetectionMetrics(written)
     close = np.tile([LEFT, (0.02, 0.1, 0.42, 0.9)], (FRAMES, 1))
     evaluation.people = replace(evaluation.people, corners=np.tile(close, (2, 1)))
     # The boxes on the left cover both; those on the right cover nobody.
@@ -102,7 +102,7 @@ def test_a_box_may_cover_two_people_who_stand_close_together(written: Path) -> N
 
 
 def test_the_best_and_the_worst_keyframes_are_of_different_videos(written: Path) -> None:
-    best, worst = chosen_keyframes(Evaluation(written).file)
+    best, worst = chosen_keyframes(DetectionMetrics(written).file)
     assert [one.row for one in best] == [0, 1] and [one.row for one in worst] == [1, 0]
     assert best[0].score == pytest.approx(0.85) and worst[0].score == pytest.approx(0.15)
 
@@ -123,7 +123,7 @@ def test_videos_are_shown_in_the_order_of_their_own_best_and_worst_keyframes(tmp
         return np.concatenate([np.eye(2) * levels[min(frame, 1)] for frame in range(FRAMES)])
 
     videos = [known(0.9, 0.1), known(0.5, 0.4), known(0.8, 0.7)]
-    best, worst = chosen_keyframes(Evaluation(write_videos(tmp_path / "scores.h5", videos)).file, 2)
+    best, worst = chosen_keyframes(DetectionMetrics(write_videos(tmp_path / "scores.h5", videos)).file, 2)
     assert [(one.row, round(one.score, 3)) for one in best] == [(0, 0.9), (2, 0.8)]
     assert [(one.row, round(one.score, 3)) for one in worst] == [(0, 0.1), (1, 0.4)]
 
@@ -164,7 +164,7 @@ def test_a_box_that_another_one_stands_for_makes_no_keyframe_the_worst(tmp_path:
         "evaluate", [], {"task": "detection", "protocol": EvalConfig().model_dump(mode="json")}, {}, {}
     )
     write_detections(tmp_path / "scores.h5", [video], CLASSES, [2], [actual], record)
-    (best,), _ = chosen_keyframes(Evaluation(tmp_path / "scores.h5").file)
+    (best,), _ = chosen_keyframes(DetectionMetrics(tmp_path / "scores.h5").file)
     assert best.score == pytest.approx(0.9)
 
 
@@ -260,8 +260,8 @@ def test_an_ensemble_has_the_videos_that_all_its_members_have(tmp_path: Path) ->
     members = {
         name: write_videos(tmp_path / f"{name}.h5", [right] * count) for name, count in (("rgb", 3), ("flow", 2))
     }
-    combine(members, tmp_path / "scores.h5", dict(Evaluation(members["rgb"]).file.record))
-    actual = Evaluation(tmp_path / "scores.h5").file
+    combine(members, tmp_path / "scores.h5", dict(DetectionMetrics(members["rgb"]).file.record))
+    actual = DetectionMetrics(tmp_path / "scores.h5").file
     assert [video.id for video in actual.videos] == ["video0", "video1"] and len(actual.read(1).scores) == 2 * FRAMES
 
 

@@ -19,7 +19,7 @@ from pipeline_lib.report.results import SplitRuns
 from pipeline_lib.report.tasks.classification import PRESENTATION, student_teacher_distance
 from pipeline_lib.tasks.classification import predictions
 from pipeline_lib.tasks.classification import scores as score_files
-from pipeline_lib.tasks.classification.metrics import Evaluation, evaluate_video
+from pipeline_lib.tasks.classification.metrics import ClassificationMetrics, evaluate_video
 from pipeline_lib.tasks.classification.scores import (
     Clips,
     LabeledVideo,
@@ -59,7 +59,7 @@ def truth_of(scores: ScoreFile) -> np.ndarray:
 @given(seed=st.integers(0, 10_000), num_classes=st.integers(2, 12), clips=st.integers(1, 4))
 def test_accuracies_equal_scikit_learn(seed: int, num_classes: int, clips: int) -> None:
     scores = random_scores(seed, num_classes=num_classes, clips=clips)
-    evaluation = Evaluation(scores)
+    evaluation = ClassificationMetrics(scores)
     truth = truth_of(scores)
     mean = special.softmax(whole(scores).logits.astype(float), axis=1).reshape(-1, clips, num_classes).mean(axis=1)
     labels = np.arange(num_classes)
@@ -110,14 +110,14 @@ def test_the_video_score_averages_probabilities_not_logits() -> None:
     logits = np.array([[0, 2.0], [0, 2.0], [30.0, 0]], dtype=np.float32)
     scores = replaced(scores, logits=logits)
     assert logits.mean(axis=0).argmax() == 0
-    assert Evaluation(scores).videos["prediction"].tolist() == [1]
+    assert ClassificationMetrics(scores).videos["prediction"].tolist() == [1]
 
 
 def test_several_labels_count_once_when_one_is_hit() -> None:
     videos = (LabeledVideo("a", "validation", ("x", "y")), LabeledVideo("b", "validation", ("z",)))
     logits = np.array([[0, 5, 0], [0, 5, 0]], dtype=np.float32)
     scores = score_file(videos, ("x", "y", "z"), logits, {})
-    evaluation = Evaluation(scores)
+    evaluation = ClassificationMetrics(scores)
     assert evaluation.summary()["video_top1"] == 0.5
     assert [entry["accuracy"] for entry in evaluation.class_table()] == [0.0, 1.0, 0.0]
     assert evaluation.confusion.tolist() == [[0, 1, 0], [0, 1, 0], [0, 1, 0]]
@@ -167,7 +167,7 @@ def test_paired_difference_is_the_difference_of_the_accuracies() -> None:
     first, second = random_scores(1, signal=3.0), random_scores(2, signal=0.5)
     result = paired_difference([first], [second])
     assert result.mean == pytest.approx(
-        Evaluation(first).summary()["video_top1"] - Evaluation(second).summary()["video_top1"]
+        ClassificationMetrics(first).summary()["video_top1"] - ClassificationMetrics(second).summary()["video_top1"]
     )
     assert result.low < result.mean < result.high
     assert result.low > 0
@@ -236,7 +236,7 @@ def test_models_that_never_disagree_are_not_known_to_be_equal() -> None:
 def test_the_difference_is_that_of_the_means_over_all_runs() -> None:
     runs = [random_scores(seed, signal=signal) for seed, signal in ((1, 3.0), (2, 1.0), (3, 0.5))]
     result = paired_difference(runs[:1], runs[1:], paired=False)
-    accuracies = [Evaluation(one).summary()["video_top1"] for one in runs]
+    accuracies = [ClassificationMetrics(one).summary()["video_top1"] for one in runs]
     assert result.mean == pytest.approx(accuracies[0] - np.mean(accuracies[1:]))
     assert (result.num_first, result.num_second) == (1, 2)
     assert result.over == "videos only; fewer than 3 seeds"
@@ -276,7 +276,7 @@ def test_pairing_is_narrower_than_independent_samples() -> None:
     logits[:30] = 0
     second = replaced(first, logits=logits)
     result = paired_difference([first], [second])
-    share = Evaluation(first).summary()["video_top1"]
+    share = ClassificationMetrics(first).summary()["video_top1"]
     assert result.high - result.low < 2 * 1.96 * np.sqrt(2 * share * (1 - share) / 400) / 2
 
 
@@ -330,9 +330,9 @@ def test_per_class_differences_add_up() -> None:
     weights = np.array([row.num_examples for row in rows])
     total = (np.array([row.difference for row in rows]) * weights).sum() / weights.sum()
     assert total == pytest.approx(
-        Evaluation(first).summary()["video_top1"] - Evaluation(second).summary()["video_top1"]
+        ClassificationMetrics(first).summary()["video_top1"] - ClassificationMetrics(second).summary()["video_top1"]
     )
-    table = {entry["class"]: entry["accuracy"] for entry in Evaluation(first).class_table()}
+    table = {entry["class"]: entry["accuracy"] for entry in ClassificationMetrics(first).class_table()}
     assert all(table[row.name] == pytest.approx(row.first, abs=1e-6) for row in rows)
 
 
@@ -393,12 +393,14 @@ def test_scores_that_are_no_numbers_are_refused_and_not_taken_for_right() -> Non
     logits = whole(scores).logits.copy()
     logits[7] = np.nan
     with pytest.raises(UserError, match=r"v0002.*finite"):
-        Evaluation(replaced(scores, logits=logits))
+        ClassificationMetrics(replaced(scores, logits=logits))
 
 
 def test_an_ensemble_of_different_clips_has_no_accuracy_of_clips(tmp_path: Path) -> None:
     first, second = random_scores(1), random_scores(2, clips=2)
     (tmp_path / "same").mkdir()
-    assert "clip_top1" in Evaluation(combine({"a": first, "b": random_scores(2)}, tmp_path / "same")).summary()
-    summary = Evaluation(combine({"a": first, "b": second}, tmp_path)).summary()
+    assert (
+        "clip_top1" in ClassificationMetrics(combine({"a": first, "b": random_scores(2)}, tmp_path / "same")).summary()
+    )
+    summary = ClassificationMetrics(combine({"a": first, "b": second}, tmp_path)).summary()
     assert "clip_top1" not in summary and summary["video_top1"] > 0

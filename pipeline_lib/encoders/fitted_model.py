@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from pipeline_lib.config.fusions import FusedConfig
+from pipeline_lib.config.fit import FusedConfig
 from pipeline_lib.data.video.views import View
 from pipeline_lib.encoders.base import Encoders, encoder_class, encoder_code, encoder_identity
 from pipeline_lib.utils.errors import UserError

@@ -17,12 +17,12 @@ from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.provenance import artifact_digest, companion_digests, distribution_versions, require_record
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import read_table, write_table
-from pipeline_lib.config.fusions import EncoderOptions, FeatureSpec, FusedConfig, FusionSpec
+from pipeline_lib.config.fit import EncoderOptions, FeatureSpec, FusedConfig, FusionSpec
 from pipeline_lib.encoders.base import Encoders, encoder_class
 from pipeline_lib.encoders.store import FeatureStore
+from pipeline_lib.fit.calibration import FusionWeights
 from pipeline_lib.fit.cross_validation import HeadKey, SplitModel
-from pipeline_lib.fit.evaluation import Evaluation
-from pipeline_lib.fit.fusion import FusionWeights
+from pipeline_lib.fit.evaluation import FitEvaluation
 from pipeline_lib.fit.heads import fit_neighbors
 from pipeline_lib.fit.report import evaluations
 from pipeline_lib.fit.targets import evenly_spaced
@@ -36,7 +36,7 @@ class Fitted(NamedTuple):
 
     config: FusedConfig
     tensors: dict[str, torch.Tensor]
-    results: Evaluation
+    results: FitEvaluation
     predictions: pa.Table
     report: str
 
