@@ -27,7 +27,7 @@ from pipeline_lib.data.labels.events import (
     widen_points,
 )
 from pipeline_lib.data.video.reader import MAX_MISSING_FRACTION, missing_fraction
-from pipeline_lib.data.video.views import STEPS_PER_WINDOW
+from pipeline_lib.data.video.views import STEPS_PER_WINDOW, step_times
 from pipeline_lib.encoders.fitted_model import FusedHeads
 from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.fit import heads
@@ -105,7 +105,7 @@ class Steps:
         observed = []
         for id, recording in self.recordings.items():
             timing = self.timings[id]
-            times = timing.start + (np.arange(store.num_rows(id)) + 0.5) / self.fps
+            times = timing.start + step_times(store.num_rows(id), spec.window)
             states = self._states(recording.events, times)
             # A single chain is known wherever background is: during an event, or if all classes were scored.
             is_known = known(recording, self.classes, times)

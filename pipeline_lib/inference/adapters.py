@@ -36,7 +36,7 @@ from pipeline_lib.data.video.in_memory import JpegVideo
 from pipeline_lib.data.video.reader import MAX_MISSING_FRACTION, missing_fraction, to_rgb
 from pipeline_lib.data.video.recording import Timing, VideoReader, per_region, read_windows
 from pipeline_lib.data.video.regions import Region
-from pipeline_lib.data.video.views import PAIR_SECONDS, STEPS_PER_WINDOW, sample_views, sliding_views
+from pipeline_lib.data.video.views import PAIR_SECONDS, STEPS_PER_WINDOW, sample_views, sliding_views, step_times
 from pipeline_lib.encoders.fitted_model import FusedModel
 from pipeline_lib.encoders.store import feature_attributes, find_features, read_timing
 from pipeline_lib.evaluation.evaluate import TrainedNetwork
@@ -477,10 +477,6 @@ class EventAdapter(ViewAdapter):
         probabilities = hmm.decode(rows["scores"] * is_observed[:, None, None, None], **self.model.hmm)
         return probabilities, find_unfamiliar(rows["familiarity"] * is_observed)
 
-    def _step_times(self, first: int, end: int) -> np.ndarray:
-        """Return the middle of some steps, in seconds after the first frame."""
-        return np.asarray((np.arange(first, end) + 0.5) * self.config.window / STEPS_PER_WINDOW)
-
     def _score_file(self, path: Path, regions: Sequence[Region | None], cache: Path) -> list[tuple[Arrays, Timing]]:
         """Score all windows of each region: from the run's features, or after those that are finished in ``cache``."""
         from_run = [self._stored_scores(path, region) for region in regions]
@@ -510,7 +506,7 @@ class EventAdapter(ViewAdapter):
 
         timelines = []
         for region, (rows, timing) in zip(regions, scored, strict=True):
-            times = self._step_times(0, len(rows["scores"]))
+            times = step_times(len(rows["scores"]), self.config.window)
             decoded = self._decode(rows, timing.start + times, timing.missing)
             timelines.append(self._timeline(path, region, timing, times, decoded))
         return timelines
@@ -540,7 +536,7 @@ class EventAdapter(ViewAdapter):
         def predictions(step: int, count: int) -> Iterator[Prediction]:
             if step < 0 or step % stride:
                 return
-            times = self._step_times(count - len(history), count)
+            times = step_times(len(history), config.window, first=count - len(history))
             second = float(times[step - count])
             for region, name in enumerate(stream.regions):
                 missing = stream.missing(region)

@@ -14,7 +14,7 @@ from pipeline_lib.data.datasets.events import listed_recordings
 from pipeline_lib.data.labels.events import BACKGROUND, Recording, active, known
 from pipeline_lib.data.listing.schema import ACCEPTED, TEST, UNLABELED
 from pipeline_lib.data.video.reader import missing_fraction
-from pipeline_lib.data.video.views import STEPS_PER_WINDOW
+from pipeline_lib.data.video.views import STEPS_PER_WINDOW, step_times
 from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.utils.errors import UserError, nearest
@@ -73,7 +73,7 @@ class RunFeatures:
         """List the windows of a recording with the classes at their centers."""
         timing = self._store.timing(id)
         step = window / STEPS_PER_WINDOW
-        times = timing.start + (np.arange(self._store.num_rows(id)) + 0.5) * step
+        times = timing.start + step_times(self._store.num_rows(id), window)
         classes = sorted({BACKGROUND, *recording.unscored, *(event.label for event in recording.events)})
 
         # A point event gets the nearest window.

@@ -45,6 +45,7 @@ class View(NamedTuple):
         num_frames: The number of ``frames``. In a recording, 2 gives two neighboring frames.
         side: Their height and width in pixels.
         stride: In a recording, this many consecutive windows share the view, which saves time.
+        normalize: Brighten dark ``frames`` and stretch their contrast. Turn this off to keep the original levels.
 
     Examples:
         >>> from flowdistill import View
@@ -57,6 +58,7 @@ class View(NamedTuple):
     num_frames: int = 4
     side: int = 224
     stride: int = 1
+    normalize: bool = True
 
 
 class _Box(NamedTuple):
@@ -213,15 +215,34 @@ def sample_views(frames: Sequence[np.ndarray], fps: float, views: Mapping[str, V
         if view.kind == "frames":
             # The whole frame and the zoom take turns, so that together they see twice as many moments.
             times = (np.arange(view.num_frames) + (0.75 if view.zoom else 0.25)) / view.num_frames
-            images = [cv2.LUT(read(int(time * len(frames))), curve) for time in times]
+            images = [read(int(time * len(frames))) for time in times]
+            if view.normalize:
+                images = [cv2.LUT(image, curve) for image in images]
         arrays[name] = _to_view(images, view, square)
     return arrays
 
 
 STEPS_PER_WINDOW = 4
 """Windows along a recording overlap, so that this many cover each moment."""
-_PAIRS_PER_STEP = NUM_PAIRS // STEPS_PER_WINDOW
-_MARGIN_PAIRS = (NUM_PAIRS - _PAIRS_PER_STEP) // 2
+PAIRS_PER_STEP = NUM_PAIRS // STEPS_PER_WINDOW
+_MARGIN_PAIRS = (NUM_PAIRS - PAIRS_PER_STEP) // 2
+
+
+def step_times(num_steps: int, window: float, first: int = 0) -> np.ndarray:
+    """Return the centers of consecutive steps, in seconds after the first frame of a recording.
+
+    A step is the stride of ``sliding_views``, so these are also the centers of its windows.
+
+    Args:
+        num_steps: The number of steps.
+        window: The length of a window in seconds.
+        first: The index of the first step.
+
+    Examples:
+        >>> step_times(3, window=2.0)
+        array([0.25, 0.75, 1.25])
+    """
+    return (first + np.arange(num_steps) + 0.5) * window / STEPS_PER_WINDOW
 
 
 def frame_gap(fps: float) -> int:
@@ -428,8 +449,8 @@ def activity_signals(images: Iterable[np.ndarray]) -> Iterator[np.ndarray]:
 
 def _activity_views(images: Iterable[np.ndarray]) -> Iterator[np.ndarray]:
     """Yield the ``activity`` view of each step, from one gray image per pair."""
-    neighborhoods = _neighborhoods(activity_signals(images), 0, _PAIRS_PER_STEP - 1)
-    steps = (np.mean(signals, axis=0) for signals in itertools.islice(neighborhoods, 0, None, _PAIRS_PER_STEP))
+    neighborhoods = _neighborhoods(activity_signals(images), 0, PAIRS_PER_STEP - 1)
+    steps = (np.mean(signals, axis=0) for signals in itertools.islice(neighborhoods, 0, None, PAIRS_PER_STEP))
     for context in _neighborhoods(steps, CONTEXT_BEFORE, CONTEXT_AFTER):
         yield np.array(context)
 
@@ -478,7 +499,7 @@ def _follow_subject(pairs: Iterable[_Pair]) -> Iterator[_Pair]:
     """
     recent = np.zeros((MOTION_HEIGHT, MOTION_WIDTH), np.float32)
     box = None
-    for quarter in slide(pairs, _PAIRS_PER_STEP, _PAIRS_PER_STEP, start=-(_MARGIN_PAIRS % _PAIRS_PER_STEP)):
+    for quarter in slide(pairs, PAIRS_PER_STEP, PAIRS_PER_STEP, start=-(_MARGIN_PAIRS % PAIRS_PER_STEP)):
         motion = _motion_map(np.stack([pair.resized for pair in quarter[::2]]))
         if motion.sum() >= 1:
             recent = _ZOOM_DECAY * recent + motion
@@ -495,12 +516,12 @@ def _window_view(pairs: Sequence[_Pair], view: View) -> np.ndarray:
 
     if view.num_frames == 2:
         # Look ahead to the middle of the steps that share this view.
-        frames = list(pairs[min(_MARGIN_PAIRS + _PAIRS_PER_STEP * view.stride // 2, NUM_PAIRS - 1)].rgb)
+        frames = list(pairs[min(_MARGIN_PAIRS + PAIRS_PER_STEP * view.stride // 2, NUM_PAIRS - 1)].rgb)
     else:
         times = (np.arange(view.num_frames) + 0.5) / view.num_frames
         frames = [pairs[int(time * NUM_PAIRS)].rgb[0] for time in times]
     images = _to_view(frames, view, pairs[-1].box)
-    return np.asarray(tone_curve(images)[images])
+    return np.asarray(tone_curve(images)[images]) if view.normalize else images
 
 
 def sliding_views(
@@ -534,9 +555,9 @@ def sliding_views(
     if any(view.zoom for view in views.values()):
         pairs = _follow_subject(pairs)
 
-    neighborhoods = _neighborhoods(pairs, _MARGIN_PAIRS, _MARGIN_PAIRS + _PAIRS_PER_STEP - 1)
+    neighborhoods = _neighborhoods(pairs, _MARGIN_PAIRS, _MARGIN_PAIRS + PAIRS_PER_STEP - 1)
     arrays = {}
-    for step, window_pairs in enumerate(itertools.islice(neighborhoods, 0, None, _PAIRS_PER_STEP)):
+    for step, window_pairs in enumerate(itertools.islice(neighborhoods, 0, None, PAIRS_PER_STEP)):
         context = next(contexts)
         for name, view in views.items():
             if step % view.stride == 0:
