@@ -17,3 +17,8 @@ repos:
         entry: .venv/bin/snakefmt
         language: system
         files: (^Snakefile|\.smk)$
+      - id: deno-fmt
+        name: deno fmt
+        entry: .venv/bin/deno fmt
+        language: system
+        files: ^pipeline_lib/review/static/.*\.js$

@@ -10,6 +10,7 @@ STAMP := .venv/.installed
 # A crashed worker ends the run, because xdist can wait forever for its replacement.
 PYTEST = PATH="$(CURDIR)/$(BIN):$$PATH" pytest --numprocesses $(PROCESSES) --dist loadscope --max-worker-restart 0
 
+DENO := DENO_NO_UPDATE_CHECK=1 $(BIN)/deno
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 
 # pip is the last file of a new environment, so an attempt that failed (Debian without python3-venv) is repeated.
@@ -56,10 +57,11 @@ docs: $(STAMP) ## build the documentation site into site/; `.venv/bin/mkdocs ser
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict --quiet
 
 .PHONY: format
-format: $(STAMP) ## format Python and Snakemake files
+format: $(STAMP) ## format Python, Snakemake and JavaScript files
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 	$(BIN)/snakefmt Snakefile rules
+	$(DENO) fmt --quiet
 
 .PHONY: lock
 lock: $(STAMP) ## for maintainers: run the golden tests, then declare that the code gives the same results (docs/reruns.md)
@@ -71,12 +73,14 @@ check-lock: $(STAMP) ## fail if stages.lock is out of date; required on main, no
 	$(BIN)/python -m pipeline_lib.artifacts.fingerprint --check
 
 .PHONY: lint
-lint: $(STAMP) ## format, lint, import order, types, snakemake --lint, Dockerfile
+lint: $(STAMP) ## check the format, lint and types of Python and JavaScript, the import order, the rules and the Dockerfile
 	$(BIN)/ruff format --check --quiet .
 	$(BIN)/ruff check --quiet .
 	$(BIN)/lint-imports --no-cache --no-logo
 	$(BIN)/mypy
 	$(BIN)/snakefmt --check Snakefile rules
+	$(DENO) fmt --check
+	$(DENO) lint --quiet
 	$(BIN)/hadolint Dockerfile
 	@PATH="$(CURDIR)/$(BIN):$$PATH" snakemake --lint
 

@@ -2,13 +2,36 @@
 
 import { checkView, labelView } from "./clips.js";
 import {
-  CLASS_KEYS, NO_CLASS, byId, colored, counted, element, enqueue, get, percent, post, save, setState, showError, state, undo,
+  byId,
+  CLASS_KEYS,
+  colored,
+  counted,
+  element,
+  enqueue,
+  get,
+  NO_CLASS,
+  percent,
+  post,
+  save,
+  setState,
+  showError,
+  state,
+  undo,
 } from "./common.js";
 import { recordingsView } from "./recordings.js";
 import { resultsView } from "./results.js";
 
 const VIEWS = { "#label": labelView, "#check": checkView, "#recordings": recordingsView, "#results": resultsView };
-const KEY_NAMES = { " ": "Space", Escape: "Esc", PageUp: "PgUp", PageDown: "PgDn", ArrowLeft: "←", ArrowRight: "→", ArrowUp: "↑", ArrowDown: "↓" };
+const KEY_NAMES = {
+  " ": "Space",
+  Escape: "Esc",
+  PageUp: "PgUp",
+  PageDown: "PgDn",
+  ArrowLeft: "←",
+  ArrowRight: "→",
+  ArrowUp: "↑",
+  ArrowDown: "↓",
+};
 const METRICS = { top1: "accuracy", map: "mAP", f1_50: "F1@0.5" };
 const HELD_OUT = { folds: "in cross-validation", validation: "on your validation set", test: "on your test set" };
 const POLL_MILLISECONDS = 500;
@@ -47,9 +70,15 @@ function navigate(hash) {
 const classKeyText = () => (state.kind === "clips" ? "label" : "start, stop a bout");
 
 function showHelp() {
-  const entries = [{ keys: ["1", "2", "3"], help: classKeyText() }, { keys: ["n"], help: "name a class" }, ...commands()];
+  const entries = [
+    { keys: ["1", "2", "3"], help: classKeyText() },
+    { keys: ["n"], help: "name a class" },
+    ...commands(),
+  ];
   const keysOf = (entry) => element("span", "", ...entry.keys.map((key) => element("kbd", "", keyName(key))));
-  byId("key-list").replaceChildren(...entries.map((entry) => element("p", "", keysOf(entry), entry.help ?? entry.text)));
+  byId("key-list").replaceChildren(
+    ...entries.map((entry) => element("p", "", keysOf(entry), entry.help ?? entry.text)),
+  );
   byId("help").showModal();
 }
 
@@ -83,12 +112,18 @@ async function defineClass(label) {
 
 async function renameClass(label) {
   await view.close?.();
-  const answer = prompt(`Rename “${label}”. The name of another class merges the two, and an empty name deletes it.`, label)?.trim() ?? label;
+  const answer =
+    prompt(`Rename “${label}”. The name of another class merges the two, and an empty name deletes it.`, label)
+      ?.trim() ?? label;
   const other = findClass(answer) === label ? undefined : findClass(answer);
   try {
     if (answer !== label) {
       const outcome = other ? `merged into ${other}` : `renamed to ${answer}`;
-      await save([{ action: "rename", label, name: other ?? answer }], `${label} ${answer ? outcome : "deleted"}`, openView);
+      await save(
+        [{ action: "rename", label, name: other ?? answer }],
+        `${label} ${answer ? outcome : "deleted"}`,
+        openView,
+      );
     }
   } finally {
     await openView();
@@ -112,7 +147,9 @@ function drawClasses() {
   byId("class-names").replaceChildren(...state.classes.map((name) => new Option(name)));
   byId("progress").textContent = state.progress;
   byId("unapplied").hidden = state.unapplied.length === 0;
-  byId("unapplied").textContent = `Edits of ${counted(state.unapplied.length, "video")} are not applied (missing, changed or held out): ${state.unapplied.slice(0, 3).join(", ")}`;
+  byId("unapplied").textContent = `Edits of ${
+    counted(state.unapplied.length, "video")
+  } are not applied (missing, changed or held out): ${state.unapplied.slice(0, 3).join(", ")}`;
 }
 
 function svgElement(tag, attributes, ...children) {
@@ -135,7 +172,9 @@ function drawCurve(points) {
   curve.append(svgElement("text", { x: 254, y: 112, "text-anchor": "end" }, counted(maxLabels, "label")));
   for (const metric of ["random_accuracy", "accuracy"]) {
     const known = points.filter((point) => Number.isFinite(point[metric]));
-    const line = svgElement("polyline", { points: known.map((point) => `${x(point.num_labels)},${y(point[metric])}`).join(" ") });
+    const line = svgElement("polyline", {
+      points: known.map((point) => `${x(point.num_labels)},${y(point[metric])}`).join(" "),
+    });
     const dots = known.map((point) => {
       const title = svgElement("title", {}, `${percent(point[metric])} with ${counted(point.num_labels, "label")}`);
       return svgElement("circle", { cx: x(point.num_labels), cy: y(point[metric]), r: 3 }, title);
@@ -145,11 +184,17 @@ function drawCurve(points) {
 }
 
 function accuracyOf(point) {
-  return [percent(point.accuracy), `${METRICS[point.metric] ?? point.metric} ${HELD_OUT[point.held_out] ?? "held out"}`];
+  return [
+    percent(point.accuracy),
+    `${METRICS[point.metric] ?? point.metric} ${HELD_OUT[point.held_out] ?? "held out"}`,
+  ];
 }
 
 function drawModel() {
-  const points = state.curve.map((point) => ({ ...point, random_accuracy: point.num_random_correct / point.num_random }));
+  const points = state.curve.map((point) => ({
+    ...point,
+    random_accuracy: point.num_random_correct / point.num_random,
+  }));
   const last = points.at(-1);
   byId("stale").textContent = state.is_stale && last ? "labels have changed" : "";
   byId("report").hidden = !state.has_report;
@@ -163,17 +208,23 @@ function drawModel() {
   byId("accuracy").replaceChildren(element("b", "", figure), meaning);
   drawCurve(points.filter((point) => point.metric === last.metric));
   if (state.lacks_background) {
-    byId("caveat").append(element("p", "", element("b", "", "Almost no background is marked, so this score means little.")));
+    byId("caveat").append(
+      element("p", "", element("b", "", "Almost no background is marked, so this score means little.")),
+    );
   }
   // Nothing is ever chosen or edited in the user's own held-out set.
   if (["test", "validation"].includes(last.held_out)) {
     return;
   }
   if (last.num_chosen > 0) {
-    byId("caveat").append(element("p", "", "This is biased: the model chose hard examples, and hinted at their labels."));
+    byId("caveat").append(
+      element("p", "", "This is biased: the model chose hard examples, and hinted at their labels."),
+    );
   }
   if (last.num_random > 0) {
-    const sample = ` on ${counted(last.num_random, "random clip")}${last.num_random < 30 ? ", too few to be precise" : ""}.`;
+    const sample = ` on ${counted(last.num_random, "random clip")}${
+      last.num_random < 30 ? ", too few to be precise" : ""
+    }.`;
     byId("caveat").append(element("p", "", "Unbiased: ", element("b", "", percent(last.random_accuracy)), sample));
   }
 }
@@ -222,7 +273,9 @@ async function followTraining(training) {
 
 async function retrain() {
   const question =
-    `Only ${Math.round(state.background_seconds)} s are marked as background, so the model will see events everywhere. ` +
+    `Only ${
+      Math.round(state.background_seconds)
+    } s are marked as background, so the model will see events everywhere. ` +
     "Press D (done up to here) or F (finish this recording) where you have coded every bout.\n\nTrain anyway?";
   if (!isTraining && (!state.lacks_background || confirm(question))) {
     followTraining(await post("retrain"));
@@ -284,7 +337,10 @@ document.addEventListener("statechange", drawClasses);
 document.addEventListener("statechange", drawModel);
 document.addEventListener("keydown", handleKey);
 // After a click, keys belong to the view again.
-document.addEventListener("click", (event) => event.detail && event.target.closest("button, a, [type=checkbox]")?.blur());
+document.addEventListener(
+  "click",
+  (event) => event.detail && event.target.closest("button, a, [type=checkbox]")?.blur(),
+);
 window.addEventListener("hashchange", () => enqueue(openView, { always: true }));
 byId("show-log").onclick = () => byId("log").showModal();
 byId("cancel").onclick = () => {

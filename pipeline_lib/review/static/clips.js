@@ -1,8 +1,20 @@
 // The Label and Check views: a grid of looping clips.
 
 import {
-  NO_CLASS, byId, colored, counted, dropWaitingCommands, element, enqueue, get, isMultiLabel, request, save,
-  showEmpty, showSection, state,
+  byId,
+  colored,
+  counted,
+  dropWaitingCommands,
+  element,
+  enqueue,
+  get,
+  isMultiLabel,
+  NO_CLASS,
+  request,
+  save,
+  showEmpty,
+  showSection,
+  state,
 } from "./common.js";
 
 const NUM_COLUMNS = 4;
@@ -38,7 +50,9 @@ function captionOf(clip) {
     chips.append(page.view === "label" ? "skipped" : "label removed");
   }
   if (page.view === "check") {
-    lines.push(element("div", "chips", element("span", "owner", "Model says"), ...chipsOf(clip.prediction, "predicted")));
+    lines.push(
+      element("div", "chips", element("span", "owner", "Model says"), ...chipsOf(clip.prediction, "predicted")),
+    );
   } else if (!clip.done) {
     chips.append(...(clip.prediction ? chipsOf(clip.prediction, "predicted", "?") : ["unlabeled"]));
   }
@@ -91,7 +105,12 @@ async function downloadPreviews(waiting) {
 }
 
 function createTile(clip, index) {
-  const video = Object.assign(document.createElement("video"), { autoplay: true, loop: true, muted: true, playsInline: true });
+  const video = Object.assign(document.createElement("video"), {
+    autoplay: true,
+    loop: true,
+    muted: true,
+    playsInline: true,
+  });
   const part = Object.assign(element("button", "part"), { hidden: true });
   const tile = element("figure", "tile", video, part, element("figcaption", ""));
   tile.dataset.video = clip.video;
@@ -144,7 +163,10 @@ async function loadBatch() {
   const clips = await load("batch");
   if (clips.length === 0) {
     clear();
-    showEmpty("Every clip has a label", "Retrain, then look for wrong labels under Check. To label more, add videos to your folder and retrain.");
+    showEmpty(
+      "Every clip has a label",
+      "Retrain, then look for wrong labels under Check. To label more, add videos to your folder and retrain.",
+    );
     return;
   }
   let title = "Typical clips.";
@@ -165,15 +187,23 @@ function fillFilters() {
     counts.set(confusionOf(clip), (counts.get(confusionOf(clip)) ?? 0) + 1);
   }
   const confusions = [...counts].sort((one, other) => other[1] - one[1]).slice(0, MAX_CONFUSIONS);
-  byId("class-filter").replaceChildren(new Option("All classes", ""), ...state.classes.map((name) => new Option(name, name)));
-  byId("confusion-filter").replaceChildren(new Option("All confusions", ""), ...confusions.map(([text, count]) => new Option(`${text} (${count})`, text)));
+  byId("class-filter").replaceChildren(
+    new Option("All classes", ""),
+    ...state.classes.map((name) => new Option(name, name)),
+  );
+  byId("confusion-filter").replaceChildren(
+    new Option("All confusions", ""),
+    ...confusions.map(([text, count]) => new Option(`${text} (${count})`, text)),
+  );
 }
 
 function applyFilters() {
   const label = byId("class-filter").value;
   const confusion = byId("confusion-filter").value;
   const labeled = suspects.filter((clip) => clip.labels);
-  matches = labeled.filter((clip) => (!label || clip.labels.includes(label)) && (!confusion || confusionOf(clip) === confusion));
+  matches = labeled.filter((clip) =>
+    (!label || clip.labels.includes(label)) && (!confusion || confusionOf(clip) === confusion)
+  );
   showSuspects(0);
 }
 
@@ -189,7 +219,10 @@ async function loadSuspects() {
   suspects = await load("check");
   if (suspects.length === 0) {
     clear();
-    showEmpty("Nothing to check", "Label clips of at least two classes. The labels that the model doubts most then appear here.");
+    showEmpty(
+      "Nothing to check",
+      "Label clips of at least two classes. The labels that the model doubts most then appear here.",
+    );
     return;
   }
   fillFilters();
@@ -221,15 +254,19 @@ async function decide(action, labels, description) {
   const clip = page.clips[current];
   const before = { page, current, labels: clip.labels, done: clip.done, revision: clip.revision };
   const label = labels ? labels.join("|") || NO_CLASS : "";
-  const revision = await save([{ action, video: clip.video, revision: clip.revision, label, reason: clip.reason }], description, () => {
-    Object.assign(clip, { labels: before.labels, done: before.done, revision: before.revision });
-    if (location.hash === `#${before.page.view}`) {
-      if (page !== before.page) {
-        showPage(before.page);
+  const revision = await save(
+    [{ action, video: clip.video, revision: clip.revision, label, reason: clip.reason }],
+    description,
+    () => {
+      Object.assign(clip, { labels: before.labels, done: before.done, revision: before.revision });
+      if (location.hash === `#${before.page.view}`) {
+        if (page !== before.page) {
+          showPage(before.page);
+        }
+        moveTo(before.current);
       }
-      moveTo(before.current);
-    }
-  });
+    },
+  );
   Object.assign(clip, { labels, done: true, revision });
   draw();
 }
@@ -259,7 +296,9 @@ const confirm = onClip((clip) => {
   const labels = clip.labels ?? clip.prediction;
   return clip.done || (labels ? setLabels(labels) : false);
 });
-const skip = onClip((clip) => (clip.labels ? decide("unlabel", null, "label removed") : decide("skip", null, "skipped")));
+const skip = onClip((
+  clip,
+) => (clip.labels ? decide("unlabel", null, "label removed") : decide("skip", null, "skipped")));
 const toggleZoom = () => grid.classList.toggle("zoomed");
 
 const sharedCommands = [
@@ -268,7 +307,8 @@ const sharedCommands = [
   {
     keys: ["ArrowLeft", "ArrowRight", "ArrowUp", "ArrowDown"],
     text: "move",
-    run: (key) => moveTo(current + { ArrowLeft: -1, ArrowRight: 1, ArrowUp: -NUM_COLUMNS, ArrowDown: NUM_COLUMNS }[key]),
+    run: (key) =>
+      moveTo(current + { ArrowLeft: -1, ArrowRight: 1, ArrowUp: -NUM_COLUMNS, ArrowDown: NUM_COLUMNS }[key]),
   },
 ];
 

@@ -1,7 +1,18 @@
 // What all views share: the server's API, the state, and the order in which edits are saved.
 // Names of files and classes enter the page only as text nodes, never as HTML.
 
-const PALETTE = ["#2f6fc4", "#c9631a", "#1f8a5b", "#c23b4e", "#7d55c7", "#8a6240", "#c2479c", "#0f8b9c", "#7f8416", "#5c6675"];
+const PALETTE = [
+  "#2f6fc4",
+  "#c9631a",
+  "#1f8a5b",
+  "#c23b4e",
+  "#7d55c7",
+  "#8a6240",
+  "#c2479c",
+  "#0f8b9c",
+  "#7f8416",
+  "#5c6675",
+];
 // The letters that no command uses.
 export const CLASS_KEYS = [..."1234567890qwyahkz"];
 export const NO_CLASS = "-";

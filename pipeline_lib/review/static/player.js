@@ -31,7 +31,9 @@ function isBuffered(buffer, time) {
 }
 
 async function download(route, recording, offset, seconds) {
-  const response = await request(`${route}/${recording.video}?offset=${offset}&seconds=${seconds}&fps=${recording.fps}`);
+  const response = await request(
+    `${route}/${recording.video}?offset=${offset}&seconds=${seconds}&fps=${recording.fps}`,
+  );
   return response.arrayBuffer();
 }
 
@@ -50,11 +52,15 @@ async function feed(video, source, buffers, recording) {
     const starts = Array.from({ length: 1 + SEGMENTS_AHEAD }, (_, index) => (first + index) * length);
     const endOf = (start) => Math.min(start + length, recording.seconds);
     // The browser may evict a segment. A segment that fails is tried again after the next seek.
-    const start = starts.find((time) => time < recording.seconds && !requested.has(time) && !isLoaded((time + endOf(time)) / 2));
+    const start = starts.find((time) =>
+      time < recording.seconds && !requested.has(time) && !isLoaded((time + endOf(time)) / 2)
+    );
     video.onseeking = () => requested.clear();
     if (start === undefined) {
       // Otherwise the player waits for more frames, and never ends. The next segment reopens the source.
-      if (source.readyState === "open" && endOf(starts.at(-1)) === recording.seconds && isLoaded(recording.seconds - 0.5)) {
+      if (
+        source.readyState === "open" && endOf(starts.at(-1)) === recording.seconds && isLoaded(recording.seconds - 0.5)
+      ) {
         source.endOfStream();
       }
       await new Promise((resolve) => setTimeout(resolve, 100));
@@ -79,7 +85,9 @@ async function feed(video, source, buffers, recording) {
 /** Return the conversions between a recording's frame numbers, which count from 0, and the times at which they begin. */
 export function frameClock(recording, times = []) {
   const count = times.length || Math.round((recording.seconds - recording.first_frame) * recording.fps);
-  const timeOf = (frame) => (frame >= count ? recording.seconds : (times[frame] ?? recording.first_frame + frame / recording.fps));
+  const timeOf = (
+    frame,
+  ) => (frame >= count ? recording.seconds : (times[frame] ?? recording.first_frame + frame / recording.fps));
   const frameAt = (time) => {
     let [low, high] = [0, count];
     while (low < high) {

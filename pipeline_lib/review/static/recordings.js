@@ -2,8 +2,22 @@
 // An item is a labeled event, a suggestion in time without labels, or a held-out prediction beside the labels.
 
 import {
-  byId, colorOf, colored, counted, dropWaitingCommands, element, enqueue, get, isMultiLabel, percent, save, showEmpty,
-  showError, showSection, showStatus, state,
+  byId,
+  colored,
+  colorOf,
+  counted,
+  dropWaitingCommands,
+  element,
+  enqueue,
+  get,
+  isMultiLabel,
+  percent,
+  save,
+  showEmpty,
+  showError,
+  showSection,
+  showStatus,
+  state,
 } from "./common.js";
 import { frameClock, openRecording } from "./player.js";
 import { showRegions } from "./regions.js";
@@ -155,7 +169,12 @@ function createTrack(name) {
     const node = lane.appendChild(colored(element("div", "event"), name));
     node.hidden = true;
     const intervalAt = (time) => ({ start: Math.min(origin, time), end: Math.max(origin, time) });
-    drag(down, node, intervalAt, (interval) => (interval ? replace(null, { label: name, ...interval }) : select(null, origin)));
+    drag(
+      down,
+      node,
+      intervalAt,
+      (interval) => (interval ? replace(null, { label: name, ...interval }) : select(null, origin)),
+    );
   };
   return element("div", "track", element("span", "name", name), lane);
 }
@@ -181,7 +200,11 @@ function drawOverview() {
   const context = canvas.getContext("2d");
   const themeColor = (name) => getComputedStyle(canvas).getPropertyValue(name);
   const scale = canvas.width / recording.seconds;
-  const rectangle = (part, top, height) => [part.start * scale, top, Math.max(1, (part.end - part.start) * scale), height];
+  const rectangle = (
+    part,
+    top,
+    height,
+  ) => [part.start * scale, top, Math.max(1, (part.end - part.start) * scale), height];
   context.fillStyle = themeColor("--line");
   context.fillRect(0, 0, canvas.width, canvas.height);
   context.fillStyle = themeColor("--panel");
@@ -200,7 +223,9 @@ function drawOverview() {
 function drawPlayhead() {
   byId("recordings").style.setProperty("--playhead", offsetOf(player.currentTime));
   const time = `${clock(player.currentTime, 1)} / ${clock(recording.seconds)}`;
-  byId("clock").textContent = `${time} · frame ${currentFrame()} · ${player.playbackRate}×${player.muted ? " · muted" : ""}`;
+  byId("clock").textContent = `${time} · frame ${currentFrame()} · ${player.playbackRate}×${
+    player.muted ? " · muted" : ""
+  }`;
   for (const node of document.querySelectorAll(".event.running")) {
     const start = Number(node.dataset.start);
     position(node, { start: Math.min(start, now()), end: Math.max(start, now()) });
@@ -215,7 +240,9 @@ function hint() {
     return "Press its key again to stop the bout. Esc discards it.";
   }
   if (selected) {
-    return selected.kind === "label" ? "I and O move its ends, E changes its class, X deletes it." : "Enter accepts this suggestion, and X rejects it.";
+    return selected.kind === "label"
+      ? "I and O move its ends, E changes its class, X deletes it."
+      : "Enter accepts this suggestion, and X rejects it.";
   }
   if (span) {
     return `Code ${clock(span.start)} to ${clock(span.end)}, then press R.`;
@@ -227,7 +254,9 @@ function hint() {
 function draw() {
   byId("hint").textContent = hint();
   byId("subject").firstChild.textContent = recording.subject || "Subject";
-  byId("running").replaceChildren(...[...running.keys()].map((name) => colored(element("span", "chip", `● ${name}`), name)));
+  byId("running").replaceChildren(
+    ...[...running.keys()].map((name) => colored(element("span", "chip", `● ${name}`), name)),
+  );
   byId("ethogram").classList.toggle("many", state.classes.length > 7);
   byId("ethogram").replaceChildren(...state.classes.map(createTrack));
   drawAxis();
@@ -275,10 +304,16 @@ async function load(video) {
   recording = loaded;
   recording.annotated = recording.annotated.map(([start, end]) => ({ start, end }));
   const itemsOf = (kind, events) => events.map(([label, start, end]) => ({ label, start, end, kind }));
-  items = [...itemsOf("prediction", recording.predictions), ...itemsOf("suggestion", recording.suggestions), ...itemsOf("label", recording.events)];
+  items = [
+    ...itemsOf("prediction", recording.predictions),
+    ...itemsOf("suggestion", recording.suggestions),
+    ...itemsOf("label", recording.events),
+  ];
   selected = null;
 
-  byId("recording").replaceChildren(...state.recordings.map((entry) => new Option(`${percent(entry.done)} · ${entry.name}`, entry.video)));
+  byId("recording").replaceChildren(
+    ...state.recordings.map((entry) => new Option(`${percent(entry.done)} · ${entry.name}`, entry.video)),
+  );
   byId("recording").value = video;
   showRegions(recording);
   if (isOther) {
@@ -310,7 +345,10 @@ function setSpan(interval) {
 
 function reveal(interval) {
   if (!isAllVisible(interval)) {
-    setView((interval.start + interval.end) / 2, Math.max(view.end - view.start, 1.3 * (interval.end - interval.start)));
+    setView(
+      (interval.start + interval.end) / 2,
+      Math.max(view.end - view.start, 1.3 * (interval.end - interval.start)),
+    );
   }
 }
 
@@ -386,11 +424,16 @@ async function saveEdits(edits, description) {
 
 /** Replace an item, or null, by an event. Other hand labels change only if the user agrees. */
 async function replace(item, event) {
-  const isInTheWay = (other) => other !== item && overlaps(other, event) && (other.label === event.label || !isMultiLabel());
+  const isInTheWay = (other) =>
+    other !== item && overlaps(other, event) && (other.label === event.label || !isMultiLabel());
   const others = ofKind("label").filter(isInTheWay);
   if (others.length > 0) {
     player.pause();
-    if (!confirm(`This ${event.label} overlaps ${counted(others.length, "coded bout")}. Overwrite the time that they share?`)) {
+    if (
+      !confirm(
+        `This ${event.label} overlaps ${counted(others.length, "coded bout")}. Overwrite the time that they share?`,
+      )
+    ) {
       showStatus("Not saved");
       draw();
       return;
@@ -409,7 +452,8 @@ async function replace(item, event) {
   edits.push({ ...editOf("add", joined), reason: item?.kind === "suggestion" ? "suggestion" : "" });
   await saveEdits(edits, `${event.label}, ${clock(joined.start, 1)} to ${clock(joined.end, 1)}`);
   if (item) {
-    selected = ofKind("label").find((other) => other.label === event.label && other.start === rounded(joined.start)) ?? null;
+    selected = ofKind("label").find((other) => other.label === event.label && other.start === rounded(joined.start)) ??
+      null;
     draw();
   }
 }
@@ -462,12 +506,15 @@ async function decide(item, action, outcome) {
 const accept = (item) => item.kind === "suggestion" && decide(item, "add", "accepted");
 
 function remove(item) {
-  return item.kind === "label" ? saveEdits([editOf("delete", item)], `${item.label} deleted`) : decide(item, "reject", "rejected");
+  return item.kind === "label"
+    ? saveEdits([editOf("delete", item)], `${item.label} deleted`)
+    : decide(item, "reject", "rejected");
 }
 
 function relabel(item) {
   player.pause();
-  const answer = prompt(`Class of this bout: ${state.classes.map((name, index) => `${index + 1} ${name}`).join(", ")}`)?.trim();
+  const answer = prompt(`Class of this bout: ${state.classes.map((name, index) => `${index + 1} ${name}`).join(", ")}`)
+    ?.trim();
   const label = state.classes.includes(answer) ? answer : state.classes[answer - 1];
   return label ? replace(item, { ...item, label }) : showStatus("Not changed");
 }
@@ -479,14 +526,17 @@ async function markDone(interval) {
   if (running.size > 0) {
     throw new Error(`Stop the running bout first: ${[...running.keys()].join(", ")}.`);
   }
-  if (interval.end <= interval.start || (count > 0 && !confirm(`${counted(count, "suggestion")} from ${text} will become background. Continue?`))) {
+  if (
+    interval.end <= interval.start ||
+    (count > 0 && !confirm(`${counted(count, "suggestion")} from ${text} will become background. Continue?`))
+  ) {
     return false;
   }
   await saveEdits([{ ...editOf("reviewed", interval), reason: span ? "uncertain" : "" }], `${text} is done`);
   return true;
 }
 
-const doneUpToHere = (key, event, time = now()) => markDone({ start: span?.start ?? 0, end: time });
+const doneUpToHere = (_key, _event, time = now()) => markDone({ start: span?.start ?? 0, end: time });
 
 async function finishRecording() {
   if (await markDone({ start: 0, end: recording.seconds })) {
@@ -593,33 +643,57 @@ export const recordingsView = {
       help: "one frame; with Shift, 2 s",
       run: (key, event) => step(key === "ArrowLeft" ? -1 : 1, event.shiftKey),
     },
-    { keys: [",", "."], text: "speed", help: "slower, faster (0.25× to 8×)", run: (key) => changeSpeed(key === "," ? -1 : 1) },
+    {
+      keys: [",", "."],
+      text: "speed",
+      help: "slower, faster (0.25× to 8×)",
+      run: (key) => changeSpeed(key === "," ? -1 : 1),
+    },
     {
       keys: ["ArrowUp", "ArrowDown"],
       text: "suggestion",
       help: "previous, next suggestion; with Shift, coded bout",
-      run: (key, event) => selectNeighbor(event.shiftKey || !recording.suggestions.length ? "label" : "suggestion", key === "ArrowUp" ? -1 : 1),
+      run: (key, event) =>
+        selectNeighbor(
+          event.shiftKey || !recording.suggestions.length ? "label" : "suggestion",
+          key === "ArrowUp" ? -1 : 1,
+        ),
     },
     { keys: ["Enter"], text: "accept", run: onSelected(accept) },
     { keys: ["x"], aliases: ["Delete", "Backspace"], text: "reject, delete", run: onSelected(remove) },
     {
       keys: ["i", "o"],
       help: "move the selected bout's start, end here",
-      run: onSelected((item, key) => replace(item, { ...item, ...withEdge(item, key === "i" ? "start" : "end", now()) })),
+      run: onSelected((item, key) =>
+        replace(item, { ...item, ...withEdge(item, key === "i" ? "start" : "end", now()) })
+      ),
     },
     { keys: ["e"], help: "change the selected bout's class", run: onSelected(relabel) },
-    { keys: ["p"], help: "save the running bout as a point event", run: () => running.size > 0 && savePoint(...[...running].at(-1)) },
+    {
+      keys: ["p"],
+      help: "save the running bout as a point event",
+      run: () => running.size > 0 && savePoint(...[...running].at(-1)),
+    },
     { keys: ["Escape"], help: "discard the running bout, deselect", run: cancel },
     { keys: ["d"], help: "done up to here: the rest is background", button: "done", run: doneUpToHere },
     { keys: ["f"], help: "finish this recording, open the next", button: "finish", run: finishRecording },
     { keys: ["j"], text: "most informative span", run: nextSpan },
     { keys: ["r"], help: "this span is done, go to the next", run: finishSpan },
-    { keys: ["PageUp", "PageDown"], help: "previous, next recording", run: (key) => nextRecording(key === "PageUp" ? -1 : 1) },
+    {
+      keys: ["PageUp", "PageDown"],
+      help: "previous, next recording",
+      run: (key) => nextRecording(key === "PageUp" ? -1 : 1),
+    },
     { keys: ["g"], help: "go to a frame or time", run: askForFrame },
     { keys: ["+", "-"], aliases: ["="], help: "zoom, as does the wheel", run: (key) => zoom(key === "-" ? 2 : 0.5) },
     { keys: ["m"], help: "sound on, off", run: () => (player.muted = !player.muted) },
     { keys: ["s"], help: "set the subject", button: "subject", run: setSubject },
-    { keys: ["b"], help: "draw regions", button: "draw-regions", run: () => stopBouts().then(() => showRegions(recording, true)) },
+    {
+      keys: ["b"],
+      help: "draw regions",
+      button: "draw-regions",
+      run: () => stopBouts().then(() => showRegions(recording, true)),
+    },
   ],
 };
 
@@ -656,4 +730,5 @@ byId("recordings").onwheel = (event) => {
     zoom(Math.exp(event.deltaY / 400), timeAt(event));
   }
 };
-byId("overview").onclick = (event) => goToFrame(frames.frameAt((event.offsetX / event.target.clientWidth) * recording.seconds));
+byId("overview").onclick = (event) =>
+  goToFrame(frames.frameAt((event.offsetX / event.target.clientWidth) * recording.seconds));

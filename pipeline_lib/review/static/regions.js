@@ -54,7 +54,10 @@ async function saveRegions(forAll) {
   const affected = state.recordings.filter((entry) => entry.done > 0 && (forAll || entry.path === recording.path));
   const orphans = affected.filter((entry) => (entry.region ? !boxes.has(entry.region) : boxes.size > 0));
   const names = orphans.map((entry) => entry.name).join(", ");
-  if (names && !confirm(`What you coded in ${names} belongs to none of these regions. It is kept, but no longer applies. Save?`)) {
+  if (
+    names &&
+    !confirm(`What you coded in ${names} belongs to none of these regions. It is kept, but no longer applies. Save?`)
+  ) {
     return;
   }
   setState(await post(`regions/${recording.video}`, { boxes: Object.fromEntries(boxes), for_all: forAll }));
@@ -71,7 +74,8 @@ layer.onpointerdown = (down) => {
     window.onpointermove = null;
     window.onpointerup = null;
     const box = boxTo(pixelAt(up));
-    const name = Math.min(box[2], box[3]) >= MIN_SIDE && prompt("Name of this region", `arena ${boxes.size + 1}`)?.trim();
+    const name = Math.min(box[2], box[3]) >= MIN_SIDE &&
+      prompt("Name of this region", `arena ${boxes.size + 1}`)?.trim();
     node.remove();
     if (name) {
       boxes.set(name, box);

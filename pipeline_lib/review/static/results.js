@@ -20,7 +20,8 @@ function format(column, value) {
 
 function drawTable(rows) {
   const columns = Object.keys(rows[0]).filter((column) => rows.some((row) => row[column] !== ""));
-  const line = (tag, textOf) => element("tr", "", ...columns.map((column) => element(tag, isNumeric(column) ? "number" : "", textOf(column))));
+  const line = (tag, textOf) =>
+    element("tr", "", ...columns.map((column) => element(tag, isNumeric(column) ? "number" : "", textOf(column))));
   const lines = rows.slice(0, MAX_ROWS).map((row) => line("td", (column) => format(column, row[column])));
   byId("table").replaceChildren(element("thead", "", line("th", heading)), element("tbody", "", ...lines));
 }
@@ -33,7 +34,11 @@ function drawPlot(bars, column) {
     for (const { name, value } of bars.filter((bar) => bar.label === label)) {
       const bar = colored(element("div", "bar"), label);
       bar.style.width = `${(100 * value) / longest}%`;
-      chart.append(Object.assign(element("span", "name", name), { title: name }), bar, element("span", "number", format(column, value)));
+      chart.append(
+        Object.assign(element("span", "name", name), { title: name }),
+        bar,
+        element("span", "number", format(column, value)),
+      );
     }
     return chart;
   });
@@ -52,9 +57,15 @@ function showBouts(rows) {
 
 function showClips(rows) {
   const from = (source) => rows.filter((row) => row.source === source);
-  const barOf = (label, name) => ({ label, name, value: from(name).filter((row) => row.label.split("|").includes(label)).length });
+  const barOf = (label, name) => ({
+    label,
+    name,
+    value: from(name).filter((row) => row.label.split("|").includes(label)).length,
+  });
   drawPlot(state.classes.flatMap((label) => [barOf(label, "hand"), barOf(label, "predicted")]), "clips");
-  return `${counted(from("hand").length, "clip")} labeled by hand, ${from("predicted").length} predicted, ${from("unknown").length} unknown.`;
+  return `${counted(from("hand").length, "clip")} labeled by hand, ${from("predicted").length} predicted, ${
+    from("unknown").length
+  } unknown.`;
 }
 
 async function open() {
@@ -68,7 +79,9 @@ async function open() {
   byId("results-options").hidden = state.kind === "clips";
   byId("results-csv").href = `results.csv?by=${by}`;
   const shares = state.kind === "clips" ? showClips(rows) : showBouts(rows);
-  byId("shares").textContent = rows.length > MAX_ROWS ? `${shares} Only the CSV has all ${counted(rows.length, "row")}.` : shares;
+  byId("shares").textContent = rows.length > MAX_ROWS
+    ? `${shares} Only the CSV has all ${counted(rows.length, "row")}.`
+    : shares;
   drawTable(rows);
 }
 
@@ -80,7 +93,12 @@ function switchRows() {
 export const resultsView = {
   open,
   refresh: open,
-  commands: [{ keys: ["s"], text: "per subject or recording", run: switchRows, isOffered: () => state.kind === "recordings" }],
+  commands: [{
+    keys: ["s"],
+    text: "per subject or recording",
+    run: switchRows,
+    isOffered: () => state.kind === "recordings",
+  }],
 };
 
 byId("results-options").onchange = (event) => {
