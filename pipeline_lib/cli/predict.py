@@ -160,7 +160,8 @@ def predict(
         raise UserError("--probabilities and a second --output need --timeline.")
     output = outputs[0] if outputs else None
     if output:
-        common.check_output(output, (".mp4",) if boxes else (".csv", ".parquet", ".json"))
+        table_suffixes = (".csv",) if is_stream else (".csv", ".parquet", ".json")
+        common.check_output(output, (".mp4",) if boxes else table_suffixes)
         common.reject_options("--output, whose suffix selects the format", json=as_json)
 
     is_single = len(videos) == len(models) == 1

@@ -11,8 +11,6 @@ from pipeline_lib.orchestration.batch import RankedClass, Result
 from pipeline_lib.orchestration.stream_log import append_results
 from pipeline_lib.utils.errors import UserError
 
-pytestmark = pytest.mark.parametrize("name", ["log.csv", "log.json", "log.parquet"])
-
 
 def result(second: int) -> Result:
     classes = [RankedClass(label="walk", probability=1)]
@@ -20,28 +18,28 @@ def result(second: int) -> Result:
 
 
 def seconds(path: Path) -> list[float]:
-    return list(getattr(pd, f"read_{path.suffix[1:]}")(path)["second"])
+    return list(pd.read_csv(path)["second"])
 
 
-def test_a_restart_after_a_kill_keeps_every_row_once(tmp_path: Path, name: str) -> None:
+def test_a_restart_after_a_kill_keeps_every_row_once(tmp_path: Path) -> None:
     def results() -> Iterator[Result]:
         yield from map(result, range(3))
         # This is what a kill at this moment leaves.
         shutil.copytree(tmp_path / "live", tmp_path / "killed")
 
-    append_results(tmp_path / "live" / name, results())
-    assert seconds(tmp_path / "live" / name) == [0, 1, 2]
+    append_results(tmp_path / "live" / "log.csv", results())
+    assert seconds(tmp_path / "live" / "log.csv") == [0, 1, 2]
 
-    path = tmp_path / "killed" / name
-    assert seconds(path)[0] == 0
-    with next(path.parent.glob("*.jsonl"), path).open("a") as file:
+    path = tmp_path / "killed" / "log.csv"
+    assert seconds(path) == [0, 1, 2]
+    with path.open("a") as file:
         file.write("half a row")
     append_results(path, [result(3)])
     assert seconds(path) == [0, 1, 2, 3]
 
 
-def test_another_file_is_never_changed(tmp_path: Path, name: str) -> None:
-    (tmp_path / name).write_text("my notes\n")
+def test_another_file_is_never_changed(tmp_path: Path) -> None:
+    (tmp_path / "log.csv").write_text("my notes\n")
     with pytest.raises(UserError):
-        append_results(tmp_path / name, [result(0)])
-    assert (tmp_path / name).read_text() == "my notes\n"
+        append_results(tmp_path / "log.csv", [result(0)])
+    assert (tmp_path / "log.csv").read_text() == "my notes\n"
