@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, TypeVar
 from pydantic import create_model
 
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
+from pipeline_lib.artifacts.plugin_files import frozen_path, use_frozen_plugins
 from pipeline_lib.config.base import Section
 from pipeline_lib.config.fit import BUILTIN_ENCODERS
 from pipeline_lib.config.model_options import PluginOptions
@@ -284,11 +285,9 @@ def _import(source: str) -> None:
     path = Path(source).expanduser().absolute()
     # A job imports the copy that was made when its run started.
     if SNAPSHOT in os.environ:
-        frozen = Path(os.environ[SNAPSHOT], "plugins")
-        if str(frozen) not in sys.path:
-            sys.path.insert(0, str(frozen))
-        if (frozen / path.name).is_file():
-            path = frozen / path.name
+        use_frozen_plugins(os.environ[SNAPSHOT])
+        frozen = frozen_path(path, os.environ[SNAPSHOT])
+        path = frozen if frozen.is_file() else path
 
     if not source.endswith(".py"):
         # Jobs start with PYTHONSAFEPATH, which leaves out the working folder.

@@ -22,12 +22,12 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
-from importlib.util import resolve_name
 from pathlib import Path
 from typing import Any
 
 from pipeline_lib.artifacts.atomic import write_json
 from pipeline_lib.artifacts.checksums import digest, file_digest, read_checked_json, with_checksum
+from pipeline_lib.artifacts.plugin_files import data_digest, data_files, source_files
 from pipeline_lib.utils.caches import PACKAGE, private_folder
 from pipeline_lib.utils.errors import UserError
 
@@ -174,40 +174,11 @@ def source_hashes(modules: Iterable[str]) -> dict[str, str]:
     return {name: hashes[name][:_HASH_LENGTH] for name in sorted(hashes)}
 
 
-def plugin_root(module: str) -> Path:
-    """Return the entry of ``sys.path`` from which a plug-in was imported."""
-    file = Path(str(sys.modules[module].__file__))
-    return file.parents[module.count(".") + (file.stem == "__init__")]
-
-
-def is_installed(root: Path) -> bool:
-    """Return whether an entry of ``sys.path`` holds installed packages."""
-    return root.name in ("site-packages", "dist-packages")
-
-
-def plugin_hashes(module: str) -> dict[str, str]:
-    """Hash an imported plug-in and what it imports from its own package or folder, by relative file name."""
-    package = module.partition(".")[0]
-    root = plugin_root(module)
-    hashes: dict[str, str] = {}
-    queue = [module]
-    for name in queue:
-        parts = name.split(".")
-        candidates = (Path(*parts, "__init__.py"), Path(*parts[:-1], f"{parts[-1]}.py"))
-        path = next((path for path in candidates if (root / path).is_file()), None)
-        is_library = parts[0] == PACKAGE.name or (is_installed(root) and parts[0] != package)
-        if path is None or str(path) in hashes or is_library:
-            continue
-
-        tree = ast.parse((root / path).read_bytes(), filename=str(root / path))
-        hashes[str(path)] = digest(_canonical(tree))[:_HASH_LENGTH]
-        for node in ast.walk(tree):
-            if isinstance(node, ast.Import):
-                queue += [alias.name for alias in node.names]
-            elif isinstance(node, ast.ImportFrom) and node.level < len(path.parts):
-                origin = resolve_name("." * node.level + (node.module or ""), ".".join(path.parent.parts))
-                queue += [origin, *(f"{origin}.{alias.name}" for alias in node.names)]
-    return hashes
+def plugin_hashes(module: str, settings: Mapping[str, Any] | None = None) -> dict[str, str]:
+    """Hash the source and data files of an imported plug-in, including the files that ``settings`` pass to it."""
+    hashes = {name: digest(_canonical(tree)) for name, tree in source_files(module).items()}
+    hashes |= {name: data_digest(path) for name, path in data_files(module, settings).items()}
+    return {name: value[:_HASH_LENGTH] for name, value in hashes.items()}
 
 
 def read_lock() -> dict[str, dict[str, Any]]:
@@ -245,7 +216,7 @@ def code_identity(stage: str, modules: Iterable[str], parameters: Mapping[str, A
     hashes = source_hashes(module for module in modules if not module.startswith(PLUGIN_PREFIX))
     for module in modules:
         if module.startswith(PLUGIN_PREFIX):
-            hashes |= plugin_hashes(module.removeprefix(PLUGIN_PREFIX))
+            hashes |= plugin_hashes(module.removeprefix(PLUGIN_PREFIX), parameters)
     edits = {name: value for name, value in hashes.items() if lock["sources"].get(name) != value}
 
     version = 0

@@ -6,20 +6,30 @@ through the environment variable ``SNAPSHOT``.
 """
 
 import json
+import os
 import secrets
 import shutil
+import sys
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 from pipeline_lib.artifacts.checksums import digest, file_digest
-from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX, is_installed, plugin_hashes, plugin_root
+from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
+from pipeline_lib.artifacts.plugin_files import (
+    FROZEN_INDEX,
+    data_files,
+    frozen_path,
+    is_installed,
+    plugin_root,
+    source_files,
+)
 from pipeline_lib.artifacts.provenance import COMMIT_FILE, project_commit
 from pipeline_lib.config.merge import Sources
 from pipeline_lib.config.registry import SOURCES
 from pipeline_lib.config_loader.load import CONFIGURATION_FILE, validate
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.utils.caches import PACKAGE
+from pipeline_lib.utils.errors import UserError
 
 _PROJECT_PARTS = ("config.yaml", "rules", "workflow", "profiles", "envs")
 
@@ -36,7 +46,7 @@ def take_snapshot(plan: Plan, project: Path, run_id: str) -> Path:
     folder.mkdir(parents=True)
     code = _copy_code(project, folder.parent)
     (folder / "code.txt").write_text(code.name, encoding="utf-8")
-    _copy_plugins(folder / "plugins")
+    _copy_plugins(plan, folder)
 
     stored = {"values": plan.sources.values, "base": str(plan.base)}
     (folder / "config.json").write_text(json.dumps(stored, default=str), encoding="utf-8")
@@ -99,26 +109,35 @@ def _has_digest(path: Path, expected: str) -> bool:
     return path.is_file() and file_digest(path) == expected
 
 
-def _copy_plugins(folder: Path) -> None:
-    """Copy the loaded plug-ins and the neighbors that they import. Installed packages belong to the environment."""
+def local_plugins() -> list[str]:
+    """List the modules of the loaded plug-ins, except for installed packages, which belong to the environment."""
     modules = {name.removeprefix(PLUGIN_PREFIX) for name in SOURCES}
     modules |= {Path(source).stem if source.endswith(".py") else source for source in SOURCES.values()}
-    copied_folders: set[tuple[Path, Path]] = set()
-    for module in modules:
-        root = plugin_root(module)
-        if is_installed(root):
-            continue
-        for name in plugin_hashes(module):
-            (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copyfile(root / name, folder / name)
-            copied_folders.update((root / parent, folder / parent) for parent in Path(name).parents)
+    # Importing a module also runs the `__init__.py` of each package above it.
+    modules |= {module.rsplit(".", depth)[0] for module in modules for depth in range(1, module.count(".") + 1)}
+    modules = {module for module in modules if getattr(sys.modules.get(module), "__file__", None)}
+    return sorted(module for module in modules if not is_installed(plugin_root(module)))
 
-    # A plug-in may open files next to its ``__file__``.
-    for original, copy in sorted(copied_folders):
-        for path in original.absolute().iterdir():
-            link = copy / path.name
-            is_unwanted = path.name in ("__pycache__", PACKAGE.name, "flowdistill") or path in folder.parents
-            if not is_unwanted:
-                # The name may be taken by a copy, and some file systems have no links.
-                with suppress(OSError):
-                    link.symlink_to(path)
+
+def _copy_plugins(plan: Plan, folder: Path) -> None:
+    """Copy the source and data files of the local plug-ins into a run's snapshot."""
+    roots = set()
+    sources: dict[str, Path] = {}
+    data: set[Path] = set()
+    for module in local_plugins():
+        root = plugin_root(module).absolute()
+        roots.add(str(root))
+        data.update(data_files(module, plan.sources.values).values())
+        for name in source_files(module):
+            if not sources.setdefault(name, root / name).samefile(root / name):
+                raise UserError(
+                    f"plugins: {sources[name]} and {root / name} have the same module name, so Python would import "
+                    "only one of them. Rename one of the two files."
+                )
+
+    for path in (*sources.values(), *data):
+        copy = frozen_path(path, folder)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(path, copy)
+    index = {"roots": sorted(roots), "data_files": sorted(map(os.path.normpath, data))}
+    (folder / FROZEN_INDEX).write_text(json.dumps(index), encoding="utf-8")

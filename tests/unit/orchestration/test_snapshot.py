@@ -4,9 +4,11 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.snapshot import code_folder, load_snapshot_plan, take_snapshot
@@ -33,27 +35,66 @@ def test_a_node_builds_the_planned_jobs_after_an_edit(repository: Path, tmp_path
 PLUGIN = """
 from pathlib import Path
 from flowdistill import register_distance
-from neighbor import VALUE
-register_distance("mine")(lambda student, teacher: VALUE)
-print(VALUE, Path(__file__).with_name("data.txt").read_text())
+from neighbor_{name} import VALUE
+register_distance("{name}")(lambda student, teacher: VALUE)
+print(VALUE, Path(__file__).with_name("data.txt").read_text(), open("shared.txt").read())
 """
 PLAN = """
 from pipeline_lib.orchestration.plan import find_project, load_plan
 from pipeline_lib.orchestration.snapshot import take_snapshot
-take_snapshot(load_plan(None, changes={"plugins": ["lab.py"]}, requested=[]), find_project(), "first")
+take_snapshot(load_plan(None, changes={"plugins": ["a/lab_a.py", "b/lab_b.py"]}, requested=[]), find_project(), "first")
 """
-JOB = "from pipeline_lib.plugins import load_plugins; load_plugins(['lab.py'])"
-IDENTITY = "\nfrom pipeline_lib.artifacts.fingerprint import plugin_hashes; print(plugin_hashes('lab'))"
+JOB = "from pipeline_lib.plugins import load_plugins; load_plugins(['a/lab_a.py', 'b/lab_b.py'])"
+IDENTITY = "\nfrom pipeline_lib.artifacts.fingerprint import plugin_hashes; print(plugin_hashes('lab_b'))"
 
 
-@pytest.mark.slow
-def test_a_job_imports_the_plug_in_that_its_run_started_with(tmp_path: Path) -> None:
-    (tmp_path / "lab.py").write_text(PLUGIN)
-    (tmp_path / "neighbor.py").write_text("VALUE = 1")
-    (tmp_path / "data.txt").write_text("data")
+def test_a_job_sees_the_plug_in_files_that_its_run_started_with(tmp_path: Path) -> None:
+    (tmp_path / "shared.txt").write_text("shared")
+    for name in "ab":
+        (tmp_path / name / ".git").mkdir(parents=True)
+        (tmp_path / name / f"lab_{name}.py").write_text(PLUGIN.format(name=name))
+        (tmp_path / name / f"neighbor_{name}.py").write_text("VALUE = 1")
+        (tmp_path / name / "data.txt").write_text(name)
     planned = subprocess.check_output([sys.executable, "-c", PLAN + IDENTITY], cwd=tmp_path)
+    assert planned.startswith(b"1 a shared\n1 b shared\n")
+    assert not [path for path in (tmp_path / "output").rglob("*") if path.is_symlink() or path.name == ".git"]
 
-    (tmp_path / "lab.py").unlink()
-    (tmp_path / "neighbor.py").write_text("VALUE = 22")
+    (tmp_path / "a/lab_a.py").unlink()
+    (tmp_path / "b/neighbor_b.py").write_text("VALUE = 22")
+    (tmp_path / "b/data.txt").write_text("edited")
     variables = os.environ | {SNAPSHOT: str(tmp_path / "output/.jobs/.snapshots/run-first")}
-    assert subprocess.check_output([sys.executable, "-c", JOB + IDENTITY], cwd=tmp_path, env=variables) == planned
+    job = [sys.executable, "-c", JOB + IDENTITY]
+    assert subprocess.check_output(job, cwd=tmp_path, env=variables) == planned
+
+    # A path relative to the working folder bypasses the copy.
+    (tmp_path / "shared.txt").write_text("edited")
+    refused = subprocess.run(job, cwd=tmp_path, env=variables, capture_output=True, check=False)
+    assert refused.returncode and b"shared.txt" in refused.stderr and b"edited" not in refused.stdout
+
+
+@pytest.mark.parametrize(
+    ("code", "option", "is_tracked"),
+    [
+        ('load(HERE / "assets" / "w.json")', "", True),
+        ('load(f"{HERE}/assets/w.json")', "", True),
+        ('load(HERE.parent / "lab/assets/w.json")', "", True),
+        ('save(load("assets/w.json"), "copy.json")', "", True),
+        ('load(HERE / "assets" / option)', "w.json", True),
+        ('DATA_FILES = ["assets"]', "", True),
+        ('DATA_FILES = ["*/*.json"]', "", True),
+        ('DATA_FILES = []; print("assets/w.json")', "", False),
+        ('LOG = HERE / "assets" / "w.json"; LOG.open("a")', "", False),
+        ('print("assets")', "", False),
+    ],
+)
+def test_a_data_file_is_part_of_the_key_if_the_plug_in_reads_it(
+    code: str, option: str, is_tracked: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "lab/assets").mkdir(parents=True)
+    (tmp_path / "lab/my_lab.py").write_text(code)
+    monkeypatch.setitem(sys.modules, "my_lab", SimpleNamespace(__file__=tmp_path / "lab/my_lab.py"))
+    identities = []
+    for content in "12":
+        (tmp_path / "lab/assets/w.json").write_text(content)
+        identities.append(code_identity("train", ["plugin/my_lab"], {"objective": {"option": option}}))
+    assert (identities[0] != identities[1]) == is_tracked
