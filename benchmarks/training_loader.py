@@ -20,7 +20,6 @@ import torch
 from common import emit, log
 from torch.utils.data import DataLoader
 
-from pipeline_lib.__main__ import keep_freed_memory
 from pipeline_lib.config.data import FrameFormat, Motion
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.columns import Column
@@ -30,6 +29,7 @@ from pipeline_lib.data.video.in_memory import decode_file
 from pipeline_lib.data.video.shards import Shard, ShardPart
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.in_memory import JpegFlow
+from pipeline_lib.utils.platforms import keep_freed_memory
 
 MEDIA = Path(os.environ.get("PIPELINE_MEDIA", Path(__file__).resolve().parents[2] / "shared" / "media"))
 SAMPLING = SamplingConfig(num_frames=64, resize=(256, 256), crop=224)

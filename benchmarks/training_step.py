@@ -29,11 +29,11 @@ from torch.nn import functional as F
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import FlopCounterMode
 
-from pipeline_lib.__main__ import keep_freed_memory
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.models.build import build_model
 from pipeline_lib.models.pretrained.importer import convert
 from pipeline_lib.models.pretrained.sources import SOURCES
+from pipeline_lib.utils.platforms import keep_freed_memory
 
 NUM_CLASSES = 400
 # Differences of the losses, as shares of the first: of any step, and of the mean over all. In float64 both networks

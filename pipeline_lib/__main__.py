@@ -1,11 +1,9 @@
 """Entry point of ``flowdistill``: set up the process, run a command, and turn errors into messages."""
 
-import ctypes
 import errno
 import gc
 import io
 import os
-import signal
 import sys
 import threading
 from collections.abc import Sequence
@@ -15,6 +13,7 @@ from typing import Any, NoReturn
 from pipeline_lib.artifacts.progress import log_to_stderr
 from pipeline_lib.cli.errors import report_errors
 from pipeline_lib.utils.errors import NO_ROOM
+from pipeline_lib.utils.platforms import interrupt_self, keep_freed_memory, prepare_console
 
 EXCLUDE_FROM_FINGERPRINT = True
 
@@ -36,19 +35,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return report_errors(app.run, words)
 
 
-def keep_freed_memory() -> None:
-    """Let glibc reuse freed memory, because mapping it anew for every tensor takes a tenth of a training step."""
-    allocator = ctypes.CDLL(None)
-    if hasattr(allocator, "mallopt"):
-        # Names of malloc.h. All blocks come from the heap, which keeps up to 2 GiB; an older glibc refuses more than
-        # 32 MiB and maps larger blocks anew.
-        m_trim_threshold = -1
-        m_mmap_threshold = -3
-        for largest in (32 * 2**20, 2**31 - 1):
-            allocator.mallopt(m_mmap_threshold, largest)
-        allocator.mallopt(m_trim_threshold, 2**31 - 1)
-
-
 def _print_uncaught(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
     """Print a traceback, except for Ctrl-C."""
     if issubclass(kind, KeyboardInterrupt):
@@ -60,7 +46,7 @@ def _print_uncaught(kind: type[BaseException], error: BaseException, trace: Trac
 def _repeat_interrupt(unraisable: "sys.UnraisableHookArgs") -> None:
     """Send Ctrl-C again if it arrived in a destructor or a fork handler, where Python ignores exceptions."""
     if issubclass(unraisable.exc_type, KeyboardInterrupt):
-        threading.Timer(0.1, os.kill, (os.getpid(), signal.SIGINT)).start()
+        threading.Timer(0.1, interrupt_self).start()
     else:
         sys.__unraisablehook__(unraisable)
 
@@ -80,9 +66,11 @@ class _LossyFile(io.FileIO):
 
 def script() -> NoReturn:
     """Run the ``flowdistill`` command and exit."""
-    # Errors go to the log of the rule, which mostly lies on the disk that is full.
-    log = io.BufferedWriter(_LossyFile(2, "wb", closefd=False))
-    sys.stderr = io.TextIOWrapper(log, sys.stderr.encoding, "backslashreplace", line_buffering=True)
+    prepare_console()
+    if not sys.stderr.isatty():
+        # A job's log is usually on the same disk as its output, so the two fill up together.
+        log = io.BufferedWriter(_LossyFile(2, "wb", closefd=False))
+        sys.stderr = io.TextIOWrapper(log, sys.stderr.encoding, "backslashreplace", line_buffering=True)
     sys.excepthook = _print_uncaught
     sys.unraisablehook = _repeat_interrupt
 

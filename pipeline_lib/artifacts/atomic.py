@@ -1,6 +1,5 @@
 """Write files atomically, so that a file under its final name is always complete."""
 
-import errno
 import json
 import os
 import secrets
@@ -10,25 +9,13 @@ from pathlib import Path
 from typing import Any
 
 from pipeline_lib.utils.errors import error_number
-
-
-def fsync_path(path: Path) -> None:
-    """Flush a file or folder to disk, so that a later rename survives a power failure."""
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    except OSError as error:
-        # Some shared folders (VirtualBox, 9p) have no way to flush a folder. The file is there all the same.
-        if error.errno != errno.EINVAL or not path.is_dir():
-            raise
-    finally:
-        os.close(descriptor)
+from pipeline_lib.utils.platforms import fsync_path, replace_file
 
 
 def publish(temporary: Path, final: Path) -> None:
     """Rename a complete file within its folder, and flush both the file and the rename to disk."""
     fsync_path(temporary)
-    temporary.replace(final)
+    replace_file(temporary, final)
     fsync_path(final.parent)
 
 

@@ -34,6 +34,7 @@ from pipeline_lib.artifacts.layout import COMPANIONS, Layout, shard_names
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.provenance import artifact_digest, read_record, require_record
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.platforms import change_time_ns
 from pipeline_lib.utils.storage import as_path
 
 EXCLUDE_FROM_FINGERPRINT = True
@@ -155,7 +156,7 @@ def describe(job: Job, code: Mapping[str, Any], state: State, parts: Callable[[s
     for label, name in job.files.items():
         path = as_path(name)
         recorded = state.description.get("inputs", {}).get(label)
-        inputs[label] = _file_digest(path, path.stat().st_ctime_ns) if path.is_file() else recorded
+        inputs[label] = _file_digest(path, change_time_ns(path, path.stat())) if path.is_file() else recorded
     return {"parameters": job.parameters, "code": code, "inputs": inputs}
 
 

@@ -1,7 +1,6 @@
 """Lock an artifact, so that only one process at a time writes it."""
 
 import errno
-import fcntl
 import hashlib
 import json
 import logging
@@ -15,14 +14,13 @@ from pathlib import Path
 from typing import IO
 
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.platforms import try_lock, user_id
 from pipeline_lib.utils.safe_load import parse_json
 
 EXCLUDE_FROM_FINGERPRINT = True
 
 logger = logging.getLogger(__name__)
 
-# What lockf says when somebody else holds the lock (POSIX allows both). Every other error means that there is no lock.
-_HELD = (errno.EAGAIN, errno.EACCES)
 # A file system without record locks (Lustre without the option flock, some FUSE and 9p mounts, NFS without lockd).
 _WITHOUT_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL)
 
@@ -36,45 +34,41 @@ def _holder(file: IO[str]) -> str:
         return "another process"
 
 
-def _try_lock(file: IO[str]) -> bool:
-    """Try to lock a file; return False if it is held. Raise ``OSError`` if locks are unsupported."""
-    try:
-        fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError as error:
-        if error.errno not in _HELD:
-            raise
-        return False
-    return True
-
-
-def _has_locks(file: IO[str]) -> bool:
-    """Return whether the file system supports POSIX record locks, by taking this one if it is free."""
-    try:
-        _try_lock(file)
-    except OSError as error:
-        if error.errno not in _WITHOUT_LOCKS:
-            raise
-        return False
-    return True
-
-
 def _open_lock(path: Path) -> tuple[IO[str], bool]:
-    """Open the lock file or its local fallback; also return whether the file system supports locks."""
+    """Open a lock file and try to lock it once. Return the file, and whether the caller may proceed.
+
+    If the file system has no locks, a file in the local temporary folder stands in for it. If that cannot be locked
+    either, the caller proceeds without protection.
+    """
     file = open(path, "a+", encoding="utf-8")
-    if _has_locks(file):
-        return file, True
+    with _if_locks_are_supported():
+        return file, try_lock(file)
     file.close()
+
     name = hashlib.sha256(os.fsencode(path.resolve())).hexdigest()[:32]
-    other = Path(tempfile.gettempdir()) / f"pipeline-{os.getuid()}-{name}.lock"
-    # Somebody else's link of that name in a folder that all may write to would be followed otherwise.
-    descriptor = os.open(other, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
-    file = open(descriptor, "a+", encoding="utf-8")
-    has_locks = _has_locks(file)
-    fallback = f"so {other} only protects this machine" if has_locks else "and neither does the temporary folder"
+    local_path = Path(tempfile.gettempdir()) / f"pipeline-{user_id()}-{name}.lock"
+    # On POSIX, another user could have placed a link of that name in the shared temporary folder.
+    flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | getattr(os, "O_NOFOLLOW", 0)
+    file = open(os.open(local_path, flags, 0o600), "a+", encoding="utf-8")
+    may_proceed = True
+    fallback = "and neither does the temporary folder"
+    with _if_locks_are_supported():
+        may_proceed = try_lock(file)
+        fallback = f"so {local_path} only protects this machine"
     logger.warning(
         f"{path.parent}: this file system has no locks, {fallback}. Do not run the same job twice at the same time."
     )
-    return file, has_locks
+    return file, may_proceed
+
+
+@contextmanager
+def _if_locks_are_supported() -> Iterator[None]:
+    """Skip the rest of the block if the file system turns out to have no locks."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in _WITHOUT_LOCKS:
+            raise
 
 
 class LockHeldError(UserError):
@@ -90,18 +84,22 @@ def artifact_lock(artifact: Path, wait_seconds: float = 600.0) -> Iterator[None]
     """Hold an artifact's exclusive lock, ``.{name}.lock`` in the same folder.
 
     ``kill -9`` of Snakemake orphans its running job, and the next run starts that job again. The second worker waits
-    here until the first has exited. The lock is a POSIX record lock (``fcntl.lockf``), which is released with its
-    process and works across NFS hosts. On a file system without such locks, a file in the local temporary folder is
-    locked instead, with a warning.
+    here until the first has exited. The lock is released when its process dies, and it works across NFS hosts. On a
+    file system without locks, a file in the local temporary folder is locked instead, with a warning.
+
+    The lock excludes other processes. It is not reentrant, and threads need a lock of their own.
+
+    Raises:
+        LockHeldError: If another process still holds the lock after ``wait_seconds``.
     """
     path = artifact.parent / f".{artifact.name}.lock"
     path.parent.mkdir(parents=True, exist_ok=True)
-    file, has_locks = _open_lock(path)
+    file, may_proceed = _open_lock(path)
 
     with file:
         deadline = time.monotonic() + wait_seconds
         announced = False
-        while has_locks and not _try_lock(file):
+        while not may_proceed:
             if time.monotonic() >= deadline:
                 holder = _holder(file)
                 raise LockHeldError(
@@ -113,6 +111,7 @@ def artifact_lock(artifact: Path, wait_seconds: float = 600.0) -> Iterator[None]
                 logger.info(f"waiting for {_holder(file)}, which is making {artifact}")
                 announced = True
             time.sleep(0.2)
+            may_proceed = try_lock(file)
 
         # The name of the holder is for people; on a full disk the lock holds without it.
         with suppress(OSError):

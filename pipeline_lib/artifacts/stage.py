@@ -14,8 +14,8 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.ledger import UNVERSIONED, activate, current_digest, sidecar_path
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.provenance import Record, make_record
-from pipeline_lib.utils.caches import user_name
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.platforms import user_id, user_name
 
 logger = logging.getLogger(__name__)
 
@@ -164,7 +164,7 @@ class Stage(ExitStack):
                 "files": {path.relative_to(folder).as_posix(): file_digest(path) for path in files},
                 "host": socket.gethostname(),
                 **gpu,
-                "user": user_name(),
+                "user": user_name() or user_id(),
                 "command": sys.argv,
                 "started": self._start.isoformat(),
                 "finished": end.isoformat(),

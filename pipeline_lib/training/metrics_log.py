@@ -2,8 +2,6 @@
 
 import json
 import logging
-import resource
-import sys
 import time
 from collections import deque
 from collections.abc import Iterator, Mapping
@@ -18,6 +16,7 @@ import torch
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.config.training import Recipe
+from pipeline_lib.utils.platforms import peak_memory_bytes
 
 logger = logging.getLogger(__name__)
 
@@ -92,8 +91,7 @@ def peak_gigabytes(device: torch.device) -> float:
     """Return this process's peak memory in GiB: reserved GPU memory on CUDA, otherwise RSS."""
     if device.type == "cuda":
         return torch.cuda.max_memory_reserved(device) / 2**30
-    unit_bytes = 1 if sys.platform == "darwin" else 1024
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit_bytes / 2**30
+    return peak_memory_bytes() / 2**30
 
 
 class AverageMeter:

@@ -1,12 +1,12 @@
 """Provide cache folders for compiled code where the installation and home folder are read-only (containers)."""
 
-import getpass
 import hashlib
 import os
-import stat
 import tempfile
 from contextlib import suppress
 from pathlib import Path
+
+from pipeline_lib.utils.platforms import is_private, user_id, user_name
 
 EXCLUDE_FROM_FINGERPRINT = True
 
@@ -31,7 +31,7 @@ def prepare_caches() -> None:
         "TRITON_CACHE_DIR": can_be_written(home / ".triton"),
         "MPLCONFIGDIR": can_be_written(config / "matplotlib"),
         # torch writes into the temporary folder, under the user's name, which a container may not know.
-        "TORCHINDUCTOR_CACHE_DIR": user_name() != str(os.getuid()),
+        "TORCHINDUCTOR_CACHE_DIR": user_name() is not None,
     }
     unwritable = [name for name, is_fine in is_writable.items() if not is_fine and not os.environ.get(name)]
     if unwritable:
@@ -57,25 +57,14 @@ def can_be_written(folder: Path) -> bool:
     return existing is not None and existing.is_dir() and os.access(existing, os.W_OK | os.X_OK)
 
 
-def user_name() -> str:
-    """Return the user's name, or the uid if it has no name."""
-    try:
-        return getpass.getuser()
-    # Python 3.13 raises OSError where earlier versions raise KeyError.
-    except (KeyError, OSError, ImportError):
-        return str(os.getuid())
-
-
 def private_folder() -> Path | None:
     """Return a per-user temporary folder that nobody else can write, or None if there is none.
 
     Cached code is trusted, so another user's folder must never be used.
     """
-    folder = Path(tempfile.gettempdir()) / f"pipeline-caches-{os.getuid()}"
+    folder = Path(tempfile.gettempdir()) / f"pipeline-caches-{user_id()}"
     try:
         folder.mkdir(mode=0o700, exist_ok=True)
-        status = folder.lstat()
+        return folder if is_private(folder) else None
     except OSError:
         return None
-    is_private = stat.S_ISDIR(status.st_mode) and status.st_uid == os.getuid() and not status.st_mode & 0o077
-    return folder if is_private else None

@@ -4,14 +4,20 @@ import math
 import multiprocessing
 import os
 import sys
-from collections.abc import Sequence
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from multiprocessing.context import BaseContext
 from pathlib import Path
+from types import ModuleType
+
+from pipeline_lib.utils.platforms import CAN_FORK
 
 # Where something is computed changes no artifact.
 EXCLUDE_FROM_FINGERPRINT = True
 
 CONTROL_GROUP = Path("/sys/fs/cgroup")
+_MAIN_MODULE_LOCK = threading.RLock()
 
 
 def cores() -> int:
@@ -39,12 +45,28 @@ def worker_context(preload: Sequence[str] = ()) -> BaseContext:
     On Linux they are forked from a server that has imported the modules in ``preload``. Elsewhere they are spawned,
     because macOS's system libraries crash after a fork.
     """
-    if sys.platform != "linux" or not hasattr(os, "fork"):
+    if not CAN_FORK:
         return multiprocessing.get_context("spawn")
     context = multiprocessing.get_context("forkserver")
     if preload:
         context.set_forkserver_preload(list(preload))
     return context
+
+
+@contextmanager
+def without_main_module() -> Iterator[None]:
+    """Keep the worker processes that start inside this block from importing the user's script.
+
+    By default, ``multiprocessing`` runs the main module again in each worker, which breaks any script that lacks an
+    ``if __name__ == "__main__"`` guard. The workers cannot receive functions or classes that the script defines.
+    """
+    with _MAIN_MODULE_LOCK:
+        main_module = sys.modules["__main__"]
+        sys.modules["__main__"] = ModuleType("__main__")
+        try:
+            yield
+        finally:
+            sys.modules["__main__"] = main_module
 
 
 def _container_quota() -> int | None:

@@ -33,7 +33,7 @@ _NUMBER = re.compile(r"(?:\berrno = |\bos error |\[Errno )(\d+)")
 # counts: below it a loader's process may say the same of the machine's own memory, which it locks.
 _FULL_GPU = re.compile(r"\A.*((CUDA|HIP).* out of memory|CUBLAS_STATUS_ALLOC_FAILED)|Cuda failure (2 )?'out of memory'")
 # The temporary names of artifacts.atomic.
-_PARTIAL = re.compile(r"\.([^/]+)\.[0-9a-f]{8}\.partial$")
+_PARTIAL = re.compile(r"\.([^/\\]+)\.[0-9a-f]{8}\.partial$")
 
 
 class UserError(Exception):
@@ -46,6 +46,16 @@ class UserError(Exception):
     def __str__(self) -> str:
         lines = super().__str__().split("\n")
         return "\n".join(line if len(line) <= 4000 else f"{line[:3000]} … {line[-1000:]}" for line in lines)
+
+
+class FileInUseError(UserError):
+    """Windows refuses to change a file, usually because a spreadsheet has it open. The only argument is its path."""
+
+    def __str__(self) -> str:
+        return (
+            f"{self.args[0]} cannot be written, because it is open in another program such as Excel, or is read-only. "
+            "Close it there and try again."
+        )
 
 
 class TooFewLabels(UserError):  # noqa: N818

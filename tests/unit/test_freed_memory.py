@@ -8,7 +8,7 @@ import pytest
 # Each round writes 128 MiB, which are 32,768 pages.
 SCRIPT = """
 import resource
-from pipeline_lib.__main__ import keep_freed_memory
+from pipeline_lib.utils.platforms import keep_freed_memory
 {first}
 def write():
     return len([bytearray(b"1") * 2**24 for _ in range(8)])

@@ -9,7 +9,6 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 from urllib.parse import urlsplit
 
-from pipeline_lib.artifacts.atomic import fsync_path
 from pipeline_lib.artifacts.checksums import append_checked_line, read_checked_lines, write_checked_json
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.progress import Progress
@@ -25,6 +24,7 @@ from pipeline_lib.data.download.session import (
 from pipeline_lib.data.download.transfer import extract, fetch, fetch_clip
 from pipeline_lib.utils.errors import UserError, is_full
 from pipeline_lib.utils.network import connection_error
+from pipeline_lib.utils.platforms import fsync_path
 
 # Stop after this many consecutive refusals.
 REFUSALS_BEFORE_STOP = 3

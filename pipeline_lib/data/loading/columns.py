@@ -3,7 +3,6 @@
 Python objects would be copied into every dataloader worker, because reference counting triggers copy-on-write.
 """
 
-import fcntl
 import mmap
 import os
 import pickle
@@ -17,6 +16,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import pyarrow as pa
+
+from pipeline_lib.utils.platforms import try_lock_folder
 
 Item = TypeVar("Item")
 
@@ -41,11 +42,12 @@ class Column(Sequence[Item]):
         return item
 
 
-def _remove(folder: str, owner: int, lock: int) -> None:
+def _remove(folder: str, owner: int, lock: int | None) -> None:
     # Forked workers inherit the finalizer, but only the owner may clean up.
     if os.getpid() == owner:
         shutil.rmtree(folder, ignore_errors=True)
-        os.close(lock)
+        if lock is not None:
+            os.close(lock)
 
 
 def _remove_abandoned() -> None:
@@ -55,11 +57,9 @@ def _remove_abandoned() -> None:
         with suppress(OSError):
             if time.time() - folder.stat().st_mtime < _UNLOCKED_SECONDS:
                 continue
-            lock = os.open(folder, os.O_RDONLY | os.O_NOFOLLOW)
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock = try_lock_folder(folder, shared=False)
+            if lock is not None:
                 shutil.rmtree(folder, ignore_errors=True)
-            finally:
                 os.close(lock)
 
 
@@ -70,10 +70,8 @@ def shared_folder(owner: object) -> Path:
     """
     _remove_abandoned()
     folder = tempfile.mkdtemp(prefix=_SHARED_PREFIX)
-    lock = os.open(folder, os.O_RDONLY)
     # If locks are unsupported, cleanup cannot acquire one either and leaves the directory alone.
-    with suppress(OSError):
-        fcntl.flock(lock, fcntl.LOCK_SH)
+    lock = try_lock_folder(folder, shared=True)
     weakref.finalize(owner, _remove, folder, os.getpid(), lock)
     return Path(folder)
 

@@ -1,7 +1,6 @@
 """Index the readable videos of a subset by joining the manifest with the shards' tables."""
 
 import hashlib
-import resource
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
@@ -23,6 +22,7 @@ from pipeline_lib.data.loading.keyframes import Keyframes, read_keyframes
 from pipeline_lib.data.loading.sampling import StoredVideo, Strengths, read_strengths
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.platforms import allow_open_files
 
 FLOW_STORED = (2, 128, 127)
 """Flow quantization: channels (u, v), zero at 128, the bound at ±127 (``pipeline_lib.motion.quantize``)."""
@@ -361,10 +361,7 @@ def _provenance_inputs(layout: Layout, paths: Sequence[Path]) -> dict[Path | str
 
 def _max_open_shards() -> int:
     """Raise the open-file limit as far as allowed, and return how many shards may be open at once."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    allowed = _OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _OPEN_FILES)
-    if soft != resource.RLIM_INFINITY and soft < allowed:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
+    allowed = allow_open_files(_OPEN_FILES)
     # Half of a small limit is left to everything else that a process opens.
     return max(allowed - _OTHER_FILES, allowed // 2)
 

@@ -22,6 +22,7 @@ from pipeline_lib.artifacts.layout import MANIFEST, SHARD_LISTS, SUMMARY
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.data.video.ffmpeg import SOURCE_KEYS
+from pipeline_lib.utils.platforms import change_time_ns
 
 
 def videos_digest(videos: Sequence[Mapping[str, Any]]) -> str:
@@ -96,10 +97,11 @@ def file_identity(path: Path) -> tuple[int, int]:
     """
     status = path.stat()
     if not stat.S_ISDIR(status.st_mode):
-        return status.st_size, status.st_ctime_ns
-    images = [image.stat() for image in image_files(path)]
-    last = max([status.st_ctime_ns, *(image.st_ctime_ns for image in images)])
-    return sum(image.st_size for image in images), last
+        return status.st_size, change_time_ns(path, status)
+    images = {image: image.stat() for image in image_files(path)}
+    change_times = [change_time_ns(image, image_status) for image, image_status in images.items()]
+    num_bytes = sum(image_status.st_size for image_status in images.values())
+    return num_bytes, max([change_time_ns(path, status), *change_times])
 
 
 def not_regular(path: Path) -> str:
@@ -136,7 +138,7 @@ def read_through(path: Path) -> None:
 
 def frames_digest(folder: Path) -> str:
     """Return the SHA-256 of the names and sizes of a folder's images."""
-    sizes = [(str(image.relative_to(folder)), image.stat().st_size) for image in image_files(folder)]
+    sizes = [(image.relative_to(folder).as_posix(), image.stat().st_size) for image in image_files(folder)]
     return hashlib.sha256(repr(sizes).encode()).hexdigest()
 
 

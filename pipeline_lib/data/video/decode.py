@@ -1,10 +1,6 @@
 """Decode videos to raw frames through an ffmpeg subprocess."""
 
-import fcntl
 import logging
-import os
-import select
-import signal
 import subprocess
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -28,18 +24,16 @@ from pipeline_lib.data.video.ffmpeg import (
     SQUARE_TOLERANCE,
     START_OFFSET_KEY,
     ffmpeg_executable,
-    limit_memory,
 )
 from pipeline_lib.data.video.timing import measure_timing
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.platforms import PipeReader, limit_memory, was_killed
 
 logger = logging.getLogger(__name__)
 
 Filter: TypeAlias = tuple[str, dict[str, str]]
 """The name and options of an ffmpeg filter."""
 
-# Larger than the default 64 KiB, so the pipe buffers several frames and the decoder and encoder rarely block.
-_PIPE_BYTES = 1 << 20
 # AV_NOPTS_VALUE, printed for packets without a timestamp.
 _NO_TIME = -(1 << 63)
 _MARKER = b"FRAME\n"
@@ -337,14 +331,9 @@ class _Pipe:
     """ffmpeg's output, read with the per-frame and per-video timeouts."""
 
     def __init__(self, descriptor: int, options: DecodingOptions) -> None:
-        self._descriptor = descriptor
+        self._reader = PipeReader(descriptor)
         self._options = options
         self._deadline = time.monotonic() + options.total_seconds
-        self._poll = select.poll()
-        self._poll.register(descriptor, select.POLLIN)
-        # This fails harmlessly if the user's pipe memory limit is reached. Only Linux can resize a pipe.
-        with suppress(OSError, AttributeError):
-            fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
 
     def fill(self, buffer: bytearray) -> bool:
         """Fill the buffer, and return False if the output ends before. Raise ``FFmpegFailedError`` on timeout."""
@@ -353,10 +342,13 @@ class _Pipe:
         view = memoryview(buffer)
         while view:
             remaining = self._deadline - time.monotonic()
-            if remaining <= 0 or not self._poll.poll(min(stall, remaining) * 1000):
+            try:
+                if remaining <= 0:
+                    raise TimeoutError
+                count = self._reader.readinto(view, min(stall, remaining))
+            except TimeoutError:
                 what = f"not finished within {total:g}" if remaining < stall else f"no frame within {stall:g}"
-                raise FFmpegFailedError(f"decoding timed out: {what} s")
-            count = os.readv(self._descriptor, [view])
+                raise FFmpegFailedError(f"decoding timed out: {what} s") from None
             if count == 0:
                 return False
             view = view[count:]
@@ -434,7 +426,7 @@ def decode_video(path: Path, options: DecodingOptions) -> Iterator[RawFrames]:
             yield RawFrames(int(header["H"]), int(header["W"]), fps, full_range, pipe)
 
         status = process.wait()
-        if status == -signal.SIGKILL:
+        if was_killed(status):
             raise UserError(
                 f"ffmpeg was killed while decoding {path}; if memory ran out, use fewer threads. Run the same command "
                 "again to resume."

@@ -8,7 +8,6 @@ formats that it accepts (https://ffmpeg.org/ffmpeg-formats.html, ``format_whitel
 """
 
 import re
-import resource
 import subprocess
 from functools import cache
 
@@ -35,16 +34,6 @@ SOURCE_KEYS = ("stream", START_OFFSET_KEY, "min_fps", "interlaced", "hdr_transfe
 """What the decoder needs to know from a probe. Shard lists hold those that are not zero."""
 DECODER_BYTES = 6 << 30
 """A decoder's memory limit. A malicious file can declare gigabyte frames, and even 8K video needs far less."""
-
-
-def limit_memory(pid: int, num_bytes: int) -> None:
-    """Limit a process's address space. A lower hard limit (ulimit -v, a cluster scheduler) cannot be raised."""
-    # macOS has no prlimit, and does not enforce a limit on the address space.
-    if not hasattr(resource, "prlimit"):
-        return
-    hard = resource.prlimit(pid, resource.RLIMIT_AS)[1]
-    soft = num_bytes if hard == resource.RLIM_INFINITY else min(num_bytes, hard)
-    resource.prlimit(pid, resource.RLIMIT_AS, (soft, hard))
 
 
 # A red 16 × 16 frame in limited-range YUV 4:2:0 (ITU-R BT.709, items 3.2 and 3.4), and its luma in BT.601.

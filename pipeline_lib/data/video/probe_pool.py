@@ -4,13 +4,11 @@ import gc
 import math
 import multiprocessing
 import os
-import pickle
-import resource
-import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
+from functools import cache, partial
 from multiprocessing.connection import Connection
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
@@ -19,10 +17,11 @@ from typing import Any, cast
 
 from pipeline_lib.artifacts.checksums import append_checked_line, digest, read_checked_lines
 from pipeline_lib.data.video.content import digest_as, read_through
-from pipeline_lib.data.video.ffmpeg import DECODER_BYTES, limit_memory
+from pipeline_lib.data.video.ffmpeg import DECODER_BYTES
 from pipeline_lib.data.video.probe import Probe, probe_file, unreadable
 from pipeline_lib.utils.caches import PACKAGE
-from pipeline_lib.utils.cpu import worker_context
+from pipeline_lib.utils.cpu import without_main_module, worker_context
+from pipeline_lib.utils.platforms import CAN_FORK, address_space_bytes, exit_after, has_timed_out, limit_resources
 from pipeline_lib.utils.storage import as_path, local_copy
 
 
@@ -105,7 +104,7 @@ class _Worker:
         self.probe = probe
         self.pipe, other_end = context.Pipe()
         self.process = context.Process(target=_answer_requests, args=(other_end, decode, seconds, probe), daemon=True)
-        with _LOCK, other_end:
+        with _LOCK, other_end, without_main_module():
             self.process.start()
 
     def ask(self, path: str) -> Probe:
@@ -136,6 +135,46 @@ class _Worker:
         self.pipe.close()
 
 
+class _WorkerPool:
+    """Starts probing processes on demand and reuses them. Several threads can call ``ask`` at once."""
+
+    def __init__(self, decode: bool, seconds: float, probe: ProbeFunction) -> None:
+        self._start_worker = partial(_Worker, decode, seconds, probe)
+        self._idle: list[_Worker] = []
+
+    def ask(self, path: str) -> Probe:
+        """Probe a file."""
+        worker = self._take_worker()
+        try:
+            result = worker.ask(path)
+        except BaseException:
+            worker.close()
+            raise
+        if not worker.pipe.closed:
+            self._idle.append(worker)
+        return result
+
+    def _take_worker(self) -> _Worker:
+        with _LOCK:
+            while self._idle:
+                worker = self._idle.pop()
+                # Ctrl-C also ends the idle workers, while an interactive session lives on.
+                if worker.process.is_alive():
+                    return worker
+        return self._start_worker()
+
+    def close(self) -> None:
+        """Kill the idle processes."""
+        for worker in self._idle:
+            worker.close()
+
+
+@cache
+def _shared_pool(decode: bool) -> _WorkerPool:
+    """Return a pool whose workers live as long as this process."""
+    return _WorkerPool(decode, _MAX_TIMEOUT_SECONDS, probe_file)
+
+
 def probe_each(
     paths: Iterable[str], num_workers: int, decode: bool, seconds: float, probe: ProbeFunction = probe_file
 ) -> Iterator[tuple[str, Probe]]:
@@ -149,27 +188,17 @@ def probe_each(
             is replaced and the file is retried once.
         probe: Probing function. Must be picklable.
     """
-    idle: list[_Worker] = []
-
-    def probe_once(path: str) -> Probe:
-        try:
-            worker = idle.pop()
-        except IndexError:
-            worker = _Worker(decode, seconds, probe)
-        result = worker.ask(path)
-        if not worker.pipe.closed:
-            idle.append(worker)
-        return result
+    pool = _WorkerPool(decode, seconds, probe)
 
     def probe_one(path: str) -> tuple[str, Probe]:
         try:
             with local_copy(path) as file:
-                result = probe_once(str(file))
+                result = pool.ask(str(file))
                 if result.problem.startswith(TIMED_OUT):
                     # The file server may have stalled rather than the decoder. The retry reports any read error.
                     with suppress(OSError):
                         read_through(file)
-                    result = probe_once(str(file))
+                    result = pool.ask(str(file))
         except FileNotFoundError:
             result = _VANISHED
         return path, result
@@ -178,39 +207,23 @@ def probe_each(
         with ThreadPool(max(1, num_workers)) as threads:
             yield from threads.imap_unordered(probe_one, paths)
     finally:
-        for worker in idle:
-            worker.close()
+        pool.close()
 
 
 def probe_safely(path: str, decode: bool = True) -> Probe:
     """Probe one file in a child process, so that a crash of the decoder does not end the caller.
 
-    The fork server would import the caller's main module again. So the child is a plain fork on Linux, and elsewhere a
-    new interpreter, because macOS's system libraries crash after a fork.
+    On Linux the child is a plain fork, which starts in milliseconds. On other platforms a child has to import the
+    decoders first, so it is kept for later calls.
     """
     with local_copy(path) as file:
         if multiprocessing.current_process().daemon:
             # A DataLoader or Pool worker may not have children.
             return _guarded_probe(probe_file, str(file), decode)
-        if sys.platform != "linux" or not hasattr(os, "fork"):
-            return _probe_in_interpreter(str(file), decode)
+        if not CAN_FORK:
+            return _shared_pool(decode).ask(str(file.absolute()))
         with closing(_Worker(decode, _MAX_TIMEOUT_SECONDS, probe_file, multiprocessing.get_context("fork"))) as worker:
             return worker.ask(str(file))
-
-
-_PROBE_SCRIPT = f"""
-import pickle, sys
-from {__name__} import _guarded_probe, probe_file
-sys.stdout.buffer.write(pickle.dumps(_guarded_probe(probe_file, sys.argv[1], sys.argv[2] == "True")))
-"""
-
-
-def _probe_in_interpreter(path: str, decode: bool) -> Probe:
-    try:
-        child = run_in_subprocess(_PROBE_SCRIPT, [path, str(decode)], _MAX_TIMEOUT_SECONDS)
-    except subprocess.TimeoutExpired:
-        return _crashed(-signal.SIGALRM)
-    return _crashed(child.returncode) if child.returncode else cast(Probe, pickle.loads(child.stdout))
 
 
 def run_in_subprocess(script: str, arguments: Sequence[str], seconds: float) -> "subprocess.CompletedProcess[bytes]":
@@ -229,24 +242,11 @@ def run_in_subprocess(script: str, arguments: Sequence[str], seconds: float) -> 
 
 def _crashed(status: int) -> Probe:
     """Return the probe for a worker that died. It is marked transient because the cause may be the OOM killer."""
-    if status == -signal.SIGALRM:
+    if has_timed_out(status):
         # The worker's own alarm, which also fires if all processes were suspended for an hour.
         return Probe(problem=f"{TIMED_OUT}: no answer within an hour", transient=True)
     cause = f"signal {-status}" if status < 0 else f"exit status {status}"
     return Probe(problem=f"undecodable: the decoder crashed ({cause})", transient=True)
-
-
-def limit_resources(memory_bytes: int) -> None:
-    """Limit the address space of this process and disable core dumps."""
-    limit_memory(os.getpid(), memory_bytes)
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-
-
-def _address_space_bytes() -> int:
-    """Return the size of this process's address space, or 0 without ``/proc``, where no limit is enforced."""
-    with suppress(OSError):
-        return int(Path("/proc/self/statm").read_bytes().split()[0]) * resource.getpagesize()
-    return 0
 
 
 def _guarded_probe(probe: ProbeFunction, path: str, decode: bool) -> Probe:
@@ -267,15 +267,13 @@ def _answer_requests(pipe: Connection, decode: bool, seconds: float, probe: Prob
     # A fork inherits the caller's garbage. Freeing a decoder in it would wait forever for the decoder's threads.
     gc.freeze()
     # A fork inherits its parent's address space, which is huge with CUDA.
-    limit_resources(DECODER_BYTES + _address_space_bytes())
-    # The alarm kills this worker if a decoder hangs after the parent has died.
-    signal.signal(signal.SIGALRM, signal.SIG_DFL)
-    while True:
-        try:
+    limit_resources(DECODER_BYTES + address_space_bytes())
+
+    # Ctrl-C reaches the parent too, which reports it.
+    with suppress(EOFError, BrokenPipeError, KeyboardInterrupt):
+        while True:
             path = pipe.recv()
-        except EOFError:
-            return
-        signal.alarm(math.ceil(max(seconds, _MAX_TIMEOUT_SECONDS)) + 5)
-        result = _guarded_probe(probe, path, decode)
-        signal.alarm(0)
-        pipe.send(result)
+            # This ends the worker if a decoder hangs after the parent has died.
+            with exit_after(math.ceil(max(seconds, _MAX_TIMEOUT_SECONDS)) + 5):
+                result = _guarded_probe(probe, path, decode)
+            pipe.send(result)

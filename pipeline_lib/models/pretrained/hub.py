@@ -22,6 +22,7 @@ from pipeline_lib.models.pretrained.sources import Source
 from pipeline_lib.utils.caches import private_folder
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.network import unreachable
+from pipeline_lib.utils.platforms import change_time_ns
 
 logger = logging.getLogger(__name__)
 
@@ -111,7 +112,9 @@ def _cached_file_digest(path: Path) -> str:
         return file_digest(path)
     # Unlike the modification time, the change time cannot be set back.
     status = path.stat()
-    entry = cache / "digests" / digest([str(path.resolve()), status.st_ino, status.st_size, status.st_ctime_ns])
+    entry = (
+        cache / "digests" / digest([str(path.resolve()), status.st_ino, status.st_size, change_time_ns(path, status)])
+    )
     with suppress(OSError):
         return entry.read_text()
     checksum = file_digest(path)

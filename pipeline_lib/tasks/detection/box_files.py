@@ -25,8 +25,9 @@ from pipeline_lib.config.registry import EMPTY
 from pipeline_lib.data.datasets.official import official_group, read_hmdb51, read_ucf101_lists
 from pipeline_lib.data.listing.annotation_files import DOCUMENT, annotation, csv_lines, named_sources
 from pipeline_lib.data.listing.schema import Box, Keyframe, ListedVideo, Listing
-from pipeline_lib.data.video.probe_pool import limit_resources, run_in_subprocess
+from pipeline_lib.data.video.probe_pool import run_in_subprocess
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.platforms import limit_resources
 from pipeline_lib.utils.safe_load import ArraysUnpickler
 from pipeline_lib.utils.storage import local_copy
 
