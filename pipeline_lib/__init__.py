@@ -8,6 +8,7 @@ from pipeline_lib.utils.caches import prepare_caches
 if TYPE_CHECKING:
     from pipeline_lib.config.fit import HeadOptions
     from pipeline_lib.data.loading.clip_dataset import ClipDataset
+    from pipeline_lib.data.video.observation import Observation
     from pipeline_lib.data.video.regions import Region
     from pipeline_lib.data.video.views import View
     from pipeline_lib.encoders.base import FrozenEncoder
@@ -33,6 +34,7 @@ __all__ = [
     "FitResult",
     "FrozenEncoder",
     "HeadOptions",
+    "Observation",
     "Prediction",
     "Predictor",
     "Region",
@@ -59,6 +61,7 @@ _MODULES = {
     "FrozenEncoder": "encoders.base",
     "HeadOptions": "config.fit",
     "View": "data.video.views",
+    "Observation": "data.video.observation",
     "Region": "data.video.regions",
     "Prediction": "inference.prediction",
     "Predictor": "inference.predictor",

@@ -93,7 +93,12 @@ def one_of(builtin: Iterable[str], plugins: Iterable[str] = ()) -> Callable[[str
     return check
 
 
-_KEY_FORMATS = {"columns": ("table", "events"), "classes": ("table", "events"), "regions": ("events",)}
+_KEY_FORMATS = {
+    "columns": ("table", "events"),
+    "classes": ("table", "events"),
+    "regions": ("events",),
+    "sheet": ("events",),
+}
 
 
 class DatasetConfig(Section):
@@ -122,6 +127,9 @@ class DatasetConfig(Section):
     regions: PathText | None = Field(default=None, exclude_if=lambda path: path is None)
     """For the format ``events``: a CSV of named rectangles, each of which is a recording of its own (docs/labels.md).
     It need not exist yet."""
+    sheet: PathText | None = Field(default=None, exclude_if=lambda path: path is None)
+    """For the format ``events``: the study sheet, which gives each observation's files, trial, subject and treatment
+    (docs/sheet.md). It need not exist yet."""
     classes: list[str] = Field(default=[], exclude_if=lambda classes: not classes)
     """For the formats ``table`` and ``events``: the labels, columns or tiers that are classes, each as ``NAME``, or as
     ``NAME=CLASS`` to rename it. ``*`` keeps all others. If empty, all are classes."""

@@ -13,6 +13,7 @@ from scipy.ndimage import median_filter
 
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.data.labels.events import BACKGROUND, Event, Span
+from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.metrics.segmentation import segments
 
 
@@ -34,6 +35,8 @@ class Timeline:
         missing: The spans in which the camera delivered no new image. They have no events, and their
             probabilities mean nothing.
         point_classes: The classes whose events have no duration.
+        observation: The files, trial, subject and sheet columns that a prediction was made for. It is not stored by
+            ``timelines_table``, because the sheet can change after a fit.
 
     Examples:
         >>> probabilities = np.array([[0.9, 0.1], [0.2, 0.8], [0.4, 0.6]])
@@ -52,6 +55,7 @@ class Timeline:
     region: str = ""
     missing: tuple[Span, ...] = ()
     point_classes: tuple[str, ...] = ()
+    observation: Observation | None = None
 
     @property
     def seconds(self) -> float:
@@ -186,7 +190,9 @@ def find_unfamiliar(familiarity: np.ndarray) -> np.ndarray:
 
 def timelines_table(timelines: Iterable[Timeline]) -> pa.Table:
     """Return a table with one row per timeline, and its attributes as columns."""
-    rows = [vars(timeline) | {"probabilities": list(timeline.probabilities)} for timeline in timelines]
+    rows = [
+        vars(timeline) | {"probabilities": list(timeline.probabilities), "observation": None} for timeline in timelines
+    ]
     return pa.Table.from_pylist(rows)
 
 

@@ -308,7 +308,7 @@ class Plan:
         for value in (*dataset.annotations.values(), dataset.filter.ids, dataset.filter.classes):
             if value is not None:
                 files += files_below(value) if as_path(value).is_dir() else [value]
-        files += [path for path in (dataset.edits, dataset.regions) if path and Path(path).exists()]
+        files += [path for path in (dataset.edits, dataset.regions, dataset.sheet) if path and Path(path).exists()]
         return files
 
     def frames(self, dataset: str, frame_format: str) -> FramesSpec:

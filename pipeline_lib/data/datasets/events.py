@@ -1,5 +1,6 @@
 """List annotated recordings for the manifest, and read them back from it."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pyarrow as pa
@@ -13,6 +14,7 @@ from pipeline_lib.data.labels.recordings import read_recordings
 from pipeline_lib.data.listing.annotation_files import all_sources, composed
 from pipeline_lib.data.listing.matching import split_suffix
 from pipeline_lib.data.listing.schema import ACCEPTED, UNLABELED, ListedVideo, Listing
+from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.data.video.regions import Region
 
 REGIONS = "regions.parquet"
@@ -66,11 +68,11 @@ def listed_recordings(folder: Path) -> dict[str, Recording]:
     for row in read_table(folder / MANIFEST).to_pylist():
         if row["status"] == ACCEPTED:
             id = row["id"]
-            recordings[id] = Recording(id, row["path"], row["group"] or id, subset="", seconds=0.0)
+            recordings[id] = Recording(Observation((row["path"],), name=id), row["group"] or id, subset="", seconds=0.0)
     for row in read_table(folder / REGIONS).to_pylist():
         recording = recordings.get(row.pop("id"))
         if recording:
-            recording.region = Region(**row)
+            recording.observation = replace(recording.observation, region=Region(**row))
     for row in read_table(folder / EVENTS).to_pylist():
         recording = recordings.get(row.pop("id"))
         if recording and row["label"] == ANNOTATED:

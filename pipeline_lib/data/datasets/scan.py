@@ -19,11 +19,12 @@ from pipeline_lib.data.labels import boris
 from pipeline_lib.data.labels.classes import ClassMap
 from pipeline_lib.data.labels.events import Recording, is_multi_label, is_partly_scored, overlaps
 from pipeline_lib.data.labels.formats import TABLE_SUFFIXES, read_rows, video_beside
-from pipeline_lib.data.labels.recordings import probe_duration, read_recordings
+from pipeline_lib.data.labels.recordings import read_recordings
 from pipeline_lib.data.labels.tables import TIME_ROLES, LabelTable
 from pipeline_lib.data.listing.annotation_files import SUBSET_ALIASES, read_listing
 from pipeline_lib.data.listing.matching import VIDEO_SUFFIXES, FileIndex, is_hidden
 from pipeline_lib.data.listing.schema import TEST, UNLABELED, LabelNotes, ListedVideo
+from pipeline_lib.data.video.playlist import probe_duration
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path, is_remote
 
@@ -47,6 +48,7 @@ class _Options:
     columns: Mapping[str, str]
     classes: Sequence[str]
     regions: Path | None
+    sheet: Path | None
 
     def open_table(self, path: Path, notes: LabelNotes | None = None) -> LabelTable:
         """Open a table with the user's columns and classes."""
@@ -257,6 +259,7 @@ def _scan_files(files: Mapping[str, Path], roots: list[str], options: _Options, 
         columns=dict(options.columns),
         classes=list(options.classes),
         regions=str(options.regions) if events and options.regions else None,
+        sheet=str(options.sheet) if events and options.sheet else None,
         window=1 if events else None,
     )
     scan = read_dataset(dataset)
@@ -344,6 +347,7 @@ def scan_dataset(
     columns: Mapping[str, str] | None = None,
     classes: Sequence[str] = (),
     regions: Path | None = None,
+    sheet: Path | None = None,
 ) -> DatasetScan:
     """Infer the configuration of a dataset, and read its labels. Videos without one are in the subset ``unlabeled``.
 
@@ -354,6 +358,7 @@ def scan_dataset(
         columns: The user's column for some roles, such as ``{"start": "tmin"}``.
         classes: The labels, columns or tiers that are classes, as for ``ClassMap``.
         regions: A CSV of regions.
+        sheet: The study sheet (docs/sheet.md), which need not exist yet.
 
     Raises:
         UserError: If the labels cannot be read, or could be read in more than one way.
@@ -363,7 +368,7 @@ def scan_dataset(
     if not path.exists():
         raise UserError(f"{path}: there is no such folder or file.")
 
-    options = _Options(kind, columns or {}, classes, regions)
+    options = _Options(kind, columns or {}, classes, regions, sheet)
     if path.is_dir():
         scan = _scan_folder(path, options)
     elif path.suffix.lower() in VIDEO_SUFFIXES:

@@ -11,6 +11,7 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
+from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.data.video.regions import Region
 
 BACKGROUND = "background"
@@ -82,34 +83,60 @@ class Row(NamedTuple):
 
 @dataclass
 class Recording:
-    """An annotated video file, or one region of it.
+    """An observation with its labels.
 
     Attributes:
-        name: Its path below the folder of videos.
-        file: Its whole path.
-        group: The subject or source that it shares with other recordings, or empty.
-        subset: ``train``, ``validation``, ``test``, ``unlabeled`` or empty.
-        seconds: The time at which its last frame ends.
-        events: Its events, without those of ``BACKGROUND``.
-        annotated: The sorted, disjoint spans that were annotated. The label of any other time is unknown.
-        unscored: For some classes, the sorted, disjoint spans in which they are unknown although others were annotated.
-        region: The part of the frame that it covers, or None for all of it.
+        observation: The files, region and trial that the labels describe.
+        group: The subject, session or site that cross-validation must not split, or an empty string.
+        subset: ``train``, ``validation``, ``test``, ``unlabeled`` or an empty string.
+        seconds: The time at which the trial ends. This is its duration only if it starts at 0.
+        events: The events within the trial, except those of ``BACKGROUND``.
+        annotated: The sorted, disjoint spans that were annotated. Labels are unknown at all other times.
+        unscored: For each class that was skipped somewhere, the sorted, disjoint spans in which it is unknown.
     """
 
-    name: str
-    file: str
+    observation: Observation
     group: str
     subset: str
     seconds: float
     events: list[Event] = field(default_factory=list)
     annotated: list[Span] = field(default_factory=list)
     unscored: dict[str, list[Span]] = field(default_factory=dict)
-    region: Region | None = None
+
+    @property
+    def name(self) -> str:
+        """The name of the observation."""
+        return self.observation.name
 
     @property
     def title(self) -> str:
-        """Its name and region, for messages."""
-        return f"{self.name} ({self.region.name})" if self.region else self.name
+        """The name and the region, which are unique within a study."""
+        return self.observation.title
+
+    @property
+    def file(self) -> str:
+        """The path of the first video file."""
+        return self.observation.files[0]
+
+    @property
+    def region(self) -> Region | None:
+        """The part of the frame that is scored, or None for the whole frame."""
+        return self.observation.region
+
+    @property
+    def subject(self) -> str:
+        """The subject according to the sheet, or else the group."""
+        return self.observation.subject or self.group
+
+    @property
+    def start(self) -> float:
+        """The time at which the trial starts."""
+        return self.observation.start
+
+    @property
+    def span(self) -> Span:
+        """The start and end of the trial."""
+        return Span(self.start, self.seconds)
 
 
 def merge_spans(spans: Iterable[Span], join_adjacent: bool = True) -> list[Span]:

@@ -19,8 +19,9 @@ from pipeline_lib.data.labels.tables import parse_subset
 from pipeline_lib.data.listing.annotation_files import SUBSET_ALIASES, annotation_paths, raise_bad_rows
 from pipeline_lib.data.listing.matching import RAW_SUFFIXES, FileIndex, split_suffix
 from pipeline_lib.data.listing.schema import UNLABELED, LabelNotes
+from pipeline_lib.data.video.observation import Observation
+from pipeline_lib.data.video.playlist import probe_duration
 from pipeline_lib.data.video.probe import READING_OPTIONS, Probe
-from pipeline_lib.data.video.probe_pool import probe_safely
 from pipeline_lib.data.video.regions import Region, Regions, names_video, read_regions, regions_for
 from pipeline_lib.data.video.timing import main_stream
 from pipeline_lib.utils.errors import UserError
@@ -302,12 +303,6 @@ def _rows_by_region(rows: list[Row], regions: Sequence[Region], notes: LabelNote
     return rows_by_region
 
 
-def probe_duration(file: str) -> Probe:
-    """Probe a file's headers, and decode it only if they do not tell its duration."""
-    probe = probe_safely(file, decode=False)
-    return probe_safely(file) if probe.usable and not probe.seconds else probe
-
-
 def _usable_files(
     rows_by_file: dict[str, list[Row]], index: FileIndex, notes: LabelNotes, problems: list[str]
 ) -> Iterator[tuple[str, str, Probe]]:
@@ -396,7 +391,7 @@ def read_recordings(dataset: DatasetConfig, notes: LabelNotes | None = None) -> 
             for region, region_rows in _rows_by_region(file_rows, regions_for(regions, file), notes).items():
                 if region:
                     region.check_inside(probe.width or 0, probe.height or 0, name)
-                recording = Recording(name, file, group="", subset="", seconds=seconds, region=region)
+                recording = Recording(Observation((file,), region, name=name), group="", subset="", seconds=seconds)
                 _annotate(recording, region_rows, ethogram, notes)
                 listed.append(recording)
         except UserError as error:

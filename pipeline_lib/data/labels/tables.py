@@ -88,7 +88,8 @@ def parse_subset(text: str, origin: str) -> str:
     return SUBSET_ALIASES[text.lower()]
 
 
-def _seconds(row: CsvRow, role: str) -> float:
+def parse_seconds(row: CsvRow, role: str) -> float:
+    """Parse a cell that holds a time."""
     clock = _CLOCK.fullmatch(row.get(role, ""))
     if clock is not None:
         return 3600 * int(clock[1] or 0) + 60 * int(clock[2]) + float(clock[3])
@@ -105,11 +106,11 @@ def parse_span(row: CsvRow, allow_point: bool = False) -> Span | None:
     """
     if not row.get("start") and not row.get("end"):
         if allow_point and row.get("time"):
-            time = _seconds(row, "time")
+            time = parse_seconds(row, "time")
             return Span(time, time)
         return None
-    start = _seconds(row, "start")
-    end = _seconds(row, "end")
+    start = parse_seconds(row, "start")
+    end = parse_seconds(row, "end")
     if not 0 <= start <= end or (start == end and not allow_point):
         raise row.error(f"the part from {start:g} to {end:g} s is empty or begins before 0.")
     return Span(start, end)

@@ -458,7 +458,7 @@ def _group_and_split(
 
 def _parameters(spec: ManifestSpec) -> dict[str, Any]:
     """Return a manifest's provenance parameters. The filter's files enter as digests rather than paths."""
-    paths = {"dataset": {"annotations", "videos", "replacements", "filter", "edits", "regions"}}
+    paths = {"dataset": {"annotations", "videos", "replacements", "filter", "edits", "regions", "sheet"}}
     parameters = spec.model_dump(mode="json", exclude=paths)
     return parameters | {"filter": filter_identity(spec.dataset.filter)}
 

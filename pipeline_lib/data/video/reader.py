@@ -390,6 +390,7 @@ class Reader:
     Attributes:
         fps: The frame rate. If it varies, the rate that the video sustains.
         size: Width and height as a player shows them.
+        frames: The deinterlaced frames that have not been read yet, with their times.
         missing: For each box of ``planes``, the ``MissingTime.spans`` so far, in seconds since the first frame.
 
     Raises:
@@ -421,11 +422,11 @@ class Reader:
         size = round(frame.width * max(aspect, 1)), round(frame.height / min(aspect, 1))
         self.size = size[::-1] if ("transpose", None) in self._upright else size
 
-        self._frames: Iterator[TimedFrame] = itertools.chain([first], frames)
+        self.frames: Iterator[TimedFrame] = itertools.chain([first], frames)
         if frame.interlaced_frame:
-            self._frames = _deinterlaced(self._frames)
+            self.frames = _deinterlaced(self.frames)
         if timing.min_fps is None:
-            self._frames = _without_jitter(self._frames, timing.fps)
+            self.frames = _without_jitter(self.frames, timing.fps)
 
     @classmethod
     def of_track(cls, container: Any, track: Any, timing: FrameRate, unused_bits: int = 0) -> "Reader":
@@ -474,8 +475,8 @@ class Reader:
 
     def _shown(self) -> Iterator[tuple[av.VideoFrame, float, float]]:
         """Yield each frame with the times at which it appears and disappears."""
-        start, frame = next(self._frames)
-        for end, next_frame in self._frames:
+        start, frame = next(self.frames)
+        for end, next_frame in self.frames:
             yield frame, start, end
             start, frame = end, next_frame
         end = start + self._period

@@ -17,7 +17,7 @@ from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.data.video.decode import DecodingOptions, decode_video
 from pipeline_lib.data.video.in_memory import local_video, probe_video
 from pipeline_lib.data.video.probe import READING_OPTIONS
-from pipeline_lib.data.video.reader import Box, Reader, VideoError, packet_timing, to_rgb
+from pipeline_lib.data.video.reader import Box, Reader, TimedFrame, VideoError, packet_timing, to_rgb
 from pipeline_lib.data.video.timing import main_stream
 from pipeline_lib.data.video.views import PAIR_SECONDS, STEPS_PER_WINDOW, View, frame_gap, sliding_views
 from pipeline_lib.utils.errors import UserError
@@ -29,6 +29,8 @@ U = TypeVar("U")
 
 # The decoder waits for the models, so it gets the longest timeout that poll() accepts.
 _MAX_SECONDS = 2e6
+# A seek goes by decoding order, in which frames come a little earlier than they are shown.
+_SEEK_MARGIN_SECONDS = 2.0
 
 
 class Timing(NamedTuple):
@@ -107,11 +109,32 @@ class VideoReader:
         except av.FFmpegError as error:
             raise UserError(f"{self.path}: undecodable: {error.strerror}.") from None
 
+    def timed_frames(self, start: float = 0.0) -> Iterator[TimedFrame]:
+        """Yield decoded frames with their seconds since the first frame, beginning at or before ``start``."""
+        with self._track() as (container, track):
+            origin = None
+            # Other containers have no index, or timestamps that may restart, so they are decoded from the beginning.
+            # Deinterlacing replaces the timestamps that tell where a seek has landed.
+            can_seek = container.format.name.startswith(("mov", "matroska")) and not self._probe.interlaced
+            if can_seek and start > _SEEK_MARGIN_SECONDS:
+                origin = next(container.decode(track)).time
+                container.seek(int((origin + start - _SEEK_MARGIN_SECONDS) / track.time_base), stream=track)
+
+            skipped = None
+            for second, frame in Reader.of_track(container, track, self._timing).frames:
+                if skipped is None:
+                    skipped = 0.0 if origin is None else frame.time - origin
+                yield skipped + second, frame
+
+    @contextmanager
+    def _open_reader(self) -> Iterator[Reader]:
+        with self._track() as (container, track):
+            yield Reader.of_track(container, track, self._timing, self._probe.unused_bits)
+
     @contextmanager
     def open(self) -> Iterator[Reader]:
         """Yield a reader at the first frame, and keep the missing time that it finds."""
-        with self._track() as (container, track):
-            reader = Reader.of_track(container, track, self._timing, self._probe.unused_bits)
+        with self._open_reader() as reader:
             yield reader
         self.missing_by_region = [
             [(round(self.start + start, 3), round(self.start + end, 3)) for start, end in spans]

@@ -25,6 +25,7 @@ from pipeline_lib.data.labels.edits import (
 from pipeline_lib.data.labels.events import Event, Recording, Span
 from pipeline_lib.data.listing.schema import LabelNotes, ListedVideo
 from pipeline_lib.data.video.content import hash_file
+from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.data.video.probe import Probe
 from pipeline_lib.inference.timeline import Timeline
 from pipeline_lib.review.bouts import bout_table, measure, suggest
@@ -50,8 +51,8 @@ def coverage(intervals: list[Span] | list[Event]) -> np.ndarray:
 
 def original(subset: str) -> Recording:
     if subset == "unlabeled":
-        return Recording("r", "r", "", subset, NUM_FRAMES)
-    return Recording("r", "r", "", subset, NUM_FRAMES, [Event("a", 2, 5)], [Span(0, 6)])
+        return Recording(Observation(("r",)), "", subset, NUM_FRAMES)
+    return Recording(Observation(("r",)), "", subset, NUM_FRAMES, [Event("a", 2, 5)], [Span(0, 6)])
 
 
 class Editing(RuleBasedStateMachine):
@@ -146,17 +147,17 @@ def test_an_edit_survives_another_probe_and_is_named_after_another_trim(tmp_path
 
 @pytest.mark.parametrize("subset", ["train", "unlabeled", "test"])
 def test_an_edit_of_a_recording_is_either_applied_or_named(subset: str, tmp_path: Path) -> None:
-    recording = Recording("r", __file__, "", subset, 9)
+    recording = Recording(Observation((__file__,), name="r"), "", subset, 9)
     log = EditLog(tmp_path / "edits.csv")
     log.append([Edit(action="add", content=recording_key(recording).content, path="cage", label="a", start=1, end=5)])
     notes = LabelNotes()
-    held_out = Recording("t", pytest.__file__, "", "test", 9)
+    held_out = Recording(Observation((pytest.__file__,), name="t"), "", "test", 9)
     edited, _ = edit_recordings([recording, held_out], str(log.path), notes)
     assert ("cage" in str(notes)) == (not edited.events) == (subset == "test")
 
 
 def test_edits_of_a_region_that_is_gone_are_named(tmp_path: Path) -> None:
-    recording = Recording("r", __file__, "", "unlabeled", 9)
+    recording = Recording(Observation((__file__,), name="r"), "", "unlabeled", 9)
     log = EditLog(tmp_path / "edits.csv")
     content = recording_key(recording).content
     log.append([Edit(action="reviewed", content=content, region="left", path="r (left)", end=5)])
@@ -188,7 +189,7 @@ def test_accepted_suggestions_leave_hand_labels_alone(coded: list[Event], predic
 
 
 def test_a_rejected_suggestion_stays_rejected_when_retraining_moves_its_ends() -> None:
-    recording = Recording("1", "1", "rat", "unlabeled", 100)
+    recording = Recording(Observation(("1",)), "rat", "unlabeled", 100)
     predictions = [Event("a", 9.8, 15.2), Event("a", 30, 60)]
     assert suggest(recording, predictions, [Event("a", 10, 15), Event("a", 30, 32)]) == [Event("a", 32, 60)]
 
@@ -196,15 +197,15 @@ def test_a_rejected_suggestion_stays_rejected_when_retraining_moves_its_ends() -
 def test_uncertain_spans_come_first_then_events_then_background() -> None:
     probabilities = np.repeat([[0.95, 0.05], [0.01, 0.99], [0.5, 0.5]], 10, axis=0)
     timeline = Timeline("1", ["background", "a"], probabilities, np.zeros(30, bool), 1.0)
-    ranked = rank_spans([Recording("1", "1", "rat", "unlabeled", 30)], [timeline], [[]], window=2)
+    ranked = rank_spans([Recording(Observation(("1",)), "rat", "unlabeled", 30)], [timeline], [[]], window=2)
     assert [span.start for _, span in ranked] == [20, 10, 0]
 
 
 def test_results_take_hand_labels_first_and_never_count_unknown_time_as_zero() -> None:
-    coded = Recording("1", "1", "rat", "train", 100, [Event("a", 10, 20), Event("a", 35, 40)], [Span(0, 40)])
+    coded = Recording(Observation(("1",)), "rat", "train", 100, [Event("a", 10, 20), Event("a", 35, 40)], [Span(0, 40)])
     # The first is in coded background, and the second is a bout that was coded.
     suggestions = suggest(coded, [Event("a", 1, 5), Event("a", 36, 44), Event("a", 60, 63)])
-    unseen = Recording("2", "2", "rat", "unlabeled", 100)
+    unseen = Recording(Observation(("2",)), "rat", "unlabeled", 100)
     rows = [measure(coded, "a", suggestions, [Span(0, 90)]), measure(unseen, "a", [], [])]
 
     table = bout_table(rows)

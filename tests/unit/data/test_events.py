@@ -16,6 +16,7 @@ from pipeline_lib.data.labels.events import (
     subtract_spans,
     widen_points,
 )
+from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.inference.timeline import Timeline
 
 SPANS = st.lists(
@@ -28,7 +29,7 @@ def seconds(spans: list[Span]) -> set[int]:
 
 
 def recording(*events: Event) -> Recording:
-    return Recording("a", "a.mp4", "", "", 100, list(events), [Span(0, 100)])
+    return Recording(Observation(("a.mp4",), name="a"), "", "", 100, list(events), [Span(0, 100)])
 
 
 @given(SPANS, SPANS)

@@ -7,6 +7,7 @@ import pytest
 from pipeline_lib.data.labels.events import Event, Recording, widen_points
 from pipeline_lib.data.labels.tables import parse_span
 from pipeline_lib.data.listing.annotation_files import CsvRow
+from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.utils.errors import UserError
 
 
@@ -26,5 +27,5 @@ def test_a_clip_needs_a_duration(start, end):
 
 def test_points_are_widened_by_at_most_a_third_of_the_gap_to_a_neighbor():
     events = [Event("peck", time, time) for time in (1, 10, 11.5, 30)]
-    widened = widen_points(Recording("a", "a", "", "train", 60, events), seconds=2)
+    widened = widen_points(Recording(Observation(("a",)), "", "train", 60, events), seconds=2)
     assert [event[1:3] for event in widened.events] == [(0, 2), (9.5, 10.5), (11, 12), (29, 31)]

@@ -1,0 +1,369 @@
+"""Read and write the study sheet, a CSV with one row per observation (docs/sheet.md).
+
+``read_sheet`` and ``write_sheet`` handle the cells as text. ``sheet_entries`` turns the rows into observations.
+"""
+
+import csv
+import io
+import itertools
+import math
+import os
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from fnmatch import fnmatchcase
+from pathlib import Path, PurePosixPath, PureWindowsPath
+from typing import NamedTuple
+
+from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.data.labels.tables import parse_seconds
+from pipeline_lib.data.listing.annotation_files import (
+    CsvRow,
+    composed,
+    csv_lines,
+    csv_rows,
+    raise_bad_rows,
+    read_header,
+)
+from pipeline_lib.data.listing.matching import VIDEO_SUFFIXES, is_hidden, split_suffix
+from pipeline_lib.data.video.observation import Observation
+from pipeline_lib.data.video.regions import Region, Regions, regions_for
+from pipeline_lib.utils.errors import UserError, first_few
+from pipeline_lib.utils.storage import as_path, is_remote
+
+SHEET = "sheet.csv"
+"""The name of the sheet inside a run, which is used unless ``--sheet`` names another file."""
+DEFAULT_COLUMNS = ("file", "region", "subject", "start", "end")
+
+_SPELLINGS = {
+    "file": ("file", "files", "path", "video", "filename", "file_name", "video_file"),
+    "observation": ("observation", "observation_id"),
+    "region": ("region",),
+    "subject": ("subject", "subject_id"),
+    "start": ("start", "start_s", "start_sec", "start_seconds", "trial_start", "trial_start_s"),
+    "end": ("end", "end_s", "end_sec", "end_seconds", "trial_end", "trial_end_s", "stop", "stop_s"),
+}
+# The tables of results use these names, so a column of the sheet would overwrite a result.
+_RESERVED = re.compile(r"label|score|bouts|frame|second|unfamiliar|missing|onset|offset|bin_(start|end)|.*_seconds")
+_TIME_LIKE = re.compile(r"(trial_?)?(start|begin|end|stop)_?(time|frame|min|minutes|ms)?(_.*)?")
+
+
+def _normalized(column: str) -> str:
+    return re.sub(r"\W+", "_", column.lower()).strip("_")
+
+
+def _role(column: str) -> str:
+    """Return the meaning of a column, or an empty string if it is one of the user's own."""
+    return next((role for role, names in _SPELLINGS.items() if _normalized(column) in names), "")
+
+
+@dataclass
+class Sheet:
+    """The cells of a study sheet, exactly as the user wrote them.
+
+    Attributes:
+        path: The CSV file. Relative video paths start at its folder.
+        columns: The header.
+        rows: The cells of each row, by column name.
+        lines: The line number of each row, if the sheet was read from a file.
+    """
+
+    path: Path
+    columns: list[str]
+    rows: list[dict[str, str]]
+    lines: list[int] = field(default_factory=list, compare=False)
+
+    @property
+    def own_columns(self) -> list[str]:
+        """The columns that are only copied to the results, such as the treatment."""
+        return [column for column in self.columns if not _role(column)]
+
+
+class Entry(NamedTuple):
+    """An observation, and the file and line of the sheet that describe it."""
+
+    observation: Observation
+    origin: str
+
+
+def _check_columns(path: Path, columns: Sequence[str]) -> None:
+    meanings = [_role(column) or column.lower() for column in columns]
+    if "file" not in meanings:
+        raise UserError(f"{path}:1: the sheet needs a column `file`, but has {', '.join(columns) or 'no header'}.")
+
+    for column, meaning in zip(columns, meanings, strict=True):
+        if meanings.count(meaning) > 1:
+            raise UserError(f"{path}:1: more than one column gives the {meaning}. Rename or delete `{column}`.")
+        if _role(column):
+            continue
+        if _RESERVED.fullmatch(meaning):
+            raise UserError(f"{path}:1: the results have their own column `{meaning}`. Rename yours.")
+        time = _TIME_LIKE.fullmatch(_normalized(column))
+        role = "start" if time and time[2] in ("start", "begin") else "end"
+        if time and (time[3] or not time[4]) and role not in meanings:
+            raise UserError(
+                f"{path}:1: if `{column}` is the {role} of the trial, convert it to seconds of the video and call it "
+                f"`{role}`. Otherwise, add an empty column `{role}`."
+            )
+
+
+def read_sheet(path: Path) -> Sheet:
+    """Read the cells of a sheet. A file that does not exist yet gives an empty sheet.
+
+    Raises:
+        UserError: If the file is not a CSV, or if its header is unusable.
+    """
+    if not path.exists():
+        return Sheet(path, list(DEFAULT_COLUMNS), [])
+
+    # pandas and R write their row numbers in a column without a name.
+    sheet = Sheet(path, list(filter(None, read_header(path))), [])
+    _check_columns(path, sheet.columns)
+    for row in csv_rows(path):
+        sheet.rows.append({column: row[column.lower()] for column in sheet.columns})
+        sheet.lines.append(row.line)
+    return sheet
+
+
+def write_sheet(sheet: Sheet) -> None:
+    """Write a sheet atomically, keeping the delimiter of the file that it replaces."""
+    header = next(csv_lines(sheet.path), "") if sheet.path.exists() else ""
+    buffer = io.StringIO()
+    writer = csv.DictWriter(buffer, sheet.columns, delimiter=max(",;\t", key=header.count), lineterminator="\n")
+    writer.writeheader()
+    writer.writerows(sheet.rows)
+
+    # Excel recognizes UTF-8 only by its byte order mark.
+    text = buffer.getvalue()
+    write_bytes(sheet.path, text.encode("utf-8" if text.isascii() else "utf-8-sig"))
+
+
+def natural_order(name: str) -> list[str | int]:
+    """Return a sort key that compares numbers by value, so that ``part2`` comes before ``part10``."""
+    parts = re.split(r"(\d+)", split_suffix(name)[0].casefold())
+    return [int(part) if index % 2 else part for index, part in enumerate(parts)]
+
+
+def real_path(file: str) -> str:
+    """Return the one spelling that all paths of a file have in common."""
+    return file if is_remote(file) else composed(Path(file).resolve().as_posix())
+
+
+class _VideoFinder:
+    """Resolves the cells of the column ``file``: relative to the sheet, or else by the end of a known video's path."""
+
+    def __init__(self, folder: Path, videos: Iterable[str]) -> None:
+        self._folder = folder
+        self._known = {real_path(video): video for video in videos}
+        self._paths = {video: PurePosixPath(composed(_absolute(video))) for video in self._known.values()}
+
+    def _on_disk(self, name: str) -> list[str]:
+        path = as_path(name) if is_remote(name) else self._folder / name
+        if path.is_file():
+            return [_absolute(path)]
+        folder, pattern = (path, "*") if path.is_dir() else (path.parent, path.name)
+        files = []
+        for child in folder.iterdir() if folder.is_dir() else ():
+            is_video = child.suffix.lower() in VIDEO_SUFFIXES and not is_hidden(child.name)
+            if is_video and _matches(composed(child.name), pattern):
+                files.append(_absolute(child))
+        return files
+
+    def _among_known(self, name: str) -> list[str]:
+        written = PureWindowsPath(name)
+        parts = tuple(part for part in written.parts if part not in (written.anchor, ".."))
+        # An absolute path may come from another computer, so its longest known end counts.
+        for first in range(len(parts) if written.anchor else min(1, len(parts))):
+            tail = parts[first:]
+            files = []
+            for video, path in self._paths.items():
+                names_file = path.parts[-len(tail) : -1] == tail[:-1] and _matches(path.name, tail[-1])
+                if names_file or path.parent.parts[-len(tail) :] == tail:
+                    files.append(video)
+            if files:
+                return files
+        return []
+
+    def find(self, row: CsvRow) -> list[str]:
+        """Return the files that a row names, in playing order."""
+        files = []
+        for name in map(str.strip, row["file"].replace("\\", "/").split("|")):
+            if not name:
+                raise row.error("the column `file` is empty.")
+            matches = sorted(self._on_disk(name) or self._among_known(name), key=natural_order)
+            if not matches:
+                raise row.error(f"{name} matches no video. Paths start at the sheet's folder, {self._folder}.")
+            is_ambiguous = len({Path(file).stem for file in matches}) < len(matches)
+            if is_ambiguous or len({Path(file).parent for file in matches}) > 1:
+                raise row.error(f"{name} is ambiguous ({first_few(matches, 3)}). Give its folder and its suffix.")
+            files += [self._known.get(real_path(file), file) for file in matches]
+        return files
+
+
+def _absolute(path: str | Path) -> str:
+    return str(path) if is_remote(path) else Path(os.path.normpath(Path(path).absolute())).as_posix()
+
+
+def _matches(name: str, pattern: str) -> bool:
+    """Return whether a file name matches a pattern, which may omit the suffix."""
+    return pattern in (name, split_suffix(name)[0]) or fnmatchcase(name, pattern)
+
+
+def _common_cells(rows: Sequence[CsvRow]) -> CsvRow:
+    """Merge the rows that list the files of one observation. Each value needs to appear in only one of them."""
+    sources = dict.fromkeys(rows[0], rows[0])
+    for row in rows[1:]:
+        for column, source in sources.items():
+            if not source[column]:
+                sources[column] = row
+            elif column != "file" and row[column] not in ("", source[column]):
+                raise row.error(
+                    f"the {column} of the observation {row['observation']} is {row[column]!r} here, but "
+                    f"{source[column]!r} in line {source.line}. If these are different trials, name them differently."
+                )
+
+    # It would be unclear whether such a time counts from the beginning of that row's file or of the first file.
+    for column in ("start", "end"):
+        if sources[column][column] and not rows[0][column]:
+            raise sources[column].error(
+                f"give the {column} of the trial in line {rows[0].line}, counted from the beginning of the first file."
+            )
+    return CsvRow({column: source[column] for column, source in sources.items()}, rows[0].file, rows[0].line)
+
+
+def _regions_of_row(row: CsvRow, available: Sequence[Region]) -> Sequence[Region | None]:
+    """Return the region that a row names. A row without one applies to all regions of its video."""
+    names = [region.name for region in available]
+    name = row["region"]
+    if name and name not in names:
+        known = f", only {', '.join(names)}" if names else ""
+        raise row.error(
+            f"{row['file']} has no region {name}{known}. Define it with --region {name}=LEFT,TOP,WIDTH,HEIGHT. If the "
+            "column does not refer to a part of the frame, rename it."
+        )
+    if not name and row["subject"] and len(names) > 1:
+        raise row.error(f"say in the column `region` whether {row['subject']} is in {' or '.join(names)}.")
+    return [available[names.index(name)]] if name else available or [None]
+
+
+def _parse_entries(rows: Sequence[CsvRow], finder: _VideoFinder, regions: Regions) -> list[Entry]:
+    """Parse the rows of one observation, which gives one entry for each of its regions."""
+    files: list[str] = []
+    for row in rows:
+        files += finder.find(row)
+        if len(set(files)) < len(files):
+            raise row.error("this observation lists the same file twice.")
+
+    row = _common_cells(rows)
+    start = parse_seconds(row, "start") if row["start"] not in ("", "NA") else 0.0
+    end = parse_seconds(row, "end") if row["end"] not in ("", "NA") else None
+    if start < 0 or (end is not None and end <= start):
+        raise row.error("the trial must start at 0 s or later, and end after its start.")
+
+    name = row["observation"] or row["file"].replace("\\", "/").partition("|")[0].strip().rstrip("/")
+    columns = {column: cell for column, cell in row.items() if column not in _SPELLINGS}
+    observation = Observation(tuple(files), None, start, end, row["subject"], columns, name)
+    chosen = _regions_of_row(row, regions_for(regions, files[0]))
+    return [Entry(replace(observation, region=region), row.origin) for region in chosen]
+
+
+def _contradictions(entries: Sequence[Entry]) -> list[str]:
+    """Describe the entries that join a file in different ways, or that claim the same time in the same region."""
+    problems = []
+    first_use: dict[str, Entry] = {}
+    trials = defaultdict(list)
+    for entry in entries:
+        observation = entry.observation
+        trials[observation.files, observation.region].append(entry)
+        for file in observation.files:
+            earlier = first_use.setdefault(file, entry)
+            if earlier.observation.files != observation.files:
+                problems.append(
+                    f"{entry.origin}: {Path(file).name} belongs to a different sequence of files in {earlier.origin}. "
+                    "List the same files in both rows, and select each trial with `start` and `end`."
+                )
+                break
+
+    for siblings in trials.values():
+        for earlier, later in itertools.pairwise(sorted(siblings, key=lambda entry: entry.observation.start)):
+            if later.observation.start < (earlier.observation.end or math.inf):
+                problems.append(
+                    f"{later.origin}: {earlier.origin} already describes this time of {later.observation.title}. "
+                    "Delete one of the rows, or give them different regions or times that do not overlap."
+                )
+    return problems
+
+
+def _with_unique_names(entries: Sequence[Entry]) -> list[Entry]:
+    """Tell several trials in one video apart by adding their start to the name."""
+    counts = Counter(entry.observation.title for entry in entries)
+    renamed = []
+    for observation, origin in entries:
+        if counts[observation.title] > 1:
+            observation = replace(observation, name=f"{observation.name} from {observation.start:.10g} s")
+        renamed.append(Entry(observation, origin))
+    return renamed
+
+
+def _rows_by_observation(sheet: Sheet) -> list[list[CsvRow]]:
+    """Key the cells of each row by role, and group the rows that name the same observation and region."""
+    groups: dict[object, list[CsvRow]] = defaultdict(list)
+    for cells, line in zip(sheet.rows, sheet.lines or itertools.count(2), strict=False):
+        by_role = {_role(column) or column: cells.get(column, "") for column in sheet.columns}
+        row = CsvRow(dict.fromkeys(_SPELLINGS, "") | by_role, sheet.path, line)
+        groups[(row["observation"], row["region"]) if row["observation"] else line].append(row)
+    return list(groups.values())
+
+
+def sheet_entries(sheet: Sheet, regions: Regions, videos: Iterable[str] = ()) -> list[Entry]:
+    """Turn the rows of a sheet into observations. No video is opened.
+
+    Args:
+        sheet: The cells of the sheet.
+        regions: The rectangles that the column ``region`` refers to.
+        videos: Known video files, which a row may name by just the end of their path.
+
+    Raises:
+        UserError: With the line of every row that matches no video or contradicts another row.
+    """
+    finder = _VideoFinder(sheet.path.absolute().parent, videos if sheet.rows else ())
+    entries = []
+    problems = []
+    for rows in _rows_by_observation(sheet):
+        try:
+            entries += _parse_entries(rows, finder, regions)
+        except UserError as error:
+            problems.append(str(error))
+
+    raise_bad_rows(problems + _contradictions(entries))
+    return _with_unique_names(entries)
+
+
+def _relative(file: str, folder: Path) -> str:
+    try:
+        return file if is_remote(file) else Path(os.path.relpath(file, folder)).as_posix()
+    except ValueError:
+        # On Windows, there is no relative path to another drive.
+        return file
+
+
+def complete_sheet(path: Path, observations: Sequence[Observation]) -> Sheet:
+    """Read a sheet for editing, and add the standard columns and a row for each video that it does not list yet.
+
+    Args:
+        path: The sheet, which need not exist.
+        observations: All observations of the run.
+    """
+    sheet = read_sheet(path)
+    finder = _VideoFinder(path.absolute().parent, (file for one in observations for file in one.files))
+    listed = {file for rows in _rows_by_observation(sheet) for row in rows for file in finder.find(row)}
+
+    columns = sheet.columns + [role for role in DEFAULT_COLUMNS if role not in map(_role, sheet.columns)]
+    rows = [dict.fromkeys(columns, "") | row for row in sheet.rows]
+    for observation in observations:
+        if observation.files[0] not in listed:
+            file = _relative(observation.files[0], path.absolute().parent)
+            cells = {"file": file, "region": observation.region_name, "subject": observation.subject}
+            rows.append({column: cells.get(_role(column), "") for column in columns})
+    return Sheet(path, columns, rows)

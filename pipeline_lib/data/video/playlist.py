@@ -1,0 +1,149 @@
+"""Read the consecutive files of an observation as one video that starts and ends with the trial."""
+
+import itertools
+import math
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+from pipeline_lib.data.video.observation import Observation
+from pipeline_lib.data.video.probe import Probe
+from pipeline_lib.data.video.probe_pool import probe_safely
+from pipeline_lib.data.video.reader import Box, Reader, TimedFrame, VideoError
+from pipeline_lib.data.video.recording import VideoReader
+from pipeline_lib.data.video.timing import FrameRate
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import as_path
+
+END_TOLERANCE_SECONDS = 1.0
+"""How far a trial or an event may reach past the end of a video, because people round times up."""
+
+
+def probe_duration(file: str) -> Probe:
+    """Probe the headers of a video, and decode the video only if they do not state its duration."""
+    probe = probe_safely(file, decode=False)
+    return probe_safely(file) if probe.usable and not probe.seconds else probe
+
+
+def measure(observation: Observation, probes: Sequence[Probe] | None = None) -> tuple[Observation, float]:
+    """Lay the files of an observation end to end, and check that its trial and region fit into them.
+
+    Args:
+        observation: The observation to check.
+        probes: The result of ``probe_duration`` for each file. By default, the files are probed here.
+
+    Returns:
+        The observation with its ``offsets`` filled in, and the time in seconds at which its last file ends.
+
+    Raises:
+        UserError: If a file is unreadable, the files differ in size, or the trial or region lies outside them.
+    """
+    probes = probes or [probe_duration(file) for file in observation.files]
+    width, height = probes[0].width or 0, probes[0].height or 0
+    edges = [0.0]
+    for file, probe in zip(observation.files, probes, strict=True):
+        if not probe.usable or not probe.seconds:
+            raise UserError(f"{file} cannot be used ({probe.problem or 'no duration'}).")
+        if (probe.width, probe.height) != (width, height):
+            raise UserError(
+                f"{file} is {probe.width}×{probe.height}, but {observation.files[0]} is {width}×{height}. The files "
+                "of one observation must come from the same camera."
+            )
+        edges.append(round(edges[-1] + probe.start_offset + probe.seconds, 6))
+
+    total = edges.pop()
+    end = total if observation.end is None else observation.end
+    if not 0 <= observation.start < min(end, total) or end > total + END_TOLERANCE_SECONDS:
+        raise UserError(
+            f"The trial from {observation.start:g} to {end:g} s does not fit into {observation.name}, which ends at "
+            f"{total:.2f} s. Give its start and end as a video player shows them, such as 83.5 or 1:23.5."
+        )
+    if observation.region:
+        observation.region.check_inside(width, height, observation.name)
+    return replace(observation, offsets=tuple(edges)), total
+
+
+def _trim(frames: Iterable[TimedFrame], start: float, end: float, period: float) -> Iterator[TimedFrame]:
+    """Keep the frames that are shown between two times, and restart the clock at the first of them."""
+    frames = itertools.takewhile(lambda timed: timed[0] < end - period / 2, frames)
+    first = next(frames, None)
+    if first is None:
+        return
+    for timed in frames:
+        if timed[0] > start + period / 2:
+            frames = itertools.chain([timed], frames)
+            break
+        first = timed
+
+    # Counting from a frame keeps later frames on the sampling grid, unless the trial starts in a gap.
+    origin = first[0] if abs(start - first[0]) < period else start
+    yield 0.0, first[1]
+    for second, frame in frames:
+        yield second - origin, frame
+
+
+class ObservationReader(VideoReader):
+    """A ``VideoReader`` for a trial that may span several files.
+
+    The files are joined before frames are sampled, so the result does not depend on where a recorder cut them.
+
+    Args:
+        files: The video files, in the order in which they were recorded.
+        num_threads: The number of decoder threads.
+        boxes: The regions to crop. None stands for the whole frame.
+        start: The start of the trial, in seconds from the beginning of the first file.
+        end: The end of the trial on the same clock, or None for the end of the last file.
+
+    Raises:
+        UserError: If a file is unreadable, or the trial lies outside the files.
+    """
+
+    def __init__(
+        self,
+        files: Sequence[str | Path],
+        num_threads: int,
+        boxes: Sequence[Box | None] = (None,),
+        start: float = 0.0,
+        end: float | None = None,
+    ) -> None:
+        self._observation = Observation(tuple(map(str, files)), start=start, end=end)
+        if self._observation.is_whole_file:
+            super().__init__(as_path(files[0]), num_threads, boxes)
+            return
+
+        self._observation, total = measure(self._observation)
+        first, _ = self._observation.locate(start)
+        super().__init__(as_path(files[first]), num_threads, boxes)
+        self.start = start or self.start
+        self._end = min(end or math.inf, total)
+        self.duration = self._end - self.start
+
+    def _joined_frames(self) -> Generator[TimedFrame, None, None]:
+        """Yield the frames of all files on the observation's clock, beginning shortly before the trial."""
+        observation = self._observation
+        first, _ = observation.locate(self.start)
+        next_offsets = [*observation.offsets[1:], math.inf]
+        for index in range(first, len(observation.files)):
+            video = VideoReader(as_path(observation.files[index]), self._num_threads)
+            origin = observation.offsets[index] + video.start
+            for second, frame in video.timed_frames(self.start - origin):
+                if origin + second < next_offsets[index]:
+                    yield origin + second, frame
+
+    @contextmanager
+    def _open_reader(self) -> Iterator[Reader]:
+        if self._observation.is_whole_file:
+            with super()._open_reader() as reader:
+                yield reader
+            return
+
+        rate = self._timing.fps or self.fps
+        # Setting `min_fps` makes the reader follow the timestamps, which have already been cleaned for each file.
+        timing = FrameRate(rate, min_fps=self.fps)
+        try:
+            with closing(self._joined_frames()) as frames:
+                trial = _trim(frames, self.start, self._end, 1 / rate)
+                yield Reader(trial, timing, self._probe.pixel_aspect, self.duration, self._probe.unused_bits)
+        except VideoError as error:
+            raise UserError(f"{self.path}: {error}.") from None
