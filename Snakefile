@@ -17,6 +17,9 @@ from snakemake.utils import min_version
 # Earlier versions run jobs that a checkpoint has made unnecessary.
 min_version("9.17")
 
+if os.name != "posix":
+    sys.exit("error: The training workflow needs Linux or macOS. On Windows, use it inside WSL (see docs/install.md).")
+
 # SLURM sends SIGUSR1 to every process of a job shortly before its time limit. The stage catches it and saves a checkpoint;
 # the Snakemake process above it has to survive until then.
 signal.signal(signal.SIGUSR1, signal.SIG_IGN)

@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 from pipeline_lib.artifacts.progress import log_to_stderr
 from pipeline_lib.cli.errors import report_errors
 from pipeline_lib.utils.errors import NO_ROOM
-from pipeline_lib.utils.platforms import interrupt_self, keep_freed_memory, prepare_console
+from pipeline_lib.utils.platforms import interrupt_self, keep_freed_memory, prepare_console, require_posix
 
 EXCLUDE_FROM_FINGERPRINT = True
 
@@ -27,12 +27,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
     log_to_stderr()
     # Jobs run in minimal environments, which have neither Typer nor Rich.
     if words[:1] == ["job"]:
-        from pipeline_lib.cli import stages
-
-        return report_errors(stages.run_job, words[1:])
+        return report_errors(_run_job, words[1:])
     from pipeline_lib.cli import app
 
     return report_errors(app.run, words)
+
+
+def _run_job(words: list[str]) -> int:
+    require_posix("The training workflow")
+    from pipeline_lib.cli import stages
+
+    return stages.run_job(words)
 
 
 def _print_uncaught(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from pipeline_lib.utils.errors import error_number
-from pipeline_lib.utils.platforms import fsync_path, replace_file
+from pipeline_lib.utils.platforms import check_path_length, fsync_path, replace_file
 
 
 def publish(temporary: Path, final: Path) -> None:
@@ -39,8 +39,9 @@ def atomic_path(final: Path) -> Iterator[Path]:
     is removed and an existing ``final`` is left untouched.
     """
     final = Path(final)
-    final.parent.mkdir(parents=True, exist_ok=True)
     temporary = final.with_name(f".{final.name}.{secrets.token_hex(4)}.partial")
+    check_path_length(final, reserve=len(temporary.name) - len(final.name))
+    final.parent.mkdir(parents=True, exist_ok=True)
     # Unlike tempfile's files, this one gets the permissions that the umask allows.
     temporary.touch(exist_ok=False)
     try:

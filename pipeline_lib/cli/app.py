@@ -8,6 +8,7 @@ import typer
 from pipeline_lib import __version__
 from pipeline_lib.cli import analysis, common, fit, listing, maintenance, models, predict, workflow
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.platforms import require_posix
 
 app = common.App(add_completion=False, no_args_is_help=True, context_settings={"help_option_names": ["-h", "--help"]})
 
@@ -24,6 +25,9 @@ _PANELS: dict[str, list[Any]] = {
     ],
     "Check and clean up": [workflow.doctor, maintenance.gc, maintenance.verify, maintenance.provenance],
 }
+# These start or prepare Snakemake's jobs, which need bash and POSIX signals.
+_WORKFLOW_COMMANDS = ("run", "estimate", "doctor", "train", "evaluate")
+
 for panel, commands in _PANELS.items():
     for command in commands:
         if isinstance(command, typer.Typer):
@@ -38,6 +42,7 @@ app.command(hidden=True)(predict.infer_shard)
 
 @app.callback(invoke_without_command=True)
 def _root(
+    context: typer.Context,
     version: Annotated[bool, typer.Option("--version", "-V", help="Print versions and the device, and exit.")] = False,
 ) -> None:
     """Train, distill and evaluate action recognition models, starting from raw video.
@@ -46,6 +51,8 @@ def _root(
     flowdistill predict run new.mp4   use that model
     flowdistill run demo              run every stage on synthetic videos
     """
+    if context.invoked_subcommand in _WORKFLOW_COMMANDS:
+        require_posix(f"`flowdistill {context.invoked_subcommand}` is part of the training workflow, which")
     if not version:
         return
     import platform

@@ -1,5 +1,6 @@
 """Run `predict` and `features` over files, folders, globs and streams, and report their results."""
 
+import codecs
 import glob
 import logging
 import os
@@ -22,6 +23,7 @@ from pipeline_lib.artifacts.journal import part_folder
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.progress import publish
 from pipeline_lib.cli.common import STDIN, ModelOptions
+from pipeline_lib.data.listing.annotation_files import read_lines
 from pipeline_lib.data.listing.matching import UNKNOWN_FILES, VIDEO_SUFFIXES, FileIndex, unknown_files
 from pipeline_lib.data.video.content import printable
 from pipeline_lib.inference.prediction import Prediction, average_predictions
@@ -30,6 +32,7 @@ from pipeline_lib.orchestration.batch import WRITERS, Batch, RankedClass, Result
 from pipeline_lib.orchestration.stream_log import append_results
 from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError, first_few
+from pipeline_lib.utils.platforms import IS_WINDOWS, require_posix
 from pipeline_lib.utils.storage import as_path, is_remote
 from pipeline_lib.utils.text import text_table
 
@@ -39,6 +42,14 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _JOB_FILE = "job.json"
+
+
+def _read_video_list(path: Path) -> list[str]:
+    """Read one path per line, from the bytes that ``find`` prints or from the text that a Windows program writes."""
+    content = path.read_bytes()
+    if IS_WINDOWS or content.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE)):
+        return read_lines(path)
+    return [os.fsdecode(line) for line in content.splitlines() if line.strip()]
 
 
 def expand_videos(patterns: Iterable[str]) -> dict[str, str]:
@@ -58,7 +69,7 @@ def expand_videos(patterns: Iterable[str]) -> dict[str, str]:
             if skipped := unknown_files(pattern):
                 logger.warning(UNKNOWN_FILES.format(first_few(skipped)))
         elif path.suffix == ".txt" and path.is_file():
-            matches = [os.fsdecode(line) for line in path.read_bytes().splitlines() if line.strip()]
+            matches = _read_video_list(path)
             problem = "the list is empty"
             # This refuses a signed URL before any file holds it.
             for match in matches:
@@ -248,6 +259,8 @@ def write_results(
     Returns:
         The exit status, which is 1 if any video failed.
     """
+    if profile:
+        require_posix("--profile")
     # With a profile, this process only checks the model, perhaps on a login node without a GPU.
     worker = task.start(replace(options, device="cpu") if profile else options)
     work_folder = part_folder(output)

@@ -14,6 +14,7 @@ from typer import Argument, Option, Typer
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError, nearest
+from pipeline_lib.utils.platforms import check_not_in_use, check_path_length
 
 if TYPE_CHECKING:
     from pipeline_lib.inference.predictor import Predictor
@@ -217,6 +218,9 @@ def check_output(output: Path, suffixes: Sequence[str] = (), inputs: Iterable[Pa
         raise UserError(f"{output} is an input and would be overwritten. Choose another --output.")
     if suffixes and (output.suffix not in suffixes or output.is_dir()):
         raise UserError(f"--output {output}: expected a file, and its name must end in {' or '.join(suffixes)}.")
+    # Partial results are kept in a hidden folder next to the output.
+    check_path_length(output, reserve=50)
+    check_not_in_use(output)
 
 
 def plan_experiment(

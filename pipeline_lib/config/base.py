@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal, get_args, get_origin
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, GetJsonSchemaHandler
 from pydantic_core import CoreSchema, to_jsonable_python
 
+from pipeline_lib.utils.platforms import forward_slashes
 from pipeline_lib.utils.storage import as_path, is_remote
 
 Fraction = Annotated[float, Field(ge=0, le=1)]
@@ -112,4 +113,4 @@ def flatten(values: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
 def named_file(value: str) -> Path | None:
     """Interpret ``value`` as a file path, which need not exist. Return None for a bare name such as ``COCO_V1``."""
     path = Path(value).expanduser()
-    return path if path.is_file() or path.suffix or "/" in value else None
+    return path if path.is_file() or path.suffix or "/" in forward_slashes(value) else None

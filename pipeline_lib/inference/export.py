@@ -314,7 +314,8 @@ def _export_with_axes(adapter: ClipAdapter, axes: tuple[int, ...], path: Path) -
     network = adapter.model if options.get("dynamo", True) else traceable(adapter.model)
     options |= {"input_names": ["clip"], "output_names": ["logits"], "external_data": False, "verbose": False}
 
-    with _exporting(), tempfile.NamedTemporaryFile(suffix=".onnx") as traced:
-        torch.onnx.export(network, (clips[0],), traced.name, **options)
+    with _exporting(), tempfile.TemporaryDirectory() as folder:
+        traced = Path(folder, "traced.onnx")
+        torch.onnx.export(network, (clips[0],), str(traced), **options)
         examples = (({"clip": clip.numpy()}, adapter.model(clip).numpy()) for clip in clips)
-        _save_verified(onnx.load(traced.name), adapter.classes, examples, path, TOLERANCE)
+        _save_verified(onnx.load(str(traced)), adapter.classes, examples, path, TOLERANCE)

@@ -267,7 +267,7 @@ class Extractor:
         layout = "(D, T)" if self.transpose else "(T, D)"
         settings = {"models": self.digests, "stride": self.stride, "window": self.window, "layout": layout}
         path = folder / "features.json"
-        if path.is_file() and json.loads(path.read_text()) == settings:
+        if path.is_file() and json.loads(path.read_text(encoding="utf-8")) == settings:
             return
         if path.is_file() and (any(folder.glob("*.npy")) or any(folder.glob("[!.]*.part"))):
             raise UserError(f"{folder} holds features of other models or settings ({path.name}). Choose another one.")
@@ -299,7 +299,7 @@ class Extractor:
         modified = video.stat().st_mtime_ns
         record: dict[str, Any] = {"video": str(video.resolve()), "digest": hash_file(video, whole=False)}
         if output.is_file() and sidecar.is_file():
-            earlier = json.loads(sidecar.read_text())
+            earlier = json.loads(sidecar.read_text(encoding="utf-8"))
             is_same = earlier.get("digest") == record["digest"]
             if not is_same and earlier["video"] != record["video"]:
                 raise UserError(f"{video}: {output} holds the features of {earlier['video']}. Choose another folder.")

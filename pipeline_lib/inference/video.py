@@ -205,13 +205,14 @@ def as_file(video: Any) -> Iterator[Path]:
     if isinstance(video, io.TextIOBase):
         raise UserError("the video is open in text mode; open it with 'rb'.")
     source = video if hasattr(video, "read") else io.BytesIO(video)
-    with tempfile.NamedTemporaryFile(prefix="video-") as copy:
-        shutil.copyfileobj(source, copy)
-        copy.flush()
+    with tempfile.TemporaryDirectory(prefix="video-", ignore_cleanup_errors=True) as folder:
+        copy = Path(folder, "video")
+        with copy.open("wb") as file:
+            shutil.copyfileobj(source, file)
         try:
-            yield Path(copy.name)
+            yield copy
         except UserError as error:
-            raise UserError(str(error).replace(copy.name, "the video")) from None
+            raise UserError(str(error).replace(str(copy), "the video")) from None
 
 
 @contextmanager

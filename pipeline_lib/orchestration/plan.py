@@ -5,7 +5,6 @@ fixed from then on, because changing it would move videos between shards and rec
 """
 
 import itertools
-import os
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
@@ -41,6 +40,7 @@ from pipeline_lib.orchestration.fidelity import as_published, differences
 from pipeline_lib.orchestration.pretrained import check_starts
 from pipeline_lib.orchestration.run import Run, with_sources
 from pipeline_lib.utils.errors import UserError, nearest
+from pipeline_lib.utils.platforms import relative_path
 from pipeline_lib.utils.storage import as_path
 
 LONGEST_NAME = 80
@@ -106,7 +106,7 @@ def load_plan(
         settings: Dotted ``KEY=VALUE`` overrides (``--set``), applied last.
         requested: Load only the built-in experiments that these targets or the configuration need. None loads all.
     """
-    base = Path(os.path.relpath(folder or find_project())) / CONFIGURATION_FILE
+    base = Path(relative_path(folder or find_project())) / CONFIGURATION_FILE
     configuration, sources = load(base, [Path(path) for path in overlays], changes, settings, requested)
     return Plan(configuration, sources, base)
 

@@ -7,7 +7,6 @@ import logging
 import math
 import os
 import shutil
-import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -230,5 +229,3 @@ class CheckpointPolicy:
 
 EXIT_INTERRUPTED = 75
 """Exit code after a requested stop (EX_TEMPFAIL in sysexits.h), which tells a scheduler to retry the job."""
-
-STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1)

@@ -43,7 +43,7 @@ from pipeline_lib.models.build import autocast, build_network, load_network, to_
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.objectives.base import TrainingObjective, TrainModule
 from pipeline_lib.tasks.base import load_task
-from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED, STOP_SIGNALS, CheckpointPolicy, Checkpoints
+from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED, CheckpointPolicy, Checkpoints
 from pipeline_lib.training.collapse import CollapseMonitor, ignores_input
 from pipeline_lib.training.cuda_graphs import trial_pass
 from pipeline_lib.training.initialize import initialize, same_classes, summarize_keys
@@ -63,6 +63,7 @@ from pipeline_lib.training.validation import Validation
 from pipeline_lib.utils.device import choose_device, loader_workers
 from pipeline_lib.utils.distributed import DistContext, init_distributed
 from pipeline_lib.utils.errors import UserError, gpu_is_full
+from pipeline_lib.utils.platforms import STOP_SIGNALS
 from pipeline_lib.utils.signals import catch_signals
 
 logger = logging.getLogger(__name__)

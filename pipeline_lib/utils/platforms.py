@@ -17,6 +17,7 @@ import signal
 import stat
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -41,6 +42,8 @@ EXCLUDE_FROM_FINGERPRINT = True
 IS_WINDOWS = sys.platform == "win32"
 CAN_FORK = sys.platform == "linux" and hasattr(os, "fork")
 """Whether worker processes can be forked. macOS has ``fork`` too, but its system libraries crash in the child."""
+STOP_SIGNALS = tuple(getattr(signal, name) for name in ("SIGTERM", "SIGINT", "SIGUSR1") if hasattr(signal, name))
+"""The signals that ask a training job to stop. SLURM sends SIGUSR1, which Windows lacks, before a time limit."""
 
 StrPath = str | os.PathLike[str]
 
@@ -52,6 +55,7 @@ _REPLACE_SECONDS = 2.0
 _MAX_WINDOWS_PATH = 247
 # The default of 64 KiB holds less than one frame, so the decoder and its reader would keep blocking each other.
 _PIPE_BYTES = 1 << 20
+_SEEK_LOCK = threading.Lock()
 
 
 def require_posix(feature: str) -> None:
@@ -66,6 +70,11 @@ def require_posix(feature: str) -> None:
 def forward_slashes(path: StrPath) -> str:
     """Return a path as a string with ``/`` as the separator, which every platform accepts."""
     return os.fspath(path).replace(os.sep, "/")
+
+
+def normalize_path(path: StrPath) -> str:
+    """Remove ``.``, ``..`` and repeated separators as ``os.path.normpath`` does, but keep ``/`` as the separator."""
+    return os.path.normpath(path).replace(os.sep, "/")
 
 
 def relative_path(path: StrPath, start: StrPath = ".") -> str:
@@ -178,6 +187,16 @@ def change_time_ns(path: Path, status: os.stat_result) -> int:
         # The change time stays 0 if a call has failed, and on FAT file systems such as a camera's memory card.
         return info[3] * 100 - 11_644_473_600 * 10**9 if info[3] else status.st_mtime_ns
     return status.st_ctime_ns
+
+
+def read_at(descriptor: int, length: int, offset: int) -> bytes:
+    """Read bytes at an offset of an open file, which other threads and forked processes may be reading too."""
+    if sys.platform == "win32":
+        with _SEEK_LOCK:
+            msvcrt.setmode(descriptor, os.O_BINARY)
+            os.lseek(descriptor, offset, os.SEEK_SET)
+            return os.read(descriptor, length)
+    return os.pread(descriptor, length, offset)
 
 
 def try_lock(file: IO[Any]) -> bool:

@@ -17,6 +17,7 @@ from pathlib import Path, PosixPath
 from typing import IO, Any, Self, TypeVar
 
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.platforms import check_path_length, require_posix
 
 # Where a file lies does not affect what is computed from it.
 EXCLUDE_FROM_FINGERPRINT = True
@@ -54,7 +55,11 @@ def as_path(path: str | os.PathLike[str]) -> Path:
             "a URL must not hold credentials or a signature. Write s3://bucket/folder or gs://bucket/folder, and set "
             "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_PROFILE or GOOGLE_APPLICATION_CREDENTIALS."
         )
-    return RemotePath(path) if is_remote(path) else Path(path)
+    if is_remote(path):
+        require_posix("Reading from object storage")
+        return RemotePath(path)
+    check_path_length(path)
+    return Path(path)
 
 
 @cache

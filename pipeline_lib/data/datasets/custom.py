@@ -28,6 +28,7 @@ from pipeline_lib.data.listing.schema import TEST, UNLABELED, LabelNotes, Listed
 from pipeline_lib.data.listing.split import group_of
 from pipeline_lib.data.video.content import printable
 from pipeline_lib.utils.errors import UserError, nearest
+from pipeline_lib.utils.platforms import forward_slashes, relative_path
 from pipeline_lib.utils.storage import as_path
 
 
@@ -91,7 +92,7 @@ def _label_studio_rows(path: Path, dataset: DatasetConfig, notes: LabelNotes) ->
     tasks: dict[str, CsvRow] = {}
     for row in read_rows(path, dataset.columns, notes):
         if row.origin not in tasks:
-            name = find_file(row, index)[0].removeprefix(f"{index.roots[0]}/")
+            name = index.relative(find_file(row, index)[0])
             cells = {"path": name, "label": "", "group": row.group, "subset": row.subset}
             tasks[row.origin] = CsvRow(cells, path, len(tasks) + 1)
         if row.span:
@@ -177,10 +178,12 @@ def read_plugin(dataset: DatasetConfig) -> Listing:
                 f"the format `{dataset.format}` yielded {video}: labels must be a list, and subset must be train, "
                 "validation, test, unlabeled or empty."
             )
-        id = video.id or split_suffix(str(video.path))[0]
+        id = video.id or split_suffix(forward_slashes(video.path))[0]
         labels = tuple(map(str, video.labels))
         group = video.group or group_of(id, dataset.group_pattern)
-        videos.append(ListedVideo(id, labels, in_all_splits(subset, dataset), (str(video.path),), group=group))
+        videos.append(
+            ListedVideo(id, labels, in_all_splits(subset, dataset), (forward_slashes(video.path),), group=group)
+        )
     return Listing(videos, all_sources(dataset), class_list(dataset))
 
 
@@ -232,7 +235,7 @@ def read_folder(dataset: DatasetConfig) -> Listing:
         loose = filter(_is_video, sorted(root.iterdir())) if entries else map(as_path, FileIndex([str(root)]).files())
         entries += [(file, (), UNLABELED) for file in loose]
         for file, labels, subset in entries:
-            name = str(file.relative_to(root))
+            name = file.relative_to(root).as_posix()
             id = stem = split_suffix(name)[0]
             group = group_of(id, dataset.group_pattern)
             if names.setdefault(stem, name) != name:
@@ -257,7 +260,7 @@ def _skipped(roots: Sequence[str], chosen: set[str], notes: LabelNotes) -> dict[
     counts: Counter[str] = Counter()
     for root in roots:
         for file in files_below(root):
-            name = os.path.relpath(file, root)
+            name = relative_path(file, root)
             if name in chosen:
                 continue
             suffix = printable(split_suffix(name)[1])
@@ -315,7 +318,7 @@ def _class_folders(dataset: DatasetConfig) -> list[ListedVideo]:
     for root in map(Path, dataset.videos):
         for folder, subset in class_folders(root):
             for video_dir in subfolders(folder):
-                name = str(video_dir.relative_to(root))
+                name = video_dir.relative_to(root).as_posix()
                 videos.append(ListedVideo(name, (folder.name,), in_all_splits(subset, dataset), (name,)))
     if not videos:
         raise UserError(

@@ -242,7 +242,8 @@ def _roots(labels: Path, names: Sequence[str]) -> list[str]:
             roots = [labels.parent]
         else:
             outside.append(folder)
-    common = as_path(os.path.commonpath(outside)) if outside else Path()
+    is_on_one_drive = len({folder.drive for folder in outside}) == 1
+    common = as_path(os.path.commonpath(outside)) if is_on_one_drive else Path()
     # Searching a whole disk would take too long.
     roots += [common] if len(common.parts) > 2 else outside
     return list(map(str, roots))
@@ -321,7 +322,7 @@ def _scan_folder(folder: Path, options: _Options) -> DatasetScan:
         return _scan_files(tables, roots, options, has_events)
     files = [path for path in label_files(folder) if _annotates_one_video(path, index, options)]
     if files:
-        return _scan_files({str(path).removeprefix(f"{folder}/"): path for path in files}, roots, options, events=True)
+        return _scan_files({path.relative_to(folder).as_posix(): path for path in files}, roots, options, events=True)
     if options.columns or options.classes:
         raise UserError(
             f"{'--columns' if options.columns else '--classes'}: no table in {folder} has these columns. Give the file "

@@ -89,7 +89,7 @@ def _unlisted(scan: DatasetScan, index: FileIndex) -> str:
     if not scan.dataset.annotations:
         return ""
     files = set(index.files()) - set(match(scan.videos, index))
-    names = sorted(printable(file.removeprefix(f"{index.roots[0]}/")) for file in files)
+    names = sorted(printable(index.relative(file)) for file in files)
     return f"{counted(len(names), 'video')} that the labels do not name: {first_few(names, 3)}" if names else ""
 
 

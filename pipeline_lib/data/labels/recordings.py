@@ -309,7 +309,7 @@ def _usable_files(
     """Yield the name, path and probe of each usable file. Any other is a problem, or a warning if it is unlabeled."""
     names: dict[str, str] = {}
     for file, rows in rows_by_file.items():
-        name = file.removeprefix(f"{index.roots[0]}/")
+        name = index.relative(file)
         # The name without its suffix identifies a recording in the manifest.
         stem = split_suffix(name)[0]
         probe = probe_duration(file)

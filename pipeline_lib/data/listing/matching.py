@@ -7,7 +7,6 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import closing
 from itertools import takewhile
-from os.path import normpath
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +16,7 @@ from pipeline_lib.data.listing.annotation_files import composed, read_lines
 from pipeline_lib.data.listing.schema import ListedVideo
 from pipeline_lib.data.video.content import hash_file
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.platforms import forward_slashes, normalize_path
 from pipeline_lib.utils.storage import as_path, is_remote
 
 RAW_SUFFIXES = frozenset([".h264", ".264", ".h265", ".265", ".hevc", ".mjpeg", ".mjpg", ".m2v"])
@@ -33,6 +33,7 @@ _OTHER_SUFFIXES: frozenset[str] = frozenset().union(
 )
 UNKNOWN_FILES = "Files with an unknown suffix are skipped: {}. If they are videos, convert them to .mp4 or .mkv."
 YOUTUBE_ID_LENGTH = 11
+_SYSTEM_FOLDERS = frozenset(["lost+found", "System Volume Information", "$RECYCLE.BIN", "$Recycle.Bin"])
 _MAX_FILES_READ = 2000
 _MAX_BYTES_READ = 256 << 20
 
@@ -40,14 +41,19 @@ _Entry = os.DirEntry[str] | Path
 
 
 def is_hidden(name: str) -> bool:
-    """Return whether to skip a name: dotfiles (including macOS's ``._*``) and the root-only ``lost+found``."""
-    return name.startswith(".") or name == "lost+found"
+    """Return whether to skip a name: dotfiles, the lock files of Office, and the system folders of a disk."""
+    return name.startswith((".", "~$")) or name in _SYSTEM_FOLDERS
 
 
 def split_suffix(name: str) -> tuple[str, str]:
     """Split a file name into its stem and lowercase suffix, like ``os.path.splitext`` but faster."""
     stem, dot, suffix = name.rpartition(".")
     return (stem, dot + suffix.lower()) if stem and "/" not in suffix else (name, "")
+
+
+def _prefix(folder: str) -> str:
+    """Return what the paths below a folder start with. The root of a drive, such as ``E:/``, already ends in ``/``."""
+    return folder if folder.endswith("/") else f"{folder}/"
 
 
 def _is_folder(entry: _Entry) -> bool:
@@ -84,9 +90,10 @@ def _walk(
             raise UserError(f"{folder} cannot be searched: {error.strerror}.") from error
 
         subfolders = []
+        prefix = _prefix(folder)
         for name in sorted(children):
             entry = children[name]
-            path = f"{folder}/{name}"
+            path = prefix + name
             if not _is_folder(entry):
                 if any_suffix or (not folders and split_suffix(name)[1] in VIDEO_SUFFIXES):
                     yield path, entry
@@ -99,12 +106,12 @@ def _walk(
 
 def files_below(root: str) -> list[str]:
     """List the files of any kind below ``root`` that are not hidden."""
-    return [path for path, _ in _walk(str(as_path(root)), folders=False, any_suffix=True)]
+    return [path for path, _ in _walk(as_path(root).as_posix(), folders=False, any_suffix=True)]
 
 
 def unknown_files(root: str) -> list[str]:
     """List the files below ``root`` that may be videos of an unknown suffix, outside of output folders."""
-    names = [file.removeprefix(f"{as_path(root)}/") for file in files_below(root)]
+    names = [file.removeprefix(_prefix(as_path(root).as_posix())) for file in files_below(root)]
     runs = tuple(name.removesuffix("config.yaml") for name in names if name.endswith("/config.yaml"))
     suffixes = VIDEO_SUFFIXES | _OTHER_SUFFIXES
     return [name for name in names if split_suffix(name)[1] not in suffixes and not name.startswith(runs)]
@@ -151,7 +158,7 @@ class FileIndex:
     """Index of video files (with ``folders``, of frame directories) by path and by name. Earlier ``roots`` win."""
 
     def __init__(self, roots: Sequence[str], folders: bool = False) -> None:
-        self.roots = [str(as_path(root)) for root in roots]
+        self.roots = [as_path(root).as_posix() for root in roots]
         self.folders = folders
         self._paths: dict[str, str] = {}
         self._by_stem: dict[str, list[str]] = defaultdict(list)
@@ -172,6 +179,10 @@ class FileIndex:
         """Return a video's ``Path``. In object storage it has its status from the listing, which saves a request."""
         return self._objects.get(path) or as_path(path)
 
+    def relative(self, path: str) -> str:
+        """Return an indexed path relative to the first root, or unchanged if it is below another root."""
+        return path.removeprefix(_prefix(self.roots[0]))
+
     def about(self) -> str:
         """Describe the index for error messages: its size and an example path."""
         noun = "folder" if self.folders else "video"
@@ -189,11 +200,12 @@ class FileIndex:
         if is_remote(name):
             return self._paths.get(str(as_path(name)))
 
-        for root in self.roots:
+        name = forward_slashes(name)
+        normalized = normalize_path(name)
+        is_absolute = os.path.isabs(name)  # noqa: PTH117 (faster)
+        for prefix in map(_prefix, self.roots):
             # Indexed paths keep any `..` or `.` in the root, so try both forms.
-            paths = (
-                [normpath(name)] if name.startswith("/") else [f"{root}/{normpath(name)}", normpath(f"{root}/{name}")]
-            )
+            paths = [normalized] if is_absolute else [prefix + normalized, normalize_path(prefix + name)]
             for path in paths:
                 exact = self._paths.get(path) or self._paths.get(composed(path))
                 if exact is not None:

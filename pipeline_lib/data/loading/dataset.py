@@ -48,6 +48,7 @@ from pipeline_lib.data.loading.sampling import (
 from pipeline_lib.data.loading.transport import empty_clips, receive_batches, shared, use_shared_buffers
 from pipeline_lib.utils.cpu import worker_context
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.platforms import STOP_SIGNALS
 
 Batch: TypeAlias = dict[str, Tensor]
 
@@ -333,7 +334,7 @@ def _prepare_worker(_worker: int) -> None:
 
     Workers ignore process-group signals (Ctrl-C, preemption), since the main process needs them to finish its step.
     """
-    for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
+    for signum in STOP_SIGNALS:
         signal.signal(signum, signal.SIG_IGN)
     # torch only watches the process that forked the worker, which may be a fork server.
     threading.Thread(target=_exit_with_parent, daemon=True).start()

@@ -2,7 +2,6 @@
 
 import csv
 import io
-import os
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -10,6 +9,7 @@ from typing import NamedTuple
 
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.platforms import normalize_path
 
 ALL_VIDEOS = ""
 """The path of the regions that apply to every video without regions of its own."""
@@ -127,8 +127,9 @@ def parse_regions(options: Iterable[str]) -> dict[str, list[Region]]:
 
 def names_video(path: str, video: str) -> bool:
     """Return whether the ``path`` of some regions is the end of the path of ``video``."""
-    tail = os.path.normpath(path).lstrip("/")
-    return os.path.normpath(Path(video).absolute()).endswith(f"/{tail}")
+    tail = normalize_path(path).lstrip("/")
+    # An absolute Windows path starts with a drive letter instead of a slash.
+    return f"/{normalize_path(Path(video).absolute())}".endswith(f"/{tail}")
 
 
 def regions_for(regions: Regions, video: str) -> list[Region]:

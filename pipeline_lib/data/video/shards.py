@@ -41,6 +41,7 @@ from pipeline_lib.artifacts.checksums import (
 from pipeline_lib.artifacts.journal import FIRST_BLOCK_BYTES, TEXT, Entry, Journal, new_hdf5, open_hdf5, stored_size
 from pipeline_lib.artifacts.provenance import Record
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.platforms import read_at
 
 JPEG_BLOCK = 8
 
@@ -374,7 +375,7 @@ class Shard:
         with corruption_named(self.path, _HINT):
             if self._descriptor is None:
                 self._descriptor = os.open(self.path, os.O_RDONLY)
-            data = os.pread(self._descriptor, length, offset)
+            data = read_at(self._descriptor, length, offset)
         if len(data) != length:
             raise CorruptFileError(self.path, "it ends before its frames do")
         return data
