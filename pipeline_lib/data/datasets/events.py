@@ -12,7 +12,7 @@ from pipeline_lib.data.datasets.custom import in_all_splits
 from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, UNSCORED, Event, Recording, Span
 from pipeline_lib.data.labels.recordings import read_recordings
 from pipeline_lib.data.listing.annotation_files import all_sources, composed
-from pipeline_lib.data.listing.matching import split_suffix
+from pipeline_lib.data.listing.matching import VIDEO_SUFFIXES, split_suffix
 from pipeline_lib.data.listing.schema import ACCEPTED, UNLABELED, ListedVideo, Listing
 from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.data.video.regions import Region
@@ -24,7 +24,9 @@ _REGION_SCHEMA = pa.schema({"id": pa.string(), "name": pa.string(), **dict.fromk
 
 def recording_id(recording: Recording) -> str:
     """Return the id in the manifest: the name without its suffix, followed by ``@REGION`` for a region."""
-    stem = split_suffix(recording.name)[0]
+    stem, suffix = split_suffix(recording.name)
+    if suffix not in VIDEO_SUFFIXES:
+        stem = recording.name
     return f"{stem}@{recording.region.name}" if recording.region else stem
 
 
@@ -32,11 +34,15 @@ def listed_video(recording: Recording, dataset: DatasetConfig) -> ListedVideo:
     """List a recording as one video with the classes of its events."""
     labels = {BACKGROUND, *(composed(event.label) for event in recording.events)}
     subsets = in_all_splits(recording.subset if recording.annotated else UNLABELED, dataset)
+    is_part = not recording.observation.is_whole_file
     return ListedVideo(
         recording_id(recording),
         tuple(sorted(labels)),
         subsets,
         (recording.file,),
+        start=recording.start if is_part else None,
+        end=recording.seconds if is_part else None,
+        trim=is_part,
         group=recording.group,
         region=recording.region,
     )

@@ -4,7 +4,7 @@ import math
 import os
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path, PureWindowsPath
 
 import av
@@ -13,22 +13,32 @@ import numpy as np
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.data.labels.classes import ClassMap
 from pipeline_lib.data.labels.edits import edit_recordings
-from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, UNSCORED, Event, Recording, Row, Span, merge_spans
+from pipeline_lib.data.labels.events import (
+    ANNOTATED,
+    BACKGROUND,
+    UNSCORED,
+    Event,
+    Recording,
+    Row,
+    Span,
+    merge_spans,
+    subtract_spans,
+)
 from pipeline_lib.data.labels.formats import read_rows
+from pipeline_lib.data.labels.pieces import join_rows
+from pipeline_lib.data.labels.sheet import NOT_IN_SHEET, Entry, entry_warnings, read_sheet, real_path, sheet_entries
 from pipeline_lib.data.labels.tables import parse_subset
 from pipeline_lib.data.listing.annotation_files import SUBSET_ALIASES, annotation_paths, raise_bad_rows
 from pipeline_lib.data.listing.matching import RAW_SUFFIXES, FileIndex, split_suffix
 from pipeline_lib.data.listing.schema import UNLABELED, LabelNotes
 from pipeline_lib.data.video.observation import Observation
-from pipeline_lib.data.video.playlist import probe_duration
+from pipeline_lib.data.video.playlist import END_TOLERANCE_SECONDS, probe_duration
 from pipeline_lib.data.video.probe import READING_OPTIONS, Probe
 from pipeline_lib.data.video.regions import Region, Regions, names_video, read_regions, regions_for
 from pipeline_lib.data.video.timing import main_stream
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import StorageError, as_path, is_remote, local_copy
 
-# Annotators round the end of the last event up.
-_TOLERANCE_SECONDS = 1.0
 _MIN_TAIL_SECONDS = 10.0
 _UPLOAD_PREFIX = re.compile(r"^[0-9a-f]{8}-")
 
@@ -129,11 +139,17 @@ def _only_value(rows: Sequence[Row], values: Iterable[str], role: str) -> str:
     return distinct[0] if distinct else ""
 
 
-def _check_times(rows: Iterable[Row], seconds: float) -> list[str]:
-    """Describe the rows that do not fit a recording of ``seconds``."""
+def _check_times(rows: Iterable[Row], piece: Span, total: float) -> list[str]:
+    """Describe the rows that do not fit into their file, which covers ``piece`` of a recording of ``total`` seconds.
+
+    An event may continue into the following files. Times in the first file are also those of the whole recording.
+    """
+    seconds = piece.end - piece.start
+    remaining = total - piece.start
+    last_start = seconds if piece.start else total
     problems = []
     for row in rows:
-        if row.file_seconds and abs(row.file_seconds - seconds) > _TOLERANCE_SECONDS:
+        if row.file_seconds and abs(row.file_seconds - seconds) > END_TOLERANCE_SECONDS:
             problems.append(
                 f"{row.origin} lasts {row.file_seconds:g} s, but {row.path} lasts {seconds:.2f} s. If it plays "
                 "several files, give the .boris project."
@@ -141,9 +157,9 @@ def _check_times(rows: Iterable[Row], seconds: float) -> list[str]:
         if row.span is None:
             continue
         start, end = row.span
-        is_too_long = end > seconds + _TOLERANCE_SECONDS and not (row.label == ANNOTATED and row.is_foreign)
-        is_point = row.label != ANNOTATED and 0 <= start == end <= seconds
-        if not (is_point or 0 <= start < min(end, seconds)) or is_too_long:
+        is_too_long = end > remaining + END_TOLERANCE_SECONDS and not (row.label == ANNOTATED and row.is_foreign)
+        is_point = row.label != ANNOTATED and 0 <= start == end <= last_start
+        if not (is_point or 0 <= start < min(end, last_start)) or is_too_long:
             problems.append(
                 f"{row.origin}: {row.label} from {start:g} to {end:g} s is empty or lies outside {row.path}, which "
                 f"ends at {seconds:.2f} s."
@@ -191,9 +207,10 @@ def _set_events(recording: Recording, rows: Sequence[Row], notes: LabelNotes) ->
 
 def _warn_of_tails(recording: Recording, rows: Sequence[Row], notes: LabelNotes) -> None:
     """Warn if the labels of a recording start late or stop early, compared with the gaps between them."""
+    duration = recording.seconds - recording.start
     spans = merge_spans(row.span for row in rows if row.span and (row.is_event or row.label == BACKGROUND))
     if not spans:
-        if recording.seconds > 3 * _MIN_TAIL_SECONDS:
+        if duration > 3 * _MIN_TAIL_SECONDS:
             notes.warn(
                 "Recordings without any event count as background: {}. If nobody scored one, put it in the subset "
                 "`unlabeled`.",
@@ -201,12 +218,12 @@ def _warn_of_tails(recording: Recording, rows: Sequence[Row], notes: LabelNotes)
             )
         return
     intervals = np.diff(np.ravel(spans))
-    limit = max(_MIN_TAIL_SECONDS, recording.seconds / 5, 3 * intervals.max())
+    limit = max(_MIN_TAIL_SECONDS, duration / 5, 3 * intervals.max())
     message = (
         "Long stretches count as background: {}. If nobody annotated them, give the annotated span in a row with the "
         "label `annotated` (in BORIS, as the observation's time interval). Check also that the times are in seconds."
     )
-    if spans[0].start > limit:
+    if spans[0].start - recording.start > limit:
         notes.warn(message, f"no event before {spans[0].start:.0f} s of {recording.seconds:.0f} s in {recording.title}")
     if recording.seconds - spans[-1].end > limit:
         notes.warn(message, f"no event after {spans[-1].end:.0f} s of {recording.seconds:.0f} s in {recording.title}")
@@ -234,7 +251,7 @@ def _set_unscored(recording: Recording, rows: Sequence[Row], ethogram: set[str],
 
 def _annotate(recording: Recording, rows: Sequence[Row], ethogram: set[str], notes: LabelNotes) -> None:
     """Fill in a recording from its rows, whose times are in seconds."""
-    recording.group = _only_value(rows, (row.group for row in rows), "group")
+    recording.group = _only_value(rows, (row.group for row in rows), "group") or recording.observation.subject
     subsets = (parse_subset(row.subset, f"{row.origin}: subset") for row in rows)
     recording.subset = _only_value(rows, subsets, "subset")
 
@@ -244,8 +261,8 @@ def _annotate(recording: Recording, rows: Sequence[Row], ethogram: set[str], not
     if not any(stated) and {row.rater for row in rows} != {row.rater for row in rows if row.label == ANNOTATED}:
         stated = [whole]
     if recording.subset != UNLABELED:
-        spans = merge_spans(filter(None, stated))
-        recording.annotated = [Span(start, min(end, recording.seconds)) for start, end in spans]
+        outside = [Span(-math.inf, recording.start), Span(recording.seconds, math.inf)]
+        recording.annotated = subtract_spans(filter(None, stated), outside)
 
     _set_events(recording, rows, notes)
     if recording.annotated:
@@ -303,27 +320,139 @@ def _rows_by_region(rows: list[Row], regions: Sequence[Region], notes: LabelNote
     return rows_by_region
 
 
-def _usable_files(
-    rows_by_file: dict[str, list[Row]], index: FileIndex, notes: LabelNotes, problems: list[str]
-) -> Iterator[tuple[str, str, Probe]]:
-    """Yield the name, path and probe of each usable file. Any other is a problem, or a warning if it is unlabeled."""
+def _unlisted_entries(
+    rows_by_file: Mapping[str, list[Row]],
+    probes: Mapping[str, Probe],
+    index: FileIndex,
+    notes: LabelNotes,
+    problems: list[str],
+) -> Iterator[Entry]:
+    """Yield each usable video as an observation. An unusable one is a problem, or a warning if it has no labels."""
     names: dict[str, str] = {}
     for file, rows in rows_by_file.items():
         name = index.relative(file)
         # The name without its suffix identifies a recording in the manifest.
         stem = split_suffix(name)[0]
-        probe = probe_duration(file)
+        probe = probes[file]
         if not probe.usable or not probe.seconds:
             problem = f"{name} cannot be used ({probe.problem or 'no duration'})"
         elif names.setdefault(stem, name) != name:
             problem = f"{name} and {names[stem]} differ only in their suffix"
         else:
-            yield name, file, probe
+            yield Entry(Observation((file,), name=name), rows[0].origin)
             continue
         if all(row.subset == UNLABELED for row in rows):
             notes.warn("Some videos are left out: {}.", problem)
         else:
             problems.append(f"{rows[0].origin}: {problem}.")
+
+
+def _group_by_files(
+    listed: Sequence[Entry], unlisted: Iterable[Entry], regions: Regions, notes: LabelNotes
+) -> list[list[Entry]]:
+    """Group the sheet's entries by their files, and add an entry for each video or region that the sheet lacks."""
+    groups = defaultdict(list)
+    for entry in listed:
+        groups[entry.observation.files].append(entry)
+
+    empty_cells = dict.fromkeys(listed[0].observation.columns if listed else (), "")
+    for known, origin in [*listed, *unlisted]:
+        group = groups[known.files]
+        available: Sequence[Region | None] = regions_for(regions, known.files[0])
+        for region in available or [None]:
+            if all(entry.observation.region != region for entry in group):
+                observation = Observation(known.files, region, columns=empty_cells, name=known.name)
+                group.append(Entry(observation, origin))
+                if listed:
+                    notes.warn(NOT_IN_SHEET, observation.title)
+    return list(groups.values())
+
+
+def _rows_of_files(
+    entry: Entry,
+    total: float,
+    rows_by_file: Mapping[str, list[Row]],
+    probes: Mapping[str, Probe],
+    ethogram: set[str],
+    problems: list[str],
+) -> list[Row]:
+    """Return the rows of all files of an observation, in seconds on its clock, which ends at ``total``."""
+    observation = entry.observation
+    pieces = list(map(Span, observation.offsets, [*observation.offsets[1:], total]))
+    rows_by_piece = []
+    for file, piece in zip(observation.files, pieces, strict=True):
+        rows_by_piece.append(list(_in_seconds(rows_by_file.get(file, []), file, probes[file])))
+        problems += _check_times(rows_by_piece[-1], piece, total)
+
+    rows = [row for piece_rows in rows_by_piece for row in piece_rows]
+    if len(pieces) > 1 and any(row.subset != UNLABELED for row in rows):
+        return join_rows(rows_by_piece, pieces, ethogram)
+    return rows or [Row(entry.origin, observation.name, subset=UNLABELED)]
+
+
+def _is_in_trial(row: Row, observation: Observation) -> bool:
+    if row.span is None:
+        return True
+    start, end = row.span
+    return start < (observation.end or math.inf) and (end > observation.start or start == observation.start)
+
+
+def _trial_rows(rows: Sequence[Row], entry: Entry) -> list[Row]:
+    """Select the rows that concern one trial, and add the subset that the sheet gives it."""
+    selected = []
+    for row in rows:
+        if _is_in_trial(row, entry.observation):
+            selected.append(row)
+        elif row.label == ANNOTATED:
+            # Without this row, the trial would count as annotated from start to end.
+            selected.append(row._replace(span=None, group="", subset=""))
+    selected = selected or [rows[0]._replace(label="", span=None)]
+
+    for column, cell in entry.observation.columns.items():
+        if column.lower() == "subset" and selected[0].subset != UNLABELED:
+            selected.insert(0, selected[0]._replace(origin=entry.origin, label="", span=None, subset=cell))
+    return selected
+
+
+def _label_trials(
+    entries: Sequence[Entry], total: float, rows: list[Row], ethogram: set[str], notes: LabelNotes
+) -> Iterator[Recording]:
+    """Distribute the rows of a video, which lasts ``total`` seconds, among its regions and trials."""
+    observations = [entry.observation for entry in entries]
+    regions = list(dict.fromkeys(one.region for one in observations if one.region))
+    # BORIS names the subject of an event, and the sheet says which region that subject is in.
+    for position, row in enumerate(rows):
+        homes = [one for one in observations if one.subject == row.subject != "" and _is_in_trial(row, one)]
+        if len(homes) == 1 and not row.region:
+            rows[position] = row._replace(region=homes[0].region_name)
+    rows_by_region = _rows_by_region(rows, regions, notes)
+
+    for region, region_rows in rows_by_region.items():
+        trials = [observation for observation in observations if observation.region == region]
+        for row in region_rows:
+            if row.is_event and row.span and not any(_is_in_trial(row, trial) for trial in trials):
+                notes.warn(
+                    "Events outside the trial are left out: {}. Times in label files must count from the beginning "
+                    "of the video, not from the start of the trial.",
+                    f"{row.label} at {row.span.start:g} s in {trials[0].title}",
+                )
+
+    for entry in entries:
+        observation = entry.observation
+        recording = Recording(observation, group="", subset="", seconds=min(observation.end or total, total))
+        _annotate(recording, _trial_rows(rows_by_region[observation.region], entry), ethogram, notes)
+        yield recording
+
+
+def _warn_of_split_subjects(recordings: Iterable[Recording], notes: LabelNotes) -> None:
+    groups: dict[str, str] = {}
+    for recording in recordings:
+        if recording.annotated and groups.setdefault(recording.subject, recording.group) != recording.group:
+            notes.warn(
+                "Some subjects appear in several groups of your labels, so the model is evaluated on subjects that it "
+                "was trained on: {}. To hold out whole subjects instead, pass `--columns group=`.",
+                recording.subject,
+            )
 
 
 def _read_annotations(dataset: DatasetConfig, notes: LabelNotes) -> list[Row]:
@@ -346,14 +475,16 @@ def _read_annotations(dataset: DatasetConfig, notes: LabelNotes) -> list[Row]:
     return renamed
 
 
-def _read_regions(dataset: DatasetConfig, files: Sequence[str], notes: LabelNotes) -> Regions:
-    if not dataset.regions or not Path(dataset.regions).exists():
-        return {}
-    regions = read_regions(Path(dataset.regions))
-    for path in filter(None, regions):
-        if not any(names_video(path, file) for file in files):
-            notes.warn("There are regions for videos that are not among the recordings: {}.", path)
-    return regions
+def _read_study(dataset: DatasetConfig, index: FileIndex, notes: LabelNotes) -> tuple[Regions, list[Entry]]:
+    """Read the regions and the sheet, neither of which needs to exist."""
+    regions = read_regions(Path(dataset.regions)) if dataset.regions and Path(dataset.regions).exists() else {}
+    if not dataset.sheet:
+        return regions, []
+
+    entries = sheet_entries(read_sheet(Path(dataset.sheet)), regions, index.files(), index.roots[0])
+    for warning in entry_warnings(entries):
+        notes.warn("{}", warning)
+    return regions, entries
 
 
 def read_recordings(dataset: DatasetConfig, notes: LabelNotes | None = None) -> list[Recording]:
@@ -365,7 +496,7 @@ def read_recordings(dataset: DatasetConfig, notes: LabelNotes | None = None) -> 
         notes: Receives how the files were read, and the warnings.
 
     Returns:
-        One recording per video or, if it has regions, per region.
+        One recording per row of the sheet, and one for each other video or region.
 
     Raises:
         UserError: One error for all missing videos and all events outside their video.
@@ -379,22 +510,31 @@ def read_recordings(dataset: DatasetConfig, notes: LabelNotes | None = None) -> 
         rows = [Row(index.roots[0], file, subset=UNLABELED) for file in files]
     ethogram = {row.label for row in rows if row.is_event}
 
+    regions, entries = _read_study(dataset, index, notes)
+    # Labels may name a sequence of files as the sheet does. Its clock is that of its first file.
+    first_files = {one.name: one.files[0] for one, _ in entries if len(one.files) > 1}
+    rows = [row._replace(path=first_files.get(row.path.rstrip("/"), row.path)) for row in rows]
+
     problems: list[str] = []
     rows_by_file = _rows_by_file(rows, index, problems)
-    regions = _read_regions(dataset, list(rows_by_file), notes)
-    listed = []
-    for name, file, probe in _usable_files(rows_by_file, index, notes, problems):
-        seconds = probe.start_offset + (probe.seconds or 0.0)
-        file_rows = list(_in_seconds(rows_by_file[file], file, probe))
-        problems += _check_times(file_rows, seconds)
+    in_sheet = {real_path(file): file for entry in entries for file in entry.observation.files}
+    unlisted_rows = {file: rows for file, rows in rows_by_file.items() if real_path(file) not in in_sheet}
+    rows_by_file = {in_sheet.get(real_path(file), file): rows for file, rows in rows_by_file.items()}
+    probes = {file: probe_duration(file) for file in [*in_sheet.values(), *unlisted_rows]}
+    for path in filter(None, regions):
+        if not any(names_video(path, file) for file in probes):
+            notes.warn("There are regions for videos that are not among the recordings: {}.", path)
+
+    listed: list[Recording] = []
+    unlisted = _unlisted_entries(unlisted_rows, probes, index, notes, problems)
+    for group in _group_by_files(entries, unlisted, regions, notes):
         try:
-            for region, region_rows in _rows_by_region(file_rows, regions_for(regions, file), notes).items():
-                if region:
-                    region.check_inside(probe.width or 0, probe.height or 0, name)
-                recording = Recording(Observation((file,), region, name=name), group="", subset="", seconds=seconds)
-                _annotate(recording, region_rows, ethogram, notes)
-                listed.append(recording)
+            for position, entry in enumerate(group):
+                group[position], total = entry.measure([probes[file] for file in entry.observation.files])
+            group_rows = _rows_of_files(group[0], total, rows_by_file, probes, ethogram, problems)
+            listed += _label_trials(group, total, group_rows, ethogram, notes)
         except UserError as error:
             problems.append(str(error))
+    _warn_of_split_subjects(listed, notes)
     raise_bad_rows(problems)
     return edit_recordings(listed, dataset.edits, notes) if dataset.edits else listed

@@ -28,13 +28,17 @@ from pipeline_lib.data.listing.annotation_files import (
 )
 from pipeline_lib.data.listing.matching import VIDEO_SUFFIXES, is_hidden, split_suffix
 from pipeline_lib.data.video.observation import Observation
+from pipeline_lib.data.video.playlist import measure
+from pipeline_lib.data.video.probe import Probe
 from pipeline_lib.data.video.regions import Region, Regions, regions_for
 from pipeline_lib.utils.errors import UserError, first_few
+from pipeline_lib.utils.platforms import relative_path
 from pipeline_lib.utils.storage import as_path, is_remote
 
 SHEET = "sheet.csv"
 """The name of the sheet inside a run, which is used unless ``--sheet`` names another file."""
 DEFAULT_COLUMNS = ("file", "region", "subject", "start", "end")
+NOT_IN_SHEET = "Some videos have no row in the sheet, so they are scored from their first frame to their last: {}."
 
 _SPELLINGS = {
     "file": ("file", "files", "path", "video", "filename", "file_name", "video_file"),
@@ -85,6 +89,14 @@ class Entry(NamedTuple):
 
     observation: Observation
     origin: str
+
+    def measure(self, probes: Sequence[Probe] | None = None) -> tuple["Entry", float]:
+        """Call ``playlist.measure`` on the observation, and add the line to any error."""
+        try:
+            observation, total = measure(self.observation, probes)
+        except UserError as error:
+            raise UserError(f"{self.origin}: {error}") from None
+        return Entry(observation, self.origin), total
 
 
 def _check_columns(path: Path, columns: Sequence[str]) -> None:
@@ -242,12 +254,10 @@ def _regions_of_row(row: CsvRow, available: Sequence[Region]) -> Sequence[Region
             f"{row['file']} has no region {name}{known}. Define it with --region {name}=LEFT,TOP,WIDTH,HEIGHT. If the "
             "column does not refer to a part of the frame, rename it."
         )
-    if not name and row["subject"] and len(names) > 1:
-        raise row.error(f"say in the column `region` whether {row['subject']} is in {' or '.join(names)}.")
     return [available[names.index(name)]] if name else available or [None]
 
 
-def _parse_entries(rows: Sequence[CsvRow], finder: _VideoFinder, regions: Regions) -> list[Entry]:
+def _parse_entries(rows: Sequence[CsvRow], finder: _VideoFinder, regions: Regions, root: str) -> list[Entry]:
     """Parse the rows of one observation, which gives one entry for each of its regions."""
     files: list[str] = []
     for row in rows:
@@ -261,9 +271,11 @@ def _parse_entries(rows: Sequence[CsvRow], finder: _VideoFinder, regions: Region
     if start < 0 or (end is not None and end <= start):
         raise row.error("the trial must start at 0 s or later, and end after its start.")
 
-    name = row["observation"] or row["file"].replace("\\", "/").partition("|")[0].strip().rstrip("/")
+    name = row["file"].replace("\\", "/").partition("|")[0].strip().rstrip("/")
+    if root and len(files) == 1 and files[0].startswith(f"{root}/"):
+        name = files[0].removeprefix(f"{root}/")
     columns = {column: cell for column, cell in row.items() if column not in _SPELLINGS}
-    observation = Observation(tuple(files), None, start, end, row["subject"], columns, name)
+    observation = Observation(tuple(files), None, start, end, row["subject"], columns, row["observation"] or name)
     chosen = _regions_of_row(row, regions_for(regions, files[0]))
     return [Entry(replace(observation, region=region), row.origin) for region in chosen]
 
@@ -316,13 +328,14 @@ def _rows_by_observation(sheet: Sheet) -> list[list[CsvRow]]:
     return list(groups.values())
 
 
-def sheet_entries(sheet: Sheet, regions: Regions, videos: Iterable[str] = ()) -> list[Entry]:
+def sheet_entries(sheet: Sheet, regions: Regions, videos: Iterable[str] = (), root: str = "") -> list[Entry]:
     """Turn the rows of a sheet into observations. No video is opened.
 
     Args:
         sheet: The cells of the sheet.
         regions: The rectangles that the column ``region`` refers to.
         videos: Known video files, which a row may name by just the end of their path.
+        root: The folder of a run's videos. A video in it keeps the name that it would have without a sheet.
 
     Raises:
         UserError: With the line of every row that matches no video or contradicts another row.
@@ -332,7 +345,7 @@ def sheet_entries(sheet: Sheet, regions: Regions, videos: Iterable[str] = ()) ->
     problems = []
     for rows in _rows_by_observation(sheet):
         try:
-            entries += _parse_entries(rows, finder, regions)
+            entries += _parse_entries(rows, finder, regions, root)
         except UserError as error:
             problems.append(str(error))
 
@@ -340,12 +353,25 @@ def sheet_entries(sheet: Sheet, regions: Regions, videos: Iterable[str] = ()) ->
     return _with_unique_names(entries)
 
 
-def _relative(file: str, folder: Path) -> str:
-    try:
-        return file if is_remote(file) else Path(os.path.relpath(file, folder)).as_posix()
-    except ValueError:
-        # On Windows, there is no relative path to another drive.
-        return file
+def entry_warnings(entries: Sequence[Entry]) -> list[str]:
+    """Return warnings about rows of a sheet that are valid but probably not what the user meant."""
+    warnings = []
+    rows = Counter(origin for observation, origin in entries if observation.subject)
+    if shared := [origin for origin, num_regions in rows.items() if num_regions > 1]:
+        warnings.append(
+            f"Some rows assign one subject to all regions of a video: {first_few(shared, 3)}. If each region holds a "
+            "different subject, add one row per region."
+        )
+
+    spellings = defaultdict(set)
+    for observation, _ in entries:
+        for column, cell in {"subject": observation.subject, **observation.columns}.items():
+            spellings[column, re.sub(r"[\s_]", "", cell.casefold())].add(cell)
+    for (column, _), cells in spellings.items():
+        if len(cells) > 1:
+            listed = " and ".join(map(repr, sorted(cells)))
+            warnings.append(f"In the sheet's column {column}, {listed} count as different values. Check the spelling.")
+    return warnings
 
 
 def complete_sheet(path: Path, observations: Sequence[Observation]) -> Sheet:
@@ -357,13 +383,21 @@ def complete_sheet(path: Path, observations: Sequence[Observation]) -> Sheet:
     """
     sheet = read_sheet(path)
     finder = _VideoFinder(path.absolute().parent, (file for one in observations for file in one.files))
-    listed = {file for rows in _rows_by_observation(sheet) for row in rows for file in finder.find(row)}
+    listed = set()
+    spellings = {}
+    for group in _rows_by_observation(sheet):
+        first_file = finder.find(group[0])[0]
+        listed.add((first_file, group[0]["region"]))
+        spellings[first_file] = "|".join(row["file"] for row in group)
 
     columns = sheet.columns + [role for role in DEFAULT_COLUMNS if role not in map(_role, sheet.columns)]
     rows = [dict.fromkeys(columns, "") | row for row in sheet.rows]
     for observation in observations:
-        if observation.files[0] not in listed:
-            file = _relative(observation.files[0], path.absolute().parent)
+        first_file = observation.files[0]
+        if listed.isdisjoint([(first_file, ""), (first_file, observation.region_name)]):
+            file = spellings.get(first_file) or first_file
+            if file == first_file and not is_remote(file):
+                file = relative_path(file, path.absolute().parent)
             cells = {"file": file, "region": observation.region_name, "subject": observation.subject}
             rows.append({column: cells.get(_role(column), "") for column in columns})
     return Sheet(path, columns, rows)

@@ -63,11 +63,12 @@ class ListedVideo(NamedTuple):
 
     def content_key(self, file_digest: str) -> str:
         """Identify the video by its file's digest and its part, whatever its name. Return "" without a digest."""
+        key = file_digest
         if file_digest and self.trim:
-            return f"{file_digest} {self.start} {self.end}"
+            key += f" {self.start} {self.end}"
         if file_digest and self.region:
-            return f"{file_digest} {self.region.box}"
-        return file_digest
+            key += f" {self.region.box}"
+        return key
 
 
 class Box(NamedTuple):
