@@ -20,10 +20,8 @@ from pipeline_lib.data.labels.edits import (
     VideoKey,
     current_names,
     edit_classes,
-    edit_recording,
     edits_by_video,
     held_out_subset,
-    recording_key,
 )
 from pipeline_lib.data.labels.events import (
     ANNOTATED,
@@ -39,6 +37,7 @@ from pipeline_lib.data.labels.events import (
     subtract_spans,
     total_seconds,
 )
+from pipeline_lib.data.labels.recording_edits import edit_recording, recording_key
 from pipeline_lib.data.labels.recordings import read_recordings
 from pipeline_lib.data.listing.schema import UNLABELED
 from pipeline_lib.inference.timeline import Timeline, read_timelines

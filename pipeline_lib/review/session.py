@@ -21,7 +21,7 @@ from pipeline_lib.artifacts.provenance import artifact_digest
 from pipeline_lib.config.fit import NAME, run_layout
 from pipeline_lib.config_loader.load import find_project
 from pipeline_lib.data.labels.edits import (
-    CLASS_ACTIONS,
+    STUDY_ACTIONS,
     Edit,
     VideoKey,
     content_aliases,
@@ -227,7 +227,7 @@ class Session:
         }
 
     def _parse(self, request: Mapping[str, Any]) -> Edit:
-        if request.get("action") in CLASS_ACTIONS:
+        if request.get("action") in STUDY_ACTIONS:
             return parse_edit(request, "The class")
         video = self.labels.videos.get(request.get("video", ""))
         if video is None or request.get("action") not in self.labels.actions:

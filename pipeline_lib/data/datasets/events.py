@@ -9,7 +9,8 @@ from pipeline_lib.artifacts.layout import EVENTS, MANIFEST
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.data.datasets.custom import in_all_splits
-from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, UNSCORED, Event, Recording, Span
+from pipeline_lib.data.labels.classes import split_marker
+from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, MARKERS, Event, Recording, Span
 from pipeline_lib.data.labels.recordings import read_recordings
 from pipeline_lib.data.listing.annotation_files import all_sources, composed
 from pipeline_lib.data.listing.matching import VIDEO_SUFFIXES, split_suffix
@@ -57,10 +58,7 @@ def read_events(dataset: DatasetConfig) -> Listing:
         video = listed_video(recording, dataset)
         videos.append(video)
         classes.update(video.labels)
-        events = [*recording.events, *(Event(ANNOTATED, *span) for span in recording.annotated)]
-        for label, spans in recording.unscored.items():
-            events += [Event(UNSCORED + label, *span) for span in spans]
-        for label, start, end, _ in events:
+        for label, start, end, _ in recording.coding.rows():
             rows.append({"id": video.id, "label": composed(label), "start": start, "end": end})
 
     regions = [{"id": video.id, **video.region._asdict()} for video in videos if video.region]
@@ -83,9 +81,9 @@ def listed_recordings(folder: Path) -> dict[str, Recording]:
         recording = recordings.get(row.pop("id"))
         if recording and row["label"] == ANNOTATED:
             recording.annotated.append(Span(row["start"], row["end"]))
-        elif recording and row["label"].startswith(UNSCORED):
-            label = row["label"].removeprefix(UNSCORED)
-            recording.unscored.setdefault(label, []).append(Span(row["start"], row["end"]))
+        elif recording and row["label"].startswith(MARKERS):
+            prefix, label = split_marker(row["label"])
+            recording.coding.markers[prefix].setdefault(label, []).append(Span(row["start"], row["end"]))
         elif recording:
             recording.events.append(Event(**row))
     return recordings

@@ -1,10 +1,28 @@
-"""Choose and rename the classes of a user's label files (``--classes``)."""
+"""Choose and rename the classes of a user's label files (``--classes``), and give each class a color."""
 
 from collections.abc import Collection, Iterable
+from itertools import cycle
 
-from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, UNSCORED
+from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, MARKERS
 from pipeline_lib.data.listing.schema import LabelNotes
 from pipeline_lib.utils.errors import UserError, first_few
+
+PALETTE = (
+    *("#2f6fc4", "#d9700f", "#1f8a5b", "#c9304a", "#8555d1", "#8a6240", "#d2499f", "#0f97a8"),
+    *("#8b8f10", "#64707f", "#4640a8", "#8f2d6b", "#55a630", "#e0604f", "#2a6468", "#b58900"),
+)
+"""The colors of classes. White text is legible on all of them."""
+
+
+def class_colors(classes: Iterable[str]) -> dict[str, str]:
+    """Assign colors in alphabetical order. Prefer ``Recording.colors``, which do not shift when classes are edited."""
+    return dict(zip(sorted({*classes} - {BACKGROUND}), cycle(PALETTE)))
+
+
+def split_marker(label: str) -> tuple[str, str]:
+    """Split a label such as ``unscored:freeze`` into its prefix, which may be empty, and its class."""
+    prefix = next((prefix for prefix in MARKERS if label.startswith(prefix)), "")
+    return prefix, label.removeprefix(prefix)
 
 
 class ClassMap:
@@ -31,15 +49,16 @@ class ClassMap:
 
     def rename(self, label: str) -> str:
         """Return the class of a label, or "" if it is dropped."""
-        if label.startswith(UNSCORED):
-            renamed = self.rename(label.removeprefix(UNSCORED))
-            return UNSCORED + renamed if renamed else ""
+        prefix, name = split_marker(label)
+        if prefix:
+            renamed = self.rename(name)
+            return prefix + renamed if renamed else ""
         is_kept = self.keeps_others or label in (ANNOTATED, BACKGROUND)
         return self._classes.get(label.casefold(), label if is_kept else "")
 
     def check(self, labels: Iterable[str], notes: LabelNotes) -> None:
         """Raise ``UserError`` for an entry that is none of the files' ``labels``, and warn of those without one."""
-        names = sorted({label.removeprefix(UNSCORED) for label in labels} - {"", ANNOTATED})
+        names = sorted({split_marker(label)[1] for label in labels} - {"", ANNOTATED})
         unknown = sorted(self._classes.keys() - {name.casefold() for name in names})
         if unknown:
             raise UserError(f"--classes: the labels have no {', '.join(unknown)}, only {first_few(names, 30)}.")

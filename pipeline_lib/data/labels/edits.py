@@ -1,26 +1,24 @@
-"""The log of label edits that ``flowdistill review`` writes, and how it applies over a dataset's own labels.
+"""Read the edit log that ``flowdistill review`` writes, and apply it to a dataset's classes and clips.
 
-The log is a plain CSV. Rows are only ever added, and later rows win. They name a video by its content, so they still
-apply after it is moved or renamed. docs/review.md describes the columns.
+The log is an append-only CSV in which later rows take precedence. A row identifies its video by a content digest, so
+it still applies after the file is moved or renamed. ``recording_edits`` applies the log to recordings, and
+docs/review-reference.md describes the columns.
 """
 
 import csv
 import io
-from bisect import bisect_left, bisect_right, insort
-from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
 from functools import reduce
-from itertools import chain
 from pathlib import Path
 from typing import Literal, NamedTuple, Self
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
-from pipeline_lib.data.labels.events import BACKGROUND, Event, Recording, Span, merge_spans, subtract_spans
+from pipeline_lib.data.labels.classes import PALETTE
+from pipeline_lib.data.labels.events import BACKGROUND, Span
 from pipeline_lib.data.labels.tables import NO_CLASS
 from pipeline_lib.data.listing.annotation_files import parse_rows
-from pipeline_lib.data.listing.schema import TEST, UNLABELED, Finding, LabelNotes, ListedVideo
+from pipeline_lib.data.listing.schema import TEST, UNLABELED, Finding, ListedVideo
 from pipeline_lib.data.video.content import hash_file
 from pipeline_lib.data.video.probe import Probe
 from pipeline_lib.utils.errors import UserError, first_few
@@ -28,8 +26,14 @@ from pipeline_lib.utils.storage import as_path
 
 CLIP_ACTIONS = ("label", "unlabel", "skip")
 RECORDING_ACTIONS = ("add", "delete", "reviewed", "reject", "subject")
-CLASS_ACTIONS = ("define", "rename")
-"""These apply to all videos, including held-out ones, because all must name a class alike."""
+STUDY_ACTIONS = ("define", "rename", "key", "train")
+"""The actions that concern all videos, including held-out ones."""
+CLASS_KEYS = "1234567890qwyahkz"
+"""The default keyboard shortcuts of classes. No command of the review page uses these keys."""
+MISSING_CLASS_WARNING = (
+    "Edits refer to classes that your labels do not have: {}. If you renamed a class, your corrections do not apply to "
+    "it yet. Run `flowdistill review`, and click Resolve to choose its new name or to keep it as a separate class."
+)
 _PRINTABLE = r"^[^\x00-\x1f]*$"
 
 
@@ -50,11 +54,15 @@ class Edit(BaseModel):
     id: int = 0
     time: str = ""
     action: Literal[
-        "label", "unlabel", "skip", "add", "delete", "reviewed", "reject", "subject", "define", "rename", "undo"
-    ]
+        "label", "unlabel", "skip",
+        "add", "delete", "reviewed", "reject", "subject",
+        "define", "rename", "key", "train",
+        "undo", "redo",
+    ]  # fmt: skip
     path: str = ""
-    """Where the video was at the time. It is only for people to read."""
+    """The video's name at the time of the edit. It is informational only."""
     label: str = Field(default="", pattern=_PRINTABLE)
+    """Class names separated by ``|``. For ``reviewed``, these are the classes that were coded; empty means all."""
     start: float | None = Field(default=None, ge=0)
     end: float | None = None
     reason: str = ""
@@ -62,13 +70,19 @@ class Edit(BaseModel):
     content: str = ""
     region: str = ""
     name: str = Field(default="", pattern=_PRINTABLE)
-    """The subject, or the new name of the class ``label``. Renaming a class to nothing deletes it."""
+    """The subject, the training coder, or the new key or name of the class ``label``. An empty new name deletes it."""
+    coder: str = Field(default="", pattern=_PRINTABLE)
+    """Whose labels are edited. Empty means those of the first coder in the user's label file, or unnamed ones."""
+    author: str = ""
+    """Who made the edit: the name given with ``--coder``, or else the login name."""
+    source: Literal["", "accepted", "blind"] = ""
+    """Whether the label is an accepted suggestion or was made in blind mode. It is empty for other hand labels."""
 
     @model_validator(mode="after")
     def _check_action(self) -> Self:
-        if self.action not in ("undo", *CLASS_ACTIONS) and not self.content:
+        if self.action not in ("undo", "redo", *STUDY_ACTIONS) and not self.content:
             raise ValueError("`content` is empty")
-        needs_label = self.action in ("label", "add", "delete", "reject", *CLASS_ACTIONS)
+        needs_label = self.action in ("label", "add", "delete", "reject", "define", "rename", "key")
         if needs_label and not all(map(str.strip, self.label.split("|"))):
             raise ValueError(f"`{self.action}` needs a label")
         if self.action in ("add", "delete", "reject", "reviewed") and (self.end is None or self.span.start > self.end):
@@ -88,8 +102,13 @@ class Edit(BaseModel):
         return Span(self.start or 0.0, self.end or 0.0)
 
     @property
+    def is_accepted(self) -> bool:
+        """Whether the label was suggested by a model."""
+        return self.source == "accepted" or self.reason == "suggestion"
+
+    @property
     def labels(self) -> tuple[str, ...]:
-        """The classes that this edit gives to a clip."""
+        """The class names in ``label``."""
         return tuple(name.strip() for name in self.label.split("|") if name not in ("", NO_CLASS))
 
 
@@ -110,7 +129,7 @@ def read_log(path: Path) -> list[Edit]:
 
 
 def to_csv(columns: Iterable[str], rows: Iterable[Mapping[str, object]]) -> bytes:
-    """Format some columns of rows as a CSV in UTF-8."""
+    """Format the given columns of ``rows`` as a UTF-8 CSV."""
     text = io.StringIO()
     writer = csv.DictWriter(text, list(columns), extrasaction="ignore", lineterminator="\n")
     writer.writeheader()
@@ -119,9 +138,9 @@ def to_csv(columns: Iterable[str], rows: Iterable[Mapping[str, object]]) -> byte
 
 
 def without_undone(log: Sequence[Edit]) -> list[Edit]:
-    """Return the edits that are in effect. An ``undo`` row cancels the rows with its ``id``."""
-    undone = {edit.id for edit in log if edit.action == "undo"}
-    return [edit for edit in log if edit.id not in undone]
+    """Return the edits in effect. ``undo`` cancels the rows with the same ``id``, and ``redo`` restores them."""
+    is_undone = {edit.id: edit.action == "undo" for edit in log if edit.action in ("undo", "redo")}
+    return [edit for edit in log if edit.action not in ("undo", "redo") and not is_undone.get(edit.id)]
 
 
 def held_out_subset(subsets: Iterable[str]) -> str:
@@ -135,10 +154,10 @@ def latest_labels(edits: Iterable[Edit]) -> dict[VideoKey, Edit]:
 
 
 def edits_by_video(edits: Iterable[Edit], keys: Iterable[VideoKey]) -> dict[VideoKey, list[Edit]]:
-    """Return the edits of each video together with the renamings of classes, in the order of the log."""
+    """Return the edits of each video together with the edits that concern all videos, in log order."""
     histories: dict[VideoKey, list[Edit]] = {key: [] for key in keys}
     for edit in edits:
-        if edit.action == "rename":
+        if edit.action in STUDY_ACTIONS:
             for history in histories.values():
                 history.append(edit)
         elif (key := edit.key) in histories:
@@ -152,24 +171,100 @@ def rename_labels(labels: Iterable[str], edit: Edit) -> tuple[str, ...]:
     return tuple(dict.fromkeys(filter(None, names)))
 
 
-def edit_classes(classes: Iterable[str], edits: Iterable[Edit]) -> list[str]:
-    """Return the classes after the edits. They keep their order, and so their keys, when others are added."""
-    names = dict.fromkeys(classes)
+class ClassStyle(NamedTuple):
+    """The color of a class as ``#rrggbb``, and its keyboard shortcut, which is empty if it has none."""
+
+    color: str
+    key: str
+
+
+def class_styles(classes: Iterable[str], edits: Iterable[Edit]) -> dict[str, ClassStyle]:
+    """Return the classes that exist after the edits, in order of creation, with their colors and keys.
+
+    A class keeps its color and key when it is renamed, and when other classes are added or deleted.
+    """
+    styles: dict[str, ClassStyle] = {}
+
+    def define(names: Iterable[str]) -> None:
+        for name in names:
+            if name not in styles:
+                colors = [style.color for style in styles.values()]
+                keys = {style.key for style in styles.values()}
+                free_key = next((key for key in CLASS_KEYS if key not in keys), "")
+                styles[name] = ClassStyle(min(PALETTE, key=colors.count), free_key)
+
+    define(classes)
     for edit in edits:
+        if edit.action in ("label", "add", "define") and edit.label not in styles:
+            define(edit.labels)
+        elif edit.action == "rename" and edit.label in styles:
+            styles = {name: styles.get(name, styles[edit.label]) for name in rename_labels(styles, edit)}
+        elif edit.action == "key" and edit.label in styles:
+            # If another class has this key, the two classes swap keys.
+            for name, style in styles.items():
+                if edit.name and style.key == edit.name:
+                    styles[name] = style._replace(key=styles[edit.label].key)
+            styles[edit.label] = styles[edit.label]._replace(key=edit.name)
+    return styles
+
+
+def edit_classes(classes: Iterable[str], edits: Iterable[Edit]) -> list[str]:
+    """Return the names of the classes that exist after the edits, in order of creation."""
+    return list(class_styles(classes, edits))
+
+
+def missing_classes(classes: Collection[str], edits: Sequence[Edit]) -> list[str]:
+    """Return the classes that the edits use although neither the user's labels nor the log created them.
+
+    Such a class was usually renamed or removed in the user's label file after the edits were made.
+    """
+    if not classes:
+        return []
+    created = {BACKGROUND, *classes, *(edit.label for edit in edits if edit.action == "define")}
+    missing: dict[str, None] = {}
+    for edit in edits:
+        missing |= dict.fromkeys(label for label in edit.labels if label not in created)
         if edit.action == "rename":
-            names = dict.fromkeys(rename_labels(names, edit))
-        elif edit.action in ("label", "add", "define") and edit.label not in names:
-            names |= dict.fromkeys(edit.labels)
-    return list(names)
+            created.add(edit.name)
+    return list(missing)
+
+
+def logged_renames(classes: Collection[str], edits: Sequence[Edit]) -> dict[str, str]:
+    """Map each of the ``missing_classes`` to the user's class that the log renames it to, if there is one."""
+    renames = {}
+    for label in missing_classes(classes, edits):
+        name = label
+        for edit in edits:
+            if edit.action == "rename" and edit.label in (label, name):
+                name = edit.name
+                if name in classes:
+                    renames[label] = name
+                    name = label
+    return renames
+
+
+def follow_renames(edits: Iterable[Edit], renames: Mapping[str, str]) -> list[Edit]:
+    """Rewrite edits as if the classes in ``renames`` had always had their new names."""
+    if not renames:
+        return list(edits)
+    rewritten = []
+    for edit in edits:
+        if renames.keys() & edit.labels:
+            labels = dict.fromkeys(renames.get(label, label) for label in edit.labels)
+            edit = edit.model_copy(update={"label": "|".join(labels)})
+        if edit.action == "rename" and edit.name in renames:
+            edit = edit.model_copy(update={"name": renames[edit.name]})
+        rewritten.append(edit)
+    return rewritten
 
 
 def current_names(labels: Iterable[str], classes: Iterable[str], edits: Sequence[Edit]) -> dict[str, str]:
-    """Map a model's classes to their current names. Those that no longer exist are left out.
+    """Map a model's classes to their current names. Deleted classes are left out.
 
     Args:
         labels: The classes at the time of training.
-        classes: Those of the user's own labels.
-        edits: Those that were not undone.
+        classes: The classes in the user's label files.
+        edits: The edits in effect.
     """
     existing = edit_classes(classes, edits)
     renamings = [edit for edit in edits if edit.action == "rename"]
@@ -187,13 +282,13 @@ def unapplied_edits(edits: Iterable[Edit], editable: Collection[VideoKey], actio
     """Name the videos whose edits have no effect.
 
     Args:
-        edits: Those that were not undone.
+        edits: The edits in effect.
         editable: The videos that are in the dataset and not held out.
         actions: ``CLIP_ACTIONS`` or ``RECORDING_ACTIONS``, by the kind of the dataset.
     """
     names = {}
     for edit in edits:
-        if edit.action not in ("skip", *CLASS_ACTIONS) and (edit.action not in actions or edit.key not in editable):
+        if edit.action not in ("skip", *STUDY_ACTIONS) and (edit.action not in actions or edit.key not in editable):
             names[edit.key] = edit.path or edit.content
     return list(names.values())
 
@@ -261,19 +356,24 @@ def edit_clips(
     edits = without_undone(read_log(Path(path)))
     digests = {file: probe.content_digest for file, probe in probes.items()}
     edits = resolve_aliases(edits, content_aliases(edits, digests))
+    classes = {label for video in videos for label in video.labels}
+    edits = follow_renames(edits, logged_renames(classes, edits))
     keys = [VideoKey(digests[video.path], video.start, video.end) for video in videos]
     histories = edits_by_video(edits, keys)
     held_out = held_out_subset(video.subsets[0] for video in videos)
 
     edited = []
     editable = set()
+    changed = set()
     for video, key in zip(videos, keys, strict=True):
         edited.append(edit_clip(video, histories[key], held_out))
         if video.subsets[0] != held_out and not video.reason:
             editable.add(key)
+        if edited[-1] != video:
+            changed.add(key)
 
     findings = []
-    applied = editable & latest_labels(edits).keys()
+    applied = editable & changed & latest_labels(edits).keys()
     if applied:
         problem = f"Labels were edited in {path}."
         findings.append(Finding("edits", "info", problem, len(applied), "They replace your own."))
@@ -284,90 +384,8 @@ def edit_clips(
         findings.append(
             Finding("unused_edits", "warning", problem, len(unused), "They are not applied.", advice, first_few(unused))
         )
+    if missing := missing_classes(classes, edits):
+        problem = MISSING_CLASS_WARNING.format(first_few(missing))
+        num_clips = sum(not set(missing).isdisjoint(video.labels) for video in edited)
+        findings.append(Finding("missing_classes", "warning", problem, num_clips, "The clips keep the old class."))
     return edited, findings
-
-
-def recording_key(recording: Recording) -> VideoKey:
-    """Return a recording's identifier in the log. Only the two ends of its file are hashed."""
-    content = hash_file(as_path(recording.file), whole=False)
-    return VideoKey(content, region=recording.region.name if recording.region else "")
-
-
-def _cut_out(bouts: list[Span], span: Span) -> None:
-    """Remove ``span`` in place from sorted, disjoint bouts, which may shorten or divide them."""
-    if span.start == span.end:
-        bouts[bisect_left(bouts, span) : bisect_right(bouts, span)] = []
-        return
-
-    first = bisect_right(bouts, span.start, key=lambda bout: bout.end)
-    last = bisect_left(bouts, span.end, key=lambda bout: bout.start)
-    if first < last:
-        remainders = [Span(bouts[first].start, span.start), Span(span.end, bouts[last - 1].end)]
-        bouts[first:last] = [part for part in remainders if part.start < part.end]
-
-
-def _rename_spans(spans: dict[str, list[Span]], edit: Edit) -> None:
-    """Apply a ``rename`` in place to spans by class. Spans that then overlap are joined."""
-    moved = spans.pop(edit.label, [])
-    if edit.name and moved:
-        spans[edit.name] = merge_spans({*spans.get(edit.name, []), *moved}, join_adjacent=False)
-
-
-def edit_recording(recording: Recording, edits: Iterable[Edit], held_out: str) -> Recording:
-    """Apply edits to a recording. The reviewed spans and the time of each event count as annotated.
-
-    Args:
-        recording: The recording with the user's own events.
-        edits: Its entry of ``edits_by_video``.
-        held_out: The subset in which only renamings apply.
-    """
-    bouts: dict[str, list[Span]] = defaultdict(list)
-    for event in recording.events:
-        insort(bouts[event.label], Span(event.start, event.end))
-    unscored = dict(recording.unscored)
-    group = recording.group
-    reviewed = []
-
-    for edit in edits:
-        if edit.action == "rename":
-            _rename_spans(bouts, edit)
-            _rename_spans(unscored, edit)
-        elif recording.subset == held_out:
-            continue
-        elif edit.action == "subject":
-            group = edit.name
-        elif edit.action == "reviewed":
-            reviewed.append(edit.span)
-        elif edit.action in ("add", "delete"):
-            _cut_out(bouts[edit.label], edit.span)
-            if edit.action == "add":
-                insort(bouts[edit.label], edit.span)
-
-    events = [Event(label, *span) for label, spans in bouts.items() if label != BACKGROUND for span in spans]
-    events.sort(key=lambda event: event.start)
-    spans = chain(recording.annotated, reviewed, *bouts.values())
-    annotated = merge_spans(span for span in spans if span.start < span.end)
-    unscored = {label: subtract_spans(spans, reviewed) for label, spans in unscored.items()}
-    subset = "train" if annotated and recording.subset == UNLABELED else recording.subset
-    return replace(recording, events=events, annotated=annotated, unscored=unscored, subset=subset, group=group)
-
-
-def edit_recordings(recordings: Sequence[Recording], path: str, notes: LabelNotes) -> list[Recording]:
-    """Apply a log to recordings.
-
-    Args:
-        recordings: The recordings with the user's own events.
-        path: The log.
-        notes: Receives a warning that names the recordings whose edits have no effect.
-    """
-    edits = without_undone(read_log(Path(path)))
-    if not edits:
-        return list(recordings)
-    keys = [recording_key(recording) for recording in recordings]
-    histories = edits_by_video(edits, keys)
-    held_out = held_out_subset(recording.subset for recording in recordings)
-
-    editable = {key for key, recording in zip(keys, recordings, strict=True) if recording.subset != held_out}
-    for name in unapplied_edits(edits, editable, RECORDING_ACTIONS):
-        notes.warn("Edits are not applied, because their video or region is missing, re-encoded or held out: {}.", name)
-    return [edit_recording(one, histories[key], held_out) for key, one in zip(keys, recordings, strict=True)]

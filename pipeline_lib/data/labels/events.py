@@ -20,6 +20,12 @@ ANNOTATED = "annotated"
 """The label that marks a span as annotated. A recording without such a span is annotated as a whole."""
 UNSCORED = "unscored:"
 """The prefix of a label that marks a span in which nobody scored one class, as in ``unscored:freeze``."""
+ACCEPTED = "accepted:"
+"""The prefix of a label that marks a span of ``Coding.accepted``."""
+ASSISTED = "assisted:"
+"""The prefix of a label that marks a span of ``Coding.assisted``."""
+MARKERS = (UNSCORED, ACCEPTED, ASSISTED)
+"""The prefixes of labels that describe how a class was coded, and are not events."""
 # An annotator's imprecision.
 _OVERLAP_SECONDS = 0.1
 # A class that shares no more of its time with others loses little in a model with one label at a time.
@@ -78,7 +84,56 @@ class Row(NamedTuple):
     @property
     def is_event(self) -> bool:
         """Whether it says that a class is present."""
-        return self.label not in ("", ANNOTATED, BACKGROUND) and not self.label.startswith(UNSCORED)
+        return self.label not in ("", ANNOTATED, BACKGROUND) and not self.label.startswith(MARKERS)
+
+
+@dataclass
+class Coding:
+    """One coder's labels for one recording. At any time, each class is present, absent or unknown.
+
+    All lists of spans are sorted and disjoint.
+
+    Attributes:
+        events: The bouts, ordered by their start.
+        annotated: The time that was coded. All classes are unknown outside it.
+        unscored: By class, the annotated time in which that class is unknown.
+        accepted: By class, the time that is known only because a model's suggestion was accepted.
+        assisted: By class, the accepted time and the stretches that were marked as done around it.
+        is_blind: Whether all of these labels were made in blind mode.
+    """
+
+    events: list[Event] = field(default_factory=list)
+    annotated: list[Span] = field(default_factory=list)
+    unscored: dict[str, list[Span]] = field(default_factory=dict)
+    accepted: dict[str, list[Span]] = field(default_factory=dict)
+    assisted: dict[str, list[Span]] = field(default_factory=dict)
+    is_blind: bool = False
+
+    @property
+    def markers(self) -> dict[str, dict[str, list[Span]]]:
+        """The spans by class that each prefix in ``MARKERS`` stands for."""
+        return {UNSCORED: self.unscored, ACCEPTED: self.accepted, ASSISTED: self.assisted}
+
+    def rows(self) -> Iterator[Event]:
+        """Yield the events, annotated spans and markers with the labels that they have in a CSV of events."""
+        yield from self.events
+        yield from (Event(ANNOTATED, *span) for span in self.annotated)
+        for prefix, spans_by_class in self.markers.items():
+            for label, spans in spans_by_class.items():
+                yield from (Event(prefix + label, *span) for span in spans)
+
+    def crop(self, span: Span) -> "Coding":
+        """Return the labels within ``span``."""
+        cropped = Coding(annotated=intersect_spans(self.annotated, [span]), is_blind=self.is_blind)
+        for event in self.events:
+            part = event._replace(start=max(event.start, span.start), end=min(event.end, span.end))
+            if part.start < part.end or part == event:
+                cropped.events.append(part)
+        for prefix, spans_by_class in self.markers.items():
+            for label, spans in spans_by_class.items():
+                if parts := intersect_spans(spans, [span]):
+                    cropped.markers[prefix][label] = parts
+        return cropped
 
 
 @dataclass
@@ -93,6 +148,11 @@ class Recording:
         events: The events within the trial, except those of ``BACKGROUND``.
         annotated: The sorted, disjoint spans that were annotated. Labels are unknown at all other times.
         unscored: For each class that was skipped somewhere, the sorted, disjoint spans in which it is unknown.
+        accepted: By class, the time that is known only from accepted suggestions (see ``Coding``).
+        assisted: By class, the time that must not be used to validate a model (see ``unassisted``).
+        coder: The coder of the labels above, which are the ones used for training. An unnamed coder is "".
+        codings: The labels of every coder of this recording, by name.
+        colors: The color of every class in the study, as ``#rrggbb``.
     """
 
     observation: Observation
@@ -102,6 +162,29 @@ class Recording:
     events: list[Event] = field(default_factory=list)
     annotated: list[Span] = field(default_factory=list)
     unscored: dict[str, list[Span]] = field(default_factory=dict)
+    accepted: dict[str, list[Span]] = field(default_factory=dict)
+    assisted: dict[str, list[Span]] = field(default_factory=dict)
+    coder: str = ""
+    codings: dict[str, Coding] = field(default_factory=dict)
+    colors: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def coding(self) -> Coding:
+        """The labels that are used for training."""
+        return Coding(self.events, self.annotated, self.unscored, self.accepted, self.assisted)
+
+    def coded_by(self, coder: str) -> "Recording":
+        """Return a copy with the labels of ``coder``, which are empty if that person has not coded this recording."""
+        coding = self.codings.get(coder, Coding())
+        return replace(
+            self,
+            coder=coder,
+            events=coding.events,
+            annotated=coding.annotated,
+            unscored=coding.unscored,
+            accepted=coding.accepted,
+            assisted=coding.assisted,
+        )
 
     @property
     def name(self) -> str:
@@ -169,6 +252,51 @@ def subtract_spans(spans: Iterable[Span], removed: Iterable[Span]) -> list[Span]
     return merge_spans(map(Span, edges[:-1][remains].tolist(), edges[1:][remains].tolist()))
 
 
+def intersect_spans(spans: Sequence[Span], others: Iterable[Span]) -> list[Span]:
+    """Return the time that is in both ``spans`` and ``others``, as sorted, disjoint spans."""
+    return subtract_spans(spans, subtract_spans(spans, others))
+
+
+def class_spans(events: Iterable[Event], label: str) -> list[Span]:
+    """Return the start and end of each event of one class."""
+    return [Span(event.start, event.end) for event in events if event.label == label]
+
+
+def scored_spans(recording: Recording, label: str) -> list[Span]:
+    """Return the time in which a class is known to be present or absent."""
+    if not recording.unscored.get(label):
+        return recording.annotated
+    scored = subtract_spans(recording.annotated, recording.unscored[label])
+    return merge_spans([*scored, *class_spans(recording.events, label)])
+
+
+def unassisted(recording: Recording) -> Recording:
+    """Return a copy with only the labels that may be used to validate a model.
+
+    An accepted suggestion agrees with the model by construction. So does the background between accepted suggestions,
+    where a comparison would find 0 s on both sides. A class therefore becomes unknown in all of its assisted time.
+    """
+    if not recording.assisted:
+        return recording
+
+    events = []
+    for event in recording.events:
+        assisted = recording.assisted.get(event.label, [])
+        if event.start < event.end:
+            events += [Event(event.label, *part) for part in subtract_spans([Span(event.start, event.end)], assisted)]
+        elif not any(start <= event.start <= end for start, end in assisted):
+            events.append(event)
+
+    unscored = {}
+    annotated = [Span(event.start, event.end) for event in events if event.start < event.end]
+    for label in sorted({*recording.colors, *recording.unscored, *recording.assisted}):
+        unscored[label] = merge_spans([*recording.unscored.get(label, []), *recording.assisted.get(label, [])])
+        annotated += subtract_spans(recording.annotated, unscored[label])
+    annotated = merge_spans(annotated)
+    unscored = {label: intersect_spans(spans, annotated) for label, spans in unscored.items()}
+    return replace(recording, events=events, annotated=annotated, unscored=unscored, accepted={}, assisted={})
+
+
 def overlaps(events: Iterable[Event]) -> Iterator[tuple[Event, Event]]:
     """Yield the pairs of events of different classes that overlap by more than an annotator's imprecision."""
     running: list[Event] = []
@@ -181,10 +309,11 @@ def overlaps(events: Iterable[Event]) -> Iterator[tuple[Event, Event]]:
 
 
 def is_partly_scored(recordings: Sequence[Recording]) -> bool:
-    """Return whether some class is unscored in more than a tenth of the annotated time."""
+    """Return whether the classes that have events are unscored in more than a tenth of the annotated time."""
+    labels = {event.label for recording in recordings for event in recording.events}
     unscored = 0.0
     for recording in recordings:
-        unscored += total_seconds(span for spans in recording.unscored.values() for span in spans)
+        unscored += total_seconds(span for label in labels for span in recording.unscored.get(label, []))
     return unscored > _MAX_UNSCORED_FRACTION * sum(total_seconds(recording.annotated) for recording in recordings)
 
 

@@ -12,7 +12,6 @@ import numpy as np
 
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.data.labels.classes import ClassMap
-from pipeline_lib.data.labels.edits import edit_recordings
 from pipeline_lib.data.labels.events import (
     ANNOTATED,
     BACKGROUND,
@@ -26,6 +25,7 @@ from pipeline_lib.data.labels.events import (
 )
 from pipeline_lib.data.labels.formats import read_rows
 from pipeline_lib.data.labels.pieces import join_rows
+from pipeline_lib.data.labels.recording_edits import edit_recordings
 from pipeline_lib.data.labels.sheet import NOT_IN_SHEET, Entry, entry_warnings, read_sheet, real_path, sheet_entries
 from pipeline_lib.data.labels.tables import parse_subset
 from pipeline_lib.data.listing.annotation_files import SUBSET_ALIASES, annotation_paths, raise_bad_rows
@@ -537,4 +537,4 @@ def read_recordings(dataset: DatasetConfig, notes: LabelNotes | None = None) -> 
             problems.append(str(error))
     _warn_of_split_subjects(listed, notes)
     raise_bad_rows(problems)
-    return edit_recordings(listed, dataset.edits, notes) if dataset.edits else listed
+    return edit_recordings(listed, dataset.edits, notes)

@@ -15,14 +15,12 @@ from pipeline_lib.data.labels.edits import (
     VideoKey,
     edit_clip,
     edit_clips,
-    edit_recording,
-    edit_recordings,
     edits_by_video,
     latest_labels,
-    recording_key,
     without_undone,
 )
 from pipeline_lib.data.labels.events import Event, Recording, Span
+from pipeline_lib.data.labels.recording_edits import edit_recording, edit_recordings, recording_key
 from pipeline_lib.data.listing.schema import LabelNotes, ListedVideo
 from pipeline_lib.data.video.content import hash_file
 from pipeline_lib.data.video.observation import Observation
