@@ -134,6 +134,7 @@ def test_an_edit_survives_another_probe_and_is_named_after_another_trim(tmp_path
     file = tmp_path / "a.mp4"
     file.write_bytes(b"video")
     log = EditLog(tmp_path / "edits.csv")
+    log.append([Edit(action="define", label="b")])
     log.append([Edit(action="label", content=hash_file(file, whole), label="b", path="a.mp4")])
     probes = {str(file): Probe(content_digest=hash_file(file, not whole))}
     clip = ListedVideo("a", ("a",), ("train",), (), path=str(file))
