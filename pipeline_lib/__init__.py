@@ -7,6 +7,7 @@ from pipeline_lib.utils.caches import prepare_caches
 
 if TYPE_CHECKING:
     from pipeline_lib.config.fit import HeadOptions
+    from pipeline_lib.data.labels.sheet import read_observations
     from pipeline_lib.data.loading.clip_dataset import ClipDataset
     from pipeline_lib.data.video.observation import Observation
     from pipeline_lib.data.video.regions import Region
@@ -47,6 +48,7 @@ __all__ = [
     "fit",
     "list_models",
     "load_model",
+    "read_observations",
     "register_dataset",
     "register_distance",
     "register_encoder",
@@ -74,6 +76,7 @@ _MODULES = {
     "RunFeatures": "orchestration.features",
     "UserError": "utils.errors",
     "Video": "plugins",
+    "read_observations": "data.labels.sheet",
     "register_dataset": "plugins",
     "register_distance": "plugins",
     "register_encoder": "plugins",

@@ -4,7 +4,7 @@ import math
 import shutil
 import sys
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -13,18 +13,22 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from typer import Argument, Option
 
 from pipeline_lib.cli import common
+from pipeline_lib.data.video.observation import Observation, group_by_trial
 from pipeline_lib.data.video.regions import Region, Regions, parse_regions, read_regions, regions_for
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path
 
 if TYPE_CHECKING:
     from pipeline_lib.inference.predictor import Predictor
+    from pipeline_lib.inference.timeline import Timeline
     from pipeline_lib.report.timelines import Writer
 
 _model_option = partial(Option, rich_help_panel="Other models than a run")
 _clip_option = partial(Option, rich_help_panel="Clips")
 _stream_option = partial(Option, rich_help_panel="Streams")
 _timeline_option = partial(Option, rich_help_panel="Timelines of recordings")
+
+_NO_REGIONS = "{} has no regions, so its whole frame is scored. Define regions with --region."
 
 Profile = Annotated[
     Path | None, Option(help="Run as Snakemake jobs with this profile: slurm, default (this machine), or a folder.")
@@ -35,6 +39,15 @@ Profile = Annotated[
 class TimelineOptions:
     """Options that apply only with ``--timeline``."""
 
+    sheet: Annotated[
+        str | None,
+        _timeline_option(
+            metavar="CSV",
+            help="A study sheet with the files, start, end, subject and treatment of each trial. If you give no "
+            "videos, all of its rows are scored. Pass `none` to score whole videos.",
+            show_default="the run's",
+        ),
+    ] = None
     probabilities: Annotated[
         Path | None, _timeline_option(help="With --timeline: a .csv with each frame's probabilities.")
     ] = None
@@ -131,7 +144,7 @@ def predict(
     models = [*(experiment or ()), *(weights or ())]
     if not models:
         run, *videos = videos
-        _check_run(run, videos, [*outputs, timeline_options.probabilities, timeline_options.summary])
+        _check_run(run, videos, outputs, timeline_options)
         common.reject_options(run, root=options.root != common.DEFAULT_ROOT)
         models = [run]
     common.reject_options("a single model", average=len(models) == 1 and average)
@@ -152,6 +165,7 @@ def predict(
 
     common.reject_options(
         "predictions without --timeline",
+        sheet=timeline_options.sheet,
         summary=timeline_options.summary,
         bin=timeline_options.bin_seconds,
         threshold=timeline_options.threshold,
@@ -222,18 +236,18 @@ def _regions_of(regions: Regions, video: str) -> list[Region]:
     """Return the regions of a video, and warn if only other videos have some."""
     matches = regions_for(regions, video)
     if regions and not matches:
-        print(f"{video} has no regions, so its whole frame is one. Name them with --region.", file=sys.stderr)
+        print(_NO_REGIONS.format(video), file=sys.stderr)
     return matches
 
 
-def _check_run(run: str, videos: list[str], outputs: Iterable[Path | None]) -> None:
+def _check_run(run: str, videos: list[str], outputs: list[Path], timeline_options: TimelineOptions) -> None:
     from pipeline_lib.config.fit import annotation_files, find_model
 
     if find_model(Path(run)) is None:
         raise UserError(f"{run} is not an output folder of `fit`. Give one first, or --experiment or --weights.")
-    if not videos:
-        raise UserError(f"Give video files, folders or a stream after {run}.")
-    for path in filter(None, outputs):
+    if not videos and timeline_options.sheet in (None, "none"):
+        raise UserError(f"Give video files, folders or a stream after {run}, or a --sheet that lists the videos.")
+    for path in filter(None, [*outputs, timeline_options.probabilities, timeline_options.summary]):
         common.check_output(path, inputs=annotation_files(Path(run)))
 
 
@@ -308,7 +322,7 @@ def infer_shard(shard: str, log: Path, threads: Annotated[int, Option()]) -> Non
 
 
 def _timeline_writers(
-    outputs: Sequence[Path], timeline_options: TimelineOptions, videos: Collection[str]
+    outputs: Sequence[Path], timeline_options: TimelineOptions, observations: Sequence[Observation]
 ) -> list[tuple[Path, "Writer | None"]]:
     """Validate the files to write, and pair each with its writer, or with None if its suffix selects the format."""
     from pipeline_lib.report import timelines as files
@@ -323,13 +337,46 @@ def _timeline_writers(
     elif timeline_options.bin_seconds:
         raise UserError("--bin needs --summary.")
 
+    videos = {file for observation in observations for file in observation.files}
+    inputs = [Path(file) for file in (*videos, timeline_options.sheet) if file]
     for path, writer in writers:
-        common.check_output(path, (".csv",) if writer else files.SUFFIXES, inputs=map(Path, videos))
-        if path.suffix in (".vtt", ".mp4") and len(videos) > 1:
+        common.check_output(path, (".csv",) if writer else files.SUFFIXES, inputs=inputs)
+        if path.suffix == ".vtt" and len(videos) > 1:
             raise UserError(f"{path} can hold only one video, but several were given.")
+        if path.suffix == ".mp4" and len(group_by_trial(observations)) > 1:
+            raise UserError(f"{path} can hold only one video or trial, but several were given.")
     if len({path.resolve() for path, _ in writers}) < len(writers):
         raise UserError("Give each --output, --probabilities and --summary its own file.")
     return writers
+
+
+def _choose_observations(run: Path, option: str | None, videos: Sequence[str], regions: Regions) -> list[Observation]:
+    """Return the observations of the videos according to ``--sheet``, or else according to the run's sheet."""
+    from pipeline_lib.data.labels.sheet import SHEET, Sheet, read_observations, read_sheet, rows_about
+
+    if option == "none":
+        observations = read_observations(Sheet(Path(), [], []), videos, regions)
+    elif option:
+        observations = read_observations(option, videos, regions)
+        if not observations:
+            raise UserError(f"The sheet {option} has no rows. Add one row per trial (docs/sheet.md).")
+    else:
+        observations = read_observations(rows_about(read_sheet(run / SHEET), videos, ()), videos, regions)
+
+    for observation in observations:
+        if regions and not observation.region:
+            print(_NO_REGIONS.format(observation.name), file=sys.stderr)
+    return observations
+
+
+def _print_length_hints(predictor: "Predictor", timelines: Sequence["Timeline"]) -> None:
+    """Point out videos that look like pieces of one recording, or that are too short for a model of events."""
+    from pipeline_lib.data.labels.pieces import length_hints
+
+    if predictor.config.finds_events:
+        seconds = {one.video: one.seconds for one in timelines if one.observation and one.observation.is_whole_file}
+        for hint in length_hints(seconds, predictor.config.window):
+            print(hint, file=sys.stderr)
 
 
 def _write_timelines(
@@ -344,8 +391,15 @@ def _write_timelines(
     from pipeline_lib.cli.batch import expand_videos
     from pipeline_lib.report import timelines as files
 
-    videos = expand_videos(patterns)
-    writers = _timeline_writers(outputs, timeline_options, videos)
+    problems = expand_videos(patterns)
+    videos = [video for video, problem in problems.items() if not problem]
+    for pattern in filter(problems.get, problems):
+        print(f"{pattern}: {problems[pattern]}.", file=sys.stderr)
+    if patterns and not videos:
+        return 1
+
+    observations = _choose_observations(Path(run), timeline_options.sheet, videos, regions)
+    writers = _timeline_writers(outputs, timeline_options, observations)
     predictor = options.load(run)
     if not predictor.config.finds_events:
         common.reject_options("a model of trimmed clips", threshold=timeline_options.threshold)
@@ -353,17 +407,17 @@ def _write_timelines(
     # Finished windows stay here until the outputs are written, so that the same command resumes.
     cache = writers[0][0].with_name(f".{writers[0][0].name}.part") if writers else None
     timelines = []
-    has_failed = False
-    for video, problem in videos.items():
+    has_failed = any(problems.values())
+    for trial in group_by_trial(observations):
+        video = trial[0].name
         try:
-            if problem:
-                raise UserError(f"{video}: {problem}.")
-            for timeline in predictor.timelines(as_path(video), _regions_of(regions, video), cache=cache):
+            for timeline in predictor.timelines(trial, cache=cache):
                 timelines.append(replace(timeline, threshold=timeline_options.threshold or timeline.threshold))
         except UserError as error:
             has_failed = True
             print(error if Path(video).name in str(error) else f"{video}: {error}", file=sys.stderr, flush=True)
 
+    _print_length_hints(predictor, timelines)
     if not writers:
         files.write_events(sys.stdout, timelines, Path())
     elif timelines:

@@ -33,8 +33,10 @@ from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import DEFAULT_FPS, StoredVideo, clip_span, stored_stride
 from pipeline_lib.data.video.content import file_identity
 from pipeline_lib.data.video.in_memory import JpegVideo
+from pipeline_lib.data.video.observation import Observation
+from pipeline_lib.data.video.playlist import ObservationReader
 from pipeline_lib.data.video.reader import MAX_MISSING_FRACTION, missing_fraction, to_rgb
-from pipeline_lib.data.video.recording import Timing, VideoReader, per_region, read_windows
+from pipeline_lib.data.video.recording import Timing, per_region, read_windows
 from pipeline_lib.data.video.regions import Region
 from pipeline_lib.data.video.views import PAIR_SECONDS, STEPS_PER_WINDOW, sample_views, sliding_views, step_times
 from pipeline_lib.encoders.fitted_model import FusedModel
@@ -53,6 +55,7 @@ from pipeline_lib.tasks.flow_probe import task as flow_probe
 from pipeline_lib.tasks.flow_probe.head import FlowHead
 from pipeline_lib.tasks.flow_probe.scores import PredictedFlow
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import as_path
 
 logger = logging.getLogger(__name__)
 
@@ -157,12 +160,11 @@ class Adapter(ABC):
                 else:
                     yield replace(self.classify(video, protocol), second=second, region=name)
 
-    def timelines(self, path: Path, regions: Sequence[Region | None], cache: Path | None) -> list[Timeline]:
-        """Compute a timeline for each region of a recording.
+    def timelines(self, observations: Sequence[Observation], cache: Path | None) -> list[Timeline]:
+        """Compute a timeline for each region of one trial.
 
         Args:
-            path: The video file.
-            regions: Parts of the frame, where None is all of it.
+            observations: The regions of the trial, which share their files, start and end.
             cache: A folder for finished windows, which no other model uses.
 
         Raises:
@@ -404,35 +406,43 @@ class ViewAdapter(Adapter):
         parts = [features[feature.name] for feature in self.config.features if branch in (None, feature.view)]
         return torch.from_numpy(np.concatenate(parts)).float()
 
+    def _reader(self, observations: Sequence[Observation]) -> ObservationReader:
+        trial = observations[0]
+        boxes = boxes_of([observation.region for observation in observations])
+        return ObservationReader(trial.files, self.num_threads, boxes, trial.start, trial.end)
+
     def _timeline(
-        self, path: Path, region: Region | None, timing: Timing, times: np.ndarray, rows: tuple[np.ndarray, np.ndarray]
+        self, observation: Observation, timing: Timing, times: np.ndarray, rows: tuple[np.ndarray, np.ndarray]
     ) -> Timeline:
         """Interpolate ``rows``, the probabilities and unfamiliarity at ``times`` after the start, to every frame."""
         timeline = Timeline(
-            str(path),
+            observation.files[0],
             self.classes,
             *rows,
             fps=timing.fps,
             start=timing.start,
             multi_label=self.config.multi_label,
             point_classes=self.config.point_classes,
-            region=region.name if region else "",
+            region=observation.region_name,
+            observation=observation,
             missing=tuple(itertools.starmap(Span, timing.missing)),
         )
         self.check_shape(timing.aspect_ratio, timeline.name)
         timeline = timeline.resample(timing.fps, timing.duration, timing.start + times)
         return replace(timeline, unfamiliar=timeline.unfamiliar & ~timeline.is_missing)
 
-    def timelines(self, path: Path, regions: Sequence[Region | None], cache: Path | None) -> list[Timeline]:
+    def timelines(self, observations: Sequence[Observation], cache: Path | None) -> list[Timeline]:
         """Interpolate between overlapping windows, since a model of clips has no temporal model."""
         config = self.config
-        video = VideoReader(path, self.num_threads, boxes_of(regions))
+        path = observations[0].name
+        regions = [observation.region for observation in observations]
+        video = self._reader(observations)
         with video.open() as reader:
-            stream = Stream.of(reader, self.frame_format(reader.fps, str(path)), regions)
+            stream = Stream.of(reader, self.frame_format(reader.fps, path), regions)
             predictions = list(self.stream(stream, config.window / 2, None, EvalConfig()))
 
         timelines = []
-        for index, (region, timing) in enumerate(zip(regions, video.timings, strict=True)):
+        for index, (observation, timing) in enumerate(zip(observations, video.timings, strict=True)):
             scored = [prediction for prediction in predictions[index :: len(regions)] if not prediction.missing]
             if not scored:
                 raise UserError(f"{path}: too many frames are missing to classify any window.")
@@ -440,7 +450,7 @@ class ViewAdapter(Adapter):
             unfamiliar = np.array([prediction.unfamiliar for prediction in scored])
             ends = np.array([prediction.second for prediction in scored])
             timing = timing._replace(duration=timing.duration or ends[-1])
-            timeline = self._timeline(path, region, timing, ends - config.window / 2, (probabilities, unfamiliar))
+            timeline = self._timeline(observation, timing, ends - config.window / 2, (probabilities, unfamiliar))
             timelines.append(replace(timeline, threshold=config.thresholds or timeline.threshold))
         return timelines
 
@@ -477,14 +487,17 @@ class EventAdapter(ViewAdapter):
         probabilities = hmm.decode(rows["scores"] * is_observed[:, None, None, None], **self.model.hmm)
         return probabilities, find_unfamiliar(rows["familiarity"] * is_observed)
 
-    def _score_file(self, path: Path, regions: Sequence[Region | None], cache: Path) -> list[tuple[Arrays, Timing]]:
+    def _score_trial(self, observations: Sequence[Observation], cache: Path) -> list[tuple[Arrays, Timing]]:
         """Score all windows of each region: from the run's features, or after those that are finished in ``cache``."""
-        from_run = [self._stored_scores(path, region) for region in regions]
-        if all(from_run):
+        trial = observations[0]
+        regions = [observation.region for observation in observations]
+        from_run = [self._stored_scores(trial.files[0], region) for region in regions]
+        if trial.is_whole_file and all(from_run):
             return [(stack_rows(scores), timing) for scores, timing in filter(None, from_run)]
 
-        video = VideoReader(path, self.num_threads, boxes_of(regions))
-        identity = [self.device.type, str(path.resolve()), file_identity(path)]
+        video = self._reader(observations)
+        files = [(str(path.resolve()), file_identity(path)) for path in map(as_path, trial.files)]
+        identity = [self.device.type, files, trial.start, trial.end]
         stored = [StoredRows(cache / f"{digest([identity, region])}.npz") for region in regions]
         if not all(rows.is_complete for rows in stored):
             writers = [RowWriter(rows.path) for rows in stored]
@@ -500,15 +513,15 @@ class EventAdapter(ViewAdapter):
         names = ["scores", "familiarity"]
         return [(stack_rows(list(rows.blocks(names)), np.concatenate), read_timing(rows)) for rows in stored]
 
-    def timelines(self, path: Path, regions: Sequence[Region | None], cache: Path | None) -> list[Timeline]:
+    def timelines(self, observations: Sequence[Observation], cache: Path | None) -> list[Timeline]:
         with tempfile.TemporaryDirectory() as temporary:
-            scored = self._score_file(path, regions, cache or Path(temporary))
+            scored = self._score_trial(observations, cache or Path(temporary))
 
         timelines = []
-        for region, (rows, timing) in zip(regions, scored, strict=True):
+        for observation, (rows, timing) in zip(observations, scored, strict=True):
             times = step_times(len(rows["scores"]), self.config.window)
             decoded = self._decode(rows, timing.start + times, timing.missing)
-            timelines.append(self._timeline(path, region, timing, times, decoded))
+            timelines.append(self._timeline(observation, timing, times, decoded))
         return timelines
 
     def _score_stream(self, stream: Stream) -> Iterator[tuple[Arrays, ...]]:

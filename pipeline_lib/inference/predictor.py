@@ -11,6 +11,8 @@ import torch
 
 from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.data.video.in_memory import JpegVideo, decode_file, encode_frames, probe_video, to_uint8
+from pipeline_lib.data.video.observation import Observation, group_by_trial
+from pipeline_lib.data.video.playlist import measure
 from pipeline_lib.data.video.recording import aspect_ratio, describe_missing
 from pipeline_lib.data.video.regions import Region, make_region
 from pipeline_lib.inference.adapters import Adapter
@@ -120,11 +122,11 @@ class Predictor:
             logger.warning(f"{video_name(video)} is unlike the training videos, so its prediction is unreliable.")
         return prediction
 
-    def timeline(self, video: VideoFile, *, cache: Path | None = None) -> Timeline:
+    def timeline(self, video: VideoFile | Observation, *, cache: Path | None = None) -> Timeline:
         """Find what happens when in a video file of any length, with a model from ``fit``.
 
         Args:
-            video: The video.
+            video: The video, or an :class:`Observation` to select a trial or to join consecutive files.
             cache: A folder for finished windows, from which the same call resumes after an interruption.
 
         Raises:
@@ -135,14 +137,18 @@ class Predictor:
             >>> load_model("run").timeline("long.mp4").events[0]  # doctest: +SKIP
             Event(label='walking', start=0.0, end=3.6, score=0.93)
         """
-        return self.timelines(video, (), cache=cache)[0]
+        return self.timelines([video] if isinstance(video, Observation) else video, cache=cache)[0]
 
-    def timelines(self, video: VideoFile, regions: Sequence[Region], *, cache: Path | None = None) -> list[Timeline]:
-        """Compute the :meth:`timeline` of each region of a video, which is decoded only once.
+    def timelines(
+        self, video: VideoFile | Sequence[Observation], regions: Sequence[Region] = (), *, cache: Path | None = None
+    ) -> list[Timeline]:
+        """Compute the :meth:`timeline` of each region of a video, or of each observation of a study.
+
+        All regions of a trial share one pass over the video.
 
         Args:
-            video: The video.
-            regions: Named rectangles, such as one per arena. Without any, the whole frame is the only region.
+            video: A video, or a list of observations such as :func:`flowdistill.read_observations` returns.
+            regions: For a video, named rectangles such as one per arena. By default, the whole frame is scored.
             cache: As in :meth:`timeline`.
 
         Raises:
@@ -153,11 +159,22 @@ class Predictor:
             >>> regions = [Region("left", 0, 0, 640, 480), Region("right", 640, 0, 640, 480)]
             >>> left, right = load_model("run").timelines("cages.mp4", regions)  # doctest: +SKIP
         """
-        if not is_file(video):
-            raise UserError("a timeline needs a video file. For frames, use `stream`.")
-        with as_file(video) as path:
-            timelines = self.adapter.timelines(path, _validate_regions(regions), cache and cache / self.digest[:16])
+        if is_file(video):
+            with as_file(video) as path:
+                whole_video = [Observation((str(path),), region) for region in _validate_regions(regions)]
+                return self.timelines(whole_video, cache=cache)
+        if not isinstance(video, list | tuple) or not all(isinstance(item, Observation) for item in video):
+            raise UserError("A timeline needs a video file or observations. For frames, use `stream`.")
+        if regions:
+            raise UserError("Each observation has its own region, so `regions` applies only to a video.")
 
+        observations = [one if len(one.offsets) == len(one.files) else measure(one)[0] for one in video]
+        by_observation: dict[Observation, Timeline] = {}
+        for trial in group_by_trial(dict.fromkeys(observations)):
+            trial_timelines = self.adapter.timelines(trial, cache and cache / self.digest[:16])
+            by_observation.update(zip(trial, trial_timelines, strict=True))
+
+        timelines = [by_observation[observation] for observation in observations]
         for timeline in timelines:
             if timeline.missing:
                 logger.warning(f"{timeline.name}: {describe_missing(timeline.missing)}")

@@ -22,7 +22,7 @@ class Timeline:
     """What happens when in one video. Times are seconds on the clock of a video player.
 
     Attributes:
-        video: Its path.
+        video: The path of the video, or of the first of several consecutive files.
         classes: Class names. A model that was trained on events also has ``background``.
         probabilities: float32 (T, num_classes). Row i covers the time from ``start + i / fps`` to the next row.
         unfamiliar: bool (T,), true where the video is unlike the training set, so that the probabilities mean little.
@@ -75,6 +75,8 @@ class Timeline:
     @property
     def name(self) -> str:
         """The video and its region, for messages and headings."""
+        if self.observation:
+            return self.observation.title
         return f"{self.video} ({self.region})" if self.region else self.video
 
     @property

@@ -19,12 +19,14 @@ from PIL import Image, ImageDraw, ImageFont
 
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.data.labels.events import BACKGROUND
-from pipeline_lib.data.video.recording import VideoReader
+from pipeline_lib.data.labels.events import BACKGROUND, Event
+from pipeline_lib.data.video.observation import Observation
+from pipeline_lib.data.video.playlist import ObservationReader, measure
 from pipeline_lib.inference.timeline import Timeline
 from pipeline_lib.motion.visualize import write_video
 from pipeline_lib.report.plotting import COLORS
 from pipeline_lib.utils.cpu import cores
+from pipeline_lib.utils.platforms import relative_path
 from pipeline_lib.utils.storage import as_path
 from pipeline_lib.utils.text import load_template
 
@@ -42,41 +44,79 @@ def _link(video: str, folder: Path) -> str:
     return video if Path(video).is_absolute() or "://" in video else os.path.relpath(video, folder)
 
 
+def _observation(timeline: Timeline) -> Observation:
+    return timeline.observation or Observation((timeline.video,))
+
+
+def _study_columns(timelines: Sequence[Timeline]) -> list[str]:
+    """Return the columns that a sheet adds to a table. There are none if all timelines are plain videos."""
+    observations = list(map(_observation, timelines))
+    if all(one.is_whole_file and not one.subject and not one.columns for one in observations):
+        return []
+    return list(dict.fromkeys(column for one in observations for column in one.describe() if column != "region"))
+
+
 def write_events(file: TextIO, timelines: Sequence[Timeline], folder: Path) -> None:
     """Write a CSV that ``fit`` reads, with one row per event.
 
     Unfamiliar time without an event gets ``background`` rows, and a video without any row one with only its path.
+    ``start`` and ``end`` are times in the file in which an event begins. With a sheet, ``onset`` and ``offset`` are
+    the same times counted from the start of the trial, and the sheet's columns follow.
 
     Args:
         file: The open output.
         timelines: One per video or region.
         folder: The output's folder, from which relative video paths start.
     """
-    writer = csv.writer(file)
-    writer.writerow(("path", "label", "start", "end", "score", "unfamiliar", "region"))
+    study_columns = _study_columns(timelines)
+    columns = ["path", "label", "start", "end", "score", "unfamiliar", "region"]
+    if study_columns:
+        columns += ["onset", "offset", *study_columns]
+    writer = csv.DictWriter(file, columns, extrasaction="ignore")
+    writer.writeheader()
+
     for timeline in timelines:
-        path = _link(timeline.video, folder)
+        observation = _observation(timeline)
+        identity = observation.describe() | {"region": timeline.region}
         unmarked = replace(timeline, unfamiliar=timeline.unfamiliar & ~timeline.active.any(axis=1))
-        rows: list[tuple] = [(path, BACKGROUND, *span, "", True) for span in unmarked.unfamiliar_spans]
-        for label, start, end, score in timeline.events:
+        events = [Event(BACKGROUND, *span) for span in unmarked.unfamiliar_spans] + timeline.events
+        if not events:
+            writer.writerow(identity | {"path": _link(timeline.video, folder), "unfamiliar": False})
+
+        for label, start, end, score in sorted(events, key=lambda event: event.start):
             first, last = (round((second - timeline.start) * timeline.fps) for second in (start, end))
-            is_unfamiliar = bool(timeline.unfamiliar[first : max(last, first + 1)].any())
-            rows.append((path, label, start, end, f"{score:.4f}", is_unfamiliar))
-        rows.sort(key=lambda row: row[2])
-        writer.writerows((*row, timeline.region) for row in rows or [(path, "", "", "", "", False)])
+            index, _ = observation.locate(start)
+            row = {
+                "path": _link(observation.files[index], folder),
+                "label": label,
+                "start": round(start - observation.offsets[index], 3),
+                "end": round(end - observation.offsets[index], 3),
+                "score": "" if label == BACKGROUND else f"{score:.4f}",
+                "unfamiliar": bool(timeline.unfamiliar[first : max(last, first + 1)].any()),
+                "onset": round(start - observation.start, 3),
+                "offset": round(end - observation.start, 3),
+            }
+            writer.writerow(identity | row)
 
 
 def write_probabilities(file: TextIO, timelines: Sequence[Timeline], _: Path) -> None:
     """Write a CSV with one row per frame and one column per class, which is empty in missing time."""
     writer = csv.writer(file)
-    writer.writerow(("path", "frame", "second", *timelines[0].classes, "unfamiliar", "missing", "region"))
+    columns = _study_columns(timelines)
+    writer.writerow(("path", "frame", "second", *timelines[0].classes, "unfamiliar", "missing", "region", *columns))
     for timeline in timelines:
-        for frame, (row, is_missing) in enumerate(zip(timeline.probabilities, timeline.is_missing, strict=True)):
-            second = f"{timeline.start + frame / timeline.fps:.3f}"
+        observation = _observation(timeline)
+        identity = [timeline.region, *map(observation.describe().get, columns)]
+        # If the sound starts first, frame 0 is later than 0 s.
+        first_frame = 0.0 if observation.start else timeline.start
+        for position, (row, is_missing) in enumerate(zip(timeline.probabilities, timeline.is_missing, strict=True)):
+            second = timeline.start + position / timeline.fps
+            index, _ = observation.locate(second + 0.5 / timeline.fps)
+            second = max(0.0, second - observation.offsets[index])
+            frame = max(0, round((second - first_frame) * timeline.fps))
             values = ("" if is_missing else f"{value:.4f}" for value in row.tolist())
-            writer.writerow(
-                (timeline.video, frame, second, *values, timeline.unfamiliar[frame], is_missing, timeline.region)
-            )
+            flags = (timeline.unfamiliar[position], is_missing)
+            writer.writerow((observation.files[index], frame, f"{second:.3f}", *values, *flags, *identity))
 
 
 def write_summary(file: TextIO, timelines: Sequence[Timeline], _: Path, bin_seconds: float | None = None) -> None:
@@ -84,29 +124,50 @@ def write_summary(file: TextIO, timelines: Sequence[Timeline], _: Path, bin_seco
     pd.concat([timeline.summary(bin_seconds) for timeline in timelines]).round(3).to_csv(file, index=False)
 
 
-def write_boris(file: TextIO, timelines: Sequence[Timeline], _: Path) -> None:
-    """Write a BORIS project (format 7.0) with one observation per video and one subject per region."""
-    now = time.strftime("%Y-%m-%dT%H:%M:%S")
-    observations: dict[str, dict[str, Any]] = {}
+def _boris_observation(timelines: Sequence[Timeline], columns: Sequence[str]) -> dict[str, Any]:
+    """Describe one trial as an observation of BORIS, with each region as a subject."""
+    observation = _observation(timelines[0])
+    paths = [str(as_path(video).absolute()) for video in observation.files]
+    total = timelines[0].seconds if observation.end is None else measure(observation)[1]
+    lengths = dict(zip(paths, np.diff([*observation.offsets, total]).round(6).tolist(), strict=True))
+    shared = {"fps": timelines[0].fps, "hasVideo": True, "hasAudio": False}
+    media = {key: dict.fromkeys(paths, value) for key, value in shared.items()}
+
+    entries = []
     for timeline in timelines:
-        path = str(as_path(timeline.video).absolute())
-        info = {"length": timeline.seconds, "fps": timeline.fps, "hasVideo": True, "hasAudio": False}
-        entries = observations.get(timeline.video, {}).get("events", [])
         for label, start, end, score in timeline.events:
             # Each entry is time, subject, behavior, modifier and comment.
             entries += [[second, timeline.region, label, "", f"score {score:.2f}"] for second in {start, end}]
-        observations[timeline.video] = {
-            "type": "MEDIA",
-            "date": now,
-            "description": "Predicted by flowdistill",
-            "file": {str(player): [path] if player == 1 else [] for player in range(1, 9)},
-            "media_info": {key: {path: value} for key, value in info.items()} | {"offset": {"1": 0.0}},
-            "time offset": 0.0,
-            "independent_variables": {},
-            "close_behaviors_between_videos": False,
-            "events": sorted(entries),
-        }
 
+    cells = observation.describe()
+    is_trimmed = observation.start or observation.end
+    return {
+        "type": "MEDIA",
+        "description": "Predicted by flowdistill",
+        "file": {str(player): paths if player == 1 else [] for player in range(1, 9)},
+        "media_info": media | {"length": lengths, "offset": {"1": 0.0}},
+        "time offset": 0.0,
+        "observation time interval": [observation.start, observation.end or total] if is_trimmed else [0, 0],
+        "independent_variables": {column: cells.get(column, "") for column in columns},
+        "close_behaviors_between_videos": False,
+        "events": sorted(entries),
+    }
+
+
+def write_boris(file: TextIO, timelines: Sequence[Timeline], _: Path) -> None:
+    """Write a BORIS project (format 7.0) with one observation per video, or per row of the sheet if there is one.
+
+    Regions become subjects, and the columns of the sheet become independent variables.
+    """
+    now = time.strftime("%Y-%m-%dT%H:%M:%S")
+    columns = [column for column in _study_columns(timelines) if column != "observation"]
+    trials: dict[str, list[Timeline]] = {}
+    for timeline in timelines:
+        trials.setdefault(timeline.name if columns else timeline.video, []).append(timeline)
+    observations = {name: _boris_observation(trial, columns) | {"date": now} for name, trial in trials.items()}
+
+    unset = dict.fromkeys(("description", "default value", "possible values"), "")
+    variables = [{"label": column, "type": "text", **unset} for column in columns]
     regions = sorted({timeline.region for timeline in timelines} - {""})
     subjects = [{"key": "", "name": name, "description": ""} for name in regions]
     empty = dict.fromkeys(("key", "description", "category", "excluded", "coding map", "color"), "")
@@ -123,9 +184,10 @@ def write_boris(file: TextIO, timelines: Sequence[Timeline], _: Path) -> None:
         "behaviors_conf": dict(enumerate(behaviors)),
         "subjects_conf": dict(enumerate(subjects)),
         "behavioral_categories": [],
+        "independent_variables": dict(enumerate(variables)),
         "observations": observations,
     }
-    sections = ("independent_variables", "coding_map", "converters")
+    sections = ("coding_map", "converters")
     json.dump(project | {section: {} for section in sections}, file)
 
 
@@ -161,7 +223,11 @@ def write_page(file: TextIO, timelines: Sequence[Timeline], folder: Path) -> Non
         timelines: One per video or region.
         folder: The output's folder. The page links to the videos relative to it.
     """
-    entries = [(timeline, quote(os.path.relpath(timeline.video, folder))) for timeline in timelines]
+    entries = []
+    for timeline in timelines:
+        observation = _observation(timeline)
+        links = [quote(relative_path(video, folder)) for video in observation.files]
+        entries.append((timeline, links, observation.offsets))
     file.write(load_template(__package__, DATA_FILES).render(timelines=entries, clock=clock, colors=COLORS))
 
 
@@ -174,7 +240,9 @@ def _labeled_frames(timelines: Sequence[Timeline]) -> Iterator[np.ndarray]:
         columns += [timeline.active, timeline.unfamiliar, timeline.is_missing]
     names = np.array(captions)
 
-    frames = VideoReader(as_path(timelines[0].video), cores()).frames(timelines[0].fps, FrameFormat(short_side=720))
+    trial = _observation(timelines[0])
+    video = ObservationReader(trial.files, cores(), start=trial.start, end=trial.end)
+    frames = video.frames(timelines[0].fps, FrameFormat(short_side=720))
     font = None
     for frame, is_shown in zip(frames, np.column_stack(columns), strict=False):
         size = max(10, len(frame) // 16)

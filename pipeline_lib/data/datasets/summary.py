@@ -9,6 +9,7 @@ from pathlib import Path
 
 from pipeline_lib.data.datasets.scan import MIN_RECORDING_SECONDS, DatasetScan, label_files, typical_seconds
 from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, Recording, Span, subtract_spans, total_seconds
+from pipeline_lib.data.labels.pieces import length_hints
 from pipeline_lib.data.listing.matching import UNKNOWN_FILES, FileIndex, match, unknown_files
 from pipeline_lib.data.video.content import printable
 from pipeline_lib.utils.errors import counted, first_few
@@ -89,6 +90,7 @@ def _unlisted(scan: DatasetScan, index: FileIndex) -> str:
     if not scan.dataset.annotations:
         return ""
     files = set(index.files()) - set(match(scan.videos, index))
+    files -= {file for recording in scan.recordings for file in recording.observation.files}
     names = sorted(printable(index.relative(file)) for file in files)
     return f"{counted(len(names), 'video')} that the labels do not name: {first_few(names, 3)}" if names else ""
 
@@ -117,7 +119,8 @@ def _warnings(scan: DatasetScan, source: Path) -> list[str]:
         for name in unknown_files(str(source)):
             notes.warn(UNKNOWN_FILES, printable(name))
     _warn_of_shares(scan)
-    return notes.messages()
+    seconds = {one.file: one.seconds for one in scan.recordings if one.observation.is_whole_file}
+    return notes.messages() + length_hints(seconds, scan.dataset.window or 0.0)
 
 
 def _class_sizes(scan: DatasetScan) -> list[str]:
@@ -141,11 +144,28 @@ def _class_sizes(scan: DatasetScan) -> list[str]:
 
 def _annotated_time(scan: DatasetScan) -> str:
     """Describe the annotated time of all recordings, and of the least annotated ones."""
-    ranked = sorted(scan.recordings, key=lambda recording: total_seconds(recording.annotated) / recording.seconds)
-    times = [f"{one.title} {total_seconds(one.annotated):,.0f} of {one.seconds:,.0f} s" for one in ranked]
+    ranked = sorted(scan.recordings, key=lambda recording: total_seconds(recording.annotated) / recording.duration)
+    times = [f"{one.title} {total_seconds(one.annotated):,.0f} of {one.duration:,.0f} s" for one in ranked]
     annotated = sum(total_seconds(recording.annotated) for recording in scan.recordings)
-    total = sum(recording.seconds for recording in scan.recordings)
+    total = sum(recording.duration for recording in scan.recordings)
     return f"{annotated:,.0f} of {total:,.0f} s: {first_few(times)}"
+
+
+def _sheet(scan: DatasetScan) -> str:
+    """Describe what the study sheet adds to the recordings, or return an empty string if there is no sheet."""
+    if not scan.dataset.sheet or not Path(scan.dataset.sheet).is_file():
+        return ""
+    observations = [recording.observation for recording in scan.recordings]
+    files = {file for observation in observations for file in observation.files}
+    subjects = {observation.subject for observation in observations} - {""}
+    num_trimmed = sum(bool(observation.start or observation.end) for observation in observations)
+
+    parts = [f"{counted(len(observations), 'observation')} in {counted(len(files), 'file')}"]
+    parts += [f"{num_trimmed} with a start or end", counted(len(subjects), "subject")]
+    for column in observations[0].columns:
+        counts = Counter(observation.columns[column] or "empty" for observation in observations)
+        parts.append(f"{column} ({first_few([f'{count} × {cell}' for cell, count in counts.items()], 5, ', ')})")
+    return f"{Path(scan.dataset.sheet).name} gives {'; '.join(parts)}"
 
 
 def describe_labels(scan: DatasetScan, source: Path) -> str:
@@ -162,6 +182,8 @@ def describe_labels(scan: DatasetScan, source: Path) -> str:
     roles = ", ".join(role for role in scan.notes.free_roles if role != "subset_1")
     if ignored and roles:
         ignored += f". To use one, pass --columns ROLE=NAME (roles: {roles})."
+    if ignored and scan.recordings:
+        ignored += " To see a column such as the treatment in the results, put it in the --sheet (docs/sheet.md)."
     groups = [f"{group} ({count})" for group, count in Counter(_given_groups(scan)).most_common()]
     subsets = Counter(video.subsets[0] for video in scan.videos)
     regions = dict.fromkeys(video.region.name for video in scan.videos if video.region)
@@ -174,6 +196,7 @@ def describe_labels(scan: DatasetScan, source: Path) -> str:
         ("Labels", f"{counted(len(scan.videos), noun)} in {first_few(files, 3) or source.name} ({origin})"),
         ("Kind", _kind(scan, index)),
         ("Not used", _unlisted(scan, index)),
+        ("Sheet", _sheet(scan)),
         ("Regions", first_few(regions)),
         ("Classes", first_few(_class_sizes(scan), _MAX_CLASSES) or "none"),
         ("Columns", ", ".join(used)),

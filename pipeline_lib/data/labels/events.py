@@ -217,6 +217,11 @@ class Recording:
         return self.observation.start
 
     @property
+    def duration(self) -> float:
+        """The length of the trial in seconds."""
+        return self.seconds - self.start
+
+    @property
     def span(self) -> Span:
         """The start and end of the trial."""
         return Span(self.start, self.seconds)

@@ -207,10 +207,9 @@ def _set_events(recording: Recording, rows: Sequence[Row], notes: LabelNotes) ->
 
 def _warn_of_tails(recording: Recording, rows: Sequence[Row], notes: LabelNotes) -> None:
     """Warn if the labels of a recording start late or stop early, compared with the gaps between them."""
-    duration = recording.seconds - recording.start
     spans = merge_spans(row.span for row in rows if row.span and (row.is_event or row.label == BACKGROUND))
     if not spans:
-        if duration > 3 * _MIN_TAIL_SECONDS:
+        if recording.duration > 3 * _MIN_TAIL_SECONDS:
             notes.warn(
                 "Recordings without any event count as background: {}. If nobody scored one, put it in the subset "
                 "`unlabeled`.",
@@ -218,7 +217,7 @@ def _warn_of_tails(recording: Recording, rows: Sequence[Row], notes: LabelNotes)
             )
         return
     intervals = np.diff(np.ravel(spans))
-    limit = max(_MIN_TAIL_SECONDS, duration / 5, 3 * intervals.max())
+    limit = max(_MIN_TAIL_SECONDS, recording.duration / 5, 3 * intervals.max())
     message = (
         "Long stretches count as background: {}. If nobody annotated them, give the annotated span in a row with the "
         "label `annotated` (in BORIS, as the observation's time interval). Check also that the times are in seconds."

@@ -6,13 +6,16 @@
 import csv
 import io
 import itertools
+import logging
 import math
 import os
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
+from functools import cached_property
 from pathlib import Path, PurePosixPath, PureWindowsPath
 from typing import NamedTuple
 
@@ -26,14 +29,16 @@ from pipeline_lib.data.listing.annotation_files import (
     raise_bad_rows,
     read_header,
 )
-from pipeline_lib.data.listing.matching import VIDEO_SUFFIXES, is_hidden, split_suffix
+from pipeline_lib.data.listing.matching import VIDEO_SUFFIXES, FileIndex, is_hidden, split_suffix
 from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.data.video.playlist import measure
 from pipeline_lib.data.video.probe import Probe
-from pipeline_lib.data.video.regions import Region, Regions, regions_for
+from pipeline_lib.data.video.regions import ALL_VIDEOS, Region, Regions, regions_for
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.platforms import relative_path
 from pipeline_lib.utils.storage import as_path, is_remote
+
+logger = logging.getLogger(__name__)
 
 SHEET = "sheet.csv"
 """The name of the sheet inside a run, which is used unless ``--sheet`` names another file."""
@@ -163,12 +168,16 @@ def real_path(file: str) -> str:
 
 
 class _VideoFinder:
-    """Resolves the cells of the column ``file``: relative to the sheet, or else by the end of a known video's path."""
+    """Resolves the cells of the column ``file``: relative to the sheet, or else by the end of a video's path."""
 
     def __init__(self, folder: Path, videos: Iterable[str]) -> None:
         self._folder = folder
         self._known = {real_path(video): video for video in videos}
-        self._paths = {video: PurePosixPath(composed(_absolute(video))) for video in self._known.values()}
+        self._known_paths = _parsed_paths(self._known.values())
+
+    @cached_property
+    def _nearby_paths(self) -> dict[str, PurePosixPath]:
+        return _parsed_paths(FileIndex([_absolute(self._folder)]).files())
 
     def _on_disk(self, name: str) -> list[str]:
         path = as_path(name) if is_remote(name) else self._folder / name
@@ -182,28 +191,14 @@ class _VideoFinder:
                 files.append(_absolute(child))
         return files
 
-    def _among_known(self, name: str) -> list[str]:
-        written = PureWindowsPath(name)
-        parts = tuple(part for part in written.parts if part not in (written.anchor, ".."))
-        # An absolute path may come from another computer, so its longest known end counts.
-        for first in range(len(parts) if written.anchor else min(1, len(parts))):
-            tail = parts[first:]
-            files = []
-            for video, path in self._paths.items():
-                names_file = path.parts[-len(tail) : -1] == tail[:-1] and _matches(path.name, tail[-1])
-                if names_file or path.parent.parts[-len(tail) :] == tail:
-                    files.append(video)
-            if files:
-                return files
-        return []
-
     def find(self, row: CsvRow) -> list[str]:
         """Return the files that a row names, in playing order."""
         files = []
         for name in map(str.strip, row["file"].replace("\\", "/").split("|")):
             if not name:
                 raise row.error("the column `file` is empty.")
-            matches = sorted(self._on_disk(name) or self._among_known(name), key=natural_order)
+            matches = self._on_disk(name) or _ending_in(name, self._known_paths) or _ending_in(name, self._nearby_paths)
+            matches.sort(key=natural_order)
             if not matches:
                 raise row.error(f"{name} matches no video. Paths start at the sheet's folder, {self._folder}.")
             is_ambiguous = len({Path(file).stem for file in matches}) < len(matches)
@@ -215,6 +210,27 @@ class _VideoFinder:
 
 def _absolute(path: str | Path) -> str:
     return str(path) if is_remote(path) else Path(os.path.normpath(Path(path).absolute())).as_posix()
+
+
+def _parsed_paths(videos: Iterable[str]) -> dict[str, PurePosixPath]:
+    return {video: PurePosixPath(composed(_absolute(video))) for video in videos}
+
+
+def _ending_in(name: str, paths: Mapping[str, PurePosixPath]) -> list[str]:
+    """Return the videos whose path, or the path of whose folder, ends in ``name``."""
+    written = PureWindowsPath(name)
+    parts = tuple(part for part in written.parts if part not in (written.anchor, ".."))
+    # An absolute path may come from another computer, so its longest known end counts.
+    for first in range(len(parts) if written.anchor else min(1, len(parts))):
+        tail = parts[first:]
+        files = []
+        for video, path in paths.items():
+            names_file = path.parts[-len(tail) : -1] == tail[:-1] and _matches(path.name, tail[-1])
+            if names_file or path.parent.parts[-len(tail) :] == tail:
+                files.append(video)
+        if files:
+            return files
+    return []
 
 
 def _matches(name: str, pattern: str) -> bool:
@@ -372,6 +388,78 @@ def entry_warnings(entries: Sequence[Entry]) -> list[str]:
             listed = " and ".join(map(repr, sorted(cells)))
             warnings.append(f"In the sheet's column {column}, {listed} count as different values. Check the spelling.")
     return warnings
+
+
+def rows_about(sheet: Sheet, videos: Iterable[str], study_videos: Iterable[str]) -> Sheet:
+    """Keep the rows of a run's sheet that describe any of the given videos.
+
+    This lets a model score new videos when its training videos are no longer available.
+
+    Args:
+        sheet: The sheet that the run was fitted with.
+        videos: The videos to score.
+        study_videos: The videos of the run. Short names refer to these, not to new videos with the same name.
+    """
+    finder = _VideoFinder(sheet.path.absolute().parent, study_videos)
+    wanted = set(map(real_path, videos))
+    lines: set[int] = set()
+    for rows in _rows_by_observation(sheet):
+        with suppress(UserError):
+            if any(real_path(file) in wanted for row in rows for file in finder.find(row)):
+                lines.update(row.line for row in rows)
+    kept = [cells for cells, line in zip(sheet.rows, sheet.lines, strict=True) if line in lines]
+    return replace(sheet, rows=kept, lines=sorted(lines))
+
+
+def read_observations(
+    sheet: str | Path | Sheet, videos: Iterable[str | Path] = (), regions: Regions | Sequence[Region] = ()
+) -> list[Observation]:
+    """Read the observations that a study sheet describes, and check them against their videos.
+
+    Args:
+        sheet: A CSV with the columns of docs/sheet.md.
+        videos: If any video files are given, only their observations are returned. A video without a row in the
+            sheet becomes an observation from its first frame to its last.
+        regions: The rectangles that the column ``region`` refers to, either for all videos or by video path.
+
+    Raises:
+        UserError: With the line of every row that matches no video, does not fit it, or contradicts another row.
+
+    Examples:
+        >>> from flowdistill import load_model, read_observations
+        >>> timelines = load_model("run").timelines(read_observations("study.csv"))  # doctest: +SKIP
+    """
+    if not isinstance(sheet, Sheet):
+        if not Path(sheet).is_file():
+            raise UserError(f"The sheet {sheet} does not exist.")
+        sheet = read_sheet(Path(sheet))
+    regions = regions if isinstance(regions, Mapping) else {ALL_VIDEOS: regions}
+    files = list(map(str, videos))
+    entries = sheet_entries(sheet, regions, files)
+    for warning in entry_warnings(entries):
+        logger.warning(warning)
+
+    observations = []
+    problems = []
+    wanted = set(files)
+    for entry in entries:
+        if not wanted or wanted.intersection(entry.observation.files):
+            try:
+                measured, _ = entry.measure()
+                observations.append(measured.observation)
+            except UserError as error:
+                problems.append(str(error))
+    raise_bad_rows(problems)
+
+    listed = {real_path(file) for observation in observations for file in observation.files}
+    unlisted = [file for file in files if real_path(file) not in listed]
+    if unlisted and sheet.path.is_file():
+        logger.warning(NOT_IN_SHEET.format(first_few(unlisted, 3)))
+    empty_cells = dict.fromkeys(sheet.own_columns, "")
+    for file in unlisted:
+        available: Sequence[Region | None] = regions_for(regions, file)
+        observations += [Observation((file,), region, columns=empty_cells) for region in available or [None]]
+    return observations
 
 
 def complete_sheet(path: Path, observations: Sequence[Observation]) -> Sheet:

@@ -8,6 +8,7 @@ measured from the start of the trial.
 """
 
 from bisect import bisect_right
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from pipeline_lib.data.video.regions import Region
@@ -70,3 +71,11 @@ class Observation:
         """Return the index of the file that plays at a given time, and the corresponding time within that file."""
         index = max(0, bisect_right(self.offsets, second) - 1)
         return index, round(second - self.offsets[index], 6)
+
+
+def group_by_trial(observations: Iterable[Observation]) -> list[list[Observation]]:
+    """Group the observations that show the same time of the same files, so that one decoding serves all regions."""
+    groups: dict[object, list[Observation]] = {}
+    for observation in observations:
+        groups.setdefault((observation.files, observation.start, observation.end), []).append(observation)
+    return list(groups.values())
