@@ -56,7 +56,7 @@ def _variable_columns(
         for role, name in mapping.items()
         if role != "label" and (role, name.lower()) != ("region", "subject")
     }
-    return select_columns(path, dict.fromkeys(names), ("region", *SPLIT_ROLES), variables, notes)
+    return select_columns(path, dict.fromkeys(names), ("rater", "region", *SPLIT_ROLES), variables, notes)
 
 
 @dataclass
@@ -94,9 +94,12 @@ class _Observation:
         """Divide the interval and the events among the files."""
         starts = [0.0, *itertools.accumulate(self.lengths), math.inf]
         for file, (start, end) in zip(self.files, itertools.pairwise(starts), strict=True):
-            row = Row(self.origin, file, group=group, subset=self.variables.get("subset", ""), rater=self.name)
+            row = Row(self.origin, file, group=group, subset=self.variables.get("subset", ""), annotation=self.name)
             row = row._replace(
-                is_foreign=True, file_seconds=self.total_seconds, region=self.variables.get("region", "")
+                rater=self.variables.get("rater", ""),
+                is_foreign=True,
+                file_seconds=self.total_seconds,
+                region=self.variables.get("region", ""),
             )
 
             if self.interval.start >= end or self.interval.end <= start:

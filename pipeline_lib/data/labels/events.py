@@ -58,7 +58,8 @@ class Row(NamedTuple):
 
     Attributes:
         origin: Where it stands, for error messages.
-        rater: Who made it, if the file tells.
+        rater: The name of the coder, if the file gives one.
+        annotation: The label file, BORIS observation or Label Studio annotation that the row belongs to.
         unit: The unit of ``span``. ``frames`` count from the first frame, and ``ticks`` from 0 s, at the frame rate.
         is_foreign: Whether ``path`` may begin with the folders of another computer.
         file_seconds: The duration that the file must have for the times to apply.
@@ -80,6 +81,7 @@ class Row(NamedTuple):
     region: str = ""
     subject: str = ""
     ethogram: frozenset[str] | None = None
+    annotation: str = ""
 
     @property
     def is_event(self) -> bool:

@@ -153,7 +153,7 @@ def _tier_rows(
                 f"{text!r} in {','.join(sorted(names))}",
             )
     if not rows:
-        notes.warn(_EMPTY_FILE, row.rater)
+        notes.warn(_EMPTY_FILE, row.annotation)
         return [row._replace(label=ANNOTATED)]
     has_class_tiers = tiers_by_text.keys() <= {*tiers, ANNOTATED} and any(row.is_event for row in rows)
     return [row._replace(ethogram=frozenset(tiers) if has_class_tiers else None) for row in rows]
@@ -177,7 +177,7 @@ def _read_elan(path: Path, mapping: Mapping[str, str], notes: LabelNotes, classe
     # The milliseconds of the video that lie before the start of ELAN's timeline.
     offset = int(videos[0].get("TIME_ORIGIN", 0))
     tiers = {name.lower(): name for name in document.get_tier_names()}
-    columns = select_columns(path, tiers, ("label", "region", *SPLIT_ROLES), mapping, notes)
+    columns = select_columns(path, tiers, ("label", "rater", "region", *SPLIT_ROLES), mapping, notes)
     label_tiers = [columns["label"]] if "label" in columns else []
     for name, tier in tiers.items():
         is_dependent = document.get_parameters_for_tier(tier).get("PARENT_REF")
@@ -187,7 +187,7 @@ def _read_elan(path: Path, mapping: Mapping[str, str], notes: LabelNotes, classe
     for role in columns.keys() - {"label"}:
         for annotation in document.get_annotation_data_for_tier(tiers[columns[role]]):
             values[role] = annotation[2].strip()
-    row = _row(str(path), values, video)._replace(rater=path.name)
+    row = _row(str(path), values, video)._replace(annotation=path.name)
 
     annotations: dict[str, list[tuple[Span, str]]] = {tiers[name]: [] for name in label_tiers}
     for tier, entries in annotations.items():
@@ -246,7 +246,10 @@ def _read_label_studio(path: Path, mapping: Mapping[str, str], notes: LabelNotes
 
         fps = finite(cells["fps"]) if "fps" in cells else None
         for index, annotation in enumerate(annotations):
-            row = row._replace(rater=str(index))
+            # Depending on its version, Label Studio exports either the user's number or the user's record.
+            user = annotation.get("completed_by")
+            rater = user.get("email", "") if isinstance(user, dict) else user and f"user {user}"
+            row = row._replace(annotation=f"annotation {index + 1}", rater=rater or "")
             yield row
             for region in annotation["result"]:
                 yield from _region_rows(row, region, fps, notes)

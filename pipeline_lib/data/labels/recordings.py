@@ -11,9 +11,12 @@ import av
 import numpy as np
 
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.data.labels.classes import ClassMap
+from pipeline_lib.data.labels.classes import ClassMap, split_marker
+from pipeline_lib.data.labels.coders import number_coders, rows_by_coder, with_first_coder
 from pipeline_lib.data.labels.events import (
+    ACCEPTED,
     ANNOTATED,
+    ASSISTED,
     BACKGROUND,
     UNSCORED,
     Event,
@@ -170,13 +173,6 @@ def _check_times(rows: Iterable[Row], piece: Span, total: float) -> list[str]:
 def _set_events(recording: Recording, rows: Sequence[Row], notes: LabelNotes) -> None:
     """Join the overlapping events of each class, and cut them to the annotated spans."""
     name = recording.title
-    if len({row.rater for row in rows}) > 1:
-        notes.warn(
-            "Some recordings have several observations or raters: {}. Whatever any of them marked counts, so keep one "
-            "rater's labels if they disagree.",
-            name,
-        )
-
     spans = defaultdict(list)
     for row in rows:
         if row.is_event and row.span:
@@ -190,7 +186,8 @@ def _set_events(recording: Recording, rows: Sequence[Row], notes: LabelNotes) ->
         merged = merge_spans(set(label_spans), join_adjacent=False)
         if len(merged) < len(set(label_spans)):
             notes.warn(
-                "Events of one class overlap, as with several raters or subjects, and are joined: {}.",
+                "Events of one class overlap, as with several coders or subjects, and are joined: {}. To "
+                "keep coders apart, add a column `coder`.",
                 f"{label} in {name}",
             )
 
@@ -254,11 +251,23 @@ def _annotate(recording: Recording, rows: Sequence[Row], ethogram: set[str], not
     subsets = (parse_subset(row.subset, f"{row.origin}: subset") for row in rows)
     recording.subset = _only_value(rows, subsets, "subset")
 
+    for coder, coder_rows in rows_by_coder(rows).items():
+        coded = recording.coded_by(coder)
+        _set_labels(coded, coder_rows, ethogram, notes)
+        if coded.annotated:
+            recording.codings[coder] = coded.coding
+
+
+def _set_labels(recording: Recording, rows: Sequence[Row], ethogram: set[str], notes: LabelNotes) -> None:
+    """Fill in the annotated time, the events and their sources from the rows of one coder."""
+    for row in rows:
+        prefix, label = split_marker(row.label)
+        if row.span and prefix in (ACCEPTED, ASSISTED):
+            spans = recording.coding.markers[prefix]
+            spans[label] = merge_spans([*spans.get(label, []), row.span])
+
     whole = Span(0.0, math.inf)
     stated = [row.span for row in rows if row.label == ANNOTATED] or [whole]
-    # One rater's empty file does not cancel the labels of another.
-    if not any(stated) and {row.rater for row in rows} != {row.rater for row in rows if row.label == ANNOTATED}:
-        stated = [whole]
     if recording.subset != UNLABELED:
         outside = [Span(-math.inf, recording.start), Span(recording.seconds, math.inf)]
         recording.annotated = subtract_spans(filter(None, stated), outside)
@@ -373,6 +382,7 @@ def _rows_of_files(
     rows_by_file: Mapping[str, list[Row]],
     probes: Mapping[str, Probe],
     ethogram: set[str],
+    notes: LabelNotes,
     problems: list[str],
 ) -> list[Row]:
     """Return the rows of all files of an observation, in seconds on its clock, which ends at ``total``."""
@@ -380,7 +390,8 @@ def _rows_of_files(
     pieces = list(map(Span, observation.offsets, [*observation.offsets[1:], total]))
     rows_by_piece = []
     for file, piece in zip(observation.files, pieces, strict=True):
-        rows_by_piece.append(list(_in_seconds(rows_by_file.get(file, []), file, probes[file])))
+        file_rows = list(_in_seconds(rows_by_file.get(file, []), file, probes[file]))
+        rows_by_piece.append(number_coders(file_rows, notes))
         problems += _check_times(rows_by_piece[-1], piece, total)
 
     rows = [row for piece_rows in rows_by_piece for row in piece_rows]
@@ -461,7 +472,9 @@ def _read_annotations(dataset: DatasetConfig, notes: LabelNotes) -> list[Row]:
     paths = annotation_paths(dataset)
     for key, path in paths.items():
         subset = "" if list(paths) == ["train"] else SUBSET_ALIASES.get(key.partition("/")[0].lower(), "")
-        rows += [row._replace(subset=row.subset or subset) for row in read_rows(path, dataset.columns, notes, classes)]
+        for row in read_rows(path, dataset.columns, notes, classes):
+            annotation = f"{key} {row.annotation}".strip() if len(paths) > 1 else row.annotation
+            rows.append(row._replace(subset=row.subset or subset, annotation=annotation))
     if not classes:
         return rows
 
@@ -530,10 +543,11 @@ def read_recordings(dataset: DatasetConfig, notes: LabelNotes | None = None) -> 
         try:
             for position, entry in enumerate(group):
                 group[position], total = entry.measure([probes[file] for file in entry.observation.files])
-            group_rows = _rows_of_files(group[0], total, rows_by_file, probes, ethogram, problems)
+            group_rows = _rows_of_files(group[0], total, rows_by_file, probes, ethogram, notes, problems)
             listed += _label_trials(group, total, group_rows, ethogram, notes)
         except UserError as error:
             problems.append(str(error))
+    listed = with_first_coder(listed, rows)
     _warn_of_split_subjects(listed, notes)
     raise_bad_rows(problems)
     return edit_recordings(listed, dataset.edits, notes)

@@ -25,7 +25,12 @@ TIME_ROLES = ("start", "end", "time", "first_frame", "last_frame", "frame")
 ROLES = ("path", "label", *TIME_ROLES, "rater", "region", *SPLIT_ROLES)
 """What a column of a table can stand for."""
 
-_SYNONYMS = {"path": "video file filename", "label": "labels class action behavior behaviour", "subset": "split"}
+_SYNONYMS = {
+    "path": "video file filename",
+    "label": "labels class action behavior behaviour",
+    "subset": "split",
+    "rater": "coder observer annotator scorer",
+}
 _LABEL_COLUMN = re.compile(r"labels?[ _]?\d+", re.IGNORECASE)
 # 1:02:03.5 or 62:03.5
 _CLOCK = re.compile(r"(?:(\d{1,3}):)?(\d{1,3}):([0-5]?\d(?:\.\d+)?)", re.ASCII)

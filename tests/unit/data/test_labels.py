@@ -336,6 +336,20 @@ def test_only_the_stated_spans_are_annotated(folder: Path) -> None:
     assert "long.mp4 50 of 125 s" in text["Annotated"]
 
 
+@pytest.mark.parametrize("layout", ["column", "boris"])
+def test_the_events_of_two_coders_are_never_merged(folder: Path, layout: str) -> None:
+    if layout == "column":
+        rows = ("short.mp4,annotated,0,10,", "short.mp4,white,2,4,Zoe", "short.mp4,white,3,6,Ann")
+        path = write(folder / "a.csv", "path,label,start,end,Coder", *rows)
+    else:
+        path = project(folder, observation(["short.mp4"], 2, 4), observation(["short.mp4"], 3, 6))
+
+    [recording] = scan_dataset(path).recordings
+    first, second = recording.codings.values()
+    assert recording.events == first.events == [Event("white", 2, 4)]
+    assert second.events == [Event("white", 3, 6)]
+
+
 def test_raters_repeats_and_overlaps_are_reported(folder: Path) -> None:
     header = "path,label,start,end,rater"
     rows = ("short.mp4,rise,2,4,A", "short.mp4,fall,4,6,A", "short.mp4,Background,6,7,A")
@@ -344,11 +358,11 @@ def test_raters_repeats_and_overlaps_are_reported(folder: Path) -> None:
     assert "rise in short.mp4" in text["Warning"]
     assert "'Background' and 'background'" in text["Warning"]
     table = write(folder / "a.csv", header, *rows[:2], "short.mp4,rise,2.3,4.3,B")
-    assert scan_dataset(table).recordings[0].events == [Event("rise", 2, 4.3), Event("fall", 4, 6)]
+    assert scan_dataset(table).recordings[0].events == [Event("rise", 2, 4), Event("fall", 4, 6)]
     text = summary(table)
-    assert "raters" in text["Warning"]
+    assert "--train-on" in text["Warning"]
     assert "Multi-label" not in text
-    write(table, header, *rows[:2], "short.mp4,rise,2.3,5.5,B")
+    write(table, header, *rows[:2], "short.mp4,rise,2.3,5.5,A")
     assert "rise and fall overlap at 4 s in short.mp4" in summary(table)["Multi-label"]
     write(table, "path,label,start,end,subset", "short.mp4,rise,2,6,test", "short.mp4,fall,3,6,", "late.mp4,fall,4,6,")
     assert "Multi-label" not in summary(table)
@@ -517,7 +531,6 @@ def test_time_outside_the_intervals_of_boris_observations_is_not_annotated(folde
     short, long = scan_dataset(path).recordings
     assert (short.annotated, short.events) == ([], [])
     assert long.annotated == [(5, 25), (100, 125)]
-    assert "raters: long.mp4" in summary(path)["Warning"]
     assert long.events == [Event("white", 10, 12), Event("white", 110, 112)]
     assert "white at 2 s in short.mp4" in summary(path)["Warning"]
     for interval in ([8, 2], [60, 120]):
