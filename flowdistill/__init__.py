@@ -11,7 +11,7 @@ from pipeline_lib import __version__ as __version__
 
 if TYPE_CHECKING:
     from pipeline_lib import *  # noqa: F403
-    from pipeline_lib.orchestration.fit import fit as fit  # type: ignore[no-redef]
+    from pipeline_lib.fit.api import fit as fit  # type: ignore[no-redef]
 
 
 def __getattr__(name: str) -> Any:

@@ -13,12 +13,12 @@ if TYPE_CHECKING:
     from pipeline_lib.data.video.regions import Region
     from pipeline_lib.data.video.views import View
     from pipeline_lib.encoders.base import FrozenEncoder
-    from pipeline_lib.fit.result import FitResult
+    from pipeline_lib.fit.result import DataWarning, FitResult
+    from pipeline_lib.fit.run_features import RunFeatures
     from pipeline_lib.inference.load import create_model, load_model
     from pipeline_lib.inference.prediction import Prediction
     from pipeline_lib.inference.predictor import Predictor
     from pipeline_lib.motion.in_memory import compute_flow
-    from pipeline_lib.orchestration.features import RunFeatures
     from pipeline_lib.plugins import (
         Video,
         list_models,
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "ClipDataset",
+    "DataWarning",
     "FitResult",
     "FrozenEncoder",
     "HeadOptions",
@@ -69,11 +70,12 @@ _MODULES = {
     "Predictor": "inference.predictor",
     "compute_flow": "motion.in_memory",
     "create_model": "inference.load",
-    "fit": "orchestration.fit",
+    "fit": "fit.api",
+    "DataWarning": "fit.result",
     "FitResult": "fit.result",
     "list_models": "plugins",
     "load_model": "inference.load",
-    "RunFeatures": "orchestration.features",
+    "RunFeatures": "fit.run_features",
     "UserError": "utils.errors",
     "Video": "plugins",
     "read_observations": "data.labels.sheet",

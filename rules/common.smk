@@ -293,9 +293,6 @@ def fetch_pretrained_weights():
 @combine_errors()
 def freeze_run():
     """Make all jobs of this run use the code and configuration as they are now."""
-    # `flowdistill fit` trains no network, and a refit has to start at once.
-    if CONFIG.fusions and not runs_to_train():
-        return
     try:
         snapshot = take_snapshot(PLAN, PROJECT, RERUNS.run_id)
     except OSError as error:

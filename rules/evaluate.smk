@@ -2,13 +2,10 @@
 
 EVALUATION = ("{experiment}", "{split}", "{seed}", "{protocol}")
 EVALUATION_LOG = ("{experiment}", "{split}-{seed}", "{protocol}")
-EMBEDDING_SHARD = ("{dataset}", "{frame_format}", "{fusion}", "{shard}")
 
 SCORES = Artifact(LAYOUT.scores(*EVALUATION), "evaluate", *EVALUATION_LOG)
 RETRIEVAL = Artifact(LAYOUT.retrieval(*EVALUATION), "retrieve", *EVALUATION_LOG)
 FEATURES = Artifact(LAYOUT.features(*EVALUATION), "features", *EVALUATION_LOG)
-EMBEDDINGS = Artifact(LAYOUT.embeddings(*EMBEDDING_SHARD), "embed", *EMBEDDING_SHARD)
-FUSION = Artifact(LAYOUT.fusion("{fusion}"), "fuse", "{fusion}")
 REPORT = Artifact(LAYOUT.report("{target}"), "report", "{target}")
 
 
@@ -72,38 +69,6 @@ use rule evaluate_run as ensemble with:
     resources:
         launcher="python",
         gpu_permille=0,
-
-
-# Reads one shard's videos; writes frozen features to embeddings/.videos/, and the shard's table of them.
-use rule evaluate_run as embed with:
-    input:
-        EMBEDDINGS.inputs,
-    output:
-        EMBEDDINGS.token,
-    log:
-        EMBEDDINGS.log,
-    # The longest jobs of a fusion go first.
-    priority: 11
-    threads: gpu_threads(1, CONFIG.hardware.num_threads * CORES_PER_THREAD)
-    params:
-        arguments=EMBEDDINGS.arguments,
-
-
-# Reads the manifest and all embeddings; writes the model, results.json and report.html in fusions/FUSION/.
-use rule evaluate_run as fuse with:
-    input:
-        FUSION.inputs,
-    output:
-        FUSION.token,
-    log:
-        FUSION.log,
-    # Linear heads need no GPU.
-    threads: CONFIG.hardware.num_threads * CORES_PER_THREAD
-    resources:
-        launcher="python",
-        gpu_permille=0,
-    params:
-        arguments=FUSION.arguments,
 
 
 rule write_report:

@@ -31,7 +31,7 @@ rule file:
     output:
         update(LAYOUT.root / "{file}"),
     wildcard_constraints:
-        file=r"(media|manifests|frames|motion|proposals|embeddings|fusions|experiments|evaluations|report)/.+",
+        file=r"(media|manifests|frames|motion|proposals|experiments|evaluations|report)/.+",
     message:
         "{output} is up to date."
 
@@ -59,12 +59,6 @@ rule evaluate:
     """scores and metrics of what `select` in the configuration names"""
     input:
         target(PLAN.selected, PLAN.results),
-
-
-rule fit:
-    """the final model and the report of everything under `fusions` in the configuration"""
-    input:
-        request(lambda wildcards: PLAN.fusions()),
 
 
 rule report:

@@ -9,12 +9,14 @@ import json
 import os
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artifacts.atomic import named_faults, write_json
+from pipeline_lib.artifacts.atomic import named_faults, write_bytes, write_json
+from pipeline_lib.utils.caches import private_folder
 from pipeline_lib.utils.errors import UserError, error_number, machine_fault
+from pipeline_lib.utils.platforms import change_time_ns
 
 EXCLUDE_FROM_FINGERPRINT = True
 
@@ -33,6 +35,24 @@ def file_digest(path: Path) -> str:
     """Return the hex SHA-256 of a file."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def cached_file_digest(path: Path) -> str:
+    """Return the hex SHA-256 of a file. A large file is read once per machine, and again after it is modified."""
+    cache = private_folder()
+    if cache is None or path.stat().st_size < 2**20:
+        return file_digest(path)
+    # Unlike the modification time, the change time cannot be set back.
+    status = path.stat()
+    entry = (
+        cache / "digests" / digest([str(path.resolve()), status.st_ino, status.st_size, change_time_ns(path, status)])
+    )
+    with suppress(OSError):
+        return entry.read_text()
+    checksum = file_digest(path)
+    with suppress(OSError):
+        write_bytes(entry, checksum.encode())
+    return checksum
 
 
 CHECKSUM = "checksum"

@@ -52,8 +52,6 @@ _DEPTHS = {
     "frames": {3},
     "motion": {4},
     "proposals": {4},
-    "embeddings": {4},
-    "fusions": {2},
     "imported": {1, 2, 3},
     "experiments": {3},
     "trials": {3},
@@ -69,7 +67,6 @@ _PROVENANCE_FILES = {
     "experiments": WEIGHTS,
     "trials": WEIGHTS,
     "evaluations": SCORES,
-    "fusions": FUSION,
 }
 
 # Files beside those, with a record of their own.
@@ -80,7 +77,7 @@ _RECORDED = {RETRIEVAL, FEATURES}
 class Layout:
     """Paths of the artifacts below one output root (see docs/architecture.md).
 
-    ``dataset``, ``frame_format``, ``motion``, ``proposals``, ``fusion``, ``experiment`` and ``protocol`` are names in
+    ``dataset``, ``frame_format``, ``motion``, ``proposals``, ``experiment`` and ``protocol`` are names in
     the configuration. ``shard`` is one of ``shard_names``, and ``split`` counts from 1.
 
     The methods also accept Snakemake wildcards, as in ``layout.frames("{dataset}", …)``.
@@ -190,30 +187,6 @@ class Layout:
         """Return the path of the person proposals for a shard's keyframes."""
         return self.root / "proposals" / dataset / frame_format / proposals / f"{shard}.parquet"
 
-    def embeddings(self, dataset: str, frame_format: str, fusion: str, shard: str) -> Path:
-        """Return the path of the table that names the ``video_features`` of a shard's videos."""
-        return self.root / "embeddings" / dataset / frame_format / fusion / f"{shard}.parquet"
-
-    def feature_store(self) -> Path:
-        """Return the folder that holds all ``video_features``."""
-        return self.root / "embeddings" / ".videos"
-
-    def export_log(self) -> Path:
-        """Return the file that lists the folders which a model from ``fit`` was exported to, one per line."""
-        return self.root / ".export_folders"
-
-    def traced_encoders(self) -> Path:
-        """Return the folder in which exports keep the ONNX graphs of the frozen encoders."""
-        return self.root / "embeddings" / ".onnx"
-
-    def video_features(self, key: str) -> Path:
-        """Return the path of one video's frozen features. ``key`` is a digest of its content and of the encoder."""
-        return self.feature_store() / key[:2] / f"{key}.npz"
-
-    def fusion(self, name: str) -> Path:
-        """Return the path of a fusion's final model. Its results and its report lie next to it."""
-        return self.root / "fusions" / name / FUSION
-
     def strength(self, dataset: str, frame_format: str, motion: str, shard: str) -> Path:
         """Return the path of the per-frame motion strength table of a motion shard."""
         return self.motion(dataset, frame_format, motion, shard).with_suffix(".strength.parquet")
@@ -287,3 +260,79 @@ class Layout:
     def log(self, *parts: str) -> Path:
         """Return a job's log file."""
         return self.root / "logs" / Path(*parts[:-1]) / f"{parts[-1]}.log"
+
+
+@dataclass(frozen=True)
+class RunLayout:
+    """Paths inside an output folder of ``flowdistill fit`` (see docs/runs.md)."""
+
+    run: Path
+
+    @property
+    def root(self) -> Path:
+        """The cache folder. Deleting it loses nothing but time."""
+        return self.run / "cache"
+
+    def config(self) -> Path:
+        """Return the file that stores the options."""
+        return self.run / "config.yaml"
+
+    def edits(self) -> Path:
+        """Return the log of the edits that were made in ``review``."""
+        return self.run / "edits.csv"
+
+    def regions(self) -> Path:
+        """Return the default file of regions."""
+        return self.run / "regions.csv"
+
+    def sheet(self) -> Path:
+        """Return the default study sheet."""
+        return self.run / "sheet.csv"
+
+    def last_fit(self) -> Path:
+        """Return the file that records where the run and its videos were at the last fit."""
+        return self.run / ".last_fit.json"
+
+    def export_log(self) -> Path:
+        """Return the file that lists the folders which a model was exported to, one per line."""
+        return self.run / ".export_folders"
+
+    def state(self) -> Path:
+        """Return the file with the spec of the latest fit."""
+        return self.root / "state.json"
+
+    def status(self) -> Path:
+        """Return the file with the progress of the latest fit."""
+        return self.root / "status.json"
+
+    def shown_checks(self) -> Path:
+        """Return the file with the data checks that the user has already seen."""
+        return self.root / "checks.txt"
+
+    def staged_regions(self) -> Path:
+        """Return the file that holds new regions until the fit has succeeded."""
+        return self.root / "regions.csv"
+
+    def manifests(self) -> Path:
+        """Return the folder that holds one manifest per fit."""
+        return self.root / "manifests"
+
+    def probes(self) -> Path:
+        """Return the cache of video probes."""
+        return self.root / "probes.jsonl"
+
+    def cluster_jobs(self) -> Path:
+        """Return the working folder of ``fit --profile``."""
+        return self.root / "jobs"
+
+    def traced_encoders(self) -> Path:
+        """Return the folder in which exports keep the ONNX graphs of the frozen encoders."""
+        return self.root / "onnx"
+
+    def feature_store(self) -> Path:
+        """Return the folder that holds all ``video_features``."""
+        return self.root / "features"
+
+    def video_features(self, key: str) -> Path:
+        """Return the path of the features for a ``FeatureRequest.key``."""
+        return self.feature_store() / key[:2] / f"{key}.npz"

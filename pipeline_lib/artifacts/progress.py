@@ -6,7 +6,9 @@ import os
 import secrets
 import sys
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Self
 
@@ -24,6 +26,7 @@ PLAN_FILE = "plan"
 
 _status: dict[str, Any] = {}
 _entered: list["Progress"] = []
+_is_hidden = ContextVar("is_hidden", default=False)
 
 
 class _StderrHandler(logging.Handler):
@@ -64,6 +67,16 @@ def _write_status(name: str, value: dict[str, Any]) -> None:
         temporary.replace(path)
 
 
+@contextmanager
+def hidden_progress() -> Iterator[None]:
+    """Hide every ``Progress`` that is created in this block, because the caller shows one bar for all of the work."""
+    token = _is_hidden.set(True)
+    try:
+        yield
+    finally:
+        _is_hidden.reset(token)
+
+
 class Progress:
     """Counts the finished items of a long job.
 
@@ -86,7 +99,9 @@ class Progress:
         self._fraction = 0.0
         self._is_warm = False
         self._start = self._logged = self._published = time.monotonic()
-        self._bar = tqdm(total=total, desc=label, unit=f" {unit}", initial=initial) if sys.stderr.isatty() else None
+        self._is_hidden = _is_hidden.get()
+        has_bar = not self._is_hidden and (sys.stderr.isatty() or "ipykernel" in sys.modules)
+        self._bar = tqdm(total=total, desc=label, unit=f" {unit}", initial=initial) if has_bar else None
 
     def advance(self, num_items: int = 1, note: str = "") -> None:
         """Count more items. ``note`` (losses, memory, …) is shown until another one replaces it."""
@@ -112,22 +127,27 @@ class Progress:
         return (self.count + self._fraction - self._initial) / max(time.monotonic() - self._start, 1e-9)
 
     @property
-    def _seconds_left(self) -> float | None:
+    def seconds_left(self) -> float | None:
+        """The estimated time until the last item is finished, or None if it is not known yet."""
         done = self.count + self._fraction
         return (self.total - done) / self._rate if self._initial < done < self.total else None
 
     def _publish(self) -> None:
+        if self._is_hidden:
+            return
         self._published = time.monotonic()
         job = _entered[0] if self in _entered else self
         note = self.note
         if job is not self:
             job._fraction = self.count / max(self.total, 1)
             note = f"{self.label}: {self.count}/{self.total} {self.unit}"
-        publish(count=job.count, total=job.total, unit=job.unit, note=note, seconds_left=job._seconds_left)
+        publish(count=job.count, total=job.total, unit=job.unit, note=note, seconds_left=job.seconds_left)
 
     def _log(self) -> None:
+        if self._is_hidden:
+            return
         self._logged = time.monotonic()
-        left = "" if self._seconds_left is None else f", {self._seconds_left:.0f} s left"
+        left = "" if self.seconds_left is None else f", {self.seconds_left:.0f} s left"
         note = f" | {self.note}" if self.note else ""
         logger.info(f"{self.label}: {self.count}/{self.total} {self.unit}, {self._rate:.2f} {self.unit}/s{left}{note}")
 

@@ -61,6 +61,11 @@ class StoredRows:
         """Whether all files are there."""
         return self.path.is_file() and all(path.is_file() for path in self._paths())
 
+    def delete(self) -> None:
+        """Remove all files, including the blocks of an unfinished video."""
+        for path in (self.path, *self.path.parent.glob(f"{self.path.stem}-*")):
+            path.unlink(missing_ok=True)
+
     def attribute(self, name: str) -> np.ndarray:
         """Return an array that describes the whole video."""
         return self._load(self.path, [name])[name]

@@ -4,7 +4,7 @@ import errno
 import sys
 from collections.abc import Callable
 
-from pipeline_lib.utils.errors import TooFewLabels, UserError, file_of, first_few, machine_fault
+from pipeline_lib.utils.errors import UserError, file_of, first_few, machine_fault
 
 _PATH_ERRORS = {
     errno.ENOENT: "there is no such file or folder.",
@@ -28,8 +28,6 @@ def report_errors(command: Callable[[list[str]], int], words: list[str]) -> int:
         if message is None:
             raise
         print(f"error: {message}", file=sys.stderr)
-        if isinstance(error, TooFewLabels):
-            return error.EXIT_STATUS
         return 2 if mistake else 1
 
 

@@ -14,73 +14,96 @@ logger = logging.getLogger(__name__)
 
 
 def fit(
-    videos: Annotated[
+    labels: Annotated[
         Path,
-        Argument(help="A folder of videos; labels as a CSV or from BORIS, ELAN or Label Studio; or a run to refit."),
+        Argument(help="A folder of videos, a label file (CSV, BORIS, ELAN or Label Studio), or a run to refit."),
     ],
-    output: Annotated[Path | None, common.output_option("Folder for the config, the model and the report.")] = None,
+    output: Annotated[Path | None, common.output_option("The folder of the run, for the model and the report.")] = None,
+    videos: Annotated[
+        Path | None, Option(metavar="FOLDER", help="Where the videos are now. Renamed videos are found by content.")
+    ] = None,
+    sheet: Annotated[
+        Path | None, Option(metavar="CSV", help="A study sheet with the subject, trial and treatment of each video.")
+    ] = None,
     backbone: Annotated[
         str | None,
         Option(
-            help="A timm or transformers model on the Hub, its folder, `vjepa2` or `none`.", show_default="X-CLIP B/32"
+            help="A timm or transformers model on the Hub, a folder with its files, `xclip`, `vjepa2` or `none`.",
+            show_default="xclip for clips, none for recordings",
         ),
     ] = None,
-    plugins: Annotated[list[Path] | None, Option("--plugin", help="A file that adds encoders. Repeatable.")] = None,
+    plugins: Annotated[
+        list[Path] | None, Option("--plugin", help="A Python file that registers encoders. Can be repeated.")
+    ] = None,
     encoders: Annotated[
         list[str] | None,
-        Option("--encoder", help="A registered encoder to add. Repeatable.", show_default="those of --plugin"),
+        Option("--encoder", help="A registered encoder to use. Can be repeated.", show_default="all from --plugin"),
     ] = None,
     folds: Annotated[
-        int | None, Option(min=2, max=20, help="Cross-validation folds.", show_default="3; 2 beside a held-out set")
+        int | None,
+        Option(min=2, max=20, help="The number of cross-validation folds.", show_default="3, or 2 with a held-out set"),
     ] = None,
     kind: Annotated[
         Literal["clips", "recordings"] | None,
-        Option(help="One label per video or row, or events with times.", show_default="by labels and duration"),
+        Option(help="Whether each video has one label, or events with times.", show_default="inferred"),
     ] = None,
     classes: Annotated[
         list[str] | None,
-        Option(metavar="NAME[=CLASS],…", help="Choose and rename labels, columns or tiers. * keeps all others."),
+        Option(metavar="NAME[=CLASS],…", help="Select and rename labels, columns or tiers. * keeps all others."),
     ] = None,
     region: Annotated[
         list[str] | None,
-        Option(metavar="NAME=L,T,W,H", help="An arena by left, top, width and height, or a CSV of them. Repeatable."),
+        Option(metavar="NAME=L,T,W,H", help="An arena's left, top, width and height, or a CSV file. Can be repeated."),
     ] = None,
     columns: Annotated[
         list[str] | None,
-        Option(metavar="ROLE=NAME,…", help="Name your columns, as in start=tmin,end=tmax,group=site."),
+        Option(metavar="ROLE=NAME,…", help="The names of your columns, as in start=tmin,end=tmax,group=site."),
     ] = None,
     window: Annotated[
-        float | None, Option(help="Seconds of a recording that the model sees at once.", show_default="2, or less")
+        float | None,
+        Option(help="Seconds of a recording that the model sees at once.", show_default="2, or less for brief events"),
     ] = None,
-    force: Annotated[bool, Option("--force", help="Rewrite the config. Results that still apply are reused.")] = False,
-    dry_run: Annotated[bool, Option("--dry-run", "-n", help="Only write the config and check the data.")] = False,
-    cores: Annotated[int | None, Option(min=1, help="CPU cores to use.", show_default="all")] = None,
+    reset: Annotated[
+        list[str] | None, Option(metavar="OPTION", help="Return a stored option to its default. Can be repeated.")
+    ] = None,
+    force: Annotated[
+        bool, Option("--force", help="Let a run switch to a different label file, and train even if nothing changed.")
+    ] = False,
+    dry_run: Annotated[bool, Option("--dry-run", "-n", help="Only read the labels and check the videos.")] = False,
+    cores: Annotated[int | None, Option(min=1, help="The number of CPU cores to use.", show_default="all")] = None,
+    profile: Annotated[
+        Path | None, Option(help="Extract the features on a cluster with this Snakemake profile, such as `slurm`.")
+    ] = None,
 ) -> None:
     """Train and evaluate a model on your own clips or long recordings.
 
-    The same command resumes, and refits after you have changed labels or added videos. Examples:
+    Run it again to resume, or to refit after changing labels, videos or options. A run remembers its options.
 
-    flowdistill fit clips -o run        a folder per class, or no labels yet
+    flowdistill fit clips -o run        one folder per class, or no labels yet
     flowdistill fit events.csv -o run   recordings with path,label,start,end
-    flowdistill fit run                 refit with the run's options
+    flowdistill fit run --folds 5       refit, and change one option
     """
-    from pipeline_lib.orchestration.fit import fit
+    from pipeline_lib.fit.api import fit
 
     fit(
-        videos,
+        labels,
         output,
+        videos=videos,
+        sheet=sheet,
         backbone=backbone,
-        plugins=plugins or (),
-        encoders=encoders or (),
+        plugins=plugins or None,
+        encoders=encoders or None,
         folds=folds,
         kind=kind,
-        classes=[name.strip() for option in classes or () for name in option.split(",") if name.strip()],
-        regions=region,
-        columns=_parse_columns(columns or []),
+        classes=[name.strip() for option in classes or () for name in option.split(",") if name.strip()] or None,
+        regions=region or None,
+        columns=_parse_columns(columns or []) or None,
         window=window,
+        reset=reset or (),
         force=force,
         dry_run=dry_run,
         cores=cores,
+        profile=profile,
         verbose=True,
     )
 

@@ -3,7 +3,6 @@
 import json
 import shutil
 from collections import Counter
-from contextlib import chdir
 from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated
@@ -103,26 +102,28 @@ def gc(
     config: common.ConfigOptions,
 ) -> None:
     """List superseded and unreferenced results; remove them with --yes."""
-    from pipeline_lib.config.fit import run_layout
-    from pipeline_lib.config_loader.load import find_project
-
     if run is None:
         _collect_garbage(config, keep, intermediates, yes)
         return
     common.reject_options(
         "a run of `fit`", keep=keep, intermediates=intermediates, configfile=config.configfiles, set=config.settings
     )
-    if run_layout(run) is None:
-        raise UserError(f"{run} is not an output folder of `fit`.")
-    project = (config.project or find_project()).absolute()
-    with chdir(run):
-        _collect_garbage(common.ConfigOptions(project=project, configfiles=[Path("config.yaml")]), None, False, yes)
+    _collect_run_garbage(run, yes)
+
+
+def _collect_run_garbage(run: Path, yes: bool) -> None:
+    from pipeline_lib.fit.run import locked, open_run, unused_files
+
+    spec = open_run(run)
+    with locked(spec.run):
+        store = spec.layout.feature_store()
+        _remove({path: store if path.is_relative_to(store) else path for path in unused_files(spec)}, yes)
 
 
 def _collect_garbage(config: common.ConfigOptions, keep: list[Path] | None, intermediates: bool, yes: bool) -> None:
     from pipeline_lib.artifacts import ledger
     from pipeline_lib.orchestration.plan import load_plan
-    from pipeline_lib.orchestration.reruns import Reruns, unreferenced, unreferenced_features
+    from pipeline_lib.orchestration.reruns import Reruns, unreferenced
 
     common.reject_options("--intermediates", keep=intermediates and keep)
     plan = config.plan
@@ -143,15 +144,19 @@ def _collect_garbage(config: common.ConfigOptions, keep: list[Path] | None, inte
                 f"Keeping {len(unknown)} results that config.yaml has no job for, such as {unknown[0]}. To include "
                 "them, name your configuration with --configfile (config.yaml, if you have no other)."
             )
-        paths += unreferenced_features(plan.layout)
 
-    sizes: Counter[Path] = Counter()
+    labels = {}
     for path in paths:
         # One line for all shards of a folder.
         shard = next((parent for parent in path.parents if parent.name == ledger.VERSIONS), None)
-        label = shard if shard and not path.is_relative_to(root / "experiments") else path
-        if path.is_relative_to(plan.layout.feature_store()):
-            label = plan.layout.feature_store()
+        labels[path] = shard if shard and not path.is_relative_to(root / "experiments") else path
+    _remove(labels, yes)
+
+
+def _remove(paths: dict[Path, Path], yes: bool) -> None:
+    """Print the total size under each label, given the label of each path, and remove the paths if ``yes`` is set."""
+    sizes: Counter[Path] = Counter()
+    for path, label in paths.items():
         sizes[label] += sum(file.stat().st_size for file in (path, *path.rglob("*")) if file.is_file())
     for label, size in sizes.items():
         print(f"{size / 1e6:12,.1f} MB  {label}")

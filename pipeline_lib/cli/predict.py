@@ -241,7 +241,8 @@ def _regions_of(regions: Regions, video: str) -> list[Region]:
 
 
 def _check_run(run: str, videos: list[str], outputs: list[Path], timeline_options: TimelineOptions) -> None:
-    from pipeline_lib.config.fit import annotation_files, find_model
+    from pipeline_lib.config.fit import find_model
+    from pipeline_lib.config.fit_options import annotation_files
 
     if find_model(Path(run)) is None:
         raise UserError(f"{run} is not an output folder of `fit`. Give one first, or --experiment or --weights.")

@@ -27,7 +27,6 @@ from pipeline_lib.artifacts.progress import publish
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.cli.errors import report_errors
 from pipeline_lib.config import job_specs as specs
-from pipeline_lib.config.fit import FusionSpec
 from pipeline_lib.orchestration.record import run_and_record
 from pipeline_lib.utils.errors import UserError
 
@@ -224,25 +223,11 @@ def features(
     print(f"{output}: {', '.join(f'{name} ({width})' for name, width in widths.items())}")
 
 
-def embed(spec: Json[specs.EmbeddingSpec], videos: Path, output: Path, max_failed_fraction: float = 1.0) -> None:
-    """Compute the frozen features that the videos of one shard lack."""
-    from pipeline_lib.fit.embed import embed
+def embed(job: Path, output: Path, threads: int = 1) -> None:
+    """Extract the features of one job of `flowdistill fit --profile`."""
+    from pipeline_lib.fit.extract import run_cluster_job
 
-    embed(spec, videos, output, max_failed_fraction)
-
-
-def fuse(spec: Json[FusionSpec], root: Path) -> None:
-    """Fit and evaluate linear heads on frozen features, and write the final model and its report."""
-    from pipeline_lib.fit.assemble import fuse
-
-    if spec.window:
-        from pipeline_lib.fit.timelines import fit_timelines
-
-        fuse(spec, root, fit_timelines)
-    else:
-        from pipeline_lib.fit.clips import fit_clips
-
-        fuse(spec, root, fit_clips)
+    run_cluster_job(job, output, threads)
 
 
 def report(spec: Json[specs.ReportSpec], root: Path, output: Path | None = None) -> None:
@@ -269,7 +254,6 @@ _FUNCTIONS: tuple[Callable[..., int | None], ...] = (
     retrieve,
     features,
     embed,
-    fuse,
     report,
 )
 STAGES = {function.__name__.replace("_", "-"): function for function in _FUNCTIONS}

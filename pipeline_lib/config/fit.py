@@ -1,18 +1,19 @@
-"""Configuration of fusions: linear heads on frozen motion and appearance features, which ``flowdistill fit`` runs."""
+"""The records that ``flowdistill fit`` passes between its steps, and the configuration of a fitted model."""
 
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artifacts.layout import FUSION, Layout, shard_names
+from pydantic import ConfigDict
+
+from pipeline_lib.artifacts.checksums import digest
+from pipeline_lib.artifacts.layout import FUSION, SHARD_LISTS, RunLayout, shard_names
 from pipeline_lib.artifacts.provenance import read_metadata
-from pipeline_lib.config.base import Section, non_default
-from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.config.merge import read_yaml
+from pipeline_lib.config.base import Section
+from pipeline_lib.config.data import DatasetConfig, FrameFormat
+from pipeline_lib.config.model_options import DEFAULT_BACKBONE
 from pipeline_lib.utils.caches import PACKAGE
 from pipeline_lib.utils.errors import UserError
 
-NAME = "model"
-"""Name of the fusion that ``flowdistill fit`` configures."""
 HEADER = "# flowdistill fit "
 """How the config in its output folder begins."""
 MOTION_WEIGHTS = PACKAGE / "models" / "motion_encoder.safetensors"
@@ -23,31 +24,19 @@ BUILTIN_ENCODERS = {
     "motion": "pipeline_lib.encoders.motion:MotionEncoder",
 }
 """The class of each encoder. They are imported by name, because planning must not import torch."""
+BACKBONE_ALIASES = {
+    "none": None,
+    "vjepa2": "facebook/vjepa2-vitl-fpc16-256-ssv2@4aa02df83918538fc21cfaf576382fa20e489a80",
+    "xclip": DEFAULT_BACKBONE,
+}
 
 
-def run_layout(run: Path) -> Layout | None:
-    """Return the layout of the results in an output folder of ``flowdistill fit``; None for any other path."""
-    config = run / "config.yaml"
-    if not config.is_file() or not config.read_bytes().startswith(HEADER.encode()):
-        return None
-    return Layout(run / read_yaml(config).get("output", "output"))
-
-
-def annotation_files(run: Path) -> list[Path]:
-    """List the label files that an output folder of ``flowdistill fit`` is configured with; none for any other path."""
-    datasets = read_yaml(run / "config.yaml").get("datasets", {}) if run_layout(run) else {}
-    return [run / path for dataset in datasets.values() for path in dataset.get("annotations", {}).values()]
-
-
-def run_plugins(run: Path) -> list[str]:
-    """List the plug-ins that an output folder of ``flowdistill fit`` is configured with; none for any other path.
-
-    Files that have moved are left out, so that the user can name them.
-    """
-    sources = read_yaml(run / "config.yaml").get("plugins", []) if run_layout(run) else []
-    modules = [source for source in sources if not source.endswith(".py")]
-    files = [run / source for source in sources if source.endswith(".py")]
-    return modules + [str(file) for file in files if file.is_file()]
+def run_layout(run: Path) -> RunLayout | None:
+    """Return the layout of an output folder of ``flowdistill fit``, or None if ``run`` is any other path."""
+    layout = RunLayout(run.absolute())
+    # Editors on Windows may add a byte order mark.
+    is_run = layout.config().is_file() and layout.config().read_text("utf-8-sig", "replace").startswith(HEADER)
+    return layout if is_run else None
 
 
 def find_model(path: Path) -> Path | None:
@@ -61,31 +50,14 @@ def find_model(path: Path) -> Path | None:
     return path / FUSION
 
 
-class Fusion(Section):
-    """A weighted sum of linear heads on frozen features, chosen and evaluated by cross-validation (docs/fit.md)."""
-
-    dataset: str
-    """The videos. The dataset must set ``cross_validation``."""
-    frame_format: str
-    """What they are decoded to. Only their features are stored."""
-    backbone: str | None = None
-    """A timm or transformers model on the Hugging Face Hub as ``OWNER/NAME[@REVISION]``, or a folder with its files.
-    It gives the appearance features. Null uses motion alone."""
-    encoders: list[str] = []
-    """Encoders from plug-ins (docs/plugins.md), which are used in addition to the built-in ones."""
-    int8: bool = True
-    """Run the backbone's linear layers in int8 on the CPU. False uses half precision on a GPU, else float32."""
-    class_weights: bool = True
-    """Weight each class by the inverse of its number of samples, in the heads and in the fusion."""
-
-    def encoder_names(self, window: float | None) -> list[str]:
-        """List all encoders for a dataset with this ``window``, which is None for clips."""
-        names = ["motion", *self.encoders]
-        if window:
-            names.append("activity")
-        if self.backbone:
-            names.append("appearance")
-        return sorted(set(names))
+def encoder_names(plugin_encoders: list[str], backbone: str | None, window: float | None) -> list[str]:
+    """List the built-in and plug-in encoders of a run. ``window`` is None for clips."""
+    names = ["motion", *plugin_encoders]
+    if window:
+        names.append("activity")
+    if backbone:
+        names.append("appearance")
+    return sorted(set(names))
 
 
 class EncoderOptions(Section):
@@ -127,25 +99,109 @@ class FeatureSpec(Section):
 
 
 class EncoderRecord(Section):
-    """The encoder that computed some features."""
+    """Everything besides the video that an encoder's features depend on."""
 
+    # Models from earlier versions also stored the key.
+    model_config = ConfigDict(extra="ignore")
+
+    name: str = ""
     identity: dict[str, Any]
+    """The result of ``FrozenEncoder.identity`` and, for a plug-in, the hashes of its files."""
     code: str
-    """The digest of the code that computed them."""
-    key: str
-    """The digest of its identity, its code and the decoding. Stored features are named after it and their video."""
-
-
-class FusionSpec(Section):
-    """Spec of a fusion job."""
-
-    name: str
-    fusion: Fusion
-    num_shards: int
-    num_folds: int
+    """The digest of the library code that decodes the video and runs the encoder."""
+    frame_format: FrameFormat = FrameFormat()
+    on_decode_error: str = "reject"
     window: float | None = None
-    """The dataset's ``window``, if it consists of recordings with events."""
-    num_threads: int
+
+    @property
+    def key(self) -> str:
+        """The digest of all fields."""
+        return digest(self.model_dump(mode="json"))
+
+
+class Footage(Section):
+    """The pixels of one clip or recording, identified by content instead of by path."""
+
+    contents: tuple[str, ...]
+    """The SHA-256 of each file, in playing order."""
+    box: tuple[int, int, int, int] | None = None
+    """The left edge, top edge, width and height of the region. None is the whole frame."""
+    start: float = 0.0
+    end: float | None = None
+
+    files: tuple[str, ...]
+    """Where the files are now. They are checked against ``contents`` when they are decoded."""
+    seconds: float = 0.0
+    """The duration of a recording, for the progress bar."""
+    probe: dict[str, Any] = {}
+    """The properties of a clip's file that the decoder needs, such as its frame rate."""
+
+    @property
+    def key(self) -> str:
+        """The digest of all fields, except for the location and the values that follow from the content."""
+        return digest(self.model_dump(mode="json", exclude={"files", "seconds", "probe"}))
+
+
+class FeatureRequest(Section):
+    """The features of one video from one encoder.
+
+    This record is both the input of the computation and its cache key, so no input can be missing from the key.
+    """
+
+    footage: Footage
+    encoder: EncoderRecord
+
+    @property
+    def key(self) -> str:
+        """The name of the features in the store. It is shortened because Windows limits the length of paths."""
+        return digest([self.footage.key, self.encoder.key])[:32]
+
+
+class FitSpec(Section):
+    """Everything that one fit trains on. Each call of ``fit`` derives it from the sources of the run."""
+
+    run: Path
+    """The absolute path of the run."""
+    dataset: DatasetConfig
+    """Where the labels and videos are, and how they are read."""
+    manifest: Path
+    """The folder of the manifest, which holds the labels, groups and folds."""
+    labels_digest: str = ""
+    """The digest of the label files, the edits, the regions and the sheet."""
+    footage: dict[str, Footage] = {}
+    """The videos that passed the data checks, by their id in the manifest."""
+    rejected: dict[str, str] = {}
+    """The reason for each of those videos that then could not be decoded."""
+    encoders: dict[str, EncoderRecord] = {}
+    frame_format: FrameFormat = FrameFormat()
+    backbone: str | None = None
+    int8: bool = True
+    class_weights: bool = True
+
+    @property
+    def layout(self) -> RunLayout:
+        """The paths inside the run."""
+        return RunLayout(self.run)
+
+    @property
+    def video_list(self) -> Path:
+        """The only shard list of the manifest."""
+        return self.manifest / SHARD_LISTS / f"{shard_names(1)[0]}.json"
+
+    @property
+    def window(self) -> float | None:
+        """The seconds per window of a recording, or None for clips."""
+        return self.dataset.window
+
+    @property
+    def encoder_options(self) -> EncoderOptions:
+        """The settings that the encoders are built with."""
+        return EncoderOptions(backbone=self.backbone, int8=self.int8, window=self.window)
+
+    @property
+    def num_folds(self) -> int:
+        """The number of cross-validation folds."""
+        return self.dataset.cross_validation or 0
 
     @property
     def folds(self) -> list[int]:
@@ -161,17 +217,6 @@ class FusionSpec(Section):
     def final_split(self) -> int:
         """The split that trains on all labeled videos except the test set, which it holds out."""
         return self.num_folds + 2
-
-    @property
-    def identity(self) -> dict[str, Any]:
-        """The settings that determine the result."""
-        return non_default(self, {"num_threads"})
-
-    def embedding_shards(self, layout: Layout) -> list[Path]:
-        """List the outputs of the jobs that compute the frozen features."""
-        fusion = self.fusion
-        names = shard_names(self.num_shards)
-        return [layout.embeddings(fusion.dataset, fusion.frame_format, self.name, name) for name in names]
 
 
 class FusedConfig(Section):

@@ -47,24 +47,6 @@ class FramesSpec(Section):
     on_decode_error: str
 
 
-class EmbeddingSpec(Section):
-    """Spec of a job that computes the frozen features of one shard."""
-
-    frames: FramesSpec
-    encoders: list[str]
-    backbone: str | None = None
-    int8: bool = True
-    window: float | None = None
-    """The dataset's ``window``, if it consists of recordings with events."""
-    device: str
-    num_threads: int
-
-    @property
-    def identity(self) -> dict[str, Any]:
-        """The settings that determine the result."""
-        return non_default(self, {"device", "num_threads"})
-
-
 class MotionSpec(Section):
     """Spec of a motion extraction job, which handles one shard."""
 

@@ -23,7 +23,6 @@ from pipeline_lib.config.experiments import (
     Target,
     qualify_weights_name,
 )
-from pipeline_lib.config.fit import Fusion
 from pipeline_lib.config.paper_tables import PaperTable
 from pipeline_lib.config.proposals import Proposals
 from pipeline_lib.config.training import Recipe
@@ -98,8 +97,6 @@ class Config(Section):
     protocols: dict[Name, EvalConfig]
     recipes: dict[Name, Recipe] = {}
     experiments: dict[Name, AnyExperiment] = {}
-    fusions: dict[Name, Fusion] = {}
-    """Combinations of a pretrained backbone and a distilled student, as ``flowdistill fit`` makes them."""
     targets: dict[Name, Target] = {}
     """Named sets of experiments. ``evaluate`` and ``report`` cover those in ``select``."""
     tables: dict[Name, PaperTable] = {}

@@ -1,7 +1,6 @@
 """List the entry modules of each stage's code identity, without importing torch (Snakemake imports this)."""
 
 from pipeline_lib.config.data import DatasetConfig, Motion
-from pipeline_lib.config.fit import BUILTIN_ENCODERS
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.model_registry import resolve
 from pipeline_lib.config.motions import METHODS
@@ -35,14 +34,6 @@ def motion_modules(kind: Motion) -> list[str]:
     if method.reads_files:
         return [method.module]
     return ["pipeline_lib.motion.extract", *(method.module for method in kind.methods)]
-
-
-def embedding_modules(*encoders: str) -> list[str]:
-    """Return the modules of a job that computes frozen features with these encoders."""
-    modules = ["pipeline_lib.fit.embed"]
-    for name in encoders:
-        modules += plugin_modules("encoder", name) or [BUILTIN_ENCODERS[name].partition(":")[0]]
-    return modules
 
 
 def proposal_modules(settings: Proposals) -> list[str]:

@@ -10,7 +10,7 @@ from pipeline_lib.config.errors import combine_errors
 from pipeline_lib.config.experiments import IMAGENET, RANDOM, Ensemble, Experiment, member_name
 from pipeline_lib.config.merge import Sources
 from pipeline_lib.config.motions import METHODS
-from pipeline_lib.config.registry import FORMATS, PLUGINS, TASKS
+from pipeline_lib.config.registry import FORMATS, TASKS
 from pipeline_lib.config.root import SELECTED, Config
 from pipeline_lib.config_loader.experiment_checks import (
     Problems,
@@ -25,7 +25,6 @@ RULES = {
     "all",
     "distill",
     "download",
-    "embed",
     "ensemble",
     "evaluate",
     "evaluate_run",
@@ -37,8 +36,6 @@ RULES = {
     "fetch_videos",
     "file",
     "finetune",
-    "fit",
-    "fuse",
     "generate_videos",
     "import_weights",
     "manifest",
@@ -142,18 +139,6 @@ def _section_problems(config: Config) -> Problems:
         yield from unknown_name(f"protocols.{name}.proposals", "proposals", protocol.proposals, config.proposals)
     for name, motion in config.motions.items():
         yield from invalid_values(f"motions.{name}.parameters", METHODS[motion.method].parameters, motion.parameters)
-
-    for name, fusion in config.fusions.items():
-        key = f"fusions.{name}"
-        yield from unknown_name(f"{key}.frame_format", "frame format", fusion.frame_format, config.frame_formats)
-        yield from unknown_name(f"{key}.dataset", "dataset", fusion.dataset, config.datasets)
-        for encoder in fusion.encoders:
-            yield from unknown_name(f"{key}.encoders", "plug-in encoder", encoder, PLUGINS["encoder"])
-        videos = config.datasets.get(fusion.dataset)
-        if videos and not videos.cross_validation:
-            yield f"{key}.dataset", f"set datasets.{fusion.dataset}.cross_validation, which gives the folds."
-        elif videos and videos.probe == "none":
-            yield f"{key}.dataset", "features are kept by content, which a dataset with `probe: none` does not read."
 
 
 def _dependency_problems(config: Config) -> Problems:

@@ -1,18 +1,23 @@
 """The interface of the frozen encoders of ``flowdistill fit``, built in or from a plug-in."""
 
+import json
 import pkgutil
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import cache
 from typing import Any, ClassVar
 
+import cv2
 import numpy as np
 import torch
+from threadpoolctl import threadpool_limits
 from torch import Tensor, nn
 
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX, code_identity, plugin_hashes
-from pipeline_lib.config.fit import BUILTIN_ENCODERS, EncoderOptions, FeatureSpec, HeadOptions
+from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.config.fit import BUILTIN_ENCODERS, EncoderOptions, EncoderRecord, FeatureSpec, HeadOptions
 from pipeline_lib.config.registry import PLUGINS, plugin_modules
-from pipeline_lib.config.stage_modules import embedding_modules
 from pipeline_lib.data.video.views import View
 from pipeline_lib.utils.errors import UserError
 
@@ -82,19 +87,80 @@ def encoder_class(name: str) -> type[FrozenEncoder]:
     return encoder
 
 
-def encoder_identity(name: str, options: EncoderOptions) -> dict[str, Any]:
-    """Return the ``identity`` of an encoder and, for a plug-in, the hashes of its code."""
-    identity = encoder_class(name).identity(options)
+def _options_for(name: str, options: EncoderOptions) -> EncoderOptions:
+    """Hide the backbone from plug-ins, because it is not part of the cache key of their features."""
+    return options if name in BUILTIN_ENCODERS else EncoderOptions(window=options.window)
+
+
+def plugin_source(name: str) -> list[str]:
+    """Return the hashes of the Python files of an encoder's plug-in. A built-in encoder has none."""
+    hashes: dict[str, str] = {}
     for module in plugin_modules("encoder", name):
-        identity = identity | {"code": sorted(plugin_hashes(module.removeprefix(PLUGIN_PREFIX)).values())}
-    return identity
+        hashes |= plugin_hashes(module.removeprefix(PLUGIN_PREFIX))
+    return sorted(value for file, value in hashes.items() if file.endswith(".py"))
 
 
+def encoder_identity(name: str, options: EncoderOptions) -> dict[str, Any]:
+    """Return an encoder's ``identity`` as it reads back from JSON. A plug-in's includes the hashes of its files."""
+    identity = encoder_class(name).identity(_options_for(name, options))
+    for module in plugin_modules("encoder", name):
+        if module == f"{PLUGIN_PREFIX}__main__":
+            raise UserError(
+                f"The encoder `{name}` is defined in a script or notebook, from which `predict` could not load it. "
+                "Move it to its own .py file (in a notebook, with %%writefile), and pass that file as `plugins`."
+            )
+        # Without the names of the files, a plug-in can be moved or renamed.
+        hashes = sorted(plugin_hashes(module.removeprefix(PLUGIN_PREFIX)).values())
+        identity = {**identity, "code": [identity["code"], *hashes] if "code" in identity else hashes}
+        if encoder_class(name).is_saved_with_model:
+            identity["source"] = plugin_source(name)
+    try:
+        return dict(json.loads(json.dumps(identity, allow_nan=False)))
+    except (TypeError, ValueError) as error:
+        raise UserError(f"`identity` of the encoder `{name}` must return a dict of JSON values: {error}.") from None
+
+
+@cache
 def encoder_code(name: str) -> str:
-    """Return a digest of the code that computes an encoder's features, from the decoding on."""
-    code = code_identity("embed", embedding_modules(name))
-    # Without the names of the files, a plug-in can be moved.
-    return digest([code["version"], sorted(code["edits"].values())])
+    """Digest the library code behind an encoder's features. It is cached, since later edits are not loaded either."""
+    own_module = [BUILTIN_ENCODERS[name].partition(":")[0]] if name in BUILTIN_ENCODERS else []
+    return digest(code_identity("embed", ["pipeline_lib.fit.embed", *own_module]))
+
+
+def encoder_record(
+    name: str, options: EncoderOptions, frame_format: FrameFormat, on_decode_error: str = "reject"
+) -> EncoderRecord:
+    """Describe an encoder as it is now, for the cache key of its features.
+
+    Args:
+        name: A built-in or registered encoder.
+        options: The settings of the run.
+        frame_format: The size and rate at which videos are decoded.
+        on_decode_error: Whether to ``reject`` or ``keep`` a clip with corrupt frames.
+    """
+    return EncoderRecord(
+        name=name,
+        identity=encoder_identity(name, options),
+        code=encoder_code(name),
+        frame_format=frame_format,
+        on_decode_error=on_decode_error,
+        window=options.window,
+    )
+
+
+@contextmanager
+def limited_threads(num_threads: int) -> Iterator[None]:
+    """Fix the number of threads of PyTorch, OpenCV and BLAS in this block, and restore the caller's settings after."""
+    torch_threads = torch.get_num_threads()
+    opencv_threads = cv2.getNumThreads()
+    try:
+        with threadpool_limits(num_threads):
+            torch.set_num_threads(num_threads)
+            cv2.setNumThreads(1)
+            yield
+    finally:
+        torch.set_num_threads(torch_threads)
+        cv2.setNumThreads(opencv_threads)
 
 
 class Encoders:
@@ -118,13 +184,15 @@ class Encoders:
         self.features: dict[str, list[FeatureSpec]] = {}
         self._by_view: dict[str, FrozenEncoder] = {}
         for name in names:
-            # Randomly initialized weights have to be the same in every job, and at inference.
-            with torch.random.fork_rng(devices=[]):
-                torch.default_generator.manual_seed(0)
-                encoder = encoder_class(name)(options)
-            self._add(name, encoder.eval().requires_grad_(False).to(self._device_of(encoder)))
+            self.add(name, options)
 
-    def _add(self, name: str, encoder: FrozenEncoder) -> None:
+    def add(self, name: str, options: EncoderOptions) -> None:
+        """Build one more encoder."""
+        # Randomly initialized weights have to be the same in every process, and at inference.
+        with torch.random.fork_rng(devices=[]):
+            torch.default_generator.manual_seed(0)
+            encoder = encoder_class(name)(_options_for(name, options))
+        encoder.eval().requires_grad_(False).to(self._device_of(encoder))
         if not getattr(encoder, "views", None) or not getattr(encoder, "outputs", None):
             raise UserError(f"The encoder `{name}` must set `views` and `outputs` (docs/plugins.md).")
 

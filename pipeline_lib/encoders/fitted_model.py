@@ -19,9 +19,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from pipeline_lib.config.fit import FusedConfig
+from pipeline_lib.config.fit import BUILTIN_ENCODERS, FusedConfig
 from pipeline_lib.data.video.views import View
-from pipeline_lib.encoders.base import Encoders, encoder_class, encoder_code, encoder_identity
+from pipeline_lib.encoders.base import Encoders, encoder_class, encoder_code, encoder_identity, plugin_source
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
@@ -152,12 +152,10 @@ class FusedModel:
         self._states = _with_prefix(tensors, "encoders.")
         self._options = config.encoder_options.model_copy(update={"backbone": backbone})
 
-        for name, record in config.encoders.items():
-            if not encoder_class(name).is_saved_with_model and encoder_identity(name, self._options) != record.identity:
-                raise UserError(
-                    f"The encoder `{name}` has other code or weights than the model was trained with. Restore them, or "
-                    "run `flowdistill fit` again."
-                )
+        self._check_encoders()
+        if config.encoders.keys() - BUILTIN_ENCODERS.keys():
+            # Building a plug-in now keeps this model working after the plug-in has been edited.
+            _ = self.encoders
 
         # Many updates leave a given model's features as they are, so this is not an error.
         changed = [name for name, record in config.encoders.items() if encoder_code(name) != record.code]
@@ -167,10 +165,24 @@ class FusedModel:
                 "so its predictions may be wrong. Run `flowdistill fit` again."
             )
 
+    def _check_encoders(self) -> None:
+        for name, record in self.config.encoders.items():
+            if encoder_class(name).is_saved_with_model:
+                # The weights come from the model file, but the code of a plug-in still has to match.
+                is_changed = record.identity.get("source", []) != plugin_source(name)
+            else:
+                is_changed = encoder_identity(name, self._options) != record.identity
+            if is_changed:
+                raise UserError(
+                    f"The encoder `{name}` has changed since this model was trained. Restore its code and weights, or "
+                    "run `flowdistill fit` again."
+                )
+
     @cached_property
     def encoders(self) -> Encoders:
         """The encoders whose features have a head."""
         encoders = Encoders(self.config.encoders, self._options, self.device)
+        self._check_encoders()
         for name, module in encoders.modules.items():
             if module.is_saved_with_model:
                 module.load_state_dict(_with_prefix(self._states, f"{name}."))

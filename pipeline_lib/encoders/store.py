@@ -1,7 +1,7 @@
 """Name and read the stored features of clips and recordings. This module needs no torch.
 
-Each video has one ``StoredRows`` per encoder, with one row for a clip, or one per window of a recording. It is named
-after the video's content and the encoder, so no change of a label, fold, path or shard computes it again.
+Each video has one ``StoredRows`` per encoder, with one row for a clip or one row per window of a recording. The file is
+named after its ``FeatureRequest``, so changing a label, a fold or a path never invalidates it.
 """
 
 import json
@@ -11,50 +11,68 @@ from typing import Any
 
 import numpy as np
 
-from pipeline_lib.artifacts.checksums import digest
-from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.checksums import cached_file_digest
+from pipeline_lib.artifacts.layout import RunLayout
 from pipeline_lib.artifacts.rows import StoredRows
-from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.fit import EncoderRecord, FeatureSpec, FusionSpec
+from pipeline_lib.config.fit import EncoderRecord, FeatureRequest, FeatureSpec, FitSpec, Footage
 from pipeline_lib.data.video.content import hash_file
+from pipeline_lib.data.video.ffmpeg import SOURCE_KEYS
+from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.data.video.recording import Timing
-from pipeline_lib.data.video.regions import Region
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import as_path, is_remote
 
 
-def features_path(layout: Layout, video: Mapping[str, Any], encoder: EncoderRecord) -> Path:
-    """Return the file that holds an encoder's features of a video.
+def content_digest(file: str) -> str:
+    """Return the SHA-256 of a video. In object storage, only its size and its two ends are hashed."""
+    return hash_file(as_path(file), whole=False) if is_remote(file) else cached_file_digest(Path(file))
+
+
+def observed_footage(observation: Observation, seconds: float = 0.0) -> Footage:
+    """Identify the footage of an observation by the content of its files, the box of its region and its trial."""
+    return Footage(
+        contents=tuple(map(content_digest, observation.files)),
+        box=observation.region.box if observation.region else None,
+        start=observation.start,
+        end=observation.end,
+        files=observation.files,
+        seconds=seconds,
+    )
+
+
+def clip_footage(entry: Mapping[str, Any]) -> Footage:
+    """Identify the footage of a clip, given its entry in a shard list."""
+    is_sampled = entry["digest"].startswith("sampled-")
+    return Footage(
+        contents=(content_digest(entry["path"]) if is_sampled else entry["digest"],),
+        start=entry.get("start", 0.0),
+        end=entry.get("end"),
+        files=(entry["path"],),
+        probe={key: entry[key] for key in ("fps", "num_frames", "sampled_digest", *SOURCE_KEYS) if key in entry},
+    )
+
+
+def stored_features(layout: RunLayout, request: FeatureRequest) -> StoredRows:
+    """Return the entry of the store for a request. Check its ``is_complete`` to see whether it has been computed."""
+    hint = "delete it and run `flowdistill fit` again, which computes only what is missing"
+    return StoredRows(layout.video_features(request.key), hint)
+
+
+def find_features(layout: RunLayout, footage: Footage, encoders: Mapping[str, EncoderRecord]) -> dict[str, StoredRows]:
+    """Look up the stored features of a video, which may have been moved or renamed.
 
     Args:
-        layout: The output root.
-        video: An entry of a shard list. Its content, time span and region determine the file.
-        encoder: The encoder's identity.
-    """
-    content = video.get("digest") or video["path"]
-    part = [video.get(key) for key in ("start", "end", "images_per_second", "region")]
-    return layout.video_features(digest([content, part, encoder.key]))
-
-
-def find_features(
-    layout: Layout, file: Path, encoders: Mapping[str, EncoderRecord], region: Region | None = None
-) -> dict[str, StoredRows]:
-    """Look up the stored features of a video by its content.
-
-    Args:
-        layout: The output root of a run.
-        file: The video, which may have been moved or renamed.
-        encoders: The identities of the encoders, by name.
-        region: The part of the frame, or None for all of it.
+        layout: The run.
+        footage: The video.
+        encoders: The encoders, by name.
 
     Returns:
-        The features by encoder. Empty unless the run holds those of every encoder.
+        The features by encoder. The result is empty unless the run holds the features of every encoder.
     """
-    # The kind of digest depends on how the manifest probed its videos.
-    for whole in (False, True):
-        video = {"digest": hash_file(file, whole), "region": region and list(region)}
-        stored = {name: StoredRows(features_path(layout, video, encoder)) for name, encoder in encoders.items()}
-        if all(rows.is_complete for rows in stored.values()):
-            return stored
-    return {}
+    stored = {}
+    for name, encoder in encoders.items():
+        stored[name] = stored_features(layout, FeatureRequest(footage=footage, encoder=encoder))
+    return stored if all(rows.is_complete for rows in stored.values()) else {}
 
 
 def feature_attributes(features: Sequence[FeatureSpec], timing: Timing) -> dict[str, Any]:
@@ -68,26 +86,26 @@ def read_timing(rows: StoredRows) -> Timing:
 
 
 class FeatureStore:
-    """Reads the stored features of the videos of a fusion.
+    """Reads the stored features of the videos of a run.
+
+    Args:
+        spec: The videos and the encoders.
+        allow_missing: Whether to omit videos whose features have not been computed, instead of raising ``UserError``.
 
     Attributes:
         ids: The manifest ids of the videos that have features.
-        rejected: The reason why each of the others could not be decoded, by id.
+        rejected: The reason why each undecodable video has none, by id.
         specs: The kinds of features by name, such as ``motion_zoom.mirrored`` or ``appearance.global``.
     """
 
-    def __init__(self, spec: FusionSpec, layout: Layout) -> None:
-        self.rejected: dict[str, str] = {}
+    def __init__(self, spec: FitSpec, allow_missing: bool = False) -> None:
+        self.rejected = spec.rejected
         self._rows: dict[str, dict[str, StoredRows]] = {}
-        for shard in spec.embedding_shards(layout):
-            hint = f"delete it and {shard.parent}, and run `flowdistill fit` again, which computes only what is missing"
-            for keys in read_table(shard, hint="run `flowdistill fit` again").to_pylist():
-                id = keys.pop("id")
-                reason = keys.pop("reason")
-                if reason:
-                    self.rejected[id] = reason
-                else:
-                    self._rows[id] = {name: StoredRows(layout.video_features(key), hint) for name, key in keys.items()}
+        for id in sorted(spec.footage.keys() - spec.rejected.keys()):
+            if stored := find_features(spec.layout, spec.footage[id], spec.encoders):
+                self._rows[id] = stored
+            elif not allow_missing:
+                raise UserError(f"{spec.run} has no features of {id} yet. Run `flowdistill fit` on it, which resumes.")
         self.ids = sorted(self._rows)
 
         self.specs: dict[str, FeatureSpec] = {}

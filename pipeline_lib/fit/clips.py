@@ -1,8 +1,8 @@
 """What is particular to clips in ``fit``: their targets and splits, their decisions, and their metrics."""
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -11,9 +11,9 @@ from scipy.special import softmax
 from sklearn.preprocessing import MultiLabelBinarizer
 from sklearn.utils.class_weight import compute_sample_weight
 
-from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.fit import FeatureSpec, FusionSpec
+from pipeline_lib.config.fit import FeatureSpec, FitSpec
 from pipeline_lib.data.listing.schema import ACCEPTED
 from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.fit import heads
@@ -142,7 +142,7 @@ class Predictions(NamedTuple):
         return cls(*map(np.concatenate, zip(*parts, strict=True)))
 
 
-def split_videos(spec: FusionSpec, videos: LabeledVideos) -> Splits:
+def split_videos(spec: FitSpec, videos: LabeledVideos) -> Splits:
     """Read the splits of the manifest.
 
     Raises:
@@ -155,7 +155,7 @@ def split_videos(spec: FusionSpec, videos: LabeledVideos) -> Splits:
         return len(videos.rows(number, "train")) >= 2 and len(videos.rows(number, "validation")) >= 1
 
     def split(number: int) -> Split:
-        return videos.split(videos.rows(number, "train"), videos.rows(number, "validation"), spec.fusion.class_weights)
+        return videos.split(videos.rows(number, "train"), videos.rows(number, "validation"), spec.class_weights)
 
     folds = [split(number) for number in spec.folds if is_usable(number)]
     has_test_set = is_usable(spec.final_split)
@@ -229,7 +229,7 @@ class ClipModels:
     specs: dict[str, FeatureSpec]
 
     @classmethod
-    def fit(cls, spec: FusionSpec, videos: LabeledVideos, source: FeatureSource) -> "ClipModels":
+    def fit(cls, spec: FitSpec, videos: LabeledVideos, source: FeatureSource) -> "ClipModels":
         """Fit the heads of each split of the manifest.
 
         Args:
@@ -335,19 +335,17 @@ def predictions_table(fitted: ClipModels) -> pa.Table:
     return pa.concat_tables(tables).sort_by("id")
 
 
-def fit_clips(spec: FusionSpec, layout: Layout, parameters: Mapping[str, Any]) -> Fitted:
-    """Fit and evaluate a model of clips, for ``fuse``.
+def fit_clips(spec: FitSpec) -> Fitted:
+    """Fit and evaluate a model of clips on the stored features.
 
     Args:
-        spec: The fusion.
-        layout: The output root, which holds the manifest and the features.
-        parameters: The parameters in the provenance of the features.
+        spec: The labeled videos and the encoders.
 
     Raises:
         TooFewLabels: If no model can be both trained and evaluated.
     """
-    manifest = read_table(layout.manifest(spec.fusion.dataset)).to_pandas()
-    store = FeatureStore(spec, layout)
+    manifest = read_table(spec.manifest / MANIFEST).to_pandas()
+    store = FeatureStore(spec)
     is_labeled = manifest[f"subset_{spec.final_split}"].isin(["train", "validation"])
     is_usable = (manifest["status"] == ACCEPTED) & manifest["id"].isin(store.ids)
     videos = LabeledVideos.from_manifest(manifest[is_labeled & is_usable])
@@ -355,10 +353,10 @@ def fit_clips(spec: FusionSpec, layout: Layout, parameters: Mapping[str, Any]) -
     fitted = ClipModels.fit(spec, videos, store)
     final = fitted.final
     config, tensors = assemble_model(
-        spec, final, final.fusion(), store, parameters, tuple(videos.classes), thresholds(videos, final)
+        spec, final, final.fusion(), store, tuple(videos.classes), thresholds(videos, final)
     )
 
-    results = replace(summarize(fitted), backbone=spec.fusion.backbone, rejected=store.rejected)
+    results = replace(summarize(fitted), backbone=spec.backbone, rejected=store.rejected)
     predictions = predictions_table(fitted)
-    report = clips_report(results, predictions.to_pandas(), store, layout.manifest_folder(spec.fusion.dataset))
+    report = clips_report(results, predictions.to_pandas(), store, spec.manifest)
     return Fitted(config, tensors, results, predictions, report)

@@ -1,12 +1,11 @@
 """Keep every model of a run, and make one of them the current one.
 
-The workflow sets its own result aside as soon as a refit starts. So each finished model is copied to
-``RUN/models/NUMBER/`` with its results, and ``RUN/model.safetensors`` is a copy that is replaced atomically.
+Each model is saved with its results in ``RUN/models/NUMBER/`` and is never modified. ``RUN/model.safetensors`` is a
+copy of the current model that is replaced atomically.
 """
 
-import filecmp
 import os
-import shlex
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
@@ -19,6 +18,7 @@ from pipeline_lib.config.fit import run_layout
 from pipeline_lib.fit.evaluation import read_results
 from pipeline_lib.fit.report import METRICS, publish
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.platforms import relative_path, shell_command
 from pipeline_lib.utils.text import text_table
 
 MODELS = "models"
@@ -30,10 +30,15 @@ def saved_models(run: Path) -> dict[int, Path]:
     return dict(sorted((int(path.parent.name), path) for path in paths if path.parent.name.isdecimal()))
 
 
+def _is_same(first: Path, second: Path) -> bool:
+    # filecmp caches its answers by size and modification time, which two models can share.
+    return first.stat().st_size == second.stat().st_size and first.read_bytes() == second.read_bytes()
+
+
 def _find_copy(run: Path, weights: Path) -> Path | None:
     if weights.is_file():
         for path in reversed(saved_models(run).values()):
-            if filecmp.cmp(path, weights, shallow=False):
+            if _is_same(path, weights):
                 return path
     return None
 
@@ -43,37 +48,45 @@ def current_model(run: Path) -> Path | None:
     return _find_copy(run, run / FUSION)
 
 
-def _activate(run: Path, model: Path) -> None:
-    content, _ = read_weights_file(model)
-    publish(model, run, shlex.quote(str(run)))
-    write_bytes(run / FUSION, content)
-
-
-def add_model(run: Path, weights: Path) -> None:
-    """Save the result of a fusion job in a run's history, unless it is there already, and make it the current model."""
+def activate(run: Path, model: Path) -> None:
+    """Make a saved model the current one, together with its report and its held-out predictions."""
     with artifact_lock(run / FUSION):
-        model = _find_copy(run, weights)
-        if model is None:
-            model = run / MODELS / str(max(saved_models(run), default=0) + 1) / FUSION
-        # The weights come last, so that an interrupted copy is not listed.
-        for name in COMPANIONS[FUSION]:
-            write_bytes(model.with_name(name), weights.with_name(name).read_bytes())
-        if not model.exists():
-            write_bytes(model, read_weights_file(weights)[0])
-        _activate(run, model)
+        content, _ = read_weights_file(model)
+        publish(model, run, shell_command([str(run)]))
+        write_bytes(run / FUSION, content)
+
+
+def _next_number(run: Path) -> int:
+    """Reserve a number that no model has had. Users may delete models, but their notes still refer to the numbers."""
+    counter = run / MODELS / ".last_number"
+    last = max(saved_models(run), default=0)
+    with suppress(OSError, ValueError):
+        last = max(last, int(counter.read_bytes()))
+    write_bytes(counter, str(last + 1).encode())
+    return last + 1
+
+
+def add_model(run: Path, weights: Path) -> Path:
+    """Copy a model and its results into the history of a run, and return the copy. An equal model is saved once."""
+    model = _find_copy(run, weights) or run / MODELS / str(_next_number(run)) / FUSION
+    # The weights come last, so that an interrupted copy is not listed.
+    for name in COMPANIONS[FUSION]:
+        write_bytes(model.with_name(name), weights.with_name(name).read_bytes())
+    if not model.exists():
+        write_bytes(model, weights.read_bytes())
+    return model
 
 
 def restore_model(run: Path, number: int) -> None:
-    """Make an earlier model the current one, along with its report and held-out predictions."""
-    with artifact_lock(run / FUSION):
-        models = saved_models(run)
-        if number not in models:
-            raise UserError(f"{run} has no model {number}. It has: {', '.join(map(str, models)) or 'none'}.")
-        _activate(run, models[number])
+    """Make an earlier model the current one until the next fit."""
+    models = saved_models(run)
+    if number not in models:
+        raise UserError(f"{run} has no model {number}. Its models are: {', '.join(map(str, models)) or 'none'}.")
+    activate(run, models[number])
 
 
 def stale_export_warning(run: Path) -> str:
-    """Return a line for each export of a run that holds another model than the current one, or an empty string."""
+    """Return a line for each export of a run that does not hold the current model, or an empty string."""
     folders = {(run / "export").resolve()}
     layout = run_layout(run)
     if layout and layout.export_log().is_file():
@@ -83,9 +96,9 @@ def stale_export_warning(run: Path) -> str:
     lines = []
     for folder in sorted(folders):
         exported = folder / FUSION
-        if current.is_file() and exported.is_file() and not filecmp.cmp(exported, current, shallow=False):
-            command = shlex.join(["flowdistill", "export", str(run), "-o", os.path.relpath(folder)])
-            lines.append(f"Warning: an export holds another model. Update it with `{command}`.")
+        if current.is_file() and exported.is_file() and not _is_same(exported, current):
+            command = shell_command(["flowdistill", "export", str(run), "-o", relative_path(folder, Path.cwd())])
+            lines.append(f"Warning: an export holds a different model. Update it with `{command}`.")
     return "\n".join(lines)
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Self
 
 import pandas as pd
 
-from pipeline_lib.config.fit import run_plugins
+from pipeline_lib.config.fit_options import run_plugins
 from pipeline_lib.fit.evaluation import read_results
 from pipeline_lib.fit.history import MODELS, current_model
 from pipeline_lib.fit.report import HELD_OUT
@@ -15,6 +15,10 @@ from pipeline_lib.utils.errors import UserError
 
 if TYPE_CHECKING:
     from pipeline_lib.inference.predictor import Predictor
+
+
+class DataWarning(UserWarning):
+    """A problem with the labels or videos that does not stop :func:`flowdistill.fit`, such as leakage."""
 
 
 @dataclass(frozen=True)
@@ -29,6 +33,8 @@ class FitResult:
             recordings, and others beside each. Recordings also have ``false_alarms_per_hour``.
         interval: The 95% confidence interval of that main metric.
         predictions: The held-out predictions, as in ``held_out.csv``: one row per clip or per predicted event.
+        warnings: The problems that ``fit`` found in the labels and videos, such as duplicates across a split.
+        rejected: The reason why each unusable video was left out, by its id.
     """
 
     run: Path
@@ -37,6 +43,8 @@ class FitResult:
     metrics: dict[str, float] = field(default_factory=dict)
     interval: tuple[float, float] | None = None
     predictions: pd.DataFrame = field(default_factory=pd.DataFrame, repr=False, compare=False)
+    warnings: list[str] = field(default_factory=list, compare=False)
+    rejected: dict[str, str] = field(default_factory=dict, compare=False)
 
     @classmethod
     def load(cls, run: str | Path) -> Self:

@@ -6,15 +6,15 @@ All arrays have one row per step of all recordings in turn. States are those of 
 import itertools
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
 from scipy.ndimage import maximum_filter1d
 
-from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.fit import FeatureSpec, FusionSpec
+from pipeline_lib.config.fit import FeatureSpec, FitSpec
 from pipeline_lib.data.datasets.events import listed_recordings
 from pipeline_lib.data.labels.events import (
     BACKGROUND,
@@ -82,10 +82,10 @@ class Steps:
         is_observed: bool (N,), false where too much of a step's window is missing.
     """
 
-    def __init__(self, spec: FusionSpec, layout: Layout, store: FeatureStore) -> None:
+    def __init__(self, spec: FitSpec, store: FeatureStore) -> None:
         assert spec.window is not None
         self.fps = STEPS_PER_WINDOW / spec.window
-        listed = listed_recordings(layout.manifest_folder(spec.fusion.dataset))
+        listed = listed_recordings(spec.manifest)
         self.point_classes = tuple(point_classes(listed.values()))
         listed = {id: widen_points(recording, hmm.PHASES / self.fps) for id, recording in listed.items()}
         self.recordings = {id: recording for id, recording in listed.items() if id not in store.rejected}
@@ -95,7 +95,7 @@ class Steps:
 
         events = [recording.events for recording in self.recordings.values()]
         self.classes = (BACKGROUND, *sorted({event.label for event in itertools.chain(*events)}))
-        manifest = read_table(layout.manifest(spec.fusion.dataset)).to_pandas().set_index("id")
+        manifest = read_table(spec.manifest / MANIFEST).to_pandas().set_index("id")
         self.manifest = manifest.loc[list(self.recordings)]
         is_trained_on = self.manifest[f"subset_{spec.final_split}"] == "train"
         self.multi_label = is_multi_label(itertools.compress(self.recordings.values(), is_trained_on))
@@ -231,7 +231,7 @@ class Steps:
         return Timeline("", self.classes, probabilities, unfamiliar, self.fps, multi_label=self.multi_label).active
 
 
-def split_steps(spec: FusionSpec, steps: Steps) -> tuple[Splits, bool]:
+def split_steps(spec: FitSpec, steps: Steps) -> tuple[Splits, bool]:
     """Read the splits of the manifest. Each step is held out by exactly one of them.
 
     Returns:
@@ -259,7 +259,7 @@ def split_steps(spec: FusionSpec, steps: Steps) -> tuple[Splits, bool]:
         folds = [pool & (parts == fold) for fold in range(spec.num_folds)]
         gap = GAP_STEPS
 
-    class_weights = spec.fusion.class_weights
+    class_weights = spec.class_weights
     is_validation = subset(spec.validation_split, "validation") & ~pool
     splits = Splits(
         folds=[steps.split(pool & ~maximum_filter1d(fold, 2 * gap + 1), fold, class_weights) for fold in folds],
@@ -460,16 +460,14 @@ def _comparisons(steps: Steps, splits: Splits, timelines: Mapping[str, Timeline]
     return comparisons
 
 
-def fit_timelines(spec: FusionSpec, layout: Layout, parameters: Mapping[str, Any]) -> Fitted:
-    """Fit and evaluate a model of events, for ``fuse``.
+def fit_timelines(spec: FitSpec) -> Fitted:
+    """Fit and evaluate a model of events on the stored features.
 
     Args:
-        spec: The fusion.
-        layout: The output folder with its manifest and features.
-        parameters: The parameters in the provenance of the features.
+        spec: The labeled videos and the encoders.
     """
-    store = FeatureStore(spec, layout)
-    steps = Steps(spec, layout, store)
+    store = FeatureStore(spec)
+    steps = Steps(spec, store)
     splits, is_split_by_time = split_steps(spec, steps)
     models = cross_validate(steps.targets, splits.all, store)
     decoders = {split: choose_decoder(steps, model, store.specs.values()) for split, model in models.items()}
@@ -477,7 +475,7 @@ def fit_timelines(spec: FusionSpec, layout: Layout, parameters: Mapping[str, Any
     decoder = decoders[splits.final]
     fusion = _with_familiarity(decoder.fusion, store.specs.values())
     thresholds = (0.5,) * len(steps.classes) if steps.multi_label else None
-    config, tensors = assemble_model(spec, models[splits.final], fusion, store, parameters, steps.classes, thresholds)
+    config, tensors = assemble_model(spec, models[splits.final], fusion, store, steps.classes, thresholds)
     config = config.model_copy(update={"point_classes": steps.point_classes})
     for name, values in decoder.parameters.items():
         tensors[f"hmm.{name}"] = torch.tensor(values, dtype=torch.float32)
@@ -496,11 +494,11 @@ def fit_timelines(spec: FusionSpec, layout: Layout, parameters: Mapping[str, Any
         is_split_by_time=is_split_by_time and splits.held_out == "folds",
         num_train=len(set(steps.targets.videos[splits.final.train])),
         classes=steps.classes,
-        backbone=spec.fusion.backbone,
+        backbone=spec.backbone,
         rejected=store.rejected,
         missing={id: timing.missing for id, timing in steps.timings.items() if timing.missing},
         weights=view_weights(decoder.fusion, store.specs),
         learns_order=decoder.learns_order,
     )
-    report = timelines_report(results, comparisons, layout.manifest_folder(spec.fusion.dataset))
+    report = timelines_report(results, comparisons, spec.manifest)
     return Fitted(config, tensors, results, timelines_table(timelines.values()), report)

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 
 from pipeline_lib.artifacts.checksums import digest
-from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.layout import RunLayout
 from pipeline_lib.artifacts.rows import Arrays, RowWriter, StoredRows, stack_rows
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.experiments import EvalConfig
@@ -40,7 +40,7 @@ from pipeline_lib.data.video.recording import Timing, per_region, read_windows
 from pipeline_lib.data.video.regions import Region
 from pipeline_lib.data.video.views import PAIR_SECONDS, STEPS_PER_WINDOW, sample_views, sliding_views, step_times
 from pipeline_lib.encoders.fitted_model import FusedModel
-from pipeline_lib.encoders.store import feature_attributes, find_features, read_timing
+from pipeline_lib.encoders.store import feature_attributes, find_features, observed_footage, read_timing
 from pipeline_lib.evaluation.evaluate import TrainedNetwork
 from pipeline_lib.inference.prediction import Prediction
 from pipeline_lib.inference.timeline import Timeline, find_unfamiliar
@@ -303,7 +303,7 @@ class ViewAdapter(Adapter):
     # Views stretch flat frames.
     needs_contrast = False
 
-    def __init__(self, model: FusedModel, name: str, layout: Layout | None = None, num_threads: int = 1) -> None:
+    def __init__(self, model: FusedModel, name: str, layout: RunLayout | None = None, num_threads: int = 1) -> None:
         self.name = name
         self.layout = layout
         self.num_threads = num_threads
@@ -363,7 +363,7 @@ class ViewAdapter(Adapter):
         """Classify each sample of a local file whose features the run holds, and return the file's timing too."""
         if self.layout is None or not isinstance(video, str | Path) or not Path(str(video)).is_file():
             return None
-        stored = find_features(self.layout, Path(video), self.config.encoders, region)
+        stored = find_features(self.layout, observed_footage(Observation((str(video),), region)), self.config.encoders)
         if not stored:
             return None
 

@@ -7,11 +7,13 @@ from typing import Any
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, check_not_imported
-from pipeline_lib.config.fit import FusedConfig, find_model, run_layout, run_plugins
+from pipeline_lib.config.fit import FusedConfig, find_model, run_layout
+from pipeline_lib.config.fit_options import run_plugins
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.encoders.fitted_model import FusedModel
 from pipeline_lib.evaluation.evaluate import load_trained
 from pipeline_lib.inference.adapters import ClipAdapter, EventAdapter, ViewAdapter
+from pipeline_lib.inference.encoder_plugins import load_encoder_plugins
 from pipeline_lib.inference.predictor import Predictor
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.build import build_model
@@ -63,7 +65,7 @@ def load_model(
         >>> predictor.model.training
         False
     """
-    load_plugins([plugins] if isinstance(plugins, str | Path) else plugins or run_plugins(Path(name)))
+    plugins = [plugins] if isinstance(plugins, str | Path) else plugins
     layout = Layout(Path(root))
     path = Path(name)
     is_file = path.suffix == ".safetensors"
@@ -73,9 +75,11 @@ def load_model(
         raise UserError(f"split and seed select a run of an experiment; they do not apply to {name}.")
 
     if fused is not None:
+        load_encoder_plugins(plugins or run_plugins(path))
         model = _load_fused_model(fused, backbone, device)
         adapter = EventAdapter if model.config.finds_events else ViewAdapter
         return Predictor(adapter(model, str(name), run_layout(path), num_threads), num_threads, fused)
+    load_plugins(plugins)
     if backbone is not None:
         raise UserError(f"backbone applies only to a model from `fit`, not to {name}.")
 

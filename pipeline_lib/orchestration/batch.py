@@ -245,11 +245,22 @@ class Batch:
 
     def submit(self, shards: Sequence[str], profile: Path) -> None:
         """Process each shard in a Snakemake job, with the profile's executor and resources."""
-        project = find_project().absolute()
-        profile = find_profile(project, profile).absolute()
-        options = ["--profile", str(profile), "--directory", str(self.folder.absolute())]
-        if Limits.of_profile(profile).jobs is None:
-            options += ["--cores", "all"]
-        targets = [f"{shard}.done" for shard in shards]
-        if run_workflow(project, targets, options, "rules/batch.smk", name=str(self.folder)):
-            raise UserError("Not all videos have finished. Those that have are kept, and the same command resumes.")
+        submit("rules/batch.smk", self.folder, [f"{shard}.done" for shard in shards], profile)
+
+
+def submit(snakefile: str, folder: Path, targets: Sequence[str], profile: Path) -> None:
+    """Run a workflow that processes shards of videos, and wait for it.
+
+    Args:
+        snakefile: The workflow, relative to the project.
+        folder: Its working folder.
+        targets: The files to create in that folder.
+        profile: The Snakemake profile that sets the executor and the resources.
+    """
+    project = find_project().absolute()
+    profile = find_profile(project, profile).absolute()
+    options = ["--profile", str(profile), "--directory", str(folder.absolute())]
+    if Limits.of_profile(profile).jobs is None:
+        options += ["--cores", "all"]
+    if run_workflow(project, targets, options, snakefile, name=str(folder)):
+        raise UserError("Not all videos have finished. Those that have are kept, and the same command resumes.")

@@ -14,7 +14,6 @@ from pipeline_lib.config import stage_modules
 from pipeline_lib.config.base import Section, non_default
 from pipeline_lib.config.data import check_data
 from pipeline_lib.config.experiments import Ensemble
-from pipeline_lib.config.fit import MOTION_WEIGHTS
 from pipeline_lib.config.proposals import BoxFile, TorchvisionDetector
 from pipeline_lib.config.registry import FORMATS, PLUGINS, plugin_sources
 from pipeline_lib.data.listing.matching import videos_fingerprint
@@ -119,7 +118,7 @@ class Jobs:
         """
         job, words = self._build(name)
         modules = list(job.modules)
-        if name.startswith(("experiments/", "evaluations/", "report/", "fusions/")):
+        if name.startswith(("experiments/", "evaluations/", "report/")):
             # Their specs also name models and objectives that they do not run, such as the teacher's objective.
             modules += [plugin.module for kind in PLUGINS if kind != "dataset" for plugin in PLUGINS[kind].values()]
         return replace(job, plugins=plugin_sources(*modules)), words
@@ -131,18 +130,15 @@ class Jobs:
                 return self._generate(name, dataset)
             case ["manifests", dataset, _]:
                 return self._manifest(name, dataset)
-            case [("frames" | "motion" | "proposals" | "embeddings") as folder, dataset, frame_format, *variant, file]:
+            case [("frames" | "motion" | "proposals") as folder, dataset, frame_format, *variant, file]:
                 shard = file.partition(".")[0]
                 _require(dataset, self.config.datasets)
                 _require(frame_format, self.config.frame_formats)
                 _require(shard, shard_names(self.config.datasets[dataset].shards))
                 if folder == "frames":
                     return self._frames(name, dataset, frame_format, shard)
-                build = {"motion": self._motion, "proposals": self._proposals, "embeddings": self._embed}[folder]
+                build = {"motion": self._motion, "proposals": self._proposals}[folder]
                 return build(name, dataset, frame_format, "/".join(variant), shard)
-            case ["fusions", fusion, _]:
-                _require(fusion, self.config.fusions)
-                return self._fuse(name, fusion)
             case ["experiments", experiment, run, _]:
                 return self._train(name, self._run(experiment, run))
             case ["evaluations", experiment, run, protocol, file] if file in _EVALUATIONS:
@@ -243,26 +239,6 @@ class Jobs:
         spec = self.plan.proposals(dataset, frame_format, proposals)
         manifest = self.layout.manifest_folder(dataset)
         return job, _command("propose", spec, frames=frames, manifest=manifest, output=self.layout.root / name)
-
-    def _embed(self, name: str, dataset: str, frame_format: str, fusion_name: str, shard: str) -> Planned:
-        _require(fusion_name, self.config.fusions)
-        fusion = self.config.fusions[fusion_name]
-        _require(f"{dataset}/{frame_format}", [f"{fusion.dataset}/{fusion.frame_format}"])
-        spec = self.plan.embedding(fusion_name)
-        files = {"motion_encoder": str(MOTION_WEIGHTS)}
-        for path in local_files(fusion.backbone) if fusion.backbone else ():
-            files[f"fusions.{fusion_name}.backbone/{path.name}"] = str(path)
-        inputs = self._listed(dataset, f"videos of {shard}")
-        job = Job(name, "embed", stage_modules.embedding_modules(*spec.encoders), spec.identity, inputs, files)
-        videos = self.layout.shard_list(dataset, shard)
-        return job, _command("embed", spec, videos=videos, **self._shard_options(name, dataset))
-
-    def _fuse(self, name: str, fusion_name: str) -> Planned:
-        spec = self.plan.fusion(fusion_name)
-        pattern = spec.embedding_shards(self.layout)[0].with_stem("*")
-        inputs = (*self._listed(spec.fusion.dataset, EVERYTHING), Input(self.name(pattern), CONTENT, spec.num_shards))
-        module = "pipeline_lib.fit.timelines" if spec.window else "pipeline_lib.fit.clips"
-        return Job(name, "fuse", [module], spec.identity, inputs), _command("fuse", spec, root=self.layout.root)
 
     def _train(self, name: str, run: Run) -> Planned:
         spec = run.training

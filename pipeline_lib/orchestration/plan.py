@@ -17,10 +17,8 @@ from pipeline_lib.artifacts.ledger import read_state
 from pipeline_lib.artifacts.provenance import read_record
 from pipeline_lib.config.data import MAX_AUTO_SHARDS, DatasetConfig, missing_data
 from pipeline_lib.config.experiments import Ensemble, Experiment, Target, check_not_imported, member_name
-from pipeline_lib.config.fit import FusionSpec
 from pipeline_lib.config.job_specs import (
     DownloadSpec,
-    EmbeddingSpec,
     FramesSpec,
     ManifestSpec,
     MotionSpec,
@@ -351,38 +349,6 @@ class Plan:
         check_experiments(self.configuration, self.sources, names, compatibility=True)
         check_starts(runs)
         return list(dict.fromkeys(run.dataset for run in runs))
-
-    def embedding(self, fusion_name: str) -> EmbeddingSpec:
-        """Return the spec of the jobs that compute a fusion's frozen features."""
-        fusion = self.configuration.fusions[fusion_name]
-        return EmbeddingSpec(
-            frames=self.frames(fusion.dataset, fusion.frame_format),
-            encoders=fusion.encoder_names(self.configuration.datasets[fusion.dataset].window),
-            backbone=fusion.backbone,
-            int8=fusion.int8,
-            window=self.configuration.datasets[fusion.dataset].window,
-            device=self.configuration.hardware.device,
-            num_threads=self.configuration.hardware.num_threads,
-        )
-
-    def fusion(self, name: str) -> FusionSpec:
-        """Return the spec of a fusion job."""
-        fusion = self.configuration.fusions[name]
-        dataset = self.configuration.datasets[fusion.dataset]
-        return FusionSpec(
-            name=name,
-            fusion=fusion,
-            num_shards=dataset.shards,
-            num_folds=dataset.cross_validation,
-            window=dataset.window,
-            num_threads=self.configuration.hardware.num_threads,
-        )
-
-    def fusions(self) -> list[Path]:
-        """List the final models of all fusions. Raise ``UserError`` if none is configured."""
-        if not self.configuration.fusions:
-            raise UserError("The target fit needs `fusions` in the configuration, which `flowdistill fit` writes.")
-        return [self.layout.fusion(name) for name in self.configuration.fusions]
 
     def results(self, name: str) -> list[Path]:
         """List a target's metrics files for every run and protocol, including retrieval if configured."""

@@ -130,8 +130,6 @@ def _named_weights(config: Config, artifacts: Iterable[str]) -> dict[tuple[str, 
                 raft_weights = config.motions[name].parsed_parameters.named_weights
                 if raft_weights:
                     keys.setdefault(raft_weights, f"motions.{name}")
-            case ["embeddings", _, _, name, _] if config.fusions[name].backbone:
-                keys.setdefault((str(config.fusions[name].backbone),), f"fusions.{name}.backbone")
             case ["experiments", name, *_]:
                 entry = config.experiments[name]
                 if isinstance(entry, Experiment) and entry.model.name == "hub":

@@ -13,9 +13,8 @@ from typing import Any, Literal
 from pipeline_lib.artifacts import ledger
 from pipeline_lib.artifacts.checksums import digest, read_checked_json
 from pipeline_lib.artifacts.fingerprint import code_identity
-from pipeline_lib.artifacts.layout import FUSION, SCORES, SUMMARY, SYNTHETIC, WEIGHTS, Layout
+from pipeline_lib.artifacts.layout import SCORES, SUMMARY, SYNTHETIC, WEIGHTS, Layout
 from pipeline_lib.artifacts.ledger import Job, State, describe, read_state
-from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.base import flatten
 from pipeline_lib.orchestration.flags import Flags
 from pipeline_lib.orchestration.jobs import THREADS, Jobs, UnknownArtifactError
@@ -329,7 +328,7 @@ class Reruns:
                 messages.append(warning)
 
             reason = self.decide(name).reason
-            is_shard = name.startswith(("frames/", "motion/", "proposals/", "embeddings/"))
+            is_shard = name.startswith(("frames/", "motion/", "proposals/"))
             line = f"{name.rpartition('/')[0] if is_shard else name}: {reason}"
             if reason and line not in self._explained:
                 self._explained.add(line)
@@ -349,12 +348,11 @@ class Reruns:
 
 # Folders that belong to one job or to one set of shards, and an artifact in each.
 _RESULT_FOLDERS = {
-    "fusions/*": FUSION,
     "media/*": SYNTHETIC,
     "manifests/*": SUMMARY,
     "experiments/*/*": WEIGHTS,
     "evaluations/*/*/*": SCORES,
-} | dict.fromkeys(("frames/*/*", "motion/*/*/*", "proposals/*/*/*", "embeddings/*/*/*"), "000.h5")
+} | dict.fromkeys(("frames/*/*", "motion/*/*/*", "proposals/*/*/*"), "000.h5")
 
 
 def unreferenced(layout: Layout, plans: Sequence[Reruns]) -> Iterator[Path]:
@@ -371,18 +369,6 @@ def unreferenced(layout: Layout, plans: Sequence[Reruns]) -> Iterator[Path]:
                 in_use = [_versions_in_use(reruns, folder / name) for reruns in plans]
                 if all(versions is not None and version.name not in versions for versions in in_use):
                     yield version
-
-
-def unreferenced_features(layout: Layout) -> Iterator[Path]:
-    """Yield the stored features of videos and encoders that no table of any shard names."""
-    keys: set[str] = set()
-    for shard in layout.root.glob("embeddings/*/*/*/*.parquet"):
-        for column in read_table(shard).drop_columns("id").columns:
-            keys.update(column.to_pylist())
-    for path in sorted(layout.feature_store().glob("*/*.npz")):
-        # A recording has further files, called KEY-1 and so on.
-        if path.stem.partition("-")[0] not in keys:
-            yield path
 
 
 def _versions_in_use(reruns: Reruns, artifact: Path) -> set[str] | None:

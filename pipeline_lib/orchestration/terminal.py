@@ -27,8 +27,7 @@ from pipeline_lib.artifacts.layout import WEIGHTS
 from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
 from pipeline_lib.artifacts.progress import LOG_INTERVAL_SECONDS, PLAN_FILE, STATUS_FOLDER
 from pipeline_lib.orchestration.interrupts import WATCHER
-from pipeline_lib.utils.caches import PACKAGE
-from pipeline_lib.utils.errors import TooFewLabels, UserError
+from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.signals import catch_signals
 
 RUNS_FOLDER = Path(".flowdistill")
@@ -291,44 +290,6 @@ def run_workflow(
         if process.returncode and not display.num_failed:
             display.print(_tail(errors))
     return process.returncode
-
-
-def run_single_job(arguments: Sequence[str], log: Path, name: str) -> None:
-    """Run one job in a process of its own, without Snakemake, and show its progress.
-
-    Args:
-        arguments: what ``Reruns.arguments`` returns for the job.
-        log: the file for its output.
-        name: as for ``run_workflow``.
-
-    Raises:
-        TooFewLabels: If the job raises it.
-        UserError: If the job fails otherwise.
-        KeyboardInterrupt: If a signal has stopped it.
-    """
-    log.parent.mkdir(parents=True, exist_ok=True)
-    search_path = os.pathsep.join(filter(None, [str(PACKAGE.parent), os.environ.get("PYTHONPATH")]))
-    with _status_folder(name) as folder, catch_signals(_stop_signals()) as signals, log.open("w") as file:
-        process = subprocess.Popen(
-            [sys.executable, "-m", PACKAGE.name, *arguments],
-            env=os.environ | {STATUS_FOLDER: str(folder), "PYTHONPATH": search_path},
-            stdout=file,
-            stderr=file,
-            text=True,
-        )
-        _watch(process, JobDisplay(folder, Console(stderr=True), quiet=True, shows_failures=False), signals)
-    if signals:
-        raise KeyboardInterrupt
-    if not process.returncode:
-        return
-
-    message = re.split(r"(?m)^error: ", log.read_text(errors="replace"))[-1].strip()
-    if process.returncode == TooFewLabels.EXIT_STATUS:
-        raise TooFewLabels(message)
-    if process.returncode == 2:
-        raise UserError(message)
-    problem = "was killed, probably for too little memory" if process.returncode == -signal.SIGKILL else "failed"
-    raise UserError(f"A job {problem}. The end of {log.absolute()}:\n{_tail(log)}")
 
 
 def _stop_signals() -> list[signal.Signals]:

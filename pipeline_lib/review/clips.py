@@ -12,12 +12,10 @@ import pandas as pd
 from sklearn.preprocessing import MultiLabelBinarizer
 
 from pipeline_lib.artifacts.checksums import digest
-from pipeline_lib.artifacts.layout import FUSION_PREDICTIONS, Layout
-from pipeline_lib.artifacts.provenance import artifacts_digest
+from pipeline_lib.artifacts.layout import FUSION_PREDICTIONS
 from pipeline_lib.artifacts.rows import write_arrays
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.config.fit import FusedConfig, FusionSpec
+from pipeline_lib.config.fit import FitSpec, FusedConfig
 from pipeline_lib.data.labels.edits import (
     CLIP_ACTIONS,
     Edit,
@@ -33,9 +31,11 @@ from pipeline_lib.data.listing.schema import TEST, UNLABELED, ListedVideo
 from pipeline_lib.data.manifest.build import list_videos
 from pipeline_lib.encoders.fitted_model import FusedHeads
 from pipeline_lib.encoders.store import FeatureStore
+from pipeline_lib.fit.run import DATASET_NAME
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.review.selection import choose_batch, decisions, label_margins, leave_one_out, project
 from pipeline_lib.review.videos import read_or_recall, usable_videos
+from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
 
@@ -59,7 +59,7 @@ class _Labeled(NamedTuple):
 
 
 class Clips:
-    """The clips of the run in the current folder.
+    """The clips of a run.
 
     Each method takes the edits that are in effect, and applies them over the user's labels.
 
@@ -71,10 +71,10 @@ class Clips:
     kind = "clips"
     actions = CLIP_ACTIONS
 
-    def __init__(self, dataset: DatasetConfig, spec: FusionSpec, layout: Layout, weights: Path | None) -> None:
-        usable = usable_videos(spec, layout)
+    def __init__(self, spec: FitSpec, weights: Path | None) -> None:
+        usable = usable_videos(spec)
         listed = read_or_recall(
-            lambda: list_videos(spec.fusion.dataset, dataset)[1], list[ListedVideo], usable.values()
+            spec.run, lambda: list_videos(DATASET_NAME, spec.dataset)[1], list[ListedVideo], usable.values()
         )
         self._listed = {video.id: video for video in listed}
         self.classes = sorted({name for video in listed for name in video.labels})
@@ -90,21 +90,24 @@ class Clips:
         if len(self._usable) < len(listed):
             logger.warning(f"{len(listed) - len(self._usable)} videos are left out: unusable, or new since `fit`.")
 
-        store = FeatureStore(spec, layout)
+        # Clips that were added since the last fit have no features, which is an error only if that is true of all.
+        store = FeatureStore(spec, allow_missing=True)
+        if not store.ids:
+            raise UserError(f"{spec.run} has no features yet. Run `flowdistill fit` on it, which resumes.")
         editable = [self._usable[id] for id in store.ids if id in self._usable and self._is_editable(id)]
         # The order of the digests is random, and does not change when videos are added or moved.
         self.videos = dict(sorted({video.handle: video for video in editable}.items()))
         self._ids = [video.id for video in self.videos.values()]
 
         # Reading the features of 20,000 clips takes a minute, which must not follow each retraining.
-        version = digest([self._ids, artifacts_digest(spec.embedding_shards(layout))])
-        cache = Path("review/points.npz")
+        version = digest([one.key for one in (*(spec.footage[id] for id in self._ids), *spec.encoders.values())])
+        cache = spec.layout.root / "points.npz"
         if not cache.is_file() or version not in np.load(cache):
             logger.info(f"Reading the features of {len(self._ids):,} clips")
             write_arrays(cache, {version: project(store, self._ids)})
         self._points = np.load(cache)[version]
 
-        self._store = store
+        self._spec = spec
         self._weights = weights
         self._predictions: dict[str, Labels] = {}
         self._is_correct: dict[str, bool] = {}
@@ -202,12 +205,13 @@ class Clips:
         tensors, metadata = load_weights(self._weights)
         config = FusedConfig.model_validate(metadata["config"])
         heads = FusedHeads(config, tensors)
-        # A restored model may need features that the run no longer has.
-        if not heads.inputs.keys() <= self._store.specs.keys():
-            return
+        # A restored model must get the features of its own encoders, which may differ from those of the latest fit.
+        pending = {id: self._spec.footage[id] for id in ids - self._predictions.keys()}
+        spec = self._spec.model_copy(update={"footage": pending, "encoders": config.encoders})
+        store = FeatureStore(spec, allow_missing=True)
 
-        for id in ids.intersection(self._store.ids) - self._predictions.keys():
-            scores = heads.classify({name: self._store.features(name, [id])[0] for name in heads.inputs})["scores"]
+        for id in store.ids:
+            scores = heads.classify({name: store.features(name, [id])[0] for name in heads.inputs})["scores"]
             is_present = scores >= np.array(config.thresholds or scores.max())
             self._predictions[id] = tuple(compress(config.classes, is_present))
 

@@ -10,10 +10,10 @@ from typing import Any, NoReturn
 import numpy as np
 import pandas as pd
 
-from pipeline_lib.artifacts.layout import FUSION_PREDICTIONS, Layout
+from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.config.fit import FusionSpec
+from pipeline_lib.config.fit import FitSpec
 from pipeline_lib.data.labels.edits import (
     RECORDING_ACTIONS,
     Edit,
@@ -40,7 +40,8 @@ from pipeline_lib.data.labels.events import (
 from pipeline_lib.data.labels.recording_edits import edit_recording, recording_key
 from pipeline_lib.data.labels.recordings import read_recordings
 from pipeline_lib.data.listing.schema import UNLABELED
-from pipeline_lib.inference.timeline import Timeline, read_timelines
+from pipeline_lib.fit.run import held_out_timelines
+from pipeline_lib.inference.timeline import Timeline
 from pipeline_lib.review.bouts import bout_table, measure, suggest
 from pipeline_lib.review.selection import label_margins, margins
 from pipeline_lib.review.videos import ReviewVideo, read_or_recall, usable_videos
@@ -120,13 +121,13 @@ class Recordings:
     kind = "recordings"
     actions = RECORDING_ACTIONS
 
-    def __init__(self, dataset: DatasetConfig, spec: FusionSpec, layout: Layout, weights: Path | None) -> None:
+    def __init__(self, spec: FitSpec, weights: Path | None) -> None:
         self._window = spec.window or 0.0
-        usable = {video.file: video for video in usable_videos(spec, layout).values()}
-        manifest = read_table(layout.manifest(spec.fusion.dataset), ["path", "width", "height"])
+        usable = {video.file: video for video in usable_videos(spec).values()}
+        manifest = read_table(spec.manifest / MANIFEST, ["path", "width", "height"])
         self._sizes = {row["path"]: (row["width"], row["height"]) for row in manifest.to_pylist()}
         schema = list[tuple[VideoKey, Recording]]
-        self._originals = read_or_recall(lambda: _read_originals(dataset), schema, usable.values())
+        self._originals = read_or_recall(spec.run, lambda: _read_originals(spec.dataset), schema, usable.values())
         recordings = [recording for _, recording in self._originals]
         self.classes = sorted({event.label for recording in recordings for event in recording.events})
 
@@ -140,9 +141,7 @@ class Recordings:
                 self.videos[video.handle] = video
                 self._indices[key] = index
 
-        timelines = read_timelines(weights.with_name(FUSION_PREDICTIONS)) if weights else []
-        by_source = {(timeline.video, timeline.region): timeline for timeline in timelines}
-        self._timelines = [by_source.get((original.file, key.region)) for key, original in self._originals]
+        self._timelines = held_out_timelines(spec, weights, recordings)
         self._predictions: list[list[Event]] = []
         for original, timeline in zip(recordings, self._timelines, strict=True):
             if timeline and original.file in usable:

@@ -7,7 +7,6 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import chdir
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -15,11 +14,10 @@ from typing import Any
 import pandas as pd
 
 from pipeline_lib.artifacts.atomic import write_bytes, write_json
-from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.layout import FUSION, RunLayout
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.provenance import artifact_digest
-from pipeline_lib.config.fit import NAME, run_layout
-from pipeline_lib.config_loader.load import find_project
+from pipeline_lib.config.fit import run_layout
 from pipeline_lib.data.labels.edits import (
     STUDY_ACTIONS,
     Edit,
@@ -48,7 +46,7 @@ from pipeline_lib.data.video.regions import (
 )
 from pipeline_lib.fit.evaluation import read_results
 from pipeline_lib.fit.history import current_model
-from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.fit.run import is_up_to_date, open_run
 from pipeline_lib.review.clips import Clips
 from pipeline_lib.review.recordings import Recordings
 from pipeline_lib.review.videos import ReviewVideo
@@ -156,7 +154,6 @@ class Session:
         if run_layout(run) is None:
             raise UserError(f"{run} is not an output folder of `fit`. Run `flowdistill fit VIDEOS -o {run}` first.")
         self.run = run.absolute()
-        self._project = find_project().absolute()
         self._fit: subprocess.Popen[bytes] | None = None
         self._lock = threading.Lock()
         self._fit_log = self.run / "review" / "retrain.log"
@@ -165,26 +162,17 @@ class Session:
 
     def _load(self) -> None:
         """Read the results of the last ``fit``, and add its model to the curve."""
-        with chdir(self.run):
-            plan = load_plan(self._project, [self.run / "config.yaml"], requested=())
-            spec = plan.fusion(NAME)
-            dataset = plan.configuration.datasets[spec.fusion.dataset]
-            layout = Layout(self.run / plan.layout.root)
-            if not dataset.edits:
-                raise UserError(f"{self.run}/config.yaml: set datasets.{spec.fusion.dataset}.edits to edits.csv.")
-            # Recordings can be coded before they have features.
-            if not dataset.window and not all(shard.is_file() for shard in spec.embedding_shards(layout)):
-                raise UserError(f"{self.run} has no features yet. Run `flowdistill fit` again, which resumes.")
-
-            self.log = EditLog(self.run / dataset.edits)
-            weights = current_model(self.run)
-            self.labels = (Recordings if dataset.window else Clips)(dataset, spec, layout, weights)
+        spec = open_run(self.run)
+        dataset = spec.dataset
+        self._video_folders = dataset.videos
+        self._loaded_version = self._results_version()
+        self.log = EditLog(spec.layout.edits())
+        weights = current_model(self.run)
+        self.labels = (Recordings if spec.window else Clips)(spec, weights)
 
         digests = {video.file: video.key.content for video in self.labels.videos.values()}
         self._aliases = content_aliases(self.log.rows(), digests)
         self._regions = self.run / dataset.regions if dataset.regions else None
-        self._summary = layout.summary(spec.fusion.dataset)
-        self._loaded_version = self._results_version()
         self._update_curve(weights)
 
     def _update_curve(self, weights: Path | None) -> None:
@@ -202,7 +190,7 @@ class Session:
             write_json(curve_file, self._curve)
 
     def _results_version(self) -> tuple[int, int]:
-        return max(_version(self._summary), _version(current_model(self.run) or self._summary))
+        return max(_version(RunLayout(self.run).state()), _version(self.run / FUSION))
 
     @property
     def edits(self) -> list[Edit]:
@@ -223,7 +211,7 @@ class Session:
             "unapplied": self.unapplied(),
             "has_report": (self.run / "report.html").is_file(),
             "curve": self._curve,
-            "is_stale": _version(self.log.path) > _version(self._summary),
+            "is_stale": bool(edits or self._curve) and not is_up_to_date(self.run),
         }
 
     def _parse(self, request: Mapping[str, Any]) -> Edit:
@@ -266,6 +254,11 @@ class Session:
         """Return all regions of a video's file."""
         return regions_for(self._read_regions(), video.file)
 
+    def _portable_path(self, file: str) -> str:
+        """Name a video by its path below the folder of videos, which stays valid when the project is moved."""
+        roots = [root for root in self._video_folders if file.startswith(f"{root}/")]
+        return file.removeprefix(f"{roots[0]}/") if roots else file
+
     def set_regions(self, video: ReviewVideo, boxes: Mapping[str, Sequence[float]], for_all: bool) -> None:
         """Replace the regions of a video's file. Each is then a recording that can be coded at once.
 
@@ -275,14 +268,14 @@ class Session:
             for_all: Whether they also apply to all videos without regions of their own.
         """
         if self._regions is None:
-            raise UserError(f"{self.run}/config.yaml: set `regions: regions.csv` in the dataset, and restart `review`.")
+            raise UserError("Regions apply to recordings, but the videos of this run are clips.")
         with self._lock:
             if self._fit and self._fit.poll() is None:
                 raise UserError("Regions cannot change during training. Wait for it, or cancel it.")
             previous = self._read_regions()
             regions = {path: saved for path, saved in previous.items() if not names_video(path, video.file)}
             drawn = [make_region(name, box, "Region") for name, box in boxes.items()]
-            regions[ALL_VIDEOS if for_all else video.file] = drawn
+            regions[ALL_VIDEOS if for_all else self._portable_path(video.file)] = drawn
 
             write_regions(self._regions, regions)
             try:

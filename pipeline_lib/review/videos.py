@@ -16,9 +16,8 @@ from pydantic import TypeAdapter
 
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import digest
-from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.config.fit import FusionSpec
+from pipeline_lib.config.fit import FitSpec
 from pipeline_lib.data.labels.edits import VideoKey
 from pipeline_lib.data.video.content import read_shard_list
 from pipeline_lib.data.video.decode import DecodingOptions, decode_video
@@ -68,27 +67,29 @@ class ReviewVideo(NamedTuple):
         return {"video": self.handle, "name": self.name, "path": self.file} | self.key._asdict() | fields
 
 
-def usable_videos(spec: FusionSpec, layout: Layout) -> dict[str, ReviewVideo]:
+def usable_videos(spec: FitSpec) -> dict[str, ReviewVideo]:
     """Return the videos that the manifest has accepted, by id."""
     videos = {}
     frame_format = FrameFormat()
-    for shard in shard_names(spec.num_shards):
-        for entry in read_shard_list(layout.shard_list(spec.fusion.dataset, shard)):
-            key = VideoKey(entry["digest"], region=entry["region"][0] if entry.get("region") else "")
-            decoding = DecodingOptions.of(entry, frame_format)
-            videos[entry["id"]] = ReviewVideo(entry["id"], entry["id"], entry["path"], key, decoding)
+    for entry in read_shard_list(spec.video_list):
+        key = VideoKey(entry["digest"], region=entry["region"][0] if entry.get("region") else "")
+        decoding = DecodingOptions.of(entry, frame_format)
+        videos[entry["id"]] = ReviewVideo(entry["id"], entry["id"], entry["path"], key, decoding)
     return videos
 
 
-def read_or_recall(read: Callable[[], Labels], schema: type[Labels], videos: Iterable[ReviewVideo]) -> Labels:
-    """Read the user's labels, and keep a copy in the current run for when the videos are not at hand.
+def read_or_recall(
+    run: Path, read: Callable[[], Labels], schema: type[Labels], videos: Iterable[ReviewVideo]
+) -> Labels:
+    """Read the user's labels, and keep a copy in the run for when the videos are not at hand.
 
     Args:
+        run: The folder of the run.
         read: Reads the labels, which needs the videos.
         schema: The type that it returns.
         videos: The run's videos. The copy is used only if reading fails and some of them are missing.
     """
-    copy = Path("review/labels.json")
+    copy = run / "review" / "labels.json"
     adapter = TypeAdapter(schema, config={"ser_json_inf_nan": "constants"})
     try:
         labels = read()

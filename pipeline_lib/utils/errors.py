@@ -61,8 +61,6 @@ class FileInUseError(UserError):
 class TooFewLabels(UserError):  # noqa: N818
     """The labels do not suffice yet to train and evaluate a model. The message says what is still needed."""
 
-    EXIT_STATUS = 3
-
 
 def first_few(items: Iterable[object], limit: int = 5, separator: str = "; ") -> str:
     """Join the first ``limit`` items for a message, and count the others, as in ``a; b; and 3 more``."""

@@ -38,7 +38,6 @@ set-threads:
   features: 8
   infer: 8
   embed: 8
-  fuse: 8
   train_teacher: 64                           # the cores of a node, which decode for all its GPUs
   train_baseline: 64
   distill: 64
@@ -59,7 +58,6 @@ set-resources:
   features: {runtime: "480 * min(attempt, 3)", mem_mb: "32000 * min(attempt, 3)", gpu: 1}
   infer: {runtime: "240 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", gpu: 1}   # predict and features with --profile
   embed: {runtime: "240 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", gpu: 1}
-  fuse: {runtime: "240 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)"}
   # Training memory does not grow with retries: most of them follow a time limit, and SLURM refuses more than a node has.
   # M GPUs of one node: torchrun instead of `python`. `gres` counts the GPUs of one node.
   train_teacher: &training {gres: "gpu:8", runtime: 1440, mem_mb: 128000, launcher: torchrun.sh}

@@ -37,7 +37,6 @@ set-threads:
   features: 4
   infer: 4
   embed: 4
-  fuse: 4
   train_teacher: 8                            # they decode for the GPU
   train_baseline: 8
   distill: 8
@@ -57,7 +56,6 @@ set-resources:
   features: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   infer: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}   # predict and features with --profile
   embed: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
-  fuse: {runtime: 120, mem_mb: "16000 * min(attempt, 3)"}
   # Training memory does not grow with retries: most of them follow a time limit, and SLURM refuses more than a node has.
   # One process on one GPU: no `launcher` is needed.
   train_teacher: &training {runtime: 240, mem_mb: 32000, gpu: 1}

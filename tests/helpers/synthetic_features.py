@@ -1,14 +1,17 @@
 """Labeled videos whose features are random numbers with a known signal, for the heads of `fit`."""
 
+from pathlib import Path
+
 import numpy as np
 import pandas as pd
 import scipy.sparse
 import torch
 
-from pipeline_lib.config.fit import FeatureSpec, Fusion, FusionSpec, HeadOptions
+from pipeline_lib.config.data import DatasetConfig
+from pipeline_lib.config.fit import FeatureSpec, FitSpec, HeadOptions
 from pipeline_lib.fit.clips import ClipModels, LabeledVideos
 
-SPEC = FusionSpec(name="m", fusion=Fusion(dataset="d", frame_format="f"), num_shards=1, num_folds=3, num_threads=1)
+SPEC = FitSpec(run=Path(), dataset=DatasetConfig(format="table", cross_validation=3), manifest=Path())
 
 
 class SyntheticFeatures:

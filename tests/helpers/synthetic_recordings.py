@@ -6,20 +6,16 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
-import pyarrow as pa
 from small_fit import write_video
 
-from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.rows import RowWriter
-from pipeline_lib.artifacts.tables import write_table
-from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.config.fit import FeatureSpec, Fusion, FusionSpec, HeadOptions
-from pipeline_lib.config.job_specs import ManifestSpec
-from pipeline_lib.data.manifest.build import build_manifest
+from pipeline_lib.config.fit import EncoderRecord, FeatureRequest, FeatureSpec, FitSpec, HeadOptions
+from pipeline_lib.config.fit_options import FitOptions
 from pipeline_lib.data.video.recording import Timing
 from pipeline_lib.encoders.base import encoder_code
 from pipeline_lib.encoders.store import feature_attributes
 from pipeline_lib.fit.assemble import Fitted
+from pipeline_lib.fit.run import infer_dataset, make_spec
 from pipeline_lib.fit.timelines import fit_timelines
 
 SECONDS = 60
@@ -28,9 +24,6 @@ FEATURE = FeatureSpec(
 )
 AUXILIARY = FeatureSpec(encoder="activity", view="activity", output="context", head=HeadOptions(auxiliary=True))
 APPEARANCE = FeatureSpec(encoder="appearance", view="appearance", output="global", head=HeadOptions(auxiliary=True))
-SPEC = FusionSpec(
-    name="m", fusion=Fusion(dataset="d", frame_format="f"), num_shards=1, num_folds=3, window=2, num_threads=1
-)
 
 
 def events(path: str, subset: str = "train") -> pd.DataFrame:
@@ -46,7 +39,7 @@ def write_run(
     undecodable: str = "",
     signals: dict[FeatureSpec, float] | None = None,
     missing: Sequence[tuple[float, float]] = (),
-) -> Layout:
+) -> FitSpec:
     """Write the manifest and the features of labeled recordings.
 
     Args:
@@ -58,42 +51,34 @@ def write_run(
         missing: The missing time of every recording.
     """
     signals = signals or {FEATURE: 2}
-    layout = Layout(folder / "output")
+    paths = labels["path"].unique()
+    for number, path in enumerate(paths):
+        write_video(folder / path, np.full((15 * SECONDS, 32, 32, 3), 2 * number, np.uint8))
+    labels.to_csv(folder / "events.csv", index=False)
+
+    options = FitOptions(labels=str(folder / "events.csv"), window=2, folds=3)
+    spec = make_spec(folder / "run", options, infer_dataset(folder / "run", options), 1)
+    names = [feature.encoder for feature in signals]
+    encoders = {name: EncoderRecord(name=name, identity={}, code=encoder_code(name)) for name in names}
+    spec = spec.model_copy(update={"encoders": encoders, "rejected": {undecodable: "broken"} if undecodable else {}})
+
     random = np.random.RandomState(0)
-    rows = []
-    for number, path in enumerate(labels["path"].unique()):
-        write_video(folder / path, np.full((15 * SECONDS, 32, 32, 3), number, np.uint8))
+    for path in paths:
         id = Path(path).stem
-        rows.append({"id": id, "reason": "broken" if id == undecodable else ""})
         for feature, signal in signals.items():
             features = random.normal(0, 0.3, (2 * SECONDS, 16))
             features[:, 3 if id == unrelated else 2] += 5
             for event in events(path).itertuples():
                 features[2 * event.start : 2 * event.end, "ab".index(event.label)] += signal
 
-            key = rows[-1][feature.encoder] = f"{id}-{feature.encoder}"
-            writer = RowWriter(layout.video_features(key))
+            request = FeatureRequest(footage=spec.footage[id], encoder=encoders[feature.encoder])
+            writer = RowWriter(spec.layout.video_features(request.key))
             for row in features.astype(np.float16):
                 writer.append({feature.name: row})
             writer.finish(feature_attributes([feature], Timing(15, 0, SECONDS, missing)))
-    write_table(SPEC.embedding_shards(layout)[0], pa.Table.from_pylist(rows))
-
-    labels.to_csv(folder / "events.csv", index=False)
-    dataset = DatasetConfig(
-        format="events",
-        annotations={"events": str(folder / "events.csv")},
-        videos=[str(folder)],
-        window=SPEC.window,
-        cross_validation=SPEC.num_folds,
-        probe="headers",
-    )
-    build_manifest(ManifestSpec(name="d", dataset=dataset), layout.manifest_folder("d"), 1)
-    return layout
+    return spec
 
 
 def fit(folder: Path, labels: pd.DataFrame, **options: Any) -> Fitted:
     """Fit on the result of ``write_run``."""
-    layout = write_run(folder, labels, **options)
-    names = [FEATURE.encoder, AUXILIARY.encoder, APPEARANCE.encoder]
-    encoders = {name: {"identity": {}, "code": encoder_code(name), "key": ""} for name in names}
-    return fit_timelines(SPEC, layout, {"frames": {"frames": {}}, "encoders": encoders})
+    return fit_timelines(write_run(folder, labels, **options))

@@ -4,23 +4,19 @@ from dataclasses import replace
 from pathlib import Path
 
 import pyarrow as pa
+from pydantic import TypeAdapter
 
 from pipeline_lib.artifacts.layout import EVENTS, MANIFEST
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.data.datasets.custom import in_all_splits
-from pipeline_lib.data.labels.classes import split_marker
-from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, MARKERS, Event, Recording, Span
+from pipeline_lib.data.labels.events import BACKGROUND, Recording
 from pipeline_lib.data.labels.recordings import read_recordings
 from pipeline_lib.data.listing.annotation_files import all_sources, composed
 from pipeline_lib.data.listing.matching import VIDEO_SUFFIXES, split_suffix
 from pipeline_lib.data.listing.schema import ACCEPTED, UNLABELED, ListedVideo, Listing
-from pipeline_lib.data.video.observation import Observation
-from pipeline_lib.data.video.regions import Region
 
-REGIONS = "regions.parquet"
-_SCHEMA = pa.schema({"id": pa.string(), "label": pa.string(), "start": pa.float64(), "end": pa.float64()})
-_REGION_SCHEMA = pa.schema({"id": pa.string(), "name": pa.string(), **dict.fromkeys(Region._fields[1:], pa.int64())})
+_JSON = TypeAdapter(list[Recording], config={"ser_json_inf_nan": "constants"})
 
 
 def recording_id(recording: Recording) -> str:
@@ -50,40 +46,24 @@ def listed_video(recording: Recording, dataset: DatasetConfig) -> ListedVideo:
 
 
 def read_events(dataset: DatasetConfig) -> Listing:
-    """List the recordings, with a table of all events, annotated and unscored spans, and one of the regions."""
-    videos = []
-    rows = []
-    classes = {BACKGROUND}
-    for recording in read_recordings(dataset):
-        video = listed_video(recording, dataset)
-        videos.append(video)
-        classes.update(video.labels)
-        for label, start, end, _ in recording.coding.rows():
-            rows.append({"id": video.id, "label": composed(label), "start": start, "end": end})
-
-    regions = [{"id": video.id, **video.region._asdict()} for video in videos if video.region]
-    tables = {EVENTS: pa.Table.from_pylist(rows, _SCHEMA), REGIONS: pa.Table.from_pylist(regions, _REGION_SCHEMA)}
-    return Listing(videos, all_sources(dataset), sorted(classes), tables=tables)
+    """List the recordings, together with a table that holds the observation and all labels of each as JSON."""
+    recordings = read_recordings(dataset)
+    videos = [listed_video(recording, dataset) for recording in recordings]
+    classes = {BACKGROUND, *(label for video in videos for label in video.labels)}
+    documents = [_JSON.dump_json([recording]).decode() for recording in recordings]
+    table = pa.table({"id": [video.id for video in videos], "recording": documents})
+    return Listing(videos, all_sources(dataset), sorted(classes), tables={EVENTS: table})
 
 
 def listed_recordings(folder: Path) -> dict[str, Recording]:
-    """Read the usable recordings of a manifest by id. Their ``subset`` and ``seconds`` are not filled in."""
+    """Read the usable recordings of a manifest by id, with the groups that the data checks assigned to them."""
+    documents = {row["id"]: row["recording"] for row in read_table(folder / EVENTS).to_pylist()}
     recordings = {}
-    for row in read_table(folder / MANIFEST).to_pylist():
+    for row in read_table(folder / MANIFEST, ["id", "status", "group"]).to_pylist():
         if row["status"] == ACCEPTED:
             id = row["id"]
-            recordings[id] = Recording(Observation((row["path"],), name=id), row["group"] or id, subset="", seconds=0.0)
-    for row in read_table(folder / REGIONS).to_pylist():
-        recording = recordings.get(row.pop("id"))
-        if recording:
-            recording.observation = replace(recording.observation, region=Region(**row))
-    for row in read_table(folder / EVENTS).to_pylist():
-        recording = recordings.get(row.pop("id"))
-        if recording and row["label"] == ANNOTATED:
-            recording.annotated.append(Span(row["start"], row["end"]))
-        elif recording and row["label"].startswith(MARKERS):
-            prefix, label = split_marker(row["label"])
-            recording.coding.markers[prefix].setdefault(label, []).append(Span(row["start"], row["end"]))
-        elif recording:
-            recording.events.append(Event(**row))
+            # Class names are compared in one Unicode normal form, but paths have to keep theirs.
+            (original,) = _JSON.validate_json(documents[id])
+            (normalized,) = _JSON.validate_json(composed(documents[id]))
+            recordings[id] = replace(normalized, observation=original.observation, group=row["group"] or id)
     return recordings

@@ -49,6 +49,7 @@ class _Options:
     classes: Sequence[str]
     regions: Path | None
     sheet: Path | None
+    videos: str | None
 
     def open_table(self, path: Path, notes: LabelNotes | None = None) -> LabelTable:
         """Open a table with the user's columns and classes."""
@@ -302,7 +303,8 @@ def _scan_file(path: Path, options: _Options) -> DatasetScan:
             has_events = options.kind != "clips" and any(row.span for row in rows)
     else:
         names = options.open_table(path).paths()
-    return _scan_files({"train": path}, _roots(path, names), options, has_events)
+    roots = [options.videos] if options.videos else _roots(path, names)
+    return _scan_files({"train": path}, roots, options, has_events)
 
 
 def typical_seconds(files: Sequence[str]) -> float:
@@ -349,6 +351,7 @@ def scan_dataset(
     classes: Sequence[str] = (),
     regions: Path | None = None,
     sheet: Path | None = None,
+    videos: str | None = None,
 ) -> DatasetScan:
     """Infer the configuration of a dataset, and read its labels. Videos without one are in the subset ``unlabeled``.
 
@@ -360,6 +363,7 @@ def scan_dataset(
         classes: The labels, columns or tiers that are classes, as for ``ClassMap``.
         regions: A CSV of regions.
         sheet: The study sheet (docs/sheet.md), which need not exist yet.
+        videos: The folder at which the paths in a label file start. By default, it is the folder of that file.
 
     Raises:
         UserError: If the labels cannot be read, or could be read in more than one way.
@@ -369,7 +373,7 @@ def scan_dataset(
     if not path.exists():
         raise UserError(f"{path}: there is no such folder or file.")
 
-    options = _Options(kind, columns or {}, classes, regions, sheet)
+    options = _Options(kind, columns or {}, classes, regions, sheet, videos)
     if path.is_dir():
         scan = _scan_folder(path, options)
     elif path.suffix.lower() in VIDEO_SUFFIXES:

@@ -112,7 +112,7 @@ def _warnings(scan: DatasetScan, source: Path) -> list[str]:
         if str(path) not in scan.dataset.annotations.values():
             notes.warn(
                 "Some files are not read: {}. If one holds your labels, give it in place of the folder, or name its "
-                "columns of classes with --classes. Files that were added after the first run need --force.",
+                "columns of classes with --classes.",
                 path.name,
             )
     if source.is_dir():

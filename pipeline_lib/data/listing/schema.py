@@ -314,6 +314,13 @@ class Finding:
         """The number with its unit, such as ``3 videos``. Empty for 0."""
         return counted(self.num_videos, "video") if self.num_videos else ""
 
+    @property
+    def message(self) -> str:
+        """The whole finding as one paragraph."""
+        count = f" ({self.count})" if self.count else ""
+        examples = f": {self.examples}" if self.examples else ""
+        return " ".join(filter(None, [f"{self.found.removesuffix('.')}{count}{examples}.", self.done, self.advice]))
+
     def given(self, options: Collection[str]) -> "Finding":
         """Return the finding without its warning and advice if the option that it recommends is in ``options``."""
         return replace(self, level="info", advice="") if self.option in options else self

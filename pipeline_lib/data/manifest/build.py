@@ -502,13 +502,16 @@ def _write_files(
     return summary
 
 
-def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[str, Any]:
+def build_manifest(
+    spec: ManifestSpec, output: Path, num_workers: int, probe_cache: Path | None = None
+) -> dict[str, Any]:
     """Write a dataset's ``manifest.parquet``, ``summary.json`` and shard lists, and return the summary.
 
     Args:
         spec: The dataset and its name.
-        output: The manifest's folder, which also holds the cache of probes.
+        output: The manifest's folder.
         num_workers: Number of processes that probe videos.
+        probe_cache: The file that caches the probes. By default, it is in ``output``.
 
     Raises:
         UserError: If the annotations are malformed, or too many videos are unusable.
@@ -521,7 +524,7 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
         listing, videos = list_videos(name, listing_config)
         videos, index = _with_paths(videos, dataset)
 
-        probed, num_cached = _probe_all(videos, index, dataset, output / ".probes.jsonl", num_workers)
+        probed, num_cached = _probe_all(videos, index, dataset, probe_cache or output / ".probes.jsonl", num_workers)
         probes = dict.fromkeys((video.path for video in videos), Probe()) | probed
         # Several videos may be parts of one source, but only one can be a file that was cut already.
         videos = list(_reject_same_files(_part_of_source(video, probes[video.path]) for video in videos))
@@ -584,9 +587,11 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
         findings += footage_findings({video.id: probed[video.path] for video in accepted if video.path in probed})
         if is_for_fit:
             findings = [finding.given(FrameFormat.model_fields) for finding in findings]
-        for warning in listing.notes.messages():
-            logger.warning(warning)
-        logger.info(findings_text(sort_findings(findings), f"Data checks of {name}"))
+        else:
+            # `fit` reports these itself.
+            for warning in listing.notes.messages():
+                logger.warning(warning)
+            logger.info(findings_text(sort_findings(findings), f"Data checks of {name}"))
 
         # Official classes count without a video too, unless the filter is to leave some out.
         official = None if dataset.filter.classes or dataset.filter.largest_classes else listing.classes

@@ -16,13 +16,11 @@ from huggingface_hub.utils import disable_progress_bars  # type: ignore[attr-def
 from safetensors import SafetensorError, safe_open
 
 from pipeline_lib.artifacts.atomic import write_bytes
-from pipeline_lib.artifacts.checksums import digest, file_digest
+from pipeline_lib.artifacts.checksums import cached_file_digest, digest
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.models.pretrained.sources import Source
-from pipeline_lib.utils.caches import private_folder
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.network import unreachable
-from pipeline_lib.utils.platforms import change_time_ns
 
 logger = logging.getLogger(__name__)
 
@@ -103,24 +101,7 @@ def weights_digest(folder: Path) -> str:
     Each file is hashed once on a machine, and again when it has been written to.
     """
     paths = [*_weights_files(folder), *(folder / name for name in _CONFIGS)]
-    return digest({path.name: _cached_file_digest(path) for path in paths if path.is_file()})
-
-
-def _cached_file_digest(path: Path) -> str:
-    cache = private_folder()
-    if cache is None:
-        return file_digest(path)
-    # Unlike the modification time, the change time cannot be set back.
-    status = path.stat()
-    entry = (
-        cache / "digests" / digest([str(path.resolve()), status.st_ino, status.st_size, change_time_ns(path, status)])
-    )
-    with suppress(OSError):
-        return entry.read_text()
-    checksum = file_digest(path)
-    with suppress(OSError):
-        write_bytes(entry, checksum.encode())
-    return checksum
+    return digest({path.name: cached_file_digest(path) for path in paths if path.is_file()})
 
 
 def cached(model: str) -> Path | None:

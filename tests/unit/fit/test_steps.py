@@ -6,7 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pandas as pd
 import pytest
-from synthetic_recordings import APPEARANCE, AUXILIARY, FEATURE, SPEC, events, fit, write_run
+from synthetic_recordings import APPEARANCE, AUXILIARY, FEATURE, events, fit, write_run
 from tiny_backbones import tiny_backbone
 
 from pipeline_lib.config.fit import EncoderOptions
@@ -20,7 +20,7 @@ from pipeline_lib.utils.errors import TooFewLabels
 
 
 @pytest.fixture(scope="module")
-def layout(tmp_path_factory):
+def spec(tmp_path_factory):
     """Two training recordings, the first annotated only up to 30 s, and one for validation. A step lasts 0.5 s."""
     extra = pd.DataFrame({"path": "a.mp4", "label": ["annotated", "b"], "start": [0, 1.05], "end": [30, 1.2]})
     labels = pd.concat([events("a.mp4")[:3], extra, events("b.mp4"), events("c.mp4", "validation")])
@@ -28,8 +28,8 @@ def layout(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def steps(layout) -> Steps:
-    return Steps(SPEC, layout, FeatureStore(SPEC, layout))
+def steps(spec) -> Steps:
+    return Steps(spec, FeatureStore(spec))
 
 
 def with_states(steps: Steps, *recordings: str) -> Steps:
@@ -59,12 +59,12 @@ def test_events_have_three_phases_and_unannotated_or_missing_time_is_unknown(ste
 
 def test_overlapping_classes_get_a_chain_each_and_one_recording_is_split_by_time(tmp_path):
     labels = pd.concat([events("a.mp4").assign(label="a"), events("a.mp4")[:5].assign(label="b")])
-    layout = write_run(tmp_path, labels)
-    steps = Steps(SPEC, layout, FeatureStore(SPEC, layout))
+    spec = write_run(tmp_path, labels)
+    steps = Steps(spec, FeatureStore(spec))
     assert steps.targets.shape[1:] == (2, 4)
     assert steps.targets.states[[7, 8, 10, 13, 14, 108]].T.tolist() == [[0, 1, 2, 3, 0, 1], [0, 1, 2, 3, 0, 0]]
 
-    splits, is_split_by_time = split_steps(SPEC, steps)
+    splits, is_split_by_time = split_steps(spec, steps)
     assert is_split_by_time
     assert [fold.held_out.sum() for fold in splits.folds] == [40, 40, 40]
     # The windows that vote on a training step and on a held-out one share no frame.
@@ -73,7 +73,7 @@ def test_overlapping_classes_get_a_chain_each_and_one_recording_is_split_by_time
 
 
 def test_each_step_is_held_out_once_and_only_known_ones_have_weight(steps):
-    splits, is_split_by_time = split_steps(SPEC, steps)
+    splits, is_split_by_time = split_steps(spec, steps)
     assert (is_split_by_time, splits.held_out, len(splits.folds)) == (False, "validation", 2)
     assert (sum(split.held_out.astype(int) for split in splits.all) == 1).all()
 
@@ -84,8 +84,8 @@ def test_each_step_is_held_out_once_and_only_known_ones_have_weight(steps):
         np.testing.assert_array_equal(split.fusion_weights, expected / 4)
 
 
-def test_held_out_labels_change_no_decoder_and_the_true_ones_are_found(steps, layout):
-    store = FeatureStore(SPEC, layout)
+def test_held_out_labels_change_no_decoder_and_the_true_ones_are_found(steps, spec):
+    store = FeatureStore(spec)
     held_out = steps.targets.videos == 2
 
     def predict(steps: Steps) -> np.ndarray:
@@ -160,10 +160,10 @@ def test_a_vote_reaches_the_step_at_its_offset_and_the_ends_are_repeated():
 )
 def test_each_auxiliary_encoder_is_kept_only_if_it_finds_more_events(motion, activity, appearance, used, tmp_path):
     labels = pd.concat([events("a.mp4"), events("b.mp4")])
-    layout = write_run(tmp_path, labels, signals={FEATURE: motion, AUXILIARY: activity, APPEARANCE: appearance})
-    store = FeatureStore(SPEC, layout)
-    steps = Steps(SPEC, layout, store)
-    split = split_steps(SPEC, steps)[0].final
+    spec = write_run(tmp_path, labels, signals={FEATURE: motion, AUXILIARY: activity, APPEARANCE: appearance})
+    store = FeatureStore(spec)
+    steps = Steps(spec, store)
+    split = split_steps(spec, steps)[0].final
     model = cross_validate(steps.targets, [split], store)[split]
     assert {AUXILIARY, APPEARANCE} <= {key.feature for key in model.fusion().weights}
 

@@ -1,22 +1,19 @@
 """Read the stored features of a run of ``fit`` as arrays."""
 
-from contextlib import chdir
 from pathlib import Path
 
 import numpy as np
 import pandas as pd
 
-from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.fit import NAME, run_layout
-from pipeline_lib.config_loader.load import find_project
 from pipeline_lib.data.datasets.events import listed_recordings
 from pipeline_lib.data.labels.events import BACKGROUND, Recording, active, known
-from pipeline_lib.data.listing.schema import ACCEPTED, TEST, UNLABELED
+from pipeline_lib.data.listing.schema import TEST, UNLABELED
 from pipeline_lib.data.video.reader import missing_fraction
 from pipeline_lib.data.video.views import STEPS_PER_WINDOW, step_times
 from pipeline_lib.encoders.store import FeatureStore
-from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.fit.run import open_run
 from pipeline_lib.utils.errors import UserError, nearest
 
 
@@ -43,20 +40,11 @@ class RunFeatures:
     """
 
     def __init__(self, run: str | Path) -> None:
-        run = Path(run).absolute()
-        if run_layout(run) is None:
-            raise UserError(f"{run} is not an output folder of `fit`.")
-        project = find_project().absolute()
-        with chdir(run):
-            plan = load_plan(project, [run / "config.yaml"], requested=())
-            spec = plan.fusion(NAME)
-        layout = Layout(run / plan.layout.root)
-        self._store = FeatureStore(spec, layout)
+        spec = open_run(run)
+        self._store = FeatureStore(spec)
         self.names = list(self._store.specs)
 
-        manifest = read_table(layout.manifest(spec.fusion.dataset)).to_pandas()
-        if set(manifest["id"][manifest["status"] == ACCEPTED]) != {*self._store.ids, *self._store.rejected}:
-            raise UserError(f"The features of {run} are not up to date. Run `flowdistill fit` again, which resumes.")
+        manifest = read_table(spec.manifest / MANIFEST).to_pandas()
         videos = manifest.set_index("id").loc[self._store.ids].reset_index()
         subsets = videos[f"subset_{spec.validation_split}"]
         groups = videos["group"].where(videos["group"] != "", videos["id"])
@@ -65,7 +53,7 @@ class RunFeatures:
         if spec.window is None:
             self.samples: pd.DataFrame = samples.assign(label=videos["labels"].map("|".join).mask(subsets == UNLABELED))
         else:
-            recordings = listed_recordings(layout.manifest_folder(spec.fusion.dataset))
+            recordings = listed_recordings(spec.manifest)
             windows = [self._windows(id, recordings[id], spec.window) for id in self._store.ids]
             self.samples = samples.merge(pd.concat(windows), on="id")
 

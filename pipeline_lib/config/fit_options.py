@@ -1,0 +1,237 @@
+"""Read and write the options of a run of ``flowdistill fit``, which the run stores in its ``config.yaml``.
+
+The file holds only what the user chose. Everything else is inferred again by every fit, so that a refit behaves like a
+fresh one. Paths are absolute in memory and relative to the run on disk, so a project can be moved or copied.
+"""
+
+import json
+import os
+import textwrap
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Literal, Self
+
+import yaml
+from pydantic import Field, ValidationError
+
+from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.layout import RunLayout
+from pipeline_lib.config.base import Section
+from pipeline_lib.config.fit import HEADER, run_layout
+from pipeline_lib.config.merge import read_yaml
+from pipeline_lib.utils.errors import UserError, nearest
+from pipeline_lib.utils.platforms import relative_path
+from pipeline_lib.utils.storage import as_path, is_remote
+
+EXCLUDE_FROM_FINGERPRINT = True
+
+DATASET_KEYS = (
+    "filter",
+    "group_pattern",
+    "infer_groups",
+    "max_failed_fraction",
+    "max_reject_fraction",
+    "max_seconds",
+    "min_frames",
+    "min_short_side",
+    "on_decode_error",
+    "probe",
+    "probe_timeout_seconds",
+)
+"""The keys of ``DatasetConfig`` that ``FitOptions.dataset`` may set. ``fit`` infers the remaining ones."""
+
+_PREAMBLE = f"""{HEADER}wrote this file. Keep this line, which marks the folder as a run.
+# To change an option, edit it here and run `flowdistill fit` on this folder. Paths are relative to this folder.
+"""
+
+
+class FitOptions(Section):
+    """The options of a run. ``flowdistill.fit`` documents those that are also command-line options."""
+
+    labels: str
+    """The label file, or the folder of videos."""
+    videos: str | None = None
+    """The folder that holds the videos, if they are not where the label file says."""
+    renamed: dict[str, str] = {}
+    """The new paths, below that folder, of the videos that --videos recognized by their content."""
+    kind: Literal["clips", "recordings"] | None = None
+    """Either clips or recordings. By default, it is inferred from the labels and the duration of the videos."""
+    classes: list[str] = []
+    """The classes to use, each as NAME, or as NAME=CLASS to rename it. "*" keeps all other classes."""
+    columns: dict[str, str] = {}
+    """The name of your column for each role, such as {start: tmin}."""
+    regions: str | None = None
+    """The CSV file of regions. The default is regions.csv in this folder, if it exists."""
+    sheet: str | None = None
+    """The study sheet. The default is sheet.csv in this folder, if it exists."""
+    window: float | None = Field(default=None, ge=0.2)
+    """Seconds of a recording that the model sees at once. The default is 2, or less if the events are brief."""
+    folds: int | None = Field(default=None, ge=2, le=20)
+    """The number of cross-validation folds. The default is 3, or 2 if there is a validation or test set."""
+    backbone: str | None = None
+    """A model on the Hub, ./FOLDER, xclip, vjepa2 or none. The default is xclip for clips and none for recordings."""
+    int8: bool | None = None
+    """Whether the backbone runs in int8 on the CPU. By default, it does unless this machine has a GPU."""
+    plugins: list[str] = []
+    """Python files or modules that register encoders."""
+    encoders: list[str] = []
+    """The plug-in encoders to use. By default, all encoders of the plug-ins are used."""
+    short_side: int = Field(default=360, ge=16)
+    """Larger frames are scaled down to this many pixels. Raise it if the subject is tiny."""
+    class_weights: bool = True
+    """Whether to weight each class by the inverse of its frequency."""
+    dataset: dict[str, Any] = {}
+    """Settings of the data checks (docs/keys.md), such as {infer_groups: false, max_reject_fraction: 0.8}."""
+
+    @classmethod
+    def parse(cls, values: Mapping[str, Any], origin: str = "") -> Self:
+        """Validate options, and raise a ``UserError`` that starts with ``origin`` for the first invalid one."""
+        for name in sorted(values.keys() - cls.model_fields.keys()):
+            raise UserError(f"{origin}`{name}` is not an option of `fit`. {nearest(name, cls.model_fields)}")
+        try:
+            options = cls.model_validate(values)
+        except ValidationError as error:
+            problem = error.errors()[0]
+            raise UserError(f"{origin}{problem['loc'][0]}: {problem['msg']}.") from None
+        for name in sorted(options.dataset.keys() - DATASET_KEYS):
+            raise UserError(f"{origin}dataset.{name} cannot be set for `fit`. {nearest(name, DATASET_KEYS)}")
+        return options
+
+    def map_paths(self, convert: Callable[[str], str]) -> Self:
+        """Return a copy in which ``convert`` has been applied to every path."""
+        paths = self.model_dump(include={"labels", "videos", "regions", "sheet"}, exclude_none=True)
+        changes: dict[str, Any] = {name: convert(path) for name, path in paths.items()}
+        changes["plugins"] = [convert(source) if source.endswith(".py") else source for source in self.plugins]
+        if self.backbone and (self.backbone.startswith((".", "~", "/")) or Path(self.backbone).is_absolute()):
+            changes["backbone"] = convert(self.backbone)
+        return self.model_copy(update=changes)
+
+
+class KnownVideo(Section):
+    """The size in bytes and the SHA-256 by which a video is recognized after it has been moved or renamed."""
+
+    size: int
+    digest: str
+
+
+class LastFit(Section):
+    """What a run remembers about its last fit. It helps to find moved files, and never affects the model."""
+
+    folder: str = ""
+    """Where the run was. If only the run has been moved since, its relative paths still start there."""
+    window: float | None = None
+    label_files: list[str] = []
+    videos: dict[str, KnownVideo] = {}
+
+    @classmethod
+    def read(cls, run: Path) -> Self:
+        """Read the record of a run. It is empty if the file is missing or damaged."""
+        with suppress(OSError, ValidationError):
+            return cls.model_validate_json(RunLayout(run).last_fit().read_bytes())
+        return cls()
+
+
+def absolute_path(path: str | Path, start: Path = Path()) -> str:
+    """Make a path absolute, with forward slashes. Links are not resolved, since the labels may name paths below one."""
+    if is_remote(path):
+        return str(as_path(path))
+    return Path(os.path.normpath((start / Path(path).expanduser()).absolute())).as_posix()
+
+
+def stored_path(path: str | Path, run: Path) -> str:
+    """Express a path relative to a run, with forward slashes. URLs and paths on another drive stay absolute."""
+    if is_remote(path):
+        return str(path)
+    relative = relative_path(path, run)
+    # The prefix distinguishes the folder of a backbone from a name on the Hub.
+    return relative if relative.startswith("..") or Path(relative).is_absolute() else f"./{relative}"
+
+
+def path_resolver(run: Path) -> Callable[[str], str]:
+    """Return a function that makes a run's stored paths absolute, whether or not the files were moved with the run."""
+    former_folder = Path(LastFit.read(run).folder or run)
+
+    def resolve(stored: str) -> str:
+        path = absolute_path(stored, run)
+        if stored.startswith("..") and not Path(path).exists():
+            former_path = absolute_path(stored, former_folder)
+            if Path(former_path).exists():
+                return former_path
+        return path
+
+    return resolve
+
+
+def read_options(run: Path) -> FitOptions | None:
+    """Read the options of a run, with absolute paths. Return None if the folder is not a run."""
+    layout = run_layout(run)
+    if layout is None:
+        return None
+    values = read_yaml(layout.config())
+    if "fusions" in values:
+        values = _from_workflow_config(run, values)
+    return FitOptions.parse(values, f"{layout.config()}: ").map_paths(path_resolver(run))
+
+
+def write_options(run: Path, options: FitOptions) -> None:
+    """Write the ``config.yaml`` of a run, unless it already holds these options. Defaults are written as comments."""
+    config = RunLayout(run).config()
+    options = options.map_paths(lambda path: stored_path(path, run))
+    chosen = options.model_dump(exclude_defaults=True)
+    previous = read_yaml(config) if config.is_file() else {}
+    if previous == chosen:
+        return
+    if "fusions" in previous:
+        write_bytes(config.with_suffix(".old.yaml"), config.read_bytes())
+
+    paragraphs = [_PREAMBLE]
+    for name, schema in FitOptions.model_json_schema()["properties"].items():
+        entry = yaml.safe_dump({name: getattr(options, name)}, allow_unicode=True, width=10_000)
+        paragraphs.append(f"# {schema['description']}\n{entry if name in chosen else textwrap.indent(entry, '# ')}")
+    write_bytes(config, "\n".join(paragraphs).encode())
+
+
+def _from_workflow_config(run: Path, config: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert the configuration of a run from the time when ``fit`` was a target of the Snakemake workflow."""
+    dataset = config["datasets"]["videos"]
+    model = config["fusions"]["model"]
+    labels = next(iter(dataset.get("annotations", {}).values()), dataset["videos"][0])
+    with suppress(FileNotFoundError):
+        labels = json.loads((run / ".options.json").read_bytes())["labels"]
+
+    def relocate(path: str) -> str:
+        # These runs stored absolute paths, and their project may have been moved since.
+        if is_remote(path) or (run / path).exists():
+            return path
+        parts = Path(path).parts
+        candidates = ("/".join(["..", *parts[first:]]) for first in range(1, len(parts)))
+        return next((candidate for candidate in candidates if (run / candidate).exists()), path)
+
+    values = {key: model[key] for key in ("encoders", "int8", "class_weights") if key in model}
+    values |= {key: dataset[key] for key in ("classes", "columns", "window") if key in dataset}
+    return values | {
+        "labels": relocate(labels),
+        "plugins": [relocate(source) for source in config.get("plugins", [])],
+        "kind": "recordings" if dataset.get("window") else "clips",
+        "folds": dataset["cross_validation"],
+        "backbone": model.get("backbone") or "none",
+        "short_side": config["frame_formats"]["decoded"]["short_side"],
+        "dataset": {key: dataset[key] for key in DATASET_KEYS if key in dataset},
+    }
+
+
+def annotation_files(run: Path) -> list[Path]:
+    """List the files that hold the labels of a run, so that no command overwrites them. Other paths have none."""
+    options = read_options(run)
+    if options is None:
+        return []
+    files = [options.labels, *map(path_resolver(run), LastFit.read(run).label_files)]
+    return [Path(file) for file in files if Path(file).is_file()]
+
+
+def run_plugins(run: Path) -> list[str]:
+    """List the plug-ins of a run. Missing files are omitted, so that the user can name their new location."""
+    options = read_options(run)
+    sources = options.plugins if options else []
+    return [source for source in sources if not source.endswith(".py") or Path(source).is_file()]

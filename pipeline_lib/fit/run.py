@@ -1,0 +1,261 @@
+"""Turn the sources of a run into a ``FitSpec``, and keep that record for ``review`` and other readers.
+
+A run's folder holds three kinds of files (docs/runs.md):
+
+- Sources are never lost: the options in ``config.yaml``, ``edits.csv``, ``regions.csv`` and ``sheet.csv``.
+- Everything in ``cache/`` can be deleted, which costs only time.
+- The models in ``models/`` are never modified.
+"""
+
+import logging
+import secrets
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from pydantic import ValidationError
+
+from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.checksums import digest, file_digest
+from pipeline_lib.artifacts.layout import FUSION, FUSION_PREDICTIONS, SUMMARY, RunLayout
+from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
+from pipeline_lib.artifacts.provenance import read_metadata
+from pipeline_lib.config.base import Section
+from pipeline_lib.config.data import DatasetConfig, FrameFormat
+from pipeline_lib.config.errors import parsed
+from pipeline_lib.config.fit import EncoderRecord, FeatureRequest, FitSpec, Footage
+from pipeline_lib.config.fit_options import FitOptions, absolute_path, read_options
+from pipeline_lib.config.job_specs import ManifestSpec
+from pipeline_lib.data.datasets.events import listed_recordings, recording_id
+from pipeline_lib.data.datasets.scan import scan_dataset
+from pipeline_lib.data.labels.events import Recording
+from pipeline_lib.data.manifest.build import build_manifest
+from pipeline_lib.data.video.content import read_shard_list
+from pipeline_lib.data.video.regions import read_regions
+from pipeline_lib.encoders.store import clip_footage, observed_footage
+from pipeline_lib.inference.timeline import Timeline, read_timelines
+from pipeline_lib.utils import cpu
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import as_path
+
+logger = logging.getLogger(__name__)
+
+EXCLUDE_FROM_FINGERPRINT = True
+
+DATASET_NAME = "videos"
+
+
+class RunState(Section):
+    """The cached outcome of the latest ``fit``."""
+
+    spec: FitSpec
+    training_key: str = ""
+    """The digest of everything that ``model`` was trained on."""
+    model: str = ""
+    """The SHA-256 of the resulting model file. It is empty if no model was trained."""
+
+    @classmethod
+    def read(cls, run: Path) -> "RunState | None":
+        """Read the state of a run. Return None if it is missing or damaged."""
+        with suppress(OSError, ValidationError):
+            return cls.model_validate_json(RunLayout(run).state().read_bytes())
+        return None
+
+    def write(self) -> None:
+        """Replace the state of the run."""
+        write_bytes(self.spec.layout.state(), self.model_dump_json().encode())
+
+
+@contextmanager
+def locked(run: Path) -> Iterator[None]:
+    """Hold the lock that lets only one ``fit`` or ``gc`` change a run at a time."""
+    with ExitStack() as stack:
+        try:
+            stack.enter_context(artifact_lock(run / "fit", wait_seconds=0))
+        except LockHeldError as error:
+            raise UserError(f"`fit` is already running in {run}, as {error.holder}. Wait for it, or stop it.") from None
+        yield
+
+
+def editable_files(run: Path, options: FitOptions, has_recordings: bool) -> dict[str, str]:
+    """Return the files that ``review`` writes, by their key in ``DatasetConfig``. They need not exist yet."""
+    layout = RunLayout(run)
+    files = {"edits": layout.edits().as_posix()}
+    if has_recordings:
+        files["regions"] = options.regions or layout.regions().as_posix()
+        files["sheet"] = options.sheet or layout.sheet().as_posix()
+    return files
+
+
+def label_files(dataset: DatasetConfig) -> list[str]:
+    """List the files that the labels are read from, including those that do not exist yet."""
+    return list(filter(None, [*dataset.annotations.values(), dataset.edits, dataset.regions, dataset.sheet]))
+
+
+def _labels_digest(dataset: DatasetConfig) -> str:
+    return digest([path.is_file() and file_digest(path) for path in map(as_path, label_files(dataset))])
+
+
+def infer_dataset(run: Path, options: FitOptions) -> DatasetConfig:
+    """Infer the format, the video folders, the window and the number of folds from the labels as they are now."""
+    for name, path in options.model_dump(include={"regions", "sheet", "videos"}, exclude_none=True).items():
+        if not as_path(path).exists():
+            raise UserError(f"{name}: {path} does not exist. Give its new location, or pass `--reset {name}`.")
+
+    files = {name: Path(path) for name, path in editable_files(run, options, has_recordings=True).items()}
+    existing = {name: path for name, path in files.items() if path.is_file()}
+    scan = scan_dataset(
+        as_path(options.labels),
+        options.kind,
+        options.columns,
+        options.classes,
+        regions=files["regions"] if "regions" in existing and read_regions(files["regions"]) else None,
+        sheet=existing.get("sheet"),
+        videos=options.videos,
+    )
+    if options.window and not scan.recordings:
+        raise UserError("--window applies to recordings, but these videos are read as clips. Pass `--reset window`.")
+
+    # If there is a held-out set, the folds only serve to find doubtful labels.
+    has_held_out_set = any(video.subsets[0] in ("test", "validation") for video in scan.videos)
+    settings: dict[str, Any] = {
+        "cross_validation": options.folds or (2 if has_held_out_set else 3),
+        "min_frames": 2,
+        "num_shards": 1,
+    }
+    if scan.recordings:
+        # Corrupt frames are found while the features are extracted, which saves decoding every recording twice.
+        settings |= {"window": options.window or scan.dataset.window, "probe": "headers"}
+    settings |= editable_files(run, options, bool(scan.recordings)) | options.dataset
+    return parsed(DatasetConfig, scan.dataset.model_dump() | settings, f"{RunLayout(run).config()}: dataset")
+
+
+def make_spec(run: Path, options: FitOptions, dataset: DatasetConfig, num_cores: int) -> FitSpec:
+    """Check and split the videos, and identify each by its content. The spec has no encoders yet.
+
+    The manifest goes into a new folder. So the folds never depend on an earlier fit, and a fit that fails does not
+    disturb the readers of the previous manifest.
+
+    Args:
+        run: The absolute path of the run.
+        options: The options of this fit.
+        dataset: The result of ``infer_dataset``.
+        num_cores: The number of processes that probe videos.
+    """
+    layout = RunLayout(run)
+    spec = FitSpec(
+        run=run,
+        dataset=dataset,
+        manifest=layout.manifests() / secrets.token_hex(4),
+        # Hashed before they are read, so that an edit during the fit marks the model as outdated.
+        labels_digest=_labels_digest(dataset),
+        frame_format=FrameFormat(short_side=options.short_side, fps=30, jpeg_quality=100),
+        class_weights=options.class_weights,
+    )
+    try:
+        build_manifest(ManifestSpec(name=DATASET_NAME, dataset=dataset), spec.manifest, num_cores, layout.probes())
+    except UserError as error:
+        error.args = (str(error).replace(f"datasets.{DATASET_NAME}.", "dataset."),)
+        raise
+
+    footage: dict[str, Footage] = {}
+    if dataset.window:
+        for id, recording in listed_recordings(spec.manifest).items():
+            footage[id] = observed_footage(recording.observation, recording.seconds - recording.start)
+    else:
+        footage = {entry["id"]: clip_footage(entry) for entry in read_shard_list(spec.video_list)}
+    return spec.model_copy(update={"footage": footage})
+
+
+def current_encoders(run: Path) -> dict[str, EncoderRecord]:
+    """Return the encoders of a run's current model, which after a restore may differ from those of the latest fit."""
+    if not (run / FUSION).is_file():
+        return {}
+    return {name: EncoderRecord(**record) for name, record in read_metadata(run / FUSION)["config"]["encoders"].items()}
+
+
+def open_run(folder: str | Path) -> FitSpec:
+    """Describe the videos, labels and features of a run as of its latest ``fit``.
+
+    If the run has been moved or its cache deleted, the labels are read again. No features are computed.
+
+    Raises:
+        UserError: If the folder is not a run, or if its labels are needed and cannot be read.
+    """
+    run = Path(absolute_path(folder))
+    options = read_options(run)
+    if options is None:
+        raise UserError(f"{folder} is not an output folder of `fit`. Run `flowdistill fit VIDEOS -o {folder}` first.")
+    state = RunState.read(run)
+    if state and state.spec.run == run and (state.spec.manifest / SUMMARY).is_file():
+        return state.spec
+
+    try:
+        spec = make_spec(run, options, infer_dataset(run, options), cpu.cores())
+    except UserError:
+        # A run that was copied without its videos can still show its results.
+        manifest = state and RunLayout(run).manifests() / state.spec.manifest.name
+        if not state or not manifest or not (manifest / SUMMARY).is_file():
+            raise
+        dataset = state.spec.dataset.model_copy(update=editable_files(run, options, bool(state.spec.window)))
+        return state.spec.model_copy(update={"run": run, "manifest": manifest, "dataset": dataset})
+
+    if state:
+        kept = {name: getattr(state.spec, name) for name in ("encoders", "rejected", "labels_digest")}
+        state = state.model_copy(update={"spec": spec.model_copy(update=kept)})
+    else:
+        state = RunState(spec=spec)
+    with suppress(UserError), locked(run):
+        state.write()
+    return state.spec
+
+
+def is_up_to_date(run: Path) -> bool:
+    """Return whether the current model of an opened run was trained on its label files and edits as they are now."""
+    state = RunState.read(run)
+    if state is None or not (run / FUSION).is_file():
+        return False
+    return state.spec.labels_digest == _labels_digest(state.spec.dataset) and state.model == file_digest(run / FUSION)
+
+
+def held_out_timelines(spec: FitSpec, weights: Path | None, recordings: Sequence[Recording]) -> list[Timeline | None]:
+    """Look up a model's held-out predictions by content, so that they follow a renamed video but not a moved region.
+
+    Args:
+        spec: The run.
+        weights: A saved model of recordings, or None.
+        recordings: The recordings as they are now.
+
+    Returns:
+        The timeline of each recording, or None if the model has not seen that footage.
+    """
+    metadata = read_metadata(weights) if weights else {}
+    if weights is None or "footage" not in metadata or not metadata["config"]["finds_events"]:
+        return [None] * len(recordings)
+    stored = dict(zip(metadata["footage"], read_timelines(weights.with_name(FUSION_PREDICTIONS)), strict=True))
+
+    timelines = []
+    for recording in recordings:
+        try:
+            footage: Footage | None = observed_footage(recording.observation)
+        except OSError:
+            # The disk with the videos may be unplugged.
+            footage = spec.footage.get(recording_id(recording))
+        timelines.append(stored.get(footage.key) if footage else None)
+    return timelines
+
+
+def unused_files(spec: FitSpec) -> list[Path]:
+    """List the cached features that neither the latest fit nor the current model needs."""
+    if not spec.encoders:
+        raise UserError(f"It is not known yet which features {spec.run} needs. Run `flowdistill fit` on it first.")
+    keys = set()
+    for encoder in (*spec.encoders.values(), *current_encoders(spec.run).values()):
+        keys.update(FeatureRequest(footage=footage, encoder=encoder).key for footage in spec.footage.values())
+
+    # A recording has further files, which are called KEY-0, KEY-1 and so on.
+    files = [path for path in spec.layout.feature_store().glob("*/*") if path.stem.partition("-")[0] not in keys]
+    # Earlier versions kept their cache in this folder.
+    former_cache = spec.run / "output"
+    return sorted(files) + ([former_cache] if (former_cache / "manifests" / DATASET_NAME).is_dir() else [])

@@ -1,0 +1,39 @@
+"""The jobs of `flowdistill fit --profile`, which extract the features that a run's store lacks.
+
+This is a separate workflow. It runs in the folder of job files that `pipeline_lib/fit/extract.py` has prepared.
+"""
+
+import signal
+import sys
+
+from pipeline_lib.orchestration.interrupts import end_jobs_on_interrupt, interrupt_with_watcher
+from pipeline_lib.utils.gpu import visible_gpus
+
+# The profiles send this signal before the time limit so that training can save a checkpoint. These jobs do not need it.
+signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+
+
+resource_scopes:
+    gpu_permille="local",
+
+
+rule embed:
+    """Add the features of a batch of videos to the store, and list the videos that could not be decoded."""
+    input:
+        "{index}.job.json",
+    output:
+        "{index}.rejected.json",
+    log:
+        "logs/{index}.log",
+    threads: 2
+    resources:
+        gpu_permille=1000 if visible_gpus() else 0,
+    params:
+        python=sys.executable,
+    shell:
+        "{params.python:q} -m pipeline_lib job embed --job {input} --output {output} --threads {threads} >> {log} 2>&1"
+
+
+onstart:
+    end_jobs_on_interrupt()
+    interrupt_with_watcher()
