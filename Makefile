@@ -81,6 +81,7 @@ lint: $(STAMP) ## check the format, lint and types of Python and JavaScript, the
 	$(BIN)/snakefmt --check Snakefile rules
 	$(DENO) fmt --check
 	$(DENO) lint --quiet
+	$(DENO) check --quiet pipeline_lib/review/static/app.js
 	$(BIN)/hadolint Dockerfile
 	@PATH="$(CURDIR)/$(BIN):$$PATH" snakemake --lint
 

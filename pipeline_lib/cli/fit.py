@@ -136,6 +136,18 @@ def history(
 
 def review(
     run: Annotated[Path, Argument(help="An output folder of `fit`.")],
+    coder: Annotated[
+        str | None,
+        Option(metavar="NAME", help="Who is coding. Each coder sees and edits a separate set of bouts."),
+    ] = None,
+    blind: Annotated[
+        bool,
+        Option("--blind", help="With --coder: hide file names, treatments and the model, and shuffle the recordings."),
+    ] = False,
+    train_on: Annotated[
+        str | None,
+        Option(metavar="NAME", help="From now on, use this coder's labels for training and results, and exit."),
+    ] = None,
     port: Annotated[int, Option(min=0, max=65535, help="Port on 127.0.0.1.", show_default="a free one")] = 0,
     browser: Annotated[bool, Option(help="Open the page in a browser.")] = True,
     output: Annotated[
@@ -162,9 +174,8 @@ def review(
     from pipeline_lib.review.server import serve
     from pipeline_lib.review.session import Session
 
-    common.reject_options("--output", port=output and port)
     common.reject_options("--select", check=select and check)
-    common.reject_options("--results", select=results and select, check=results and check, port=results and port)
+    common.reject_options("--results", select=results and select, check=results and check)
     if by_subject and not results:
         raise UserError("--by-subject needs --results.")
     if (select or check) and not output:
@@ -173,9 +184,19 @@ def review(
         # It may well hold labels.
         raise UserError(f"{output} exists. Choose another --output, or delete it.")
 
-    session = Session(run)
-    if unapplied := session.unapplied():
-        logger.warning(f"Edits of missing, changed or held-out videos are not applied: {', '.join(unapplied)}.")
+    for name, is_given in {"--output": output, "--results": results, "--train-on": train_on is not None}.items():
+        if is_given:
+            common.reject_options(name, coder=coder, blind=blind, port=port)
+
+    session = Session(run, coder, blind)
+    if train_on is not None:
+        common.reject_options("--train-on", output=output, results=results)
+        session.train_on(train_on)
+        print(f"The labels of {train_on} will be used for training. To retrain, run: flowdistill fit {run}")
+        return
+
+    for warning in session.warnings():
+        logger.warning(warning)
     if output is None:
         if results:
             print(session.results(by_subject).to_string(index=False, na_rep=""))

@@ -23,8 +23,11 @@ from pipeline_lib.data.labels.edits import (
     current_names,
     edit_clip,
     edits_by_video,
+    follow_renames,
     held_out_subset,
     latest_labels,
+    logged_renames,
+    unapplied_edits,
 )
 from pipeline_lib.data.labels.tables import NO_CLASS
 from pipeline_lib.data.listing.schema import TEST, UNLABELED, ListedVideo
@@ -35,7 +38,7 @@ from pipeline_lib.fit.run import DATASET_NAME
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.review.selection import choose_batch, decisions, label_margins, leave_one_out, project
 from pipeline_lib.review.videos import read_or_recall, usable_videos
-from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.errors import UserError, first_few
 
 logger = logging.getLogger(__name__)
 
@@ -44,6 +47,11 @@ Labels = tuple[str, ...]
 
 def _is_multi_label(labels: dict[str, Labels]) -> bool:
     return any(len(names) != 1 for names in labels.values())
+
+
+def _accepted(edits: Sequence[Edit]) -> set[VideoKey]:
+    """Return the clips whose current label is an accepted suggestion."""
+    return {key for key, edit in latest_labels(edits).items() if edit.is_accepted}
 
 
 class _Labeled(NamedTuple):
@@ -133,11 +141,18 @@ class Clips:
                 labels[id] = edited.labels
         return labels
 
+    def match_classes(self, edits: Sequence[Edit]) -> list[Edit]:
+        """Rewrite the edits of classes that the user has since renamed in the label files."""
+        return follow_renames(edits, logged_renames(self.classes, edits))
+
     def state(self, edits: Sequence[Edit]) -> dict[str, Any]:
-        """Count the labels."""
+        """Count the labels, and warn about edits that have no effect."""
         labels = self._labels(edits)
         num_labeled = len(labels.keys() & self._ids)
+        unapplied = unapplied_edits(edits, {video.key for video in self.videos.values()}, CLIP_ACTIONS)
+        warning = f"Edits of missing, changed or held-out clips are not applied: {first_few(unapplied, 3)}."
         return {
+            "warnings": [warning] if unapplied else [],
             "counts": Counter(chain(*labels.values())),
             "multi_label": _is_multi_label(labels),
             "num_unlabeled": len(self.videos) - num_labeled,
@@ -161,7 +176,10 @@ class Clips:
 
         clips = []
         for choice in choose_batch(self._points, labeled.rows, labeled.targets, pool, size, labeled.multi_label):
-            prediction = None if choice.suggestion is None else labeled.names(choice.suggestion)
+            prediction = None
+            # The random sample measures the model's accuracy, so the model must not suggest its labels.
+            if choice.suggestion is not None and choice.reason != "random":
+                prediction = labeled.names(choice.suggestion)
             clips.append(videos[choice.row].describe(reason=choice.reason, prediction=prediction))
         return clips
 
@@ -189,6 +207,7 @@ class Clips:
     def curve_point(self, edits: Sequence[Edit]) -> dict[str, Any]:
         """Count the training labels, the model-assisted ones, and the correct predictions on the random sample."""
         random = {edit.key for edit in edits if edit.reason == "random"}
+        random -= _accepted(edits)
         trained = [video for video in self.videos.values() if video.id in self._is_correct]
         random_hits = [self._is_correct[video.id] for video in trained if video.key in random]
         return {
@@ -216,7 +235,7 @@ class Clips:
             self._predictions[id] = tuple(compress(config.classes, is_present))
 
     def results(self, edits: Sequence[Edit]) -> pd.DataFrame:
-        """Return one row per clip, whose ``source`` is ``hand``, ``predicted`` or ``unknown``."""
+        """Return one row per clip, whose ``source`` is ``hand``, ``accepted``, ``predicted`` or ``unknown``."""
         labels = self._labels(edits)
         self._predict(self._usable.keys() - labels.keys())
         names = current_names(set(chain(*self._predictions.values())), self.classes, edits)
@@ -225,11 +244,14 @@ class Clips:
             if names.keys() >= set(predicted):
                 predictions[id] = sorted({names[label] for label in predicted})
 
+        accepted = _accepted(edits)
         rows = []
         for id, video in sorted(self._usable.items()):
             row = video.describe(subject=self._listed[id].group, clip=video.name, label="", source="unknown")
             if id in labels:
-                row.update(label="|".join(labels[id]) or NO_CLASS, source="hand")
+                row.update(
+                    label="|".join(labels[id]) or NO_CLASS, source="accepted" if video.key in accepted else "hand"
+                )
             elif id in predictions:
                 row.update(label="|".join(predictions[id]) or NO_CLASS, source="predicted")
             rows.append(row)

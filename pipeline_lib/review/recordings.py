@@ -1,7 +1,8 @@
 """Review the events of long recordings: the Recordings view."""
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from random import Random
@@ -24,22 +25,29 @@ from pipeline_lib.data.labels.edits import (
     held_out_subset,
 )
 from pipeline_lib.data.labels.events import (
-    ANNOTATED,
     BACKGROUND,
-    UNSCORED,
     Event,
     Recording,
     Span,
     active,
+    is_multi_label,
     is_within,
     merge_spans,
     point_classes,
     subtract_spans,
     total_seconds,
 )
-from pipeline_lib.data.labels.recording_edits import edit_recording, recording_key
+from pipeline_lib.data.labels.recording_edits import (
+    apply_edits,
+    coded_classes,
+    edit_recording,
+    match_classes,
+    recording_key,
+    training_coder,
+)
 from pipeline_lib.data.labels.recordings import read_recordings
-from pipeline_lib.data.listing.schema import UNLABELED
+from pipeline_lib.data.listing.schema import UNLABELED, LabelNotes
+from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.fit.run import held_out_timelines
 from pipeline_lib.inference.timeline import Timeline
 from pipeline_lib.review.bouts import bout_table, measure, suggest
@@ -105,6 +113,38 @@ def rank_spans(
     return sorted(spans, key=lambda span: -scores[span])
 
 
+def _done_fraction(recording: Recording) -> float:
+    """Return the fraction of a trial in which every class is known."""
+    unscored = [span for spans in recording.unscored.values() for span in spans]
+    return total_seconds(subtract_spans(recording.annotated, unscored)) / total_seconds([recording.span])
+
+
+def _summary(video: ReviewVideo, recording: Recording, coder: str | None) -> dict[str, Any]:
+    """Describe the progress of ``coder``, or else of the training coder, as a row of the overview."""
+    shown = recording.coded_by(coder or recording.coder)
+    coders = []
+    for name in recording.codings:
+        done = _done_fraction(recording.coded_by(name))
+        coders.append({"name": name, "done": done, "trains": name == recording.coder})
+    return video.describe(
+        file_id=video.key.content,
+        subject=recording.observation.subject or recording.group,
+        duration=total_seconds([recording.span]),
+        done=_done_fraction(shown),
+        num_events=len(shown.events),
+        coders=coders,
+    )
+
+
+def _with_sources(recording: Recording) -> Iterator[dict[str, Any]]:
+    """Yield the events of a recording, each with whether it comes from an accepted suggestion."""
+    for label in sorted({event.label for event in recording.events}):
+        events = [event for event in recording.events if event.label == label]
+        middles = np.array([(event.start + event.end) / 2 for event in events])
+        for event, is_accepted in zip(events, is_within(recording.accepted.get(label, []), middles), strict=True):
+            yield event._asdict() | {"is_accepted": bool(is_accepted)}
+
+
 def _read_originals(dataset: DatasetConfig) -> list[tuple[VideoKey, Recording]]:
     recordings = read_recordings(dataset.model_copy(update={"edits": None}))
     return [(recording_key(recording), recording) for recording in recordings]
@@ -129,7 +169,7 @@ class Recordings:
         schema = list[tuple[VideoKey, Recording]]
         self._originals = read_or_recall(spec.run, lambda: _read_originals(spec.dataset), schema, usable.values())
         recordings = [recording for _, recording in self._originals]
-        self.classes = sorted({event.label for recording in recordings for event in recording.events})
+        self.classes = coded_classes(recordings)
 
         self._held_out_subset = held_out_subset({recording.subset for recording in recordings})
         held_out_groups = {one.group or one.title for one in recordings if one.subset == self._held_out_subset}
@@ -150,9 +190,33 @@ class Recordings:
                 timeline = timeline.resample(fps, original.seconds - timeline.start)
             self._predictions.append(timeline.events if timeline else [])
 
+    @property
+    def observations(self) -> list[Observation]:
+        """All observations of the run, including held-out ones."""
+        return [recording.observation for _, recording in self._originals]
+
+    def match_classes(self, edits: Sequence[Edit]) -> list[Edit]:
+        """Rewrite the edits of classes that the user has since renamed in the label files."""
+        return match_classes(self._originals, edits, LabelNotes())
+
     def _edited(self, edits: Sequence[Edit]) -> list[Recording]:
-        histories = edits_by_video(edits, (key for key, _ in self._originals))
-        return [edit_recording(original, histories[key], self._held_out_subset) for key, original in self._originals]
+        return apply_edits(self._originals, edits, LabelNotes())
+
+    def edited(self, edits: Sequence[Edit], video: ReviewVideo) -> Recording:
+        """Return one recording with the edits applied."""
+        key, original = self._originals[self._indices[video.key]]
+        return edit_recording(original, edits_by_video(edits, [key])[key], self._held_out_subset, self.classes)
+
+    def coders(self, edits: Sequence[Edit]) -> list[str]:
+        """Return the sorted names of everybody who has coded a recording."""
+        return sorted({coder for recording in self._edited(edits) for coder in recording.codings})
+
+    def unscored(self, edits: Sequence[Edit], label: str, coder: str | None) -> Iterator[dict[str, Any]]:
+        """Yield the spans that a coder has finished, but in which the class ``label`` is still unknown."""
+        for video in self.videos.values():
+            recording = self.edited(edits, video)
+            for span in recording.coded_by(coder or recording.coder).unscored.get(label, []):
+                yield {"video": video.handle, "start": span.start, "end": min(span.end, recording.seconds)}
 
     def _model_classes(self, index: int, edits: Sequence[Edit]) -> dict[str, str]:
         """Map the classes that were predicted for a recording to their current names, except deleted ones."""
@@ -169,55 +233,65 @@ class Recordings:
         for edit in edits:
             if edit.action == "rename":
                 dismissed = [one._replace(label=edit.name) if one.label == edit.label else one for one in dismissed]
-            elif edit.action in ("reject", "delete") and edit.key == key:
+            elif edit.action in ("reject", "delete") and edit.key == key and edit.coder in (recording.coder, ""):
                 dismissed.append(Event(edit.label, *edit.span))
         return predictions, suggest(recording, predictions, dismissed)
 
-    def state(self, edits: Sequence[Edit]) -> dict[str, Any]:
-        """Count the events, and measure the annotated time and the background in it."""
-        recordings = self._edited(edits)
-        videos = []
-        annotated_seconds = event_seconds = seconds = 0.0
-        for video in self.videos.values():
-            recording = recordings[self._indices[video.key]]
-            annotated = total_seconds(recording.annotated)
-            videos.append(video.describe(done=annotated / recording.seconds))
-            annotated_seconds += annotated
-            event_seconds += total_seconds(Span(event.start, event.end) for event in recording.events)
-            seconds += recording.seconds
+    def state(self, edits: Sequence[Edit], coder: str | None = None) -> dict[str, Any]:
+        """Summarize the progress of ``coder``, or by default the labels that are used for training."""
+        notes = LabelNotes()
+        recordings = apply_edits(self._originals, edits, notes)
+        shown = [recording.coded_by(coder or recording.coder) for recording in recordings]
 
+        summaries = []
+        unscored_seconds: dict[str, float] = defaultdict(float)
+        annotated_seconds = event_seconds = 0.0
+        for video in self.videos.values():
+            index = self._indices[video.key]
+            summaries.append(_summary(video, recordings[index], coder))
+            annotated_seconds += total_seconds(recordings[index].annotated)
+            event_seconds += total_seconds(Span(event.start, event.end) for event in recordings[index].events)
+            for label, spans in shown[index].unscored.items():
+                unscored_seconds[label] += total_seconds(spans)
+
+        seconds = sum(summary["duration"] for summary in summaries)
+        done_seconds = sum(summary["done"] * summary["duration"] for summary in summaries)
         background_seconds = annotated_seconds - event_seconds
         # Recordings that are coded to their end may really have no background.
         lacks_background = background_seconds < MIN_BACKGROUND_RATIO * min(
             event_seconds, seconds - annotated_seconds - 1
         )
         return {
-            "counts": Counter(event.label for recording in recordings for event in recording.events),
+            "counts": Counter(event.label for recording in shown for event in recording.events),
             "point_classes": point_classes(recordings),
-            "multi_label": any(timeline and timeline.multi_label for timeline in self._timelines),
-            "recordings": videos,
-            "progress": f"{annotated_seconds / 60:,.1f} of {seconds / 60:,.1f} min done",
+            "multi_label": is_multi_label(replace(recording, unscored={}) for recording in recordings),
+            "recordings": summaries,
+            "unscored_seconds": unscored_seconds,
+            "training_coder": training_coder(edits),
+            "warnings": notes.messages(),
+            "progress": f"{done_seconds / 60:,.1f} of {seconds / 60:,.1f} min done",
             "background_seconds": background_seconds,
             "lacks_background": lacks_background,
         }
 
-    def recording(self, edits: Sequence[Edit], video: ReviewVideo) -> dict[str, Any]:
-        """Describe a recording for the editor."""
-        index = self._indices[video.key]
-        key, original = self._originals[index]
-        recording = edit_recording(original, edits_by_video(edits, [key])[key], self._held_out_subset)
-        predictions, suggestions = self._suggest(index, recording, edits)
-        return video.describe(
-            subject=recording.group,
-            seconds=recording.seconds,
-            fps=video.decoding.source_fps,
-            first_frame=video.decoding.start_offset,
-            size=self._sizes[video.file],
-            events=recording.events,
-            annotated=recording.annotated,
-            predictions=predictions,
-            suggestions=suggestions,
-        )
+    def recording(self, edits: Sequence[Edit], video: ReviewVideo, coder: str | None = None) -> dict[str, Any]:
+        """Describe a recording for the editor, with the labels of ``coder`` or else those used for training."""
+        edited = self.edited(edits, video)
+        recording = edited.coded_by(coder or edited.coder)
+        predictions, suggestions = self._suggest(self._indices[video.key], recording, edits)
+        unscored = [Event(label, *span) for label, spans in recording.unscored.items() for span in spans]
+        return _summary(video, edited, coder) | {
+            "start": recording.start,
+            "seconds": recording.seconds,
+            "fps": video.decoding.source_fps,
+            "first_frame": video.decoding.start_offset,
+            "size": self._sizes[video.file],
+            "events": sorted(_with_sources(recording), key=lambda event: event["start"]),
+            "annotated": [span._asdict() for span in recording.annotated],
+            "unscored": [part._asdict() for part in unscored],
+            "predictions": [event._asdict() for event in predictions],
+            "suggestions": [event._asdict() for event in suggestions],
+        }
 
     def batch(self, edits: Sequence[Edit], size: int) -> list[dict[str, Any]]:
         """Choose the unreviewed spans to look at next."""
@@ -256,18 +330,14 @@ class Recordings:
 
     def rows(self, edits: Sequence[Edit]) -> Iterator[dict[str, Any]]:
         """Yield the merged events and annotated spans as rows of a CSV that ``fit`` reads."""
-        for recording in self._edited(edits):
+        preferred = training_coder(edits)
+        for recording in sorted(self._edited(edits), key=lambda recording: recording.coder != preferred):
             subset = (recording.subset or "train") if recording.annotated else UNLABELED
             region = recording.region.name if recording.region else ""
             row = {"path": recording.file, "region": region, "group": recording.group, "subset": subset}
             if not recording.annotated:
                 yield row
-            for event in [*recording.events, *(Event(ANNOTATED, *span) for span in recording.annotated)]:
-                yield row | {"label": event.label, "start": event.start, "end": event.end}
-            for label, spans in recording.unscored.items():
-                for span in spans:
-                    yield row | {
-                        "label": UNSCORED + label,
-                        "start": span.start,
-                        "end": min(span.end, recording.seconds),
-                    }
+            # `fit` trains on the coder who comes first.
+            for coder in sorted(recording.codings, key=lambda name: name != recording.coder):
+                for label, start, end, _ in recording.codings[coder].rows():
+                    yield row | {"label": label, "start": start, "end": min(end, recording.seconds), "coder": coder}

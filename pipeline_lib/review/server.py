@@ -5,15 +5,15 @@ servers of other users. Videos are named by keys, so no request can name a path.
 """
 
 import logging
+import mimetypes
 import os
 import secrets
 import socket
-import sys
 import tempfile
 import threading
 import webbrowser
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from flask import Blueprint, Flask, Response, abort, request, send_file
 from werkzeug.exceptions import HTTPException
@@ -21,10 +21,13 @@ from werkzeug.serving import make_server
 
 from pipeline_lib.data.labels.edits import Edit
 from pipeline_lib.data.video.decode import DecodingError
-from pipeline_lib.review.recordings import Recordings
-from pipeline_lib.review.session import Session, revisions
+from pipeline_lib.review import blind
+from pipeline_lib.review.session import Session
 from pipeline_lib.review.videos import MAX_FPS, MAX_SECONDS, ReviewVideo, audio_preview, frame_times, preview
-from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.errors import FileInUseError, UserError
+from pipeline_lib.utils.platforms import has_desktop
+
+logger = logging.getLogger(__name__)
 
 LOOPBACK = "127.0.0.1"
 _HEADERS = {
@@ -57,12 +60,41 @@ def _secure(app: Flask, token: str) -> None:
             response.headers.setdefault(name, value)
         return response
 
+
+def _explain_errors(app: Flask, is_blind: bool) -> None:
+    """Answer errors in plain text, which the page shows to the user."""
+
     @app.errorhandler(HTTPException)
     @app.errorhandler(UserError)
     @app.errorhandler(DecodingError)
     @app.errorhandler(OSError)
     def explain(error: Exception) -> Response:
-        return Response(str(error), error.code if isinstance(error, HTTPException) else 400, mimetype="text/plain")
+        status = error.code if isinstance(error, HTTPException) else 400
+        if isinstance(error, FileInUseError):
+            # The page keeps the edit and offers to try again.
+            status = 423
+
+        message = str(error)
+        # Errors about reading a video or a label file contain file names.
+        if is_blind and request.method == "GET" and not isinstance(error, HTTPException):
+            logger.error(message)
+            message = "This could not be loaded. The terminal that runs `flowdistill review` shows the reason."
+        return Response(message, status, mimetype="text/plain")
+
+
+def _restrict_to_blind_coding(app: Flask) -> None:
+    """Refuse all routes that a blind coder does not need, and hide the dates of video files."""
+
+    @app.before_request
+    def check_endpoint() -> None:
+        if (request.endpoint or "").removeprefix("api.") not in blind.ENDPOINTS:
+            abort(403, "This is not available in blind mode.")
+
+    @app.after_request
+    def remove_dates(response: Response) -> Response:
+        response.headers.remove("Last-Modified")
+        response.headers.remove("ETag")
+        return response
 
 
 def _video(session: Session, key: str) -> ReviewVideo:
@@ -73,16 +105,21 @@ def _add_label_routes(api: Blueprint, session: Session) -> None:
     """Add the routes that read and edit labels."""
 
     def with_revisions(videos: list[dict[str, Any]], edits: list[Edit]) -> list[dict[str, Any]]:
-        latest = revisions(edits)
+        latest = session.revisions(edits)
         return [video | {"revision": latest.get(_video(session, video["video"]).key, 0)} for video in videos]
+
+    @api.get("/state")
+    def state() -> Any:
+        session.refresh()
+        return session.state()
 
     @api.post("/edits")
     def save() -> Any:
         return {"id": session.save(request.get_json()), "state": session.state()}
 
-    @api.post("/undo/<int(min=1):id>")
-    def undo(id: int) -> Any:
-        session.log.append([Edit(action="undo")], id)
+    @api.post("/<any(undo, redo):action>/<int(min=1):id>")
+    def undo(action: Literal["undo", "redo"], id: int) -> Any:
+        session.undo(id, action)
         return session.state()
 
     @api.get("/labels.csv")
@@ -99,14 +136,32 @@ def _add_label_routes(api: Blueprint, session: Session) -> None:
         edits = session.edits
         return with_revisions(session.labels.suspects(edits), edits)
 
+
+def _add_recording_routes(api: Blueprint, session: Session) -> None:
+    """Add the routes for a recording's events and regions, and for the study sheet."""
+
     @api.get("/recordings/<key>")
     def recording(key: str) -> Any:
-        if not isinstance(session.labels, Recordings):
-            abort(404)
-        edits = session.edits
-        video = _video(session, key)
-        [description] = with_revisions([session.labels.recording(edits, video)], edits)
-        return description | {"regions": session.regions(video)}
+        return session.recording(_video(session, key))
+
+    @api.get("/unscored")
+    def unscored() -> Any:
+        return list(session.recordings.unscored(session.edits, request.args["label"], session.coder))
+
+    @api.get("/sheet")
+    def sheet() -> Any:
+        return session.sheet()
+
+    @api.post("/sheet")
+    def save_sheet() -> Any:
+        body = request.get_json()
+        session.save_sheet(body["columns"], body["rows"], body["version"])
+        return session.state()
+
+    @api.post("/subject/<key>")
+    def set_subject(key: str) -> Any:
+        session.set_subject(_video(session, key), request.get_json()["subject"])
+        return session.state()
 
     @api.post("/regions/<key>")
     def set_regions(key: str) -> Any:
@@ -159,16 +214,21 @@ def _add_file_routes(api: Blueprint, session: Session) -> None:
 
 def create_app(session: Session, token: str) -> Flask:
     """Build the WSGI application, which answers below ``/{token}/``."""
+    # The Windows registry often maps .js to text/plain, which browsers refuse to run.
+    mimetypes.add_type("text/javascript", ".js")
     app = Flask(__name__, static_url_path=f"/{token}/static")
     _secure(app, token)
+    _explain_errors(app, session.is_blind)
+    if session.is_blind:
+        _restrict_to_blind_coding(app)
 
     api = Blueprint("api", __name__, url_prefix=f"/{token}")
     api.add_url_rule("/", "page", lambda: app.send_static_file("index.html"))
-    api.add_url_rule("/state", "state", session.state)
     api.add_url_rule("/retrain", "training", session.training)
     api.add_url_rule("/retrain", "retrain", session.retrain, methods=["POST"])
     api.add_url_rule("/cancel", "cancel", session.cancel, methods=["POST"])
     _add_label_routes(api, session)
+    _add_recording_routes(api, session)
     _add_file_routes(api, session)
     app.register_blueprint(api)
     return app
@@ -202,10 +262,10 @@ def serve(session: Session, port: int, open_browser: bool) -> None:
     print(f"Each edit is saved at once in {session.log.path}. Ctrl-C stops the server.", flush=True)
 
     # Other users can read a browser's command line, so it gets a private file that redirects, as in Jupyter.
-    with tempfile.NamedTemporaryFile("w", dir=session.run / "review", suffix=".html") as redirect:
-        redirect.write(f'<meta http-equiv="refresh" content="0; url={url}">')
-        redirect.flush()
+    with tempfile.TemporaryDirectory(dir=session.run / "review") as folder:
+        redirect = Path(folder, "open.html")
+        redirect.write_text(f'<meta http-equiv="refresh" content="0; url={url}">', encoding="utf-8")
         # Without a display, Python would start a text browser in this terminal.
-        if open_browser and (sys.platform == "darwin" or os.environ.keys() & {"DISPLAY", "WAYLAND_DISPLAY", "BROWSER"}):
-            threading.Thread(target=webbrowser.open, args=[Path(redirect.name).as_uri()], daemon=True).start()
+        if open_browser and has_desktop():
+            threading.Thread(target=webbrowser.open, args=[redirect.as_uri()], daemon=True).start()
         server.serve_forever()

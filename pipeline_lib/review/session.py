@@ -1,40 +1,42 @@
 """Hold an output folder of ``flowdistill fit`` open for review: save edits, retrain, and keep the learning curve."""
 
-import csv
-import io
+import getpass
 import json
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime
+from contextlib import suppress
+from dataclasses import asdict
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import pandas as pd
 
 from pipeline_lib.artifacts.atomic import write_bytes, write_json
+from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import FUSION, RunLayout
-from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.provenance import artifact_digest
 from pipeline_lib.config.fit import run_layout
 from pipeline_lib.data.labels.edits import (
+    MISSING_CLASS_WARNING,
     STUDY_ACTIONS,
     Edit,
     VideoKey,
+    class_styles,
     content_aliases,
     edit_classes,
+    missing_classes,
     parse_edit,
-    read_log,
     resolve_aliases,
     to_csv,
-    unapplied_edits,
     without_undone,
 )
-from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND
+from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, MARKERS
+from pipeline_lib.data.labels.recording_edits import UNNAMED
+from pipeline_lib.data.labels.sheet import Sheet, complete_sheet, set_subject, write_sheet
 from pipeline_lib.data.labels.tables import NO_CLASS, split_labels
-from pipeline_lib.data.listing.annotation_files import read_cells
-from pipeline_lib.data.video.content import file_identity
 from pipeline_lib.data.video.regions import (
     ALL_VIDEOS,
     Region,
@@ -47,10 +49,14 @@ from pipeline_lib.data.video.regions import (
 from pipeline_lib.fit.evaluation import read_results
 from pipeline_lib.fit.history import current_model
 from pipeline_lib.fit.run import is_up_to_date, open_run
+from pipeline_lib.fit.status import FitStatus, clear_status, read_status
+from pipeline_lib.review import blind
 from pipeline_lib.review.clips import Clips
+from pipeline_lib.review.edit_log import EditLog, file_version
 from pipeline_lib.review.recordings import Recordings
 from pipeline_lib.review.videos import ReviewVideo
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.platforms import stop_process_tree
 
 # A spreadsheet runs a cell that begins with one of these as a formula.
 _FORMULA_PREFIXES = ("=", "+", "-", "@")
@@ -70,65 +76,6 @@ def _as_text(cell: Any) -> Any:
     return f"'{cell}" if is_formula else cell
 
 
-def _version(path: Path) -> tuple[int, int]:
-    """Return when a file was last changed, in nanoseconds, and its size. Both are 0 if it does not exist."""
-    return file_identity(path)[::-1] if path.exists() else (0, 0)
-
-
-class EditLog:
-    """Adds steps to the log of edits. Other processes, and the user's editor, may change the file in between."""
-
-    # The file's lock excludes other processes, but not other threads.
-    _lock = threading.RLock()
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        self._rows: list[Edit] = []
-        self._version = (0, 0)
-
-    def rows(self) -> list[Edit]:
-        """Return all rows, including those that were undone."""
-        with self._lock:
-            version = _version(self.path)
-            if version != self._version:
-                self._rows = read_log(self.path)
-                self._version = version
-            return self._rows
-
-    def append(self, edits: Sequence[Edit], id: int | None = None, check: Callable[[], None] | None = None) -> int:
-        """Add the rows of one step, and return its id once they are on the disk.
-
-        The whole file is replaced atomically, so that neither a crash nor a concurrent ``fit`` sees half a step.
-
-        Args:
-            edits: The rows.
-            id: The step that they belong to, by default a new one.
-            check: Called while nobody else can write. It raises to refuse the step.
-        """
-        with self._lock, artifact_lock(self.path):
-            if check:
-                check()
-            rows = self.rows()
-            id = id or 1 + max((row.id for row in rows), default=0)
-            time = datetime.now().astimezone().isoformat(timespec="seconds")
-            added = [edit.model_copy(update={"id": id, "time": time}) for edit in edits]
-            write_bytes(self.path, self._extended(added))
-            self._rows = [*rows, *added]
-            self._version = _version(self.path)
-        return id
-
-    def _extended(self, edits: Sequence[Edit]) -> bytes:
-        """Return the file with more rows. Columns that the user has added or reordered stay as they are."""
-        header, *rows = [cells for _, cells in read_cells(self.path)] if self.path.exists() else [[]]
-        header += [name for name in Edit.model_fields if name not in map(str.lower, header)]
-
-        text = io.StringIO()
-        writer = csv.writer(text, lineterminator="\n")
-        writer.writerows([header, *rows])
-        writer.writerows([vars(edit).get(name.lower()) for name in header] for edit in edits)
-        return text.getvalue().encode()
-
-
 def _table(rows: Sequence[Mapping[str, Any]], other_columns: Sequence[str]) -> bytes:
     """Format rows of videos as a CSV. Whole clips get no times, because ``fit`` would take those for events."""
     times = ["start", "end"] if any(row.get("end") for row in rows) else []
@@ -136,21 +83,27 @@ def _table(rows: Sequence[Mapping[str, Any]], other_columns: Sequence[str]) -> b
     return to_csv(["path", *region, "label", *times, *other_columns], rows)
 
 
-def revisions(edits: Sequence[Edit]) -> dict[VideoKey, int]:
-    """Return the last step of each edited video. A tab sends it back to show that it has seen that step."""
-    return {edit.key: edit.id for edit in edits}
+def _login_name() -> str:
+    # A container may run as a user who has no name.
+    with suppress(OSError, KeyError, ImportError):
+        return getpass.getuser()
+    return ""
 
 
 class Session:
-    """An output folder of ``fit`` under review.
+    """An output folder of ``fit`` that is open for review.
+
+    Args:
+        run: The folder.
+        coder: The person whose labels are shown and edited. By default, these are the labels used for training.
+        is_blind: Whether to hide names, treatments, predictions and other coders' labels from ``coder``.
 
     Attributes:
-        run: The folder.
-        labels: Its videos with their labels, as of the last ``fit``.
-        log: Its edits.
+        labels: The run's videos, with the labels from the user's own files.
+        log: The edits that apply on top of those labels.
     """
 
-    def __init__(self, run: Path) -> None:
+    def __init__(self, run: Path, coder: str | None = None, is_blind: bool = False) -> None:
         if run_layout(run) is None:
             raise UserError(f"{run} is not an output folder of `fit`. Run `flowdistill fit VIDEOS -o {run}` first.")
         self.run = run.absolute()
@@ -158,7 +111,21 @@ class Session:
         self._lock = threading.Lock()
         self._fit_log = self.run / "review" / "retrain.log"
         self._fit_log.parent.mkdir(exist_ok=True)
+        self._is_canceled = False
         self._load()
+
+        self.coder = None if coder is None else self._coder_name(coder)
+        self.is_blind = is_blind
+        if is_blind and not (coder and isinstance(self.labels, Recordings)):
+            raise UserError("--blind needs a run on recordings, and the name of the coder in --coder.")
+
+    def _coder_name(self, name: str) -> str:
+        """Validate a coder's name. If it differs from a known name only in case, return the known spelling."""
+        if not name.strip():
+            raise UserError("The name of a coder cannot be empty.")
+        check_name(name.strip())
+        known = self.labels.coders(self.edits) if isinstance(self.labels, Recordings) else []
+        return next((coder for coder in known if coder.casefold() == name.strip().casefold()), name.strip())
 
     def _load(self) -> None:
         """Read the results of the last ``fit``, and add its model to the curve."""
@@ -173,6 +140,7 @@ class Session:
         digests = {video.file: video.key.content for video in self.labels.videos.values()}
         self._aliases = content_aliases(self.log.rows(), digests)
         self._regions = self.run / dataset.regions if dataset.regions else None
+        self._sheet = self.run / dataset.sheet if dataset.sheet else None
         self._update_curve(weights)
 
     def _update_curve(self, weights: Path | None) -> None:
@@ -190,62 +158,178 @@ class Session:
             write_json(curve_file, self._curve)
 
     def _results_version(self) -> tuple[int, int]:
-        return max(_version(RunLayout(self.run).state()), _version(self.run / FUSION))
+        return max(file_version(RunLayout(self.run).state()), file_version(self.run / FUSION))
+
+    @property
+    def recordings(self) -> Recordings:
+        """The run's recordings. Raises ``UserError`` if the run has clips instead."""
+        if not isinstance(self.labels, Recordings):
+            raise UserError(f"This feature needs recordings, but {self.run.name} is a run on clips.")
+        return self.labels
 
     @property
     def edits(self) -> list[Edit]:
-        """The edits that are in effect."""
-        return resolve_aliases(without_undone(self.log.rows()), self._aliases)
+        """The edits in effect, with the class names that the user's label files have now."""
+        edits = resolve_aliases(without_undone(self.log.rows()), self._aliases)
+        return self.labels.match_classes(edits)
 
-    def unapplied(self) -> list[str]:
-        """Name the videos whose edits have no effect, because they are missing, changed or held out."""
-        return unapplied_edits(self.edits, {video.key for video in self.labels.videos.values()}, self.labels.actions)
+    def revisions(self, edits: Sequence[Edit]) -> dict[VideoKey, int]:
+        """Return the latest step of each video. A tab sends it back with an edit to prove that it is up to date."""
+        return {edit.key: edit.id for edit in edits if self.coder is None or edit.coder in (self.coder, "")}
+
+    def _blinding(self) -> blind.Blinding:
+        return blind.Blinding(self.coder or "", self.labels.videos)
 
     def state(self) -> dict[str, Any]:
-        """Summarize the run for the page's header and sidebar."""
+        """Summarize the run for the page, as described by ``State`` in ``static/types.d.ts``."""
         edits = self.edits
-        return self.labels.state(edits) | {
+        styles = class_styles(self.labels.classes, edits)
+        state = self.labels.state(edits) if isinstance(self.labels, Clips) else self.labels.state(edits, self.coder)
+        state |= {
             "run": self.run.name,
             "kind": self.labels.kind,
-            "classes": edit_classes(self.labels.classes, edits),
-            "unapplied": self.unapplied(),
+            "coder": self.coder,
+            "is_blind": self.is_blind,
+            "classes": list(styles),
+            "styles": {name: style._asdict() for name, style in styles.items()},
+            "missing_classes": missing_classes(self.labels.classes, edits),
             "has_report": (self.run / "report.html").is_file(),
             "curve": self._curve,
             "is_stale": bool(edits or self._curve) and not is_up_to_date(self.run),
         }
+        return self._blinding().state(state) if self.is_blind else state
 
-    def _parse(self, request: Mapping[str, Any]) -> Edit:
-        if request.get("action") in STUDY_ACTIONS:
-            return parse_edit(request, "The class")
+    def warnings(self) -> list[str]:
+        """Describe the edits that have no effect."""
+        state = self.state()
+        return [*state["warnings"], *map(MISSING_CLASS_WARNING.format, state["missing_classes"])]
+
+    def recording(self, video: ReviewVideo) -> dict[str, Any]:
+        """Describe a recording for the editor, as described by ``Recording`` in ``static/types.d.ts``."""
+        edits = self.edits
+        recording = self.recordings.recording(edits, video, self.coder)
+        recording |= {"revision": self.revisions(edits).get(video.key, 0), "regions": self.regions(video)}
+        return self._blinding().recording(recording) if self.is_blind else recording
+
+    def _parse(self, request: Mapping[str, Any], edits: Sequence[Edit]) -> Edit:
+        """Turn a request into a row of the log. The server, not the page, decides whom the row is attributed to."""
+        action = request.get("action")
+        row = {**request, "author": self.coder or _login_name(), "coder": ""}
+        if self.is_blind:
+            if action not in blind.ACTIONS:
+                raise UserError("This edit is not available in blind mode.")
+            row["source"] = "blind"
+        if action in STUDY_ACTIONS:
+            return parse_edit(row, "Invalid edit")
+
         video = self.labels.videos.get(request.get("video", ""))
-        if video is None or request.get("action") not in self.labels.actions:
-            raise UserError("This edit does not fit a video of the run. Reload the page.")
-        identity = {column: value for column, value in video.key._asdict().items() if value is not None}
-        return parse_edit({**request, **identity, "path": _as_text(video.name)}, video.name)
+        if video is None or action not in self.labels.actions:
+            raise UserError("This edit does not belong to any video of the run. Reload the page.")
+        row |= {column: value for column, value in video.key._asdict().items() if value is not None}
+        row["path"] = _as_text(video.name)
+        if isinstance(self.labels, Recordings):
+            row["coder"] = self.coder or self.labels.edited(edits, video).coder
+        return parse_edit(row, "Invalid edit")
 
     def save(self, requests: Sequence[Mapping[str, Any]]) -> int:
-        """Validate and save the edits of one step, and return its id.
+        """Validate and save the edits of one step, and return the step's id.
 
         Args:
             requests: Fields of ``Edit``, the handle of the ``video``, and optionally the ``revision`` that was shown.
 
         Raises:
-            UserError: If an edit or a new name is invalid, or if another tab has edited the video since.
+            UserError: If an edit or a new name is invalid, or if the video has since been edited in another tab.
         """
-        edits = [self._parse(request) for request in requests]
-        names = {name for edit in edits for name in (*edit.labels, edit.name) if name}
-        for name in names.difference(edit_classes(self.labels.classes, self.edits)):
+        earlier = self.edits
+        edits = [self._parse(request, earlier) for request in requests]
+        classes = edit_classes(self.labels.classes, earlier)
+        for name in set(edit_classes(classes, edits)).difference(classes):
             check_name(name)
-            if isinstance(self.labels, Recordings) and name.lower() in (ANNOTATED, BACKGROUND):
-                raise UserError(f"`{name}` has another meaning in files of labels. Choose another name.")
+            is_reserved = name.lower() in (ANNOTATED, BACKGROUND) or name.startswith(MARKERS)
+            if is_reserved and isinstance(self.labels, Recordings):
+                raise UserError(f"The name `{name}` is reserved in label files. Choose a different one.")
+
+        # Every new class gets a definition, which distinguishes it from one that was removed from the label file.
+        used = {label for edit in edits if edit.action in ("label", "add") for label in edit.labels}
+        undefined = sorted(used.difference(classes))
+        definitions = [self._parse({"action": "define", "label": label}, earlier) for label in undefined]
 
         def check_revisions() -> None:
-            latest = revisions(self.edits)
+            latest = self.revisions(self.edits)
             for request, edit in zip(requests, edits, strict=True):
                 if request.get("revision") not in (None, latest.get(edit.key, 0)):
-                    raise UserError(f"Not saved: {edit.path} was edited in another tab. Reload the page to see that.")
+                    raise UserError("This video was edited in another tab. Reload the page to see those edits.")
 
-        return self.log.append(edits, check=check_revisions)
+        return self.log.append([*definitions, *edits], check=check_revisions)
+
+    def undo(self, id: int, action: Literal["undo", "redo"] = "undo") -> None:
+        """Undo or redo one of the current user's own steps."""
+        author = self.coder or _login_name()
+        if not any(row.id == id and row.author == author for row in self.log.rows()):
+            raise UserError(f"Step {id} of the edit log is not one of yours.")
+        self.log.append([Edit(action=action, author=author)], id)
+
+    def train_on(self, name: str) -> None:
+        """Use a coder's labels for training and results, in all recordings that this person has coded."""
+        coder = "" if name in ("", UNNAMED) else self._coder_name(name)
+        known = self.recordings.coders(self.edits)
+        if coder not in known:
+            names = ", ".join(other or UNNAMED for other in known) or "none"
+            raise UserError(f"--train-on: {name} has not coded any recording. The coders of this run are: {names}.")
+        self.save([{"action": "train", "name": coder}])
+
+    def _replace_source(self, path: Path, write: Callable[[], None]) -> None:
+        """Rewrite the sheet or the regions and reload the run. If the new file is invalid, restore the old one."""
+        with self._lock:
+            if self._fit and self._fit.poll() is None:
+                raise UserError(f"{path.name} cannot be changed during training. Wait for the training, or cancel it.")
+            previous = path.read_bytes() if path.is_file() else None
+            write()
+            try:
+                self._load()
+            except Exception:
+                if previous is None:
+                    path.unlink()
+                else:
+                    write_bytes(path, previous)
+                raise
+
+    def _complete_sheet(self) -> Sheet:
+        if self._sheet is None:
+            raise UserError(f"{self.run.name} has no sheet. Only runs on recordings have one.")
+        return complete_sheet(self._sheet, self.recordings.observations)
+
+    def sheet(self) -> dict[str, Any]:
+        """Return the study sheet for editing, with a row for each recording that the file does not list yet."""
+        sheet = self._complete_sheet()
+        rows = [[row[column] for column in sheet.columns] for row in sheet.rows]
+        version = digest([sheet.columns, rows])
+        return {"name": sheet.path.name, "version": version, "columns": sheet.columns, "rows": rows}
+
+    def save_sheet(self, columns: list[str], rows: Sequence[Sequence[str]], version: str) -> None:
+        """Replace the study sheet.
+
+        Args:
+            columns: The header.
+            rows: The cells of each row.
+            version: The version of the sheet that was edited, from ``sheet``.
+
+        Raises:
+            UserError: If a row is invalid, or if the file has changed in the meantime. The file then stays as it was.
+        """
+        path = self._complete_sheet().path
+        if version != self.sheet()["version"]:
+            raise UserError(f"{path.name} has changed since you opened it. Click Discard to load the new version.")
+        sheet = Sheet(path, columns, [dict(zip(columns, row, strict=True)) for row in rows])
+        self._replace_source(path, lambda: write_sheet(sheet))
+
+    def set_subject(self, video: ReviewVideo, subject: str) -> None:
+        """Enter the subject of a recording in the study sheet."""
+        if subject:
+            check_name(subject)
+        sheet = self._complete_sheet()
+        set_subject(sheet, self.recordings.edited([], video).observation, subject, self.recordings.observations)
+        self._replace_source(sheet.path, lambda: write_sheet(sheet))
 
     def _read_regions(self) -> dict[str, list[Region]]:
         return read_regions(self._regions) if self._regions and self._regions.is_file() else {}
@@ -269,20 +353,10 @@ class Session:
         """
         if self._regions is None:
             raise UserError("Regions apply to recordings, but the videos of this run are clips.")
-        with self._lock:
-            if self._fit and self._fit.poll() is None:
-                raise UserError("Regions cannot change during training. Wait for it, or cancel it.")
-            previous = self._read_regions()
-            regions = {path: saved for path, saved in previous.items() if not names_video(path, video.file)}
-            drawn = [make_region(name, box, "Region") for name, box in boxes.items()]
-            regions[ALL_VIDEOS if for_all else self._portable_path(video.file)] = drawn
-
-            write_regions(self._regions, regions)
-            try:
-                self._load()
-            except UserError:
-                write_regions(self._regions, previous)
-                raise
+        regions = {path: saved for path, saved in self._read_regions().items() if not names_video(path, video.file)}
+        drawn = [make_region(name, box, "Region") for name, box in boxes.items()]
+        regions[ALL_VIDEOS if for_all else self._portable_path(video.file)] = drawn
+        self._replace_source(self._regions, partial(write_regions, self._regions, regions))
 
     def results(self, by_subject: bool = False) -> pd.DataFrame:
         """Return the bouts per recording or per subject, or one row per clip (docs/review.md)."""
@@ -298,7 +372,9 @@ class Session:
 
     def merged_labels(self) -> bytes:
         """Return the user's labels with the edits applied, as a CSV that ``fit`` reads."""
-        return _table(list(self.labels.rows(self.edits)), ["group", "subset"])
+        rows = list(self.labels.rows(self.edits))
+        coder = ["coder"] if any(row.get("coder") for row in rows) else []
+        return _table(rows, ["group", "subset", *coder])
 
     def selection(self, num_next: int | None, num_doubtful: int | None) -> bytes:
         """Return as a CSV what the page would show first: to label next if ``num_next`` is given, else to check."""
@@ -314,7 +390,9 @@ class Session:
         """Start ``fit`` in the background with the run's options, unless it is running already."""
         with self._lock:
             if self._fit is None or self._fit.poll() is not None:
-                command = [sys.executable, "-m", "pipeline_lib", "fit", str(self.run)]
+                self._is_canceled = False
+                clear_status(self.run)
+                command = [sys.executable, "-X", "utf8", "-m", "pipeline_lib", "fit", str(self.run)]
                 with self._fit_log.open("wb") as log:
                     self._fit = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         return self.training()
@@ -322,17 +400,25 @@ class Session:
     def cancel(self) -> dict[str, Any]:
         """Stop the retraining. Its finished jobs are kept."""
         with self._lock:
-            if self._fit:
-                self._fit.terminate()
+            if self._fit and self._fit.poll() is None:
+                self._is_canceled = True
+                stop_process_tree(self._fit)
         return self.training()
 
-    def training(self) -> dict[str, Any]:
-        """Describe the last retraining, whose ``exit_code`` is None while it runs.
-
-        Load any new results, also those of a ``fit`` on the command line.
-        """
+    def refresh(self) -> None:
+        """Load the results of a finished ``fit``, whether it was started by the page or on the command line."""
         with self._lock:
-            exit_code = self._fit.poll() if self._fit else 0
-            if exit_code == 0 and self._results_version() != self._loaded_version:
+            is_running = self._fit is not None and self._fit.poll() is None
+            if not is_running and self._results_version() != self._loaded_version:
                 self._load()
-            return {"exit_code": exit_code, "log": self._fit and self._fit_log.read_text(errors="replace")}
+
+    def training(self) -> dict[str, Any]:
+        """Describe the latest retraining, as described by ``Training`` in ``static/types.d.ts``."""
+        if self._fit is None:
+            return {"is_running": False, "stage": "idle", "log": ""}
+        is_running = self._fit.poll() is None
+        status = read_status(self.run) or FitStatus("checking")
+        # A process that was killed could not report how it ended.
+        if not is_running and status.stage in ("checking", "features", "training"):
+            status = FitStatus("interrupted" if self._is_canceled else "failed")
+        return asdict(status) | {"is_running": is_running, "log": self._fit_log.read_text("utf-8", "replace")}

@@ -24,8 +24,11 @@ from playwright.sync_api import Browser, Page, sync_playwright
 from small_fit import CLASSES, flowdistill, square_frames, write_video
 from small_project import program
 
+from pipeline_lib.__main__ import main
+from pipeline_lib.data.labels.events import Event
 from pipeline_lib.data.video.decode import DecodingOptions
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.review.server import create_app
 from pipeline_lib.review.session import Session
 from pipeline_lib.review.videos import SAMPLE_RATE, audio_preview, preview
 
@@ -86,7 +89,7 @@ def fetch(url: str, body: object = None, **headers: str) -> tuple[int, bytes]:
 
 def open_page(browser: Browser, url: str) -> Page:
     page = browser.new_page(viewport={"width": 1366, "height": 768})
-    page.set_default_timeout(300_000)
+    page.set_default_timeout(120_000)
     page.goto(url)
     press(page)
     return page
@@ -110,9 +113,15 @@ def name_class(page: Page, name: str) -> None:
 
 
 def answer(page: Page, key: str, text: str = "") -> None:
-    """Press a key that asks a question, and accept it."""
-    page.once("dialog", lambda dialog: dialog.accept(text))
-    press(page, key)
+    """Press a key that opens a dialog, type the answer, and confirm it."""
+    page.keyboard.press(key)
+    fill_dialog(page, text)
+
+
+def fill_dialog(page: Page, text: str = "") -> None:
+    page.wait_for_selector("#question[open]")
+    page.keyboard.type(text)
+    press(page, "Enter")
 
 
 def retrain(page: Page) -> None:
@@ -154,9 +163,9 @@ def test_keys_label_skip_and_undo_and_nobody_else_gets_in(browser: Browser, fold
         assert part == (206, Path(video["path"]).read_bytes()[100:200])
 
     log = pd.read_csv(folder / "run/edits.csv")
-    assert list(log["action"]) == ["label", "skip", "label", "label", "undo"]
-    assert list(log["path"][:4]) == names[:4]
-    assert list(log["id"]) == [1, 2, 3, 4, 4]
+    assert list(log["action"]) == ["define", "label", "skip", "label", "label", "undo"]
+    assert list(log["path"][1:5]) == names[:4]
+    assert list(log["id"]) == [1, 1, 2, 3, 4, 4]
 
 
 @pytest.mark.slow
@@ -173,7 +182,7 @@ def test_from_no_labels_to_a_model_whose_labels_survive_moved_videos(browser: Br
                 name_class(page, label)
         retrain(page)
         assert re.search("Classes: .*fall.*rise", page.text_content("#log pre"))
-        assert page.locator("#curve .accuracy circle").count() == 1
+        assert page.inner_text("#accuracy b") == "100%"
         press(page, "c")
         page.wait_for_selector("#filters")
         page.select_option("#class-filter", "rise")
@@ -207,7 +216,7 @@ def test_two_servers_with_many_tabs_lose_no_edit(folder: Path) -> None:
         assert set(pool.map(save, range(30))) == {200}
     log = pd.read_csv(folder / "run/edits.csv")
     assert set(log["label"]) == {f"class {number}" for number in range(30)}
-    assert log["id"].is_unique
+    assert log.query("action == 'label'")["id"].is_unique
 
 
 @pytest.mark.slow
@@ -326,21 +335,33 @@ def shown_frame(page: Page) -> int:
     }""")
 
 
-def test_unlabeled_recordings_are_coded_to_the_frame_and_tabulated(browser: Browser, tmp_path: Path) -> None:
+@pytest.fixture
+def uncoded(tmp_path: Path) -> Path:
+    """A run on two recordings of 60 frames at 15 fps, without labels or features."""
     for seed, name in enumerate(["=a.mp4", "b.avi"]):
         frames = np.concatenate([square_frames("fall", seed)] * 5)
         frames[np.arange(60), :8, np.arange(60)] = 255
         write_video(tmp_path / "videos" / name, frames)
     flowdistill(tmp_path, "fit", "videos", *FIT, "--kind", "recordings", "--dry-run")
+    return tmp_path
+
+
+@pytest.mark.usefixtures("uncoded")
+def test_unlabeled_recordings_are_coded_to_the_frame_and_tabulated(browser: Browser, tmp_path: Path) -> None:
     bouts = [(4, 11), (20, 22), (31, 52)]
 
     with served(tmp_path) as url:
         page = open_page(browser, url)
         name_class(page, "groom")
         code_bouts(page, bouts)
+        press(page, "Control+z", "Control+z", "Control+Shift+z")
+        assert page.locator("#events tbody tr").count() == 2
+        press(page, "Control+y")
         assert shown_frame(page) == 52
-        # No background is marked, so the page asks, and Playwright declines.
-        press(page, "t")
+        # No background is marked, so the page asks before it trains.
+        page.keyboard.press("t")
+        page.wait_for_selector("#question[open]")
+        press(page, "Escape")
         assert not page.is_visible("#training")
         answer(page, "s", "rat")
         press(page, "f")
@@ -351,7 +372,7 @@ def test_unlabeled_recordings_are_coded_to_the_frame_and_tabulated(browser: Brow
         # A key belongs to the view that is shown when it is pressed.
         page.wait_for_selector("#table td")
         press(page, "s")
-        cells = page.locator("td").all_inner_texts()
+        cells = page.locator("#results td").all_inner_texts()
         assert cells == ["rat", "groom", "4", "3.00", "0.75", "0.63", "8.00", "75%", "0%", "25%"]
         page.close()
 
@@ -364,6 +385,100 @@ def test_unlabeled_recordings_are_coded_to_the_frame_and_tabulated(browser: Brow
     shutil.rmtree(tmp_path / "videos")
     events = pd.read_csv(io.BytesIO(Session(tmp_path / "run").merged_labels())).query("label == 'groom'")
     np.testing.assert_allclose(15 * events[["start", "end"]], [*bouts, (15, 30)], atol=0.01)
+
+
+def test_a_blind_coder_sees_no_name_and_no_other_labels(uncoded: Path) -> None:
+    run = uncoded / "run"
+    (run / "sheet.csv").write_text("file,subject,dose\n../videos/=a.mp4,rat7,saline\n../videos/b.avi,rat8,saline\n")
+    ann = Session(run, "Ann")
+    video = next(iter(ann.labels.videos))
+    bout = {"action": "add", "video": video, "label": "groom"}
+    ann.save([bout | {"start": 1.234, "end": 2}])
+
+    app = create_app(Session(run, "Bob", is_blind=True), "token")
+    client = app.test_client()
+    saved = client.post("/token/edits", json=[bout | {"start": 1.5, "end": 3, "coder": "Ann"}])
+    assert saved.json["state"]["counts"] == {"groom": 1}
+    assert client.post("/token/undo/1").status_code == 400
+
+    # Every route is tried, so that a new one cannot leak unnoticed.
+    responses = [client.get(re.sub("<.*>", video, rule.rule)) for rule in app.url_map.iter_rules()]
+    for response in [saved, *responses]:
+        if response.mimetype != "video/mp4":
+            assert not re.search(r"=a\b|b\.avi|rat7|saline|\bAnn\b|1\.234", response.text), response.request.path
+        response.close()
+
+    def training_events() -> list[Event]:
+        return ann.recordings.edited(ann.edits, ann.labels.videos[video]).events
+
+    assert training_events() == [Event("groom", 1.234, 2)]
+    assert main(["review", str(run), "--train-on", "Eve"]) == 2
+    assert main(["review", str(run), "--train-on", "bob"]) == 0
+    assert training_events() == [Event("groom", 1.5, 3)]
+
+
+@pytest.mark.slow
+def test_keys_can_be_chosen_and_none_is_lost_while_the_server_is_busy(browser: Browser, uncoded: Path) -> None:
+    with served(uncoded) as url:
+        page = open_page(browser, url)
+        for name in ("walk", "rear", "freeze"):
+            name_class(page, name)
+        page.get_by_label("Edit walk").click()
+        page.get_by_text("Delete class").click()
+        press(page)
+        page.get_by_label("Edit freeze").click()
+        page.locator("#question input").last.fill("f")
+        press(page, "Enter")
+
+        # All of these keys are pressed before the first bout is saved. Shift+F finishes the first recording.
+        held = []
+        page.route("**/edits", lambda route: held.append(route) if not held else route.continue_())
+        for key in ("f", "ArrowRight", "f", "ArrowRight", "2", "ArrowRight", "2", "Shift+F", "f", "ArrowRight", "f"):
+            page.keyboard.press(key)
+        held[0].fulfill(status=423, body="The file is open in Excel.")
+        fill_dialog(page)
+        page.close()
+        events = page_table(url, "labels.csv").query("label != 'annotated'")
+
+    assert list(events["label"]) == ["freeze", "rear", "freeze"]
+    assert [Path(path).name for path in events["path"]] == ["=a.mp4", "=a.mp4", "b.avi"]
+    np.testing.assert_allclose(15 * events[["start", "end"]], [(0, 1), (2, 3), (0, 1)], atol=0.01)
+
+
+@pytest.mark.slow
+def test_the_sheet_limits_the_trial_and_a_late_class_stays_unknown(browser: Browser, uncoded: Path) -> None:
+    with served(uncoded) as url:
+        page = open_page(browser, f"{url}#sheet")
+        page.click("#sheet-column")
+        fill_dialog(page, "dose")
+        for column, cell in {"dose": "5", "start": "1", "end": "0.5"}.items():
+            page.get_by_label(f"{column}, line 2").fill(cell)
+        page.click("#sheet-save")
+        page.wait_for_selector("#error:has-text('sheet.csv:2')")
+        assert not (uncoded / "run/sheet.csv").exists()
+        page.get_by_label("end, line 2").fill("3")
+        page.click("#sheet-save")
+        press(page, "l", "ArrowLeft")
+        assert shown_frame(page) == 15
+
+        name_class(page, "groom")
+        answer(page, "g", "30")
+        press(page, "d")
+        name_class(page, "rear")
+        press(page, "1")
+        page.click("#play")
+        page.wait_for_selector("#events tbody tr")
+        answer(page, "f")
+
+        def spans() -> list[list]:
+            return page_table(url, "labels.csv")[["label", "start", "end"]].dropna().to_numpy().tolist()
+
+        assert spans() == [["groom", 2, 3], ["annotated", 1, 3], ["unscored:rear", 1, 2]]
+        page.click("#notices button")
+        fill_dialog(page)
+        assert spans() == [["groom", 2, 3], ["annotated", 1, 3]]
+        page.close()
+    assert pd.read_csv(uncoded / "run/sheet.csv")["dose"][0] == 5
 
 
 @pytest.mark.slow
@@ -427,7 +542,7 @@ def test_four_real_recordings_are_coded_and_predicted_by_keyboard(
         press(page, "ArrowDown", "Enter")
         press(page, "v")
         counts = truth.groupby("path").size().reindex(paths, fill_value=num_suggestions)
-        assert page.locator("td:nth-child(4)").all_inner_texts() == list(map(str, counts))
+        assert page.locator("#results td:nth-child(4)").all_inner_texts() == list(map(str, counts))
         results = page_table(url, "results.csv")
         assert list(results["hand_fraction"].between(0, 1, inclusive="neither")) == [False, False, True, False]
         np.testing.assert_allclose(results["hand_fraction"] + results["predicted_fraction"], 1, atol=0.002)
@@ -435,11 +550,11 @@ def test_four_real_recordings_are_coded_and_predicted_by_keyboard(
         # A new region is a recording of its own, to which the bouts of the whole frame do not apply.
         press(page, "l")
         press(page, "b")
-        page.on("dialog", lambda dialog: dialog.accept("bed"))
         page.drag_and_drop("#regions", "#regions", source_position={"x": 0.5, "y": 0.5})
+        fill_dialog(page, "bed")
         page.click("#regions-one")
-        press(page)
-        assert page.is_visible("#unapplied")
+        fill_dialog(page)
+        assert page.is_visible("#notices")
         size = page.evaluate("[player.videoWidth, player.videoHeight]")
         page.close()
     np.testing.assert_allclose(2 * pd.read_csv(tmp_path / "run/regions.csv")[["width", "height"]], [size], atol=3)

@@ -85,7 +85,7 @@ def rows_by_coder(rows: Sequence[Row]) -> dict[str, list[Row]]:
 
 def with_first_coder(recordings: Iterable[Recording], rows: Iterable[Row]) -> list[Recording]:
     """Order each recording's coders as they first appear in the label files, and select the first for training."""
-    order = dict.fromkeys(row.rater for row in rows if row.rater)
+    order = dict.fromkeys(["", *(row.rater for row in rows)])
     selected = []
     for recording in recordings:
         codings = {name: recording.codings[name] for name in [*order, *recording.codings] if name in recording.codings}

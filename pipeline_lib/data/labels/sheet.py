@@ -462,6 +462,25 @@ def read_observations(
     return observations
 
 
+def set_subject(sheet: Sheet, observation: Observation, subject: str, observations: Sequence[Observation]) -> None:
+    """Change the subject of one observation in the result of ``complete_sheet``.
+
+    Raises:
+        UserError: If the observation shares its row with other regions.
+    """
+    finder = _VideoFinder(sheet.path.absolute().parent, (file for one in observations for file in one.files))
+    column = next(column for column in sheet.columns if _role(column) == "subject")
+    for group in _rows_by_observation(sheet):
+        first = group[0]
+        start = parse_seconds(first, "start") if first["start"] not in ("", "NA") else 0.0
+        is_same_video = finder.find(first)[0] == observation.files[0] and first["region"] == observation.region_name
+        if is_same_video and start == observation.start:
+            for row in group:
+                sheet.rows[row.line - 2][column] = subject
+            return
+    raise UserError(f"{observation.title} has no row of its own in the sheet. Add one under Sheet.")
+
+
 def complete_sheet(path: Path, observations: Sequence[Observation]) -> Sheet:
     """Read a sheet for editing, and add the standard columns and a row for each video that it does not list yet.
 

@@ -11,11 +11,11 @@ import {
   isMultiLabel,
   NO_CLASS,
   request,
-  save,
   showEmpty,
   showSection,
   state,
 } from "./common.js";
+import { save } from "./edits.js";
 
 const NUM_COLUMNS = 4;
 const PAGE_SIZE = 12;
@@ -27,6 +27,9 @@ const MAX_CONFUSIONS = 100;
 const REASONS = { typical: "typical of a cluster", uncertain: "uncertain", random: "random sample" };
 
 const grid = byId("grid");
+const classFilter = byId("class-filter", HTMLSelectElement);
+const confusionFilter = byId("confusion-filter", HTMLSelectElement);
+/** @type {{view: string, clips: object[], offset?: number, total?: number, title?: string, hint?: string}} */
 let page = { view: "", clips: [], offset: 0, total: 0 };
 let current = 0;
 // All labeled clips in the order of Check, and those among them that pass its filters.
@@ -137,9 +140,9 @@ function showPage(newPage) {
   showSection("clips");
   byId("filters").hidden = !isCheck;
   byId("previous-page").hidden = !isCheck;
-  byId("previous-page").disabled = page.offset === 0;
+  byId("previous-page", HTMLButtonElement).disabled = page.offset === 0;
   byId("next-page").hidden = !isCheck;
-  byId("next-page").disabled = page.offset + PAGE_SIZE >= page.total;
+  byId("next-page", HTMLButtonElement).disabled = page.offset + PAGE_SIZE >= page.total;
   byId("clips-title").replaceChildren(element("b", "", page.title), ` ${page.hint}`);
   grid.append(...page.clips.map(createTile));
   draw();
@@ -170,7 +173,9 @@ async function loadBatch() {
     return;
   }
   let title = "Typical clips.";
-  let hint = state.classes.length ? "They cover what has no label yet." : "Press N to name the class of the first one.";
+  let hint = state.classes.length
+    ? "They represent the part of your data that has no labels yet."
+    : "Press N to name the class of the first one.";
   if (clips.some((clip) => clip.reason === "uncertain")) {
     title = "Uncertain clips.";
     hint = "The model learns most from these. Dashed names are its suggestions.";
@@ -187,19 +192,19 @@ function fillFilters() {
     counts.set(confusionOf(clip), (counts.get(confusionOf(clip)) ?? 0) + 1);
   }
   const confusions = [...counts].sort((one, other) => other[1] - one[1]).slice(0, MAX_CONFUSIONS);
-  byId("class-filter").replaceChildren(
+  classFilter.replaceChildren(
     new Option("All classes", ""),
     ...state.classes.map((name) => new Option(name, name)),
   );
-  byId("confusion-filter").replaceChildren(
+  confusionFilter.replaceChildren(
     new Option("All confusions", ""),
     ...confusions.map(([text, count]) => new Option(`${text} (${count})`, text)),
   );
 }
 
 function applyFilters() {
-  const label = byId("class-filter").value;
-  const confusion = byId("confusion-filter").value;
+  const label = classFilter.value;
+  const confusion = confusionFilter.value;
   const labeled = suspects.filter((clip) => clip.labels);
   matches = labeled.filter((clip) =>
     (!label || clip.labels.includes(label)) && (!confusion || confusionOf(clip) === confusion)
@@ -250,28 +255,35 @@ async function advance() {
 }
 
 /** Save a decision about the current clip. `labels` is null if it is left without a label. */
-async function decide(action, labels, description) {
+async function decide(action, labels, description, source = "") {
   const clip = page.clips[current];
-  const before = { page, current, labels: clip.labels, done: clip.done, revision: clip.revision };
-  const label = labels ? labels.join("|") || NO_CLASS : "";
-  const revision = await save(
-    [{ action, video: clip.video, revision: clip.revision, label, reason: clip.reason }],
-    description,
-    () => {
-      Object.assign(clip, { labels: before.labels, done: before.done, revision: before.revision });
-      if (location.hash === `#${before.page.view}`) {
-        if (page !== before.page) {
-          showPage(before.page);
-        }
-        moveTo(before.current);
+  const position = { page, current };
+  const before = { labels: clip.labels, done: clip.done, revision: clip.revision };
+  const after = { labels, done: true, revision: 0 };
+  const restore = (fields) => {
+    Object.assign(clip, fields);
+    if (location.hash === `#${position.page.view}`) {
+      if (page !== position.page) {
+        showPage(position.page);
       }
-    },
-  );
-  Object.assign(clip, { labels, done: true, revision });
+      moveTo(position.current);
+    }
+  };
+
+  const label = labels ? labels.join("|") || NO_CLASS : "";
+  const edit = { action, video: clip.video, revision: clip.revision, label, reason: clip.reason, source };
+  try {
+    after.revision = await save([edit], description, () => restore(before), () => restore(after));
+  } catch (error) {
+    // The selection has not advanced, so each waiting key would label the wrong clip.
+    dropWaitingCommands();
+    throw error;
+  }
+  Object.assign(clip, after);
   draw();
 }
 
-const setLabels = (labels) => decide("label", labels, labels.join(", ") || "no class");
+const setLabels = (labels, source = "") => decide("label", labels, labels.join(", ") || "no class", source);
 
 /** Make a command that acts on the current clip and then moves on, unless it returns false. */
 function onClip(command) {
@@ -292,9 +304,9 @@ const chooseClass = onClip(async (clip, name) => {
   return false;
 });
 
-const confirm = onClip((clip) => {
+const accept = onClip((clip) => {
   const labels = clip.labels ?? clip.prediction;
-  return clip.done || (labels ? setLabels(labels) : false);
+  return clip.done || (labels ? setLabels(labels, clip.labels ? "" : "accepted") : false);
 });
 const skip = onClip((
   clip,
@@ -318,7 +330,7 @@ export const labelView = {
   close: clear,
   chooseClass,
   commands: [
-    { keys: ["Enter"], text: "accept", run: confirm },
+    { keys: ["Enter"], text: "accept", run: accept },
     { keys: ["s"], text: "skip", run: skip },
     ...sharedCommands,
   ],
@@ -330,8 +342,8 @@ export const checkView = {
   close: clear,
   chooseClass,
   commands: [
-    { keys: ["Enter"], text: "keep the label", run: confirm },
-    { keys: ["p"], text: "use the prediction", run: onClip((clip) => setLabels(clip.prediction)) },
+    { keys: ["Enter"], text: "keep the label", run: accept },
+    { keys: ["p"], text: "use the prediction", run: onClip((clip) => setLabels(clip.prediction, "accepted")) },
     { keys: ["x"], text: "remove the label", run: onClip(() => decide("unlabel", null, "label removed")) },
     { keys: ["s"], text: "skip", run: () => (current + 1 < page.clips.length ? moveTo(current + 1) : nextSuspects()) },
     ...sharedCommands,
@@ -340,8 +352,10 @@ export const checkView = {
 
 byId("next-page").onclick = () => enqueue(nextSuspects);
 byId("previous-page").onclick = () => enqueue(() => showSuspects(page.offset - PAGE_SIZE));
-byId("filters").onchange = (event) => {
-  byId(event.target.id === "class-filter" ? "confusion-filter" : "class-filter").value = "";
-  event.target.blur();
-  enqueue(applyFilters);
-};
+for (const [filter, other] of [[classFilter, confusionFilter], [confusionFilter, classFilter]]) {
+  filter.onchange = () => {
+    other.value = "";
+    filter.blur();
+    enqueue(applyFilters);
+  };
+}

@@ -1,28 +1,34 @@
-// What all views share: the server's API, the state, and the order in which edits are saved.
+// Helpers for all views: the server's API, the state of the run, and the queue of commands.
 // Names of files and classes enter the page only as text nodes, never as HTML.
 
-const PALETTE = [
-  "#2f6fc4",
-  "#c9631a",
-  "#1f8a5b",
-  "#c23b4e",
-  "#7d55c7",
-  "#8a6240",
-  "#c2479c",
-  "#0f8b9c",
-  "#7f8416",
-  "#5c6675",
-];
-// The letters that no command uses.
-export const CLASS_KEYS = [..."1234567890qwyahkz"];
 export const NO_CLASS = "-";
+const HTTP_LOCKED = 423;
 
-/** The server's summary of the run: see `Session.state`. */
-export const state = {};
+/** The server's summary of the run. */
+export const state = /** @type {import("./types.d.ts").State} */ ({});
 
-export const byId = (id) => document.getElementById(id);
+/**
+ * Return an element of the page, and check that it has the expected type.
+ * @template {Element} [T=HTMLElement]
+ * @param {string} id
+ * @param {new () => T} [type]
+ * @returns {T}
+ */
+export function byId(id, type) {
+  const node = document.querySelector(`#${id}`);
+  if (!(node instanceof (type ?? Element))) {
+    throw new TypeError(`The page has no ${type?.name ?? "element"} with the id ${id}.`);
+  }
+  return /** @type {T} */ (node);
+}
 
-/** Create an element. Strings among `children` become text. */
+/**
+ * Create an element. Strings among `children` become text.
+ * @template {keyof HTMLElementTagNameMap} Tag
+ * @param {Tag} tag
+ * @param {string} className
+ * @param {(Node | string)[]} children
+ */
 export function element(tag, className, ...children) {
   const node = document.createElement(tag);
   node.className = className;
@@ -30,10 +36,19 @@ export function element(tag, className, ...children) {
   return node;
 }
 
-export function colorOf(label) {
-  const index = state.classes.indexOf(label);
-  return index < 0 ? PALETTE.at(-1) : PALETTE[index % PALETTE.length];
+export function button(text, onclick, className = "") {
+  return Object.assign(element("button", className, text), { type: "button", onclick });
 }
+
+/** Replace the contents of a table, and return the rows of its body. */
+export function fillTable(table, headings, rows) {
+  const createRow = (tag, cells) => element("tr", "", ...cells.map((cell) => element(tag, "", cell)));
+  const body = rows.map((cells) => createRow("td", cells));
+  table.replaceChildren(element("thead", "", createRow("th", headings)), element("tbody", "", ...body));
+  return body;
+}
+
+export const colorOf = (label) => state.styles.get(label)?.color ?? "gray";
 
 export function colored(node, label) {
   node.style.setProperty("--color", colorOf(label));
@@ -42,7 +57,20 @@ export function colored(node, label) {
 
 export const percent = (fraction) => `${Math.round(100 * fraction)}%`;
 export const counted = (number, noun) => `${number.toLocaleString("en-US")} ${noun}${number === 1 ? "" : "s"}`;
-export const isMultiLabel = () => byId("multi-label").checked;
+export const isMultiLabel = () => byId("multi-label", HTMLInputElement).checked;
+export const isDone = (recording) => (1 - recording.done) * recording.duration < 0.1;
+
+/** Format seconds as m:ss or h:mm:ss, with `digits` decimals. */
+export function clock(seconds, digits = 0) {
+  const total = Number(seconds.toFixed(digits));
+  const hours = Math.floor(total / 3600);
+  const minutes = String(Math.floor(total / 60) % 60);
+  const rest = (total % 60).toFixed(digits).padStart(digits ? 3 + digits : 2, "0");
+  return hours ? `${hours}:${minutes.padStart(2, "0")}:${rest}` : `${minutes}:${rest}`;
+}
+
+/** A failure that is not caused by the request itself, so the same request may succeed later. */
+export class RetryableError extends Error {}
 
 /** Fetch a URL, and throw an error with the server's message if that fails. */
 export async function request(url, options) {
@@ -50,7 +78,10 @@ export async function request(url, options) {
   try {
     response = await fetch(url, options);
   } catch {
-    throw new Error("The server does not answer. Start `flowdistill review` again; every saved edit is still there.");
+    throw new RetryableError("The server is not responding. Check that `flowdistill review` is still running.");
+  }
+  if (response.status === HTTP_LOCKED) {
+    throw new RetryableError(await response.text());
   }
   if (!response.ok) {
     throw new Error(await response.text());
@@ -70,12 +101,18 @@ export async function post(url, body = {}) {
 }
 
 export function setState(newState) {
-  // A Map, because a class may be called `constructor`.
-  Object.assign(state, newState, { counts: new Map(Object.entries(newState.counts)) });
+  Object.assign(state, newState);
+  state.counts = new Map(Object.entries(newState.counts));
+  state.styles = new Map(Object.entries(newState.styles));
   document.dispatchEvent(new Event("statechange"));
 }
 
-export function showStatus(text) {
+/**
+ * @param {string} text
+ * @param {"" | "good" | "bad"} tone
+ */
+export function showStatus(text, tone = "") {
+  byId("status").className = tone;
   byId("status").textContent = text;
 }
 
@@ -94,35 +131,50 @@ export function showEmpty(title, text) {
 
 export function showSection(id) {
   for (const section of document.querySelectorAll("main > section")) {
-    section.hidden = section.id !== id;
+    section.toggleAttribute("hidden", section.id !== id);
   }
 }
 
 let queue = Promise.resolve();
 let numWaiting = 0;
+let numMovingPlayhead = 0;
 let generation = 0;
 
-/** Drop the commands that still wait, because the clips that they were meant for are gone. */
+/** Return whether no waiting command can move the playhead, so that the user's next key refers to what is shown. */
+export const isPlayheadSettled = () => numMovingPlayhead === 0;
+
+/** Drop the waiting commands, because they would apply to clips that the user has not seen. */
 export function dropWaitingCommands() {
   generation += 1;
 }
 
-/** Run commands one after the other, so that keys typed faster than the disk still go to the right clips. */
-export function enqueue(command, { always = false } = {}) {
+/**
+ * Run commands in order, so that no key is lost while an earlier edit is being saved.
+ * @param {() => unknown} command
+ * @param {{always?: boolean, keepsPlayhead?: boolean}} options With `always`, the command is never dropped.
+ */
+export function enqueue(command, { always = false, keepsPlayhead = false } = {}) {
   const queuedIn = generation;
+  // An error stays visible until the user has had a chance to read it.
+  if (numWaiting === 0) {
+    byId("error").hidden = true;
+  }
   numWaiting += 1;
+  numMovingPlayhead += keepsPlayhead ? 0 : 1;
   document.body.ariaBusy = "true";
+
   queue = queue.then(async () => {
     try {
       if (always || queuedIn === generation) {
-        byId("error").hidden = true;
         await command();
+      } else {
+        showStatus("A key was ignored because it was pressed before its clip was shown", "bad");
       }
     } catch (error) {
-      dropWaitingCommands();
       showError(error);
     }
     numWaiting -= 1;
+    numMovingPlayhead -= keepsPlayhead ? 0 : 1;
     document.body.ariaBusy = String(numWaiting > 0);
   });
 }
@@ -132,28 +184,3 @@ window.addEventListener("beforeunload", (event) => {
     event.preventDefault();
   }
 });
-
-// A tab undoes only its own steps.
-const steps = [];
-
-/** Save the edits of one step, and return its id once they are on the disk. `restore` shows the view as it was before. */
-export async function save(edits, description, restore) {
-  byId("status").textContent = "";
-  const answer = await post("edits", edits);
-  steps.push({ id: answer.id, description, restore });
-  setState(answer.state);
-  byId("status").textContent = `✓ Saved: ${description}`;
-  return answer.id;
-}
-
-export async function undo() {
-  const step = steps.at(-1);
-  if (!step) {
-    byId("status").textContent = "Nothing to undo";
-    return;
-  }
-  setState(await post(`undo/${step.id}`));
-  steps.pop();
-  byId("status").textContent = `↶ Undone: ${step.description}`;
-  await step.restore();
-}

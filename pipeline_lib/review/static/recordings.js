@@ -3,35 +3,51 @@
 
 import {
   byId,
+  clock,
   colored,
   colorOf,
   counted,
-  dropWaitingCommands,
   element,
   enqueue,
+  fillTable,
   get,
+  isDone,
   isMultiLabel,
+  isPlayheadSettled,
   percent,
-  save,
+  setState,
   showEmpty,
   showError,
   showSection,
   showStatus,
   state,
 } from "./common.js";
+import { ask, askFor } from "./dialog.js";
+import { save, write } from "./edits.js";
 import { frameClock, openRecording } from "./player.js";
 import { showRegions } from "./regions.js";
 
+/** @typedef {import("./types.d.ts").Item} Item */
+
 const SPEEDS = [0.25, 0.5, 1, 1.5, 2, 4, 8];
 const VIEW_SECONDS = 60;
-// The overview shows the rest. Thousands of bars would slow down playback.
+// The minimap shows the rest. Thousands of bars would slow down playback.
 const MAX_VIEW_SECONDS = 1800;
+const MAX_TABLE_ROWS = 200;
 const TICK_SECONDS = [0.5, 1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200];
 
-const player = byId("player");
+const player = byId("player", HTMLVideoElement);
+const menu = byId("recording", HTMLSelectElement);
+const minimap = byId("minimap", HTMLCanvasElement);
+/** @type {import("./types.d.ts").Recording} */
 let recording = null;
+// The recording to show when the view opens next.
+let chosenVideo = "";
+/** @type {Item[]} */
 let items = [];
+/** @type {Item} */
 let selected = null;
+/** @type {ReturnType<typeof frameClock>} */
 let frames = null;
 // The start of each bout that is being coded, by class.
 const running = new Map();
@@ -46,19 +62,19 @@ let visited = [];
 
 const clamp = (value, low, high) => Math.max(low, Math.min(value, high));
 const overlaps = (one, other) => one.start < other.end && other.start < one.end;
+const intersection = (one, other) => ({ start: Math.max(one.start, other.start), end: Math.min(one.end, other.end) });
 const rounded = (seconds) => Math.round(1000 * seconds) / 1000;
-const snapped = (time) => rounded(frames.timeOf(frames.frameAt(time)));
-const currentFrame = () => Math.min(frames.frameAt(player.currentTime), frames.count - 1);
-const now = () => snapped(player.ended ? recording.seconds : player.currentTime);
+const snapped = (time) => rounded(clamp(frames.timeOf(frames.frameAt(time)), recording.start, recording.seconds));
+const lastFrame = () => Math.min(frames.frameAt(recording.seconds - 0.002), frames.count - 1);
+const currentFrame = () => Math.min(frames.frameAt(player.currentTime), lastFrame());
+const hasEnded = () => player.ended || player.currentTime >= recording.seconds;
+const now = () => (hasEnded() ? rounded(recording.seconds) : snapped(player.currentTime));
+const timeOf = (moment) => (moment?.video === recording.video ? moment.time : now());
 const isVisible = (part) => part.start <= view.end && part.end >= view.start;
 const isAllVisible = (part) => part.start >= view.start && part.end <= view.end + 0.001;
+const isUnblinded = () => !state.is_blind;
 const ofKind = (kind) => items.filter((item) => item.kind === kind);
 const offsetOf = (time) => `${(100 * (time - view.start)) / (view.end - view.start)}%`;
-
-function clock(seconds, digits = 0) {
-  const text = new Date(Math.round(10 * seconds) * 100).toISOString().slice(11, digits ? 21 : 19);
-  return text.replace(/^00:0?|^0/, "");
-}
 
 function bar(className, interval, ...children) {
   const node = element("div", className, ...children);
@@ -86,7 +102,7 @@ function timeAt(event) {
 }
 
 function seekFrame(number) {
-  const frame = clamp(number, 0, frames.count - 1);
+  const frame = clamp(number, frames.frameAt(recording.start), lastFrame());
   stopAt = Infinity;
   // At a frame's edge, rounding would decide which frame the browser shows.
   player.currentTime = (frames.timeOf(frame) + frames.timeOf(frame + 1)) / 2;
@@ -94,11 +110,11 @@ function seekFrame(number) {
 }
 
 const seek = (time) => seekFrame(frames.frameAt(time));
-const viewLength = (seconds) => Math.min(Math.max(seconds, 1), recording.seconds, MAX_VIEW_SECONDS);
+const viewLength = (seconds) => Math.min(Math.max(seconds, 1), recording.duration, MAX_VIEW_SECONDS);
 
 function setView(center, seconds) {
   const length = viewLength(seconds);
-  const start = clamp(center - length / 2, 0, recording.seconds - length);
+  const start = clamp(center - length / 2, recording.start, recording.seconds - length);
   view = { start, end: start + length };
   draw();
 }
@@ -137,16 +153,25 @@ function dragInterval(down, node, interval, finish) {
       seek(time);
       return withEdge(interval, edge, time);
     }
-    const shift = clamp(time - origin, -interval.start, recording.seconds - interval.end);
+    const shift = clamp(time - origin, recording.start - interval.start, recording.seconds - interval.end);
     return { start: interval.start + shift, end: interval.end + shift };
   };
   drag(down, node, intervalAt, finish);
 }
 
+/** @param {Item} item */
+function sourceOf(item) {
+  if (item.kind === "label") {
+    return item.is_accepted ? "accepted" : "hand";
+  }
+  return item.kind === "suggestion" ? "suggested" : "predicted";
+}
+
 function createItem(item) {
   const node = colored(bar(`event ${item.kind}`, item, ...handles()), item.label);
   node.classList.toggle("selected", item === selected);
-  node.title = `${item.label} (${item.kind}), ${clock(item.start, 1)} to ${clock(item.end, 1)}`;
+  node.classList.toggle("accepted", Boolean(item.is_accepted));
+  node.title = `${item.label} (${sourceOf(item)}), ${clock(item.start, 1)} to ${clock(item.end, 1)}`;
   node.onpointerdown = (down) => {
     if (item.kind === "prediction") {
       return;
@@ -159,6 +184,8 @@ function createItem(item) {
 function createTrack(name) {
   const lane = element("div", "lane");
   lane.append(...recording.annotated.filter((part) => overlaps(part, view)).map((part) => bar("annotated", part)));
+  const unscored = recording.unscored.filter((part) => part.label === name && overlaps(part, view));
+  lane.append(...unscored.map((part) => bar("unscored", part)));
   lane.append(span ? bar("span", span) : "");
   lane.append(...items.filter((item) => item.label === name && isVisible(item)).map(createItem));
   if (running.has(name)) {
@@ -194,40 +221,64 @@ function drawAxis() {
   }
 }
 
-function drawOverview() {
-  const canvas = byId("overview");
-  canvas.width = canvas.clientWidth;
-  const context = canvas.getContext("2d");
-  const themeColor = (name) => getComputedStyle(canvas).getPropertyValue(name);
-  const scale = canvas.width / recording.seconds;
-  const rectangle = (
-    part,
-    top,
-    height,
-  ) => [part.start * scale, top, Math.max(1, (part.end - part.start) * scale), height];
+function drawMinimap() {
+  minimap.width = minimap.clientWidth;
+  const context = minimap.getContext("2d");
+  const themeColor = (name) => getComputedStyle(minimap).getPropertyValue(name);
+  const scale = minimap.width / recording.duration;
+  /** @returns {[number, number, number, number]} */
+  const rectangle = (part, top, height) => {
+    const width = Math.max(1, (part.end - part.start) * scale);
+    return [(part.start - recording.start) * scale, top, width, height];
+  };
+
   context.fillStyle = themeColor("--line");
-  context.fillRect(0, 0, canvas.width, canvas.height);
+  context.fillRect(0, 0, minimap.width, minimap.height);
   context.fillStyle = themeColor("--panel");
-  recording.annotated.forEach((part) => context.fillRect(...rectangle(part, 0, canvas.height)));
+  recording.annotated.forEach((part) => context.fillRect(...rectangle(part, 0, minimap.height)));
   for (const item of items.filter(({ kind }) => kind !== "prediction")) {
     context.globalAlpha = item.kind === "label" ? 1 : 0.3;
     context.fillStyle = colorOf(item.label);
-    context.fillRect(...rectangle(item, 7, canvas.height - 14));
+    context.fillRect(...rectangle(item, 7, minimap.height - 14));
   }
   context.globalAlpha = 1;
   context.lineWidth = 2;
   context.strokeStyle = themeColor("--ink");
-  context.strokeRect(...rectangle(view, 1, canvas.height - 2));
+  context.strokeRect(...rectangle(view, 1, minimap.height - 2));
+}
+
+/** List the bouts and suggestions. A long list is limited to the rows around the visible time. */
+function drawEventTable() {
+  const all = items.filter((item) => item.kind !== "prediction").sort((one, other) => one.start - other.start);
+  const current = all.includes(selected) ? all.indexOf(selected) : all.findLastIndex((item) => item.start <= now());
+  const first = clamp(current - MAX_TABLE_ROWS / 2, 0, all.length - MAX_TABLE_ROWS);
+  const listed = all.slice(first, first + MAX_TABLE_ROWS);
+
+  const cellsOf = (item) => [
+    element("span", "", colored(element("span", "swatch"), item.label), item.label),
+    clock(item.start, 2),
+    (item.end - item.start).toFixed(2),
+    sourceOf(item),
+  ];
+  const title = listed.length < all.length ? `${first + 1}–${first + listed.length} of ${all.length}` : "Class";
+  const rows = fillTable(byId("events"), [title, "Start", "Seconds", "Source"], listed.map(cellsOf));
+  listed.forEach((item, index) => {
+    rows[index].className = item === selected ? `${item.kind} selected` : item.kind;
+    rows[index].title = `${item.label}, ${clock(item.start, 2)} to ${clock(item.end, 2)}`;
+    rows[index].onclick = () => enqueue(() => select(item));
+  });
+  rows[current - first]?.scrollIntoView({ block: "nearest" });
 }
 
 function drawPlayhead() {
+  byId("play").ariaLabel = player.paused ? "Play" : "Pause";
+  byId("play").classList.toggle("playing", !player.paused);
+  byId("speed").textContent = `${player.playbackRate}×`;
   byId("recordings").style.setProperty("--playhead", offsetOf(player.currentTime));
   const time = `${clock(player.currentTime, 1)} / ${clock(recording.seconds)}`;
-  byId("clock").textContent = `${time} · frame ${currentFrame()} · ${player.playbackRate}×${
-    player.muted ? " · muted" : ""
-  }`;
+  byId("clock").textContent = `${time} · frame ${currentFrame()}${player.muted ? " · muted" : ""}`;
   for (const node of document.querySelectorAll(".event.running")) {
-    const start = Number(node.dataset.start);
+    const start = Number(node.getAttribute("data-start"));
     position(node, { start: Math.min(start, now()), end: Math.max(start, now()) });
   }
 }
@@ -237,18 +288,20 @@ function hint() {
     return "Press N to name your first class.";
   }
   if (running.size > 0) {
-    return "Press its key again to stop the bout. Esc discards it.";
+    return "Press the same key again to stop the bout. Esc discards it.";
   }
   if (selected) {
     return selected.kind === "label"
-      ? "I and O move its ends, E changes its class, X deletes it."
+      ? "I and O move this bout's ends, E relabels it, and X deletes it."
       : "Enter accepts this suggestion, and X rejects it.";
   }
   if (span) {
     return `Code ${clock(span.start)} to ${clock(span.end)}, then press R.`;
   }
   const count = recording.suggestions.length;
-  return count > 0 ? `${counted(count, "suggestion")}: ↓ plays the next.` : "A class's key starts and stops its bout.";
+  return count > 0
+    ? `${counted(count, "suggestion")}: ↓ plays the next.`
+    : "Press a class's key to start or stop a bout.";
 }
 
 function draw() {
@@ -257,10 +310,11 @@ function draw() {
   byId("running").replaceChildren(
     ...[...running.keys()].map((name) => colored(element("span", "chip", `● ${name}`), name)),
   );
-  byId("ethogram").classList.toggle("many", state.classes.length > 7);
+  byId("ethogram").style.setProperty("--num-lanes", String(state.classes.length));
   byId("ethogram").replaceChildren(...state.classes.map(createTrack));
   drawAxis();
-  drawOverview();
+  drawEventTable();
+  drawMinimap();
   drawPlayhead();
 }
 
@@ -272,7 +326,12 @@ function followPlayhead() {
     player.pause();
     seek(stopAt);
   }
-  if (player.currentTime < view.start || player.currentTime > view.end) {
+  // A trial can end before its file does.
+  if (!player.paused && hasEnded()) {
+    player.pause();
+    stopAtEnd();
+  }
+  if (!hasEnded() && (player.currentTime < view.start || player.currentTime > view.end)) {
     const length = view.end - view.start;
     setView(player.currentTime + 0.4 * length, length);
   }
@@ -295,15 +354,15 @@ function loadFrameTimes(video) {
 
 /** Fetch a recording's events, and give it to the player if it is another one. */
 async function load(video) {
-  const isOther = video !== recording?.video;
-  if (isOther) {
+  if (video !== recording?.video) {
     await stopBouts();
   }
   const loaded = await get(`recordings/${video}`);
+  // Editing the sheet can move a trial's start or end.
+  const isOther = ["video", "start", "seconds"].some((field) => loaded[field] !== recording?.[field]);
   frames = isOther ? frameClock(loaded) : frames;
   recording = loaded;
-  recording.annotated = recording.annotated.map(([start, end]) => ({ start, end }));
-  const itemsOf = (kind, events) => events.map(([label, start, end]) => ({ label, start, end, kind }));
+  const itemsOf = (kind, events) => events.map((event) => ({ ...event, kind }));
   items = [
     ...itemsOf("prediction", recording.predictions),
     ...itemsOf("suggestion", recording.suggestions),
@@ -311,10 +370,9 @@ async function load(video) {
   ];
   selected = null;
 
-  byId("recording").replaceChildren(
-    ...state.recordings.map((entry) => new Option(`${percent(entry.done)} · ${entry.name}`, entry.video)),
-  );
-  byId("recording").value = video;
+  const titleOf = (entry) => `${isDone(entry) ? "✓" : percent(entry.done)} · ${entry.name}`;
+  menu.replaceChildren(...state.recordings.map((entry) => new Option(titleOf(entry), entry.video)));
+  menu.value = video;
   showRegions(recording);
   if (isOther) {
     span = null;
@@ -323,16 +381,15 @@ async function load(video) {
     }
     // Continue where the coding stopped.
     const done = recording.annotated[0];
-    seek(done?.start === 0 && done.end < recording.seconds - 0.1 ? done.end : 0);
+    seek(done?.start < recording.start + 0.1 && done.end < recording.seconds - 0.1 ? done.end : recording.start);
     setView(player.currentTime, VIEW_SECONDS);
-    dropWaitingCommands();
   } else {
     draw();
   }
 }
 
 async function nextRecording(step) {
-  const next = state.recordings[byId("recording").selectedIndex + step];
+  const next = state.recordings[menu.selectedIndex + step];
   if (next) {
     await load(next.video);
   }
@@ -374,7 +431,6 @@ async function nextSpan() {
   player.pause();
   setView((span.start + span.end) / 2, 1.6 * (span.end - span.start));
   seek(span.start);
-  dropWaitingCommands();
 }
 
 function select(item, time = item?.start) {
@@ -406,7 +462,9 @@ function selectNeighbor(kind, step, time = now()) {
   }
 }
 
-const editOf = (action, { label = "", start, end }) => ({ action, label, start: rounded(start), end: rounded(end) });
+function editOf(action, { label, start, end }, reason = "") {
+  return { action, label, start: rounded(start), end: rounded(end), reason };
+}
 
 async function saveEdits(edits, description) {
   const { video, revision } = recording;
@@ -427,17 +485,11 @@ async function replace(item, event) {
   const isInTheWay = (other) =>
     other !== item && overlaps(other, event) && (other.label === event.label || !isMultiLabel());
   const others = ofKind("label").filter(isInTheWay);
-  if (others.length > 0) {
-    player.pause();
-    if (
-      !confirm(
-        `This ${event.label} overlaps ${counted(others.length, "coded bout")}. Overwrite the time that they share?`,
-      )
-    ) {
-      showStatus("Not saved");
-      draw();
-      return;
-    }
+  const text = `This ${event.label} overlaps ${counted(others.length, "coded bout")}.`;
+  if (others.length > 0 && !(await ask({ title: "Overwrite the shared time?", text, choices: ["Overwrite"] }))) {
+    showStatus("Not saved", "bad");
+    draw();
+    return;
   }
 
   const edits = item ? [editOf(item.kind === "label" ? "delete" : "reject", item)] : [];
@@ -446,10 +498,10 @@ async function replace(item, event) {
     if (other.label === event.label) {
       Object.assign(joined, { start: Math.min(joined.start, other.start), end: Math.max(joined.end, other.end) });
     } else {
-      edits.push(editOf("delete", { ...event, label: other.label }));
+      edits.push(editOf("delete", { ...intersection(event, other), label: other.label }));
     }
   }
-  edits.push({ ...editOf("add", joined), reason: item?.kind === "suggestion" ? "suggestion" : "" });
+  edits.push(editOf("add", joined, item?.kind === "suggestion" ? "suggestion" : ""));
   await saveEdits(edits, `${event.label}, ${clock(joined.start, 1)} to ${clock(joined.end, 1)}`);
   if (item) {
     selected = ofKind("label").find((other) => other.label === event.label && other.start === rounded(joined.start)) ??
@@ -464,14 +516,35 @@ async function stopBouts(labels = [...running.keys()], time = recording && now()
     const start = running.get(label);
     if (start !== time) {
       await replace(null, { label, start: Math.min(start, time), end: Math.max(start, time) });
+    } else {
+      showStatus(`Not saved: ${label} stopped on the frame where it started`, "bad");
     }
     running.delete(label);
     draw();
   }
 }
 
+function stopAtEnd() {
+  const end = rounded(recording.seconds);
+  enqueue(() => stopBouts([...running.keys()], end));
+}
+
+/** Return the playhead's position at the time of an input event, or undefined if a waiting command may move it. */
+function momentOf(event) {
+  if (!recording || (player.paused && !isPlayheadSettled())) {
+    return undefined;
+  }
+  if (player.paused || player.readyState < player.HAVE_FUTURE_DATA) {
+    return { video: recording.video, time: now() };
+  }
+  // A busy browser delivers the event late, while the video keeps playing.
+  const delay = (performance.now() - event.timeStamp) / 1000;
+  return { video: recording.video, time: snapped(player.currentTime - delay * player.playbackRate) };
+}
+
 /** Start or stop a bout. Starting one stops the others, unless several classes can be active at once. */
-async function chooseClass(label, time = now()) {
+async function chooseClass(label, moment) {
+  const time = timeOf(moment);
   selected = null;
   stopAt = Infinity;
   if (running.has(label)) {
@@ -497,10 +570,8 @@ function onSelected(command) {
 }
 
 async function decide(item, action, outcome) {
-  await saveEdits([{ ...editOf(action, item), reason: "suggestion" }], `${item.label} ${outcome}`);
+  await saveEdits([editOf(action, item, "suggestion")], `${item.label} ${outcome}`);
   selectNeighbor("suggestion", 1, item.start);
-  // A key that was typed ahead must not decide a suggestion that nobody has seen.
-  dropWaitingCommands();
 }
 
 const accept = (item) => item.kind === "suggestion" && decide(item, "add", "accepted");
@@ -511,35 +582,66 @@ function remove(item) {
     : decide(item, "reject", "rejected");
 }
 
-function relabel(item) {
-  player.pause();
-  const answer = prompt(`Class of this bout: ${state.classes.map((name, index) => `${index + 1} ${name}`).join(", ")}`)
-    ?.trim();
-  const label = state.classes.includes(answer) ? answer : state.classes[answer - 1];
-  return label ? replace(item, { ...item, label }) : showStatus("Not changed");
+async function relabel(item) {
+  const options = state.classes.map((name) => new Option(name, name));
+  const label = await askFor("Change the class of this bout", { label: "Class", value: item.label, options });
+  return label && label !== item.label ? replace(item, { ...item, label }) : showStatus("Not changed");
 }
 
-/** Make the uncoded time of an interval background, and return whether that happened. No event changes. */
+/** Return the parts of an interval that lie outside sorted, disjoint `holes`, all of which overlap the interval. */
+function without(interval, holes) {
+  const starts = [interval.start, ...holes.map((hole) => hole.end)];
+  const parts = starts.map((start, index) => ({ start, end: holes[index]?.start ?? interval.end }));
+  return parts.filter((part) => part.start < part.end);
+}
+
+/** Return the time and classes that "done" refers to. Classes that were added later count only if the user says so. */
+async function codedParts(interval) {
+  const unscored = recording.unscored.filter((part) => overlaps(part, interval));
+  const late = [...new Set(unscored.map((part) => part.label))];
+  const everything = [{ ...interval, label: state.classes.join("|") }];
+  if (late.length === 0) {
+    return everything;
+  }
+
+  const choices = ["No, leave it unknown", "Yes, I coded it"];
+  const text = `Part of this time was finished without ${late.join(", ")}. Have you gone back and coded that part?`;
+  const answer = await ask({ title: "A class was added later", text, choices });
+  if (answer?.choice !== choices[0]) {
+    return answer ? everything : [];
+  }
+  return state.classes.flatMap((label) => {
+    const holes = unscored.filter((part) => part.label === label);
+    return without(interval, holes).map((part) => ({ ...part, label }));
+  });
+}
+
+/** Mark the uncoded time in an interval as background, and return whether that was saved. Bouts do not change. */
 async function markDone(interval) {
-  const text = `${clock(interval.start)} to ${clock(interval.end)}`;
-  const count = ofKind("suggestion").filter((item) => overlaps(item, interval)).length;
   if (running.size > 0) {
     throw new Error(`Stop the running bout first: ${[...running.keys()].join(", ")}.`);
   }
-  if (
-    interval.end <= interval.start ||
-    (count > 0 && !confirm(`${counted(count, "suggestion")} from ${text} will become background. Continue?`))
-  ) {
+  const parts = interval.start < interval.end ? await codedParts(interval) : [];
+  const isCovered = (item) => parts.some((part) => overlaps(item, part) && part.label.split("|").includes(item.label));
+  const count = ofKind("suggestion").filter(isCovered).length;
+
+  const times = `${clock(interval.start)} to ${clock(interval.end)}`;
+  const question = {
+    title: "Reject the open suggestions?",
+    text: `${counted(count, "suggestion")} from ${times} will become background.`,
+    choices: ["Mark as done"],
+  };
+  if (parts.length === 0 || (count > 0 && !(await ask(question)))) {
     return false;
   }
-  await saveEdits([{ ...editOf("reviewed", interval), reason: span ? "uncertain" : "" }], `${text} is done`);
+  await saveEdits(parts.map((part) => editOf("reviewed", part, span ? "uncertain" : "")), `${times} is done`);
   return true;
 }
 
-const doneUpToHere = (_key, _event, time = now()) => markDone({ start: span?.start ?? 0, end: time });
+const doneUpToHere = (_key, _event, moment) => markDone({ start: span?.start ?? recording.start, end: timeOf(moment) });
 
 async function finishRecording() {
-  if (await markDone({ start: 0, end: recording.seconds })) {
+  if (await markDone({ start: recording.start, end: recording.seconds })) {
     await nextRecording(1);
   }
 }
@@ -557,10 +659,11 @@ async function finishSpan() {
 }
 
 async function setSubject() {
-  player.pause();
-  const name = prompt(`Subject of ${recording.name}`, recording.subject)?.trim();
-  if (name !== undefined) {
-    await saveEdits([{ action: "subject", name }], `subject ${name}`);
+  const subject = await askFor(recording.name, { label: "Subject", value: recording.subject });
+  if (subject !== undefined) {
+    setState(await write(`subject/${recording.video}`, { subject }));
+    showStatus(`✓ Saved in the sheet: subject ${subject}`, "good");
+    await open();
   }
 }
 
@@ -569,10 +672,11 @@ function goToFrame(frame) {
   followPlayhead();
 }
 
-function askForFrame() {
-  const answer = prompt("Go to a frame number, or to a time such as 1:23.5");
-  const value = answer?.split(":").reduce((total, part) => 60 * total + Number(part), 0);
-  if (answer && Number.isFinite(value)) {
+async function askForFrame() {
+  const validate = (text) => (/^(\d+:){0,2}\d+(\.\d*)?$/.test(text) ? "" : "Enter a frame number or a time.");
+  const answer = await askFor("Go to", { label: "Frame number, or a time such as 1:23.5", validate });
+  if (answer) {
+    const value = answer.split(":").reduce((total, part) => 60 * total + Number(part), 0);
     goToFrame(/[:.]/.test(answer) ? frames.frameAt(value) : value);
   }
 }
@@ -586,8 +690,8 @@ function step(direction, bySeconds) {
   }
 }
 
-function changeSpeed(direction) {
-  player.defaultPlaybackRate = SPEEDS[clamp(SPEEDS.indexOf(player.playbackRate) + direction, 0, SPEEDS.length - 1)];
+function changeSpeed(steps) {
+  player.defaultPlaybackRate = SPEEDS[clamp(SPEEDS.indexOf(player.playbackRate) + steps, 0, SPEEDS.length - 1)];
   player.playbackRate = player.defaultPlaybackRate;
   drawPlayhead();
 }
@@ -608,13 +712,26 @@ function cancel() {
   draw();
 }
 
-const play = () => void player.play().catch(() => {});
+function play() {
+  if (hasEnded()) {
+    seek(recording.start);
+  }
+  // The promise is rejected if the user pauses before playback starts.
+  player.play().catch(() => {});
+}
+
 const togglePlayback = () => (player.paused ? play() : player.pause());
+
+export function chooseRecording(video) {
+  chosenVideo = video;
+}
 
 async function open() {
   const find = (test) => state.recordings.find(test);
-  const current = find(({ video }) => video === recording?.video) ?? find(({ path }) => path === recording?.path);
-  const entry = current ?? find(({ done }) => done < 0.999) ?? state.recordings[0];
+  const current = find(({ video }) => video === (chosenVideo || recording?.video));
+  const sameFile = find(({ file_id }) => file_id === recording?.file_id);
+  const entry = current ?? sameFile ?? find((other) => !isDone(other)) ?? state.recordings[0];
+  chosenVideo = "";
   if (!entry) {
     showEmpty("Nothing to code", "All recordings are held out.");
     return;
@@ -624,6 +741,7 @@ async function open() {
   await load(entry.video);
 }
 
+/** @type {import("./types.d.ts").View} */
 export const recordingsView = {
   kind: "recordings",
   open,
@@ -633,25 +751,26 @@ export const recordingsView = {
     return stopBouts();
   },
   chooseClass,
-  // A key counts at the moment it is pressed, even if the previous bout is still being saved.
-  keyTime: () => (player.paused ? undefined : now()),
+  momentOf,
   commands: [
-    { keys: [" "], text: "play", run: togglePlayback, isUrgent: () => !player.paused },
+    { keys: [" "], text: "play", run: togglePlayback, isUrgent: () => !player.paused || isPlayheadSettled() },
     {
       keys: ["ArrowLeft", "ArrowRight"],
       text: "frame",
       help: "one frame; with Shift, 2 s",
+      isUrgent: isPlayheadSettled,
       run: (key, event) => step(key === "ArrowLeft" ? -1 : 1, event.shiftKey),
     },
     {
       keys: [",", "."],
       text: "speed",
       help: "slower, faster (0.25× to 8×)",
+      isUrgent: isPlayheadSettled,
       run: (key) => changeSpeed(key === "," ? -1 : 1),
     },
     {
       keys: ["ArrowUp", "ArrowDown"],
-      text: "suggestion",
+      text: "select",
       help: "previous, next suggestion; with Shift, coded bout",
       run: (key, event) =>
         selectNeighbor(
@@ -659,7 +778,7 @@ export const recordingsView = {
           key === "ArrowUp" ? -1 : 1,
         ),
     },
-    { keys: ["Enter"], text: "accept", run: onSelected(accept) },
+    { keys: ["Enter"], text: "accept", run: onSelected(accept), isOffered: isUnblinded },
     { keys: ["x"], aliases: ["Delete", "Backspace"], text: "reject, delete", run: onSelected(remove) },
     {
       keys: ["i", "o"],
@@ -677,8 +796,8 @@ export const recordingsView = {
     { keys: ["Escape"], help: "discard the running bout, deselect", run: cancel },
     { keys: ["d"], help: "done up to here: the rest is background", button: "done", run: doneUpToHere },
     { keys: ["f"], help: "finish this recording, open the next", button: "finish", run: finishRecording },
-    { keys: ["j"], text: "most informative span", run: nextSpan },
-    { keys: ["r"], help: "this span is done, go to the next", run: finishSpan },
+    { keys: ["j"], text: "most informative span", run: nextSpan, isOffered: isUnblinded },
+    { keys: ["r"], help: "this span is done, go to the next", run: finishSpan, isOffered: isUnblinded },
     {
       keys: ["PageUp", "PageDown"],
       help: "previous, next recording",
@@ -687,11 +806,12 @@ export const recordingsView = {
     { keys: ["g"], help: "go to a frame or time", run: askForFrame },
     { keys: ["+", "-"], aliases: ["="], help: "zoom, as does the wheel", run: (key) => zoom(key === "-" ? 2 : 0.5) },
     { keys: ["m"], help: "sound on, off", run: () => (player.muted = !player.muted) },
-    { keys: ["s"], help: "set the subject", button: "subject", run: setSubject },
+    { keys: ["s"], help: "set the subject", button: "subject", run: setSubject, isOffered: isUnblinded },
     {
       keys: ["b"],
       help: "draw regions",
       button: "draw-regions",
+      isOffered: isUnblinded,
       run: () => stopBouts().then(() => showRegions(recording, true)),
     },
   ],
@@ -703,14 +823,17 @@ for (const command of recordingsView.commands.filter(({ button }) => button)) {
 player.onplay = followPlayhead;
 player.onpause = followPlayhead;
 player.onvolumechange = followPlayhead;
-player.onended = () => enqueue(() => stopBouts());
+player.onended = stopAtEnd;
 player.onclick = togglePlayback;
+byId("play").onclick = togglePlayback;
+byId("slower").onclick = () => changeSpeed(-1);
+byId("faster").onclick = () => changeSpeed(1);
 window.addEventListener("resize", () => recording && draw());
 window.addEventListener("beforeunload", (event) => running.size > 0 && event.preventDefault());
 document.addEventListener("regionschange", () => enqueue(open));
-byId("recording").onchange = (event) => {
-  const video = event.target.value;
-  event.target.blur();
+menu.onchange = () => {
+  const video = menu.value;
+  menu.blur();
   enqueue(() => load(video));
 };
 byId("axis").onpointerdown = (down) => {
@@ -719,7 +842,7 @@ byId("axis").onpointerdown = (down) => {
   window.onpointerup = () => (window.onpointermove = null);
 };
 byId("recordings").onwheel = (event) => {
-  if (!event.target.closest(".lane, #axis")) {
+  if (!(event.target instanceof Element && event.target.closest(".lane, #axis"))) {
     return;
   }
   event.preventDefault();
@@ -730,5 +853,7 @@ byId("recordings").onwheel = (event) => {
     zoom(Math.exp(event.deltaY / 400), timeAt(event));
   }
 };
-byId("overview").onclick = (event) =>
-  goToFrame(frames.frameAt((event.offsetX / event.target.clientWidth) * recording.seconds));
+minimap.onclick = (event) => {
+  const time = recording.start + (event.offsetX / minimap.clientWidth) * recording.duration;
+  goToFrame(frames.frameAt(time));
+};

@@ -1,6 +1,8 @@
 // Show the regions of a recording over its video, and let the user draw them.
 
-import { byId, element, enqueue, post, setState, showStatus, state } from "./common.js";
+import { byId, element, enqueue, setState, showStatus, state } from "./common.js";
+import { ask, askFor } from "./dialog.js";
+import { write } from "./edits.js";
 
 const MIN_SIDE = 16;
 
@@ -44,24 +46,28 @@ export function showRegions(shown, drawing = false) {
   draw();
 }
 
+/** @returns {[number, number]} */
 function pixelAt(event) {
   const frame = layer.getBoundingClientRect();
   const fractions = [(event.clientX - frame.left) / frame.width, (event.clientY - frame.top) / frame.height];
-  return fractions.map((fraction, axis) => Math.round(Math.max(0, Math.min(fraction, 1)) * recording.size[axis]));
+  const [x, y] = fractions.map((fraction, axis) =>
+    Math.round(Math.max(0, Math.min(fraction, 1)) * recording.size[axis])
+  );
+  return [x, y];
 }
 
 async function saveRegions(forAll) {
-  const affected = state.recordings.filter((entry) => entry.done > 0 && (forAll || entry.path === recording.path));
+  const affected = state.recordings.filter((entry) =>
+    entry.done > 0 && (forAll || entry.file_id === recording.file_id)
+  );
   const orphans = affected.filter((entry) => (entry.region ? !boxes.has(entry.region) : boxes.size > 0));
   const names = orphans.map((entry) => entry.name).join(", ");
-  if (
-    names &&
-    !confirm(`What you coded in ${names} belongs to none of these regions. It is kept, but no longer applies. Save?`)
-  ) {
+  const text = `The bouts in ${names} belong to none of these regions. They stay in the edit log but no longer apply.`;
+  if (names && !(await ask({ title: "Replace the regions?", text, choices: ["Replace"] }))) {
     return;
   }
-  setState(await post(`regions/${recording.video}`, { boxes: Object.fromEntries(boxes), for_all: forAll }));
-  showStatus("✓ Regions saved. The next training computes their features.");
+  setState(await write(`regions/${recording.video}`, { boxes: Object.fromEntries(boxes), for_all: forAll }));
+  showStatus("✓ Regions saved. The next training computes their features.", "good");
   document.dispatchEvent(new Event("regionschange"));
 }
 
@@ -70,12 +76,12 @@ layer.onpointerdown = (down) => {
   const boxTo = ([x, y]) => [Math.min(left, x), Math.min(top, y), Math.abs(x - left), Math.abs(y - top)];
   const node = element("div", "");
   window.onpointermove = (move) => layer.append(place(node, boxTo(pixelAt(move))));
-  window.onpointerup = (up) => {
+  window.onpointerup = async (up) => {
     window.onpointermove = null;
     window.onpointerup = null;
     const box = boxTo(pixelAt(up));
-    const name = Math.min(box[2], box[3]) >= MIN_SIDE &&
-      prompt("Name of this region", `arena ${boxes.size + 1}`)?.trim();
+    const field = { label: "Name", value: `arena ${boxes.size + 1}` };
+    const name = Math.min(box[2], box[3]) >= MIN_SIDE && (await askFor("New region", field));
     node.remove();
     if (name) {
       boxes.set(name, box);

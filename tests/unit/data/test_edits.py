@@ -27,8 +27,8 @@ from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.data.video.probe import Probe
 from pipeline_lib.inference.timeline import Timeline
 from pipeline_lib.review.bouts import bout_table, measure, suggest
+from pipeline_lib.review.edit_log import EditLog
 from pipeline_lib.review.recordings import rank_spans
-from pipeline_lib.review.session import EditLog
 
 NUM_FRAMES = 12
 CLASSES = ("a", "b", "c")
