@@ -3,7 +3,7 @@
 import os
 import re
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -12,6 +12,7 @@ from pipeline_lib.config.registry import PLUGINS
 from pipeline_lib.data.labels.classes import ClassMap
 from pipeline_lib.data.labels.events import UNSCORED
 from pipeline_lib.data.labels.tables import NO_CLASS, SPLIT_ROLES, LabelTable, parse_span, parse_subset, split_labels
+from pipeline_lib.data.labels.times import Unit
 from pipeline_lib.data.listing.annotation_files import (
     CLASS_LIST,
     DOCUMENT,
@@ -75,7 +76,7 @@ def read_table(dataset: DatasetConfig) -> Listing:
         # A single column of 0 and 1 holds two classes, or is no label at all.
         if len(table.class_columns) == 1 and not classes:
             raise table.missing("label")
-        videos += _join_rows(table.parse(parse_row), notes)
+        videos += _join_rows(table.parse(partial(parse_row, units=table.units)), notes)
 
     classes.check((label for video in videos for label in video.labels), notes)
     videos = [_with_classes(video, classes, dataset, notes) for video in videos]
@@ -150,7 +151,14 @@ def _row_subsets(dataset: DatasetConfig, key: str, row: CsvRow) -> tuple[str, ..
     return in_all_splits(subset, dataset)
 
 
-def _table_video(dataset: DatasetConfig, folder: str, key: str, spellings: dict[str, str], row: CsvRow) -> ListedVideo:
+def _table_video(
+    dataset: DatasetConfig,
+    folder: str,
+    key: str,
+    spellings: dict[str, str],
+    row: CsvRow,
+    units: Mapping[str, Unit] | None = None,
+) -> ListedVideo:
     """Parse a row of the CSV in ``annotations[key]``. ``spellings`` collects the first path that names each file."""
     if not row["path"]:
         raise row.error("path is empty.")
@@ -160,7 +168,7 @@ def _table_video(dataset: DatasetConfig, folder: str, key: str, spellings: dict[
     subsets = _row_subsets(dataset, key, row) if row["label"] else in_all_splits(UNLABELED, dataset)
     id = split_suffix(row["path"])[0]
     group = row.get("group") or group_of(id, dataset.group_pattern)
-    span = parse_span(row)
+    span = parse_span(row, units)
     if span is None:
         return ListedVideo(id, labels, subsets, (row["path"],), group=group)
     # Keep all segments of a file in one group with the whole file, whose source is its ID.

@@ -18,10 +18,12 @@ from pipeline_lib.data.datasets.events import listed_video
 from pipeline_lib.data.labels import boris
 from pipeline_lib.data.labels.classes import ClassMap
 from pipeline_lib.data.labels.events import Recording, is_multi_label, is_partly_scored, overlaps
-from pipeline_lib.data.labels.formats import TABLE_SUFFIXES, read_rows, video_beside
+from pipeline_lib.data.labels.formats import TABLE_SUFFIXES, read_rows
 from pipeline_lib.data.labels.recordings import read_recordings
 from pipeline_lib.data.labels.tables import TIME_ROLES, LabelTable
-from pipeline_lib.data.listing.annotation_files import SUBSET_ALIASES, read_listing
+from pipeline_lib.data.labels.timed_tables import video_beside
+from pipeline_lib.data.labels.times import UNITS_HINT, time_role
+from pipeline_lib.data.listing.annotation_files import SUBSET_ALIASES, csv_rows, read_header, read_listing
 from pipeline_lib.data.listing.matching import VIDEO_SUFFIXES, FileIndex, is_hidden
 from pipeline_lib.data.listing.schema import TEST, UNLABELED, LabelNotes, ListedVideo
 from pipeline_lib.data.video.playlist import probe_duration
@@ -151,12 +153,18 @@ def label_files(folder: Path) -> Iterator[Path]:
 
 def _open_if_labels(path: Path, options: _Options) -> LabelTable | None:
     """Open a table that the user did not name, unless it holds predictions, measurements or something else."""
+    if options.sheet and path.absolute() == options.sheet.absolute():
+        return None
     notes = LabelNotes()
     try:
         table = options.open_table(path, notes)
     except UserError:
         return None
     ignored = {column for column, role in notes.columns.items() if column and not role} - table.empty_columns
+    if "path" not in table.columns:
+        ignored = {column for column in ignored if not time_role(column)}
+    elif "duration" in table.columns and "start" not in table.columns:
+        ignored.add(table.columns["duration"])
     is_chosen = any(name in ClassMap(options.classes) for name in table.class_columns)
     foreign = (
         ignored if table.class_columns and not is_chosen else ignored & {"probability", "prediction", "unfamiliar"}
@@ -272,12 +280,16 @@ def _scan_files(files: Mapping[str, Path], roots: list[str], options: _Options, 
         typical = statistics.median([seconds or _POINT_SECONDS for seconds in durations] or [2])
         window = next((seconds for seconds in (0.5, 1.0) if typical < 1.5 * seconds), 2.0)
         return replace(scan, dataset=dataset.model_copy(update={"window": window}))
-    times = [column for column, role in scan.notes.columns.items() if not role and _TIME_COLUMN.search(column)]
+    times = [
+        column
+        for column, role in scan.notes.columns.items()
+        if not role and (_TIME_COLUMN.search(column) or time_role(column) in ("start", "end", "duration"))
+    ]
     if len(times) > 1 and not any(video.trim for video in scan.videos) and "start" not in options.columns:
         raise UserError(
-            f"{first}: the columns {', '.join(times)} would be ignored. Pass `--columns start=NAME,end=NAME` for "
-            "seconds, or `--columns first_frame=NAME,last_frame=NAME` for frames. If the videos are already trimmed, "
-            "pass `--columns start=,end=`."
+            f"{first}: the columns {', '.join(times)} would be ignored. If they are the times of events, name them "
+            f"with `--columns start=NAME,end=NAME`. {UNITS_HINT} If the videos are already trimmed, pass `--columns "
+            "start=,end=`."
         )
     return scan
 
@@ -289,6 +301,14 @@ def _has_events(path: Path, options: _Options) -> bool:
     table = options.open_table(path)
     if "path" not in table.columns:
         return True
+    # A list of clips may also give a `start_time` in their source videos, but it names each clip only once.
+    roles = set(map(time_role, read_header(path))) - options.columns.keys()
+    if options.kind != "clips" and not table.columns.keys() & set(TIME_ROLES) and roles & {"start", "time"}:
+        timed = [name for name in map(str.lower, read_header(path)) if time_role(name) in ("start", "time")]
+        moments = {(row[table.columns["path"]], row[timed[0]]) for row in csv_rows(path)}
+        is_repeated = len(moments) > len(set(table.paths()))
+        if options.kind == "recordings" or is_repeated:
+            return True
     # A list of whole clips may have columns for times, and leave them empty.
     return options.kind != "clips" and any(table.parse(lambda row: any(map(row.get, TIME_ROLES))))
 
@@ -373,7 +393,11 @@ def scan_dataset(
     if not path.exists():
         raise UserError(f"{path}: there is no such folder or file.")
 
-    options = _Options(kind, columns or {}, classes, regions, sheet, videos)
+    has_sheet = sheet is not None and sheet.is_file()
+    if has_sheet and kind == "clips":
+        raise UserError(f"The sheet {sheet} describes recordings, so it cannot be combined with --kind clips.")
+
+    options = _Options("recordings" if has_sheet else kind, columns or {}, classes, regions, sheet, videos)
     if path.is_dir():
         scan = _scan_folder(path, options)
     elif path.suffix.lower() in VIDEO_SUFFIXES:
@@ -383,7 +407,7 @@ def scan_dataset(
 
     if kind == "clips" and scan.recordings:
         raise UserError(f"--kind clips: {path} holds events. Clips need a CSV with path,label,start,end.")
-    if (kind == "recordings" or regions) and not scan.recordings:
-        option = "--region" if regions else "--kind recordings"
+    if (options.kind == "recordings" or regions) and not scan.recordings:
+        option = "--region" if regions else "--sheet" if has_sheet else "--kind recordings"
         raise UserError(f"{option}: {path} is read as clips. Give labels with times, or a folder without labels.")
     return scan

@@ -65,7 +65,8 @@ def _warn_of_shares(scan: DatasetScan) -> None:
     if share < _MIN_BACKGROUND:
         scan.notes.warn(
             f"Only {share:.1%} of the annotated time is background, so the model will find some class almost "
-            "everywhere. Unless the classes cover all that happens, also annotate time without events."
+            "everywhere. Unless the classes cover all that happens, also annotate time without events. If a "
+            "label such as `none` or `0` means that nothing happens, drop it with --classes 'none=,*'."
         )
     elif share > _MAX_BACKGROUND:
         scan.notes.warn(
@@ -109,7 +110,7 @@ def _warnings(scan: DatasetScan, source: Path) -> list[str]:
         notes.warn("These count as different groups: {}. If they are one, spell them alike.", names)
 
     for path in label_files(source) if source.is_dir() else ():
-        if str(path) not in scan.dataset.annotations.values():
+        if str(path) not in (*scan.dataset.annotations.values(), scan.dataset.sheet):
             notes.warn(
                 "Some files are not read: {}. If one holds your labels, give it in place of the folder, or name its "
                 "columns of classes with --classes.",

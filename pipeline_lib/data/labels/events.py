@@ -61,8 +61,10 @@ class Row(NamedTuple):
         rater: The name of the coder, if the file gives one.
         annotation: The label file, BORIS observation or Label Studio annotation that the row belongs to.
         unit: The unit of ``span``. ``frames`` count from the first frame, and ``ticks`` from 0 s, at the frame rate.
+            ``unstated`` is read as seconds, but checked for plausibility.
         is_foreign: Whether ``path`` may begin with the folders of another computer.
         file_seconds: The duration that the file must have for the times to apply.
+        file_frames: The number of frames that the file must have, if the rows of a table are assumed to be frames.
         region: The name of the region that it is about. If empty, it is about the whole file.
         subject: Who showed the behavior, if the file tells. In a video with regions, it names the region.
         ethogram: The classes that its file has a column or a tier for. None if the file can name any class.
@@ -75,9 +77,10 @@ class Row(NamedTuple):
     group: str = ""
     subset: str = ""
     rater: str = ""
-    unit: Literal["seconds", "frames", "ticks"] = "seconds"
+    unit: Literal["seconds", "unstated", "frames", "ticks"] = "seconds"
     is_foreign: bool = False
     file_seconds: float | None = None
+    file_frames: int | None = None
     region: str = ""
     subject: str = ""
     ethogram: frozenset[str] | None = None

@@ -3,7 +3,6 @@
 import itertools
 import os
 import re
-import statistics
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -12,9 +11,10 @@ from urllib.parse import unquote
 
 from pipeline_lib.data.labels import boris
 from pipeline_lib.data.labels.classes import ALL_CLASSES, ClassMap
-from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, Row, Span
-from pipeline_lib.data.labels.tables import NO_CLASS, SPLIT_ROLES, LabelTable, parse_span, select_columns, split_labels
-from pipeline_lib.data.listing.annotation_files import CsvRow, csv_rows, finite, read_header, read_text
+from pipeline_lib.data.labels.events import ANNOTATED, Row, Span
+from pipeline_lib.data.labels.tables import SPLIT_ROLES, select_columns, split_labels
+from pipeline_lib.data.labels.timed_tables import EMPTY_FILE, listing_row, read_timed_table
+from pipeline_lib.data.listing.annotation_files import finite, read_text
 from pipeline_lib.data.listing.matching import VIDEO_SUFFIXES, split_suffix
 from pipeline_lib.data.listing.schema import UNLABELED, LabelNotes
 from pipeline_lib.utils.errors import UserError
@@ -22,114 +22,6 @@ from pipeline_lib.utils.safe_load import parse_json
 from pipeline_lib.utils.storage import local_copy
 
 TABLE_SUFFIXES = (".csv", ".tsv", ".txt", "")
-_EMPTY_FILE = (
-    "Files without any annotation count as not scored: {}. If nothing happens in a recording, mark the time that you "
-    "watched with the label `annotated`."
-)
-
-
-def video_beside(path: Path) -> str:
-    """Return the path, without a suffix, of the video that ``NAME.csv`` or ``NAME_labels.csv`` is named after."""
-    return str(path.with_name(path.stem.removesuffix("_labels")))
-
-
-def _row(origin: str, cells: Mapping[str, str], video: str) -> Row:
-    """Return the row that lists a recording with its group, subset and rater.
-
-    Without a cell ``path``, the recording is ``video``, which may begin with the folders of another computer.
-    """
-    group, subset, rater = (cells.get(role, "") for role in ("group", "subset", "rater"))
-    path = cells.get("path", video)
-    region = cells.get("region", "")
-    return Row(origin, path, group=group, subset=subset, rater=rater, region=region, is_foreign="path" not in cells)
-
-
-def _read_table(path: Path, mapping: Mapping[str, str], notes: LabelNotes, classes: ClassMap) -> list[Row]:
-    """Read a table with one row per event or per frame. Without a column ``path``, it is named after its video."""
-    table = LabelTable(path, mapping, notes, classes=classes)
-    first_row: Mapping[str, str] = next(csv_rows(path), {})
-    if "path" not in table.columns and any(split_suffix(cell)[1] in VIDEO_SUFFIXES for cell in first_row.values()):
-        raise table.missing("path")
-    if table.class_columns or table.columns.keys() & {"frame", "first_frame"}:
-        # Here a time only repeats the frame, and marks no point event.
-        notes.columns[table.columns.pop("time", "")] = ""
-    has_seconds = bool(table.columns.keys() & {"start", "end", "time"})
-    if not has_seconds and "first_frame" not in table.columns:
-        return _read_frames(table, notes, classes)
-    notes.format = "events"
-    default_video = video_beside(path)
-
-    def parse(cells: CsvRow) -> list[Row]:
-        span = parse_span(cells, allow_point=True)
-        if not has_seconds and cells["first_frame"]:
-            span = Span(cells.number("first_frame"), cells.number("last_frame") + 1)
-        labels = split_labels(cells["label"])
-        row = _row(cells.origin, cells, default_video)
-        if not row.path or bool(labels) != bool(span):
-            raise cells.error(
-                "an event needs a path, a label, and a start and an end or a time. For a recording without any "
-                "event, give only its path."
-            )
-        row = row._replace(unit="seconds" if has_seconds else "frames", ethogram=frozenset(table.class_columns) or None)
-        return [row._replace(label=label, span=span) for label in labels] or [row]
-
-    return list(itertools.chain.from_iterable(table.parse(parse)))
-
-
-def _join_frames(labels: Mapping[float, Sequence[str]], table: LabelTable) -> dict[str, list[Span]]:
-    """Return the runs of frames that have each label, and those that are ``ANNOTATED``."""
-    indices = sorted(labels)
-    # A table may list only every nth frame.
-    gaps = [second - first for first, second in itertools.pairwise(indices)] or [1]
-    step = statistics.median_high(gaps)
-    if min(gaps) < step - 1:
-        raise UserError(f"{table.path} lists only scattered frames. Give each event its first_frame and last_frame.")
-
-    spans: dict[str, list[Span]] = defaultdict(list)
-    for frame in indices:
-        if not labels[frame] and table.class_columns:
-            continue
-        for label in dict.fromkeys([ANNOTATED, *labels[frame]]):
-            continues = spans[label] and spans[label][-1].end >= frame
-            start = spans[label].pop().start if continues else frame
-            spans[label].append(Span(start, frame + step))
-    return spans
-
-
-def _read_frames(table: LabelTable, notes: LabelNotes, classes: ClassMap) -> list[Row]:
-    """Join the rows of a per-frame table into events. Only the frames that it lists count as annotated."""
-    path = table.path
-    if "frame" not in table.columns:
-        header = read_header(path)
-        ignored = {name for name in map(str.lower, header) if not notes.columns[name]} - table.empty_columns
-        if header[0] == "":
-            # pandas writes its index without a name.
-            table.columns["frame"] = ""
-        elif ignored and (not classes or "time" in ignored):
-            # Rows are frames only if no other column could say what they are, or the user chose the classes.
-            raise table.missing("frame" if "path" in table.columns or classes else "path")
-    notes.format = "labels per frame"
-    default_video = video_beside(path)
-    frames: dict[Row, dict[float, list[str]]] = defaultdict(dict)
-    positions = itertools.count()
-
-    def parse(cells: CsvRow) -> None:
-        frame = cells.number("frame") if "frame" in cells else next(positions)
-        if frame % 1:
-            raise UserError(f"{path}: the frames must be whole numbers, counted from 0.")
-        recording = _row(str(path), cells, default_video)
-        frames[recording].setdefault(frame, []).extend(split_labels(cells["label"]))
-
-    table.parse(parse)
-    rows = []
-    for recording, labels in frames.items():
-        row = recording._replace(unit="frames", ethogram=frozenset(table.class_columns) or None)
-        spans = _join_frames(labels, table)
-        rows += [row._replace(label=label, span=span) for label in spans for span in spans[label]]
-        if not spans:
-            notes.warn(_EMPTY_FILE, path.name)
-            rows.append(row._replace(label=ANNOTATED))
-    return rows
 
 
 def _tier_rows(
@@ -153,7 +45,7 @@ def _tier_rows(
                 f"{text!r} in {','.join(sorted(names))}",
             )
     if not rows:
-        notes.warn(_EMPTY_FILE, row.annotation)
+        notes.warn(EMPTY_FILE, row.annotation)
         return [row._replace(label=ANNOTATED)]
     has_class_tiers = tiers_by_text.keys() <= {*tiers, ANNOTATED} and any(row.is_event for row in rows)
     return [row._replace(ethogram=frozenset(tiers) if has_class_tiers else None) for row in rows]
@@ -187,7 +79,7 @@ def _read_elan(path: Path, mapping: Mapping[str, str], notes: LabelNotes, classe
     for role in columns.keys() - {"label"}:
         for annotation in document.get_annotation_data_for_tier(tiers[columns[role]]):
             values[role] = annotation[2].strip()
-    row = _row(str(path), values, video)._replace(annotation=path.name)
+    row = listing_row(str(path), values, video)._replace(annotation=path.name)
 
     annotations: dict[str, list[tuple[Span, str]]] = {tiers[name]: [] for name in label_tiers}
     for tier, entries in annotations.items():
@@ -239,7 +131,7 @@ def _read_label_studio(path: Path, mapping: Mapping[str, str], notes: LabelNotes
 
         # Local files are in the query, and a link to storage may be signed.
         video = re.sub(r".*/upload/\d+/|.*\?d=|\?.*", "", cells.pop("path"))
-        row = _row(f"{path}: task {task.get('id', video)}", cells, unquote(video))
+        row = listing_row(f"{path}: task {task.get('id', video)}", cells, unquote(video))
         annotations = [annotation for annotation in task["annotations"] if not annotation.get("was_cancelled")]
         if not annotations:
             yield row._replace(subset=UNLABELED)
@@ -301,5 +193,4 @@ def read_rows(path: Path, mapping: Mapping[str, str], notes: LabelNotes, classes
         )
     if boris.is_export(path):
         return list(boris.read_export(path, mapping, notes))
-    rows = _read_table(path, mapping, notes, classes)
-    return [row._replace(label=BACKGROUND) if row.label == NO_CLASS else row for row in rows]
+    return read_timed_table(path, mapping, notes, classes)

@@ -31,6 +31,7 @@ from pipeline_lib.data.labels.pieces import join_rows
 from pipeline_lib.data.labels.recording_edits import edit_recordings
 from pipeline_lib.data.labels.sheet import NOT_IN_SHEET, Entry, entry_warnings, read_sheet, real_path, sheet_entries
 from pipeline_lib.data.labels.tables import parse_subset
+from pipeline_lib.data.labels.times import UNITS_HINT
 from pipeline_lib.data.listing.annotation_files import SUBSET_ALIASES, annotation_paths, raise_bad_rows
 from pipeline_lib.data.listing.matching import RAW_SUFFIXES, FileIndex, split_suffix
 from pipeline_lib.data.listing.schema import UNLABELED, LabelNotes
@@ -114,9 +115,11 @@ def _frame_times(file: str, probe: Probe) -> np.ndarray:
         stream = main_stream(container)
         packets = container.demux(stream)
         ticks = [packet.pts for packet in packets if packet.size and not packet.is_discard]
+        # The stream's memory is freed when its container is closed.
+        tick = float(stream.time_base or 0)
     if None in ticks:
         return probe.start_offset + np.arange(len(ticks)) / (probe.fps or 1)
-    times = np.sort(np.array(ticks)) * float(stream.time_base or 0)
+    times = np.sort(np.array(ticks)) * tick
     return np.asarray(probe.start_offset + times - times[0])
 
 
@@ -129,7 +132,12 @@ def _in_seconds(rows: Sequence[Row], file: str, probe: Probe) -> Iterator[Row]:
         return round(float(known[nearest] + (position - nearest) / (probe.fps or 1)), 6)
 
     for row in rows:
-        if row.span and row.unit != "seconds":
+        if row.file_frames and abs(row.file_frames - len(times)) > max(2, len(times) / 200):
+            raise UserError(
+                f"{row.origin} has {row.file_frames} rows, but {Path(file).name} has {len(times)} frames. If the rows "
+                "are frames of this video, number them in a column `frame`. Otherwise, add their `time` in seconds."
+            )
+        if row.span and row.unit in ("frames", "ticks"):
             row = row._replace(span=Span(seconds(row.span.start, row.unit), seconds(row.span.end, row.unit)))
         yield row
 
@@ -165,7 +173,7 @@ def _check_times(rows: Iterable[Row], piece: Span, total: float) -> list[str]:
         if not (is_point or 0 <= start < min(end, last_start)) or is_too_long:
             problems.append(
                 f"{row.origin}: {row.label} from {start:g} to {end:g} s is empty or lies outside {row.path}, which "
-                f"ends at {seconds:.2f} s."
+                f"ends at {seconds:.2f} s.{f' {UNITS_HINT}' if row.unit == 'unstated' and not problems else ''}"
             )
     return problems
 
@@ -454,6 +462,26 @@ def _label_trials(
         yield recording
 
 
+def _check_unstated_units(rows_by_file: Mapping[str, list[Row]], probes: Mapping[str, Probe]) -> list[str]:
+    """Refuse times without a unit if they make more sense as minutes: brief events at the very start of each video."""
+    events = []
+    durations = []
+    for file, rows in rows_by_file.items():
+        minutes = (1.05 * (probes[file].seconds or 0) + END_TOLERANCE_SECONDS) / 60
+        for row in rows:
+            if row.span and (row.unit != "unstated" or row.span.end > minutes):
+                return []
+            if row.span and row.is_event:
+                events.append(row)
+                durations.append(row.span.end - row.span.start)
+    if not events or np.median(durations) >= 1:
+        return []
+    return [
+        f"{events[0].origin}: all labels lie within the first 2% of their videos, so their times may not be seconds. "
+        f"If they are, add _s to the column names, as in start_s. {UNITS_HINT}"
+    ]
+
+
 def _warn_of_split_subjects(recordings: Iterable[Recording], notes: LabelNotes) -> None:
     groups: dict[str, str] = {}
     for recording in recordings:
@@ -549,5 +577,5 @@ def read_recordings(dataset: DatasetConfig, notes: LabelNotes | None = None) -> 
             problems.append(str(error))
     listed = with_first_coder(listed, rows)
     _warn_of_split_subjects(listed, notes)
-    raise_bad_rows(problems)
+    raise_bad_rows(problems or _check_unstated_units(rows_by_file, probes))
     return edit_recordings(listed, dataset.edits, notes)

@@ -20,7 +20,7 @@ from pathlib import Path, PurePosixPath, PureWindowsPath
 from typing import NamedTuple
 
 from pipeline_lib.artifacts.atomic import write_bytes
-from pipeline_lib.data.labels.tables import parse_seconds
+from pipeline_lib.data.labels.times import parse_time
 from pipeline_lib.data.listing.annotation_files import (
     CsvRow,
     composed,
@@ -282,8 +282,8 @@ def _parse_entries(rows: Sequence[CsvRow], finder: _VideoFinder, regions: Region
             raise row.error("this observation lists the same file twice.")
 
     row = _common_cells(rows)
-    start = parse_seconds(row, "start") if row["start"] not in ("", "NA") else 0.0
-    end = parse_seconds(row, "end") if row["end"] not in ("", "NA") else None
+    start = parse_time(row, "start") if row["start"] not in ("", "NA") else 0.0
+    end = parse_time(row, "end") if row["end"] not in ("", "NA") else None
     if start < 0 or (end is not None and end <= start):
         raise row.error("the trial must start at 0 s or later, and end after its start.")
 
@@ -472,7 +472,7 @@ def set_subject(sheet: Sheet, observation: Observation, subject: str, observatio
     column = next(column for column in sheet.columns if _role(column) == "subject")
     for group in _rows_by_observation(sheet):
         first = group[0]
-        start = parse_seconds(first, "start") if first["start"] not in ("", "NA") else 0.0
+        start = parse_time(first, "start") if first["start"] not in ("", "NA") else 0.0
         is_same_video = finder.find(first)[0] == observation.files[0] and first["region"] == observation.region_name
         if is_same_video and start == observation.start:
             for row in group:

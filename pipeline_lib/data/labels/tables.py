@@ -6,6 +6,7 @@ from pathlib import Path
 
 from pipeline_lib.data.labels.classes import ALL_CLASSES, ClassMap
 from pipeline_lib.data.labels.events import BACKGROUND, UNSCORED, Span
+from pipeline_lib.data.labels.times import Unit, is_time, parse_time, stated_unit, time_role
 from pipeline_lib.data.listing.annotation_files import (
     SUBSET_ALIASES,
     CsvRow,
@@ -22,7 +23,7 @@ NO_CLASS = "-"
 SPLIT_ROLES = ("group", "subset")
 """The roles that every format has."""
 TIME_ROLES = ("start", "end", "time", "first_frame", "last_frame", "frame")
-ROLES = ("path", "label", *TIME_ROLES, "rater", "region", *SPLIT_ROLES)
+ROLES = ("path", "label", *TIME_ROLES, "duration", "rater", "region", *SPLIT_ROLES)
 """What a column of a table can stand for."""
 
 _SYNONYMS = {
@@ -32,13 +33,17 @@ _SYNONYMS = {
     "rater": "coder observer annotator scorer",
 }
 _LABEL_COLUMN = re.compile(r"labels?[ _]?\d+", re.IGNORECASE)
-# 1:02:03.5 or 62:03.5
-_CLOCK = re.compile(r"(?:(\d{1,3}):)?(\d{1,3}):([0-5]?\d(?:\.\d+)?)", re.ASCII)
-_PRESENT = {"1", "1.0", "true"}
-_ABSENT = {"0", "0.0", "false", ""}
+_PRESENT = {"1", "1.0", "true", "yes", "x"}
+ABSENT = {"0", "0.0", "false", "no"}
+NOT_AVAILABLE = {"", "na", "nan", "n/a"}
+"""The ways in which spreadsheets, R and pandas write an empty cell."""
 # DeepEthogram marks the frames that nobody has labeled with -1.
-_NOT_AVAILABLE = {"na", "nan", "n/a", "?"}
-_UNKNOWN = {"-1", "-1.0", *_NOT_AVAILABLE}
+_UNSCORED = {"-1", "-1.0", "?"}
+
+
+def is_present(cell: str, column: str) -> bool:
+    """Return whether a lowercase cell in the column of a class marks that class, possibly by repeating its name."""
+    return cell in _PRESENT or (cell == column.lower() and not is_time(cell) and cell not in ABSENT)
 
 
 def select_columns(
@@ -93,30 +98,16 @@ def parse_subset(text: str, origin: str) -> str:
     return SUBSET_ALIASES[text.lower()]
 
 
-def parse_seconds(row: CsvRow, role: str) -> float:
-    """Parse a cell that holds a time."""
-    clock = _CLOCK.fullmatch(row.get(role, ""))
-    if clock is not None:
-        return 3600 * int(clock[1] or 0) + 60 * int(clock[2]) + float(clock[3])
-    try:
-        return row.number(role)
-    except UserError as error:
-        raise UserError(f"{error} Write both start and end, as 83.5, 1:23.5 or 0:01:23.5.") from None
-
-
-def parse_span(row: CsvRow, allow_point: bool = False) -> Span | None:
-    """Return a row's start and end in seconds, or None if it has neither.
-
-    With ``allow_point``, they may be equal, or be given as one ``time``.
-    """
+def parse_span(row: CsvRow, units: Mapping[str, Unit] | None = None) -> Span | None:
+    """Return the start and end of a clip in seconds, or None if its row has neither."""
     if not row.get("start") and not row.get("end"):
-        if allow_point and row.get("time"):
-            time = parse_seconds(row, "time")
-            return Span(time, time)
         return None
-    start = parse_seconds(row, "start")
-    end = parse_seconds(row, "end")
-    if not 0 <= start <= end or (start == end and not allow_point):
+    units = units or {}
+    if "frames" in units.values() or "duration" in units:
+        raise row.error("a clip needs its start and its end as times, not as frames or a duration.")
+
+    start, end = (parse_time(row, role, units.get(role, "seconds")) for role in ("start", "end"))
+    if not 0 <= start < end:
         raise row.error(f"the part from {start:g} to {end:g} s is empty or begins before 0.")
     return Span(start, end)
 
@@ -126,6 +117,7 @@ class LabelTable:
 
     Attributes:
         columns: The column of each role that the table has.
+        units: The unit that the name of each time column states, by role.
         class_columns: The columns of 0 and 1, if it has no column of labels or if ``classes`` names them.
         empty_columns: The columns beside those that hold no value, in lowercase.
     """
@@ -147,6 +139,7 @@ class LabelTable:
                 raise UserError(f"{path} has several columns called {name}. Number them, as in label_1, label_2.")
 
         self.columns = select_columns(path, names, roles, mapping, notes)
+        self.units = self._time_units()
         self._label_columns = [self.columns["label"]] if "label" in self.columns else []
         chosen = [name for name in header if name in classes and name.lower() not in self.columns.values()]
         binary = self._binary_columns(header, chosen) if chosen or not self._label_columns else []
@@ -165,35 +158,60 @@ class LabelTable:
         for column in self._label_columns + self.class_columns:
             notes.columns[column.lower()] = "label"
 
+    def _time_units(self) -> dict[str, Unit]:
+        """Read the units of the time columns. A column's name outweighs the role that ``--columns`` gives it."""
+        columns = self.columns
+        for role in ("end", "last_frame"):
+            if time_role(columns.get(role, "")) == "duration":
+                columns["duration"] = columns.pop(role)
+
+        names = {role: column for role, column in columns.items() if role in (*TIME_ROLES, "duration")}
+        if any(map(is_time, names.values())):
+            raise UserError(f"{self.path} has no header. Add a first line that names the columns, with their units.")
+        units = {role: stated_unit(column) for role, column in names.items()}
+        if "max" in columns.get("end", ""):
+            # The `min` of `t_min` is then a minimum.
+            units["start"] = units["end"]
+        return units
+
     def missing(self, role: str) -> UserError:
         """Return the error for a required column that the table lacks."""
         header = ", ".join(read_header(self.path))
         return UserError(
             f"{self.path}: the column {role} is missing; its first line has {header!r:.300}. Add a header, rename a "
-            f"column, or map one with `--columns {role}=NAME`. docs/labels.md shows the formats."
+            f"column, or map one with `--columns {role}=NAME`. docs/labels.md shows the formats. If this is a study "
+            "sheet, give the videos or labels first, and the sheet with --sheet."
         )
 
     def _binary_columns(self, header: Sequence[str], chosen: Sequence[str]) -> list[str]:
         """List the columns of 0 and 1 that are not empty. The ``chosen`` ones must hold nothing else."""
-        flags = _PRESENT | _ABSENT | _UNKNOWN
+        flags = _PRESENT | ABSENT | NOT_AVAILABLE | _UNSCORED
         names = [name for name in header if name and name.lower() not in self.columns.values()]
         filled: set[str] = set()
         for row in csv_rows(self.path):
-            names = [name for name in names if row[name.lower()].lower() in flags]
-            filled.update(name for name in names if row[name.lower()].lower() not in ("", *_NOT_AVAILABLE))
+            names = [
+                name
+                for name in names
+                if row[name.lower()].lower() in flags or is_present(row[name.lower()].lower(), name)
+            ]
+            filled.update(name for name in names if row[name.lower()].lower() not in NOT_AVAILABLE)
             for name in chosen:
                 if name not in names:
                     raise row.error(f"the class {name} must be 0, 1 or -1, not {row[name.lower()]!r:.40}.")
         self.empty_columns = {name.lower() for name in names if name not in filled}
         return [name for name in names if name in filled]
 
+    def by_role(self, row: CsvRow) -> CsvRow:
+        """Return the cells of a row keyed by role instead of by column."""
+        return CsvRow({role: row[column] for role, column in self.columns.items()}, row.file, row.line)
+
     def parse(self, parse_row: Callable[[CsvRow], Parsed]) -> list[Parsed]:
         """Apply ``parse_row`` to each row, whose cells are keyed by role. The cell ``label`` holds ``a|b``."""
 
         def parse_cells(row: CsvRow) -> Parsed:
-            cells = {role: row[column] for role, column in self.columns.items()}
-            cells["label"] = "|".join(self._labels(row))
-            return parse_row(CsvRow(cells, row.file, row.line))
+            cells = self.by_role(row)
+            cells["label"] = "|".join(self.labels(row))
+            return parse_row(cells)
 
         return parse_rows(self.path, (), parse_cells)
 
@@ -201,12 +219,14 @@ class LabelTable:
         """Return the column ``path``."""
         return self.parse(lambda row: row["path"])
 
-    def _labels(self, cells: Mapping[str, str]) -> list[str]:
+    def labels(self, cells: Mapping[str, str]) -> list[str]:
+        """Return the labels of a row whose cells are keyed by column."""
         if self._label_columns:
             return [label for column in self._label_columns for label in split_labels(cells[column])]
         flags = {name: cells[name.lower()].lower() for name in self.class_columns}
-        present = [name for name, flag in flags.items() if flag in _PRESENT]
-        unscored = [UNSCORED + name for name, flag in flags.items() if flag in _UNKNOWN and name != BACKGROUND]
+        present = [name for name, flag in flags.items() if is_present(flag, name)]
+        unknown = _UNSCORED | NOT_AVAILABLE - {""}
+        unscored = [UNSCORED + name for name, flag in flags.items() if flag in unknown and name != BACKGROUND]
         if not any(flags.values()) or len(unscored) == len(flags.keys() - {BACKGROUND}):
             return []
         return (present or [NO_CLASS]) + unscored

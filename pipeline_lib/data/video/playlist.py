@@ -7,6 +7,7 @@ from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 
+from pipeline_lib.data.video.content import file_identity
 from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.data.video.probe import Probe
 from pipeline_lib.data.video.probe_pool import probe_safely
@@ -14,16 +15,26 @@ from pipeline_lib.data.video.reader import Box, Reader, TimedFrame, VideoError
 from pipeline_lib.data.video.recording import VideoReader
 from pipeline_lib.data.video.timing import FrameRate
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.storage import as_path
+from pipeline_lib.utils.storage import as_path, is_remote
 
 END_TOLERANCE_SECONDS = 1.0
 """How far a trial or an event may reach past the end of a video, because people round times up."""
+# Each probe starts a process, and a study is read again after every change of its sheet.
+_PROBES: dict[object, Probe] = {}
 
 
 def probe_duration(file: str) -> Probe:
     """Probe the headers of a video, and decode the video only if they do not state its duration."""
+    key = (file, file_identity(Path(file))) if not is_remote(file) and Path(file).is_file() else None
+    if key in _PROBES:
+        return _PROBES[key]
+
     probe = probe_safely(file, decode=False)
-    return probe_safely(file) if probe.usable and not probe.seconds else probe
+    if probe.usable and not probe.seconds:
+        probe = probe_safely(file)
+    if key and probe.usable:
+        _PROBES[key] = probe
+    return probe
 
 
 def measure(observation: Observation, probes: Sequence[Probe] | None = None) -> tuple[Observation, float]:

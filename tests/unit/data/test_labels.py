@@ -4,13 +4,13 @@ import itertools
 import json
 import re
 import shutil
-import subprocess
 from pathlib import Path
 
 import av
 import numpy as np
 import pandas as pd
 import pytest
+from ffmpeg_command import ffmpeg
 from pympi.Elan import Eaf
 
 from pipeline_lib.__main__ import main
@@ -22,14 +22,9 @@ from pipeline_lib.data.datasets.summary import describe_labels
 from pipeline_lib.data.labels.events import Event, Recording, known
 from pipeline_lib.data.manifest.build import build_manifest
 from pipeline_lib.data.manifest.data_checks import read_findings
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.data.video.reader import packet_timing
 from pipeline_lib.data.video.regions import Region, parse_regions, write_regions
 from pipeline_lib.utils.errors import UserError
-
-
-def ffmpeg(*arguments: object) -> None:
-    subprocess.run([ffmpeg_executable(), "-v", "error", *map(str, arguments)], check=True)
 
 
 @pytest.fixture(scope="module")
@@ -331,7 +326,7 @@ def test_only_the_stated_spans_are_annotated(folder: Path) -> None:
     assert (long.annotated, short.annotated) == ([(0, 40), (100, 110)], [(0, 10)])
     assert long.events[-1] == Event("walk", 38, 40)
     text = summary(table)
-    assert "Warning" not in text
+    assert "long.mp4" not in text["Warning"]
     assert text["Classes"] == "walk (3 events, 8.0 s); background (52.0 s)"
     assert "long.mp4 50 of 125 s" in text["Annotated"]
 
@@ -619,7 +614,7 @@ def test_an_event_needs_a_region_that_exists(folder: Path, cell: str, options: l
 @pytest.mark.parametrize("cell", [None, "-1", "NA", ""])
 def test_a_class_that_was_not_scored_is_unknown(folder: Path, cell: str | None) -> None:
     frames = pd.DataFrame({"walk": np.arange(100) < 20, "freeze": np.arange(100) >= 80}).astype(int)
-    frames.to_csv(folder / "long.csv")
+    frames.to_csv(folder / "long.csv", index_label="frame")
     (frames[["walk"]] if cell is None else frames.assign(freeze=cell)).to_csv(folder / "short.csv")
 
     scan = scan_dataset(folder)

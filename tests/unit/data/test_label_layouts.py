@@ -1,0 +1,229 @@
+"""The same events are read the same in every layout and unit of time, or refused with a remedy that works."""
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import pandas as pd
+import pytest
+from ffmpeg_command import ffmpeg
+from hypothesis import assume, given, settings
+from hypothesis import strategies as st
+from pympi.Elan import Eaf
+
+from pipeline_lib.data.datasets.scan import scan_dataset
+from pipeline_lib.utils.errors import UserError
+
+FPS = 8
+SECONDS = 20
+CLASSES = ["rear", "walk"]
+
+
+class Export(NamedTuple):
+    """A label file. If it may be refused, the error must contain ``advice``, and ``remedy`` follows that advice."""
+
+    content: pd.DataFrame | Eaf | dict
+    options: dict[str, Any] | None = None
+    advice: str = ""
+    remedy: "Export | None" = None
+
+
+Choose = Callable[[list], Any]
+
+
+@pytest.fixture(scope="module")
+def video(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    path = tmp_path_factory.mktemp("layouts") / "rat.mp4"
+    ffmpeg("-f", "lavfi", "-i", f"color=s=32x32:r={FPS}:d={SECONDS}", path)
+    return path
+
+
+@st.composite
+def event_tables(draw: st.DrawFn) -> pd.DataFrame:
+    """Draw bouts on a grid of half seconds. Bouts of different classes may overlap."""
+    rows = []
+    for label in CLASSES:
+        edges = sorted(draw(st.sets(st.integers(0, 2 * SECONDS), min_size=2, max_size=6)))
+        rows += [(label, start / 2, end / 2) for start, end in zip(edges[::2], edges[1::2], strict=False)]
+    events = pd.DataFrame(rows, columns=["label", "start", "end"])
+    # Nothing can tell frame numbers from seconds if all of them are smaller than the duration.
+    assume(events["end"].max() * FPS > SECONDS + 2)
+    return events
+
+
+def clock(second: float) -> str:
+    return f"00:00:{second:06.3f}"
+
+
+def in_unit(events: pd.DataFrame, unit: str, has_duration: bool = False) -> tuple[pd.Series, pd.Series]:
+    start = events["start"]
+    second = events["end"] - start if has_duration else events["end"]
+    if unit == "hh:mm:ss.ms":
+        return start.map(clock), second.map(clock)
+    if unit == "frame":
+        return (FPS * start).astype(int), (FPS * second).astype(int) - (not has_duration)
+    factor = {"s": 1, "ss.msec": 1, "ms": 1000, "msec": 1000, "min": 1 / 60, "h": 1 / 3600}[unit]
+    return factor * start, factor * second
+
+
+def flags(events: pd.DataFrame, rate: float = FPS) -> pd.DataFrame:
+    times = np.arange(SECONDS * rate) / rate
+    table = pd.DataFrame(0, range(len(times)), CLASSES)
+    for label, start, end in events.itertuples(index=False):
+        table.loc[(start <= times) & (times < end), label] = 1
+    return table
+
+
+def spreadsheet_events(events: pd.DataFrame, choose: Choose) -> Export:
+    unit = choose(["s", "ms", "min", "h", "frame", "hh:mm:ss.ms"])
+    names = choose([("start", "end"), ("Onset", "Offset"), ("start", "stop"), ("start", "duration")])
+    times = in_unit(events, unit, has_duration="duration" in names)
+    common = choose([{}, {"video": "rat.mp4"}]) | {"behavior": events["label"]}
+    roles = choose([(), ("start", "end"), ("first_frame", "last_frame")])
+
+    headers = [choose(["{}_{}", "{} ({})"]).format(name, unit) for name in names]
+    options = {"columns": dict(zip(roles, headers, strict=False)), "kind": "recordings"}
+    with_unit = Export(pd.DataFrame(common | dict(zip(headers, times, strict=True))), options)
+    table = pd.DataFrame(common | dict(zip(names, times, strict=True)))
+    return choose([with_unit, Export(table, {"kind": "recordings"}, "start_ms", with_unit)])
+
+
+def spreadsheet_flags(events: pd.DataFrame, choose: Choose) -> Export:
+    rate = choose([FPS, 2])
+    present, absent = choose([(1, 0), (1, ""), ("x", ""), (1, "NA"), ("TRUE", "FALSE"), ("yes", "no")])
+    table = flags(events, rate).map(lambda flag: present if flag else absent)
+    seconds = table.index / rate
+    frames = table.index * (FPS // rate)
+    timed = Export(table.assign(time=seconds))
+
+    positions = [{"frame": frames}, {"Frame": frames + 1}, {"time_ms": 1000 * seconds}, {"Time": seconds.map(clock)}]
+    exports = [Export(table.assign(**columns)) for columns in positions]
+    if rate == FPS:
+        return choose([*exports, timed, Export(table)])
+    return choose([*exports, timed, Export(table, advice="`time`", remedy=timed)])
+
+
+def labels_per_step(events: pd.DataFrame, choose: Choose) -> Export:
+    table = flags(events)
+    labels = table.apply(lambda row: "|".join(row.index[row == 1]), axis=1)
+    complete = pd.DataFrame(choose([{"frame": table.index}, {"time": table.index / FPS}]) | {"label": labels})
+    sparse = complete[labels != ""]
+    # Frames 0 to n are a complete table of the first part of the video, and a few times are point events.
+    if sparse.index[-1] < len(sparse) or len(sparse) < 24:
+        return Export(complete)
+    return choose([Export(complete), Export(sparse, advice="Add the moments", remedy=Export(complete))])
+
+
+def deepethogram(events: pd.DataFrame, choose: Choose) -> Export:
+    table = flags(events)
+    table.insert(0, "background", 1 - table.max(axis=1))
+    return Export(choose([table, table.reset_index(names=""), table.reset_index(names="")[::-1]]))
+
+
+def simba(events: pd.DataFrame, choose: Choose) -> Export:
+    table = flags(events)
+    table = table.assign(Nose_x=table.index / 3, Nose_y=2.5, Nose_p=1, Movement=0.3, in_zone=table.index % 2)
+    table = choose([table, table.reset_index(names="")])
+    return Export(table, advice="--classes", remedy=Export(table, {"classes": CLASSES}))
+
+
+def starts_and_stops(events: pd.DataFrame) -> pd.DataFrame:
+    renamed = events.set_axis(["Behavior", "START", "STOP"], axis=1)
+    return renamed.melt("Behavior", var_name="Status", value_name="Time").sort_values("Time")
+
+
+def boris(events: pd.DataFrame, choose: Choose) -> Export:
+    offset = choose([0, 100])
+    shifted = events.assign(start=events["start"] + offset, end=events["end"] + offset)
+    common = {"Observation id": "a", "Source": "player #1:C:/rat.mp4", "Time offset (s)": offset}
+    aggregated = shifted.set_axis(["Behavior", "Start (s)", "Stop (s)"], axis=1).assign(**{"Behavior type": "STATE"})
+    tabular = starts_and_stops(shifted)
+
+    entries = [[time, "", label, "", ""] for label, _, time in tabular.itertuples(index=False)]
+    project = {
+        "behaviors_conf": {label: {"code": label, "type": "State event"} for label in CLASSES},
+        "observations": {"a": {"type": "MEDIA", "file": {"1": ["rat.mp4"]}, "time offset": offset, "events": entries}},
+    }
+    binary = flags(events, 2).assign(time=np.arange(2 * SECONDS) / 2)
+    exports = [Export(aggregated.assign(**common)), Export(tabular.assign(**common)), Export(project)]
+    exports += [Export(binary.reset_index(names="")), Export(binary, {"columns": {"frame": "time"}})]
+    return choose([*exports, Export(starts_and_stops(events), advice="one row", remedy=Export(events))])
+
+
+def elan(events: pd.DataFrame, choose: Choose) -> Export:
+    document = Eaf()
+    document.add_linked_file("file:///C:/rat.mp4", mimetype="video/mp4")
+    for label in CLASSES:
+        document.add_tier(label)
+    for label, start, end in events.itertuples(index=False):
+        document.add_annotation(label, round(1000 * start), round(1000 * end), label)
+
+    text = pd.DataFrame({label: events["label"].where(events["label"] == label) for label in CLASSES})
+    for unit in choose([["msec"], ["ss.msec"], ["hh:mm:ss.ms"], ["hh:mm:ss.ms", "ss.msec", "msec"]]):
+        text[f"Begin Time - {unit}"], text[f"End Time - {unit}"] = in_unit(events, unit)
+        text[f"Duration - {unit}"] = in_unit(events, unit, has_duration=True)[1]
+
+    label, start, end = first_line = events.iloc[0].astype(str)
+    columns = choose([{}, {"label": label, "start": start, "end": end}])
+    headless = Export(events[1:].set_axis(first_line, axis=1), {"columns": columns}, "header", Export(events))
+    return choose([Export(document), Export(text), headless])
+
+
+def save(export: Export, folder: Path, dialect: dict[str, str]) -> Path:
+    if isinstance(export.content, Eaf):
+        export.content.to_file(folder / "rat.eaf")
+        return folder / "rat.eaf"
+    if isinstance(export.content, dict):
+        (folder / "rat.boris").write_text(json.dumps(export.content))
+        return folder / "rat.boris"
+    export.content.to_csv(folder / "rat.csv", index=False, **dialect)
+    return folder / "rat.csv"
+
+
+def check_layout(layout: Callable[[pd.DataFrame, Choose], Export], video: Path, data: st.DataObject) -> None:
+    def choose(options: list) -> Any:
+        return options[data.draw(st.integers(0, len(options) - 1))]
+
+    events = data.draw(event_tables())
+    export = layout(events, choose)
+    dialects = [{}, {"sep": "\t", "encoding": "utf-16"}, {"sep": ";", "lineterminator": "\r\n"}]
+    dialect = choose([*dialects, {"sep": ";", "decimal": ","}] if layout is spreadsheet_events else dialects)
+
+    try:
+        scan = scan_dataset(save(export, video.parent, dialect), **export.options or {})
+    except UserError as error:
+        if export.remedy is None or export.advice not in str(error):
+            raise
+        scan = scan_dataset(save(export.remedy, video.parent, dialect), **export.remedy.options or {})
+
+    (recording,) = scan.recordings
+    read = sorted((label, round(start, 3), round(end, 3)) for label, start, end, _ in recording.events)
+    assert read == sorted(events.itertuples(index=False, name=None))
+    assert recording.annotated == [(0, SECONDS)]
+    assert not recording.unscored
+
+
+LAYOUTS = [spreadsheet_events, spreadsheet_flags, labels_per_step, deepethogram, simba, boris, elan]
+
+
+@pytest.mark.parametrize("num_examples", [12, pytest.param(100, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_every_layout_gives_the_same_events(layout: Callable, num_examples: int, video: Path) -> None:
+    @settings(max_examples=num_examples)
+    @given(st.data())
+    def check(data: st.DataObject) -> None:
+        check_layout(layout, video, data)
+
+    check()
+
+
+@pytest.mark.parametrize(
+    ("cells", "annotated_seconds"), [("....11..", 8), ("0...11..", 8), ("0000110.", 7), ("000011..", 6)]
+)
+def test_empty_cells_are_unscored_only_in_a_table_of_zeros(cells: str, annotated_seconds: int, video: Path) -> None:
+    table = pd.DataFrame({"time": range(8), "walk": [cell.strip(".") for cell in cells]})
+    (recording,) = scan_dataset(save(Export(table), video.parent, {})).recordings
+    assert [event[:3] for event in recording.events] == [("walk", 4, 6)]
+    assert recording.annotated == [(0, annotated_seconds)]
