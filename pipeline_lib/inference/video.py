@@ -10,7 +10,6 @@ import os
 import queue
 import re
 import shutil
-import sys
 import tempfile
 import threading
 import time
@@ -44,6 +43,7 @@ from pipeline_lib.data.video.timing import FrameRate, main_stream, video_streams
 from pipeline_lib.data.video.views import slide
 from pipeline_lib.inference.prediction import Prediction
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.platforms import find_webcam
 from pipeline_lib.utils.storage import as_path
 
 logger = logging.getLogger(__name__)
@@ -304,25 +304,20 @@ def _open_camera(address: str) -> _Connection:
     name = without_secrets(address)
     device = re.fullmatch(r"camera:(\d+)", address)
     container_format = None
-    options = {}
-    if device and sys.platform == "darwin":
-        address = device[1]
-        container_format = "avfoundation"
-        options["framerate"] = "30"
-    elif device:
-        address = f"/dev/video{device[1]}"
-        container_format = "v4l2"
-    else:
+    options = {
         # Over UDP, a lost packet smears the frames until the next keyframe.
-        options["rtsp_flags"] = "prefer_tcp"
+        "rtsp_flags": "prefer_tcp",
         # Without `file`, a server's playlist cannot name the files of this machine.
-        options["protocol_whitelist"] = "crypto,http,https,httpproxy,rtmp,rtmps,rtp,srt,srtp,tcp,tls,udp"
+        "protocol_whitelist": "crypto,http,https,httpproxy,rtmp,rtmps,rtp,srt,srtp,tcp,tls,udp",
+    }
 
     try:
+        if device:
+            address, container_format, options = find_webcam(int(device[1]))
         container = av.open(address, "r", container_format, options=options, timeout=_CAMERA_TIMEOUT_SECONDS)
         # A longer pause would have ended the connection, so a larger jump is a reset of the camera's clock.
         return _Connection(container, max_jump=2 * _CAMERA_TIMEOUT_SECONDS)
-    except av.FFmpegError as error:
+    except (av.FFmpegError, FileNotFoundError) as error:
         # The exception itself quotes the address with its password.
         raise StreamError(f"{name}: cannot open the stream ({error.strerror}).") from None
     except VideoError as error:

@@ -23,7 +23,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 from pipeline_lib.utils.errors import FileInUseError, UserError
 
@@ -108,7 +108,7 @@ def check_path_length(path: StrPath, reserve: int = 0) -> None:
     if sys.platform == "win32":
         import winreg
 
-        absolute = str(Path(path).absolute())
+        absolute = os.path.normpath(Path(path).absolute())
         if len(absolute) + reserve <= _MAX_WINDOWS_PATH or absolute.startswith("\\\\?\\"):
             return
         settings = r"SYSTEM\CurrentControlSet\Control\FileSystem"
@@ -430,6 +430,31 @@ def prepare_console() -> None:
             stream.reconfigure(encoding="utf-8", errors="backslashreplace")
         elif stream.encoding != "utf-8":
             stream.reconfigure(errors="backslashreplace")
+
+
+class Webcam(NamedTuple):
+    """The arguments with which ``av.open`` opens a camera."""
+
+    address: str
+    format: str
+    options: dict[str, str]
+
+
+def find_webcam(index: int) -> Webcam:
+    """Describe one of this machine's cameras, counting from 0."""
+    if sys.platform == "darwin":
+        return Webcam(str(index), "avfoundation", {"framerate": "30"})
+    if sys.platform == "win32":
+        import av
+
+        # DirectShow opens cameras by name. Listing them fails if there is none.
+        names = []
+        with suppress(av.FFmpegError):
+            names = [device.name for device in av.enumerate_input_devices("dshow") if "video" in device.media_types]
+        if index >= len(names):
+            raise FileNotFoundError(errno.ENOENT, f"Windows reports {len(names)} cameras")
+        return Webcam(f"video={names[index]}", "dshow", {})
+    return Webcam(f"/dev/video{index}", "v4l2", {})
 
 
 def has_desktop() -> bool:

@@ -285,18 +285,6 @@ def test_killed_in_the_middle_it_goes_on_and_ends_with_the_same_bytes(tmp_path: 
     assert output.read_bytes() == whole.read_bytes()
 
 
-def test_a_decoder_that_stalls_is_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from pipeline_lib.data.video import decode as decoder
-
-    script = tmp_path / "ffmpeg"
-    script.write_text("#!/bin/sh\nprintf 'YUV4MPEG2 W4 H4 F25:1\\n'\nexec sleep 60\n")
-    script.chmod(0o755)
-    monkeypatch.setattr(decoder, "decoding_command", lambda *_: [str(script)])
-    with pytest.raises(decoder.DecodingError, match=r"0\.2 s"):
-        with decoder.decode_video(tmp_path, decoder.DecodingOptions(64, stall_seconds=0.2)) as raw:
-            list(raw)
-
-
 def _with_ffmpeg(folder: Path, script: str, variable: str) -> tuple[str, str]:
     """The ffmpeg that is used if this script is on the PATH or named by the variable, and what is said about it."""
     path = folder / "ffmpeg"

@@ -1,0 +1,100 @@
+"""Act as a user at a desktop does, on any platform: press Ctrl-C, keep a table open in Excel, and run `review`."""
+
+import ctypes
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+
+from pipeline_lib.utils.platforms import IS_WINDOWS, stop_process_tree
+
+only_on_windows = pytest.mark.skipif(not IS_WINDOWS, reason="runs on Windows; see `make test-windows`")
+
+# Only a process that is attached to a console can send Ctrl-C to it.
+_SEND_CTRL_C = """
+import ctypes, sys
+kernel32 = ctypes.windll.kernel32
+kernel32.FreeConsole()
+assert kernel32.AttachConsole(int(sys.argv[1]))
+kernel32.SetConsoleCtrlHandler(None, True)
+assert kernel32.GenerateConsoleCtrlEvent(0, 0)
+"""
+
+
+@contextmanager
+def in_terminal(command: Sequence[str | Path], folder: Path) -> Iterator[subprocess.Popen[str]]:
+    """Start a command as if it had a terminal of its own, with all of its output in ``stdout``."""
+    options: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    # Tests that run in the background ignore Ctrl-C, and the command would inherit that.
+    if IS_WINDOWS:
+        ctypes.windll.kernel32.SetConsoleCtrlHandler(None, False)
+        options["creationflags"] = subprocess.CREATE_NO_WINDOW
+    else:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        options["start_new_session"] = True
+    with subprocess.Popen(command, cwd=folder, encoding="utf-8", **options) as process:
+        try:
+            yield process
+        finally:
+            stop_process_tree(process)
+
+
+def press_ctrl_c(process: subprocess.Popen[str]) -> None:
+    """Interrupt a command from ``in_terminal`` together with its children, as the terminal does."""
+    if IS_WINDOWS:
+        subprocess.run([sys.executable, "-c", _SEND_CTRL_C, str(process.pid)], check=True)
+    else:
+        os.killpg(process.pid, signal.SIGINT)
+
+
+def printed_url(server: subprocess.Popen[str]) -> str:
+    """Wait until `flowdistill review` prints its address, and return it."""
+    lines = []
+    for line in server.stdout:
+        if match := re.search(r"http://127\S+/", line):
+            return match[0]
+        lines.append(line)
+    raise AssertionError("".join(lines))
+
+
+@contextmanager
+def open_in_excel(path: Path) -> Iterator[None]:
+    """Hold a file open for writing, and let other programs only read it. This needs Windows."""
+    read_and_write, share_read, open_existing = 0xC0000000, 1, 3
+    handle = ctypes.windll.kernel32.CreateFileW(str(path), read_and_write, share_read, None, open_existing, 0, None)
+    assert handle != -1
+    try:
+        yield
+    finally:
+        ctypes.windll.kernel32.CloseHandle(handle)
+
+
+def wait_until(condition: Callable[[], object], seconds: float = 600) -> None:
+    deadline = time.monotonic() + seconds
+    while not condition():
+        assert time.monotonic() < deadline, "timed out"
+        time.sleep(0.2)
+
+
+def has_exited(process: psutil.Process) -> bool:
+    try:
+        # In a container, nobody may be there to reap an orphan.
+        return not process.is_running() or process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+def feature_files(run: Path) -> dict[str, int]:
+    """Return the modification time of each of a run's feature files, to check that none is computed again."""
+    times = {path.name: path.stat().st_mtime_ns for path in run.rglob("*.npz")}
+    assert times
+    return times
