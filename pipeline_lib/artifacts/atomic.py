@@ -36,7 +36,10 @@ def atomic_path(final: Path) -> Iterator[Path]:
     """Yield a temporary path next to ``final``, and rename it to ``final`` if the block succeeds.
 
     The parent folder is created. The temporary name is unique to the process. If the block raises, the temporary file
-    is removed and an existing ``final`` is left untouched.
+    is removed and an existing ``final`` is left untouched. Close the temporary file before the block ends.
+
+    Raises:
+        FileInUseError: On Windows, if another program keeps ``final`` open.
     """
     final = Path(final)
     temporary = final.with_name(f".{final.name}.{secrets.token_hex(4)}.partial")

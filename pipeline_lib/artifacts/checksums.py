@@ -1,4 +1,4 @@
-"""Digests for provenance and cache keys, and checksums that detect bit rot, truncated copies and power failures.
+"""Compute digests for provenance and cache keys, and checksums that detect corrupt or truncated files.
 
 Every reader verifies the checksum of what it reads. A ``CorruptFileError`` names the file and the fix, and is never
 counted as a bad video.
@@ -80,7 +80,7 @@ def unreadable(path: Path, error: Exception, hint: str = _NOT_MADE) -> UserError
         hint: How to create the file, shown if it is missing.
     """
     number = error_number(error)
-    # Libraries leave out the file.
+    # Libraries often omit the file name from their errors.
     fault = None if number is None else machine_fault(OSError(number, os.strerror(number), str(path)))
     if fault is not None:
         return UserError(fault)
@@ -98,7 +98,7 @@ def corruption_named(path: Path, hint: str = _NOT_MADE) -> Iterator[None]:
     except UserError:
         raise
     except MemoryError as error:
-        raise CorruptFileError(path, "it claims more bytes than this machine has memory for") from error
+        raise CorruptFileError(path, "it declares a size that exceeds this machine's memory") from error
     except Exception as error:
         raise unreadable(path, error, hint) from error
 
@@ -109,7 +109,7 @@ def _entries(value: Mapping[str, Any]) -> dict[str, Any]:
 
 def with_checksum(value: Mapping[str, Any]) -> dict[str, Any]:
     """Return a JSON-serializable mapping with the digest of its entries added under ``checksum``."""
-    # As a reader will see it: tuples become lists, keys become text.
+    # Hash the value as it will be read back, with lists in place of tuples and strings as keys.
     entries: dict[str, Any] = json.loads(json.dumps(_entries(value)))
     return entries | {CHECKSUM: digest(entries)}
 
@@ -119,7 +119,7 @@ def has_valid_checksum(value: Any) -> bool:
     try:
         return isinstance(value, dict) and digest(_entries(value)) == value.get(CHECKSUM)
     except (UnicodeEncodeError, RecursionError):
-        # Halves of characters and endless nesting: nothing that was ever written.
+        # We never write lone surrogates or very deep nesting, so these indicate corruption.
         return False
 
 

@@ -30,7 +30,7 @@ FIRST_BLOCK_BYTES = 2048
 TEXT = h5py.string_dtype()
 """The dtype of an array of strings that HDF5 can store."""
 
-# Headers of groups and datasets, and what HDF5 allocates in advance.
+# An upper bound on the headers of groups and datasets, plus the space that HDF5 preallocates.
 _OVERHEAD_BYTES = 1 << 18
 
 
@@ -58,12 +58,12 @@ def new_hdf5(path: Path, num_bytes: int, num_later: int = 0) -> Iterator[h5py.Fi
         OSError: If the disk is full or the file would exceed a size limit.
     """
     with open(path, "wb") as file:
-        # The length alone takes no room, and shows the limits of a file's size.
+        # Extending a sparse file takes no disk space, but fails if it would exceed a file size limit.
         os.ftruncate(file.fileno(), num_bytes + num_later + _OVERHEAD_BYTES)
         if hasattr(os, "posix_fallocate"):
             os.posix_fallocate(file.fileno(), 0, num_bytes + _OVERHEAD_BYTES)
         elif shutil.disk_usage(path).free < num_bytes + _OVERHEAD_BYTES:
-            # macOS cannot reserve space this way.
+            # macOS and Windows cannot reserve space this way.
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
         os.ftruncate(file.fileno(), 0)
     with h5py.File(path, "w", locking=False, meta_block_size=FIRST_BLOCK_BYTES) as hdf5_file:
@@ -106,7 +106,7 @@ def part_folder(final: Path) -> Path:
 class Journal:
     """The finished items of an incomplete artifact. Use it while holding ``artifact_lock(final)``.
 
-    The lines form a hash chain that starts at ``origin``. A journal with another origin is moved to the store.
+    The lines form a hash chain that starts at ``origin``. A journal with a different origin is set aside.
 
     Args:
         final: Path of the finished artifact. The journal is stored next to it in ``.{name}.part``.
@@ -163,7 +163,7 @@ class Journal:
         hasher = hashlib.sha256()
         size = 0
         with named_faults(self.blob):
-            # Write after the items: an item whose pieces raised an error may have left bytes there.
+            # Seek to the end of the last complete item, to overwrite any bytes that a failed item left behind.
             offset = self._bytes.seek(self.num_reserved + self.num_bytes)
             for piece in pieces:
                 hasher.update(piece)
@@ -176,7 +176,7 @@ class Journal:
             self._journal.write(self._last)
             self._journal.flush()
             if time.monotonic() - self._synced > SYNC_SECONDS:
-                # Not at every item: what a power cut loses is done again, and the digests say what it has lost.
+                # Syncing every item would be slow. After a power failure, the digests reveal which items to redo.
                 os.fsync(self._bytes.fileno())
                 os.fsync(self._journal.fileno())
                 self._synced = time.monotonic()
@@ -213,7 +213,7 @@ class Journal:
     def close(self) -> None:
         """Close the files and keep them, so that a later run can resume."""
         for file in (self._bytes, self._journal):
-            # After a failed write the file tries once more. That error has been raised already.
+            # Closing retries a failed write, whose error has already been raised.
             with suppress(OSError):
                 file.close()
 

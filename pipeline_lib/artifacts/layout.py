@@ -1,4 +1,4 @@
-"""Paths of all artifacts below the output root. No other module spells them out."""
+"""Define the paths of all artifacts. Other modules get paths from here and never build them by hand."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -60,7 +60,7 @@ _DEPTHS = {
 }
 TOP_FOLDERS = tuple(_DEPTHS)
 
-# Of the files that are made together, the one that has the record. It lies at the least depth of its top folder.
+# Where a job writes several files, this one stores the provenance. It is at the minimum depth for its top folder.
 _PROVENANCE_FILES = {
     "media": SYNTHETIC,
     "manifests": SUMMARY,
@@ -69,7 +69,7 @@ _PROVENANCE_FILES = {
     "evaluations": SCORES,
 }
 
-# Files beside those, with a record of their own.
+# These files are in the same folders, but store their own provenance.
 _RECORDED = {RETRIEVAL, FEATURES}
 
 

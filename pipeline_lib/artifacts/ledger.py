@@ -1,15 +1,16 @@
-"""Keep the superseded versions of artifacts, and record finished jobs in a ledger below the output root.
+"""Record which jobs have finished, and keep the superseded versions of their artifacts.
 
-The current result is a regular file at its readable path. Every other version lies beside it, in
-``.versions/{name}/{digest}/``, where the digest is that of its provenance: stage, code, parameters and inputs. Call
-these functions while holding the artifact's lock.
+The current version of an artifact is a regular file at the path that ``Layout`` gives. Earlier versions are stored next
+to it in ``.versions/{name}/{digest}/``, where the digest covers the stage, code, parameters and inputs that produced
+them. Hold the artifact's lock while calling the functions that move versions.
 
-A job's *key* is the digest of its parameters, its code identity and the contents of its inputs. For each artifact,
-``.jobs/{artifact}/state.json`` maps every key that has finished to the digests of its result. These outlive the result,
-so the jobs that read a deleted shard stay finished.
+A job's *key* is the digest of its parameters, its code and the contents of its inputs. The *ledger* has one file per
+artifact, ``.jobs/{artifact}/state.json``, which maps each finished key to the digests of its result. An entry remains
+when the result is deleted, so deleting a shard does not rerun the jobs that have already read it.
 
-Snakemake deletes a job's outputs before it starts the job. It is therefore never given a result as an output, only an
-empty *token* beside the state: an existing ``done-…`` if there is nothing to do, otherwise a name that is new.
+Snakemake deletes a job's outputs before it starts the job, so a rule never declares a real result as its output.
+It declares an empty *token* file in the ledger instead. The workflow requests the existing ``done-…`` token if the job
+is up to date, and a token that does not exist yet if the job has to run.
 """
 
 import logging
@@ -66,13 +67,13 @@ class Job:
     """Everything that determines one artifact.
 
     Attributes:
-        name: the artifact's path below the output root.
-        stage: its name in ``stages.lock``.
-        modules: entry modules of the code that the job runs.
-        parameters: the settings that affect the result.
-        inputs: other jobs' artifacts.
-        files: label → path of the files that are read and that no such job writes.
-        plugins: the plug-ins to load first. Only those in ``modules`` affect the result.
+        name: The artifact's path below the output root.
+        stage: The stage's name in ``stages.lock``.
+        modules: The entry modules of the code that the job runs.
+        parameters: The settings that affect the result.
+        inputs: The artifacts of other jobs that this job reads.
+        files: The paths of external input files, such as annotations, by label.
+        plugins: The plug-ins to load first. Only those in ``modules`` affect the result.
     """
 
     name: str
@@ -85,19 +86,19 @@ class Job:
 
     @property
     def is_intermediate(self) -> bool:
-        """Whether it makes frames or flow, which are needed only while a job that reads them has to run."""
+        """Whether the job writes frames or flow, which can be deleted once all jobs that read them have finished."""
         return self.name.startswith(("frames/", "motion/"))
 
 
 @dataclass
 class State:
-    """What has been computed for one artifact.
+    """The ledger's entry for one artifact.
 
     Attributes:
-        token: the ``done-…`` file of the current result.
-        description: the parameters, code and input digests of the current result; its digest is the key.
-        results: key → provenance ``digest``, ``parts`` (name → content digest) and the ``files`` and video
-            ``counts`` of that result.
+        token: The ``done-…`` file of the current result.
+        description: The parameters, code and input digests of the current result. Its digest is the job's key.
+        results: For each finished key, the result's provenance ``digest``, the content digests of its ``parts``, its
+            ``files`` and its video ``counts``.
     """
 
     token: str = ""
@@ -111,7 +112,10 @@ class State:
 
 
 def read_state(layout: Layout, name: str) -> State:
-    """Read an artifact's state. A corrupt one counts as empty: the job then starts and finds its result finished."""
+    """Read an artifact's entry in the ledger.
+
+    A corrupt entry is treated as empty. The job then runs again, finds its finished result and records it.
+    """
     path = layout.token(name, "state.json")
     try:
         return State(**read_checked_json(path)) if path.is_file() else State()
@@ -165,7 +169,7 @@ UNVERSIONED = ("generate", "manifest", "report")
 """Stages that overwrite their results, because these are cheap to make again."""
 
 FORCED = "forced"
-"""Stands for the digest of a result while it is recomputed on purpose, so that its stage does not reuse it."""
+"""The version name that hides a result during a forced rerun, so that the stage does not reuse it."""
 
 
 def sidecar_path(artifact: Path) -> Path:
@@ -184,7 +188,7 @@ def version_folder(artifact: Path, digest: str) -> Path:
 
 
 def current_digest(artifact: Path) -> str | None:
-    """Return the provenance digest of the file at the readable path; None if it is missing or corrupt."""
+    """Return the provenance digest of the current version, or None if it is missing or corrupt."""
     return (read_record(artifact) or {}).get("digest")
 
 
@@ -216,14 +220,15 @@ def set_aside(artifact: Path, digest: str | None = None) -> None:
     """Move the current result into the store. Without a digest it is only a backup, which is never restored."""
     if artifact.exists():
         folder = version_folder(artifact, digest or _backup_name())
-        # The artifact leaves last and returns first, so after a kill it tells whose companions lie beside it.
+        # The artifact is moved out last and moved back first. After a kill, its digest therefore identifies the
+        # version that the remaining companion files belong to.
         for path in reversed(files_of(artifact)):
             _move(path, folder / path.name)
         logger.info(f"The previous {artifact.name} is kept in {folder}")
 
 
 def activate(artifact: Path, digest: str) -> None:
-    """Set any other version aside, and put the version ``digest`` at the readable path if the store has it."""
+    """Make the version ``digest`` current if it is stored. A different current version is set aside in any case."""
     current = current_digest(artifact)
     if current != digest:
         set_aside(artifact, current)
@@ -240,7 +245,10 @@ CLAIMANT_FILE = "job.json"
 
 
 def claim(folder: Path, digest: str) -> None:
-    """Make ``folder`` hold the unfinished work (checkpoints, a journal) of ``digest``, keeping that of any other."""
+    """Prepare a folder of unfinished work, such as checkpoints or a journal, for the job with this digest.
+
+    Work from a different digest is moved to ``.versions``, and earlier work from this digest is moved back.
+    """
     marker = folder / "digest"
     # A power cut can leave the marker empty or zeroed. The work is still usable: it carries its own digests.
     current = marker.read_text(errors="replace") if marker.is_file() else ""
@@ -259,7 +267,7 @@ def claim(folder: Path, digest: str) -> None:
     write_bytes(marker, digest.encode())
 
 
-# What a job writes into the ledger. These functions take the artifact's lock themselves.
+# Jobs update the ledger through the following functions, which take the artifact's lock themselves.
 
 
 def begin_forced(layout: Layout, job: Job, description: dict[str, Any]) -> bool:
@@ -297,12 +305,12 @@ def record_result(
     """Record the artifact on disk as the result of ``description``.
 
     Args:
-        layout: the output root.
-        job: the job that has just finished.
-        description: what its key is the digest of.
-        files: what it has written, relative to the artifact's folder.
-        extra_parts: digests of parts of the content, such as a manifest's shards.
-        is_forced: whether ``begin_forced`` has hidden an earlier result.
+        layout: The output root.
+        job: The job that has just finished.
+        description: The output of ``describe``, whose digest is the job's key.
+        files: The files that the job wrote, relative to the artifact's folder.
+        extra_parts: The digests of parts of the content, such as a manifest's shards.
+        is_forced: Whether ``begin_forced`` has hidden an earlier result.
     """
     artifact = layout.root / job.name
     key = digest(description)
@@ -313,7 +321,7 @@ def record_result(
         counts = require_record(artifact).get("counts")
         previous = state.results.get(key)
         if job.is_intermediate and previous and previous["counts"] == counts and not is_forced:
-            # A deleted shard can come back with the same videos and other rounding (another GPU or ffmpeg).
+            # A recomputed shard can differ by rounding on a different GPU or ffmpeg, which must not rerun training.
             parts = previous["parts"]
         if is_forced:
             release(artifact, is_replaced=True)
@@ -330,7 +338,7 @@ def record_result(
 
 
 def restore_result(layout: Layout, name: str, description: dict[str, Any]) -> None:
-    """Move a superseded result back to the artifact's readable path.
+    """Make a superseded result the current version of its artifact again.
 
     Args:
         layout: The output root.

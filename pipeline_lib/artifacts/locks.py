@@ -21,7 +21,7 @@ EXCLUDE_FROM_FINGERPRINT = True
 
 logger = logging.getLogger(__name__)
 
-# A file system without record locks (Lustre without the option flock, some FUSE and 9p mounts, NFS without lockd).
+# These errors mean that the file system has no locks: Lustre without `flock`, NFS without lockd, FUSE and 9p mounts.
 _WITHOUT_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL)
 
 
@@ -103,17 +103,17 @@ def artifact_lock(artifact: Path, wait_seconds: float = 600.0) -> Iterator[None]
             if time.monotonic() >= deadline:
                 holder = _holder(file)
                 raise LockHeldError(
-                    f"{artifact} is being made by {holder}, which still runs after {wait_seconds:.0f} s. "
-                    "Wait for it or end it, then run the same command again.",
+                    f"{artifact} is locked by {holder}, which is still running after {wait_seconds:.0f} s. "
+                    "Wait for that process or stop it, then run the same command again.",
                     holder,
                 )
             if not announced:
-                logger.info(f"waiting for {_holder(file)}, which is making {artifact}")
+                logger.info(f"waiting for {_holder(file)}, which is writing {artifact}")
                 announced = True
             time.sleep(0.2)
             may_proceed = try_lock(file)
 
-        # The name of the holder is for people; on a full disk the lock holds without it.
+        # The holder's name only serves error messages, so the lock still works if the disk is too full to write it.
         with suppress(OSError):
             os.ftruncate(file.fileno(), 0)
             os.write(file.fileno(), json.dumps({"pid": os.getpid(), "host": socket.gethostname()}).encode())

@@ -61,7 +61,7 @@ def publish_plan(rules: dict[str, str]) -> None:
 def _write_status(name: str, value: dict[str, Any]) -> None:
     path = Path(os.environ[STATUS_FOLDER], name)
     temporary = path.with_suffix(".partial")
-    # The watcher may be gone, and no job should fail for that.
+    # The progress display may have exited and removed its folder, which must not fail the job.
     with suppress(OSError):
         temporary.write_text(json.dumps(value))
         temporary.replace(path)
@@ -80,13 +80,14 @@ def hidden_progress() -> Iterator[None]:
 class Progress:
     """Counts the finished items of a long job.
 
-    One that is entered inside another counts parts of that one's current item, so that the estimate covers the job.
+    Instances can be nested. The inner one then reports the progress within the outer one's current item, so that the
+    estimated time still covers the whole job.
 
     Args:
-        label: what is being done, in a few words.
-        total: number of items.
-        unit: plural name of an item (``videos``, ``steps``).
-        initial: items that an interrupted run has finished.
+        label: A short description of the work.
+        total: The number of items.
+        unit: The plural name of an item, such as ``videos`` or ``steps``.
+        initial: The number of items that an interrupted run has already finished.
     """
 
     def __init__(self, label: str, total: int, unit: str, initial: int = 0) -> None:

@@ -1,4 +1,4 @@
-"""Provenance: what each artifact was made from, and the digest of its content.
+"""Record and read provenance: the code, settings and inputs of each artifact, and the digest of its content.
 
 Inputs are named by their paths below the output root, so a metric can be traced back to the annotations without knowing
 the stages. Each input is recorded with its *content* digest: rebuilding an input with the same content reruns nothing
@@ -35,7 +35,7 @@ from pipeline_lib.utils.safe_load import parse_json
 
 EXCLUDE_FROM_FINGERPRINT = True
 
-# A safetensors file begins with the length of its JSON header, 8 bytes little endian; the format's limit on it.
+# The largest JSON header that the safetensors format allows.
 MAX_HEADER_BYTES = 100_000_000
 
 FORMAT_VERSION = 3
@@ -96,17 +96,17 @@ def make_record(
     """Build an artifact's provenance as plain data, without a host, a time or a path of this machine.
 
     Args:
-        stage: its name in ``stages.lock``.
-        modules: entry modules of its code.
-        parameters: the settings that affect the result.
-        inputs: path below the output root → content digest. A pattern (``frames/ucf101/short256/*.h5``) stands for
-            all files that match it.
-        versions: name → version of the libraries that did the work.
-        extra_inputs: inputs of which only a part is read, and that part is among the parameters. A training's
-            manifest is one: it also changes with a new validation video, which must not restart the training.
+        stage: The stage's name in ``stages.lock``.
+        modules: The entry modules of the stage's code.
+        parameters: The settings that affect the result.
+        inputs: The content digest of each input, by its path below the output root. A pattern such as
+            ``frames/ucf101/short256/*.h5`` stands for all files that match it.
+        versions: The versions of the libraries that did the work, by name.
+        extra_inputs: Inputs that are recorded but not hashed, because the relevant part is among the parameters. For
+            example, a new validation video changes the manifest, but must not restart a training job.
 
     Returns:
-        These parts, the project's ``version`` and ``commit``, ``python`` and ``digest``. The digest covers only the
+        The arguments, the project's ``version`` and ``commit``, ``python`` and ``digest``. The digest covers only the
         stage, its code, the parameters and the inputs. Results and checkpoints with the same digest are reused.
     """
     code = code_identity(stage, modules, parameters)
@@ -122,7 +122,7 @@ def make_record(
 
 
 def code_label(record: Record) -> str:
-    """Say which code made an artifact, as in ``0.1.0 (3f2a9c1), stage version 1, edited: pipeline_lib.motion.raft``."""
+    """Describe an artifact's code, as in ``0.1.0 (3f2a9c1), stage version 1, edited: pipeline_lib.motion.raft``."""
     code = record.get("code")
     if not isinstance(code, dict):
         return "unknown"
@@ -157,17 +157,17 @@ def read_weights_file(path: Path) -> tuple[bytes, dict[str, Any]]:
 
 
 def _read_header(file: BinaryIO, path: Path) -> tuple[str | None, dict[str, Any]]:
-    """Verify a ``.safetensors`` header. Return the tensors' SHA-256, None in others' files, and the metadata."""
+    """Verify a ``.safetensors`` header. Return the tensors' SHA-256 (None in third-party files) and the metadata."""
     length = int.from_bytes(file.read(8), "little")
     if not 0 < length <= MAX_HEADER_BYTES:
-        raise ValueError(f"a header of {length} bytes")
+        raise ValueError(f"invalid header length {length}")
     header = parse_json(file.read(length))
     texts = dict(header.get("__metadata__", {}))
     # This comes first because a newer format may also compute its checksums differently.
     version = _plain(texts.get("format_version", "0"))
     if isinstance(version, int) and version > FORMAT_VERSION:
         raise UserError(
-            f"{path} has format version {version}, but this version of pipeline_lib reads only up to "
+            f"{path} has format version {version}, but this version of flowdistill reads only up to "
             f"{FORMAT_VERSION}. Upgrade flowdistill to load it."
         )
     checksums = parse_json(texts.pop(CHECKSUMS)) if CHECKSUMS in texts else None
@@ -208,7 +208,7 @@ def _embedded_record(path: Path) -> Any:
     if path.suffix == ".html":
         match = _PAGE_RECORD.search(path.read_text("utf-8"))
         if match is None:
-            raise ValueError("it holds no record")
+            raise ValueError("it contains no provenance")
         return with_checksum(parse_json(match[1]))
     return read_metadata(path).get("provenance")
 
@@ -267,7 +267,7 @@ def check_companion(artifact: Path, path: Path, content: bytes) -> None:
     """
     record = require_record(artifact) if artifact.is_file() else None
     if record and record.get("files", {}).get(path.name) != hashlib.sha256(content).hexdigest():
-        raise CorruptFileError(path, f"it is not what was written with {artifact.name}")
+        raise CorruptFileError(path, f"it does not match the checksum stored in {artifact.name}")
 
 
 class ContentDigest:

@@ -22,7 +22,7 @@ def write_arrays(path: Path, arrays: Mapping[str, Any]) -> None:
 
 
 def stack_rows(rows: Sequence[Arrays], join: Callable[[list[np.ndarray]], np.ndarray] = np.stack) -> Arrays:
-    """Join the arrays of each name."""
+    """Combine a list of rows into one array per name."""
     return {name: join([row[name] for row in rows]) for name in rows[0]}
 
 
@@ -31,7 +31,7 @@ class StoredRows:
 
     Args:
         path: The file with the last block and the attributes, which is written last. A clip has only this file. The
-            earlier blocks of a recording lie beside it, as ``NAME-0.npz`` and so on.
+            earlier blocks of a recording are stored next to it, as ``NAME-0.npz`` and so on.
         hint: What to do about a corrupt file, for the error message.
     """
 
@@ -58,7 +58,7 @@ class StoredRows:
 
     @property
     def is_complete(self) -> bool:
-        """Whether all files are there."""
+        """Whether all blocks have been written."""
         return self.path.is_file() and all(path.is_file() for path in self._paths())
 
     def delete(self) -> None:
@@ -71,12 +71,12 @@ class StoredRows:
         return self._load(self.path, [name])[name]
 
     def blocks(self, names: Sequence[str]) -> Iterator[Arrays]:
-        """Yield all rows of some arrays, block by block."""
+        """Yield all rows of the named arrays, block by block."""
         for path in self._paths():
             yield self._load(path, names)
 
     def read(self, name: str, rows: np.ndarray) -> np.ndarray:
-        """Return some ascending rows of an array. Only their blocks are read."""
+        """Read the given rows of an array, loading only the blocks that contain them. ``rows`` must be sorted."""
         paths = self._paths()
         blocks, positions = np.divmod(rows, BLOCK_ROWS)
         parts = []
@@ -86,7 +86,7 @@ class StoredRows:
 
 
 class RowWriter:
-    """Writes the files of ``StoredRows``, after the blocks that an interrupted writer has finished.
+    """Writes the files of ``StoredRows``. After an interruption, it resumes from the last complete block.
 
     Attributes:
         num_rows: The rows so far, which is the index of the next one to append.

@@ -1,4 +1,4 @@
-"""The life cycle of every stage: lock the output, reuse a matching result, and keep superseded ones."""
+"""Manage the steps that all stages share: lock the output, reuse a matching result, and keep superseded results."""
 
 import logging
 import socket
@@ -45,12 +45,12 @@ class Stage(ExitStack):
             stage.finish(measurements)
 
     Args:
-        name: the stage's name in ``stages.lock``.
-        modules: entry modules of its code.
-        output: the artifact that carries the provenance.
-        others: further files without which the result is incomplete.
-        root: the output root; None looks for it above ``output``.
-        exclusive: take the lock and move files. In a distributed training only the first process does.
+        name: The stage's name in ``stages.lock``.
+        modules: The entry modules of the stage's code.
+        output: The artifact that stores the provenance.
+        others: Additional files that a complete result must have.
+        root: The output root. By default, it is found among the parent folders of ``output``.
+        exclusive: Whether this process takes the lock and moves files. In distributed training, only rank 0 does.
     """
 
     record: Record
@@ -80,9 +80,10 @@ class Stage(ExitStack):
         return self
 
     def key(self, path: Path, name: str | None = None) -> str:
-        """Name an input by its path below the output root or, outside of it, by ``name`` or its file name.
+        """Return the name under which the provenance lists an input.
 
-        The path of an outside file goes to the sidecar, because artifacts hold no paths of this machine.
+        For a file below the output root, this is its relative path. For an external file it is ``name`` or the file
+        name, and the full path is stored in the sidecar, because artifacts never contain machine-specific paths.
         """
         inside = None if self._layout is None else self._layout.key(path)
         if inside is not None:
@@ -107,8 +108,8 @@ class Stage(ExitStack):
         Args:
             parameters: The settings that affect the result.
             inputs: The content digest of each input, by path or name.
-            versions: Library versions by name. They are recorded, but rerun nothing.
-            extra_inputs: Inputs that are recorded without entering the digest.
+            versions: Library versions by name. They are recorded, but changing one causes no rerun.
+            extra_inputs: Inputs that are recorded, but are not part of the digest.
         """
         self.record = make_record(
             self.name, self.modules, parameters, self._keyed(inputs), versions, self._keyed(extra_inputs or {})
@@ -148,8 +149,8 @@ class Stage(ExitStack):
         """Write the sidecar: host, user, times, measurements, and the SHA-256 of each file for ``verify``.
 
         Args:
-            stats: measurements of this run, such as throughput and counts.
-            extra_files: files that the stage wrote besides ``output`` and ``others``.
+            stats: Measurements of this run, such as throughput and counts.
+            extra_files: Files that the stage wrote besides ``output`` and ``others``.
         """
         folder = self.output.parent
         files = dict.fromkeys((self.output, *self.others, *extra_files))

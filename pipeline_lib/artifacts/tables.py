@@ -1,4 +1,4 @@
-"""Parquet tables with a checksum per column, so that a reader verifies only the columns it reads."""
+"""Read and write Parquet tables with one checksum per column, so that only the columns being read are verified."""
 
 import hashlib
 import itertools
@@ -105,11 +105,11 @@ def read_table(path: Path, columns: Sequence[str] | None = None, hint: str = "`j
         rows = checksums["rows"]
         expected = checksums["columns"]
         if checksums["all"] != digest([rows, expected]) or set(expected) != set(file.schema_arrow.names):
-            raise CorruptFileError(path, "its columns are not those that were written")
+            raise CorruptFileError(path, "its columns do not match its metadata")
 
         table = file.read(None if columns is None else [name for name in columns if name in expected])
         if table.num_rows != rows:
-            raise CorruptFileError(path, f"it has {table.num_rows} rows, {rows} were written")
+            raise CorruptFileError(path, f"it has {table.num_rows} rows instead of {rows}")
 
         digests = {name: hashlib.sha256() for name in table.column_names}
         _hash_rows(table, digests)

@@ -13,7 +13,7 @@ from types import ModuleType
 
 from pipeline_lib.utils.platforms import CAN_FORK
 
-# Where something is computed changes no artifact.
+# The hardware that a job runs on is not part of its cache key.
 EXCLUDE_FROM_FINGERPRINT = True
 
 CONTROL_GROUP = Path("/sys/fs/cgroup")
@@ -21,7 +21,7 @@ _MAIN_MODULE_LOCK = threading.RLock()
 
 
 def cores() -> int:
-    """Return the number of cores this job may use: those that its rule reserved, or else all.
+    """Return the number of cores that the workflow reserved for this job, or all cores outside of the workflow.
 
     A container's CPU quota (``docker run --cpus 2``) is respected.
     """
@@ -33,7 +33,7 @@ def cores() -> int:
 
 def visible_cores() -> int:
     """Return the number of cores that this process can be scheduled on, as ``snakemake --cores all`` counts them."""
-    # macOS has no affinity masks.
+    # Python exposes the affinity mask only on Linux.
     if hasattr(os, "sched_getaffinity"):
         return len(os.sched_getaffinity(0))
     return os.cpu_count() or 1
@@ -71,12 +71,12 @@ def without_main_module() -> Iterator[None]:
 
 def _container_quota() -> int | None:
     """Return the container's CPU quota in cores, rounded up; None if it is unlimited."""
-    # Version 2 of control groups has both numbers in one file, version 1 a file for each.
+    # cgroup v2 stores the quota and the period in one file, and cgroup v1 in two.
     for names in (("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us")):
         try:
             quota, period = " ".join((CONTROL_GROUP / name).read_text() for name in names).split()
         except (OSError, ValueError):
             continue
-        # No limit is `max` in version 2 and -1 in version 1.
+        # An unlimited quota is written as `max` in v2 and as -1 in v1.
         return math.ceil(int(quota) / int(period)) if quota.isdecimal() else None
     return None

@@ -13,11 +13,11 @@ from pipeline_lib.utils.gpu import CORES_PER_GPU, installed_driver, visible_gpus
 
 logger = logging.getLogger(__name__)
 
-# Each record says on which device its artifact was computed.
+# The device is recorded in an artifact's provenance, but changing it reruns nothing.
 EXCLUDE_FROM_FINGERPRINT = True
 
 
-# What torch says on a machine without a GPU, and some of it also on others.
+# The errors that torch raises on a machine without a GPU. A broken driver can cause them too.
 _WITHOUT_GPU = (
     "Found no NVIDIA driver",
     "No CUDA GPUs are available",
@@ -30,7 +30,7 @@ def _unusable() -> str:
     """Explain why torch cannot use this machine's GPU; return "" if it can or there is none."""
     reason = ""
     if torch.cuda.is_available():
-        # Here torch itself only warns, and fails at the first kernel.
+        # For a GPU that is too old, torch only warns at this point and then fails at the first kernel.
         compiled = [int(number) for number in re.findall(r"sm_(\d+)", " ".join(torch.cuda.get_arch_list()))]
         major, minor = torch.cuda.get_device_capability()
         if 10 * major + minor < min(compiled, default=0):
@@ -41,14 +41,14 @@ def _unusable() -> str:
         except (RuntimeError, AssertionError) as error:
             message = str(error)
             if not message.startswith(_WITHOUT_GPU) or visible_gpus():
-                # The driver's own error stands at the end: "… cudaGetDeviceCount(). … Error 803: …".
+                # The driver's own error comes last: "… cudaGetDeviceCount(). … Error 803: …".
                 start = message.find("Error ")
                 reason = message[start:] if start > 0 else message.partition(". ")[0]
     return _with_requirements(reason) if reason else ""
 
 
 def _with_requirements(reason: str) -> str:
-    """Add this machine's driver, this build of torch and the builds that match each driver to a reason."""
+    """Extend an error message with the installed driver and torch build, and with the driver that each build needs."""
     build = f"CUDA {torch.version.cuda}" if torch.version.cuda else "the CPU only"
     # Minimum drivers: docs.nvidia.com/deploy/cuda-compatibility/minor-version-compatibility.html, Table 1.
     return (
@@ -60,7 +60,7 @@ def _with_requirements(reason: str) -> str:
 
 def _was_given_gpus() -> bool:
     """Return whether SLURM, the workflow or the user has assigned GPUs to this process."""
-    # Outside of a cluster, installing the CPU build of torch is a choice of the CPU.
+    # Outside of a cluster, a user who installed the CPU build of torch evidently wants to run on the CPU.
     if torch.version.cuda is None and "SLURM_JOB_ID" not in os.environ:
         return False
     return bool(os.environ.get("CUDA_VISIBLE_DEVICES") and visible_gpus())
@@ -76,7 +76,7 @@ def choose_device(name: str, *, without_gpu: Literal["refuse", "warn"] = "refuse
     """
     if name not in ("auto", "cpu", "cuda"):
         raise UserError(
-            f"there is no device {name!r}: give 'auto', 'cpu' or 'cuda'. CUDA_VISIBLE_DEVICES says which GPU that is."
+            f"Unknown device {name!r}. Use 'auto', 'cpu' or 'cuda', and set CUDA_VISIBLE_DEVICES to select a GPU."
         )
     if name == "cpu":
         return torch.device("cpu")
@@ -86,7 +86,7 @@ def choose_device(name: str, *, without_gpu: Literal["refuse", "warn"] = "refuse
 
     if without_gpu == "refuse" and (name == "cuda" or _was_given_gpus()):
         request = "hardware.device: cuda" if name == "cuda" else "This job was given a GPU"
-        problem = unusable or _with_requirements("it sees none")
+        problem = unusable or _with_requirements("no GPU is visible")
         raise UserError(f"{request}, but {problem}. To run on the CPU, set hardware.device: cpu (or --device cpu).")
     if name == "cuda" or unusable:
         problem = unusable or "hardware.device: cuda, but no CUDA device here"

@@ -13,7 +13,7 @@ NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
 _NO_ANSWER_NAMES = (
     "EIO ESTALE ETIMEDOUT ENOTCONN EREMOTEIO EHOSTDOWN ECONNRESET ESHUTDOWN EHOSTUNREACH ENETDOWN ENXIO ENODEV"
 )
-# By name, because macOS has no EREMOTEIO.
+# The codes are looked up by name, because not every platform defines all of them.
 NO_ANSWER = frozenset(getattr(errno, name) for name in _NO_ANSWER_NAMES.split() if hasattr(errno, name))
 """The errno values with which file systems report an unreachable disk or server."""
 _FAULTS = {
@@ -21,18 +21,18 @@ _FAULTS = {
     NO_ANSWER: "the disk of {path} is not responding ({why}). When it is back,",
     (errno.EFBIG,): "{path} exceeds the file size limit ({why}). Raise the limit (ulimit -f unlimited; some file "
     "systems have their own) and",
-    (errno.EROFS, errno.EACCES, errno.EPERM): "{path} cannot be read or written ({why}). Fix the permissions, or set "
-    "`output` in the configuration to a writable folder, and",
+    (errno.EROFS, errno.EACCES, errno.EPERM): "{path} cannot be read or written ({why}). Close any program that "
+    "has it open, fix the permissions, or choose a writable `output` folder, and",
     (errno.ENOMEM,): "this machine is out of memory for {path} ({why}). Stop other processes and",
     (errno.EMFILE, errno.ENFILE): "too many files are open for {path} ({why}). Raise the limit (ulimit -n 65536) and",
 }
-# Libraries that write with C or Rust code (HDF5, safetensors, Arrow) only say the number in their message.
+# Libraries written in C or Rust (HDF5, safetensors, Arrow) report the errno only in the text of their exception.
 _NUMBER = re.compile(r"(?:\berrno = |\bos error |\[Errno )(\d+)")
-# What torch, cuBLAS, Triton and nccl say. Not every such error is torch's OutOfMemoryError: on a GPU that is full
-# before a job begins, its very first call fails with "CUDA error: out of memory". But for nccl's only the first line
-# counts: below it a loader's process may say the same of the machine's own memory, which it locks.
+# Matches the out-of-memory messages of torch, cuBLAS, Triton and NCCL. They are not always an OutOfMemoryError: if the
+# GPU is already full when a job starts, its first call fails with "CUDA error: out of memory". Except for NCCL, only
+# the first line is searched, because a data loader's traceback below it can use the same words for pinned host memory.
 _FULL_GPU = re.compile(r"\A.*((CUDA|HIP).* out of memory|CUBLAS_STATUS_ALLOC_FAILED)|Cuda failure (2 )?'out of memory'")
-# The temporary names of artifacts.atomic.
+# Matches the temporary file names that artifacts.atomic uses.
 _PARTIAL = re.compile(r"\.([^/\\]+)\.[0-9a-f]{8}\.partial$")
 
 
@@ -59,7 +59,7 @@ class FileInUseError(UserError):
 
 
 class TooFewLabels(UserError):  # noqa: N818
-    """The labels do not suffice yet to train and evaluate a model. The message says what is still needed."""
+    """There are not enough labels yet to train and evaluate a model. The message says what is still needed."""
 
 
 def first_few(items: Iterable[object], limit: int = 5, separator: str = "; ") -> str:

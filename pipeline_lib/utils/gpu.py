@@ -2,7 +2,7 @@
 
 Local jobs would otherwise all use the first GPU. This wrapper waits until ``COUNT`` GPUs are free, sets
 ``CUDA_VISIBLE_DEVICES`` and execs the command. Each GPU is locked by a named socket, which the kernel releases when the
-command and all its children have exited. ``1-8`` takes up to eight that other programs leave idle, and at least one.
+command and all its children have exited. A range such as ``1-8`` takes one to eight GPUs, as many as are idle.
 On a cluster the scheduler allocates GPUs instead.
 """
 
@@ -21,13 +21,13 @@ from typing import NoReturn
 
 from pipeline_lib.utils.errors import UserError
 
-# Where something is computed changes no artifact.
+# The hardware that a job runs on is not part of its cache key.
 EXCLUDE_FROM_FINGERPRINT = True
 
 CORES_PER_GPU = 17
 """The most cores that a GPU job can use: 16 data loader workers and the main process."""
 
-# A desktop takes less. A GPU with more memory in use belongs to another program.
+# A GPU with more memory in use is considered busy. A desktop environment alone stays below this limit.
 _IDLE_MIB = 2048
 
 
@@ -35,7 +35,7 @@ def _query_gpus(columns: str) -> str:
     """Return nvidia-smi's CSV rows, or "" without a driver. Importing torch would take seconds."""
     try:
         command = ["nvidia-smi", f"--query-gpu={columns}", "--format=csv,noheader"]
-        # Its status does not count: it is 14 where a GPU that works has a damaged infoROM, with a warning in the list.
+        # The exit status is ignored, because it is 14 for a working GPU whose infoROM is damaged.
         return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False).stdout
     except (OSError, subprocess.SubprocessError):
         return ""
@@ -53,8 +53,8 @@ def visible_gpus() -> dict[str, str]:
     variable = os.environ.get("CUDA_VISIBLE_DEVICES")
     if variable is None:
         return installed
-    # As CUDA reads it: nothing is visible from the first name on that no GPU can have, such as -1. SLURM gives a job
-    # without GPUs the name NoDevFiles.
+    # Like CUDA, ignore everything from the first invalid name on. Examples are -1, and the NoDevFiles that SLURM sets
+    # for a job without GPUs.
     names = variable.replace(",", " ").split()
     return {name: installed.get(name, name) for name in takewhile(re.compile(r"\d|GPU-|MIG-").match, names)}
 
@@ -92,8 +92,8 @@ def _lock(uuid: str) -> int | None:
     """Try to lock a GPU; return the socket that holds it, or None if another job has it."""
     lock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     try:
-        # The leading zero makes it a name in the kernel, which only one socket can have, whoever's it is. A file would
-        # lie in the folder for temporary files, of which each user or job may have another.
+        # The leading null byte makes this an abstract socket, whose name is unique across all users of the machine.
+        # A lock file would not work, because each user or job may have a different temporary folder.
         lock.bind(f"\0pipeline_lib-gpu-{uuid}")
     except OSError as error:
         lock.close()
@@ -137,7 +137,7 @@ def hold(count: int, gpus: Mapping[str, str], max_count: int = 0) -> list[str]:
             for descriptor in locks.values():
                 os.set_inheritable(descriptor, True)
             return list(locks)
-        # All or none: two jobs that hold a part of what they need would wait for each other for ever.
+        # Release everything, because two jobs that each hold a part of what they need would deadlock.
         for descriptor in locks.values():
             os.close(descriptor)
 

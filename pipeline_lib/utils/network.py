@@ -1,4 +1,4 @@
-"""Connectivity checks, to fail early before long jobs."""
+"""Check network connectivity, so that a long job fails at its start instead of at its first download."""
 
 import functools
 import socket

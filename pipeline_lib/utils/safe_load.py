@@ -32,12 +32,12 @@ def parse_yaml(text: str, loader: Any = yaml.SafeLoader) -> Any:
     try:
         value = yaml.load(text, Loader=loader)
         if _count(value, {}) > MAX_VALUES:
-            raise ValueError(f"its aliases stand for more than {MAX_VALUES:,} values")
+            raise ValueError(f"its aliases expand to more than {MAX_VALUES:,} values")
         return value
     except RecursionError:
         raise ValueError("it is nested too deeply") from None
     except TypeError as error:
-        # A list or a mapping as a key.
+        # This happens if a list or a mapping is used as a key.
         raise ValueError(str(error)) from None
 
 
@@ -46,7 +46,7 @@ def _count(value: Any, known: dict[int, int]) -> int:
     if not isinstance(value, dict | list):
         return 1
     if id(value) not in known:
-        # A value that holds itself would never end; it counts as too much.
+        # A recursive value finds this placeholder, and is therefore rejected as too large.
         known[id(value)] = MAX_VALUES + 1
         inner = value.values() if isinstance(value, dict) else value
         known[id(value)] = 1 + sum(_count(item, known) for item in inner)
@@ -64,7 +64,7 @@ class _Array:
     """A placeholder for ``np.ndarray``, which a pickle could call to allocate gigabytes."""
 
     def __init__(self, *_: object) -> None:
-        raise pickle.UnpicklingError("array of an unusual kind")
+        raise pickle.UnpicklingError("unsupported array type")
 
 
 def _frombuffer(content: bytes, kind: np.dtype, shape: tuple[int, ...], order: str) -> np.ndarray:
@@ -75,7 +75,7 @@ def _frombuffer(content: bytes, kind: np.dtype, shape: tuple[int, ...], order: s
 def _reconstruct(kind: type, shape: tuple[int, ...], _letter: bytes) -> np.ndarray:
     """Return an empty array for the pickle to fill. numpy's version would instantiate any class."""
     if kind is not _Array or shape not in ((0,), 0):
-        raise pickle.UnpicklingError("array of an unusual kind")
+        raise pickle.UnpicklingError("unsupported array type")
     return np.ndarray((0,), "b")
 
 

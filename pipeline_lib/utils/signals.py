@@ -8,7 +8,10 @@ from contextlib import ExitStack, contextmanager
 
 @contextmanager
 def catch_signals(numbers: Iterable[int]) -> Iterator[list[int]]:
-    """Yield a list that collects these signals in place of their handlers. Only the main thread receives any."""
+    """Defer signals: inside the block, append them to the yielded list instead of running their handlers.
+
+    Python handles signals only in the main thread, so in any other thread the list stays empty.
+    """
     received: list[int] = []
     with ExitStack() as stack:
         if threading.current_thread() is threading.main_thread():

@@ -19,7 +19,7 @@ from typing import IO, Any, Self, TypeVar
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import check_path_length, require_posix
 
-# Where a file lies does not affect what is computed from it.
+# Where a file is stored does not affect what is computed from it.
 EXCLUDE_FROM_FINGERPRINT = True
 
 T = TypeVar("T")
@@ -32,7 +32,7 @@ _BLOCK_BYTES = 16 << 20
 
 
 class StorageError(UserError):
-    """Object storage does not answer or denies access. This says nothing about a video, so it must reject none."""
+    """Object storage is unreachable or denies access. The video is not at fault, so it must not be rejected."""
 
 
 def is_remote(path: str | os.PathLike[str]) -> bool:
@@ -45,6 +45,7 @@ def as_path(path: str | os.PathLike[str]) -> Path:
 
     Raises:
         UserError: If the URL holds credentials or a signature, which would end up in logs and artifacts.
+            On Windows, also for any URL, and for a path that is too long.
 
     Examples:
         >>> str(as_path("s3://bucket/videos") / "walk")
@@ -52,7 +53,7 @@ def as_path(path: str | os.PathLike[str]) -> Path:
     """
     if _SECRET.match(os.fspath(path)):
         raise UserError(
-            "a URL must not hold credentials or a signature. Write s3://bucket/folder or gs://bucket/folder, and set "
+            "A URL must not contain credentials or a signature. Use s3://bucket/folder or gs://bucket/folder, and set "
             "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_PROFILE or GOOGLE_APPLICATION_CREDENTIALS."
         )
     if is_remote(path):
@@ -125,7 +126,7 @@ class RemotePath(PosixPath):
         return os.stat_result((mode, 0, 0, 1, 0, 0, self._file_info.size or 0, 0, 0, 0), times)
 
     def iterdir(self) -> Any:
-        """Yield the children. One listing tells the status of them all."""
+        """Yield the children. The listing includes their status, which saves a request for each."""
         from pyarrow.fs import FileInfo, FileSelector, FileType
 
         # In Google's storage, pyarrow lists only folders that have a marker object (apache/arrow#35993).
@@ -143,7 +144,7 @@ class RemotePath(PosixPath):
     def open(self, mode: str = "r", buffering: int = -1, *arguments: Any, **options: Any) -> Any:
         """Download the object, and open the copy for reading."""
         if mode not in ("r", "rt", "rb"):
-            raise UserError(f"{self}: outputs cannot be written to object storage; name a local path.")
+            raise UserError(f"{self}: outputs cannot be written to object storage. Choose a local path.")
         with local_copy(self) as copy:
             return copy.open(mode, buffering, *arguments, **options)
 
@@ -162,7 +163,7 @@ def _download(path: RemotePath, _version: tuple[int, int]) -> IO[bytes]:
 
     The latest copies are kept, because a video is often probed and then decoded, or decoded in several parts.
     """
-    # ffmpeg tells some formats by their suffix.
+    # ffmpeg recognizes raw formats only by their suffix.
     copy = tempfile.NamedTemporaryFile(prefix="flowdistill-", suffix=path.suffix)
 
     def transfer(file_system: Any, key: str) -> None:

@@ -9,9 +9,12 @@ from tabulate import tabulate
 
 
 def load_template(package: str, names: Sequence[str]) -> jinja2.Template:
-    """Load the first of a package's files ``names`` as a Jinja template, with autoescaping for HTML.
+    """Load a Jinja template from a package, with autoescaping for HTML.
 
-    It can include only the other ``names``, because a stage's fingerprint covers only the files its modules list.
+    Args:
+        package: The name of the package that contains the files.
+        names: The main template, followed by the files that it includes. It cannot include unlisted files, because
+            they would be missing from the stage's fingerprint.
     """
     folder = resources.files(package)
     environment = jinja2.Environment(

@@ -1,4 +1,4 @@
-"""What the manifest shares with the frames stage: content digests of videos, folders of frames, and shard lists.
+"""Identify videos by their content, list folders of frames, and read and write shard lists.
 
 This module imports no decoder, because it is part of the frames stage's fingerprint.
 
@@ -56,7 +56,7 @@ def manifest_digests(folder: Path) -> dict[str, str]:
         table = read_table(folder / MANIFEST, ["id", "labels", "status", column]).to_pydict()
         rows = list(zip(*table.values(), strict=True))
         for subset in subsets:
-            # Boxes and events lie in tables of their own, which only the digest of the whole manifest covers.
+            # Boxes and events are stored in separate tables, which only the digest of the whole manifest covers.
             content = summary.digest if summary.keyframes or summary.tables else [r for r in rows if r[-1] == subset]
             digests[f"{subset} videos of split {column.removeprefix('subset_')}"] = digest(
                 [summary.classes, content, summary.is_flip_safe]

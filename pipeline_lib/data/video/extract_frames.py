@@ -42,7 +42,7 @@ logger = logging.getLogger(__name__)
 
 MODULES = ("pipeline_lib.data.video.extract_frames",)
 
-# The bounds of one video: nine hours at 30 frames a second, 4 GiB of JPEGs in memory, JPEG's largest side.
+# A video is limited to nine hours at 30 fps, to 4 GiB of JPEGs in memory, and to the largest size that JPEG allows.
 _MAX_FRAMES = 1_000_000
 _MAX_BYTES = 4 << 30
 _MAX_SIDE = 65_500
@@ -85,19 +85,19 @@ def extract_video(video: Mapping[str, Any], spec: FramesSpec, num_threads: int =
             encoded = _extract_file(file, video, options, spec)
     except FileNotFoundError as error:
         if not as_path(os.fsdecode(error.filename or "")).is_relative_to(path):
-            # ffmpeg's program is gone, or the folder that this process works in.
+            # The missing file is not the video, but the ffmpeg executable or the working directory.
             raise
         if _is_unmounted(path.parent):
             raise UserError(
-                f"{path} cannot be read: its folder is gone or empty. Run the same command again when its disk is "
-                "mounted, or build the manifest again, which leaves the video out."
+                f"{path} cannot be read: its folder is missing or empty. Run the same command again once its disk is "
+                "mounted, or rebuild the manifest to leave the video out."
             ) from None
         raise DecodingError("missing: the file is gone since the manifest was made") from None
     except OSError as error:
-        # Not a verdict on the video, so it must not become a row of the shard.
+        # The file system is at fault, so the video must not be recorded as rejected.
         raise UserError(
-            f"{path} cannot be read: {error.strerror}. Run the same command again when the file system answers, or "
-            "build the manifest again, which rejects the video."
+            f"{path} cannot be read: {error.strerror}. Run the same command again once the file is accessible, or "
+            "rebuild the manifest to reject the video."
         ) from error
 
     if not encoded.frames:
@@ -120,14 +120,14 @@ def _extract_file(path: Path, video: Mapping[str, Any], options: DecodingOptions
         raise DecodingError("changed: its bytes are not those that the manifest found; build the manifest again")
 
     if options.fps is not None and video.get("num_frames") is None and not path.is_dir():
-        # The manifest has counted no frames, so it has not seen the video's clock.
+        # The manifest did not decode this video, so its timestamps have not been checked yet.
         options = with_packet_timing(path, options)
     encoded = _copy_jpegs(read_frame_folder(path), options) if path.is_dir() else None
     if encoded is None:
         try:
             encoded = _transcode(path, options, spec)
         except FFmpegFailedError:
-            # The file server may have stalled or failed, and not the video: it is read, and decoded once more.
+            # The cause may be a stalled file server, so wait until the file can be read, and then retry once.
             read_through(path)
             encoded = _transcode(path, options, spec)
 
@@ -180,7 +180,7 @@ def _copy_jpegs(folder: FrameFolder, options: DecodingOptions) -> EncodedVideo |
             fits = height == width == options.short_side if options.square else min(height, width) <= options.short_side
             if not fits or colors not in _STORED_COLORS:
                 return None
-            # Luma alone takes half the time of colors, and all of a JPEG has to be there for it.
+            # Decoding only the luma takes half the time, and still detects a truncated JPEG.
             simplejpeg.decode_jpeg(data, colorspace="GRAY")
         except ValueError as error:
             if options.keep_corrupt:

@@ -2,9 +2,9 @@
 
 That binary also starts faster than a distribution's build (13 ms vs. 71 ms), a cost paid once per video.
 
-A playlist (HLS, DASH, ffconcat, IMF) that is called ``x.mp4`` would be opened by its content. It makes the reader open
-other files and addresses, and repeats them without a bound. So every call that reads a file names the protocols and the
-formats that it accepts (https://ffmpeg.org/ffmpeg-formats.html, ``format_whitelist``, ``protocol_whitelist``).
+ffmpeg detects formats by content, so a file called ``x.mp4`` could really be a playlist (HLS, DASH, ffconcat, IMF) that
+opens other files and URLs without limit. Every call that reads a file therefore lists the protocols and formats that it
+accepts (https://ffmpeg.org/ffmpeg-formats.html, ``format_whitelist``, ``protocol_whitelist``).
 """
 
 import re
@@ -22,10 +22,10 @@ _VIDEO = (
     "dnxhd,mjpeg,mjpeg_2000,yuv4mpegpipe,smjpeg,avr,ea,roq,film_cpk,flic,bink,smk,amv,mv,mvi,viv,vivo,xmv,thp,"
     "webp_anim,jpegxl_anim,iv8,lxf,mtv"
 )
-# Sound alone is no video, and the manifest says so. It opens these to find it out.
+# Audio formats are allowed so that the manifest can report that a file has no video stream.
 _SOUND = "mp3,aac,ac3,eac3,dts,wav,w64,flac,aiff,caf,au,amr,ape,wv,tta,mp2"
 FORMATS = f"{_VIDEO},{_SOUND}"
-"""Names of libavformat's demuxers that may open a file, with commas between; others are an error of opening."""
+"""The comma-separated demuxers that libavformat may use. A file in any other format fails to open."""
 SQUARE_TOLERANCE = 0.01
 """Pixels whose aspect ratio is this close to 1 count as square. Scaling to an even size leaves such ratios."""
 START_OFFSET_KEY = "late"
@@ -49,7 +49,7 @@ def _run(executable: str, *arguments: str, stdin: bytes = b"") -> bytes:
     result = subprocess.run([executable, *arguments], input=stdin, capture_output=True, timeout=_SECONDS, check=False)
     if result.returncode:
         message = result.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-        raise RuntimeError(f"it ends with status {result.returncode} ({message})")
+        raise RuntimeError(f"it exits with status {result.returncode} ({message})")
     return result.stdout
 
 
@@ -70,7 +70,7 @@ def _check(executable: str) -> None:
     arguments += ["-vf", graph, "-fps_mode", "passthrough", "-bsf:v", "setts=ts=N", "-f", "rawvideo", "pipe:1"]
     frame = _run(executable, *arguments, stdin=_RED_BT709)
     if not frame or abs(frame[0] - _RED_LUMA_BT601) > _TOLERANCE:
-        raise RuntimeError(f"version {version} gives wrong colors")
+        raise RuntimeError(f"version {version} produces wrong colors")
 
 
 @cache
@@ -85,8 +85,8 @@ def ffmpeg_executable() -> str:
         _check(executable)
     except (RuntimeError, OSError, subprocess.SubprocessError) as error:
         raise UserError(
-            f"{executable} cannot be used: {error}. Install ffmpeg 5.1 or newer, and name it in the environment "
-            "variable IMAGEIO_FFMPEG_EXE; or remove that variable."
+            f"{executable} cannot be used: {error}. Install ffmpeg 5.1 or newer and set IMAGEIO_FFMPEG_EXE to its "
+            "path, or unset that environment variable to use the bundled ffmpeg."
         ) from error
     return executable
 

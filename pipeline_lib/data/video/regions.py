@@ -41,7 +41,7 @@ class Region(NamedTuple):
         """
         if self.left + self.width > width or self.top + self.height > height:
             raise UserError(
-                f"The region {self.name} reaches to x = {self.left + self.width}, y = {self.top + self.height}, but "
+                f"The region {self.name} extends to x = {self.left + self.width}, y = {self.top + self.height}, but "
                 f"{video} is {width}×{height}. Give its left, top, width and height in pixels."
             )
 
@@ -60,7 +60,7 @@ def make_region(name: str, box: Sequence[object], origin: str) -> Region:
     """
     name = name.strip()
     if not re.fullmatch(r"\w[\w .+#()-]*", name):
-        raise UserError(f"{origin}: name the region with letters, digits, spaces, _ or -, not {name!r}.")
+        raise UserError(f"{origin}: the region name {name!r} may only contain letters, digits, spaces, _ and -.")
     try:
         left, top, width, height = (round(float(str(number))) for number in box)
     except (ValueError, OverflowError):
@@ -73,7 +73,7 @@ def make_region(name: str, box: Sequence[object], origin: str) -> Region:
 def _add(regions: dict[str, list[Region]], video: str, region: Region, origin: str) -> None:
     siblings = regions.setdefault(video, [])
     if any(other.name == region.name for other in siblings):
-        raise UserError(f"{origin}: there already is a region called {region.name}. Give each its own name.")
+        raise UserError(f"{origin}: there is already a region called {region.name}. Region names must be unique.")
     siblings.append(region)
 
 
@@ -121,12 +121,12 @@ def parse_regions(options: Iterable[str]) -> dict[str, list[Region]]:
         elif separator:
             _add(regions, ALL_VIDEOS, make_region(name, box.split(","), origin), origin)
         else:
-            raise UserError(f"{origin}: write NAME=LEFT,TOP,WIDTH,HEIGHT, or name an existing CSV of regions.")
+            raise UserError(f"{origin}: expected NAME=LEFT,TOP,WIDTH,HEIGHT or an existing CSV file of regions.")
     return regions
 
 
 def names_video(path: str, video: str) -> bool:
-    """Return whether the ``path`` of some regions is the end of the path of ``video``."""
+    """Return whether ``path``, a cell of the regions file, matches the end of the path of ``video``."""
     tail = normalize_path(path).lstrip("/")
     # An absolute Windows path starts with a drive letter instead of a slash.
     return f"/{normalize_path(Path(video).absolute())}".endswith(f"/{tail}")

@@ -356,7 +356,7 @@ class Shard:
         bounds = np.frombuffer(self._bytes(layout.offsets + 8 * first, 8 * (count + 1)), dtype="<i8")
         # Validate first, since a corrupt offset could request the entire blob.
         if bounds[0] < 0 or bounds[-1] > layout.num_bytes or np.any(np.diff(bounds) < 0):
-            raise self._damaged(first, "their offsets are not those that were written")
+            raise self._damaged(first, "the frame offsets are invalid")
 
         expected = np.frombuffer(self._bytes(layout.checksums + 4 * first, 4 * count), dtype="<u4").tolist()
         buffer = memoryview(self._bytes(layout.blob + int(bounds[0]), int(bounds[-1] - bounds[0])))
@@ -377,7 +377,7 @@ class Shard:
                 self._descriptor = os.open(self.path, os.O_RDONLY)
             data = read_at(self._descriptor, length, offset)
         if len(data) != length:
-            raise CorruptFileError(self.path, "it ends before its frames do")
+            raise CorruptFileError(self.path, "the frame data is truncated")
         return data
 
     def _damaged(self, position: int, what: str) -> CorruptFileError:

@@ -308,7 +308,7 @@ def test_the_pinned_ffmpeg_decodes_unless_a_good_one_is_named(tmp_path: Path) ->
         # It overlooks the matrix that the video names.
         version % "6.1"
         + f'for word; do shift; set -- "$@" "$(echo "$word" | sed s/=bt709:/=bt470bg:/)"; done; exec "{real}" "$@"': (
-            "version 6.1 gives wrong colors"
+            "version 6.1 produces wrong colors"
         ),
         "exit 3": "status 3",
     }
