@@ -5,6 +5,7 @@ CONDA ?= micromamba
 CORES ?= all
 # Of the tests: one more than CI has cores, because tests often wait for a pause, a poll or a file.
 PROCESSES ?= 3
+WINE_FOLDER ?= .wine
 BIN := .venv/bin
 STAMP := .venv/.installed
 # A crashed worker ends the run, because xdist can wait forever for its replacement.
@@ -102,6 +103,13 @@ test: ## lint and the fast tests, as CI runs them; at most 12 minutes on 2 cores
 test-all: lint ## lint and all tests but the soak tests; for the SLURM tests, run tests/slurm/start.sh first
 	@sinfo > /dev/null 2>&1 || echo "The SLURM tests will be skipped. To run them, start SLURM as root: tests/slurm/start.sh" >&2
 	@$(PYTEST) -m "not soak"
+
+# Under Wine, Python cannot write to a redirected file, so its output goes through a pipe.
+.PHONY: test-windows
+test-windows: $(STAMP) ## install the wheel under Wine, in WINE_FOLDER, and test fit, review, predict and export there
+	PATH="$(CURDIR)/$(BIN):$$PATH" tests/platforms/wine.sh "$(WINE_FOLDER)"
+	set -o pipefail; "$(WINE_FOLDER)/run" python -P -m pytest tests/platforms/test_{primitives,commands}.py < /dev/null 2>&1 | cat
+	PIPELINE_WINE="$$(realpath "$(WINE_FOLDER)/run")" $(BIN)/pytest tests/platforms/test_wine.py
 
 .PHONY: soak
 soak: $(STAMP) ## the same tests with larger counts (many kills, many seeds); hours

@@ -42,3 +42,19 @@ jobs:
       - run: >-
           .venv/bin/pytest -m "not slow and not soak"
           tests/integration/test_fit_loop.py tests/unit/models tests/unit/test_golden_outputs.py
+          tests/platforms/test_primitives.py
+      - run: .venv/bin/pytest tests/platforms/test_commands.py
+
+  windows:
+    runs-on: windows-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - run: python -m pip install --constraint constraints.txt . pytest pytest-timeout hypothesis
+      # These are the tests that `make test-windows` runs under Wine. -P makes them import the installed package.
+      - run: python -P -m pytest tests/platforms/test_primitives.py tests/platforms/test_commands.py

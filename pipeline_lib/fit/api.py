@@ -8,6 +8,7 @@ as a fresh run.
 import logging
 import re
 import shutil
+import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -36,7 +37,7 @@ from pipeline_lib.fit.status import FitStatus, write_status
 from pipeline_lib.fit.train import train, training_key, with_encoders
 from pipeline_lib.utils import cpu
 from pipeline_lib.utils.errors import TooFewLabels, UserError
-from pipeline_lib.utils.platforms import require_posix, shell_command
+from pipeline_lib.utils.platforms import check_not_in_use, check_path_length, require_posix, shell_command
 from pipeline_lib.utils.storage import as_path
 
 logger = logging.getLogger(__name__)
@@ -139,6 +140,8 @@ def fit(
     }
     show = _print if verbose else logger.info
     num_cores = cores or cpu.cores()
+    # Feature files are named after their SHA-256, in subfolders of the run.
+    check_path_length(run, reserve=115)
 
     with _running(run), PendingSources(run, labels, given, _as_list(reset) or [], force) as sources:
         spec = sources.check(num_cores)
@@ -154,6 +157,7 @@ def fit(
             write_status(run, FitStatus("finished"))
             return FitResult(run, warnings=problems, rejected=_rejected(spec))
 
+        check_not_in_use(run / HELD_OUT)
         rejected = extract_features(spec, num_cores, Path(profile) if profile else None)
         for id, reason in rejected.items():
             problems.append(f"{id} was left out because it cannot be decoded ({reason}).")
@@ -172,7 +176,9 @@ def _as_list(values: str | Path | Sequence[object] | None) -> list[str] | None:
 
 
 def _print(text: str) -> None:
-    print(text, flush=True)
+    # A script's output may be in a legacy code page, which lacks some of our symbols and of the user's names.
+    encoding = getattr(sys.stdout, "encoding", None) or "utf-8"
+    print(text.encode(encoding, "backslashreplace").decode(encoding), flush=True)
 
 
 @contextmanager

@@ -32,6 +32,7 @@ from tiny_backbones import tiny_backbone
 
 import flowdistill
 from pipeline_lib.__main__ import main
+from pipeline_lib.fit.extract import MIN_WORK_PER_PROCESS
 from pipeline_lib.fit.history import saved_models
 from pipeline_lib.fit.status import read_status
 from pipeline_lib.review.server import create_app
@@ -187,7 +188,7 @@ def test_recordings_on_two_drives_with_a_backbone(project: Path, other_drive: Pa
 
 def test_ctrl_c_stops_fit_with_its_workers_and_a_script_resumes(project: Path) -> None:
     for label, name in LABELS.items():
-        for seed in range(10, 20):
+        for seed in range(10, 10 + MIN_WORK_PER_PROCESS["clips"]):
             write_video(project / "clips" / name / f"{label}{seed}x.mp4", square_frames(label, seed))
     num_files = len(feature_files(project / "run"))
 
@@ -204,7 +205,7 @@ def test_ctrl_c_stops_fit_with_its_workers_and_a_script_resumes(project: Path) -
     # The script has no main guard, and on Windows its output is in cp1252.
     Path("script.py").write_text("import flowdistill\nflowdistill.fit('run', verbose=True)\n")
     subprocess.run([sys.executable, "script.py"], stdout=subprocess.PIPE, check=True)
-    assert len(flowdistill.FitResult.load("run").predictions) == 28
+    assert len(flowdistill.FitResult.load("run").predictions) == len(list(project.glob("clips/*/*")))
     assert finished.items() <= feature_files(project / "run").items()
 
 
