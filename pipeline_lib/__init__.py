@@ -28,6 +28,8 @@ if TYPE_CHECKING:
         register_model,
         register_objective,
     )
+    from pipeline_lib.measures.study import StudyResults
+    from pipeline_lib.review.results import load_results
     from pipeline_lib.utils.errors import UserError
 
 __all__ = [
@@ -41,6 +43,7 @@ __all__ = [
     "Predictor",
     "Region",
     "RunFeatures",
+    "StudyResults",
     "UserError",
     "Video",
     "View",
@@ -49,6 +52,7 @@ __all__ = [
     "fit",
     "list_models",
     "load_model",
+    "load_results",
     "read_observations",
     "register_dataset",
     "register_distance",
@@ -76,6 +80,8 @@ _MODULES = {
     "list_models": "plugins",
     "load_model": "inference.load",
     "RunFeatures": "fit.run_features",
+    "load_results": "review.results",
+    "StudyResults": "measures.study",
     "UserError": "utils.errors",
     "Video": "plugins",
     "read_observations": "data.labels.sheet",

@@ -8,11 +8,12 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal, TextIO
 
 from typer import Argument, Option
 
 from pipeline_lib.cli import common
+from pipeline_lib.cli.results import print_warnings
 from pipeline_lib.data.video.observation import Observation, group_by_trial
 from pipeline_lib.data.video.regions import Region, Regions, parse_regions, read_regions, regions_for
 from pipeline_lib.utils.errors import UserError
@@ -322,8 +323,20 @@ def infer_shard(shard: str, log: Path, threads: Annotated[int, Option()]) -> Non
     run_shard(shard, log, threads)
 
 
+def _write_summary(
+    predictor: "Predictor", bin_seconds: float | None, file: TextIO, timelines: Sequence["Timeline"], _: Path
+) -> None:
+    """Write the table of bouts with the model's held-out errors, and warn about measures that are not reliable."""
+    from pipeline_lib.measures.export import csv_text
+    from pipeline_lib.measures.study import StudyResults
+
+    results = StudyResults.from_timelines(timelines, predictor)
+    file.write(csv_text(results.table(bin_seconds=bin_seconds)))
+    print_warnings(results)
+
+
 def _timeline_writers(
-    outputs: Sequence[Path], timeline_options: TimelineOptions, observations: Sequence[Observation]
+    predictor: "Predictor", outputs: Sequence[Path], timeline_options: TimelineOptions, observations: Sequence[Observation]
 ) -> list[tuple[Path, "Writer | None"]]:
     """Validate the files to write, and pair each with its writer, or with None if its suffix selects the format."""
     from pipeline_lib.report import timelines as files
@@ -332,11 +345,9 @@ def _timeline_writers(
     if timeline_options.probabilities:
         writers.append((timeline_options.probabilities, files.write_probabilities))
     if timeline_options.summary:
-        writers.append(
-            (timeline_options.summary, partial(files.write_summary, bin_seconds=timeline_options.bin_seconds))
-        )
+        writers.append((timeline_options.summary, partial(_write_summary, predictor, timeline_options.bin_seconds)))
     elif timeline_options.bin_seconds:
-        raise UserError("--bin needs --summary.")
+        raise UserError("--bin sets the time bins of the summary, so it needs --summary.")
 
     videos = {file for observation in observations for file in observation.files}
     inputs = [Path(file) for file in (*videos, timeline_options.sheet) if file]
@@ -400,8 +411,8 @@ def _write_timelines(
         return 1
 
     observations = _choose_observations(Path(run), timeline_options.sheet, videos, regions)
-    writers = _timeline_writers(outputs, timeline_options, observations)
     predictor = options.load(run)
+    writers = _timeline_writers(predictor, outputs, timeline_options, observations)
     if not predictor.config.finds_events:
         common.reject_options("a model of trimmed clips", threshold=timeline_options.threshold)
 

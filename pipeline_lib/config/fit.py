@@ -9,6 +9,7 @@ from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import FUSION, SHARD_LISTS, RunLayout, shard_names
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.base import Section
+from pipeline_lib.config.measures import HeldOutError
 from pipeline_lib.config.data import DatasetConfig, FrameFormat
 from pipeline_lib.config.model_options import DEFAULT_BACKBONE
 from pipeline_lib.utils.caches import PACKAGE
@@ -238,6 +239,8 @@ class FusedConfig(Section):
     """Their median frame rate, after resampling."""
     point_classes: tuple[str, ...] = ()
     """The classes whose events have no duration."""
+    errors: tuple[HeldOutError, ...] = ()
+    """The held-out error of the bout count, the duration and the latency of each class of events."""
     aspect_ratios: tuple[float, ...] = ()
     """The distinct ratios of width to height among the training videos or regions."""
     finds_events: bool = False

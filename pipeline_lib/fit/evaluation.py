@@ -7,6 +7,8 @@ from pathlib import Path
 from typing import Any, Literal
 
 from pipeline_lib.artifacts.layout import FUSION_RESULTS
+from pydantic import TypeAdapter
+from pipeline_lib.config.measures import HeldOutError
 from pipeline_lib.artifacts.provenance import check_companion
 
 
@@ -26,6 +28,7 @@ class FitEvaluation:
         classes: The class names.
         per_class: The metrics of each class. None for clips with one label.
         thresholds: The events found and the false alarms at several probability thresholds.
+        errors: The held-out error of the bout count, the duration and the latency of each class of events.
         gain: The ``mean`` and the paired ``interval`` of what motion adds to appearance, if both were computed.
         weights: The fusion weight of each view, which is 0 if it is not used.
         backbone: The name of the backbone.
@@ -45,6 +48,7 @@ class FitEvaluation:
     classes: Sequence[str] = ()
     per_class: Mapping[str, Mapping[str, float]] | None = None
     thresholds: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
+    errors: tuple[HeldOutError, ...] = ()
     gain: Mapping[str, Any] | None = None
     weights: Mapping[str, float] = field(default_factory=dict)
     backbone: str | None = None
@@ -79,4 +83,6 @@ def read_results(model: Path) -> FitEvaluation:
     path = model.with_name(FUSION_RESULTS)
     content = path.read_bytes()
     check_companion(model, path, content)
-    return FitEvaluation(**json.loads(content))
+    fields = json.loads(content)
+    fields["errors"] = TypeAdapter(tuple[HeldOutError, ...]).validate_python(fields.get("errors", ()))
+    return FitEvaluation(**fields)

@@ -15,6 +15,7 @@ from markupsafe import Markup
 from pipeline_lib.artifacts.atomic import atomic_path, write_bytes
 from pipeline_lib.artifacts.layout import FUSION_PREDICTIONS, FUSION_REPORT
 from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.config.measures import HeldOutError
 from pipeline_lib.data.manifest.data_checks import findings_html, read_findings
 from pipeline_lib.fit.evaluation import FitEvaluation, read_results
 from pipeline_lib.metrics.intervals import Interval
@@ -47,10 +48,6 @@ MAX_MATRIX_CLASSES = 30
 MAX_PREVIEWS = 300
 """Further mistakes are listed without a preview, which takes 30 kB."""
 NUM_EXAMPLES = 6
-# A rule of thumb for when the bouts of a class can be counted without checking them.
-MIN_COUNTED_EVENTS = 10
-MAX_COUNT_ERROR = 0.15
-MIN_COUNTED_F1 = 0.7
 
 
 class Mistake(NamedTuple):
@@ -119,30 +116,47 @@ def _views_sentence(results: FitEvaluation) -> str:
     return sentence
 
 
-def counting_verdict(per_class: Mapping[str, Mapping[str, float]]) -> Tile:
-    """Say for which classes the number of predicted bouts can be trusted, given their held-out results."""
-    good, bad, rare = [], [], []
-    for name, row in per_class.items():
-        counts = f"{name} ({row['predicted_events']} predicted, {row['events']} labeled, F1@0.5 {row['f1_50']:.0%})"
-        if row["events"] < MIN_COUNTED_EVENTS:
-            rare.append(name)
-        elif abs(row["predicted_events"] / row["events"] - 1) <= MAX_COUNT_ERROR and row["f1_50"] >= MIN_COUNTED_F1:
-            good.append(name)
-        else:
-            bad.append(counts)
+def measures_verdict(errors: Sequence[HeldOutError]) -> Tile:
+    """Summarize which predicted bout counts, durations and latencies are reliable."""
+    parts = []
+    for verdict in ("reliable", "unreliable", "not validated"):
+        measures: dict[str, list[str]] = {}
+        for error in errors:
+            if error.verdict == verdict:
+                measures.setdefault(error.label, []).append(error.measure)
+        if measures:
+            classes = [f"{label} ({', '.join(names)})" for label, names in measures.items()]
+            parts.append(f"{verdict.capitalize()}: {first_few(classes, 4, ', ')}.")
 
-    parts = {
-        "Bouts can be counted for {}.": good,
-        "Bouts cannot be counted without checking them for {}.": bad,
-        f"To tell whether bouts can be counted, label at least {MIN_COUNTED_EVENTS} bouts each of {{}}.": rare,
-    }
-    detail = " ".join(text.format(first_few(names, 4, ", ")) for text, names in parts.items() if names)
-    question = "Can it count bouts?"
-    if len(good) == len(per_class):
+    question = "Can I report predicted measures?"
+    detail = " ".join(parts)
+    verdicts = {error.verdict for error in errors}
+    if verdicts == {"reliable"}:
         return Tile(question, "Yes", detail, "good")
-    if bad and not good:
+    if "reliable" in verdicts:
+        return Tile(question, "Some of them", detail)
+    if "unreliable" in verdicts:
         return Tile(question, "No", detail, "bad")
-    return Tile(question, "Of some classes" if good else "Too few to tell", detail)
+    return Tile(question, "Not validated", detail)
+
+
+def describe_model(results: FitEvaluation) -> str:
+    """Describe a model of events and its evaluation for the methods section of a paper."""
+    evaluated = counted(results.num_evaluated, "observation")
+    protocol = f"In {results.num_folds}-fold cross-validation on {evaluated}"
+    if results.held_out != "folds":
+        protocol = f"On a separate {results.held_out} set of {evaluated}"
+    elif results.is_split_by_time:
+        protocol += ", with folds that were parts of the same recordings"
+    else:
+        protocol += ", with each subject or group of recordings confined to one fold"
+
+    low, high = results.interval
+    return (
+        "The model (ridge regression on frozen video features, decoded by a hidden Markov model) was trained on the "
+        f"coded time of {counted(results.num_train, 'observation')}. {protocol}, its segmental F1 score at an overlap "
+        f"of 0.5 was {results.score:.2f} (95% CI {low:.2f} to {high:.2f})."
+    )
 
 
 def sentences(results: FitEvaluation) -> dict[str, str]:
@@ -150,7 +164,7 @@ def sentences(results: FitEvaluation) -> dict[str, str]:
 
     Returns:
         How it was measured (``evaluation``) and what the saved model uses (``final``). Where they apply, also whether
-        ``motion`` helped, whether ``counting`` bouts works, and a ``warning``.
+        ``motion`` helped, which ``measures`` are reliable, and a ``warning``.
     """
     evaluated = _count(results, results.num_evaluated)
     trained = _count(results, results.num_train)
@@ -158,8 +172,8 @@ def sentences(results: FitEvaluation) -> dict[str, str]:
     text = {}
     if results.gain:
         text["motion"] = _motion_sentence(results.gain)
-    if results.finds_events:
-        text["counting"] = counting_verdict(results.per_class or {}).detail
+    if results.errors:
+        text["measures"] = f"{measures_verdict(results.errors).detail} The report shows the error of each measure."
 
     if results.is_split_by_time:
         text["evaluation"] = (
@@ -233,13 +247,16 @@ def page_context(results: FitEvaluation, manifest: Path) -> dict[str, Any]:
         low, high = results.gain["interval"]
         tiles.append(verdict_tile("Did motion help?", low, high, text["motion"]))
     if results.finds_events:
-        tiles.append(counting_verdict(results.per_class or {}))
+        tiles.append(measures_verdict(results.errors))
     tiles.append(split_tile(findings))
 
     header, rows = table(results)
+    # The first class of a model of events is the background, which users do not think of as a class.
+    num_classes = len(results.classes[1:] if results.finds_events else results.classes)
+    classes = "1 class" if num_classes == 1 else f"{num_classes} classes"
     return {
         "results": results,
-        "title": f"Your model: {len(results.classes)} classes, {_count(results, results.num_train)}",
+        "title": f"Your model: {classes}, {_count(results, results.num_train)}",
         "tiles": tiles,
         "commands": next_commands(results),
         "header": header,

@@ -14,7 +14,10 @@ from matplotlib.figure import Figure
 
 from pipeline_lib.data.labels.events import BACKGROUND
 from pipeline_lib.fit.evaluation import FitEvaluation
-from pipeline_lib.fit.report import page_context
+from pipeline_lib.fit.report import describe_model, page_context
+from pipeline_lib.measures.plot import QUANTITIES
+from pipeline_lib.measures.study import StudyResults
+from pipeline_lib.measures.validation import MEASURES, compare_measures
 from pipeline_lib.inference.timeline import Timeline
 from pipeline_lib.metrics.intervals import bootstrap
 from pipeline_lib.metrics.segmentation import (
@@ -35,14 +38,6 @@ DATA_FILES = ("timeline_report.html.j2", "../report/base.html.j2", "../report/pa
 
 THRESHOLDS = (0.02, 0.1, 0.3, 0.5, 0.7, 0.9, 0.98)
 POINT_TOLERANCE_SECONDS = 1.0
-MIN_AGREEMENT_RECORDINGS = 10
-"""With fewer, the confidence interval of an ICC covers most of its range."""
-MEASURES = {
-    "bouts": "bouts",
-    "total_seconds": "total (s)",
-    "mean_seconds": "mean (s)",
-    "latency_seconds": "latency (s)",
-}
 
 
 @dataclass(frozen=True)
@@ -179,56 +174,40 @@ def summarize(comparisons: Sequence[Comparison]) -> FitEvaluation:
 
 
 @styled
-def _agreement_plot(predicted: pd.DataFrame, truth: pd.DataFrame, classes: Sequence[str], shows_limits: bool) -> Markup:
-    """Plot each measure against the labels' value, and below that as Bland and Altman do."""
-    figure = Figure(figsize=(11, 5.2))
-    for (measure, title), (top, bottom) in zip(MEASURES.items(), figure.subplots(2, 4).T, strict=True):
-        for label, rows in truth.groupby("label"):
-            ours = predicted.loc[rows.index, measure]
-            style = series_style(classes.index(str(label))) | {"s": 12}
-            top.scatter(rows[measure], ours, label=label, **style)
-            bottom.scatter((ours + rows[measure]) / 2, ours - rows[measure], **style)
+def _agreement_plot(study: StudyResults) -> Markup:
+    """Plot predicted against hand-coded measures for each observation, with Bland-Altman plots below."""
+    table = compare_measures([pair.shared() for pair in study.held_out])
+    if table.empty:
+        return Markup()
+
+    figure = Figure(figsize=(10, 5.4))
+    for column, (top, bottom) in zip(MEASURES.values(), figure.subplots(2, len(MEASURES)).T, strict=True):
+        for index, (label, rows) in enumerate(table.groupby("label", sort=False)):
+            coded = rows[column]
+            predicted = rows[f"other_{column}"]
+            style = series_style(index) | {"color": study.color(str(label)), "s": 14, "alpha": 0.7}
+            top.scatter(coded, predicted, label=label, **style)
+            bottom.scatter((predicted + coded) / 2, predicted - coded, **style)
         top.axline((0, 0), slope=1, color="gray", linewidth=0.6)
-        top.set(title=title, xlabel="labeled", ylabel="predicted")
-        bottom.set(xlabel="mean of both", ylabel="predicted − labeled")
-        _, bias, margin = agreement(predicted[measure].to_numpy(float), truth[measure].to_numpy(float))
-        if shows_limits and not np.isnan(bias):
-            for level in (bias - margin, bias, bias + margin):
-                bottom.axhline(level, color="gray", linewidth=0.6, linestyle="-" if level == bias else "--")
+        top.set(title=QUANTITIES[column].title, xlabel="hand-coded", ylabel="predicted")
+        bottom.axhline(0, color="gray", linewidth=0.6)
+        bottom.set(xlabel="mean of both", ylabel="predicted − hand-coded")
     add_legend(figure, num_columns=6)
-    return svg(figure, "agreement", "Predicted against labeled bouts, durations and latencies")
+    return svg(figure, "agreement", "Predicted against hand-coded bout counts, durations and latencies")
 
 
-def _summaries(comparisons: Sequence[Comparison]) -> tuple[pd.DataFrame, pd.DataFrame]:
-    """Summarize the predicted and the true bouts of each span, for the classes that are known throughout it."""
-    predicted = []
-    truth = []
-    for one in comparisons:
-        is_known = one.is_scored[~one.predicted.is_missing].all(axis=0)
-        predicted.append(one.predicted.summary()[is_known])
-        truth.append(replace(one.truth, missing=one.predicted.missing).summary()[is_known].assign(id=one.id))
-    return pd.concat(predicted, ignore_index=True), pd.concat(truth, ignore_index=True)
-
-
-def timelines_report(results: FitEvaluation, comparisons: Sequence[Comparison], manifest: Path) -> str:
+def timelines_report(
+    results: FitEvaluation, comparisons: Sequence[Comparison], study: StudyResults, manifest: Path
+) -> str:
     """Render the report as a self-contained HTML page.
 
     Args:
         results: The evaluation of the fit.
         comparisons: The held-out spans.
+        study: The labels and predictions of all recordings, with the model's held-out errors.
         manifest: The folder with the data checks.
     """
     comparisons = [one for one in comparisons if one.is_scored.any()]
-    predicted, truth = _summaries(comparisons)
-    agreements = defaultdict(list)
-    for label, rows in truth.groupby("label"):
-        for measure in MEASURES:
-            ours = predicted.loc[rows.index, measure].to_numpy(float)
-            theirs = rows[measure].to_numpy(float)
-            num_recordings = rows["id"][~np.isnan(ours + theirs)].nunique()
-            agreements[label].append(agreement(ours, theirs) if num_recordings >= MIN_AGREEMENT_RECORDINGS else None)
-    has_agreement = any(map(any, agreements.values()))
-
     scores = [one.match(0.5).f1 for one in comparisons]
     order = np.argsort(scores, kind="stable").tolist()
     shown = {order[len(order) // 2]: "Median", order[-1]: "Best", order[0]: "Worst"}
@@ -241,9 +220,10 @@ def timelines_report(results: FitEvaluation, comparisons: Sequence[Comparison], 
     return load_template(__package__, DATA_FILES).render(
         **page_context(results, manifest),
         ethograms=ethograms,
-        measures=MEASURES.values(),
-        agreements=agreements if has_agreement else {},
-        min_recordings=MIN_AGREEMENT_RECORDINGS,
+        validation=study.validation().to_dict("records"),
+        agreement=study.agreement().to_dict("records"),
+        warnings=study.warnings(),
+        methods=replace(study, model_description=describe_model(results)).methods(),
         tolerance=POINT_TOLERANCE_SECONDS if comparisons[0].point_classes else None,
-        plot=_agreement_plot(predicted, truth, comparisons[0].truth.event_classes, has_agreement) if len(truth) else "",
+        plot=_agreement_plot(study),
     )

@@ -37,6 +37,9 @@ from pipeline_lib.fit.cross_validation import HeadKey, SplitModel, cross_validat
 from pipeline_lib.fit.targets import NO_FOLD, UNKNOWN, Split, Splits, Targets, evenly_spaced, one_hot
 from pipeline_lib.fit.timeline_report import Comparison, summarize, timelines_report
 from pipeline_lib.inference.timeline import Timeline, find_unfamiliar, timelines_table
+from pipeline_lib.measures.ethogram import Ethogram
+from pipeline_lib.measures.study import StudyResults, combine_results
+from pipeline_lib.measures.validation import estimate_errors
 from pipeline_lib.metrics.segmentation import segmental_f1, segments
 from pipeline_lib.models import hmm
 from pipeline_lib.utils.errors import TooFewLabels, UserError
@@ -74,6 +77,7 @@ class Steps:
     Attributes:
         fps: Steps per second.
         recordings: The decodable recordings by id. ``timings`` and ``rows`` have the same keys.
+        originals: All recordings by id, as they were labeled: point events are not widened.
         manifest: Their rows of the manifest.
         classes: ``background``, then the classes of events.
         point_classes: The classes without a duration. In ``recordings``, their events last one step per phase.
@@ -86,6 +90,7 @@ class Steps:
         assert spec.window is not None
         self.fps = STEPS_PER_WINDOW / spec.window
         listed = listed_recordings(spec.manifest)
+        self.originals = listed
         self.point_classes = tuple(point_classes(listed.values()))
         listed = {id: widen_points(recording, hmm.PHASES / self.fps) for id, recording in listed.items()}
         self.recordings = {id: recording for id, recording in listed.items() if id not in store.rejected}
@@ -460,6 +465,23 @@ def _comparisons(steps: Steps, splits: Splits, timelines: Mapping[str, Timeline]
     return comparisons
 
 
+def _study_results(steps: Steps, timelines: Mapping[str, Timeline], is_split_by_time: bool) -> StudyResults:
+    """Combine the labels with the held-out predictions, and estimate the error of each predicted measure."""
+    predictions: list[Ethogram | None] = []
+    for id, recording in steps.originals.items():
+        if id in timelines:
+            frames = timelines[id].resample(steps.timings[id].fps, steps.timings[id].duration)
+            predictions.append(Ethogram.from_timeline(replace(frames, observation=recording.observation)))
+        else:
+            predictions.append(None)
+
+    recordings = list(steps.originals.values())
+    # The colors list the user's classes in the order of the review page, including those without any event.
+    classes = list(dict.fromkeys([*recordings[0].colors, *steps.classes[1:]]))
+    study = combine_results(recordings, classes, predictions)
+    return replace(study, errors=estimate_errors(study.held_out, steps.classes[1:], is_split_by_time))
+
+
 def fit_timelines(spec: FitSpec) -> Fitted:
     """Fit and evaluate a model of events on the stored features.
 
@@ -500,5 +522,8 @@ def fit_timelines(spec: FitSpec) -> Fitted:
         weights=view_weights(decoder.fusion, store.specs),
         learns_order=decoder.learns_order,
     )
-    report = timelines_report(results, comparisons, spec.manifest)
+    study = _study_results(steps, timelines, results.is_split_by_time)
+    results = replace(results, errors=tuple(study.errors))
+    config = config.model_copy(update={"errors": results.errors})
+    report = timelines_report(results, comparisons, study, spec.manifest)
     return Fitted(config, tensors, results, timelines_table(timelines.values()), report)

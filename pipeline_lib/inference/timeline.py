@@ -144,46 +144,6 @@ class Timeline:
         start = self.start + first / self.fps
         return replace(self, probabilities=self.probabilities[rows], unfamiliar=self.unfamiliar[rows], start=start)
 
-    def summary(self, bin_seconds: float | None = None) -> pd.DataFrame:
-        """Summarize the bouts of each class, for the whole video or per time bin.
-
-        Args:
-            bin_seconds: The length of a bin. The last one may be shorter.
-
-        Returns:
-            One row per bin and class: ``path``, ``region``, ``label``, ``bin_start``, ``bin_end``, the number of
-            ``bouts`` that begin in the bin, the ``total_seconds`` of the class within the bin, the whole
-            ``mean_seconds`` of those bouts, the ``latency_seconds`` from the start of the bin to the first, and the
-            bin's ``unfamiliar_seconds`` and ``missing_seconds``. Without a bout, mean and latency are NaN.
-        """
-        events = pd.DataFrame(self.events, columns=Event._fields).astype({"start": float, "end": float})
-        end = round(self.seconds, 3)
-        first = round(self.start, 3)
-        starts = np.arange(first, end - 1e-6, bin_seconds).round(3).tolist() if bin_seconds else [first]
-
-        rows = []
-        for span in itertools.starmap(Span, itertools.pairwise([*starts, end])):
-            part = self.crop(span)
-            for label in self.event_classes:
-                bouts = events[events["label"] == label]
-                begun = bouts[bouts["start"].between(*span, inclusive="left")]
-                rows.append(
-                    {
-                        "path": self.video,
-                        "region": self.region,
-                        "label": label,
-                        "bin_start": span.start,
-                        "bin_end": span.end,
-                        "bouts": len(begun),
-                        "total_seconds": (bouts["end"].clip(*span) - bouts["start"].clip(*span)).sum(),
-                        "mean_seconds": (begun["end"] - begun["start"]).mean(),
-                        "latency_seconds": begun["start"].min() - span.start,
-                        "unfamiliar_seconds": part.unfamiliar.sum() / self.fps,
-                        "missing_seconds": part.is_missing.sum() / self.fps,
-                    }
-                )
-        return pd.DataFrame(rows)
-
 
 def find_unfamiliar(familiarity: np.ndarray) -> np.ndarray:
     """Return which of some consecutive windows lie among mostly unfamiliar ones, as bool (T,)."""

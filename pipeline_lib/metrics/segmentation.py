@@ -125,36 +125,39 @@ def segmentation_metrics(predicted: Sequence[np.ndarray], truth: Sequence[np.nda
     return metrics | {"edit": float(np.mean(edit_scores)), "accuracy": float(is_right.mean())}
 
 
-class Agreement(NamedTuple):
-    """How well two raters agree on a measurement. What is undefined is NaN.
+def cohen_kappa(confusion: np.ndarray) -> float:
+    """Compute Cohen's kappa (Cohen 1960) from a confusion matrix (C, C) of counts or durations.
 
-    Attributes:
-        icc: The intraclass correlation ICC(2, 1), for absolute agreement (Shrout and Fleiss 1979).
-        bias: The mean of the first rater's values minus the second's.
-        margin: 95% of the differences are expected within this distance of the bias (Bland and Altman 1986).
-    """
-
-    icc: float
-    bias: float
-    margin: float
-
-
-def agreement(first: np.ndarray, second: np.ndarray) -> Agreement:
-    """Compare two raters' measurements (N,) of the same subjects. Pairs with a NaN are left out, and 3 are needed.
+    The result is NaN if both raters only ever use the same single category.
 
     Examples:
-        >>> agreement(np.array([2.0, 3.0, 4.0]), np.array([1.0, 2.0, 3.0]))
-        Agreement(icc=0.6666666666666666, bias=1.0, margin=0.0)
+        >>> cohen_kappa(np.array([[3, 1], [1, 3]]))
+        0.5
+    """
+    joint = confusion / confusion.sum()
+    observed = np.trace(joint)
+    by_chance = joint.sum(axis=0) @ joint.sum(axis=1)
+    return math.nan if math.isclose(by_chance, 1) else float((observed - by_chance) / (1 - by_chance))
+
+
+def intraclass_correlation(first: np.ndarray, second: np.ndarray) -> float:
+    """Compute ICC(2, 1), the absolute agreement of two raters' measurements (N,) (Shrout and Fleiss 1979).
+
+    Pairs that contain a NaN are ignored. The result is NaN with fewer than three pairs, or if all values are equal.
+
+    Examples:
+        >>> round(intraclass_correlation(np.array([2.0, 3.0, 4.0]), np.array([1.0, 2.0, 3.0])), 3)
+        0.667
     """
     is_known = ~np.isnan(first + second)
     differences = (first - second)[is_known]
     count = len(differences)
     if count < 3:
-        return Agreement(math.nan, math.nan, math.nan)
+        return math.nan
+
     # With two raters, the mean squares of the two-way ANOVA follow from the sums and the differences.
     subjects = (first + second)[is_known].var(ddof=1) / 2
     raters = count * differences.mean() ** 2 / 2
     error = differences.var(ddof=1) / 2
     total = subjects + error + 2 * (raters - error) / count
-    icc = (subjects - error) / total if total else math.nan
-    return Agreement(float(icc), float(differences.mean()), float(1.96 * differences.std(ddof=1)))
+    return float((subjects - error) / total) if total > 1e-12 else math.nan

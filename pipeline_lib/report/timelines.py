@@ -119,11 +119,6 @@ def write_probabilities(file: TextIO, timelines: Sequence[Timeline], _: Path) ->
             writer.writerow((observation.files[index], frame, f"{second:.3f}", *values, *flags, *identity))
 
 
-def write_summary(file: TextIO, timelines: Sequence[Timeline], _: Path, bin_seconds: float | None = None) -> None:
-    """Write a CSV of ``Timeline.summary``."""
-    pd.concat([timeline.summary(bin_seconds) for timeline in timelines]).round(3).to_csv(file, index=False)
-
-
 def _boris_observation(timelines: Sequence[Timeline], columns: Sequence[str]) -> dict[str, Any]:
     """Describe one trial as an observation of BORIS, with each region as a subject."""
     observation = _observation(timelines[0])
