@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from pipeline_lib.inference.load import create_model, load_model
     from pipeline_lib.inference.prediction import Prediction
     from pipeline_lib.inference.predictor import Predictor
+    from pipeline_lib.measures.study import StudyResults
     from pipeline_lib.motion.in_memory import compute_flow
     from pipeline_lib.plugins import (
         Video,
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
         register_model,
         register_objective,
     )
-    from pipeline_lib.measures.study import StudyResults
     from pipeline_lib.review.results import load_results
     from pipeline_lib.utils.errors import UserError
 

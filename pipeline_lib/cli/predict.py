@@ -24,10 +24,10 @@ if TYPE_CHECKING:
     from pipeline_lib.inference.timeline import Timeline
     from pipeline_lib.report.timelines import Writer
 
-_model_option = partial(Option, rich_help_panel="Other models than a run")
+_model_option = partial(Option, rich_help_panel="Pretrained models and experiments")
 _clip_option = partial(Option, rich_help_panel="Clips")
 _stream_option = partial(Option, rich_help_panel="Streams")
-_timeline_option = partial(Option, rich_help_panel="Timelines of recordings")
+_timeline_option = partial(Option, rich_help_panel="Long recordings (with --timeline)")
 
 _NO_REGIONS = "{} has no regions, so its whole frame is scored. Define regions with --region."
 
@@ -50,19 +50,25 @@ class TimelineOptions:
         ),
     ] = None
     probabilities: Annotated[
-        Path | None, _timeline_option(help="With --timeline: a .csv with each frame's probabilities.")
+        Path | None, _timeline_option(help="Write the class probabilities of every frame to this CSV file.")
     ] = None
     summary: Annotated[
         Path | None,
-        _timeline_option(help="With --timeline: a .csv with the bouts, durations and latency of each class."),
+        _timeline_option(
+            help="Write the bout count, duration and latency of each class to this CSV file, together with the "
+            "model's held-out error."
+        ),
     ] = None
     bin_seconds: Annotated[
-        float | None, _timeline_option("--bin", min=1, help="Seconds per time bin of --summary.")
+        float | None, _timeline_option("--bin", min=1, help="Divide the summary into time bins of this many seconds.")
     ] = None
     threshold: Annotated[
         float | None,
         _timeline_option(
-            min=0.001, max=0.999, help="With --timeline: the probability of an event.", show_default="0.5"
+            min=0.001,
+            max=0.999,
+            help="The minimum probability of an event. Lower values find more events and more false alarms.",
+            show_default="0.5",
         ),
     ] = None
 
@@ -71,27 +77,40 @@ def predict(
     videos: Annotated[
         list[str],
         Argument(
-            help="The output folder of `fit`, if that is the model. Then files, folders, globs, s3:// URLs or .txt "
-            "lists; or one stream: camera:0, rtsp://…, or - for standard input."
+            help="The output folder of `fit` (omit it if you use --experiment or --weights), followed by the videos. "
+            "These can be files, folders, globs, s3:// URLs or .txt lists of paths, or a single stream: camera:0, "
+            "rtsp://…, or - for standard input."
         ),
     ],
-    experiment: Annotated[list[str] | None, _model_option(help="Trained experiment. Repeat it to ensemble.")] = None,
+    experiment: Annotated[
+        list[str] | None, _model_option(help="The name of a trained experiment. Repeat the option for an ensemble.")
+    ] = None,
     weights: Annotated[
         list[str] | None,
-        _model_option(help="Pretrained model (torchvision/r2plus1d_18) or .safetensors file. Repeatable."),
+        _model_option(
+            help="A pretrained model, such as torchvision/r2plus1d_18, or a .safetensors file. Can be repeated."
+        ),
     ] = None,
     average: Annotated[
-        Literal["scores", "logits"] | None, _model_option(help="What an ensemble averages.", show_default="scores")
+        Literal["scores", "logits"] | None,
+        _model_option(help="Whether an ensemble averages probabilities (scores) or logits.", show_default="scores"),
     ] = None,
     clips: Annotated[
-        str | None, _clip_option(help="Uniformly spaced clips, or all_frames.", show_default="10; 1 for a stream")
+        str | None,
+        _clip_option(
+            help="The number of evenly spaced clips per video, or `all_frames` for one long clip.",
+            show_default="10; 1 for a stream",
+        ),
     ] = None,
-    crops: Annotated[Literal[1, 3] | None, _clip_option(help="Crops per clip.", show_default="1")] = None,
+    crops: Annotated[
+        Literal[1, 3] | None, _clip_option(help="The number of spatial crops per clip.", show_default="1")
+    ] = None,
     every: Annotated[
         float | None, _stream_option(help="Seconds between predictions, for a stream or --boxes.", show_default="1")
     ] = None,
     window: Annotated[
-        float | None, _stream_option(help="Seconds per prediction of a stream.", show_default="as in training")
+        float | None,
+        _stream_option(help="The seconds of video that each prediction is based on.", show_default="as in training"),
     ] = None,
     boxes: Annotated[
         str | None,
@@ -102,27 +121,33 @@ def predict(
     ] = None,
     top: Annotated[
         int | None,
-        _clip_option(min=1, help="Classes to show.", show_default="5; 3 per box; if multi-label, those present"),
+        _clip_option(
+            min=1,
+            help="The number of classes to report.",
+            show_default="5, or 3 per box, or all detected classes of a multi-label model",
+        ),
     ] = None,
     timeline: Annotated[
-        bool, _timeline_option("--timeline", help="Find events in long videos, with a model from `fit`.")
+        bool, _timeline_option("--timeline", help="Detect events in long recordings, using a model from `fit`.")
     ] = False,
     region: Annotated[
         list[str] | None,
         _timeline_option(
-            help="An arena, as NAME=LEFT,TOP,WIDTH,HEIGHT in pixels, or a CSV of them. Repeatable. Also for a stream. "
-            "`none` is the whole frame.",
+            help="Score one arena separately. Give NAME=LEFT,TOP,WIDTH,HEIGHT in pixels, a CSV file of regions, or "
+            "`none` for the whole frame. Can be repeated, and also applies to streams.",
             show_default="the run's",
         ),
     ] = None,
     reconnect: Annotated[
-        float | None, _stream_option(min=0, help="Seconds to wait for a lost camera.", show_default="forever")
+        float | None,
+        _stream_option(min=0, help="How many seconds to keep trying to reconnect to a camera.", show_default="forever"),
     ] = None,
     outputs: Annotated[
         list[Path] | None,
         common.output_option(
-            "A .csv, .parquet or .json file; the same command resumes, and a stream appends. With --boxes: .mp4. "
-            "With --timeline, repeatable: .csv, .boris, .vtt, .html, .mp4."
+            "Write the predictions to a .csv, .parquet or .json file. If the command is interrupted, run it again to "
+            "resume. A stream is appended to a .csv file, and --boxes writes an .mp4 file. With --timeline, the option "
+            "can be repeated, and the formats are .csv, .boris, .vtt, .html and .mp4."
         ),
     ] = None,
     profile: Profile = None,
@@ -161,7 +186,7 @@ def predict(
         common.reject_options("--timeline", experiment=experiment, weights=weights, top=top, json=as_json, boxes=boxes)
         common.reject_options("--timeline", clips=clips, crops=crops, every=every, window=window, profile=profile)
         if is_stream:
-            raise UserError("--timeline needs video files. Without it, a stream gets a prediction --every second.")
+            raise UserError("--timeline needs video files. To get live predictions for a stream, omit --timeline.")
         return _write_timelines(models[0], videos, regions, outputs, timeline_options, options)
 
     common.reject_options(
@@ -192,7 +217,7 @@ def predict(
     num_clips = common.parse_clips(clips) if clips else None
     if is_stream:
         if not is_single or num_clips == "all_frames":
-            raise UserError("a stream takes exactly one model, no other videos, and a numeric --clips.")
+            raise UserError("A stream takes exactly one model and no other videos, and --clips must be a number.")
         common.reject_options("a stream", crops=crops, profile=profile)
         return batch.predict_stream(
             options.load(models[0]),
@@ -226,7 +251,7 @@ def _check_positive(**options: float | None) -> None:
 
 
 def _choose_regions(options: list[str] | None, run: Path) -> Regions:
-    """Return the regions of ``--region``, or else those of the run."""
+    """Return the regions given with ``--region``, falling back to the regions of the run."""
     if options:
         return {} if options == ["none"] else parse_regions(options)
     path = run / "regions.csv"
@@ -234,7 +259,7 @@ def _choose_regions(options: list[str] | None, run: Path) -> Regions:
 
 
 def _regions_of(regions: Regions, video: str) -> list[Region]:
-    """Return the regions of a video, and warn if only other videos have some."""
+    """Return the regions of a video, and warn if regions are defined only for other videos."""
     matches = regions_for(regions, video)
     if regions and not matches:
         print(_NO_REGIONS.format(video), file=sys.stderr)
@@ -246,7 +271,10 @@ def _check_run(run: str, videos: list[str], outputs: list[Path], timeline_option
     from pipeline_lib.config.fit_options import annotation_files
 
     if find_model(Path(run)) is None:
-        raise UserError(f"{run} is not an output folder of `fit`. Give one first, or --experiment or --weights.")
+        raise UserError(
+            f"{run} is not an output folder of `fit` with a trained model. Pass such a folder as the first argument, "
+            "or select a model with --experiment or --weights."
+        )
     if not videos and timeline_options.sheet in (None, "none"):
         raise UserError(f"Give video files, folders or a stream after {run}, or a --sheet that lists the videos.")
     for path in filter(None, [*outputs, timeline_options.probabilities, timeline_options.summary]):
@@ -261,7 +289,7 @@ def _check_classifiers(models: Iterable[str]) -> None:
     for model in models:
         path = find_model(Path(model))
         if path is not None and read_metadata(path)["config"].get("finds_events"):
-            raise UserError(f"{model} finds events in recordings: add --timeline.")
+            raise UserError(f"{model} detects events in long recordings. Add --timeline to use it.")
 
 
 def _detect(predictor: "Predictor", video: Path, boxes: str, output: Path | None, every: float, k: int) -> int:
@@ -286,10 +314,16 @@ def features(
         common.output_option("A .parquet or .csv with one vector per video, or a folder for one NAME.npy per video."),
     ],
     stride: Annotated[int | None, Option(min=1, help="Frames between two feature vectors.", show_default="16")] = None,
-    flow: Annotated[str | None, Option(help="A flow model whose features follow.")] = None,
+    flow: Annotated[
+        str | None, Option(help="An optical flow model whose features are appended to each vector.")
+    ] = None,
     window: Annotated[
         float | None,
-        Option(min=0.1, help="Seconds per window, unless the model has a fixed clip.", show_default="the fit's, or 1"),
+        Option(
+            min=0.1,
+            help="The window length in seconds, for models without a fixed clip length.",
+            show_default="the fit's, or 1",
+        ),
     ] = None,
     layout: Annotated[
         Literal["actionformer", "ms-tcn"] | None,
@@ -299,7 +333,10 @@ def features(
     *,
     options: common.ModelOptions,
 ) -> int:
-    """Write features per video, or over time for ActionFormer, MS-TCN and others. The same command resumes."""
+    """Extract features, either one vector per video or a sequence for models such as ActionFormer and MS-TCN.
+
+    If the command is interrupted, run it again to resume.
+    """
     from pipeline_lib.cli.batch import Embed, Extract, expand_videos, write_results
 
     files = expand_videos(videos)
@@ -310,7 +347,9 @@ def features(
     stems = Counter(Path(video).stem for video, problem in files.items() if not problem)
     for stem, count in stems.items():
         if count > 1:
-            raise UserError(f"Several videos are called {stem}, and would share one .npy file. Use two folders.")
+            raise UserError(
+                f"Several videos are called {stem} and would share one .npy file. Extract them into separate folders."
+            )
     transpose = layout == "ms-tcn"
     task = Extract(model=model, flow=flow, stride=stride or 16, window=window, transpose=transpose, folder=output)
     return write_results(task, options, files, output / "videos.csv", profile)
@@ -336,7 +375,10 @@ def _write_summary(
 
 
 def _timeline_writers(
-    predictor: "Predictor", outputs: Sequence[Path], timeline_options: TimelineOptions, observations: Sequence[Observation]
+    predictor: "Predictor",
+    outputs: Sequence[Path],
+    timeline_options: TimelineOptions,
+    observations: Sequence[Observation],
 ) -> list[tuple[Path, "Writer | None"]]:
     """Validate the files to write, and pair each with its writer, or with None if its suffix selects the format."""
     from pipeline_lib.report import timelines as files
@@ -416,7 +458,7 @@ def _write_timelines(
     if not predictor.config.finds_events:
         common.reject_options("a model of trimmed clips", threshold=timeline_options.threshold)
 
-    # Finished windows stay here until the outputs are written, so that the same command resumes.
+    # Scored windows are cached until the outputs are written, so that an interrupted command can resume.
     cache = writers[0][0].with_name(f".{writers[0][0].name}.part") if writers else None
     timelines = []
     has_failed = any(problems.values())

@@ -9,8 +9,8 @@ from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import FUSION, SHARD_LISTS, RunLayout, shard_names
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.base import Section
-from pipeline_lib.config.measures import HeldOutError
 from pipeline_lib.config.data import DatasetConfig, FrameFormat
+from pipeline_lib.config.measures import HeldOutError
 from pipeline_lib.config.model_options import DEFAULT_BACKBONE
 from pipeline_lib.utils.caches import PACKAGE
 from pipeline_lib.utils.errors import UserError

@@ -6,10 +6,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
-from pipeline_lib.artifacts.layout import FUSION_RESULTS
 from pydantic import TypeAdapter
-from pipeline_lib.config.measures import HeldOutError
+
+from pipeline_lib.artifacts.layout import FUSION_RESULTS
 from pipeline_lib.artifacts.provenance import check_companion
+from pipeline_lib.config.measures import HeldOutError
 
 
 @dataclass(frozen=True, kw_only=True)

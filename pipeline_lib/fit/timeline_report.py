@@ -1,6 +1,5 @@
 """Score held-out timelines frame by frame, and render their report."""
 
-from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -8,22 +7,20 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import pandas as pd
 from markupsafe import Markup
 from matplotlib.figure import Figure
 
 from pipeline_lib.data.labels.events import BACKGROUND
 from pipeline_lib.fit.evaluation import FitEvaluation
 from pipeline_lib.fit.report import describe_model, page_context
+from pipeline_lib.inference.timeline import Timeline
 from pipeline_lib.measures.plot import QUANTITIES
 from pipeline_lib.measures.study import StudyResults
 from pipeline_lib.measures.validation import MEASURES, compare_measures
-from pipeline_lib.inference.timeline import Timeline
 from pipeline_lib.metrics.intervals import bootstrap
 from pipeline_lib.metrics.segmentation import (
     OVERLAPS,
     Matches,
-    agreement,
     edit_score,
     match_points,
     match_segments,

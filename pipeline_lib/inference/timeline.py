@@ -1,4 +1,4 @@
-"""What happens when in a video: probabilities over time, events and bouts. This module needs no torch."""
+"""Class probabilities over time, and the events that follow from them. This module does not import torch."""
 
 import itertools
 from collections.abc import Iterable
@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Self
 
 import numpy as np
-import pandas as pd
 import pyarrow as pa
 from scipy.ndimage import median_filter
 
@@ -19,21 +18,24 @@ from pipeline_lib.metrics.segmentation import segments
 
 @dataclass(frozen=True)
 class Timeline:
-    """What happens when in one video. Times are seconds on the clock of a video player.
+    """The predicted class probabilities at each moment of a video.
+
+    All times are in seconds, as a video player shows them. To count bouts, pass timelines to
+    :meth:`StudyResults.from_timelines`.
 
     Attributes:
         video: The path of the video, or of the first of several consecutive files.
         classes: Class names. A model that was trained on events also has ``background``.
         probabilities: float32 (T, num_classes). Row i covers the time from ``start + i / fps`` to the next row.
-        unfamiliar: bool (T,), true where the video is unlike the training set, so that the probabilities mean little.
+        unfamiliar: bool (T,), true where the video is unlike the training data and predictions are less reliable.
         fps: Rows per second. For a prediction, this is the video's frame rate.
         start: The time of the first row.
         multi_label: Whether events may overlap.
-        threshold: The probability from which there is an event. Lower values find more, with more false alarms.
-            A tuple has one value for each of ``classes``.
+        threshold: The minimum probability of an event. A lower threshold finds more events, but also raises more
+            false alarms. A tuple gives a separate threshold for each class.
         region: The name of the region of the frame, or empty for the whole frame.
-        missing: The spans in which the camera delivered no new image. They have no events, and their
-            probabilities mean nothing.
+        missing: The spans in which the camera delivered no new image. No events are predicted there, and the
+            probabilities should be ignored.
         point_classes: The classes whose events have no duration.
         observation: The files, trial, subject and sheet columns that a prediction was made for. It is not stored by
             ``timelines_table``, because the sheet can change after a fit.
@@ -64,12 +66,12 @@ class Timeline:
 
     @property
     def times(self) -> np.ndarray:
-        """The middle of each row."""
+        """The time at the center of each row, as float (T,)."""
         return self.start + (np.arange(len(self.probabilities)) + 0.5) / self.fps
 
     @property
     def event_classes(self) -> list[str]:
-        """The classes except ``background``."""
+        """The names of all classes except ``background``."""
         return [name for name in self.classes if name != BACKGROUND]
 
     @property
@@ -81,12 +83,12 @@ class Timeline:
 
     @property
     def is_missing(self) -> np.ndarray:
-        """Which rows lie in ``missing`` time, as bool (T,)."""
+        """A mask (T,) of the rows that fall within ``missing`` time."""
         return np.asarray(np.searchsorted(np.ravel(self.missing), self.times, side="right") % 2 == 1)
 
     @property
     def active(self) -> np.ndarray:
-        """Which of ``event_classes`` are predicted in each row, as bool (T, C)."""
+        """The thresholded predictions as a mask (T, C), with a column for each of the ``event_classes``."""
         is_event = np.array(self.classes) != BACKGROUND
         if self.multi_label:
             active = (self.probabilities >= np.array(self.threshold))[:, is_event]
@@ -98,7 +100,7 @@ class Timeline:
 
     @property
     def events(self) -> list[Event]:
-        """The ``runs``, ordered by their start. For ``point_classes``, start and end are the middle of the run."""
+        """The predicted events in order of their start. A point event is placed at the center of its run."""
         events = []
         for event in self.runs:
             middle = round((event.start + event.end) / 2, 3)
@@ -107,7 +109,7 @@ class Timeline:
 
     @property
     def runs(self) -> list[Event]:
-        """Runs of rows with one label, except background, ordered by their start."""
+        """The runs of consecutive rows in which a class is active, each scored by its mean probability."""
         names = self.event_classes
         events = []
         for first, last, label in segments(self.active).tolist():
@@ -117,19 +119,19 @@ class Timeline:
 
     @property
     def unfamiliar_spans(self) -> list[Span]:
-        """Runs of ``unfamiliar`` rows."""
+        """The time spans in which the video is unlike the training data."""
         return [self._span(first, last) for first, last, _ in segments(self.unfamiliar[:, None]).tolist()]
 
     def _span(self, first: int, last: int) -> Span:
         return Span(round(self.start + first / self.fps, 3), round(self.start + last / self.fps, 3))
 
     def resample(self, fps: float, duration: float, row_times: np.ndarray | None = None) -> Self:
-        """Interpolate the timeline linearly to another rate.
+        """Interpolate the timeline linearly to a different frame rate.
 
         Args:
             fps: Rows per second of the result.
-            duration: Its length in seconds.
-            row_times: The time in seconds of each present row, if they are not at ``times``.
+            duration: The length of the result in seconds.
+            row_times: The time of each existing row in seconds. The default is ``times``.
         """
         row_times = self.times if row_times is None else row_times
         times = self.start + (np.arange(max(1, round(duration * fps))) + 0.5) / fps
@@ -138,7 +140,7 @@ class Timeline:
         return replace(self, probabilities=np.column_stack(columns), unfamiliar=unfamiliar, fps=fps)
 
     def crop(self, span: Span) -> Self:
-        """Keep the rows whose middle lies in ``span``."""
+        """Return a timeline with only the rows whose center falls within ``span``."""
         first, last = np.searchsorted(self.times, span).tolist()
         rows = slice(first, last)
         start = self.start + first / self.fps
@@ -146,12 +148,12 @@ class Timeline:
 
 
 def find_unfamiliar(familiarity: np.ndarray) -> np.ndarray:
-    """Return which of some consecutive windows lie among mostly unfamiliar ones, as bool (T,)."""
+    """Convert the familiarity scores (T,) of consecutive windows to a mask, ignoring brief dips below zero."""
     return np.asarray(median_filter(familiarity, 9) < 0)
 
 
 def timelines_table(timelines: Iterable[Timeline]) -> pa.Table:
-    """Return a table with one row per timeline, and its attributes as columns."""
+    """Convert timelines to an Arrow table with one row per timeline and one column per attribute."""
     rows = [
         vars(timeline) | {"probabilities": list(timeline.probabilities), "observation": None} for timeline in timelines
     ]
@@ -159,9 +161,9 @@ def timelines_table(timelines: Iterable[Timeline]) -> pa.Table:
 
 
 def read_timelines(path: Path) -> list[Timeline]:
-    """Read a Parquet file of ``timelines_table``."""
+    """Read timelines from a Parquet file that contains the output of ``timelines_table``."""
     timelines = []
-    for row in read_table(path, hint="`flowdistill fit` makes it").to_pylist():
+    for row in read_table(path, hint="run `flowdistill fit` to create it").to_pylist():
         row["classes"] = tuple(row["classes"])
         row["probabilities"] = np.array(row["probabilities"], np.float32)
         row["unfamiliar"] = np.array(row["unfamiliar"])

@@ -5,7 +5,6 @@ from typing import Any
 
 import pandas as pd
 
-from pipeline_lib.data.labels.tables import NO_CLASS
 from pipeline_lib.measures.study import StudyResults
 from pipeline_lib.report.plotting import figure_bytes
 

@@ -11,7 +11,7 @@ from pipeline_lib.config.measures import HeldOutError
 from pipeline_lib.measures.agreement import Raters, agreement_table
 from pipeline_lib.measures.bouts import SOURCES
 from pipeline_lib.measures.ethogram import Ethogram
-from pipeline_lib.measures.validation import COVERAGE, MAX_UNFAMILIAR_FRACTION, MEASURES, TOLERANCE
+from pipeline_lib.measures.validation import COVERAGE, MAX_UNFAMILIAR_FRACTION, TOLERANCE
 from pipeline_lib.utils.errors import counted, first_few
 
 CITATION = (

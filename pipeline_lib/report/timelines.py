@@ -13,7 +13,6 @@ from urllib.parse import quote
 
 import matplotlib as mpl
 import numpy as np
-import pandas as pd
 from markupsafe import Markup
 from PIL import Image, ImageDraw, ImageFont
 

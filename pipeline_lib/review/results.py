@@ -21,7 +21,10 @@ MAX_ROWS = 1000
 """The page shows at most this many rows. Downloads always contain the whole table."""
 _MIME_TYPES = {".csv": "text/csv", ".txt": "text/plain", ".svg": "image/svg+xml", ".png": "image/png"}
 # Matplotlib writes inline styles into its SVG files.
-_FILE_HEADERS = {"Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'", "Cache-Control": "no-store"}
+_FILE_HEADERS = {
+    "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'",
+    "Cache-Control": "no-store",
+}
 # Matplotlib's settings are global, and each request has its own thread.
 _export_lock = threading.Lock()
 

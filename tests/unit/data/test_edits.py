@@ -26,8 +26,10 @@ from pipeline_lib.data.video.content import hash_file
 from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.data.video.probe import Probe
 from pipeline_lib.inference.timeline import Timeline
-from pipeline_lib.review.bouts import bout_table, measure, suggest
 from pipeline_lib.review.edit_log import EditLog
+from pipeline_lib.measures.ethogram import Ethogram, Track
+from pipeline_lib.measures.study import combine_results
+from pipeline_lib.measures.suggestions import suggest
 from pipeline_lib.review.recordings import rank_spans
 
 NUM_FRAMES = 12
@@ -203,12 +205,13 @@ def test_uncertain_spans_come_first_then_events_then_background() -> None:
 def test_results_take_hand_labels_first_and_never_count_unknown_time_as_zero() -> None:
     coded = Recording(Observation(("1",)), "rat", "train", 100, [Event("a", 10, 20), Event("a", 35, 40)], [Span(0, 40)])
     # The first is in coded background, and the second is a bout that was coded.
-    suggestions = suggest(coded, [Event("a", 1, 5), Event("a", 36, 44), Event("a", 60, 63)])
+    track = Track(predicted_bouts=[Span(1, 5), Span(36, 44), Span(60, 63)], predicted=[Span(0, 90)])
     unseen = Recording(Observation(("2",)), "rat", "unlabeled", 100)
-    rows = [measure(coded, "a", suggestions, [Span(0, 90)]), measure(unseen, "a", [], [])]
+    results = combine_results([coded, unseen], ["a"], [Ethogram(coded.observation, coded.span, {"a": track}), None])
 
-    table = bout_table(rows)
-    assert list(table.loc[0, "bouts":]) == [3, 18, 6, 10, 100, 0.4, 0.5, 0.1]
+    table = results.table()
+    columns = ["bouts", "total_seconds", "hand_fraction", "predicted_fraction", "unknown_fraction"]
+    assert list(table.loc[0, columns]) == [3, 18, 0.4, 0.5, 0.1]
     assert table.loc[1, "bouts":"latency_seconds"].isna().all()
-    assert list(bout_table(rows, by_subject=True).loc[0]) == ["rat", "a", 3, 18, 6, 10, 200, 0.2, 0.25, 0.55]
-    assert bout_table([]).empty
+    assert list(results.table(by_subject=True).loc[0, columns]) == [3, 18, 0.2, 0.25, 0.55]
+    assert combine_results([unseen], [], [None]).table().empty

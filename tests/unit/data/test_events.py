@@ -18,6 +18,8 @@ from pipeline_lib.data.labels.events import (
 )
 from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.inference.timeline import Timeline
+from pipeline_lib.measures.bouts import measure_bouts
+from pipeline_lib.measures.ethogram import Ethogram
 
 SPANS = st.lists(
     st.builds(lambda start, length: Span(start, start + length), st.integers(0, 14), st.integers(1, 5)), max_size=4
@@ -71,4 +73,5 @@ def test_a_predicted_point_lies_in_the_middle_of_its_run() -> None:
     classes = ("background", "peck", "walk")
     timeline = Timeline("a.mp4", classes, probabilities, np.zeros(5, bool), fps=1.0, point_classes=("peck",))
     assert timeline.events == [Event("peck", 2, 2), Event("walk", 4, 5)]
-    assert timeline.summary()[["bouts", "total_seconds"]].to_numpy().tolist() == [[1, 0], [1, 1]]
+    table = measure_bouts([Ethogram.from_timeline(timeline)])
+    assert table[["bouts", "total_seconds"]].to_numpy().tolist() == [[1, 0], [1, 1]]

@@ -12,9 +12,12 @@ from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import SUMMARY
 from pipeline_lib.data.labels.events import Span
 from pipeline_lib.fit import timeline_report
-from pipeline_lib.fit.report import counting_verdict, table
+from pipeline_lib.fit.report import table
 from pipeline_lib.fit.timeline_report import Comparison, summarize
 from pipeline_lib.inference.timeline import Timeline
+from pipeline_lib.measures.ethogram import Ethogram, RaterPair
+from pipeline_lib.measures.study import StudyResults
+from pipeline_lib.measures.validation import estimate_errors
 from pipeline_lib.metrics.segmentation import match_points, segmentation_metrics
 
 TIMES = st.lists(st.integers(0, 20), max_size=8).map(sorted).map(np.array)
@@ -76,18 +79,8 @@ def test_the_baseline_always_answers_the_most_frequent_class(truth: str, name: s
     assert (baseline["model"], baseline["frame acc."], baseline["found"]) == (f"always {name}", "75.0", found)
 
 
-@pytest.mark.parametrize(
-    ("events", "predicted", "f1", "tone"),
-    [(20, 22, 0.8, "good"), (20, 26, 0.8, "bad"), (20, 15, 0.8, "bad"), (20, 20, 0.4, "bad"), (3, 3, 1.0, "")],
-)
-def test_counting_needs_enough_bouts_the_right_number_and_the_right_ones(
-    events: int, predicted: int, f1: float, tone: str
-) -> None:
-    assert counting_verdict({"a": {"events": events, "predicted_events": predicted, "f1_50": f1}}).tone == tone
-
-
-@pytest.mark.parametrize("num_recordings", [9, 10])
-def test_the_report_plots_the_agreement_and_gives_an_icc_from_ten_recordings(num_recordings, tmp_path, monkeypatch):
+def test_the_report_shows_the_error_of_each_measure_and_the_worst_recording(tmp_path, monkeypatch):
+    num_recordings = 10
     # Each prediction lasts one second too long, so the first recording is the worst.
     comparisons = []
     for length in range(1, num_recordings + 1):
@@ -98,17 +91,25 @@ def test_the_report_plots_the_agreement_and_gives_an_icc_from_ten_recordings(num
     figures = []
     monkeypatch.setattr(timeline_report, "svg", lambda figure, *_: figures.append(figure))
 
-    page = timeline_report.timelines_report(summarize(comparisons), comparisons, tmp_path)
-    assert ("+1.0 ± 0.0" in page) == (num_recordings == 10)
+    pairs = []
+    for one in comparisons:
+        truth = replace(Ethogram.from_timeline(one.truth), group=one.id)
+        pairs.append(RaterPair(truth, Ethogram.from_timeline(one.predicted)))
+    errors = estimate_errors(pairs, ["a", "b"])
+    study = StudyResults([pair.other for pair in pairs], errors, pairs)
+    results = replace(summarize(comparisons), errors=errors, classes=("background", "a", "b"))
+
+    page = timeline_report.timelines_report(results, comparisons, study, tmp_path)
+    assert "2 classes" in page
+    assert "unreliable (bias +1.0 s" in page
     assert f"Median: video{num_recordings // 2 + 1}," in page
     assert "Worst: video1, F1@0.5 0.0" in page
     assert f"Best: video{num_recordings}, F1@0.5 100.0" in page
 
-    totals, differences = figures[0].axes[1::4]
+    totals, differences = figures[0].axes[1::3]
     seconds = np.arange(1, num_recordings + 1) / 2
     np.testing.assert_allclose(totals.collections[0].get_offsets().T, [seconds, seconds + 1])
     np.testing.assert_allclose(differences.collections[0].get_offsets().T, [seconds + 0.5, np.ones_like(seconds)])
-    assert len(differences.lines) == (3 if num_recordings == 10 else 0)
 
 
 def test_finding_nothing_where_nothing_happens_is_correct() -> None:

@@ -13,6 +13,8 @@ from pipeline_lib.data.labels.events import Span
 from pipeline_lib.data.labels.formats import read_rows
 from pipeline_lib.data.listing.schema import LabelNotes
 from pipeline_lib.inference.timeline import Timeline
+from pipeline_lib.measures.bouts import measure_bouts
+from pipeline_lib.measures.ethogram import Ethogram
 from pipeline_lib.report.timelines import write
 
 EVENTS = [("a<b", 1.0, 2.0), ("rest", 2.0, 2.4), ("a<b", 2.4, 4.4)]
@@ -37,17 +39,11 @@ def test_the_threshold_trades_missed_events_for_false_alarms(timeline: Timeline)
     assert replace(timeline, threshold=0.9).events == []
 
 
-def test_a_bout_counts_in_the_bin_where_it_begins_and_its_time_in_each(timeline: Timeline) -> None:
-    columns = ["bouts", "total_seconds", "mean_seconds", "latency_seconds"]
-    np.testing.assert_allclose(timeline.summary()[columns], [[2, 3, 1.5, 1], [1, 0.4, 0.4, 2]])
-    binned = timeline.summary(bin_seconds=2).query("label == 'a<b'")
-    np.testing.assert_allclose(binned[columns], [[1, 1, 1, 1], [1, 1.6, 2, 0.4], [0, 0.4, np.nan, np.nan]])
-
-
 @pytest.mark.parametrize("bin_seconds", [0.4, 1, 1.2, 2, 7])
 def test_bins_add_up_and_missing_time_has_no_events(timeline: Timeline, bin_seconds: float) -> None:
     timeline = replace(timeline, missing=(Span(3.4, 5.0),))
-    totals = timeline.summary(bin_seconds).groupby("label")[["bouts", "total_seconds", "missing_seconds"]].sum()
+    table = measure_bouts([Ethogram.from_timeline(timeline)], bin_seconds)
+    totals = table.groupby("label")[["bouts", "total_seconds", "missing_seconds"]].sum()
     np.testing.assert_allclose(totals, [[2, 2, 1.6], [1, 0.4, 1.6]])
 
 

@@ -8,6 +8,8 @@ import pytest
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.data.labels.events import Span
 from pipeline_lib.inference.timeline import Timeline, find_unfamiliar, read_timelines, timelines_table
+from pipeline_lib.measures.bouts import measure_bouts
+from pipeline_lib.measures.ethogram import Ethogram
 
 FALL = np.array([0, 0.5, 1, 0, 0, 1, 1, 1], np.float32)
 TIMELINE = Timeline(
@@ -37,8 +39,9 @@ def test_resampling_and_cropping_keep_the_clock():
 
 
 def test_a_bin_has_the_bouts_that_begin_in_it_and_the_seconds_that_lie_in_it():
-    rows = TIMELINE.summary(bin_seconds=3).loc[:, "bin_start":].to_numpy()
-    np.testing.assert_array_equal(rows, [[10, 13, 2, 1.5, 1, 0.5, 0.5, 0], [13, 14, 0, 0.5, np.nan, np.nan, 0, 0.5]])
+    table = measure_bouts([Ethogram.from_timeline(TIMELINE)], bin_seconds=3)
+    rows = table[["bin_end", "bouts", "total_seconds", "mean_seconds", "unfamiliar_seconds", "missing_seconds"]]
+    np.testing.assert_array_equal(rows, [[3, 2, 1.5, 1, 0.5, 0], [4, 0, 0.5, np.nan, 0, 0.5]])
 
 
 def test_a_stored_timeline_is_read_back(tmp_path):

@@ -84,7 +84,9 @@ def test_predictions_and_labels_measure_latency_from_the_same_moment(trial_start
     times = np.arange(first_frame, 60, 0.5)
     falls = is_within(BOUTS, times)
     probabilities = np.column_stack([~falls, falls]).astype(np.float32)
-    timeline = Timeline("a.mp4", ("background", "fall"), probabilities, times < 0, 2, first_frame, observation=observation)
+    timeline = Timeline(
+        "a.mp4", ("background", "fall"), probabilities, times < 0, 2, first_frame, observation=observation
+    )
     recording = Recording(observation, "", "", 60, [Event("fall", *bout) for bout in BOUTS], [Span(0, 60)])
 
     table = measure_bouts([Ethogram.from_timeline(timeline), Ethogram.from_recording(recording, ["fall"])])

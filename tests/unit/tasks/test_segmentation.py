@@ -64,7 +64,9 @@ def test_the_icc_is_that_of_a_two_way_anova() -> None:
     subjects = 2 * ratings.mean(axis=1).var(ddof=1)
     raters = 6 * ratings.mean(axis=0).var(ddof=1)
     error = (ratings.var() * 12 - 5 * subjects - raters) / 5
-    assert intraclass_correlation(*ratings.T) == pytest.approx((subjects - error) / (subjects + error + (raters - error) / 3))
+    assert intraclass_correlation(*ratings.T) == pytest.approx(
+        (subjects - error) / (subjects + error + (raters - error) / 3)
+    )
 
 
 @pytest.mark.parametrize("count", [1, 2, 3])
