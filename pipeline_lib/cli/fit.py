@@ -8,6 +8,7 @@ from typer import Argument, Option
 
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.cli import common
+from pipeline_lib.cli.results import ResultOptions, show_results
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
@@ -163,7 +164,8 @@ def review(
         bool,
         Option("--results", help="Print the bouts per recording, or the label of each clip. --output writes them."),
     ] = False,
-    by_subject: Annotated[bool, Option("--by-subject", help="With --results: one row per subject and class.")] = False,
+    *,
+    result_options: ResultOptions,
 ) -> None:
     """Label the videos that help the model most, correct wrong labels, and retrain, on a local web page.
 
@@ -176,8 +178,8 @@ def review(
 
     common.reject_options("--select", check=select and check)
     common.reject_options("--results", select=results and select, check=results and check)
-    if by_subject and not results:
-        raise UserError("--by-subject needs --results.")
+    if not results:
+        result_options.reject("`review` without --results")
     if (select or check) and not output:
         raise UserError("--select and --check write a CSV. Name it with --output.")
     if output and output.exists():
@@ -197,15 +199,10 @@ def review(
 
     for warning in session.warnings():
         logger.warning(warning)
-    if output is None:
-        if results:
-            print(session.results(by_subject).to_string(index=False, na_rep=""))
-        else:
-            serve(session, port, browser)
-        return
-
     if results:
-        write_bytes(output, session.results_csv(by_subject))
-    else:
+        show_results(session.results(), output, result_options)
+    elif output:
         write_bytes(output, session.selection(select, check) if select or check else session.merged_labels())
-    print(f"Wrote {output}")
+        print(f"Wrote {output}")
+    else:
+        serve(session, port, browser)

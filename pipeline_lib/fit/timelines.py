@@ -471,7 +471,7 @@ def _study_results(steps: Steps, timelines: Mapping[str, Timeline], is_split_by_
     for id, recording in steps.originals.items():
         if id in timelines:
             frames = timelines[id].resample(steps.timings[id].fps, steps.timings[id].duration)
-            predictions.append(Ethogram.from_timeline(replace(frames, observation=recording.observation)))
+            predictions.append(Ethogram.from_timeline(frames, recording.observation))
         else:
             predictions.append(None)
 

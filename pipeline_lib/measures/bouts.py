@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 import pandas as pd
 
+from pipeline_lib.artifacts.rows import stack_rows
 from pipeline_lib.data.labels.events import Span, merge_spans, subtract_spans
 from pipeline_lib.measures.ethogram import Ethogram, Track
 from pipeline_lib.utils.errors import UserError
@@ -180,13 +181,16 @@ def measure_bouts(
     parts = []
     for position, ethogram in enumerate(ethograms):
         edges = _bin_edges(ethogram.span, bin_seconds)
+        num_bins = len(edges) - 1
         for label, track in ethogram.tracks.items():
-            columns = {"label": label, **_measure_track(ethogram, track, edges)}
-            parts.append(pd.DataFrame(columns, index=[position] * (len(edges) - 1)))
+            keys = {"position": np.full(num_bins, position), "label": np.full(num_bins, label)}
+            parts.append(keys | _measure_track(ethogram, track, edges))
     if not parts:
         return pd.DataFrame(columns=list(dict.fromkeys([*descriptions, *COLUMNS, *_POOLING])))
-    table = descriptions.join(pd.concat(parts), how="right")
 
+    columns = stack_rows(parts, np.concatenate)
+    descriptions = descriptions.iloc[columns.pop("position")]
+    table = pd.concat([descriptions, pd.DataFrame(columns, descriptions.index)], axis=1)
     if pool_by:
         text_columns = [name for name in descriptions if name not in (*pool_by, "observation", "region")]
         groups = table.groupby([*pool_by, "label", "bin_start"], sort=False)

@@ -117,9 +117,16 @@ class Ethogram:
         return cls(recording.observation, span, tracks, recording.group)
 
     @classmethod
-    def from_timeline(cls, timeline: Timeline) -> Self:
-        """Build the ethogram of a prediction. Every class is unknown while frames are missing."""
-        observation = timeline.observation or Observation((timeline.video,), start=timeline.start, name=timeline.name)
+    def from_timeline(cls, timeline: Timeline, observation: Observation | None = None) -> Self:
+        """Build the ethogram of a prediction. Every class is unknown while frames are missing.
+
+        Args:
+            timeline: The prediction.
+            observation: What was predicted. It is needed for a stored timeline, which does not include it.
+        """
+        whole_video = Observation((timeline.video,), start=timeline.start, name=timeline.name)
+        observation = observation or timeline.observation or whole_video
+
         # A trial can start and end between two frames. Its own times count, as they do for hand-coded labels.
         slack = 2 / timeline.fps
         end = timeline.seconds

@@ -129,7 +129,7 @@ class StudyResults:
         table = measure_bouts(self.ethograms, bin_seconds, pool_by).reset_index(drop=True)
         errors = error_columns(table, self._all_errors(), is_binned=bin_seconds is not None)
         leading = [name for name in self.columns if name in table]
-        return table[[*leading, *COLUMNS]].join(errors, lsuffix="_in_sheet").round(3).astype({"bouts": "Int64"})
+        return pd.concat([table[[*leading, *COLUMNS]], errors], axis=1).round(3).astype({"bouts": "Int64"})
 
     def _subject_table(self, measure: str, group_by: str | None, bin_seconds: float | None) -> pd.DataFrame:
         """Validate the arguments of a plot or a wide table, and return the rows that it shows."""

@@ -9,7 +9,6 @@ from random import Random
 from typing import Any, NoReturn
 
 import numpy as np
-import pandas as pd
 
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
@@ -48,9 +47,13 @@ from pipeline_lib.data.labels.recording_edits import (
 from pipeline_lib.data.labels.recordings import read_recordings
 from pipeline_lib.data.listing.schema import UNLABELED, LabelNotes
 from pipeline_lib.data.video.observation import Observation
+from pipeline_lib.fit.evaluation import read_results
+from pipeline_lib.fit.report import describe_model
 from pipeline_lib.fit.run import held_out_timelines
 from pipeline_lib.inference.timeline import Timeline
-from pipeline_lib.review.bouts import bout_table, measure, suggest
+from pipeline_lib.measures.ethogram import Ethogram
+from pipeline_lib.measures.study import StudyResults, combine_results
+from pipeline_lib.measures.suggestions import suggest
 from pipeline_lib.review.selection import label_margins, margins
 from pipeline_lib.review.videos import ReviewVideo, read_or_recall, usable_videos
 from pipeline_lib.utils.errors import UserError
@@ -182,13 +185,16 @@ class Recordings:
                 self._indices[key] = index
 
         self._timelines = held_out_timelines(spec, weights, recordings)
+        self._evaluation = read_results(weights) if weights and any(self._timelines) else None
         self._predictions: list[list[Event]] = []
+        self._ethograms: list[Ethogram | None] = []
         for original, timeline in zip(recordings, self._timelines, strict=True):
             if timeline and original.file in usable:
                 # As in `predict`, events begin and end on frames.
                 fps = usable[original.file].decoding.source_fps or timeline.fps
                 timeline = timeline.resample(fps, original.seconds - timeline.start)
             self._predictions.append(timeline.events if timeline else [])
+            self._ethograms.append(Ethogram.from_timeline(timeline, original.observation) if timeline else None)
 
     @property
     def observations(self) -> list[Observation]:
@@ -227,7 +233,10 @@ class Recordings:
         """Return the predicted events of a recording under the current class names, and the undecided ones."""
         names = self._model_classes(index, edits)
         predictions = [Event(names[one.label], *one[1:]) for one in self._predictions[index] if one.label in names]
+        return predictions, suggest(recording, predictions, self._dismissed(index, recording, edits))
 
+    def _dismissed(self, index: int, recording: Recording, edits: Sequence[Edit]) -> list[Event]:
+        """Return the events that the recording's coder has rejected or deleted, under the current class names."""
         key, _ = self._originals[index]
         dismissed: list[Event] = []
         for edit in edits:
@@ -235,7 +244,7 @@ class Recordings:
                 dismissed = [one._replace(label=edit.name) if one.label == edit.label else one for one in dismissed]
             elif edit.action in ("reject", "delete") and edit.key == key and edit.coder in (recording.coder, ""):
                 dismissed.append(Event(edit.label, *edit.span))
-        return predictions, suggest(recording, predictions, dismissed)
+        return dismissed
 
     def state(self, edits: Sequence[Edit], coder: str | None = None) -> dict[str, Any]:
         """Summarize the progress of ``coder``, or by default the labels that are used for training."""
@@ -305,18 +314,24 @@ class Recordings:
         ranked = rank_spans(recordings, timelines, reviewed, self._window)
         return [videos[index].describe(**span._asdict()) for index, span in ranked[:size]]
 
-    def results(self, edits: Sequence[Edit], by_subject: bool = False) -> pd.DataFrame:
-        """Return the ``bout_table`` of all recordings: hand labels where they exist, and predictions elsewhere."""
-        classes = edit_classes(self.classes, edits)
-        rows = []
-        for index, recording in enumerate(self._edited(edits)):
-            timeline = self._timelines[index]
-            covered = subtract_spans([Span(0.0, recording.seconds)], timeline.missing) if timeline else []
-            predicted_classes = self._model_classes(index, edits).values()
-            _, suggestions = self._suggest(index, recording, edits)
-            for label in classes:
-                rows.append(measure(recording, label, suggestions, covered if label in predicted_classes else []))
-        return bout_table(rows, by_subject)
+    def results(self, edits: Sequence[Edit]) -> StudyResults:
+        """Return the results of all recordings, from hand labels where they exist and from predictions elsewhere."""
+        evaluation = self._evaluation
+        names = current_names(evaluation.classes[1:] if evaluation else [], self.classes, edits)
+        recordings = self._edited(edits)
+        predictions = [ethogram.rename_predictions(names) if ethogram else None for ethogram in self._ethograms]
+        dismissed = [self._dismissed(index, recording, edits) for index, recording in enumerate(recordings)]
+        results = combine_results(recordings, edit_classes(self.classes, edits), predictions, dismissed)
+        if evaluation is None:
+            return results
+
+        # An error estimate follows a renamed class, but does not apply to classes that have been merged.
+        num_merged = Counter(names.values())
+        errors = []
+        for error in evaluation.errors:
+            if error.label in names and num_merged[names[error.label]] == 1:
+                errors.append(replace(error, label=names[error.label]))
+        return replace(results, errors=errors, model_description=describe_model(evaluation))
 
     def suspects(self, _: Sequence[Edit]) -> NoReturn:
         """Refuse, because only clips have such a list."""

@@ -22,6 +22,7 @@ from werkzeug.serving import make_server
 from pipeline_lib.data.labels.edits import Edit
 from pipeline_lib.data.video.decode import DecodingError
 from pipeline_lib.review import blind
+from pipeline_lib.review.results import add_result_routes
 from pipeline_lib.review.session import Session
 from pipeline_lib.review.videos import MAX_FPS, MAX_SECONDS, ReviewVideo, audio_preview, frame_times, preview
 from pipeline_lib.utils.errors import FileInUseError, UserError
@@ -171,16 +172,7 @@ def _add_recording_routes(api: Blueprint, session: Session) -> None:
 
 
 def _add_file_routes(api: Blueprint, session: Session) -> None:
-    """Add the routes of results and videos."""
-
-    @api.get("/results")
-    def results() -> Any:
-        table = session.results(request.args.get("by") == "subject")
-        return table.to_json(orient="records"), {"Content-Type": "application/json"}
-
-    @api.get("/results.csv")
-    def results_csv() -> Any:
-        return session.results_csv(request.args.get("by") == "subject"), {"Content-Type": "text/csv"}
+    """Add the routes of the report and the videos."""
 
     @api.get("/report.html")
     def report() -> Any:
@@ -230,6 +222,7 @@ def create_app(session: Session, token: str) -> Flask:
     _add_label_routes(api, session)
     _add_recording_routes(api, session)
     _add_file_routes(api, session)
+    add_result_routes(api, session)
     app.register_blueprint(api)
     return app
 

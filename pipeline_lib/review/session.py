@@ -50,6 +50,7 @@ from pipeline_lib.fit.evaluation import read_results
 from pipeline_lib.fit.history import current_model
 from pipeline_lib.fit.run import is_up_to_date, open_run
 from pipeline_lib.fit.status import FitStatus, clear_status, read_status
+from pipeline_lib.measures.study import StudyResults
 from pipeline_lib.review import blind
 from pipeline_lib.review.clips import Clips
 from pipeline_lib.review.edit_log import EditLog, file_version
@@ -358,17 +359,9 @@ class Session:
         regions[ALL_VIDEOS if for_all else self._portable_path(video.file)] = drawn
         self._replace_source(self._regions, partial(write_regions, self._regions, regions))
 
-    def results(self, by_subject: bool = False) -> pd.DataFrame:
-        """Return the bouts per recording or per subject, or one row per clip (docs/review.md)."""
-        if isinstance(self.labels, Recordings):
-            return self.labels.results(self.edits, by_subject)
-        if by_subject:
-            raise UserError("--by-subject applies to recordings. The table of clips has a column `subject`.")
+    def results(self) -> StudyResults | pd.DataFrame:
+        """Return the results of a study of recordings, or a table with one row per clip."""
         return self.labels.results(self.edits)
-
-    def results_csv(self, by_subject: bool = False) -> bytes:
-        """Return ``results`` as a CSV that is safe to open in a spreadsheet."""
-        return str(self.results(by_subject).map(_as_text).convert_dtypes().to_csv(index=False)).encode()
 
     def merged_labels(self) -> bytes:
         """Return the user's labels with the edits applied, as a CSV that ``fit`` reads."""

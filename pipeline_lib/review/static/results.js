@@ -1,93 +1,280 @@
-// The Results view: bouts per recording or subject, or the label of each clip, as a plot and a table.
+// The Results view: the measures of a study with their errors, or the label of each clip.
+// The server computes every number and draws the plot, so the page always agrees with the command line.
 
-import { byId, colored, counted, element, enqueue, get, percent, showEmpty, showSection, state } from "./common.js";
+import {
+  byId,
+  colored,
+  counted,
+  element,
+  enqueue,
+  get,
+  percent,
+  showEmpty,
+  showSection,
+  showStatus,
+  state,
+} from "./common.js";
 
-const MAX_ROWS = 2000;
+/** @typedef {Record<string, any>} Row */
+/** @typedef {{title: string, className: string, content: (row: Row) => string | Node}} Column */
 
-const sum = (values) => values.reduce((total, value) => total + value, 0);
-const isNumeric = (column) => /^(bouts|start|end)$|_seconds$|_fraction$/.test(column);
-const heading = (column) => column.replace("_seconds", " (s)").replace("_fraction", "");
+const MAX_CLIP_ROWS = 2000;
+const SOURCES = { hand: "hand-coded", accepted: "accepted", predicted: "predicted", unknown: "unknown" };
 
-function format(column, value) {
-  if (value === null) {
-    return "–";
-  }
-  if (column.endsWith("_fraction")) {
-    return percent(value);
-  }
-  return column.endsWith("_seconds") ? value.toFixed(2) : String(value);
+const measureSelect = byId("measure", HTMLSelectElement);
+const groupSelect = byId("group-by", HTMLSelectElement);
+const rowsSelect = byId("results-by", HTMLSelectElement);
+const binInput = byId("bin-seconds", HTMLInputElement);
+
+// Until the user picks a column, the server chooses one, so a column that is added to the sheet is used at once.
+let hasChosenGroup = false;
+
+/** @type {(value: number | null, digits: number) => string} */
+const fixed = (value, digits) => value === null ? "–" : value.toFixed(digits).replace("-", "−");
+
+/** @type {(title: string, key?: string, className?: string) => Column} */
+const textColumn = (title, key = title, className = "") => ({
+  title,
+  className,
+  content: (row) => String(row[key] ?? ""),
+});
+
+/** @type {(title: string, key: string, digits: number) => Column} */
+const numberColumn = (title, key, digits) => ({
+  title,
+  className: "number",
+  content: (row) => fixed(row[key], digits),
+});
+
+/** @type {Column} */
+const classColumn = {
+  title: "class",
+  className: "",
+  content: (row) => element("span", "", colored(element("span", "swatch"), row.label), row.label),
+};
+
+/** @type {(tag: "small" | "b", verdict: string, text?: string) => HTMLElement} */
+function verdictElement(tag, verdict, text = verdict) {
+  const node = element(tag, "", text);
+  node.dataset.verdict = verdict;
+  return node;
 }
 
-function drawTable(rows) {
-  const columns = Object.keys(rows[0]).filter((column) => rows.some((row) => row[column] !== ""));
-  const line = (tag, textOf) =>
-    element("tr", "", ...columns.map((column) => element(tag, isNumeric(column) ? "number" : "", textOf(column))));
-  const lines = rows.slice(0, MAX_ROWS).map((row) => line("td", (column) => format(column, row[column])));
-  byId("table").replaceChildren(element("thead", "", line("th", heading)), element("tbody", "", ...lines));
-}
+/**
+ * Define the column of a measure. Unless a value is hand-coded, its verdict and its interval stand below it.
+ * @type {(title: string, key: string, measure: string, digits: number) => Column}
+ */
+function measureColumn(title, key, measure, digits) {
+  /** @param {Row} row */
+  function content(row) {
+    const isCensored = measure === "latency" && row.latency_censored;
+    const cell = element("div", "", element("span", "value", (isCensored ? "> " : "") + fixed(row[key], digits)));
+    const verdict = row[`${measure}_verdict`];
+    /** @param {string} name */
+    const statistic = (name) => fixed(row[`${measure}_${name}`], 1);
 
-/** Draw one bar chart per class, all on the same scale. */
-function drawPlot(bars, column) {
-  const longest = Math.max(...bars.map((bar) => bar.value ?? 0)) || 1;
-  const charts = state.classes.map((label) => {
-    const chart = element("figure", "", element("figcaption", "name", `${label}: ${heading(column)}`));
-    for (const { name, value } of bars.filter((bar) => bar.label === label)) {
-      const bar = colored(element("div", "bar"), label);
-      bar.style.width = `${(100 * value) / longest}%`;
-      chart.append(
-        Object.assign(element("span", "name", name), { title: name }),
-        bar,
-        element("span", "number", format(column, value)),
-      );
+    if (row[`${measure}_low`] !== null) {
+      cell.append(verdictElement("small", verdict, `${statistic("low")}–${statistic("high")}, ${verdict}`));
+      cell.title = `Bias ${statistic("bias")}, limits of agreement ${statistic("loa_low")} to ${statistic("loa_high")}`;
+    } else if (verdict !== "hand-coded") {
+      cell.append(verdictElement("small", verdict));
     }
-    return chart;
-  });
-  byId("plot").replaceChildren(...charts);
+    return cell;
+  }
+  return { title, className: "number", content };
 }
 
-function showBouts(rows) {
-  const column = byId("measure").value;
-  const nameOf = (row) => (row.recording ? `${row.recording} ${row.region}` : row.subject);
-  drawPlot(rows.slice(0, MAX_ROWS).map((row) => ({ label: row.label, name: nameOf(row), value: row[column] })), column);
-
-  const seconds = sum(rows.map((row) => row.recorded_seconds));
-  const share = (source) => percent(sum(rows.map((row) => row[`${source}_fraction`] * row.recorded_seconds)) / seconds);
-  return `${share("hand")} of the time is coded by hand, ${share("predicted")} predicted, ${share("unknown")} unknown.`;
+/** @param {(source: string) => number} shareOf */
+function describeSources(shareOf) {
+  const present = Object.entries(SOURCES).filter(([source]) => shareOf(source) >= 0.001);
+  return present.map(([source, name]) => `${shareOf(source) < 0.005 ? "<1%" : percent(shareOf(source))} ${name}`).join(
+    ", ",
+  );
 }
 
-function showClips(rows) {
-  const from = (source) => rows.filter((row) => row.source === source);
-  const barOf = (label, name) => ({
-    label,
-    name,
-    value: from(name).filter((row) => row.label.split("|").includes(label)).length,
-  });
-  drawPlot(state.classes.flatMap((label) => [barOf(label, "hand"), barOf(label, "predicted")]), "clips");
-  return `${counted(from("hand").length, "clip")} labeled by hand, ${from("predicted").length} predicted, ${
-    from("unknown").length
+/** @type {(id: string, columns: Column[], rows: Row[], textIfEmpty?: string) => void} */
+function drawTable(id, columns, rows, textIfEmpty = "") {
+  if (rows.length === 0) {
+    byId(id).replaceChildren(element("caption", "", textIfEmpty));
+    return;
+  }
+  const header = element("tr", "", ...columns.map((column) => element("th", column.className, column.title)));
+  const body = element("tbody", "");
+  for (const row of rows) {
+    body.append(element("tr", "", ...columns.map((column) => element("td", column.className, column.content(row)))));
+  }
+  byId(id).replaceChildren(element("thead", "", header), body);
+}
+
+/** @type {(names: string[], rows: Row[]) => Column[]} */
+function nonEmptyColumns(names, rows) {
+  return names.filter((name) => rows.some((row) => (row[name] ?? "") !== "")).map((name) => textColumn(name));
+}
+
+/** @param {Row} results */
+function drawBouts(results) {
+  const columns = [...nonEmptyColumns(results.columns, results.rows), classColumn];
+  if (binInput.value) {
+    columns.push({ title: "bin (s)", className: "number", content: (row) => `${row.bin_start}–${row.bin_end}` });
+  }
+  columns.push(
+    measureColumn("bouts", "bouts", "bouts", 0),
+    numberColumn("per min", "bouts_per_minute", 2),
+    measureColumn("duration (s)", "total_seconds", "duration", 2),
+    numberColumn("% of time", "percent_time", 1),
+    measureColumn("latency (s)", "latency_seconds", "latency", 2),
+    { title: "source", className: "prose", content: (row) => describeSources((source) => row[`${source}_fraction`]) },
+  );
+  drawTable("table", columns, results.rows);
+
+  const note = "Ranges are 90% intervals, and “>” marks a censored latency.";
+  const isCut = results.num_rows > results.rows.length;
+  byId("table-note").textContent = isCut ? `${note} Only the CSV has all ${counted(results.num_rows, "row")}.` : note;
+}
+
+/** @param {Row[]} rows */
+function drawValidation(rows) {
+  /** @type {Column[]} */
+  const columns = [
+    classColumn,
+    { title: "measure", className: "", content: (row) => row.measure === "bouts" ? "bouts" : `${row.measure} (s)` },
+    { title: "verdict", className: "", content: (row) => verdictElement("b", row.verdict) },
+    numberColumn("subjects", "subjects", 0),
+    numberColumn("coded mean", "coded_mean", 2),
+    numberColumn("bias", "bias", 2),
+    {
+      title: "90% limits of agreement",
+      className: "number",
+      content: (row) => row.loa_low === null ? "–" : `${fixed(row.loa_low, 2)} to ${fixed(row.loa_high, 2)}`,
+    },
+    textColumn("what to do next", "advice", "prose"),
+  ];
+  drawTable("validation", columns, rows, "Train a model to see its error.");
+}
+
+/** @param {Row[]} rows */
+function drawAgreement(rows) {
+  const columns = [
+    textColumn("raters"),
+    classColumn,
+    numberColumn("observations", "observations", 0),
+    numberColumn("compared (s)", "compared_seconds", 0),
+    numberColumn("Cohen’s kappa", "kappa", 2),
+    numberColumn("ICC of bouts", "bouts_icc", 2),
+    numberColumn("ICC of duration", "duration_icc", 2),
+    numberColumn("ICC of latency", "latency_icc", 2),
+  ];
+  drawTable("agreement", columns, rows, "To add a second coder, start `flowdistill review` with --coder NAME --blind.");
+}
+
+/**
+ * Return the query parameters for the current state of the controls.
+ * @type {(includesGroup: boolean) => Record<string, string>}
+ */
+function selection(includesGroup) {
+  const parameters = { measure: measureSelect.value, by: rowsSelect.value, bin: binInput.value };
+  return includesGroup ? { ...parameters, group_by: groupSelect.value } : parameters;
+}
+
+/** @param {string} file */
+function fileUrl(file) {
+  // Grouping pools the observations of a subject, so it does not apply to the table of observations.
+  const includesGroup = file !== "tidy.csv" || rowsSelect.value === "subject";
+  return `results/${file}?${new URLSearchParams(selection(includesGroup))}`;
+}
+
+/** @param {Row} results */
+function updateControls(results) {
+  if (measureSelect.length === 0) {
+    for (const [column, title] of results.measures) {
+      measureSelect.add(new Option(title, column));
+    }
+  }
+  groupSelect.replaceChildren(new Option("(no groups)", ""));
+  for (const column of results.columns) {
+    groupSelect.add(new Option(column, column));
+  }
+  groupSelect.value = results.group_by;
+}
+
+/** @param {Row} results */
+async function showStudy(results) {
+  updateControls(results);
+  byId("shares").textContent = `Time: ${describeSources((source) => results.shares[source])}`;
+  byId("results-warnings").replaceChildren(
+    ...results.warnings.map((/** @type {string} */ text) => element("li", "", text)),
+  );
+  drawBouts(results);
+  drawValidation(results.validation);
+  drawAgreement(results.agreement);
+  byId("methods").textContent = results.methods;
+
+  // Browsers reuse an image whose address is unchanged, even though the labels may have changed.
+  const image = byId("plot-image", HTMLImageElement);
+  image.src = `${fileUrl("plot.svg")}&time=${Date.now()}`;
+  image.alt = `${measureSelect.selectedOptions[0].text} of each subject and class`;
+  await image.decode();
+}
+
+/** @type {(columns: string[], rows: Row[]) => void} */
+function showClips(columns, rows) {
+  /** @type {(source: string, label?: string) => number} */
+  const count = (source, label) =>
+    rows.filter((row) => row.source === source && (!label || row.label.split("|").includes(label))).length;
+
+  const chart = byId("clip-counts");
+  chart.replaceChildren();
+  for (const label of state.classes) {
+    const bars = element("div", "");
+    for (const source of ["hand", "predicted"]) {
+      const bar = colored(element("div", `bar ${source}`), label);
+      bar.style.width = `${(100 * count(source, label)) / rows.length}%`;
+      bars.append(bar);
+    }
+    const text = `${count("hand", label)} by hand, ${count("predicted", label)} predicted`;
+    chart.append(element("span", "name", label), bars, element("span", "number", text));
+  }
+
+  const labeled = counted(count("hand"), "clip");
+  byId("shares").textContent = `${labeled} labeled by hand, ${count("predicted")} predicted, ${
+    count("unknown")
   } unknown.`;
+  byId("table-note").textContent = rows.length > MAX_CLIP_ROWS
+    ? `Only the CSV has all ${counted(rows.length, "row")}.`
+    : "";
+  drawTable("table", nonEmptyColumns(columns, rows), rows.slice(0, MAX_CLIP_ROWS));
 }
 
 async function open() {
-  const by = state.kind === "clips" ? "" : byId("results-by").value;
-  const rows = await get("results", { by });
-  if (rows.length === 0) {
+  if (!binInput.checkValidity()) {
+    binInput.value = "";
+  }
+  const results = await get("results", selection(hasChosenGroup));
+  if (results.rows.length === 0) {
     showEmpty("No results yet", "Name a class and code a few bouts under Recordings.");
     return;
   }
+
+  byId("results").classList.toggle("of-clips", state.kind === "clips");
+  if (state.kind === "clips") {
+    showClips(results.columns, results.rows);
+  } else {
+    await showStudy(results);
+  }
+  for (const link of byId("results").querySelectorAll("a")) {
+    link.href = fileUrl(link.dataset.file ?? "");
+  }
   showSection("results");
-  byId("results-options").hidden = state.kind === "clips";
-  byId("results-csv").href = `results.csv?by=${by}`;
-  const shares = state.kind === "clips" ? showClips(rows) : showBouts(rows);
-  byId("shares").textContent = rows.length > MAX_ROWS
-    ? `${shares} Only the CSV has all ${counted(rows.length, "row")}.`
-    : shares;
-  drawTable(rows);
 }
 
 function switchRows() {
-  byId("results-by").selectedIndex = 1 - byId("results-by").selectedIndex;
+  rowsSelect.selectedIndex = 1 - rowsSelect.selectedIndex;
   return open();
+}
+
+async function copyMethods() {
+  await navigator.clipboard.writeText(byId("methods").innerText);
+  showStatus("Copied the methods paragraph");
 }
 
 export const resultsView = {
@@ -95,13 +282,19 @@ export const resultsView = {
   refresh: open,
   commands: [{
     keys: ["s"],
-    text: "per subject or recording",
+    text: "per subject or observation",
     run: switchRows,
     isOffered: () => state.kind === "recordings",
   }],
 };
 
-byId("results-options").onchange = (event) => {
-  event.target.blur();
-  enqueue(open);
-};
+for (const control of [measureSelect, groupSelect, rowsSelect, binInput]) {
+  control.onchange = () => {
+    if (control.reportValidity()) {
+      hasChosenGroup ||= control === groupSelect;
+      control.blur();
+      enqueue(open);
+    }
+  };
+}
+byId("copy-methods").onclick = () => enqueue(copyMethods);

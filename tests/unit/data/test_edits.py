@@ -26,10 +26,10 @@ from pipeline_lib.data.video.content import hash_file
 from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.data.video.probe import Probe
 from pipeline_lib.inference.timeline import Timeline
-from pipeline_lib.review.edit_log import EditLog
 from pipeline_lib.measures.ethogram import Ethogram, Track
 from pipeline_lib.measures.study import combine_results
 from pipeline_lib.measures.suggestions import suggest
+from pipeline_lib.review.edit_log import EditLog
 from pipeline_lib.review.recordings import rank_spans
 
 NUM_FRAMES = 12
