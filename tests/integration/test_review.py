@@ -372,11 +372,12 @@ def test_unlabeled_recordings_are_coded_to_the_frame_and_tabulated(browser: Brow
         # A key belongs to the view that is shown when it is pressed.
         page.wait_for_selector("#table td")
         press(page, "s")
-        cells = page.locator("#results td").all_inner_texts()
-        assert cells == ["rat", "groom", "4", "3.00", "0.75", "0.63", "8.00", "75%", "0%", "25%"]
+        cells = page.locator("#table .value").all_inner_texts()
+        assert cells == ["4", "3.00", "0.63"]
+        assert page.inner_text("#table td:last-child") == "75% hand-coded, 25% unknown"
         page.close()
 
-        assert list(page_table(url, "results.csv")["recording"]) == ["'=a.mp4", "b.avi"]
+        assert list(page_table(url, "results/tidy.csv")["observation"]) == ["'=a.mp4", "b.avi"]
         video = json.loads(fetch(f"{url}batch")[1])[0]
         edit = {"action": "add", "video": video["video"], "label": "groom", "start": 3, "end": 4}
         for refused in ({"revision": video["revision"] - 1}, {"label": "groom; face"}, {"label": "=1+1"}):
@@ -542,10 +543,11 @@ def test_four_real_recordings_are_coded_and_predicted_by_keyboard(
         press(page, "ArrowDown", "Enter")
         press(page, "v")
         counts = truth.groupby("path").size().reindex(paths, fill_value=num_suggestions)
-        assert page.locator("#results td:nth-child(4)").all_inner_texts() == list(map(str, counts))
-        results = page_table(url, "results.csv")
-        assert list(results["hand_fraction"].between(0, 1, inclusive="neither")) == [False, False, True, False]
-        np.testing.assert_allclose(results["hand_fraction"] + results["predicted_fraction"], 1, atol=0.002)
+        assert page.locator("#table .value").all_inner_texts()[::3] == list(map(str, counts))
+        results = page_table(url, "results/tidy.csv")
+        coded = results["hand_fraction"] + results["accepted_fraction"]
+        assert list(coded.between(0, 1, inclusive="neither")) == [False, False, True, False]
+        np.testing.assert_allclose(coded + results["predicted_fraction"], 1, atol=0.002)
 
         # A new region is a recording of its own, to which the bouts of the whole frame do not apply.
         press(page, "l")

@@ -1,0 +1,96 @@
+"""The page, the command line, `predict --summary`, the report and Python give the same numbers for a small study."""
+
+import html
+import io
+import shutil
+from pathlib import Path
+
+import cv2
+import numpy as np
+import pandas as pd
+import pytest
+from small_fit import write_video
+
+import flowdistill
+from pipeline_lib.__main__ import main
+from pipeline_lib.data.labels.edits import Edit
+from pipeline_lib.review.server import create_app
+from pipeline_lib.review.session import Session
+
+ONSETS = {"a": [2, 8, 13, 19], "b": [3, 8, 14, 19], "c": [2, 7, 14, 20], "new": [7, 17]}
+BOUT_SECONDS = 3
+SHEET = """file,subject,start,dose
+a.mp4,ann,,low
+b.mp4,bob,,high
+c.mp4,cat,,low
+new.mp4,dan,2,high
+"""
+
+
+@pytest.fixture(scope="module")
+def fitted(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Fit on three recordings of a texture that moves after each of the ``ONSETS``. A fourth has no labels."""
+    folder = tmp_path_factory.mktemp("study")
+    texture = cv2.resize(np.random.default_rng(0).integers(0, 255, (6, 8, 3), dtype=np.uint8), (64, 48))
+    rows = [{"path": "new.mp4", "subset": "unlabeled"}]
+    for name, onsets in ONSETS.items():
+        speeds = np.zeros(15 * 25, int)
+        for onset in onsets:
+            speeds[15 * onset : 15 * (onset + BOUT_SECONDS)] = 2
+            if name != "new":
+                event = {"label": "run", "start": onset, "end": onset + BOUT_SECONDS}
+                rows.append({"path": f"{name}.mp4", "subset": "train", **event})
+        frames = np.stack([texture] * len(speeds))
+        for frame, shift in zip(frames, speeds.cumsum(), strict=True):
+            frame[:, 20:40] = np.roll(texture[:, 20:40], shift, axis=0)
+        write_video(folder / f"{name}.mp4", frames)
+
+    pd.DataFrame(rows).to_csv(folder / "events.csv", index=False)
+    (folder / "sheet.csv").write_text(SHEET)
+    flowdistill.fit(folder / "events.csv", folder / "run", sheet=folder / "sheet.csv", cores=1)
+    return folder
+
+
+@pytest.fixture(autouse=True)
+def in_a_copy(fitted: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    shutil.copytree(fitted, tmp_path, dirs_exist_ok=True)
+    monkeypatch.chdir(tmp_path)
+
+
+def written(command: str) -> pd.DataFrame:
+    assert not main(command.split())
+    return pd.read_csv(command.split()[-1])
+
+
+def test_every_interface_gives_the_true_measures_with_the_same_errors() -> None:
+    table = written("review run --results --bin 12 -o results.csv")
+    new = table.query("subject == 'dan'").reset_index(drop=True)
+    np.testing.assert_allclose(new[["bouts", "total_seconds", "latency_seconds"]], [[1, 3, 5], [1, 3, 3]], atol=0.6)
+    assert list(table["bouts_verdict"]) == ["hand-coded"] * 9 + ["reliable"] * 2
+    assert set(new["latency_verdict"]) == {"not validated"}
+    assert (new["duration_low"] <= new["duration_high"]).all()
+
+    summary = written("predict run new.mp4 --timeline --bin 12 --summary summary.csv")
+    pd.testing.assert_frame_equal(summary, new)
+
+    client = create_app(Session(Path("run")), "token").test_client()
+    pd.testing.assert_frame_equal(pd.read_csv(io.BytesIO(client.get("/token/results/tidy.csv?bin=12").data)), table)
+    page = client.get("/token/results?bin=12").json
+    results = flowdistill.load_results("run")
+    numbers = table.select_dtypes("number").drop(columns="region")
+    for other in (pd.DataFrame(page["rows"]), results.table(bin_seconds=12)):
+        np.testing.assert_allclose(other[numbers.columns].astype(float), numbers)
+
+    assert f"{75 / 98:.1%} was coded by hand" in page["methods"]
+    assert page["methods"] == results.methods()
+    assert page["methods"] in html.unescape(Path("run/report.html").read_text("utf-8"))
+
+
+def test_the_error_follows_a_renamed_class_but_not_a_different_threshold() -> None:
+    summary = written("predict run new.mp4 --timeline --threshold 0.1 --summary summary.csv")
+    assert list(summary["bouts_verdict"]) == ["not validated"]
+    assert summary["bouts_low"].isna().all()
+
+    Session(Path("run")).log.append([Edit(action="rename", label="run", name="walk")])
+    wide = written("review run --results --show wide --measure bouts --group-by dose -o wide.csv")
+    assert list(wide.loc[3, ["label", "subject", "high", "verdict"]]) == ["walk", "dan", 2, "reliable"]
