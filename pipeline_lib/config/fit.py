@@ -241,6 +241,8 @@ class FusedConfig(Section):
     """The classes whose events have no duration."""
     errors: tuple[HeldOutError, ...] = ()
     """The held-out error of the bout count, the duration and the latency of each class of events."""
+    colors: tuple[str, ...] = ()
+    """The color that each class of events has in ``flowdistill review``."""
     aspect_ratios: tuple[float, ...] = ()
     """The distinct ratios of width to height among the training videos or regions."""
     finds_events: bool = False

@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -14,6 +15,7 @@ from sklearn.utils.class_weight import compute_sample_weight
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.fit import FeatureSpec, FitSpec
+from pipeline_lib.data.labels.edits import accepted_clips, read_log, without_undone
 from pipeline_lib.data.listing.schema import ACCEPTED
 from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.fit import heads
@@ -142,6 +144,18 @@ class Predictions(NamedTuple):
         return cls(*map(np.concatenate, zip(*parts, strict=True)))
 
 
+def _accepted_ids(spec: FitSpec) -> list[str]:
+    """Return the ids of the clips whose labels are suggestions that the user accepted in ``review``."""
+    edits = without_undone(read_log(Path(spec.dataset.edits))) if spec.dataset.edits else []
+    accepted = {(key.content, key.start or 0.0, key.end) for key in accepted_clips(edits)}
+    ids = []
+    for id, footage in spec.footage.items():
+        digests = [*footage.contents, footage.probe.get("sampled_digest")]
+        if any((digest, footage.start, footage.end) in accepted for digest in digests):
+            ids.append(id)
+    return ids
+
+
 def split_videos(spec: FitSpec, videos: LabeledVideos) -> Splits:
     """Read the splits of the manifest.
 
@@ -151,11 +165,19 @@ def split_videos(spec: FitSpec, videos: LabeledVideos) -> Splits:
     if len(videos.classes) < 2:
         raise TooFewLabels(f"A model needs two classes, but the usable videos have {len(videos.classes)}.")
 
+    # An accepted suggestion agrees with the model by construction, so it is trained on but never evaluated.
+    # Edits do not apply to the user's own test set.
+    accepted = np.flatnonzero(videos.table["id"].isin(_accepted_ids(spec)))
+
+    def held_out(number: int) -> np.ndarray:
+        rows = videos.rows(number, "validation")
+        return rows if number == spec.final_split else np.setdiff1d(rows, accepted)
+
     def is_usable(number: int) -> bool:
-        return len(videos.rows(number, "train")) >= 2 and len(videos.rows(number, "validation")) >= 1
+        return len(videos.rows(number, "train")) >= 2 and len(held_out(number)) >= 1
 
     def split(number: int) -> Split:
-        return videos.split(videos.rows(number, "train"), videos.rows(number, "validation"), spec.class_weights)
+        return videos.split(videos.rows(number, "train"), held_out(number), spec.class_weights)
 
     folds = [split(number) for number in spec.folds if is_usable(number)]
     has_test_set = is_usable(spec.final_split)

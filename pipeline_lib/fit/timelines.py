@@ -16,6 +16,7 @@ from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.fit import FeatureSpec, FitSpec
 from pipeline_lib.data.datasets.events import listed_recordings
+from pipeline_lib.data.labels.classes import class_colors
 from pipeline_lib.data.labels.events import (
     BACKGROUND,
     Event,
@@ -128,6 +129,12 @@ class Steps:
         self.targets = Targets(list(self.recordings), videos, groups, np.concatenate(parts), num_states, hmm.OFFSETS)
         self.has_event = (self.targets.states > 0).any(axis=1)
         self.is_observed = np.concatenate(observed)
+
+    @property
+    def colors(self) -> tuple[str, ...]:
+        """The color of each class of events."""
+        colors = class_colors(self.classes) | next(iter(self.recordings.values())).colors
+        return tuple(colors[label] for label in self.classes[1:])
 
     def _states(self, events: Sequence[Event], times: np.ndarray) -> np.ndarray:
         """Return the states (T, G) of the steps of one recording."""
@@ -437,6 +444,7 @@ def _timelines(steps: Steps, probabilities: np.ndarray, final: FusedHeads, store
             start=steps.timings[id].start,
             multi_label=steps.multi_label,
             point_classes=steps.point_classes,
+            colors=steps.colors,
             region=recording.region.name if recording.region else "",
             missing=tuple(itertools.starmap(Span, steps.timings[id].missing)),
         )
@@ -498,7 +506,7 @@ def fit_timelines(spec: FitSpec) -> Fitted:
     fusion = _with_familiarity(decoder.fusion, store.specs.values())
     thresholds = (0.5,) * len(steps.classes) if steps.multi_label else None
     config, tensors = assemble_model(spec, models[splits.final], fusion, store, steps.classes, thresholds)
-    config = config.model_copy(update={"point_classes": steps.point_classes})
+    config = config.model_copy(update={"point_classes": steps.point_classes, "colors": steps.colors})
     for name, values in decoder.parameters.items():
         tensors[f"hmm.{name}"] = torch.tensor(values, dtype=torch.float32)
 

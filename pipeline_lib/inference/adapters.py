@@ -423,6 +423,7 @@ class ViewAdapter(Adapter):
             start=timing.start,
             multi_label=self.config.multi_label,
             point_classes=self.config.point_classes,
+            colors=self.config.colors,
             region=observation.region_name,
             observation=observation,
             missing=tuple(itertools.starmap(Span, timing.missing)),

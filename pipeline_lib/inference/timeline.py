@@ -37,6 +37,7 @@ class Timeline:
         missing: The spans in which the camera delivered no new image. No events are predicted there, and the
             probabilities should be ignored.
         point_classes: The classes whose events have no duration.
+        colors: The color of each of ``event_classes`` in ``flowdistill review``, if the model has stored them.
         observation: The files, trial, subject and sheet columns that a prediction was made for. It is not stored by
             ``timelines_table``, because the sheet can change after a fit.
 
@@ -58,6 +59,7 @@ class Timeline:
     missing: tuple[Span, ...] = ()
     point_classes: tuple[str, ...] = ()
     observation: Observation | None = None
+    colors: tuple[str, ...] = ()
 
     @property
     def seconds(self) -> float:
@@ -168,6 +170,7 @@ def read_timelines(path: Path) -> list[Timeline]:
         row["probabilities"] = np.array(row["probabilities"], np.float32)
         row["unfamiliar"] = np.array(row["unfamiliar"])
         row["missing"] = tuple(itertools.starmap(Span, row.get("missing", ())))
+        row["colors"] = tuple(row.get("colors", ()))
         row["point_classes"] = tuple(row.get("point_classes", ()))
         timelines.append(Timeline(**row))
     return timelines

@@ -18,12 +18,12 @@ from PIL import Image, ImageDraw, ImageFont
 
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.data.labels.classes import PALETTE
 from pipeline_lib.data.labels.events import BACKGROUND, Event
 from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.data.video.playlist import ObservationReader, measure
 from pipeline_lib.inference.timeline import Timeline
 from pipeline_lib.motion.visualize import write_video
-from pipeline_lib.report.plotting import COLORS
 from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.platforms import relative_path
 from pipeline_lib.utils.storage import as_path
@@ -205,7 +205,7 @@ def write_subtitles(file: TextIO, timelines: Sequence[Timeline], _: Path) -> Non
 
 def ethogram(*layers: Timeline) -> Markup:
     """Render one row per class. A second timeline, the labels, is drawn in gray below the first."""
-    module = load_template(__package__, DATA_FILES).make_module({"timelines": (), "colors": COLORS})
+    module = load_template(__package__, DATA_FILES).make_module({"timelines": (), "colors": PALETTE})
     return Markup(module.ethogram(layers, clock))  # type: ignore[attr-defined]
 
 
@@ -222,7 +222,7 @@ def write_page(file: TextIO, timelines: Sequence[Timeline], folder: Path) -> Non
         observation = _observation(timeline)
         links = [quote(relative_path(video, folder)) for video in observation.files]
         entries.append((timeline, links, observation.offsets))
-    file.write(load_template(__package__, DATA_FILES).render(timelines=entries, clock=clock, colors=COLORS))
+    file.write(load_template(__package__, DATA_FILES).render(timelines=entries, clock=clock, colors=PALETTE))
 
 
 def _labeled_frames(timelines: Sequence[Timeline]) -> Iterator[np.ndarray]:

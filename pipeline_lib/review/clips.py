@@ -20,6 +20,7 @@ from pipeline_lib.data.labels.edits import (
     CLIP_ACTIONS,
     Edit,
     VideoKey,
+    accepted_clips,
     current_names,
     edit_clip,
     edits_by_video,
@@ -47,11 +48,6 @@ Labels = tuple[str, ...]
 
 def _is_multi_label(labels: dict[str, Labels]) -> bool:
     return any(len(names) != 1 for names in labels.values())
-
-
-def _accepted(edits: Sequence[Edit]) -> set[VideoKey]:
-    """Return the clips whose current label is an accepted suggestion."""
-    return {key for key, edit in latest_labels(edits).items() if edit.is_accepted}
 
 
 class _Labeled(NamedTuple):
@@ -207,11 +203,10 @@ class Clips:
     def curve_point(self, edits: Sequence[Edit]) -> dict[str, Any]:
         """Count the training labels, the model-assisted ones, and the correct predictions on the random sample."""
         random = {edit.key for edit in edits if edit.reason == "random"}
-        random -= _accepted(edits)
         trained = [video for video in self.videos.values() if video.id in self._is_correct]
         random_hits = [self._is_correct[video.id] for video in trained if video.key in random]
         return {
-            "num_labels": len(trained),
+            "num_labels": len({video.key for video in trained} | accepted_clips(edits)),
             "num_chosen": len(latest_labels(edits).keys() - random),
             "num_random": len(random_hits),
             "num_random_correct": sum(random_hits),
@@ -244,7 +239,7 @@ class Clips:
             if names.keys() >= set(predicted):
                 predictions[id] = sorted({names[label] for label in predicted})
 
-        accepted = _accepted(edits)
+        accepted = accepted_clips(edits)
         rows = []
         for id, video in sorted(self._usable.items()):
             row = video.describe(subject=self._listed[id].group, clip=video.name, label="", source="unknown")

@@ -8,6 +8,7 @@ import re
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -24,10 +25,13 @@ from playwright.sync_api import Browser, Page, sync_playwright
 from small_fit import CLASSES, flowdistill, square_frames, write_video
 from small_project import program
 
+from flowdistill import fit
 from pipeline_lib.__main__ import main
 from pipeline_lib.data.labels.events import Event
 from pipeline_lib.data.video.decode import DecodingOptions
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.fit.evaluation import read_results
+from pipeline_lib.fit.run import open_run
 from pipeline_lib.review.server import create_app
 from pipeline_lib.review.session import Session
 from pipeline_lib.review.videos import SAMPLE_RATE, audio_preview, preview
@@ -191,10 +195,10 @@ def test_from_no_labels_to_a_model_whose_labels_survive_moved_videos(browser: Br
         page.close()
 
     (folder / "moved").mkdir()
-    for number, video in enumerate(sorted(Path(pd.read_csv(folder / "run/held_out.csv")["video"][0]).parent.iterdir())):
+    for number, video in enumerate(sorted((folder / "videos").iterdir())):
         shutil.copy(video, folder / "moved" / f"{video.name[:4]}{number}x.mp4")
     flowdistill(folder, "fit", "moved", *FIT, "--force")
-    flowdistill(folder / "run", "gc", "--configfile", "config.yaml", "--yes")
+    flowdistill(folder, "gc", "run", "--yes")
     flowdistill(folder, "review", "run", "-o", "merged.csv")
     for file, column in (("run/held_out.csv", "video"), ("merged.csv", "path")):
         table = pd.read_csv(folder / file)
@@ -219,25 +223,54 @@ def test_two_servers_with_many_tabs_lose_no_edit(folder: Path) -> None:
     assert log.query("action == 'label'")["id"].is_unique
 
 
-@pytest.mark.slow
-def test_a_test_set_is_never_offered_and_a_wrong_label_comes_first(folder: Path) -> None:
-    videos = sorted((folder / "videos").iterdir())
-    table = pd.DataFrame({"path": videos, "label": [video.name[:4] for video in videos], "subset": "train"})
+def test_test_clips_are_never_offered_and_accepted_clips_are_never_evaluated(folder: Path) -> None:
+    videos = [path.as_posix() for path in sorted((folder / "videos").iterdir())]
+    table = pd.DataFrame({"path": videos, "label": [Path(video).name[:4] for video in videos], "subset": "train"})
+    table["group"] = [f"rat{number}" for number in range(12)]
     table.loc[[0, 6], "subset"] = "test"
     table.loc[1, "label"] = "rise"
     table.loc[[2, 8], ["label", "subset"]] = ""
+    # This unlabeled clip shows a subject of the test set.
+    table.loc[8, "group"] = "rat6"
     table.to_csv(folder / "labels.csv", index=False)
-    flowdistill(folder, "fit", "labels.csv", *FIT, "--force")
-    flowdistill(folder, "review", "run", "--check", "12", "-o", "doubtful.csv")
-    doubtful = pd.read_csv(folder / "doubtful.csv")
-    assert set(doubtful["path"]) == set(map(str, table["path"][table["subset"] == "train"]))
-    assert doubtful["path"][0] == str(videos[1])
-    flowdistill(folder, "review", "run", "--select", "12", "-o", "next.csv")
-    selected = pd.read_csv(folder / "next.csv")
-    assert dict(zip(selected["path"], selected["suggestion"], strict=True)) == {
-        str(videos[2]): "fall",
-        str(videos[8]): "rise",
-    }
+    fit(folder / "labels.csv", folder / "run", cores=1, force=True)
+
+    session = Session(folder / "run")
+    doubtful = pd.read_csv(io.BytesIO(session.selection(None, 12)))
+    assert set(doubtful["path"]) == set(table.query("subset == 'train'")["path"])
+    assert doubtful["path"][0] == videos[1]
+    [offered] = session.labels.batch([], 12)
+    assert offered["path"] == videos[2]
+
+    session.save([{"action": "label", "video": offered["video"], "label": "fall", "source": "accepted"}])
+    result = fit(folder / "run", cores=1)
+    assert read_results(result.weights).num_train == 9
+    evaluated = {Path(video).name for video in result.predictions["video"]}
+    assert evaluated == {Path(video).name for video in table.query("label != ''")["path"]}
+
+
+@pytest.mark.slow
+def test_a_canceled_retraining_hides_neither_the_old_model_nor_a_later_one(folder: Path) -> None:
+    session = Session(folder / "run")
+    client = create_app(session, "token").test_client()
+    clips = session.labels.videos
+    session.save([{"action": "label", "video": key, "label": clip.name[:4]} for key, clip in clips.items()])
+    fit(folder / "run", cores=1)
+    assert not client.get("/token/state").json["is_stale"]
+
+    session.save([{"action": "unlabel", "video": next(iter(clips))}])
+    client.post("/token/retrain")
+    training = client.post("/token/cancel").json
+    while training["is_running"]:
+        time.sleep(0.1)
+        training = client.get("/token/retrain").json
+    assert training["stage"] == "interrupted"
+    assert client.get("/token/state").json["is_stale"]
+
+    fit(folder / "run", cores=1)
+    state = client.get("/token/state").json
+    assert not state["is_stale"]
+    assert [point["num_labels"] for point in state["curve"]] == [12, 11]
 
 
 @pytest.mark.parametrize(
@@ -301,16 +334,16 @@ def test_an_event_is_corrected_in_a_recording_that_browsers_cannot_decode(browse
         press(page, "Shift+ArrowDown", "Shift+ArrowDown", "x", "f")
         page.close()
     flowdistill(tmp_path, "fit", "events.csv", *FIT)
-    events = pd.read_parquet(tmp_path / "run/output/manifests/videos/events.parquet")
+    events = pd.read_parquet(open_run(tmp_path / "run").manifest / "events.parquet")
     edited = events[(events["id"] == Path(name).stem) & (events["label"] != "annotated")]
-    for time, expected in ((0.4, ["rise"]), (2.0, []), (3.6, ["fall"])):
-        assert list(edited["label"][(edited["start"] < time) & (time < edited["end"])]) == expected
+    for second, expected in ((0.4, ["rise"]), (2.0, []), (3.6, ["fall"])):
+        assert list(edited["label"][(edited["start"] < second) & (second < edited["end"])]) == expected
     assert (tmp_path / "events.csv").read_bytes() == original
 
     # The export needs no log of edits to give the same events.
     flowdistill(tmp_path, "review", "run", "-o", "merged.csv")
     flowdistill(tmp_path, "fit", "merged.csv", "-o", "other", "--backbone", "none", "--dry-run")
-    pd.testing.assert_frame_equal(pd.read_parquet(tmp_path / "other/output/manifests/videos/events.parquet"), events)
+    pd.testing.assert_frame_equal(pd.read_parquet(open_run(tmp_path / "other").manifest / "events.parquet"), events)
 
 
 def code_bouts(page: Page, bouts: list[tuple[int, int]]) -> None:
@@ -342,7 +375,7 @@ def uncoded(tmp_path: Path) -> Path:
         frames = np.concatenate([square_frames("fall", seed)] * 5)
         frames[np.arange(60), :8, np.arange(60)] = 255
         write_video(tmp_path / "videos" / name, frames)
-    flowdistill(tmp_path, "fit", "videos", *FIT, "--kind", "recordings", "--dry-run")
+    fit(tmp_path / "videos", tmp_path / "run", kind="recordings", dry_run=True, cores=1)
     return tmp_path
 
 

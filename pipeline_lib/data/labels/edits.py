@@ -153,6 +153,17 @@ def latest_labels(edits: Iterable[Edit]) -> dict[VideoKey, Edit]:
     return {edit.key: edit for edit in edits if edit.action in ("label", "unlabel")}
 
 
+def accepted_clips(edits: Iterable[Edit]) -> set[VideoKey]:
+    """Return the clips whose current label is an accepted suggestion, even if the user has confirmed it since."""
+    suggested: dict[VideoKey, str] = {}
+    for edit in edits:
+        if edit.action == "label" and edit.is_accepted:
+            suggested[edit.key] = edit.label
+        elif edit.action in ("label", "unlabel") and suggested.get(edit.key) != edit.label:
+            suggested.pop(edit.key, None)
+    return set(suggested)
+
+
 def edits_by_video(edits: Iterable[Edit], keys: Iterable[VideoKey]) -> dict[VideoKey, list[Edit]]:
     """Return the edits of each video together with the edits that concern all videos, in log order."""
     histories: dict[VideoKey, list[Edit]] = {key: [] for key in keys}
