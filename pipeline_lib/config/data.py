@@ -118,6 +118,9 @@ class DatasetConfig(Section):
     """For the formats ``table`` and ``events``: the column for a role, as in ``{start: tmin}`` (docs/labels.md)."""
     videos: list[SourceText] = []
     """Directories to search for videos, in order. They may lie in object storage (``s3://``, ``gs://``)."""
+    renamed: dict[str, str] | None = Field(default=None, exclude_if=lambda renamed: renamed is None)
+    """Set by ``flowdistill fit --videos`` for videos that were moved to the first directory. Annotated paths are then
+    matched by their end, and this mapping gives the new relative path of each renamed video."""
     replacements: list[SourceText] = []
     """Directories with replacements for corrupt videos. A replacement takes precedence over the original. It is matched
     by name, or by the first 11 characters of the name (the YouTube ID) if they are unique."""

@@ -53,8 +53,8 @@ class FitOptions(Section):
     """The label file, or the folder of videos."""
     videos: str | None = None
     """The folder that holds the videos, if they are not where the label file says."""
-    renamed: dict[str, str] = {}
-    """The new paths, below that folder, of the videos that --videos recognized by their content."""
+    renamed: dict[str, str] | None = None
+    """Written by --videos: the new path, below that folder, of each video that was recognized by its content."""
     kind: Literal["clips", "recordings"] | None = None
     """Either clips or recordings. By default, it is inferred from the labels and the duration of the videos."""
     classes: list[str] = []

@@ -24,7 +24,7 @@ from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.fit import FitSpec, run_layout
 from pipeline_lib.config.fit_options import FitOptions, absolute_path
 from pipeline_lib.data.datasets.scan import Kind, read_dataset, with_edits
-from pipeline_lib.data.datasets.summary import describe_labels
+from pipeline_lib.data.datasets.summary import describe_labels, label_warnings
 from pipeline_lib.data.manifest.data_checks import findings_text, read_findings
 from pipeline_lib.fit.evaluation import FitEvaluation, read_results
 from pipeline_lib.fit.extract import extract_features
@@ -230,7 +230,7 @@ def _show_checks(spec: FitSpec, options: FitOptions, show: Callable[[str], None]
             show(findings_text(new_problems))
     write_bytes(shown_file, text.encode("utf-8", "backslashreplace"))
 
-    return [*scan.notes.messages(), *(finding.message for finding in problems)]
+    return [*label_warnings(scan, as_path(options.labels)), *(finding.message for finding in problems)]
 
 
 def _new_paragraphs(text: str, shown: str, titles: tuple[str, ...]) -> str:

@@ -15,6 +15,7 @@ from pipeline_lib.artifacts.layout import COMPANIONS, FUSION, FUSION_RESULTS
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.provenance import read_weights_file
 from pipeline_lib.config.fit import run_layout
+from pipeline_lib.config.fit_options import path_resolver
 from pipeline_lib.fit.evaluation import read_results
 from pipeline_lib.fit.report import METRICS, publish
 from pipeline_lib.utils.errors import UserError
@@ -90,7 +91,8 @@ def stale_export_warning(run: Path) -> str:
     folders = {(run / "export").resolve()}
     layout = run_layout(run)
     if layout and layout.export_log().is_file():
-        folders.update(map(Path, os.fsdecode(layout.export_log().read_bytes()).splitlines()))
+        stored = os.fsdecode(layout.export_log().read_bytes()).splitlines()
+        folders.update(Path(folder).resolve() for folder in map(path_resolver(run), stored))
 
     current = run / FUSION
     lines = []

@@ -11,6 +11,7 @@ import logging
 import secrets
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -101,7 +102,8 @@ def infer_dataset(run: Path, options: FitOptions) -> DatasetConfig:
     """Infer the format, the video folders, the window and the number of folds from the labels as they are now."""
     for name, path in options.model_dump(include={"regions", "sheet", "videos"}, exclude_none=True).items():
         if not as_path(path).exists():
-            raise UserError(f"{name}: {path} does not exist. Give its new location, or pass `--reset {name}`.")
+            option = "region" if name == "regions" else name
+            raise UserError(f"{path} does not exist. Give its new location with --{option}, or pass --reset {option}.")
 
     files = {name: Path(path) for name, path in editable_files(run, options, has_recordings=True).items()}
     existing = {name: path for name, path in files.items() if path.is_file()}
@@ -113,6 +115,7 @@ def infer_dataset(run: Path, options: FitOptions) -> DatasetConfig:
         regions=files["regions"] if "regions" in existing and read_regions(files["regions"]) else None,
         sheet=existing.get("sheet"),
         videos=options.videos,
+        renamed=options.renamed,
     )
     if options.window and not scan.recordings:
         raise UserError("--window applies to recordings, but these videos are read as clips. Pass `--reset window`.")
@@ -242,7 +245,8 @@ def held_out_timelines(spec: FitSpec, weights: Path | None, recordings: Sequence
         except OSError:
             # The disk with the videos may be unplugged.
             footage = spec.footage.get(recording_id(recording))
-        timelines.append(stored.get(footage.key) if footage else None)
+        timeline = stored.get(footage.key) if footage else None
+        timelines.append(timeline and replace(timeline, video=recording.file, region=recording.observation.region_name))
     return timelines
 
 

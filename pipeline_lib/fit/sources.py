@@ -16,14 +16,23 @@ from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.layout import FUSION, FUSION_REPORT, RunLayout
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.fit import BACKBONE_ALIASES, HEADER, FitSpec, run_layout
-from pipeline_lib.config.fit_options import FitOptions, LastFit, absolute_path, read_options, stored_path, write_options
+from pipeline_lib.config.fit_options import (
+    FitOptions,
+    KnownVideo,
+    LastFit,
+    absolute_path,
+    read_options,
+    stored_path,
+    write_options,
+)
 from pipeline_lib.data.video.regions import parse_regions, write_regions
 from pipeline_lib.fit.history import MODELS
+from pipeline_lib.fit.relink import known_videos, relink
 from pipeline_lib.fit.report import HELD_OUT
 from pipeline_lib.fit.run import RunState, infer_dataset, make_spec
 from pipeline_lib.models.pretrained import hub
 from pipeline_lib.utils.errors import UserError, nearest
-from pipeline_lib.utils.platforms import relative_path
+from pipeline_lib.utils.platforms import relative_path, shell_command
 from pipeline_lib.utils.storage import as_path, is_remote
 
 logger = logging.getLogger(__name__)
@@ -109,6 +118,7 @@ class PendingSources:
         self._run = run
         self._layout = RunLayout(run)
         self._uncommitted_files: list[Path] = []
+        self._videos: dict[str, KnownVideo] = {}
         self._given = {name: value for name, value in given.items() if value is not None}
         stored = read_options(run)
         self.is_new = stored is None
@@ -126,6 +136,7 @@ class PendingSources:
         if isinstance(labels, pd.DataFrame):
             path_column = values.get("columns", {}).get("path", "path")
             dataframe, values["videos"] = _dataframe_csv(labels, path_column, Path(self._given.pop("videos", "")))
+            values["renamed"] = None
             # Each DataFrame gets its own file, so that writing the config switches the labels in one atomic step.
             labels = run / f"{_DATAFRAME_PREFIX}-{hashlib.sha256(dataframe).hexdigest()[:8]}.csv"
         if stored is None or absolute_path(labels) != run.as_posix():
@@ -136,9 +147,12 @@ class PendingSources:
             was_dataframe = Path(stored.labels).name.startswith(_DATAFRAME_PREFIX)
             if not force and not (dataframe and was_dataframe):
                 self._check_same_source(as_path(stored.labels), as_path(values["labels"]))
-            if was_dataframe and not dataframe:
-                values["videos"] = self._given.get("videos")
+            has_own_videos = was_dataframe or stored.labels == stored.videos or as_path(values["labels"]).is_dir()
+            if has_own_videos and not dataframe:
+                values.update(videos=self._given.get("videos"), renamed=None)
         self.options = FitOptions.parse(values).map_paths(absolute_path)
+        if "videos" in self._given:
+            self.options = relink(run, self.options)
 
         if dataframe:
             file = Path(self.options.labels)
@@ -160,6 +174,8 @@ class PendingSources:
         if name not in names:
             raise UserError(f"--reset: `{name}` is not an option that a run stores. {nearest(name, names)}")
         values.pop(name, None)
+        if name == "videos":
+            values.pop("renamed", None)
         if name == "regions":
             self._given.setdefault("regions", [])
 
@@ -208,9 +224,22 @@ class PendingSources:
 
     def check(self, num_cores: int) -> FitSpec:
         """Read the labels and check the videos. Return a spec without encoders."""
-        dataset = infer_dataset(self._run, self.options)
-        self._compare_with_last_fit(dataset)
-        return make_spec(self._run, self.options, dataset, num_cores)
+        try:
+            dataset = infer_dataset(self._run, self.options)
+            self._compare_with_last_fit(dataset)
+            spec = make_spec(self._run, self.options, dataset, num_cores)
+        except UserError as error:
+            if not self._are_videos_missing():
+                raise
+            command = shell_command(["flowdistill", "fit", str(self._run), "--videos", "FOLDER"])
+            raise UserError(f"{error}\nIf you have moved or renamed videos, find them with `{command}`.") from None
+        self._videos = known_videos(spec)
+        return spec
+
+    def _are_videos_missing(self) -> bool:
+        state = RunState.read(self._run)
+        footage = state.spec.footage.values() if state else []
+        return any(not as_path(file).exists() for one in footage for file in one.files)
 
     def commit(self, state: RunState) -> FitSpec:
         """Store the options, labels and regions in the run together with its new state, and return the stored spec."""
@@ -224,7 +253,11 @@ class PendingSources:
         write_options(self._run, self.options)
 
         label_files = [stored_path(file, self._run) for file in spec.dataset.annotations.values() if file]
-        last = LastFit(folder=self._run.as_posix(), window=spec.window, label_files=label_files)
+        # A video that is missing now may be relinked later.
+        contents = {video.digest for video in self._videos.values()}
+        videos = {name: one for name, one in LastFit.read(self._run).videos.items() if one.digest not in contents}
+        videos |= self._videos
+        last = LastFit(folder=self._run.as_posix(), window=spec.window, label_files=label_files, videos=videos)
         write_bytes(self._layout.last_fit(), last.model_dump_json(indent=1).encode())
         state.model_copy(update={"spec": spec}).write()
         return spec

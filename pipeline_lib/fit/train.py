@@ -15,7 +15,7 @@ from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.provenance import check_companion, companion_digests, distribution_versions, make_record
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.fit import BACKBONE_ALIASES, FitSpec, encoder_names
-from pipeline_lib.config.fit_options import FitOptions
+from pipeline_lib.config.fit_options import FitOptions, stored_path
 from pipeline_lib.config.registry import PLUGINS
 from pipeline_lib.encoders.base import encoder_record, limited_threads
 from pipeline_lib.fit.assemble import Fitted
@@ -109,7 +109,9 @@ def _previous_model(spec: FitSpec) -> Path | None:
 def _save(spec: FitSpec, fitted: Fitted, folder: Path) -> Path:
     """Write a model with its results, predictions and report. Its metadata lists the footage that it was given."""
     write_json(folder / FUSION_RESULTS, asdict(fitted.results))
-    write_table(folder / FUSION_PREDICTIONS, fitted.predictions)
+    table = fitted.predictions
+    videos = [stored_path(video, spec.run) for video in table["video"].to_pylist()]
+    write_table(folder / FUSION_PREDICTIONS, table.set_column(table.column_names.index("video"), "video", [videos]))
     write_bytes(folder / FUSION_REPORT, fitted.report.encode())
 
     parameters = {"folds": spec.num_folds, "window": spec.window, "class_weights": spec.class_weights}

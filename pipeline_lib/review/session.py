@@ -35,8 +35,10 @@ from pipeline_lib.data.labels.edits import (
 )
 from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, MARKERS
 from pipeline_lib.data.labels.recording_edits import UNNAMED
+from pipeline_lib.data.labels.recordings import follow_videos
 from pipeline_lib.data.labels.sheet import Sheet, complete_sheet, set_subject, write_sheet
 from pipeline_lib.data.labels.tables import NO_CLASS, split_labels
+from pipeline_lib.data.listing.matching import FileIndex
 from pipeline_lib.data.video.regions import (
     ALL_VIDEOS,
     Region,
@@ -58,6 +60,7 @@ from pipeline_lib.review.recordings import Recordings
 from pipeline_lib.review.videos import ReviewVideo
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import stop_process_tree
+from pipeline_lib.utils.storage import as_path
 
 # A spreadsheet runs a cell that begins with one of these as a formula.
 _FORMULA_PREFIXES = ("=", "+", "-", "@")
@@ -132,7 +135,7 @@ class Session:
         """Read the results of the last ``fit``, and add its model to the curve."""
         spec = open_run(self.run)
         dataset = spec.dataset
-        self._video_folders = dataset.videos
+        self._dataset = dataset
         self._loaded_version = self._results_version()
         self.log = EditLog(spec.layout.edits())
         weights = current_model(self.run)
@@ -298,7 +301,7 @@ class Session:
     def _complete_sheet(self) -> Sheet:
         if self._sheet is None:
             raise UserError(f"{self.run.name} has no sheet. Only runs on recordings have one.")
-        return complete_sheet(self._sheet, self.recordings.observations)
+        return complete_sheet(self._sheet, self.recordings.observations, self._index().moved)
 
     def sheet(self) -> dict[str, Any]:
         """Return the study sheet for editing, with a row for each recording that the file does not list yet."""
@@ -329,20 +332,32 @@ class Session:
         if subject:
             check_name(subject)
         sheet = self._complete_sheet()
-        set_subject(sheet, self.recordings.edited([], video).observation, subject, self.recordings.observations)
+        set_subject(
+            sheet,
+            self.recordings.edited([], video).observation,
+            subject,
+            self.recordings.observations,
+            self._index().moved,
+        )
         self._replace_source(sheet.path, lambda: write_sheet(sheet))
+
+    def _index(self) -> FileIndex:
+        """Index the videos, which the sheet and the regions may still name by their former paths."""
+        folders = [folder for folder in self._dataset.videos if as_path(folder).is_dir()]
+        return FileIndex(folders, renamed=self._dataset.renamed if folders else None)
 
     def _read_regions(self) -> dict[str, list[Region]]:
         return read_regions(self._regions) if self._regions and self._regions.is_file() else {}
 
     def regions(self, video: ReviewVideo) -> list[Region]:
         """Return all regions of a video's file."""
-        return regions_for(self._read_regions(), video.file)
+        return regions_for(follow_videos(self._read_regions(), self._index()), video.file)
 
     def _portable_path(self, file: str) -> str:
         """Name a video by its path below the folder of videos, which stays valid when the project is moved."""
-        roots = [root for root in self._video_folders if file.startswith(f"{root}/")]
-        return file.removeprefix(f"{roots[0]}/") if roots else file
+        roots = [root for root in self._dataset.videos if file.startswith(f"{root}/")]
+        name = file.removeprefix(f"{roots[0]}/") if roots else file
+        return next((former for former, new in (self._dataset.renamed or {}).items() if new == name), name)
 
     def set_regions(self, video: ReviewVideo, boxes: Mapping[str, Sequence[float]], for_all: bool) -> None:
         """Replace the regions of a video's file. Each is then a recording that can be coded at once.
@@ -354,7 +369,12 @@ class Session:
         """
         if self._regions is None:
             raise UserError("Regions apply to recordings, but the videos of this run are clips.")
-        regions = {path: saved for path, saved in self._read_regions().items() if not names_video(path, video.file)}
+        index = self._index()
+        regions = {}
+        for path, saved in self._read_regions().items():
+            (current_path,) = follow_videos({path: saved}, index)
+            if not names_video(current_path, video.file):
+                regions[path] = saved
         drawn = [make_region(name, box, "Region") for name, box in boxes.items()]
         regions[ALL_VIDEOS if for_all else self._portable_path(video.file)] = drawn
         self._replace_source(self._regions, partial(write_regions, self._regions, regions))

@@ -89,7 +89,7 @@ def _label_studio_rows(path: Path, dataset: DatasetConfig, notes: LabelNotes) ->
     from pipeline_lib.data.labels.formats import read_rows
     from pipeline_lib.data.labels.recordings import find_file
 
-    index = FileIndex(dataset.videos)
+    index = FileIndex(dataset.videos, renamed=dataset.renamed)
     tasks: dict[str, CsvRow] = {}
     for row in read_rows(path, dataset.columns, notes):
         if row.origin not in tasks:

@@ -7,7 +7,7 @@ import statistics
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
+from pathlib import Path, PureWindowsPath
 from typing import Literal
 
 from pipeline_lib.artifacts.layout import MANIFEST
@@ -52,6 +52,7 @@ class _Options:
     regions: Path | None
     sheet: Path | None
     videos: str | None
+    renamed: dict[str, str] | None
 
     def open_table(self, path: Path, notes: LabelNotes | None = None) -> LabelTable:
         """Open a table with the user's columns and classes."""
@@ -266,6 +267,7 @@ def _scan_files(files: Mapping[str, Path], roots: list[str], options: _Options, 
         format="events" if events else "table",
         annotations=annotations,
         videos=roots,
+        renamed=options.renamed,
         columns=dict(options.columns),
         classes=list(options.classes),
         regions=str(options.regions) if events and options.regions else None,
@@ -323,6 +325,9 @@ def _scan_file(path: Path, options: _Options) -> DatasetScan:
             has_events = options.kind != "clips" and any(row.span for row in rows)
     else:
         names = options.open_table(path).paths()
+    if not has_events and all(PureWindowsPath(name).anchor and not Path(name).exists() for name in names):
+        # The list has absolute paths, and was moved together with its videos.
+        options = replace(options, renamed=options.renamed or {})
     roots = [options.videos] if options.videos else _roots(path, names)
     return _scan_files({"train": path}, roots, options, has_events)
 
@@ -334,10 +339,10 @@ def typical_seconds(files: Sequence[str]) -> float:
 
 
 def _scan_folder(folder: Path, options: _Options) -> DatasetScan:
-    roots = [str(folder)]
-    index = FileIndex(roots)
+    roots = [options.videos or str(folder)]
+    index = FileIndex(roots, renamed=options.renamed)
     if not index.num_files:
-        raise UserError(f"{folder}: there is no video in it. Looked for {' '.join(sorted(VIDEO_SUFFIXES))}.")
+        raise UserError(f"{roots[0]}: there is no video in it. Looked for {' '.join(sorted(VIDEO_SUFFIXES))}.")
     tables = _find_lists(folder, index, options)
     if tables:
         has_events = any(_has_events(table, options) for table in tables.values())
@@ -351,6 +356,7 @@ def _scan_folder(folder: Path, options: _Options) -> DatasetScan:
             "of labels in place of the folder."
         )
 
+    folder = as_path(roots[0])
     # Archives often unpack into an extra folder, next to a README.
     children = subfolders(folder)
     if len(children) == 1 and not any(class_videos(folder)) and any(class_videos(children[0])):
@@ -372,6 +378,7 @@ def scan_dataset(
     regions: Path | None = None,
     sheet: Path | None = None,
     videos: str | None = None,
+    renamed: dict[str, str] | None = None,
 ) -> DatasetScan:
     """Infer the configuration of a dataset, and read its labels. Videos without one are in the subset ``unlabeled``.
 
@@ -384,6 +391,7 @@ def scan_dataset(
         regions: A CSV of regions.
         sheet: The study sheet (docs/sheet.md), which need not exist yet.
         videos: The folder at which the paths in a label file start. By default, it is the folder of that file.
+        renamed: ``DatasetConfig.renamed``, if the videos were moved to that folder.
 
     Raises:
         UserError: If the labels cannot be read, or could be read in more than one way.
@@ -397,7 +405,7 @@ def scan_dataset(
     if has_sheet and kind == "clips":
         raise UserError(f"The sheet {sheet} describes recordings, so it cannot be combined with --kind clips.")
 
-    options = _Options("recordings" if has_sheet else kind, columns or {}, classes, regions, sheet, videos)
+    options = _Options("recordings" if has_sheet else kind, columns or {}, classes, regions, sheet, videos, renamed)
     if path.is_dir():
         scan = _scan_folder(path, options)
     elif path.suffix.lower() in VIDEO_SUFFIXES:

@@ -5,6 +5,8 @@ import shutil
 import textwrap
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
+from copy import deepcopy
+from dataclasses import replace
 from pathlib import Path
 
 from pipeline_lib.data.datasets.scan import MIN_RECORDING_SECONDS, DatasetScan, label_files, typical_seconds
@@ -96,7 +98,9 @@ def _unlisted(scan: DatasetScan, index: FileIndex) -> str:
     return f"{counted(len(names), 'video')} that the labels do not name: {first_few(names, 3)}" if names else ""
 
 
-def _warnings(scan: DatasetScan, source: Path) -> list[str]:
+def label_warnings(scan: DatasetScan, source: Path) -> list[str]:
+    """List the likely mistakes in the labels that were read from the file or folder ``source``."""
+    scan = replace(scan, notes=deepcopy(scan.notes))
     notes = scan.notes
     classes = [*scan.classes, ANNOTATED] if scan.recordings else scan.classes
     for names in _spellings(classes):
@@ -188,7 +192,7 @@ def describe_labels(scan: DatasetScan, source: Path) -> str:
     groups = [f"{group} ({count})" for group, count in Counter(_given_groups(scan)).most_common()]
     subsets = Counter(video.subsets[0] for video in scan.videos)
     regions = dict.fromkeys(video.region.name for video in scan.videos if video.region)
-    index = FileIndex(scan.dataset.videos)
+    index = FileIndex(scan.dataset.videos, renamed=scan.dataset.renamed)
     origin = scan.notes.format
     if origin == "no labels" and scan.dataset.edits and Path(scan.dataset.edits).exists():
         origin = "labeled in review"
@@ -209,7 +213,7 @@ def describe_labels(scan: DatasetScan, source: Path) -> str:
     ]
     if scan.dataset.edits and not scan.recordings and Path(scan.dataset.edits).exists():
         lines.append(("Edits", f"those in {scan.dataset.edits} are included"))
-    lines += [("Warning", warning) for warning in _warnings(scan, source)]
+    lines += [("Warning", warning) for warning in label_warnings(scan, source)]
     wrapper = textwrap.TextWrapper(shutil.get_terminal_size().columns, break_on_hyphens=False, break_long_words=False)
     wrapper.subsequent_indent = " " * 13
     return "\n".join(wrapper.fill(f"{title + ':':<13}{text}") for title, text in lines if text)

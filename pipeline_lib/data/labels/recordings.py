@@ -34,6 +34,7 @@ from pipeline_lib.data.labels.tables import parse_subset
 from pipeline_lib.data.labels.times import UNITS_HINT
 from pipeline_lib.data.listing.annotation_files import SUBSET_ALIASES, annotation_paths, raise_bad_rows
 from pipeline_lib.data.listing.matching import RAW_SUFFIXES, FileIndex, split_suffix
+from pipeline_lib.data.listing.moved import MovedVideos
 from pipeline_lib.data.listing.schema import UNLABELED, LabelNotes
 from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.data.video.playlist import END_TOLERANCE_SECONDS, probe_duration
@@ -57,6 +58,8 @@ def find_file(row: Row, index: FileIndex) -> tuple[str, bool]:
 
     A path from another computer is matched by its longest known end.
     """
+    if index.moved and len(moved := index.moved.find(row.path)) == 1:
+        return moved[0], False
     file = index.find(row.path)
     if file and any(os.path.normpath(as_path(root) / row.path) == os.path.normpath(file) for root in index.roots):
         return file, True
@@ -515,13 +518,27 @@ def _read_annotations(dataset: DatasetConfig, notes: LabelNotes) -> list[Row]:
     return renamed
 
 
+def follow_videos(regions: Regions, index: FileIndex) -> dict[str, list[Region]]:
+    """Update the paths of regions whose videos have been moved or renamed."""
+    if not index.num_files or not any(regions):
+        return {path: list(boxes) for path, boxes in regions.items()}
+    moved = index.moved or MovedVideos(index.roots[0], index.files(), {})
+    updated = {}
+    for path, boxes in regions.items():
+        is_outdated = index.moved or (PureWindowsPath(path).anchor and not Path(path).exists())
+        files = moved.find(path) if is_outdated else []
+        updated[index.relative(files[0]) if len(files) == 1 else path] = list(boxes)
+    return updated
+
+
 def _read_study(dataset: DatasetConfig, index: FileIndex, notes: LabelNotes) -> tuple[Regions, list[Entry]]:
     """Read the regions and the sheet, neither of which needs to exist."""
     regions = read_regions(Path(dataset.regions)) if dataset.regions and Path(dataset.regions).exists() else {}
+    regions = follow_videos(regions, index)
     if not dataset.sheet:
         return regions, []
 
-    entries = sheet_entries(read_sheet(Path(dataset.sheet)), regions, index.files(), index.roots[0])
+    entries = sheet_entries(read_sheet(Path(dataset.sheet)), regions, index.files(), index.roots[0], index.moved)
     for warning in entry_warnings(entries):
         notes.warn("{}", warning)
     return regions, entries
@@ -542,7 +559,7 @@ def read_recordings(dataset: DatasetConfig, notes: LabelNotes | None = None) -> 
         UserError: One error for all missing videos and all events outside their video.
     """
     notes = notes or LabelNotes()
-    index = FileIndex(dataset.videos)
+    index = FileIndex(dataset.videos, renamed=dataset.renamed)
     rows = _read_annotations(dataset, notes)
     if not dataset.annotations:
         notes.format = "no labels"

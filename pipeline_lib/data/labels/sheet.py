@@ -30,6 +30,7 @@ from pipeline_lib.data.listing.annotation_files import (
     read_header,
 )
 from pipeline_lib.data.listing.matching import VIDEO_SUFFIXES, FileIndex, is_hidden, split_suffix
+from pipeline_lib.data.listing.moved import MovedVideos
 from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.data.video.playlist import measure
 from pipeline_lib.data.video.probe import Probe
@@ -170,7 +171,8 @@ def real_path(file: str) -> str:
 class _VideoFinder:
     """Resolves the cells of the column ``file``: relative to the sheet, or else by the end of a video's path."""
 
-    def __init__(self, folder: Path, videos: Iterable[str]) -> None:
+    def __init__(self, folder: Path, videos: Iterable[str], moved: MovedVideos | None = None) -> None:
+        self._moved = moved
         self._folder = folder
         self._known = {real_path(video): video for video in videos}
         self._known_paths = _parsed_paths(self._known.values())
@@ -191,12 +193,28 @@ class _VideoFinder:
                 files.append(_absolute(child))
         return files
 
+    def _among_moved(self, name: str) -> list[str]:
+        """Find relinked videos. Their former names decide the playing order."""
+        if self._moved is None:
+            return []
+        files = self._moved.find(name)
+        if len(files) == 1:
+            return files
+        by_former_name = self._moved.expand(name)
+        if len({PurePosixPath(former).parent for former in by_former_name}) > 1:
+            return []
+        return [by_former_name[former] for former in sorted(by_former_name, key=natural_order)]
+
     def find(self, row: CsvRow) -> list[str]:
         """Return the files that a row names, in playing order."""
         files = []
         for name in map(str.strip, row["file"].replace("\\", "/").split("|")):
             if not name:
                 raise row.error("the column `file` is empty.")
+            if relinked := self._among_moved(name):
+                files += relinked
+                continue
+
             matches = self._on_disk(name) or _ending_in(name, self._known_paths) or _ending_in(name, self._nearby_paths)
             matches.sort(key=natural_order)
             if not matches:
@@ -344,7 +362,9 @@ def _rows_by_observation(sheet: Sheet) -> list[list[CsvRow]]:
     return list(groups.values())
 
 
-def sheet_entries(sheet: Sheet, regions: Regions, videos: Iterable[str] = (), root: str = "") -> list[Entry]:
+def sheet_entries(
+    sheet: Sheet, regions: Regions, videos: Iterable[str] = (), root: str = "", moved: MovedVideos | None = None
+) -> list[Entry]:
     """Turn the rows of a sheet into observations. No video is opened.
 
     Args:
@@ -352,11 +372,12 @@ def sheet_entries(sheet: Sheet, regions: Regions, videos: Iterable[str] = (), ro
         regions: The rectangles that the column ``region`` refers to.
         videos: Known video files, which a row may name by just the end of their path.
         root: The folder of a run's videos. A video in it keeps the name that it would have without a sheet.
+        moved: The videos of a run, if they were moved after the sheet was written.
 
     Raises:
         UserError: With the line of every row that matches no video or contradicts another row.
     """
-    finder = _VideoFinder(sheet.path.absolute().parent, videos if sheet.rows else ())
+    finder = _VideoFinder(sheet.path.absolute().parent, videos if sheet.rows else (), moved)
     entries = []
     problems = []
     for rows in _rows_by_observation(sheet):
@@ -462,13 +483,19 @@ def read_observations(
     return observations
 
 
-def set_subject(sheet: Sheet, observation: Observation, subject: str, observations: Sequence[Observation]) -> None:
+def set_subject(
+    sheet: Sheet,
+    observation: Observation,
+    subject: str,
+    observations: Sequence[Observation],
+    moved: MovedVideos | None = None,
+) -> None:
     """Change the subject of one observation in the result of ``complete_sheet``.
 
     Raises:
         UserError: If the observation shares its row with other regions.
     """
-    finder = _VideoFinder(sheet.path.absolute().parent, (file for one in observations for file in one.files))
+    finder = _VideoFinder(sheet.path.absolute().parent, (file for one in observations for file in one.files), moved)
     column = next(column for column in sheet.columns if _role(column) == "subject")
     for group in _rows_by_observation(sheet):
         first = group[0]
@@ -481,15 +508,16 @@ def set_subject(sheet: Sheet, observation: Observation, subject: str, observatio
     raise UserError(f"{observation.title} has no row of its own in the sheet. Add one under Sheet.")
 
 
-def complete_sheet(path: Path, observations: Sequence[Observation]) -> Sheet:
+def complete_sheet(path: Path, observations: Sequence[Observation], moved: MovedVideos | None = None) -> Sheet:
     """Read a sheet for editing, and add the standard columns and a row for each video that it does not list yet.
 
     Args:
         path: The sheet, which need not exist.
         observations: All observations of the run.
+        moved: The videos of the run, if they were moved after the sheet was written.
     """
     sheet = read_sheet(path)
-    finder = _VideoFinder(path.absolute().parent, (file for one in observations for file in one.files))
+    finder = _VideoFinder(path.absolute().parent, (file for one in observations for file in one.files), moved)
     listed = set()
     spellings = {}
     for group in _rows_by_observation(sheet):

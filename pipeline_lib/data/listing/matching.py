@@ -4,7 +4,7 @@ import hashlib
 import os
 import stat
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import closing
 from itertools import takewhile
 from pathlib import Path
@@ -13,10 +13,11 @@ from typing import Any
 from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.config.data import Filter
 from pipeline_lib.data.listing.annotation_files import composed, read_lines
+from pipeline_lib.data.listing.moved import MovedVideos
 from pipeline_lib.data.listing.schema import ListedVideo
 from pipeline_lib.data.video.content import hash_file
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.platforms import forward_slashes, normalize_path
+from pipeline_lib.utils.platforms import forward_slashes, normalize_path, relative_path
 from pipeline_lib.utils.storage import as_path, is_remote
 
 RAW_SUFFIXES = frozenset([".h264", ".264", ".h265", ".265", ".hevc", ".mjpeg", ".mjpg", ".m2v"])
@@ -155,9 +156,15 @@ def _spelling(label: str) -> str:
 
 
 class FileIndex:
-    """Index of video files (with ``folders``, of frame directories) by path and by name. Earlier ``roots`` win."""
+    """An index of video files by path and by name.
 
-    def __init__(self, roots: Sequence[str], folders: bool = False) -> None:
+    Args:
+        roots: The directories to search. If a name occurs in several of them, the first one wins.
+        folders: Index directories of frames instead of files.
+        renamed: ``DatasetConfig.renamed``, if the videos were moved after they had been annotated.
+    """
+
+    def __init__(self, roots: Sequence[str], folders: bool = False, renamed: Mapping[str, str] | None = None) -> None:
         self.roots = [as_path(root).as_posix() for root in roots]
         self.folders = folders
         self._paths: dict[str, str] = {}
@@ -174,13 +181,17 @@ class FileIndex:
                 self._paths.setdefault(composed(path), path)
                 name = composed(path.rsplit("/", 1)[1])
                 self._by_stem[name if folders else split_suffix(name)[0]].append(path)
+        self.moved = None if renamed is None else MovedVideos(self.roots[0], self.files(), renamed)
 
     def file(self, path: str) -> Path:
         """Return a video's ``Path``. In object storage it has its status from the listing, which saves a request."""
         return self._objects.get(path) or as_path(path)
 
     def relative(self, path: str) -> str:
-        """Return an indexed path relative to the first root, or unchanged if it is below another root."""
+        """Return an indexed path relative to the first root, so that it stays valid when the project is moved."""
+        is_local = not is_remote(path) and not is_remote(self.roots[0])
+        if is_local and not path.startswith(_prefix(self.roots[0])):
+            return relative_path(path, self.roots[0])
         return path.removeprefix(_prefix(self.roots[0]))
 
     def about(self) -> str:
@@ -197,6 +208,8 @@ class FileIndex:
         same name, prefer one in a directory named after one of ``labels``, then one with the given suffix, then root
         order.
         """
+        if self.moved and len(files := self.moved.find(name)) == 1:
+            return files[0]
         if is_remote(name):
             return self._paths.get(str(as_path(name)))
 

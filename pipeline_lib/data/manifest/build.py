@@ -220,7 +220,7 @@ def _reject_same_files(videos: Iterable[ListedVideo]) -> Iterator[ListedVideo]:
 def _with_paths(videos: Sequence[ListedVideo], dataset: DatasetConfig) -> tuple[list[ListedVideo], FileIndex]:
     """Match the videos to files, and return them with the index of the video folders."""
     folders = FORMATS[dataset.format].folders_of_frames
-    index = FileIndex(dataset.videos, folders)
+    index = FileIndex(dataset.videos, folders, dataset.renamed)
     if dataset.probe == "none" and not dataset.videos:
         paths = [video.names[0] if "." in video.names[0] else f"{video.names[0]}.mp4" for video in videos]
     else:

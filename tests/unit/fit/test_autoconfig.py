@@ -7,12 +7,12 @@ import numpy as np
 import pandas as pd
 import pytest
 import yaml
+from pipeline_lib.fit.autoconfig import FitOptions, check_output, read_options, write_config
 from small_fit import square_frames, write_clips, write_video
 
 from flowdistill import fit
 from pipeline_lib.data.datasets.events import listed_recordings
 from pipeline_lib.data.video.regions import parse_regions, read_regions, write_regions
-from pipeline_lib.fit.autoconfig import FitOptions, check_output, read_options, write_config
 from pipeline_lib.utils.errors import UserError
 
 

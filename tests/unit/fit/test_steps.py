@@ -72,7 +72,7 @@ def test_overlapping_classes_get_a_chain_each_and_one_recording_is_split_by_time
     assert list(np.flatnonzero(splits.folds[1].train)) == [*range(40 - GAP_STEPS), *range(80 + GAP_STEPS, 120)]
 
 
-def test_each_step_is_held_out_once_and_only_known_ones_have_weight(steps):
+def test_each_step_is_held_out_once_and_only_known_ones_have_weight(steps, spec):
     splits, is_split_by_time = split_steps(spec, steps)
     assert (is_split_by_time, splits.held_out, len(splits.folds)) == (False, "validation", 2)
     assert (sum(split.held_out.astype(int) for split in splits.all) == 1).all()
