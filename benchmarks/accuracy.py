@@ -28,6 +28,7 @@ from sklearn.model_selection import GridSearchCV, GroupKFold, StratifiedGroupKFo
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
+from flowdistill import FitResult
 from pipeline_lib.metrics.intervals import bootstrap, paired_interval
 
 FLOWDISTILL = [sys.executable, "-m", "pipeline_lib"]
@@ -128,7 +129,7 @@ def run_fit(table: pd.DataFrame, run: Path, options: list[str]) -> tuple[pd.Seri
     subprocess.run([*FLOWDISTILL, "fit", listing, "-o", run, *options], check=True, stdout=sys.stderr)
     seconds = sum(os.times()[2:4]) - before
     predictions = pd.read_csv(run / "held_out.csv", dtype=str, index_col="video")["prediction"]
-    return predictions, json.loads((run / "output/fusions/model/results.json").read_text()), seconds
+    return predictions, json.loads(FitResult.load(run).weights.with_name("results.json").read_text()), seconds
 
 
 def measure(media: Path, dataset: str, output: Path, options: list[str]) -> dict:

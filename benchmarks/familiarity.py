@@ -7,30 +7,25 @@ turn. The default model flags what either kind of features flags, and `--backbon
 """
 
 import argparse
-from contextlib import chdir
 from pathlib import Path
 
 import numpy as np
 import pandas as pd
 from common import emit
 
-from pipeline_lib.config.fit import NAME
-from pipeline_lib.config_loader.load import find_project
 from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.fit.heads import Neighbors, fit_neighbors
-from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.fit.run import open_run
 
 FEATURES = ("appearance.global", "motion.mirrored")
 
 
 def read_run(run: Path) -> tuple[dict[str, np.ndarray], np.ndarray]:
     """Return a run's features (N, D) by name, and the groups (N,) of its videos."""
-    project = find_project().absolute()
-    with chdir(run):
-        plan = load_plan(project, [Path("config.yaml")], requested=())
-        store = FeatureStore(plan.fusion(NAME), plan.layout)
-        groups = pd.read_parquet(plan.layout.manifest("videos")).set_index("id")["group"][store.ids]
-        return {name: store.features(name, store.ids) for name in FEATURES}, groups.to_numpy(str)
+    spec = open_run(run)
+    store = FeatureStore(spec)
+    groups = pd.read_parquet(spec.manifest / "manifest.parquet").set_index("id")["group"][store.ids]
+    return {name: store.features(name, store.ids) for name in FEATURES}, groups.to_numpy(str)
 
 
 def is_unfamiliar(neighbors: Neighbors, features: np.ndarray) -> np.ndarray:

@@ -13,7 +13,6 @@ annotated recordings, as from benchmarks/timeline.py. No video is decoded.
 """
 
 import argparse
-from contextlib import chdir
 from dataclasses import replace
 from pathlib import Path
 
@@ -22,16 +21,15 @@ from common import emit, log
 from scipy.stats import sem
 
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.fit import NAME, FusionSpec
-from pipeline_lib.config_loader.load import find_project
+from pipeline_lib.config.fit import FitSpec
 from pipeline_lib.data.labels.events import Span, active, is_within, merge_spans
 from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.fit.clips import LabeledVideos, predict_held_out
 from pipeline_lib.fit.cross_validation import cross_validate
+from pipeline_lib.fit.run import open_run
 from pipeline_lib.fit.timelines import Steps, choose_decoder, split_steps
 from pipeline_lib.inference.timeline import Timeline
 from pipeline_lib.metrics.segmentation import segmental_f1
-from pipeline_lib.orchestration.plan import Plan, load_plan
 from pipeline_lib.review.recordings import rank_spans
 from pipeline_lib.review.selection import choose_batch, label_margins, leave_one_out, project
 
@@ -43,10 +41,10 @@ WATCHED_FRACTIONS = (0.1, 0.2, 0.3)
 class Simulation:
     """The videos and features of the run in the current folder."""
 
-    def __init__(self, plan: Plan) -> None:
-        self.spec: FusionSpec = plan.fusion(NAME)
-        self.store = FeatureStore(self.spec, plan.layout)
-        manifest = read_table(plan.layout.manifest(self.spec.fusion.dataset)).to_pandas()
+    def __init__(self, spec: FitSpec) -> None:
+        self.spec = spec
+        self.store = FeatureStore(self.spec)
+        manifest = read_table(spec.manifest / "manifest.parquet").to_pandas()
         self.videos = LabeledVideos.from_manifest(manifest[manifest["id"].isin(self.store.ids)])
         ids = list(self.videos.table["id"])
         self.train = self.videos.rows(self.spec.final_split, "train")
@@ -57,7 +55,7 @@ class Simulation:
 
     def accuracy(self, train: np.ndarray) -> float:
         """Train on some rows as `fit` does, and return the test accuracy in percent."""
-        split = self.videos.split(train, self.test, self.spec.fusion.class_weights)
+        split = self.videos.split(train, self.test, self.spec.class_weights)
         predictions = predict_held_out(self.videos, cross_validate(self.videos.targets, [split], self.store)[split])
         return 100 * float(np.mean(predictions.decisions == self.videos.labels[self.test]))
 
@@ -104,10 +102,10 @@ def measure(simulation: Simulation, per_class: int, num_draws: int, num_planting
 class Coding:
     """The recordings and features of the run in the current folder. Masks have one entry per step."""
 
-    def __init__(self, plan: Plan) -> None:
-        self.spec = plan.fusion(NAME)
-        self.store = FeatureStore(self.spec, plan.layout)
-        self.steps = Steps(self.spec, plan.layout, self.store)
+    def __init__(self, spec: FitSpec) -> None:
+        self.spec = spec
+        self.store = FeatureStore(self.spec)
+        self.steps = Steps(self.spec, self.store)
         splits, is_split_by_time = split_steps(self.spec, self.steps)
         if is_split_by_time:
             raise SystemExit(f"{Path.cwd()} needs events in several groups.")
@@ -122,7 +120,7 @@ class Coding:
         steps = self.steps
         ids = self.ids(shown)
         is_predicted = np.isin(steps.targets.ids, ids)[steps.targets.videos] & ~train
-        split = steps.split(train, is_predicted, self.spec.fusion.class_weights)
+        split = steps.split(train, is_predicted, self.spec.class_weights)
         model = cross_validate(steps.targets, [split], self.store)[split]
         decoder = choose_decoder(steps, model, self.store.specs.values())
 
@@ -188,17 +186,15 @@ def main() -> None:
     parser.add_argument("--draws", type=int, default=10, help="simulated users; for recordings, at most one per fold")
     parser.add_argument("--plantings", type=int, default=20, help="sets of wrong labels")
     arguments = parser.parse_args()
-    project_folder = find_project().absolute()
     results = {}
     for run in arguments.runs:
-        with chdir(run):
-            plan = load_plan(project_folder, [Path("config.yaml").absolute()], requested=())
-            if plan.fusion(NAME).window:
-                scores = Coding(plan).measure(arguments.draws)
-                conditions = {"run": run.name, "draws": arguments.draws, **scores}
-                emit("labeling_f1", scores["chosen"], "%", scores["all"], conditions=conditions)
-                continue
-            results[run.name] = measure(Simulation(plan), arguments.per_class, arguments.draws, arguments.plantings)
+        spec = open_run(run)
+        if spec.window:
+            scores = Coding(spec).measure(arguments.draws)
+            conditions = {"run": run.name, "draws": arguments.draws, **scores}
+            emit("labeling_f1", scores["chosen"], "%", scores["all"], conditions=conditions)
+            continue
+        results[run.name] = measure(Simulation(spec), arguments.per_class, arguments.draws, arguments.plantings)
         log(f"{run.name}: {results[run.name]}")
     if not results:
         return

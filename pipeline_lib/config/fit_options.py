@@ -9,7 +9,7 @@ import os
 import textwrap
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from pathlib import Path
+from pathlib import Path, PureWindowsPath
 from typing import Any, Literal, Self
 
 import yaml
@@ -228,6 +228,17 @@ def annotation_files(run: Path) -> list[Path]:
         return []
     files = [options.labels, *map(path_resolver(run), LastFit.read(run).label_files)]
     return [Path(file) for file in files if Path(file).is_file()]
+
+
+def locate_backbone(backbone: str, weights: Path) -> str:
+    """Return where a model's backbone is now. Its folder may have been moved together with the model's run."""
+    if PureWindowsPath(backbone).anchor and not Path(backbone).exists():
+        # The weights are either directly in the run, or in models/NUMBER/.
+        for folder in weights.absolute().parents[:3]:
+            options = read_options(folder)
+            if options and options.backbone and Path(options.backbone).is_dir():
+                return options.backbone
+    return backbone
 
 
 def run_plugins(run: Path) -> list[str]:

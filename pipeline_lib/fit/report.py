@@ -5,6 +5,7 @@ import re
 import shutil
 import textwrap
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -15,6 +16,7 @@ from markupsafe import Markup
 from pipeline_lib.artifacts.atomic import atomic_path, write_bytes
 from pipeline_lib.artifacts.layout import FUSION_PREDICTIONS, FUSION_REPORT
 from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.config.fit_options import path_resolver
 from pipeline_lib.config.measures import HeldOutError
 from pipeline_lib.data.manifest.data_checks import findings_html, read_findings
 from pipeline_lib.fit.evaluation import FitEvaluation, read_results
@@ -334,15 +336,18 @@ def publish(model: Path, folder: Path, run: str) -> None:
     page = re.sub(r"(<code>flowdistill \w+) RUN\b", lambda match: f"{match[1]} {html.escape(run)}", page)
     write_bytes(folder / FUSION_REPORT, page.encode("utf-8", "backslashreplace"))
 
+    resolve = path_resolver(folder)
     results = read_results(model)
     if results.finds_events:
         # These import matplotlib, which the job of a model of clips does not need.
         from pipeline_lib.inference.timeline import read_timelines
         from pipeline_lib.report.timelines import write as write_timelines
 
-        write_timelines(folder / HELD_OUT, read_timelines(model.with_name(FUSION_PREDICTIONS)))
+        timelines = read_timelines(model.with_name(FUSION_PREDICTIONS))
+        write_timelines(folder / HELD_OUT, [replace(timeline, video=resolve(timeline.video)) for timeline in timelines])
     else:
-        write_held_out(folder / HELD_OUT, read_table(model.with_name(FUSION_PREDICTIONS)).to_pandas(), results)
+        predictions = read_table(model.with_name(FUSION_PREDICTIONS)).to_pandas()
+        write_held_out(folder / HELD_OUT, predictions.assign(video=predictions["video"].map(resolve)), results)
 
 
 def write_held_out(path: Path, predictions: pd.DataFrame, results: FitEvaluation) -> None:

@@ -90,8 +90,10 @@ def _dataframe_csv(labels: pd.DataFrame, path_column: str, start: Path) -> tuple
 
 def _pin(backbone: str) -> str:
     """Resolve a backbone to a fixed revision on the Hub, or to an absolute folder. No weights are downloaded."""
+    if backbone in BACKBONE_ALIASES and not Path(backbone, "config.json").is_file():
+        return backbone
     try:
-        return backbone if backbone in BACKBONE_ALIASES else hub.pin(backbone)
+        return hub.pin(backbone)
     except UserError as error:
         raise UserError(f"--backbone: {error} Alternatively, `--backbone none` needs no download.") from None
 

@@ -8,6 +8,7 @@ import copy
 import io
 import json
 import logging
+import os
 import tempfile
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -24,6 +25,7 @@ from torch import Tensor, nn
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.provenance import read_metadata
+from pipeline_lib.config.fit_options import stored_path
 from pipeline_lib.config.registry import CHANNELS, streams
 from pipeline_lib.data.video import reader, timing, views
 from pipeline_lib.inference.adapters import Adapter, ClipAdapter, EventAdapter, ViewAdapter
@@ -170,7 +172,7 @@ def export_model(adapter: Adapter, weights: Path, folder: Path, onnx: bool) -> N
 
     if isinstance(adapter, ViewAdapter) and adapter.layout and can_be_written(adapter.layout.root):
         with adapter.layout.export_log().open("ab") as log:
-            log.write(bytes(folder.resolve()) + b"\n")
+            log.write(os.fsencode(stored_path(folder, adapter.layout.run)) + b"\n")
 
 
 def _describe_experiment(adapter: ClipAdapter, weights: Path, metadata: Mapping[str, Any]) -> dict[str, Any]:

@@ -8,7 +8,7 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, check_not_imported
 from pipeline_lib.config.fit import FusedConfig, find_model, run_layout
-from pipeline_lib.config.fit_options import run_plugins
+from pipeline_lib.config.fit_options import locate_backbone, run_plugins
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.encoders.fitted_model import FusedModel
 from pipeline_lib.evaluation.evaluate import load_trained
@@ -119,7 +119,9 @@ def _load_fused_model(path: Path, backbone: str | Path | None, device: str) -> F
             raise UserError(f"{path} uses no backbone, so it cannot take {backbone}.")
         return FusedModel(config, tensors, choose_device(device))
     try:
-        folder = fetch(str(backbone or config.backbone), config.encoders["appearance"].identity["backbone"])
+        folder = fetch(
+            str(backbone or locate_backbone(config.backbone, path)), config.encoders["appearance"].identity["backbone"]
+        )
     except UserError as error:
         hint = "If the backbone is in another folder, pass it as --backbone, or as `backbone` to load_model."
         raise UserError(str(error) if backbone else f"{error} {hint}") from None

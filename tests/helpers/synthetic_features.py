@@ -7,11 +7,23 @@ import pandas as pd
 import scipy.sparse
 import torch
 
-from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.config.fit import FeatureSpec, FitSpec, HeadOptions
+from pipeline_lib.artifacts.checksums import file_digest
+from pipeline_lib.config.data import DatasetConfig, FrameFormat
+from pipeline_lib.config.fit import EncoderOptions, FeatureSpec, FitSpec, Footage, HeadOptions
+from pipeline_lib.encoders.base import encoder_record
 from pipeline_lib.fit.clips import ClipModels, LabeledVideos
 
 SPEC = FitSpec(run=Path(), dataset=DatasetConfig(format="table", cross_validation=3), manifest=Path())
+
+
+def motion_spec(run: Path, videos: list[Path], window: float | None, **settings: object) -> FitSpec:
+    """Describe the real motion features of videos at 15 fps, without the data checks that `fit` would run first."""
+    footage = {}
+    for video in videos:
+        footage[video.stem] = Footage(contents=(file_digest(video),), files=(str(video),), probe={"fps": 15.0})
+    encoder = encoder_record("motion", EncoderOptions(window=window), FrameFormat(jpeg_quality=100))
+    dataset = DatasetConfig(format="events" if window else "table", window=window, **settings)
+    return FitSpec(run=run, dataset=dataset, manifest=run, footage=footage, encoders={"motion": encoder})
 
 
 class SyntheticFeatures:

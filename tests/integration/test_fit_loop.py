@@ -8,10 +8,12 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import chdir
 from pathlib import Path
 
 import numpy as np
 import pandas as pd
+import psutil
 import pytest
 from model_card import follow_card
 from sklearn.linear_model import RidgeClassifier
@@ -20,9 +22,20 @@ from tiny_backbones import tiny_backbone
 
 from flowdistill import FitResult, RunFeatures, fit, load_model
 from pipeline_lib.__main__ import main
-from pipeline_lib.artifacts.stage import read_sidecar
+from pipeline_lib.config.fit_options import read_options
+from pipeline_lib.fit.history import saved_models
+from pipeline_lib.fit.status import read_status
 
 FIT = ("fit", "my clips", "-o", "my run", "--backbone", "none")
+POOL_SCRIPT = """
+import signal
+import flowdistill
+from pipeline_lib.fit import extract
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+extract.MIN_WORK_PER_PROCESS["clips"] = 1
+extract.Embedder = None  # This process must not compute any features itself.
+"""
 
 
 @pytest.fixture(scope="module")
@@ -30,29 +43,15 @@ def fitted(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("fit")
     write_clips(folder / "my clips", range(6))
     write_clips(folder / "new", range(6, 8))
-    flowdistill(folder, *FIT)
+    with chdir(folder):
+        assert main(FIT) == 0
     return folder
 
 
 @pytest.fixture
 def copied(fitted: Path, tmp_path: Path) -> Path:
     shutil.copytree(fitted, tmp_path, dirs_exist_ok=True, symlinks=True)
-    for file in (tmp_path / "my run/config.yaml", tmp_path / "my run/.options.json"):
-        file.write_text(file.read_text().replace(str(fitted), str(tmp_path)))
     return tmp_path
-
-
-def num_decoded(run: Path) -> int:
-    """Count the videos that the latest jobs have decoded, for the manifest or for their features."""
-    (shard,) = run.glob("output/embeddings/videos/*/*/*.parquet")
-    probed = read_sidecar(run / "output/manifests/videos/summary.json")["figures"]["probed"]
-    return max(probed, read_sidecar(shard)["figures"]["videos_decoded"])
-
-
-def runs_a_job(folder: Path) -> bool:
-    before = set(folder.glob("my run/output/logs/**/*.log"))
-    flowdistill(folder, *FIT)
-    return set(folder.glob("my run/output/logs/**/*.log")) != before
 
 
 def test_motion_alone_tells_rising_from_falling(fitted: Path) -> None:
@@ -63,7 +62,6 @@ def test_motion_alone_tells_rising_from_falling(fitted: Path) -> None:
     probabilities = held_out[[f"probability_{name}" for name in CLASSES]].to_numpy()
     assert list(np.take(CLASSES, probabilities.argmax(axis=1))) == list(held_out["label"])
     assert "flowdistill export &#x27;my run&#x27;" in (fitted / "my run/report.html").read_text()
-    assert not (fitted / "my run/output/frames").exists()
 
 
 def test_predict_and_the_export_agree_on_new_videos(fitted: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -91,8 +89,7 @@ def test_a_running_or_killed_refit_leaves_the_model(copied: Path) -> None:
     (copied / "my clips/fall").rename(copied / "my clips/drop")
 
     with subprocess.Popen([sys.executable, "-m", "pipeline_lib", *FIT], cwd=copied, start_new_session=True) as refit:
-        # The job begins by setting its earlier result aside.
-        while (run / "output/fusions/model/model.safetensors").exists():
+        while read_status(run).stage != "training":
             assert refit.poll() is None
             time.sleep(0.01)
         os.killpg(refit.pid, signal.SIGKILL)
@@ -113,42 +110,38 @@ def test_two_frames_per_clip_suffice(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_refit_decodes_only_new_videos_and_reports_the_wrong_label(copied: Path) -> None:
+@pytest.mark.parametrize("option", ["cores=2", "profile='default'"], ids=["process_pool", "snakemake"])
+def test_other_processes_give_the_same_model_from_an_unguarded_script(copied: Path, option: str) -> None:
     run = copied / "my run"
-    (copied / "my clips/fall/fall03x.mp4").rename(copied / "my clips/rise/renamed.mp4")
-    flowdistill(copied, *FIT)
-    assert num_decoded(run) == 0
-    wrong = pd.read_csv(run / "held_out.csv").query("label != prediction")
-    assert str(copied / "my clips/rise/renamed.mp4") in list(wrong["video"])
-    assert (run / "report.html").read_text().count('class="strip-player"') == len(wrong)
-
-    write_clips(copied / "my clips", range(8, 10))
-    flowdistill(copied, *FIT)
-    assert num_decoded(run) == 4
-    assert len(pd.read_csv(run / "held_out.csv")) == 16
-
-    (copied / "my clips/rise/renamed.mp4").unlink()
-    flowdistill(copied, *FIT)
-    flowdistill(copied, "gc", "my run", "--yes")
-    assert len(list(run.rglob(".videos/*/*.npz"))) == 15
-    assert not runs_a_job(copied)
+    shutil.rmtree(run / "cache")
+    (copied / "script.py").write_text(f"{POOL_SCRIPT}flowdistill.fit('my run', {option})")
+    subprocess.run([sys.executable, "script.py"], cwd=copied, check=True)
+    assert list(saved_models(run)) == [1]
 
 
 @pytest.mark.slow
-def test_the_same_command_does_nothing_and_lost_results_come_back_equal(fitted: Path) -> None:
-    model = fitted / "my run/output/fusions/model/model.safetensors"
-    before = model.read_bytes()
-    assert not runs_a_job(fitted)
-    model.unlink()
-    shutil.rmtree(fitted / "my run/output/embeddings")
-    flowdistill(fitted, *FIT)
-    assert model.read_bytes() == before
-    assert main(["verify", str(fitted / "my run/output")]) == 0
+@pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGKILL], ids=["ctrl_c", "kill"])
+def test_a_stopped_pool_leaves_no_worker_and_resumes(copied: Path, stop: signal.Signals) -> None:
+    def stored() -> dict[Path, int]:
+        return {path: path.stat().st_mtime_ns for path in run.glob("cache/features/*/*.npz")}
 
+    run = copied / "my run"
+    shutil.rmtree(run / "cache")
+    with psutil.Popen(
+        [sys.executable, "-c", f"{POOL_SCRIPT}flowdistill.fit('my run', cores=2)"], cwd=copied
+    ) as process:
+        while not stored():
+            assert process.poll() is None
+            time.sleep(0.02)
+        workers = process.children(recursive=True)
+        process.send_signal(stop)
+    _, alive = psutil.wait_procs(workers, timeout=10)
+    assert all(worker.status() == psutil.STATUS_ZOMBIE for worker in alive)
+    assert read_status(run).stage == ("interrupted" if stop == signal.SIGINT else "features")
 
-def test_other_options_do_not_silently_resume(fitted: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["fit", str(fitted / "my clips"), "-o", str(fitted / "my run"), "--folds", "2"]) == 2
-    assert "--force" in capsys.readouterr().err
+    finished = stored()
+    assert fit(run).weights == saved_models(run)[1]
+    assert finished.items() < stored().items()
 
 
 @pytest.mark.slow
@@ -165,7 +158,7 @@ def test_several_labels_per_clip_need_both_branches(tmp_path: Path) -> None:
         rows.append(f"{seed}x.mp4,{'|'.join(labels)}")
     (tmp_path / "labels.csv").write_text("\n".join(rows[:25]))
     flowdistill(tmp_path, "fit", "labels.csv", "-o", "run", "--backbone", tiny_backbone("vit", tmp_path / "vit"))
-    results = json.loads((tmp_path / "run/output/fusions/model/results.json").read_text())
+    results = json.loads((tmp_path / "run/models/1/results.json").read_text())
     assert results["models"]["appearance + motion"]["map"] > 0.95
     flowdistill(tmp_path, "predict", "run", "27x.mp4", "24x.mp4", "-o", "out.csv")
     table = pd.read_csv(tmp_path / "out.csv")
@@ -206,13 +199,13 @@ def test_a_dataframe_is_fitted_and_no_model_is_lost(
     model = Path("run/model.safetensors")
     load_model("run").export("elsewhere", onnx=False)
 
-    # With one group there is nothing to hold out, which only the fusion job finds.
+    # With one group there is nothing to hold out, which only the training step finds.
     too_few = fit(labels.assign(label=["fall", *[""] * 6, "rise"], group="a"), "run", backbone="none")
     assert too_few.needs and too_few.weights is None
     assert model.read_bytes() == first.weights.read_bytes()
 
     labels.assign(path=[video.absolute() for video in videos], label=labels["label"].str.upper()).to_csv(
-        "run/.dataframe.csv", index=False
+        read_options(Path("run")).labels, index=False
     )
     printed = flowdistill(tmp_path, "fit", "run")
     assert len(printed.splitlines()) <= 15 and "flowdistill export run -o elsewhere" in printed

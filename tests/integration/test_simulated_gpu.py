@@ -16,7 +16,6 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
-import yaml
 from packed_boxes import make_packed_boxes, tiny_detector
 from packed_set import PackedSet, make_packed_set, measure_strengths, tiny_modist, tiny_teacher, tiny_training
 from simulated_gpu import counters, environment, on_gpus, server
@@ -30,6 +29,7 @@ from pipeline_lib.data.loading.dataset import clip_loader
 from pipeline_lib.data.loading.transport import empty_clips
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.evaluation.evaluate import evaluate
+from pipeline_lib.fit.run import open_run
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.motion.extract import decode_frame, extract_motion
 from pipeline_lib.objectives import classification
@@ -507,9 +507,7 @@ def test_fit_and_predict_run_on_two_gpus(flowdistill, media, tmp_path):
     tiny_backbone("xclip", tmp_path / "xclip")
     fit = ("fit", "videos", "-o", "run", "--backbone", "xclip", "--folds", "2")
     flowdistill(*fit)
-    assert yaml.safe_load((tmp_path / "run" / "config.yaml").read_text())["fusions"]["model"]["int8"] is False
-    (sidecar,) = tmp_path.glob("run/output/embeddings/videos/*/*/*.run.json")
-    assert "gpu" in json.loads(sidecar.read_text())
+    assert open_run(tmp_path / "run").encoders["appearance"].identity["int8"] is False
     tables = []
     for device in ("cuda", "cpu"):
         flowdistill("predict", "run", "videos/grooming", "--device", device, "-o", f"{device}.csv")

@@ -16,6 +16,7 @@ import pandas as pd
 import pytest
 from small_fit import flowdistill, write_video
 
+from flowdistill import FitResult
 from pipeline_lib import Region, load_model
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.inference.video import open_stream
@@ -55,7 +56,7 @@ def assert_finds_the_events(path: Path) -> None:
 
 
 def test_one_recording_is_split_by_time_and_only_annotated_time_is_scored(folder: Path) -> None:
-    results = json.loads((folder / "run/output/fusions/model/results.json").read_text())
+    results = json.loads(FitResult.load(folder / "run").weights.with_name("results.json").read_text())
     assert results["is_split_by_time"] and results["thresholds"]["0.5"]["events"] == 10
     assert results["models"]["timeline"]["f1_50"] > 0.9
 
@@ -168,7 +169,7 @@ def test_a_live_stream_skips_windows_but_no_prediction(folder: Path, monkeypatch
 
 def test_a_refit_with_overlapping_labels_decodes_nothing(folder: Path) -> None:
     def stored() -> dict[Path, int]:
-        return {path: path.stat().st_mtime_ns for path in folder.glob("run/output/embeddings/.videos/*/*.npz")}
+        return {path: path.stat().st_mtime_ns for path in folder.glob("run/cache/features/*/*.npz")}
 
     before = stored()
     labels = pd.read_csv(folder / "events.csv")

@@ -15,8 +15,10 @@ import pytest
 from documents import REPOSITORY, blocks
 from playwright.sync_api import sync_playwright
 
+from flowdistill import FitResult
 from pipeline_lib import load_model
 from pipeline_lib.__main__ import main
+from pipeline_lib.fit.run import open_run
 
 pytestmark = [pytest.mark.slow, pytest.mark.media, pytest.mark.timeout(1500)]
 
@@ -35,7 +37,7 @@ def follow(name: str, folder: Path) -> dict:
         command = ["bash", "-ec"] if block.language == "sh" else [sys.executable, "-c"]
         done = subprocess.run([*command, block.text], cwd=folder, env=os.environ | environment, capture_output=True)
         assert done.returncode == 0, f"{block}\n{done.stdout[-3000:].decode()}{done.stderr[-3000:].decode()}"
-    return json.loads((folder / "run/output/fusions/model/results.json").read_text())
+    return json.loads(FitResult.load(folder / "run").weights.with_name("results.json").read_text())
 
 
 def test_own_clips(media: Path, tmp_path: Path) -> None:
@@ -64,7 +66,7 @@ def recordings(media: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_recordings_are_not_divided_and_every_frame_gets_probabilities(recordings: Path) -> None:
-    manifest = pd.read_parquet(recordings / "run/output/manifests/videos/manifest.parquet")
+    manifest = pd.read_parquet(open_run(recordings / "run").manifest / "manifest.parquet")
     assert (manifest.filter(like="subset_").groupby(manifest["group"]).nunique() == 1).all(axis=None)
     with av.open(recordings / "long.mp4") as video:
         num_frames = sum(1 for _ in video.decode(video=0))

@@ -117,8 +117,7 @@ CASES = {
     "job import-weights": Case("--source timm/resnet18 --root output --offline", writes="output/imported/*/resnet18.*"),
     "job download": Case("--spec {download} --output download.json", writes="downloaded/*.mp4"),
     # Workflows of their own run these: tests/integration/test_fit_loop.py, test_review.py and test_slurm.py.
-    "job embed": Case("--help", prints="--spec"),
-    "job fuse": Case("--help", prints="--spec"),
+    "job embed": Case("--help", prints="--job"),
     "review": Case("--help", prints="--select"),
     "history": Case("--help", prints="--restore"),
     "infer-shard": Case("--help", prints="--threads"),

@@ -35,7 +35,7 @@ from packed_set import (
     tiny_training,
 )
 from small_fit import square_frames, write_video
-from synthetic_features import SyntheticFeatures, cross_validate
+from synthetic_features import SyntheticFeatures, cross_validate, motion_spec
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 import pipeline_lib
@@ -44,7 +44,6 @@ from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig, FrameFormat, Motion, SyntheticConfig
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import (
-    EmbeddingSpec,
     EnsembleSpec,
     EvaluationSpec,
     FeaturesSpec,
@@ -63,7 +62,6 @@ from pipeline_lib.data.loading.augmentations import augment_colors, sample_color
 from pipeline_lib.data.manifest.build import build_manifest
 from pipeline_lib.data.synthetic.stage import generate
 from pipeline_lib.data.synthetic.videos import render, sample_scene
-from pipeline_lib.data.video.content import write_shard_list
 from pipeline_lib.data.video.extract_frames import extract_frames
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.data.video.shards import Shard, ShardPart
@@ -71,7 +69,7 @@ from pipeline_lib.evaluation.ensemble import evaluate_ensemble
 from pipeline_lib.evaluation.evaluate import evaluate
 from pipeline_lib.evaluation.features import retrieve, store_features
 from pipeline_lib.fit.clips import summarize
-from pipeline_lib.fit.embed import embed
+from pipeline_lib.fit.extract import extract_features
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.motion.extract import extract_motion
 from pipeline_lib.motion.tvl1.cpu import TVL1
@@ -574,12 +572,8 @@ def test_motion_strength(packed):
 
 @pytest.mark.parametrize(("case", "window"), [("clips", None), ("recordings", 1.0)])
 def test_embed(case, window, tmp_path):
-    entry = {"id": "square", "path": str(write_video(tmp_path / "square.mp4", square_frames("rise", 0))), "fps": 15.0}
-    write_shard_list(tmp_path / "000.json", "golden", "000", [entry])
-    frame_format = FrameFormat(jpeg_quality=100)
-    frames = FramesSpec(dataset="golden", frame_format="full", frames=frame_format, on_decode_error="reject")
-    spec = EmbeddingSpec(frames=frames, encoders=["motion"], window=window, device="cpu", num_threads=1)
-    embed(spec, tmp_path / "000.json", tmp_path / "000.parquet")
+    video = write_video(tmp_path / "square.mp4", square_frames("rise", 0))
+    extract_features(motion_spec(tmp_path, [video], window), 1)
     (path,) = tmp_path.rglob("*.npz")
     with np.load(path) as arrays:
         output = {f"features {name}": sketch([arrays[name]]) for name in arrays.files if "." in name}

@@ -519,7 +519,7 @@ def _read_annotations(dataset: DatasetConfig, notes: LabelNotes) -> list[Row]:
 
 
 def follow_videos(regions: Regions, index: FileIndex) -> dict[str, list[Region]]:
-    """Update the paths of regions whose videos have been moved or renamed."""
+    """Key the regions of moved or renamed videos by the absolute paths that those videos have now."""
     if not index.num_files or not any(regions):
         return {path: list(boxes) for path, boxes in regions.items()}
     moved = index.moved or MovedVideos(index.roots[0], index.files(), {})
@@ -527,7 +527,7 @@ def follow_videos(regions: Regions, index: FileIndex) -> dict[str, list[Region]]
     for path, boxes in regions.items():
         is_outdated = index.moved or (PureWindowsPath(path).anchor and not Path(path).exists())
         files = moved.find(path) if is_outdated else []
-        updated[index.relative(files[0]) if len(files) == 1 else path] = list(boxes)
+        updated[files[0] if len(files) == 1 else path] = list(boxes)
     return updated
 
 

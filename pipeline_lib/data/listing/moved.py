@@ -40,6 +40,10 @@ class MovedVideos:
         self._files = {_parts(name): file for name, file in by_name.items() if name not in new_names}
         self._files |= {_parts(former): by_name[name] for former, name in renamed.items() if name in by_name}
 
+        self._listed = list(self._files)
+        # The user may also have corrected a path, so the new name of a renamed video works too.
+        self._files = {_parts(name): file for name, file in by_name.items()} | self._files
+
         self._by_filename = defaultdict(list)
         for parts in self._files:
             self._by_filename[parts[-1]].append(parts)
@@ -63,7 +67,7 @@ class MovedVideos:
         """Return the videos in a folder, or the videos that match a wildcard, keyed by their former path."""
         *folders, last = _parts(pattern) or [""]
         overlaps = {}
-        for parts in self._files:
+        for parts in self._listed:
             if fnmatchcase(parts[-1], last):
                 overlaps[parts] = _overlap(parts, (*folders, parts[-1]))
             else:

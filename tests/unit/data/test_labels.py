@@ -24,6 +24,7 @@ from pipeline_lib.data.manifest.build import build_manifest
 from pipeline_lib.data.manifest.data_checks import read_findings
 from pipeline_lib.data.video.reader import packet_timing
 from pipeline_lib.data.video.regions import Region, parse_regions, write_regions
+from pipeline_lib.fit.run import open_run
 from pipeline_lib.utils.errors import UserError
 
 
@@ -278,7 +279,7 @@ def test_every_run_of_fit_describes_the_current_labels(folder: Path, capfd: pyte
     write(folder / "a.csv", *rows, "short.mp4,black,5,6,north")
     assert main(command) == 0
     assert "black (1 event, 1.0 s)" in capfd.readouterr().out
-    assert set(pd.read_parquet(run / "output/manifests/videos/manifest.parquet")["group"]) == {"north", "south"}
+    assert set(pd.read_parquet(open_run(run).manifest / "manifest.parquet")["group"]) == {"north", "south"}
 
 
 @pytest.mark.parametrize("columns", ["start_time,end_time", "from,to", "onset,duration"])

@@ -1,6 +1,7 @@
 """The stages of `fit` in one process: stored features, the saved model, its report and its history."""
 
 import re
+import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -9,41 +10,22 @@ import pandas as pd
 import pytest
 import simplejpeg
 from small_fit import square_frames, write_clips, write_video
-from synthetic_features import SPEC
+from synthetic_features import motion_spec
 
-from flowdistill import FitResult, load_model
-from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.provenance import read_metadata
-from pipeline_lib.artifacts.stage import read_sidecar
-from pipeline_lib.config.data import DatasetConfig, FrameFormat
-from pipeline_lib.config.job_specs import EmbeddingSpec, FramesSpec, ManifestSpec
-from pipeline_lib.data.manifest.build import build_manifest
-from pipeline_lib.data.video.content import write_shard_list
+from flowdistill import FitResult, fit, load_model
+from pipeline_lib.artifacts.provenance import artifact_digest, read_metadata
 from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.fit import history
-from pipeline_lib.fit.assemble import fuse
-from pipeline_lib.fit.clips import fit_clips
-from pipeline_lib.fit.embed import PREVIEW_FRAMES, embed
+from pipeline_lib.fit.embed import PREVIEW_FRAMES
 from pipeline_lib.fit.evaluation import FitEvaluation, read_results
+from pipeline_lib.fit.extract import extract_features
 from pipeline_lib.fit.report import clips_report, evaluations, next_commands, results_text, sentences, table
+from pipeline_lib.fit.run import open_run
 from pipeline_lib.utils.errors import UserError
-
-FRAMES = FramesSpec(dataset="d", frame_format="f", frames=FrameFormat(jpeg_quality=100), on_decode_error="reject")
-EMBEDDING = EmbeddingSpec(frames=FRAMES, encoders=["motion"], device="cpu", num_threads=1)
 
 
 def run_stages(folder: Path, labels: pd.DataFrame) -> FitResult:
-    layout = Layout(folder / "run/output")
-    labels.to_csv(folder / "labels.csv", index=False)
-    annotations = {"train": str(folder / "labels.csv")}
-    dataset = DatasetConfig(
-        format="table", annotations=annotations, videos=[str(folder)], cross_validation=3, num_shards=1, probe="headers"
-    )
-    build_manifest(ManifestSpec(name="d", dataset=dataset), layout.manifest_folder("d"), 1)
-    embed(EMBEDDING, layout.shard_list("d", "000"), SPEC.embedding_shards(layout)[0])
-    fuse(SPEC, layout.root, fit_clips)
-    history.add_model(folder / "run", layout.fusion(SPEC.name))
-    return FitResult.load(folder / "run")
+    return fit(labels, folder / "run", backbone="none", cores=1)
 
 
 def test_clips_become_a_model_whose_evaluation_report_and_history_agree(tmp_path):
@@ -58,11 +40,11 @@ def test_clips_become_a_model_whose_evaluation_report_and_history_agree(tmp_path
     labels.loc[9, "label"] = "fall"
     second = run_stages(tmp_path, labels)
     run = second.run
-    layout = Layout(run / "output")
+    spec = open_run(run)
     results = read_results(second.weights)
     assert (results.score, results.held_out, results.num_train, results.num_evaluated) == (0.75, "test", 6, 4)
     assert (list(results.models), results.gain) == (["motion"], None)
-    assert read_sidecar(SPEC.embedding_shards(layout)[0])["figures"]["videos_decoded"] == 0
+    assert artifact_digest(first.weights) != artifact_digest(second.weights)
     assert read_metadata(second.weights)["evaluations"]["test set"]["metrics"]["top1"] == 0.75
 
     # The saved model is the evaluated one.
@@ -78,16 +60,16 @@ def test_clips_become_a_model_whose_evaluation_report_and_history_agree(tmp_path
     assert page.count('class="strip-player"') == 1
     for shown in ("75.0% top-1", f"{mistake['probability_rise']:.0%}", f"flowdistill export {run}"):
         assert shown in page
-    store = FeatureStore(SPEC, layout)
+    store = FeatureStore(spec)
     # A class that is never predicted has an empty column in the confusion matrix.
     always_fall = pd.read_parquet(second.weights.with_name("predictions.parquet")).assign(prediction="fall")
-    page = clips_report(results, always_fall, store, layout.manifest_folder("d"))
+    page = clips_report(results, always_fall, store, spec.manifest)
     assert re.findall(r'<td style="--share[^>]*>(\d*)', page) == ["3", "", "1", ""]
     height, width, _ = simplejpeg.decode_jpeg(store.preview(store.ids[0])).shape
     assert width / height == pytest.approx(PREVIEW_FRAMES * 4 / 3, abs=0.05)
 
     # Adding the same model again makes no third one.
-    history.add_model(run, layout.fusion(SPEC.name))
+    history.add_model(run, second.weights)
     assert history.saved_models(run) == {1: first.weights, 2: second.weights}
     model.export(run / "export", onnx=False)
     assert not history.stale_export_warning(run)
@@ -104,29 +86,32 @@ def test_clips_become_a_model_whose_evaluation_report_and_history_agree(tmp_path
     second.weights.with_name("results.json").unlink()
     assert re.search(r"1 \(current\).* 100\.0 .*\n *2 .*results\.json", history.history_text(run))
 
+    # The number of a deleted model is never given to another one.
+    shutil.rmtree(second.weights.parent)
+    assert fit(run).weights.parent.name == "3"
+    shutil.rmtree(first.weights.parent)
+    (run / "models/.last_number").unlink()
+    assert fit(run, folds=3).weights.parent.name == "4"
+
 
 @pytest.mark.parametrize("window", [None, 1.0], ids=["clips", "recordings"])
-def test_undecodable_videos_are_named_and_fail_a_shard_only_beyond_the_limit(window, tmp_path):
-    entries = [{"id": name, "path": str(tmp_path / f"{name}.mp4"), "fps": 15.0} for name in ("bad", "good", "worse")]
-    for entry in entries:
-        Path(entry["path"]).write_text("no video")
+def test_undecodable_videos_are_named_and_fail_a_fit_only_beyond_the_limit(window, tmp_path):
     write_video(tmp_path / "good.mp4", square_frames("fall", 0))
-    layout = Layout(tmp_path)
+    for name in ("bad", "worse"):
+        (tmp_path / f"{name}.mp4").write_text(name)
 
-    def run(num_videos: int, max_failed_fraction: float) -> FeatureStore:
-        write_shard_list(tmp_path / "000.json", "d", "000", entries[:num_videos])
-        spec = EMBEDDING.model_copy(update={"window": window})
-        embed(spec, tmp_path / "000.json", SPEC.embedding_shards(layout)[0], max_failed_fraction)
-        return FeatureStore(SPEC, layout)
+    def run(names: list[str], limit: float) -> FeatureStore:
+        spec = motion_spec(tmp_path, [tmp_path / f"{name}.mp4" for name in names], window, max_failed_fraction=limit)
+        return FeatureStore(spec.model_copy(update={"rejected": extract_features(spec, 1)}))
 
-    store = run(2, 0.0)
+    store = run(["bad", "good"], 0.0)
     assert (store.ids, list(store.rejected)) == (["good"], ["bad"])
     assert store.num_rows("good") == (3 if window else 1)
     assert store.timing("good")[:3] == pytest.approx((15, 0, 0.8), abs=0.01)
     assert np.isfinite(store.features(next(iter(store.specs)), ["good"])).all()
-    assert len(run(3, 0.7).rejected) == 2
+    assert len(run(["bad", "good", "worse"], 0.7).rejected) == 2
     with pytest.raises(UserError, match="max_failed_fraction"):
-        run(3, 0.6)
+        run(["bad", "good", "worse"], 0.6)
 
 
 RESULTS = FitEvaluation(

@@ -6,13 +6,13 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
-from synthetic_recordings import AUXILIARY, FEATURE, SPEC, events, fit
+from synthetic_recordings import AUXILIARY, FEATURE, events, fit, write_run
 
 from pipeline_lib.artifacts import fingerprint
-from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.encoders import fitted_model
 from pipeline_lib.encoders.fitted_model import FusedModel
 from pipeline_lib.encoders.store import FeatureStore
-from pipeline_lib.fit.timelines import subsample_frequent_labels
+from pipeline_lib.fit.timelines import fit_timelines, subsample_frequent_labels
 from pipeline_lib.models import hmm
 
 
@@ -82,9 +82,10 @@ def test_auxiliary_features_are_used_only_if_needed_and_never_hide_unfamiliar_vi
 
 @pytest.mark.slow
 def test_held_out_probabilities_are_those_of_the_saved_model_without_the_missing_windows(tmp_path: Path) -> None:
-    fitted = fit(tmp_path, pd.concat([events("one.mp4"), events("held.mp4", "test")]), missing=[(23, 28)])
+    spec = write_run(tmp_path, pd.concat([events("one.mp4"), events("held.mp4", "test")]), missing=[(23, 28)])
+    fitted = fit_timelines(spec)
     model = FusedModel(fitted.config, fitted.tensors, torch.device("cpu"))
-    features = FeatureStore(SPEC, Layout(tmp_path / "output")).features(FEATURE.name, ["held"])
+    features = FeatureStore(spec).features(FEATURE.name, ["held"])
     scores = np.stack([model.heads.classify({FEATURE.name: row})["scores"] for row in features])
     # More than a quarter of the windows around 22.75 to 28.25 s is missing.
     scores[45:57] = 0
@@ -105,6 +106,8 @@ def test_a_model_warns_once_the_code_of_its_features_has_changed(
     lock = fingerprint.read_lock()
     lock["versions"]["embed"] += 1
     monkeypatch.setattr(fingerprint, "read_lock", lambda: lock)
+    # A new process would not have cached the digest.
+    monkeypatch.setattr(fitted_model, "encoder_code", fitted_model.encoder_code.__wrapped__)
     FusedModel(fitted.config, fitted.tensors, torch.device("cpu"))
     assert FEATURE.encoder in caplog.text
 

@@ -1,0 +1,487 @@
+"""Whatever has happened to a project, a refit gives the model of a fresh run and decodes only what has changed.
+
+A Hypothesis state machine changes a project on disk, and keeps its own description of what the project should contain.
+Fresh runs are built from that description, so they share neither a cache nor stored options with the run under test.
+The videos are tiny and a color encoder replaces the built-in ones, but everything else is real.
+"""
+
+import json
+import shutil
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import cache
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import numpy as np
+import pandas as pd
+import pytest
+from hypothesis import HealthCheck, Phase, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
+from safetensors.numpy import load_file
+from small_fit import write_video
+
+from flowdistill import FitResult, RunFeatures, UserError, fit, load_model
+from pipeline_lib.__main__ import main
+from pipeline_lib.artifacts import rows
+from pipeline_lib.artifacts.provenance import read_metadata
+from pipeline_lib.data.video.regions import parse_regions
+from pipeline_lib.fit import api, embed, history, sources, timelines, train
+from pipeline_lib.inference.encoder_plugins import load_encoder_plugins
+from pipeline_lib.review.session import Session
+
+pytestmark = pytest.mark.filterwarnings("ignore::flowdistill.DataWarning")
+
+# The name of the weights is computed, so that only `identity` can reveal a change. Every edit keeps the file's size.
+PLUGIN = """
+import json
+from pathlib import Path
+import torch
+from flowdistill import FrozenEncoder, HeadOptions, View, register_encoder
+
+FILE = Path(__file__).with_suffix(".json")
+GAINS = torch.tensor(json.loads(FILE.read_text()))
+
+@register_encoder("tint")
+class Tint(FrozenEncoder):
+    views = [View("frames", num_frames=2, side=16)]
+    outputs = {{"mean": HeadOptions()}}
+
+    @classmethod
+    def identity(cls, options):
+        return {{"gains": tuple(json.loads(FILE.read_text()))}}
+
+    def forward(self, view):
+        return {{"mean": (view.float().mean(dim=(0, 1, 2)) * GAINS).roll({shift})}}
+"""
+LEFT = "cage=0,0,32,32"
+RIGHT = "cage=32,0,32,32"
+INDICES = st.integers(0, 11)
+STEPS: Counter[str] = Counter()
+
+
+@dataclass(frozen=True)
+class Video:
+    """A video with its labels. ``file`` is where it is below the folder of videos."""
+
+    file: str
+    seed: int
+    label: str
+    group: str
+
+
+def event_start(seed: int) -> float:
+    return 1.0 + seed % 3
+
+
+@cache
+def video_bytes(kind: str, seed: int) -> bytes:
+    """Render noise whose left half is red: in every other clip, or for 2 s of a recording of 6 s."""
+    frames = np.random.default_rng(seed).integers(20, 120, (3 if kind == "clips" else 90, 32, 64, 3), np.uint8)
+    first = round(15 * event_start(seed))
+    red = slice(0, 3 * (seed % 2)) if kind == "clips" else slice(first, first + 30)
+    frames[red, :, :32, 0] += 100
+    with tempfile.TemporaryDirectory() as folder:
+        return write_video(Path(folder, "video.mp4"), frames).read_bytes()
+
+
+@pytest.fixture(autouse=True)
+def cheap_fit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(train, "encoder_names", lambda plugin_encoders, *_: plugin_encoders)
+    monkeypatch.setattr(timelines, "timelines_report", lambda *_, **__: "")
+    # Even these short recordings then have several blocks from which to resume.
+    monkeypatch.setattr(rows, "BLOCK_ROWS", 8)
+    monkeypatch.setattr(sys, "dont_write_bytecode", False)
+
+
+class Project(RuleBasedStateMachine):
+    """A folder with videos, labels, a plug-in and a run."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.root = Path(tempfile.mkdtemp())
+        self.num_names = 0
+        self.folder = self.new_folder()
+        self.run = self.folder / "run"
+        self.video_folder = self.folder / "videos"
+
+        self.videos: dict[str, Video] = {}
+        self.shift = 0
+        self.gain = 1
+        self.trial_start = 0.0
+        self.event_seconds = 2.0
+        self.options: dict[str, Any] = {"backbone": "none"}
+        self.unsaved_options: dict[str, Any] = {"backbone": "none", "plugins": self.folder / "tint.py"}
+
+        self.stored: set[tuple[object, ...]] = set()
+        self.models: dict[int, bytes] = {}
+        self.num_unchecked = 0
+
+    def teardown(self) -> None:
+        shutil.rmtree(self.root)
+        load_encoder_plugins([])
+
+    def new_number(self) -> int:
+        self.num_names += 1
+        return self.num_names
+
+    def new_folder(self) -> Path:
+        return self.root / f"folder {self.new_number()}"
+
+    def pick(self, index: int) -> str:
+        return sorted(self.videos)[index % len(self.videos)]
+
+    def write_video(self, path: Path, seed: int) -> None:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(video_bytes(self.kind, seed))
+
+    def table(self, paths: list[Any]) -> pd.DataFrame:
+        table = pd.DataFrame(self.videos.values()).assign(path=paths)
+        if self.kind == "recordings":
+            table["start"] = table["seed"].map(event_start)
+            table["end"] = table["start"] + self.event_seconds
+        return table.drop(columns=["file", "seed"])
+
+    def write_sources(self, folder: Path, plugin: str = "tint") -> None:
+        paths = [f"videos/{name}" for name in self.videos]
+        self.table(paths).to_csv(folder / "labels.csv", index=False)
+        if self.has_sheet:
+            pd.DataFrame({"file": paths, "start": self.trial_start}).to_csv(folder / "sheet.csv", index=False)
+        (folder / f"{plugin}.py").write_text(PLUGIN.format(shift=self.shift))
+        (folder / f"{plugin}.json").write_text(json.dumps([self.gain, 1, 1]))
+
+    @property
+    def has_sheet(self) -> bool:
+        return self.kind == "recordings" and not self.uses_dataframe
+
+    def fit(self, **options: Any) -> FitResult:
+        """Call `fit` as a user would, who passes only the options that have changed."""
+        self.write_sources(self.folder)
+        options = self.unsaved_options | options
+        options["reset"] = [name for name, value in options.items() if value is None]
+        if self.uses_dataframe:
+            paths = [self.video_folder / video.file for video in self.videos.values()]
+            return fit(self.table(paths), self.run, cores=1, **options)
+        if self.run.exists():
+            return fit(self.run, cores=1, **options)
+        return fit(self.folder / "labels.csv", self.run, cores=1, **options)
+
+    def fresh_fit(self) -> FitResult:
+        folder = self.new_folder()
+        for name, video in self.videos.items():
+            self.write_video(folder / "videos" / name, video.seed)
+        plugin = f"tint_{self.num_names}"
+        self.write_sources(folder, plugin)
+        (folder / "run").mkdir()
+        with suppress(FileNotFoundError):
+            shutil.copy(self.run / "edits.csv", folder / "run")
+        files = {"plugins": folder / f"{plugin}.py", "sheet": folder / "sheet.csv" if self.has_sheet else None}
+        return fit(folder / "labels.csv", folder / "run", cores=1, **files, **self.options)
+
+    def needed_features(self) -> set[tuple[object, ...]]:
+        window = self.options.get("window") or (2 if self.event_seconds == 2 else 1)
+        settings = (self.options.get("regions"), window, self.trial_start, self.shift, self.gain)
+        return {(video.seed, *settings) for video in self.videos.values()}
+
+    def predict(self, model: Any, video: Path) -> np.ndarray:
+        return (model.predict(video) if self.kind == "clips" else model.timeline(video)).probabilities
+
+    def check(self) -> None:
+        """Refit, and compare the features, the model and the predictions with those of a fresh run."""
+        STEPS["comparisons"] += 1
+        decoder = "extract_video" if self.kind == "clips" else "read_windows"
+        with patch.object(embed, decoder, wraps=getattr(embed, decoder)) as decode:
+            result = self.result = self.fit()
+        assert decode.call_count <= len(self.needed_features() - self.stored)
+        self.in_use = self.needed_features()
+        self.stored |= self.in_use
+        self.num_unchecked = 0
+
+        fresh = self.fresh_fit()
+        assert bool(result.needs) == bool(fresh.needs)
+        assert not result.rejected
+        if result.needs:
+            STEPS["too few labels"] += 1
+            if not self.uses_dataframe:
+                self.unsaved_options.clear()
+            self.in_use = set()
+            return
+        self.unsaved_options.clear()
+
+        np.testing.assert_array_equal(RunFeatures(self.run)["tint.mean"], RunFeatures(fresh.run)["tint.mean"])
+        current = self.run / "model.safetensors"
+        np.testing.assert_equal(load_file(current), load_file(fresh.weights))
+        assert read_metadata(current)["config"] == read_metadata(fresh.weights)["config"]
+        np.testing.assert_equal(result.metrics, fresh.metrics)
+        assert self.models.setdefault(int(result.weights.parent.name), current.read_bytes()) == current.read_bytes()
+
+        # The fresh model decodes the video, whereas the run looks up its stored features.
+        video = self.video_folder / self.videos[self.pick(0)].file
+        expected = self.predict(fresh.model, video)
+        np.testing.assert_allclose(self.predict(load_model(self.run), video), expected, atol=1e-3)
+        shutil.rmtree(fresh.run.parent)
+
+    @initialize(kind=st.sampled_from(["clips", "recordings"]), uses_dataframe=st.booleans(), interval=st.integers(2, 8))
+    def start(self, kind: str, uses_dataframe: bool = False, interval: int = 1) -> None:
+        self.kind = kind
+        self.uses_dataframe = uses_dataframe
+        self.interval = interval
+        if self.has_sheet:
+            self.unsaved_options["sheet"] = self.folder / "sheet.csv"
+        for _ in range(6 if kind == "clips" else 3):
+            self.add_video("day1")
+        self.result = self.fit()
+        self.models[1] = self.result.weights.read_bytes()
+        self.unsaved_options.clear()
+        self.in_use = self.needed_features()
+        self.stored |= self.in_use
+
+    @invariant()
+    def check_regularly(self) -> None:
+        STEPS["steps"] += 1
+        self.num_unchecked += 1
+        if self.num_unchecked >= self.interval:
+            self.check()
+
+    @rule(folder=st.sampled_from(["day0", "day1"]))
+    def add_video(self, folder: str) -> None:
+        seed = self.new_number()
+        name = f"{folder}/{seed:03d}x.mp4"
+        label = "red" if seed % 2 or self.kind == "recordings" else "gray"
+        self.videos[name] = Video(name, seed, label, f"mouse {seed}")
+        self.write_video(self.video_folder / name, seed)
+
+    @precondition(lambda self: len(self.videos) > (4 if self.kind == "clips" else 2))
+    @rule(index=INDICES)
+    def remove_video(self, index: int) -> None:
+        (self.video_folder / self.videos.pop(self.pick(index)).file).unlink()
+
+    @precondition(lambda self: "videos" not in self.unsaved_options)
+    @rule(index=INDICES)
+    def replace_video(self, index: int) -> None:
+        video = self.videos[self.pick(index)] = replace(self.videos[self.pick(index)], seed=self.new_number())
+        self.write_video(self.video_folder / video.file, video.seed)
+
+    @rule(index=INDICES, label=st.sampled_from(["red", "gray", "other"]))
+    def change_label(self, index: int, label: str) -> None:
+        self.videos[self.pick(index)] = replace(self.videos[self.pick(index)], label=label)
+
+    @rule(index=INDICES, group=st.sampled_from(["a", "z"]))
+    def change_group(self, index: int, group: str) -> None:
+        self.videos[self.pick(index)] = replace(self.videos[self.pick(index)], group=group)
+
+    @rule(folds=st.sampled_from([2, 3, None]))
+    def change_folds(self, folds: int | None) -> None:
+        self.options["folds"] = self.unsaved_options["folds"] = folds
+
+    @precondition(lambda self: self.kind == "recordings")
+    @rule(window=st.sampled_from([1, 2, None]), event_seconds=st.sampled_from([1.0, 2.0]))
+    def change_window(self, window: float | None, event_seconds: float) -> None:
+        self.options["window"] = self.unsaved_options["window"] = window
+        self.event_seconds = event_seconds
+
+    @precondition(lambda self: self.kind == "recordings")
+    @rule(region=st.sampled_from([LEFT, RIGHT, None]))
+    def change_region(self, region: str | None) -> None:
+        self.options["regions"] = self.unsaved_options["regions"] = region
+
+    @precondition(lambda self: self.has_sheet)
+    @rule()
+    def change_trial(self) -> None:
+        self.trial_start = 0.6 - self.trial_start
+
+    @rule()
+    def edit_plugin(self) -> None:
+        self.shift = (self.shift + 1) % 3
+
+    @rule()
+    def change_weights(self) -> None:
+        self.gain = 3 - self.gain
+
+    @rule(copy=st.booleans())
+    def move_project(self, copy: bool) -> None:
+        target = self.new_folder()
+        (shutil.copytree if copy else shutil.move)(self.folder, target)
+        self.run = target / self.run.relative_to(self.folder)
+        if self.video_folder.is_relative_to(self.folder):
+            self.video_folder = target / self.video_folder.relative_to(self.folder)
+        self.folder = target
+
+    @rule()
+    def move_run(self) -> None:
+        self.check()
+        if not self.unsaved_options:
+            self.run = self.run.rename(self.folder / f"run {self.new_number()}")
+
+    @rule(rename=st.booleans())
+    def move_videos(self, rename: bool) -> None:
+        if rename or any(name != video.file for name, video in self.videos.items()):
+            # Only a video that the run has seen can be recognized under a new name.
+            self.check()
+        if rename:
+            for name, video in self.videos.items():
+                self.videos[name] = replace(video, file=video.file.replace("x", "xy"))
+                (self.video_folder / video.file).rename(self.video_folder / self.videos[name].file)
+        self.video_folder = self.video_folder.rename(self.new_folder())
+        self.unsaved_options["videos"] = self.video_folder
+
+    @rule(index=INDICES, label=st.sampled_from(["red", "gray"]), draw_region=st.booleans())
+    def review(self, index: int, label: str, draw_region: bool = False) -> None:
+        self.check()
+        if self.result.needs:
+            return
+        session = Session(self.run)
+        assert not session.state()["is_stale"]
+        video = list(session.labels.videos.values())[index % len(session.labels.videos)]
+        if draw_region and self.kind == "recordings":
+            self.options["regions"] = RIGHT if self.options.get("regions") == LEFT else LEFT
+            session.set_regions(video, {"cage": parse_regions([self.options["regions"]])[""][0].box}, for_all=True)
+        else:
+            edit = {"action": "label"} if self.kind == "clips" else {"action": "add", "start": 5.2, "end": 5.9}
+            session.save([{"video": video.handle, "label": label, **edit}])
+        assert session.state()["is_stale"]
+
+    @rule(step=st.sampled_from(["features", "training", "saving", "publishing"]), count=st.integers(0, 12))
+    def interrupt(self, step: str, count: int = 0) -> None:
+        owner, name = {
+            "features": (rows.RowWriter, "append"),
+            "training": (api, "train"),
+            "saving": (sources, "write_options"),
+            "publishing": (history, "publish"),
+        }[step]
+        original = getattr(owner, name)
+
+        def stop(*arguments: Any, **options: Any) -> Any:
+            if step != "features" or patched.call_count > count:
+                raise KeyboardInterrupt
+            return original(*arguments, **options)
+
+        before = (self.run / "model.safetensors").read_bytes()
+        self.in_use = set()
+        with patch.object(owner, name, autospec=True, side_effect=stop) as patched:
+            try:
+                self.fit()
+            except KeyboardInterrupt:
+                assert (self.run / "model.safetensors").read_bytes() == before
+        if step != "features":
+            self.stored |= self.needed_features()
+
+    @rule(dry_run=st.booleans())
+    def try_other_options(self, dry_run: bool) -> None:
+        options = {"folds": 4} | ({"regions": "other=8,8,16,16"} if self.kind == "recordings" else {})
+        if dry_run:
+            self.fit(dry_run=True, **options)
+        else:
+            with pytest.raises(UserError, match="unknown"):
+                self.fit(encoders="unknown", **options)
+
+    @rule(index=INDICES, delete_others=st.booleans())
+    def restore(self, index: int, delete_others: bool = False) -> None:
+        saved = history.saved_models(self.run)
+        number = list(saved)[index % len(saved)]
+        history.restore_model(self.run, number)
+        assert (self.run / "model.safetensors").read_bytes() == self.models.get(number, saved[number].read_bytes())
+        for other in saved.keys() - {number} if delete_others else ():
+            shutil.rmtree(saved[other].parent)
+
+    @rule()
+    def collect_garbage(self) -> None:
+        if main(["gc", str(self.run), "--yes"]) == 0:
+            self.stored &= self.in_use
+
+    @rule(everything=st.booleans())
+    def lose_cache(self, everything: bool) -> None:
+        if everything:
+            shutil.rmtree(self.run / "cache", ignore_errors=True)
+        for path in sorted(self.run.glob("cache/features/*/*.npz"))[::2]:
+            path.unlink()
+        self.stored.clear()
+
+    @rule()
+    def export(self) -> None:
+        self.check()
+        if not self.result.needs:
+            load_model(self.run).export(self.folder / "export", onnx=False)
+            np.testing.assert_equal(load_file(self.folder / "export/model.safetensors"), load_file(self.result.weights))
+            assert not history.stale_export_warning(self.run)
+
+
+@pytest.mark.parametrize(
+    ("num_examples", "num_steps"),
+    [(2, 6), pytest.param(8, 20, marks=pytest.mark.slow), pytest.param(90, 25, marks=pytest.mark.soak)],
+    ids=["short", "medium", "long"],
+)
+def test_a_refit_equals_a_fresh_fit(num_examples: int, num_steps: int) -> None:
+    # Shrinking would repeat hundreds of fits.
+    options = {"phases": [Phase.generate], "suppress_health_check": list(HealthCheck), "report_multiple_bugs": False}
+    try:
+        limits = settings(max_examples=num_examples, stateful_step_count=num_steps, **options)
+        run_state_machine_as_test(Project, settings=limits)
+    finally:
+        print(dict(STEPS))
+
+
+@pytest.fixture
+def project() -> Iterator[Project]:
+    project = Project()
+    yield project
+    project.teardown()
+
+
+def test_each_region_and_each_box_has_its_own_features(project: Project) -> None:
+    def red_range(features: np.ndarray) -> float:
+        return float(np.ptp(features[:, 0] - features[:, 1]))
+
+    project.start("recordings")
+    project.change_region(RIGHT)
+    project.interrupt("features", 10)
+    project.check()
+    assert red_range(RunFeatures(project.run)["tint.mean"]) < 20
+
+    project.move_project(copy=False)
+    project.change_region(LEFT)
+    events = project.fit().predictions
+    starts = [event_start(video.seed) for video in project.videos.values()]
+    assert list(events["start"]) == pytest.approx(starts, abs=0.6)
+
+    regions = ["left=0,0,32,32", "right=32,0,32,32"]
+    run = fit(project.video_folder, project.new_folder(), regions=regions, plugins=project.folder / "tint.py").run
+    features = RunFeatures(run)
+    is_left = features.samples["id"].str.endswith("left")
+    assert red_range(features["tint.mean"][is_left]) > 80 > 20 > red_range(features["tint.mean"][~is_left])
+
+
+def test_an_edited_plugin_is_loaded_again_and_leaves_loaded_models_alone(project: Project) -> None:
+    project.start("clips", uses_dataframe=True)
+    first = load_model(project.run)
+    project.add_video("day0")
+    for change in (project.edit_plugin, project.change_weights):
+        change()
+        project.write_sources(project.folder)
+        with pytest.raises(UserError, match="tint"):
+            load_model(project.run)
+        project.check()
+
+    assert len(project.result.predictions) == 7
+    for model in (first, project.result.model):
+        assert [model.predict(video_bytes("clips", seed)).topk(1)[0][0] for seed in (100, 101)] == ["gray", "red"]
+
+
+def test_the_error_of_an_encoder_is_not_blamed_on_the_video(project: Project) -> None:
+    project.start("recordings")
+    project.gain = 10**6
+    with pytest.raises(UserError, match=r"^The features tint\.mean"):
+        project.fit()

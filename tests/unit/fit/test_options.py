@@ -1,0 +1,186 @@
+"""How `fit` stores options, labels and regions, and what it infers again each time."""
+
+import json
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+import yaml
+from small_fit import write_clips, write_video
+
+from flowdistill import DataWarning, UserError, fit
+from pipeline_lib.config.fit import HEADER, FitSpec
+from pipeline_lib.config.fit_options import read_options
+from pipeline_lib.data.datasets.events import listed_recordings
+from pipeline_lib.data.video.regions import parse_regions, read_regions, write_regions
+from pipeline_lib.fit.run import RunState, open_run
+from pipeline_lib.fit.sources import PendingSources
+from pipeline_lib.fit.status import read_status
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    write_clips(Path("clips"), range(2))
+
+
+def configure(labels: str = "run", reset: tuple[str, ...] = (), force: bool = False, **options: object) -> FitSpec:
+    """Take the steps of a successful `fit`, except for extracting features and training."""
+    with PendingSources(Path("run").absolute(), labels, options, reset, force) as sources:
+        return sources.commit(RunState(spec=sources.check(1)))
+
+
+def test_the_window_follows_the_labels_unless_it_was_chosen() -> None:
+    assert configure("clips", kind="recordings").window == 2
+    Path("events.csv").write_text("path,label,start,end\nclips/fall/fall00x.mp4,fall,0.1,0.4\n")
+    with pytest.raises(UserError, match="--force"):
+        configure("events.csv")
+    assert configure("events.csv", force=True).window == 0.5
+    assert configure(window=1).window == configure().window == 1
+    assert configure(reset=("window",)).window == 0.5
+
+
+def test_no_option_is_forgotten_when_the_labels_move() -> None:
+    configure("clips", kind="recordings", backbone="none", folds=5)
+    Path("clips").rename("videos")
+    with pytest.raises(UserError, match="--videos"):
+        configure()
+
+    configure("videos", force=True)
+    stored = yaml.safe_load(Path("run/config.yaml").read_text())
+    assert stored == {"labels": "../videos", "kind": "recordings", "backbone": "none", "folds": 5}
+
+
+def test_recordings_never_turn_into_clips_unasked() -> None:
+    Path("clips/events.csv").write_text("path,label,start,end\nfall/fall00x.mp4,fall,0.1,0.4\n")
+    configure("clips")
+    Path("clips/events.csv").unlink()
+    with pytest.raises(UserError, match="--kind clips"):
+        configure()
+    assert configure(kind="clips").window is None
+
+
+def test_the_config_can_be_edited_and_a_mistake_is_named() -> None:
+    configure("clips")
+    config = Path("run/config.yaml")
+    edited = config.read_text().replace("# short_side: 360", "short_side: 48  # mine")
+    config.write_text(edited)
+    assert configure().frame_format.short_side == 48
+    assert config.read_text() == edited
+
+    config.write_text(edited + "fold: 2\n")
+    with pytest.raises(UserError, match=r"config\.yaml.*folds"):
+        configure()
+
+
+@pytest.mark.parametrize("name", ["config.yaml", "report.html", "model.safetensors"])
+def test_not_even_force_replaces_foreign_files(name: str) -> None:
+    Path(name).write_text("mine")
+    for output in (".", name):
+        with pytest.raises(UserError, match="--output"):
+            fit("clips", output, force=True)
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("folds", 1), ("window", 0), ("window", 2), ("encoders", "unknown"), ("reset", "nothing"), ("sheet", "no.csv")],
+)
+def test_an_option_that_cannot_apply_is_named(name: str, value: object) -> None:
+    with pytest.raises(UserError, match=name.removesuffix("s")):
+        fit("clips", "run", dry_run=True, **{name: value})
+    assert read_status(Path("run")).stage == "failed"
+    assert read_options(Path("run")) is None
+
+
+def test_drawn_regions_stay_until_others_are_given_and_are_then_kept_as_a_backup() -> None:
+    def boxes(**options: object) -> set[object]:
+        return {footage.box for footage in configure("clips/fall", kind="recordings", **options).footage.values()}
+
+    assert boxes() == {None}
+    drawn = parse_regions(["left=0,0,48,72"])
+    write_regions(Path("run/regions.csv"), drawn)
+    assert boxes() == {(0, 0, 48, 72)}
+
+    with pytest.raises(UserError):
+        boxes(regions=["outside=90,0,48,72"])
+    assert boxes() == {(0, 0, 48, 72)}
+    assert boxes(regions=["left=48,0,48,72"]) == boxes() == {(48, 0, 48, 72)}
+    assert read_regions(Path("run/regions.1.csv")) == drawn
+    assert boxes(reset=("region",)) == {None}
+
+
+def test_a_moved_run_reads_the_types_of_its_dataframe() -> None:
+    for name, level in (("a", 50), ("empty", 150)):
+        write_video(Path(f"{name}.mp4"), np.full((150, 32, 32, 3), level, np.uint8))
+    starts = pd.to_timedelta([1.5, 6, None], unit="s")
+    labels = pd.DataFrame({"path": ["a.mp4", "a.mp4", "empty.mp4"], "label": [1, 2, None], "start": starts})
+    labels["end"] = starts + pd.Timedelta(seconds=2)
+    fit(labels, "run", dry_run=True)
+
+    fit(labels.assign(label="other").dropna(), "run", dry_run=True)
+    with pytest.raises(UserError):
+        fit(labels.assign(path="missing.mp4"), "run")
+
+    moved = Path("run").rename("moved")
+    shutil.rmtree(moved / "cache")
+    events = listed_recordings(open_run(moved).manifest)["a"].events
+    assert [event[:3] for event in events] == [("1", 1.5, 3.5), ("2", 6, 8)]
+
+
+def test_leakage_and_rejected_videos_reach_the_caller() -> None:
+    videos = sorted(Path("clips").glob("*/*.mp4"))
+    Path("clips/broken.mp4").write_text("no video")
+    labels = pd.DataFrame({"path": [*videos, "clips/broken.mp4"], "label": [*"aabbb"], "group": "one mouse"})
+    labels["subset"] = ["train", "test", "train", "test", "train"]
+    with pytest.warns(DataWarning) as issued:
+        result = fit(labels, "run", dry_run=True)
+    assert result.warnings == [str(warning.message) for warning in issued if warning.category is DataWarning]
+    assert any("one mouse" in warning for warning in result.warnings)
+    assert list(result.rejected) == ["broken"]
+
+
+@pytest.mark.parametrize("labels", ["events.csv", "clips"])
+def test_labels_sheet_and_regions_follow_videos_that_were_moved_and_renamed(labels: str) -> None:
+    def study(spec: FitSpec) -> dict[str, object]:
+        recordings = listed_recordings(spec.manifest)
+        return {spec.footage[id].key: (one.observation.subject, one.events) for id, one in recordings.items()}
+
+    rows = ["clips/fall/fall01x.mp4,a,0.1,0.4", "clips/rise/rise00x.mp4,b,0.2,0.5", "clips/rise/rise01x.mp4,c,0.3,0.6"]
+    Path("events.csv").write_text("\n".join(["path,label,start,end", *rows]))
+    Path("sheet.csv").write_text("file,subject\nclips/fall/*.mp4,joined\nclips/rise/rise00x.mp4,single\n")
+    Path("arenas.csv").write_text("path,region,left,top,width,height\nclips/rise/rise01x.mp4,cage,0,0,48,72\n")
+    before = study(configure(labels, kind="recordings", sheet="sheet.csv", regions=["arenas.csv"]))
+
+    Path("clips").rename("disk")
+    assert study(configure(videos="disk")) == before
+
+    # Two videos swap their names, and the joined files get names in the opposite order.
+    Path("archive/rise").mkdir(parents=True)
+    names = ["z.mp4", "a.mp4", "rise/rise01x.mp4", "rise/rise00x.mp4"]
+    for video, name in zip(sorted(Path("disk").glob("*/*")), names, strict=True):
+        video.rename(Path("archive", name))
+    assert study(configure(videos="archive")) == study(configure()) == before
+
+
+def test_a_list_with_absolute_paths_can_be_moved_with_its_clips() -> None:
+    videos = sorted(Path("clips").absolute().glob("*/*.mp4"))
+    pd.DataFrame({"path": videos, "label": [*"aabb"]}).to_csv("clips/list.csv", index=False)
+    fit("clips/list.csv", "clips/run", dry_run=True)
+    Path("clips").rename("moved")
+    assert len(open_run("moved/run").footage) == 4
+
+
+def test_a_moved_run_of_an_earlier_version_keeps_its_labels_and_options() -> None:
+    config = {
+        "datasets": {"videos": {"format": "events", "videos": ["/old/clips"], "cross_validation": 4, "window": 1.0}},
+        "frame_formats": {"decoded": {"short_side": 720}},
+        "fusions": {"model": {"backbone": None, "class_weights": False}},
+    }
+    Path("run").mkdir()
+    Path("run/config.yaml").write_text(f"{HEADER}\n{yaml.safe_dump(config)}")
+    Path("run/.options.json").write_text(json.dumps({"labels": "/old/clips"}))
+    for spec in (open_run("run"), configure(), configure()):
+        assert (len(spec.footage), spec.window, spec.num_folds, spec.frame_format.short_side) == (4, 1, 4, 720)
+        assert not spec.class_weights
