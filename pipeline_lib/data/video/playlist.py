@@ -5,13 +5,14 @@ import math
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from pipeline_lib.data.video.content import file_identity
 from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.data.video.probe import Probe
 from pipeline_lib.data.video.probe_pool import probe_safely
-from pipeline_lib.data.video.reader import Box, Reader, TimedFrame, VideoError
+from pipeline_lib.data.video.reader import Box, FramePredicate, Reader, TimedFrame, VideoError
 from pipeline_lib.data.video.recording import VideoReader
 from pipeline_lib.data.video.timing import FrameRate
 from pipeline_lib.utils.errors import UserError
@@ -75,23 +76,37 @@ def measure(observation: Observation, probes: Sequence[Probe] | None = None) -> 
     return replace(observation, offsets=tuple(edges)), total
 
 
-def _trim(frames: Iterable[TimedFrame], start: float, end: float, period: float) -> Iterator[TimedFrame]:
-    """Keep the frames that are shown between two times, and restart the clock at the first of them."""
-    frames = itertools.takewhile(lambda timed: timed[0] < end - period / 2, frames)
-    first = next(frames, None)
-    if first is None:
-        return
-    for timed in frames:
-        if timed[0] > start + period / 2:
-            frames = itertools.chain([timed], frames)
-            break
-        first = timed
+class _Trial:
+    """Trims frames to the time between ``start`` and ``end``, and restarts the clock at the first remaining frame."""
 
-    # Counting from a frame keeps later frames on the sampling grid, unless the trial starts in a gap.
-    origin = first[0] if abs(start - first[0]) < period else start
-    yield 0.0, first[1]
-    for second, frame in frames:
-        yield second - origin, frame
+    def __init__(self, start: float, end: float, period: float, is_needed: FramePredicate) -> None:
+        self._start = start
+        self._end = end
+        self._period = period
+        self._is_needed = is_needed
+        self._origin: float | None = None
+
+    def needs(self, offset: float, second: float) -> bool:
+        """Return whether a frame of the file at ``offset`` is needed. All are, until the first frame is known."""
+        return self._origin is None or self._is_needed(offset + second - self._origin)
+
+    def trim(self, frames: Iterable[TimedFrame]) -> Iterator[TimedFrame]:
+        """Yield the frames of the trial, with times on the trial's clock."""
+        frames = itertools.takewhile(lambda timed: timed[0] < self._end - self._period / 2, frames)
+        first = next(frames, None)
+        if first is None:
+            return
+        for timed in frames:
+            if timed[0] > self._start + self._period / 2:
+                frames = itertools.chain([timed], frames)
+                break
+            first = timed
+
+        # Counting from a frame keeps later frames on the sampling grid, unless the trial starts in a gap.
+        self._origin = first[0] if abs(self._start - first[0]) < self._period else self._start
+        yield 0.0, first[1]
+        for second, frame in frames:
+            yield second - self._origin, frame
 
 
 class ObservationReader(VideoReader):
@@ -130,7 +145,7 @@ class ObservationReader(VideoReader):
         self._end = min(end or math.inf, total)
         self.duration = self._end - self.start
 
-    def _joined_frames(self) -> Generator[TimedFrame, None, None]:
+    def _joined_frames(self, trial: _Trial) -> Generator[TimedFrame, None, None]:
         """Yield the frames of all files on the observation's clock, beginning shortly before the trial."""
         observation = self._observation
         first, _ = observation.locate(self.start)
@@ -138,23 +153,25 @@ class ObservationReader(VideoReader):
         for index in range(first, len(observation.files)):
             video = VideoReader(as_path(observation.files[index]), self._num_threads)
             origin = observation.offsets[index] + video.start
-            for second, frame in video.timed_frames(self.start - origin):
+            for second, frame in video.timed_frames(self.start - origin, partial(trial.needs, origin)):
                 if origin + second < next_offsets[index]:
                     yield origin + second, frame
 
     @contextmanager
-    def _open_reader(self) -> Iterator[Reader]:
+    def _open_reader(self, is_needed: FramePredicate) -> Iterator[Reader]:
         if self._observation.is_whole_file:
-            with super()._open_reader() as reader:
+            with super()._open_reader(is_needed) as reader:
                 yield reader
             return
 
         rate = self._timing.fps or self.fps
         # Setting `min_fps` makes the reader follow the timestamps, which have already been cleaned for each file.
         timing = FrameRate(rate, min_fps=self.fps)
+        trial = _Trial(self.start, self._end, 1 / rate, is_needed)
         try:
-            with closing(self._joined_frames()) as frames:
-                trial = _trim(frames, self.start, self._end, 1 / rate)
-                yield Reader(trial, timing, self._probe.pixel_aspect, self.duration, self._probe.unused_bits)
+            with closing(self._joined_frames(trial)) as frames:
+                yield Reader(
+                    trial.trim(frames), timing, self._probe.pixel_aspect, self.duration, self._probe.unused_bits
+                )
         except VideoError as error:
             raise UserError(f"{self.path}: {error}.") from None

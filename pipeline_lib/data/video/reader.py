@@ -7,9 +7,10 @@ import itertools
 import math
 import time
 from collections import deque
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import cache
 from typing import Any, NamedTuple, TypeAlias
 
 import av
@@ -24,6 +25,8 @@ Planes: TypeAlias = tuple[np.ndarray, np.ndarray, np.ndarray]
 """Full-range uint8 Y (H, W), U and V (⌈H/2⌉, ⌈W/2⌉), as in JPEG."""
 TimedFrame: TypeAlias = tuple[float, av.VideoFrame]
 """Seconds since the first frame, and the frame."""
+FramePredicate: TypeAlias = Callable[[float], bool]
+"""Tells whether the frame at a given time, in seconds since the first frame, is needed."""
 _Filter: TypeAlias = tuple[str, str | None]
 
 MIN_GAP_SECONDS = 0.5
@@ -45,8 +48,21 @@ _MAX_REORDERED_FRAMES = 16
 # Resampling takes the last frame up to this many frames later, which is the nearest one. 0.5 would give ties.
 _NEAREST = 0.49
 # The transfer functions PQ and HLG (ITU-T H.273), and FFmpeg's AVCOL_RANGE_JPEG.
-_HDR_TRANSFERS = (16, 18)
+_PQ = 16
+_HLG = 18
 _FULL_RANGE = 2
+# HDR reference white (ITU-R BT.2408) and a typical peak in cd/m², and the fraction of white where highlights begin.
+_WHITE_NITS = 203
+_PEAK_NITS = 1000
+_KNEE = 0.8
+# Conversions of linear RGB to BT.709, by the H.273 code of the source's primaries: BT.709, BT.2020 and Display P3.
+_BT2020 = 9
+_TO_BT709 = {
+    1: np.eye(3),
+    _BT2020: np.array([[1.6605, -0.5876, -0.0728], [-0.1246, 1.1329, -0.0083], [-0.0182, -0.1006, 1.1187]]),
+    12: np.array([[1.2249, -0.2249, 0], [-0.0421, 1.0421, 0], [-0.0196, -0.0786, 1.0983]]),
+}
+_BT709_LUMINANCE = np.array([[0.2126, 0.7152, 0.0722]])
 
 
 class VideoError(ValueError):
@@ -71,15 +87,52 @@ def packet_timing(container: Any, track: Any) -> FrameRate:
         # libavformat reports 25 fps for any raw stream, whatever its own header says.
         stated = [float(track.codec_context.framerate)]
     timing = measure_timing(tick * np.diff(ticks), tick, stated)
-    return timing if timing.fps else FrameRate(next(iter(stated), 25.0))
+    if not timing.fps:
+        return FrameRate(next(iter(stated), 25.0))
+
+    deviations = (np.array(ticks) - ticks[0]) * tick * timing.fps - np.arange(len(ticks))
+    # AVI has no presentation times, which is harmless only if the codec never reorders frames.
+    has_timestamps = clock == "pts" or container.format.name == "mpegts" or track.codec_context.name == "mjpeg"
+    return replace(timing, is_exact=has_timestamps and bool(np.ptp(deviations) < 0.25))
 
 
-def _decode(container: Any, track: Any) -> Iterator[av.VideoFrame | None]:
-    """Yield the frames of a track, and None for each packet that does not decode."""
+def is_sampled(second: float, source_fps: float, fps: float) -> bool:
+    """Return whether ``Reader.planes`` needs the frame at ``second`` to resample from ``source_fps`` to ``fps``."""
+    distance = abs(second - round(second * fps) / fps)
+    # At very low rates, the skipped frames would look like gaps in the recording.
+    return distance * source_fps < 0.6 or fps * MIN_GAP_SECONDS < 2
+
+
+def _can_skip_frames(decoder: Any) -> bool:
+    """Return whether skipping non-reference frames is guaranteed to leave all other frames unchanged."""
+    if decoder.name == "hevc":
+        # Higher temporal layers may refer to such frames. The hvcC box counts the layers (ISO/IEC 14496-15, 8.3.3.1).
+        header = decoder.extradata or b""
+        return len(header) > 21 and header[0] == 1 and (header[21] >> 3) & 0b111 == 1
+    return decoder.name in ("h264", "mjpeg")
+
+
+def _decode(container: Any, track: Any, fps: float, is_needed: FramePredicate | None) -> Iterator[av.VideoFrame | None]:
+    """Yield the frames of a track, and None for each corrupt packet. Frames that are not needed may be skipped."""
+    decoder = track.codec_context
+    can_skip = _can_skip_frames(decoder)
+    first = None
     with suppress(av.InvalidDataError):
         for packet in container.demux(track):
+            if is_needed and can_skip and first is not None and packet.pts is not None:
+                index = round((packet.pts - first.pts) * float(track.time_base) * fps)
+                should_skip = not is_needed(index / fps)
+                if should_skip and decoder.name == "mjpeg":
+                    continue
+                decoder.skip_frame = "NONREF" if should_skip else "DEFAULT"
+
             try:
-                yield from packet.decode()
+                for frame in packet.decode():
+                    if first is None:
+                        first = frame
+                        # Deinterlacing needs the neighbors of each frame.
+                        can_skip = can_skip and frame.pts is not None and not frame.interlaced_frame
+                    yield frame
             except MemoryError:
                 raise
             except av.FFmpegError:
@@ -94,7 +147,9 @@ def _timestamp(frame: av.VideoFrame, track: Any, format_name: str) -> float | No
     return None if ticks is None else ticks * float(track.time_base)
 
 
-def intact_frames(container: Any, track: Any, fps: float, max_jump: float = math.inf) -> Iterator[TimedFrame]:
+def intact_frames(
+    container: Any, track: Any, fps: float, max_jump: float = math.inf, is_needed: FramePredicate | None = None
+) -> Iterator[TimedFrame]:
     """Decode a video track, and leave out the frames from a damaged one to the next keyframe.
 
     Args:
@@ -102,6 +157,7 @@ def intact_frames(container: Any, track: Any, fps: float, max_jump: float = math
         track: One of its video streams.
         fps: The rate of frames that have no timestamp.
         max_jump: A timestamp that is more seconds ahead starts a new clock, as does one that is far behind.
+        is_needed: If given, other frames are skipped where the codec allows it.
 
     Raises:
         av.FFmpegError: If the source breaks off.
@@ -112,7 +168,7 @@ def intact_frames(container: Any, track: Any, fps: float, max_jump: float = math
     damaged_until = 0.0
     has_error = False
     num_stale = 0
-    for frame in _decode(container, track):
+    for frame in _decode(container, track, fps, is_needed):
         if frame is None:
             has_error = True
             continue
@@ -140,11 +196,11 @@ def intact_frames(container: Any, track: Any, fps: float, max_jump: float = math
             yield second, frame
 
 
-def _without_jitter(frames: Iterable[TimedFrame], fps: float) -> Iterator[TimedFrame]:
-    """Space frames evenly where their timestamps nearly are, so that resampling duplicates none."""
+def _without_jitter(frames: Iterable[TimedFrame], fps: float, tolerance: float) -> Iterator[TimedFrame]:
+    """Space frames evenly if they are off by at most ``tolerance`` frames, so that resampling duplicates none."""
     position = 0
     for second, frame in frames:
-        if abs(second * fps - position) > 3:
+        if abs(second * fps - position) > tolerance:
             position = round(second * fps)
         yield position / fps, frame
         position += 1
@@ -203,6 +259,41 @@ def _upright_filters(frame: av.VideoFrame) -> list[_Filter]:
     if d < 0:
         filters.append(("vflip", None))
     return filters
+
+
+@cache
+def _linear_light(transfer: int) -> np.ndarray:
+    """Tabulate the PQ EOTF in cd/m², or the inverse HLG OETF in [0, 1], for 16-bit signals (ITU-R BT.2100)."""
+    signal = np.linspace(0, 1, 2**16)
+    if transfer == _PQ:
+        power = signal ** (1 / 78.84375)
+        ratio = np.maximum(power - 0.8359375, 0) / (18.8515625 - 18.6875 * power)
+        return np.asarray(10_000 * ratio ** (1 / 0.1593017578125), np.float32)
+
+    highlights = (np.exp((signal - 0.55991073) / 0.17883277) + 0.28466892) / 12
+    return np.where(signal <= 0.5, signal**2 / 3, highlights).astype(np.float32)
+
+
+def _tone_map(frame: av.VideoFrame) -> av.VideoFrame:
+    """Convert a 16-bit RGB frame from HDR to SDR with a Möbius curve.
+
+    The frames stage does the same with FFmpeg's ``zscale`` and ``tonemap`` filters, but PyAV lacks ``zscale``.
+    """
+    light = _linear_light(frame.color_trc).take(frame.to_ndarray())
+    light = cv2.transform(light, _TO_BT709.get(frame.color_primaries, _TO_BT709[_BT2020]))
+    if frame.color_trc == _HLG:
+        luminance = np.maximum(cv2.transform(light, _BT709_LUMINANCE), 0)
+        light *= _PEAK_NITS * luminance[..., None] ** 0.2
+    light /= _WHITE_NITS
+
+    # The curve is the identity up to the knee, and maps the peak to 1. Scaling all channels alike preserves the hue.
+    excess = np.maximum(np.maximum.reduce(cv2.split(light)) - _KNEE, 0)
+    curvature = 1 / (1 - _KNEE) - 1 / (_PEAK_NITS / _WHITE_NITS - _KNEE)
+    compressed = _KNEE + excess / (1 + curvature * excess)
+    light *= (compressed / (_KNEE + excess))[..., None]
+
+    signal = cv2.pow(np.clip(light, 0, 1), 1 / 2.4)
+    return av.VideoFrame.from_ndarray((65535 * signal).astype(np.uint16), format="rgb48le")
 
 
 def _to_planes(frame: av.VideoFrame) -> Planes:
@@ -416,7 +507,7 @@ class Reader:
         self._unused_bits = unused_bits
 
         _, frame = first
-        self._is_hdr = frame.color_trc in _HDR_TRANSFERS
+        self._is_hdr = frame.color_trc in (_PQ, _HLG)
         self._upright = _upright_filters(frame)
         aspect = 1.0 if abs(pixel_aspect - 1) < 0.01 else pixel_aspect
         size = round(frame.width * max(aspect, 1)), round(frame.height / min(aspect, 1))
@@ -426,10 +517,17 @@ class Reader:
         if frame.interlaced_frame:
             self.frames = _deinterlaced(self.frames)
         if timing.min_fps is None:
-            self.frames = _without_jitter(self.frames, timing.fps)
+            self.frames = _without_jitter(self.frames, timing.fps, tolerance=0.5 if timing.is_exact else 3)
 
     @classmethod
-    def of_track(cls, container: Any, track: Any, timing: FrameRate, unused_bits: int = 0) -> "Reader":
+    def of_track(
+        cls,
+        container: Any,
+        track: Any,
+        timing: FrameRate,
+        unused_bits: int = 0,
+        is_needed: FramePredicate | None = None,
+    ) -> "Reader":
         """Create a reader of a video stream.
 
         Args:
@@ -437,15 +535,19 @@ class Reader:
             track: One of its video streams.
             timing: The stream's ``packet_timing``.
             unused_bits: The high bits of 16-bit samples that are always zero.
+            is_needed: If given, other frames are skipped where the codec and the timestamps allow it.
         """
         assert timing.fps is not None
         max_jump = MAX_MPEG_GAP_SECONDS if container.format.name in ("mpeg", "mpegts") else math.inf
-        frames = intact_frames(container, track, timing.fps, max_jump)
+        frames = intact_frames(container, track, timing.fps, max_jump, is_needed if timing.is_exact else None)
         # A header that does not count the frames has only an estimate.
         duration = float(track.duration * track.time_base) if track.frames and track.duration else 0.0
         return cls(frames, timing, float(track.sample_aspect_ratio or 1), duration, unused_bits)
 
-    def _filters(self, box: Box | None, short_side: int, square: bool, normalize_contrast: bool) -> list[_Filter]:
+    def _converter(
+        self, box: Box | None, short_side: int, square: bool, normalize_contrast: bool
+    ) -> Callable[[av.VideoFrame], av.VideoFrame]:
+        """Build a function that rotates, crops and scales a frame as the frames stage does, and returns YUV 4:2:0."""
         filters = list(self._upright)
         full_width, full_height = self.size
         left, top, width, height = box or (0, 0, *self.size)
@@ -467,11 +569,16 @@ class Reader:
         if self._is_hdr or normalize_contrast:
             # Shrink first, because the next filters are slow, but keep all bits for them.
             filters += [("scale", scale), ("format", "gbrp16le")]
-        if self._is_hdr:
-            filters += [("scale", "out_transfer=bt709:out_primaries=bt709"), ("format", "gbrp16le")]
+
+        output: list[_Filter] = [("scale", f"{scale}:out_color_matrix=bt601"), ("format", "yuv420p")]
         if normalize_contrast:
-            filters.append(("normalize", "independence=0:smoothing=50"))
-        return [*filters, ("scale", f"{scale}:out_color_matrix=bt601"), ("format", "yuv420p")]
+            output.insert(0, ("normalize", "independence=0:smoothing=50"))
+        if not self._is_hdr:
+            return _Graph(filters + output)
+
+        shrink = _Graph(filters)
+        finish = _Graph(output)
+        return lambda frame: finish(_tone_map(shrink(frame)))
 
     def _shown(self) -> Iterator[tuple[av.VideoFrame, float, float]]:
         """Yield each frame with the times at which it appears and disappears."""
@@ -502,7 +609,7 @@ class Reader:
         Raises:
             VideoError: If a box lies outside the frame, or the timestamps pause for more than a day.
         """
-        graphs = [_Graph(self._filters(box, short_side, square, normalize_contrast)) for box in boxes]
+        converters = [self._converter(box, short_side, square, normalize_contrast) for box in boxes]
         detectors = [MissingTime(min(fps, self.fps)) for _ in boxes]
         self.missing = [detector.spans for detector in detectors]
 
@@ -512,7 +619,7 @@ class Reader:
                 raise VideoError(f"clock gap: no frame comes for {end - start:.0f} s after {start:.0f} s")
             num_copies = math.ceil((end - _NEAREST * self._period) * fps) - count
             if num_copies > 0:
-                crops = tuple(_to_planes(graph(frame)) for graph in graphs)
+                crops = tuple(_to_planes(convert(frame)) for convert in converters)
                 for detector, (luma, _, _) in zip(detectors, crops, strict=True):
                     detector.add_frame(start, luma)
             if end - start > max(MIN_GAP_SECONDS, MIN_GAP_FRAMES / self.fps):

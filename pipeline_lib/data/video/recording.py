@@ -4,8 +4,10 @@ import itertools
 import logging
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -17,7 +19,16 @@ from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.data.video.decode import DecodingOptions, decode_video
 from pipeline_lib.data.video.in_memory import local_video, probe_video
 from pipeline_lib.data.video.probe import READING_OPTIONS
-from pipeline_lib.data.video.reader import Box, Reader, TimedFrame, VideoError, packet_timing, to_rgb
+from pipeline_lib.data.video.reader import (
+    Box,
+    FramePredicate,
+    Reader,
+    TimedFrame,
+    VideoError,
+    is_sampled,
+    packet_timing,
+    to_rgb,
+)
 from pipeline_lib.data.video.timing import main_stream
 from pipeline_lib.data.video.views import PAIR_SECONDS, STEPS_PER_WINDOW, View, frame_gap, sliding_views
 from pipeline_lib.utils.errors import UserError
@@ -31,6 +42,8 @@ U = TypeVar("U")
 _MAX_SECONDS = 2e6
 # A seek goes by decoding order, in which frames come a little earlier than they are shown.
 _SEEK_MARGIN_SECONDS = 2.0
+_PREFETCH_BATCH_SIZE = 32
+_MAX_DECODER_THREADS = 16
 
 
 class Timing(NamedTuple):
@@ -102,14 +115,15 @@ class VideoReader:
             ):
                 track = main_stream(container)
                 track.codec_context.thread_type = "AUTO"
-                track.codec_context.thread_count = self._num_threads
+                # A skipped frame occupies a thread without using it, so spare threads keep the cores busy.
+                track.codec_context.thread_count = min(3 * self._num_threads - 2, _MAX_DECODER_THREADS)
                 yield container, track
         except VideoError as error:
             raise UserError(f"{self.path}: {error}.") from None
         except av.FFmpegError as error:
             raise UserError(f"{self.path}: undecodable: {error.strerror}.") from None
 
-    def timed_frames(self, start: float = 0.0) -> Iterator[TimedFrame]:
+    def timed_frames(self, start: float, is_needed: FramePredicate) -> Iterator[TimedFrame]:
         """Yield decoded frames with their seconds since the first frame, beginning at or before ``start``."""
         with self._track() as (container, track):
             origin = None
@@ -120,21 +134,30 @@ class VideoReader:
                 origin = next(container.decode(track)).time
                 container.seek(int((origin + start - _SEEK_MARGIN_SECONDS) / track.time_base), stream=track)
 
-            skipped = None
-            for second, frame in Reader.of_track(container, track, self._timing).frames:
+            skipped: float | None = None
+            reader = Reader.of_track(
+                container, track, self._timing, is_needed=lambda second: skipped is None or is_needed(skipped + second)
+            )
+            for second, frame in reader.frames:
                 if skipped is None:
                     skipped = 0.0 if origin is None else frame.time - origin
                 yield skipped + second, frame
 
     @contextmanager
-    def _open_reader(self) -> Iterator[Reader]:
+    def _open_reader(self, is_needed: FramePredicate) -> Iterator[Reader]:
         with self._track() as (container, track):
-            yield Reader.of_track(container, track, self._timing, self._probe.unused_bits)
+            yield Reader.of_track(container, track, self._timing, self._probe.unused_bits, is_needed)
 
     @contextmanager
-    def open(self) -> Iterator[Reader]:
-        """Yield a reader at the first frame, and keep the missing time that it finds."""
-        with self._open_reader() as reader:
+    def open(self, fps: float | None = None) -> Iterator[Reader]:
+        """Yield a reader at the first frame, and keep the missing time that it finds.
+
+        Args:
+            fps: The rate at which the reader will be sampled, which lets the decoder skip unused frames.
+        """
+        source_fps = self._timing.fps or self.fps
+        is_needed = partial(is_sampled, source_fps=source_fps, fps=fps or source_fps)
+        with self._open_reader(is_needed) as reader:
             yield reader
         self.missing_by_region = [
             [(round(self.start + start, 3), round(self.start + end, 3)) for start, end in spans]
@@ -182,17 +205,29 @@ class VideoReader:
     def crops(self, fps: float, frame_format: FrameFormat) -> Generator[tuple[np.ndarray, ...], None, None]:
         """Yield one uint8 RGB frame (H, W, 3) per box at ``fps``, from one decoding. Boxes are cropped, then scaled."""
         count = 0
-        with self.open() as reader:
+        with self.open(fps) as reader:
             scaling = frame_format.model_dump(include={"short_side", "square", "normalize_contrast"})
-            for crops in reader.planes(fps, boxes=self.boxes, **scaling):
-                count += 1
-                yield tuple(map(to_rgb, crops))
+            planes = reader.planes(fps, boxes=self.boxes, **scaling)
+            # The background thread has to stop before the file is closed.
+            with closing(_prefetch(planes) if self._num_threads > 1 else planes) as source:
+                for crops in source:
+                    count += 1
+                    yield tuple(map(to_rgb, crops))
 
         self._set_duration(count, fps)
 
     def frames(self, fps: float, frame_format: FrameFormat) -> Iterator[np.ndarray]:
         """Yield the ``crops`` of the first box."""
         return (crops[0] for crops in self.crops(fps, frame_format))
+
+
+def _prefetch(items: Iterator[T]) -> Generator[T, None, None]:
+    """Yield items while a background thread computes the next batch, so that decoding overlaps with inference."""
+    with ThreadPoolExecutor(1) as pool:
+        pending = pool.submit(list, itertools.islice(items, _PREFETCH_BATCH_SIZE))
+        while batch := pending.result():
+            pending = pool.submit(list, itertools.islice(items, _PREFETCH_BATCH_SIZE))
+            yield from batch
 
 
 def aspect_ratio(box: Box | None, size: tuple[int, int]) -> float:

@@ -55,11 +55,13 @@ class FrameRate:
         fps: Mean frame rate, not counting pauses. None without two distinct timestamps.
         min_fps: The rate that a variable frame rate reaches 90% of the time. None if the frames are evenly spaced.
         problem: The rejection reason for a gap in the timestamps, or empty.
+        is_exact: Whether every frame's index is known to follow from its timestamp, so that frames can be skipped.
     """
 
     fps: float | None = None
     min_fps: float | None = None
     problem: str = ""
+    is_exact: bool = False
 
 
 def measure_timing(intervals: np.ndarray, tick: float, stated: Iterable[float | None]) -> FrameRate:

@@ -31,6 +31,7 @@ from pipeline_lib.data.video.extract_frames import extract_frames, extract_video
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.data.video.in_memory import JpegVideo, decode_file, encode_frames
 from pipeline_lib.data.video.probe import probe_file
+from pipeline_lib.data.video.recording import VideoReader
 from pipeline_lib.data.video.shards import Shard, unstack_channels
 from pipeline_lib.data.video.timing import distinct_frames
 from pipeline_lib.evaluation.evaluate import load_trained
@@ -273,6 +274,9 @@ def test_hdr_has_the_colors_of_the_same_scene_in_sdr(tmp_path: Path, transfer: s
     shown = stored(write(tmp_path / "a.mov", frames, 25, options, "rgb48le"), decode=False)[0][16, 16::32]
     np.testing.assert_allclose(shown[:4], colors[:4], atol=8)
     assert 240 <= shown[4].min() <= shown[4].max() < shown[5].min()
+
+    recording = next(VideoReader(tmp_path / "a.mov", 1).frames(25, NATIVE))
+    np.testing.assert_allclose(recording[16, 16::32], shown, atol=2)
 
 
 @pytest.mark.parametrize(

@@ -5,9 +5,13 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from video_corpus import Video, corpus
 
 from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.data.video.decode import DecodingOptions, decode_video
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.data.video.playlist import ObservationReader
+from pipeline_lib.data.video.probe import probe_file
 from pipeline_lib.data.video.reader import VideoError, open_video, to_rgb
 from pipeline_lib.data.video.recording import VideoReader
 
@@ -68,3 +72,69 @@ def test_regions_are_cropped_from_the_upright_frame_before_scaling(tmp_path: Pat
     np.testing.assert_allclose(np.array(crops, float), expected.reshape(15, 16, 20), atol=1)
     with pytest.raises(VideoError):
         next(open_video(str(path)).planes(15, 16, [(40, 40, 20, 20)]))
+
+
+HEVC = "-c:v libx265 -x265-params log-level=none:b-adapt=0:bframes=3:pools=1"
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "can_skip"),
+    [
+        ("a.mp4", "-b_strategy 0", True),
+        ("a.mkv", "-b_strategy 0", True),
+        ("a.ts", "-b_strategy 0", True),
+        ("a.avi", "-b_strategy 0", False),
+        ("a.avi", "-c:v mjpeg -pix_fmt yuvj420p", True),
+        ("a.mp4", HEVC, True),
+        ("a.mp4", f"{HEVC}:temporal-layers=2", False),
+        ("a.mp4", "-b_strategy 0 -flags +ildct", False),
+        ("a.mp4", r"-b_strategy 0 -vf select=n-7", False),
+    ],
+)
+def test_skipping_unused_frames_changes_no_sampled_frame(
+    tmp_path: Path, name: str, options: str, can_skip: bool
+) -> None:
+    path = record(tmp_path / name, f"-frames:v 60 {options}")
+    for num_threads, fps in [(1, 7.5), (2, 5), (2, 6.1)]:
+        expected = [to_rgb(crop) for (crop,) in open_video(str(path)).planes(fps, 48)]
+        np.testing.assert_array_equal(list(VideoReader(path, num_threads).frames(fps, FrameFormat())), expected)
+
+    with VideoReader(path, 1).open(fps=5) as reader:
+        assert (len(list(reader.frames)) < 60) == can_skip
+
+
+@pytest.mark.parametrize("start", [0.1, 2.2, 2.29])
+def test_skipping_follows_the_clock_of_a_trial_across_files(tmp_path: Path, start: float) -> None:
+    files = [record(tmp_path / "a.mp4", "-frames:v 61 -b_strategy 0")] * 2
+    every_frame = list(ObservationReader(files, 1, start=start).frames(15, FrameFormat()))
+    sampled = list(ObservationReader(files, 2, start=start).frames(5, FrameFormat()))
+    np.testing.assert_array_equal(sampled, every_frame[::3])
+
+
+def hdr_video(transfer: str, primaries: str) -> Video:
+    tags = f"setparams=colorspace=bt2020nc:color_primaries={primaries}:color_trc={transfer}"
+    return Video(f"{transfer}-{primaries}.mov", ("-vf", f"format=yuv420p10le,{tags}", "-c:v", "libx264", "-qp", "0"))
+
+
+@pytest.mark.parametrize(
+    "video",
+    [
+        *(hdr_video(transfer, gamut) for transfer in ("smpte2084", "arib-std-b67") for gamut in ("bt2020", "smpte432")),
+        *(pytest.param(video, marks=pytest.mark.slow) for video in corpus() if video.num_frames and not video.cut),
+    ],
+    ids=lambda video: video.name,
+)
+def test_recordings_look_like_the_frames_of_the_training_workflow(tmp_path: Path, video: Video) -> None:
+    path = video.make(tmp_path)
+    frame_format = FrameFormat(short_side=32)
+    with decode_video(path, DecodingOptions.of(probe_file(path, decode=True).to_json(), frame_format)) as raw:
+        expected = np.array([to_rgb(planes) for planes in raw], float)
+
+    reader = VideoReader(path, 1)
+    actual = np.array(list(reader.frames(reader.fps, frame_format)), float)
+
+    # A variable frame rate is resampled, so only constant ones can be compared frame by frame.
+    if video.rate is None or reader.missing:
+        actual, expected = actual[:1], expected[:1]
+    assert actual.shape == expected.shape
+    assert np.abs(actual - expected).mean(axis=(1, 2)).max() < 1.5
