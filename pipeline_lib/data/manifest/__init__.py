@@ -1,0 +1,4 @@
+"""Build the manifest, which records whether each listed video is usable and which shard it belongs to.
+
+Start with ``build``. ``checks`` and ``groups`` detect duplicates and leakage between subsets.
+"""
