@@ -1,3 +1,7 @@
-"""The ``flowdistill`` command. Commands import what they need when they run, so that ``--help`` is fast."""
+"""Define the ``flowdistill`` command.
+
+Start with ``app``, which lists the subcommands, or ``stages``, which runs the workflow's jobs. Commands import their
+dependencies only when they run, so that ``--help`` is fast.
+"""
 
 EXCLUDE_FROM_FINGERPRINT = True

@@ -77,8 +77,8 @@ class FitOptions(Section):
     """Python files or modules that register encoders."""
     encoders: list[str] = []
     """The plug-in encoders to use. By default, all encoders of the plug-ins are used."""
-    short_side: int = Field(default=360, ge=16)
-    """Larger frames are scaled down to this many pixels. Raise it if the subject is tiny."""
+    short_side: int | None = Field(default=None, ge=16)
+    """Larger frames are scaled down to this short side, in pixels. The default is 360, or 270 for recordings."""
     class_weights: bool = True
     """Whether to weight each class by the inverse of its frequency."""
     dataset: dict[str, Any] = {}

@@ -146,6 +146,9 @@ def make_spec(run: Path, options: FitOptions, dataset: DatasetConfig, num_cores:
         dataset: The result of ``infer_dataset``.
         num_cores: The number of processes that probe videos.
     """
+    # At 270 pixels, the tightest zoom still matches the resolution of the motion encoder. Backbones need more.
+    short_side = options.short_side or (270 if dataset.window else 360)
+
     layout = RunLayout(run)
     spec = FitSpec(
         run=run,
@@ -153,7 +156,7 @@ def make_spec(run: Path, options: FitOptions, dataset: DatasetConfig, num_cores:
         manifest=layout.manifests() / secrets.token_hex(4),
         # Hashed before they are read, so that an edit during the fit marks the model as outdated.
         labels_digest=_labels_digest(dataset),
-        frame_format=FrameFormat(short_side=options.short_side, fps=30, jpeg_quality=100),
+        frame_format=FrameFormat(short_side=short_side, fps=30, jpeg_quality=100),
         class_weights=options.class_weights,
     )
     try:

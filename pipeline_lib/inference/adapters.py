@@ -39,6 +39,7 @@ from pipeline_lib.data.video.reader import MAX_MISSING_FRACTION, missing_fractio
 from pipeline_lib.data.video.recording import Timing, per_region, read_windows
 from pipeline_lib.data.video.regions import Region
 from pipeline_lib.data.video.views import PAIR_SECONDS, STEPS_PER_WINDOW, sample_views, sliding_views, step_times
+from pipeline_lib.encoders.base import limited_threads
 from pipeline_lib.encoders.fitted_model import FusedModel
 from pipeline_lib.encoders.store import feature_attributes, find_features, observed_footage, read_timing
 from pipeline_lib.evaluation.evaluate import TrainedNetwork
@@ -515,7 +516,9 @@ class EventAdapter(ViewAdapter):
         return [(stack_rows(list(rows.blocks(names)), np.concatenate), read_timing(rows)) for rows in stored]
 
     def timelines(self, observations: Sequence[Observation], cache: Path | None) -> list[Timeline]:
-        with tempfile.TemporaryDirectory() as temporary:
+        # Without a backbone, the operations are so small that more threads would only take time from the decoder.
+        num_threads = torch.get_num_threads() if self.config.backbone else 1
+        with tempfile.TemporaryDirectory() as temporary, limited_threads(num_threads):
             scored = self._score_trial(observations, cache or Path(temporary))
 
         timelines = []

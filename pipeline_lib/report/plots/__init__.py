@@ -1,4 +1,4 @@
-"""The plots that all tasks share."""
+"""Draw the plots that all tasks share. Start with ``training``, which draws the learning curves."""
 
 from collections.abc import Callable, Sequence
 from typing import NamedTuple

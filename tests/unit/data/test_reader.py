@@ -126,14 +126,14 @@ def hdr_video(transfer: str, primaries: str) -> Video:
 )
 def test_recordings_look_like_the_frames_of_the_training_workflow(tmp_path: Path, video: Video) -> None:
     path = video.make(tmp_path)
-    frame_format = FrameFormat(short_side=32)
+    reader = VideoReader(path, 1)
+    frame_format = FrameFormat(short_side=32, fps=reader.fps)
     with decode_video(path, DecodingOptions.of(probe_file(path, decode=True).to_json(), frame_format)) as raw:
         expected = np.array([to_rgb(planes) for planes in raw], float)
 
-    reader = VideoReader(path, 1)
     actual = np.array(list(reader.frames(reader.fps, frame_format)), float)
 
-    # A variable frame rate is resampled, so only constant ones can be compared frame by frame.
+    # With a variable frame rate, the two readers may break ties between frames differently.
     if video.rate is None or reader.missing:
         actual, expected = actual[:1], expected[:1]
     assert actual.shape == expected.shape
