@@ -25,6 +25,7 @@ from pipeline_lib.data.labels.events import (
     is_multi_label,
     known,
     point_classes,
+    unassisted,
     widen_points,
 )
 from pipeline_lib.data.video.reader import MAX_MISSING_FRACTION, missing_fraction
@@ -452,12 +453,13 @@ def _timelines(steps: Steps, probabilities: np.ndarray, final: FusedHeads, store
 
 
 def _comparisons(steps: Steps, splits: Splits, timelines: Mapping[str, Timeline]) -> list[Comparison]:
-    """Put the held-out predictions beside the labels, frame by frame, for each annotated span."""
+    """Put the held-out predictions beside the labels, frame by frame, for each hand-coded span."""
     is_evaluated = np.any([split.held_out for split in splits.evaluated], axis=0) & steps.targets.is_labeled
     comparisons = []
-    for id, recording in steps.recordings.items():
+    for id in steps.recordings:
         if not is_evaluated[steps.rows[id]].any():
             continue
+        recording = widen_points(unassisted(steps.originals[id]), hmm.PHASES / steps.fps)
         timing = steps.timings[id]
         predicted = timelines[id].resample(timing.fps, timing.duration)
         truth = replace(
@@ -470,6 +472,12 @@ def _comparisons(steps: Steps, splits: Splits, timelines: Mapping[str, Timeline]
                 comparisons.append(
                     Comparison(id, recording.group, cropped, truth.crop(span), is_known, steps.point_classes)
                 )
+
+    if not comparisons:
+        raise TooFewLabels(
+            "Accepted suggestions cannot be used to evaluate a model, and no held-out time was coded without them. "
+            "Code part of a recording by hand, and mark it as done."
+        )
     return comparisons
 
 

@@ -21,7 +21,10 @@ _STATE_FIELDS = (
     *("point_classes", "multi_label", "progress", "unscored_seconds"),
 )
 _SUMMARY_FIELDS = ("video", "duration", "done", "num_events")
-_RECORDING_FIELDS = ("revision", "start", "seconds", "fps", "first_frame", "size", "events", "annotated", "unscored")
+_RECORDING_FIELDS = (
+    *("revision", "start", "seconds", "fps", "first_frame", "size"),
+    *("events", "annotated", "unscored", "skipped"),
+)
 
 
 class Blinding:

@@ -51,7 +51,7 @@ def _is_multi_label(labels: dict[str, Labels]) -> bool:
 
 
 class _Labeled(NamedTuple):
-    """The rows (N,) of the editable clips that have labels, and those as bool (N, len(classes))."""
+    """The rows (N,) of the editable clips that have labels, and their labels as bool (N, len(classes))."""
 
     rows: np.ndarray
     targets: np.ndarray
@@ -68,8 +68,8 @@ class Clips:
     Each method takes the edits that are in effect, and applies them over the user's labels.
 
     Attributes:
-        videos: The clips that may be edited, by handle. Held-out clips are not among them.
-        classes: Those of the user's own labels.
+        videos: The clips that may be edited, by handle. Held-out clips are excluded.
+        classes: The classes in the user's label files.
     """
 
     kind = "clips"
@@ -92,7 +92,7 @@ class Clips:
                 key = VideoKey(video.key.content, original.start, original.end)
                 self._usable[id] = video._replace(name=original.names[0], key=key)
         if len(self._usable) < len(listed):
-            logger.warning(f"{len(listed) - len(self._usable)} videos are left out: unusable, or new since `fit`.")
+            logger.warning(f"{len(listed) - len(self._usable)} videos are not shown: unusable, or added after `fit`.")
 
         # Clips that were added since the last fit have no features, which is an error only if that is true of all.
         store = FeatureStore(spec, allow_missing=True)
@@ -103,7 +103,7 @@ class Clips:
         self.videos = dict(sorted({video.handle: video for video in editable}.items()))
         self._ids = [video.id for video in self.videos.values()]
 
-        # Reading the features of 20,000 clips takes a minute, which must not follow each retraining.
+        # Reading the features of 20,000 clips takes a minute, so the projection is cached across retrainings.
         version = digest([one.key for one in (*(spec.footage[id] for id in self._ids), *spec.encoders.values())])
         cache = spec.layout.root / "points.npz"
         if not cache.is_file() or version not in np.load(cache):
@@ -121,14 +121,14 @@ class Clips:
             self._is_correct = {row["id"]: row["label"] == row["prediction"] for row in rows}
 
     def _is_editable(self, id: str) -> bool:
-        """Return whether a clip may be labeled. Held-out clips may not, nor unlabeled clips of their groups."""
+        """Return whether a clip may be labeled. Held-out clips and unlabeled clips of their groups may not."""
         video = self._listed[id]
         if video.subsets[0] == UNLABELED:
             return video.group not in self._held_out_groups and Path(video.names[0]).parent.name.lower() != TEST
         return video.subsets[0] != self._held_out_subset
 
     def _labels(self, edits: Sequence[Edit]) -> dict[str, Labels]:
-        """Return the current labels by id, of the clips that have them."""
+        """Return the current labels of the labeled clips, by id."""
         histories = edits_by_video(edits, (video.key for video in self._usable.values()))
         labels = {}
         for id, video in self._usable.items():
@@ -180,7 +180,7 @@ class Clips:
         return clips
 
     def suspects(self, edits: Sequence[Edit]) -> list[dict[str, Any]]:
-        """List the labeled clips, those most likely to be wrong first. Clips that were checked already come last."""
+        """Rank the labeled clips by how likely their labels are to be wrong. Checked clips come last."""
         labeled = self._labeled(edits)
         if len(labeled.classes) < 2:
             return []
@@ -213,7 +213,7 @@ class Clips:
         }
 
     def _predict(self, ids: set[str]) -> None:
-        """Add the model's classes of some clips to ``_predictions``, from their stored features."""
+        """Classify the given clips from their stored features, and cache the results in ``_predictions``."""
         if self._weights is None:
             return
         tensors, metadata = load_weights(self._weights)

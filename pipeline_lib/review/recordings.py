@@ -1,5 +1,6 @@
 """Review the events of long recordings: the Recordings view."""
 
+from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -62,7 +63,7 @@ WINDOWS_PER_SPAN = 5
 MIN_SPAN_SECONDS = 10.0
 STEP_SECONDS = 0.25
 MIN_BACKGROUND_RATIO = 0.25
-"""With less background per second of events, the page asks before it trains."""
+"""The page asks for confirmation before training if the ratio of background to event time is below this."""
 
 
 def _priorities(recording: Recording, timeline: Timeline | None, times: np.ndarray) -> np.ndarray:
@@ -87,13 +88,13 @@ def _priorities(recording: Recording, timeline: Timeline | None, times: np.ndarr
 def rank_spans(
     recordings: Sequence[Recording], timelines: Sequence[Timeline | None], reviewed: Sequence[list[Span]], window: float
 ) -> list[tuple[int, Span]]:
-    """Divide recordings into spans, and order those that are not reviewed yet by how much a look would help.
+    """Divide recordings into spans, and rank the unreviewed spans by how informative they would be.
 
     Args:
         recordings: The hand labels.
         timelines: The prediction for each recording, if there is one.
         reviewed: The sorted, disjoint spans of each recording that were marked as done.
-        window: The seconds that the model sees at once.
+        window: The length of the model's window in seconds.
 
     Returns:
         Pairs of a recording's index and a span, the most useful first.
@@ -120,6 +121,23 @@ def _done_fraction(recording: Recording) -> float:
     """Return the fraction of a trial in which every class is known."""
     unscored = [span for spans in recording.unscored.values() for span in spans]
     return total_seconds(subtract_spans(recording.annotated, unscored)) / total_seconds([recording.span])
+
+
+def _skipped(recording: Recording) -> list[Event]:
+    """Return the finished time in which a class is unknown, usually because the class was added later.
+
+    A class can also be unknown during the bouts of other classes in unfinished time. Those spans are left out.
+    """
+    if not recording.unscored:
+        return []
+    bouts = merge_spans(Span(event.start, event.end) for event in recording.events)
+    skipped = []
+    for label, spans in recording.unscored.items():
+        for span in spans:
+            index = bisect_right(bouts, span.start, key=lambda bout: bout.start) - 1
+            if index < 0 or bouts[index].end < span.end:
+                skipped.append(Event(label, span.start, min(span.end, recording.seconds)))
+    return skipped
 
 
 def _summary(video: ReviewVideo, recording: Recording, coder: str | None) -> dict[str, Any]:
@@ -154,11 +172,11 @@ def _read_originals(dataset: DatasetConfig) -> list[tuple[VideoKey, Recording]]:
 
 
 class Recordings:
-    """The recordings of a run. Each method takes the edits that are in effect, and applies them over the user's events.
+    """The recordings of a run. Each method applies the given edits on top of the events in the user's label files.
 
     Attributes:
-        videos: The recordings that may be edited, by handle. Held-out ones are not among them.
-        classes: Those of the user's own events.
+        videos: The recordings that may be edited, by handle. Held-out recordings are excluded.
+        classes: The classes in the user's label files.
     """
 
     kind = "recordings"
@@ -221,8 +239,9 @@ class Recordings:
         """Yield the spans that a coder has finished, but in which the class ``label`` is still unknown."""
         for video in self.videos.values():
             recording = self.edited(edits, video)
-            for span in recording.coded_by(coder or recording.coder).unscored.get(label, []):
-                yield {"video": video.handle, "start": span.start, "end": min(span.end, recording.seconds)}
+            for part in _skipped(recording.coded_by(coder or recording.coder)):
+                if part.label == label:
+                    yield {"video": video.handle, "start": part.start, "end": part.end}
 
     def _model_classes(self, index: int, edits: Sequence[Edit]) -> dict[str, str]:
         """Map the classes that were predicted for a recording to their current names, except deleted ones."""
@@ -260,8 +279,8 @@ class Recordings:
             summaries.append(_summary(video, recordings[index], coder))
             annotated_seconds += total_seconds(recordings[index].annotated)
             event_seconds += total_seconds(Span(event.start, event.end) for event in recordings[index].events)
-            for label, spans in shown[index].unscored.items():
-                unscored_seconds[label] += total_seconds(spans)
+            for part in _skipped(shown[index]):
+                unscored_seconds[part.label] += part.end - part.start
 
         seconds = sum(summary["duration"] for summary in summaries)
         done_seconds = sum(summary["done"] * summary["duration"] for summary in summaries)
@@ -298,6 +317,7 @@ class Recordings:
             "events": sorted(_with_sources(recording), key=lambda event: event["start"]),
             "annotated": [span._asdict() for span in recording.annotated],
             "unscored": [part._asdict() for part in unscored],
+            "skipped": [part._asdict() for part in _skipped(recording)],
             "predictions": [event._asdict() for event in predictions],
             "suggestions": [event._asdict() for event in suggestions],
         }
@@ -334,14 +354,14 @@ class Recordings:
         return replace(results, errors=errors, model_description=describe_model(evaluation))
 
     def suspects(self, _: Sequence[Edit]) -> NoReturn:
-        """Refuse, because only clips have such a list."""
-        raise UserError("--check applies to clips. For recordings, --select ends with the most doubtful spans.")
+        """Raise ``UserError``, because only the labels of clips can be ranked by doubt."""
+        raise UserError("--check applies to clips. For recordings, use --select, which also lists doubtful spans.")
 
     def curve_point(self, edits: Sequence[Edit]) -> dict[str, Any]:
-        """Count the events that are trained on, and the model-assisted edits."""
+        """Count the events that are trained on, and the spans that the model chose for review."""
         recordings = self._edited(edits)
         num_events = sum(len(recordings[index].events) for index in self._indices.values())
-        return {"num_labels": num_events, "num_chosen": sum(bool(edit.reason) for edit in edits)}
+        return {"num_labels": num_events, "num_chosen": sum(edit.reason == "uncertain" for edit in edits)}
 
     def rows(self, edits: Sequence[Edit]) -> Iterator[dict[str, Any]]:
         """Yield the merged events and annotated spans as rows of a CSV that ``fit`` reads."""

@@ -1,7 +1,7 @@
-"""Choose what to label next, and rank labels by how likely they are wrong.
+"""Select clips for active learning, and rank labels by how likely they are to be wrong.
 
-``targets`` are bool (N, num_classes). Everything here works on a few principal components of the stored features, so
-that a batch takes a fraction of a second and needs no retraining. benchmarks/labeling.py measures it.
+All functions work on the leading principal components of the stored features, so selecting a batch does not require
+retraining. ``targets`` are multi-hot labels, bool (N, num_classes). benchmarks/labeling.py evaluates the selection.
 """
 
 from typing import NamedTuple
@@ -17,12 +17,12 @@ from pipeline_lib.fit.targets import evenly_spaced
 NUM_COMPONENTS = 128
 PENALTY = 0.3
 MAX_SAMPLES = 1500
-"""The number of clips from which components are estimated, and among which a batch is chosen."""
+"""The maximum number of clips used to fit the PCA, and of candidates for a batch."""
 RANDOM_FRACTION = 1 / 12
-"""The fraction of clips that are only ever offered at random, for an unbiased accuracy."""
+"""The fraction of clips reserved for a random sample, which gives an unbiased estimate of accuracy."""
 MIN_TYPICAL = 24
 TYPICAL_PER_CLASS = 2
-"""Margins mean little before there are this many labels per class, and ``MIN_TYPICAL`` in all."""
+"""Uncertainty sampling starts once there are this many labels per class, and ``MIN_TYPICAL`` in total."""
 
 
 class Choice(NamedTuple):
@@ -37,7 +37,7 @@ class Choice(NamedTuple):
 
 
 def project(store: FeatureStore, ids: list[str]) -> np.ndarray:
-    """Return float32 points (len(ids), D): the leading principal components of each kind of features, side by side."""
+    """Reduce each feature type with PCA, and return the concatenated components as float32 (len(ids), D)."""
     parts = []
     for name, feature in store.specs.items():
         sample = store.features(name, evenly_spaced(np.array(ids), MAX_SAMPLES).tolist()).astype(np.float32)
@@ -54,7 +54,7 @@ def project(store: FeatureStore, ids: list[str]) -> np.ndarray:
 
 
 def margins(scores: np.ndarray, multi_label: bool) -> np.ndarray:
-    """Return how far (N,) scores (N, num_classes) between about 0 and 1 are from giving another prediction."""
+    """Compute the prediction margins (N,) of scores (N, num_classes). A small margin means high uncertainty."""
     if multi_label:
         return np.asarray(np.abs(2 * scores - 1).min(axis=1))
     ranked = np.sort(scores, axis=1)
@@ -62,10 +62,10 @@ def margins(scores: np.ndarray, multi_label: bool) -> np.ndarray:
 
 
 def label_margins(probabilities: np.ndarray, targets: np.ndarray, multi_label: bool) -> np.ndarray:
-    """Return how much (N,) held-out scores support the given labels, from about −1 (surely wrong) to 1.
+    """Compute label quality scores (N,), which range from about −1 (almost certainly wrong) to 1.
 
     This is the normalized margin of confident learning (Northcutt et al. 2021): the probability of the label minus
-    that of the best other class. With several labels it is that of the least supported yes or no.
+    that of the best other class. For multi-label data, it is the smallest margin of any class.
 
     Args:
         probabilities: Held-out scores (N, num_classes).
@@ -92,9 +92,9 @@ def decisions(scores: np.ndarray, multi_label: bool) -> np.ndarray:
 
 
 def leave_one_out(points: np.ndarray, targets: np.ndarray, multi_label: bool) -> np.ndarray:
-    """Score each point (N, num_classes) by a ridge regression on all others, in closed form.
+    """Compute the leave-one-out scores (N, num_classes) of a ridge regression in closed form.
 
-    Unlike the folds of ``fit``, this learns from a clip's own group, and so tells wrong labels from hard groups.
+    Unlike the folds of ``fit``, this also trains on a clip's own group, so a hard group does not look mislabeled.
 
     Args:
         points: Features (N, D) from ``project``.
@@ -110,9 +110,9 @@ def leave_one_out(points: np.ndarray, targets: np.ndarray, multi_label: bool) ->
 
 
 def _medoids(candidates: np.ndarray, labeled: np.ndarray, count: int) -> list[int]:
-    """Add, one by one, the candidate that most raises the similarity of all to their nearest chosen point.
+    """Select ``count`` candidates by greedy k-medoids, treating the labeled points as existing medoids.
 
-    This is greedy k-medoids, which continues from the labeled points.
+    Each step adds the candidate that most increases the total similarity of all candidates to their nearest medoid.
     """
     similarities = candidates @ candidates.T
     coverage = (candidates @ labeled.T).max(axis=1, initial=0)
@@ -135,7 +135,7 @@ def choose_batch(
         labeled: The rows that have labels.
         targets: Their labels, for the classes that are known so far.
         pool: The ascending rows to choose from.
-        size: How many to choose, if the pool has that many.
+        size: The maximum number of clips to choose.
         multi_label: Whether a clip may have several classes.
     """
     # A random clip is a fair sample only if it could not have been taken earlier for being hard.

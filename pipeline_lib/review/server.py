@@ -1,7 +1,7 @@
-"""Serve the page and its JSON API to this user alone.
+"""Serve the page and its JSON API so that only the current user can reach them.
 
-Every URL begins with a random token. A cookie would not do: browsers send it to all ports of localhost, and so to the
-servers of other users. Videos are named by keys, so no request can name a path.
+Every URL begins with a random token. A cookie would be unsafe, because browsers send cookies to every port of
+localhost, including other users' servers. Requests identify videos by digest, so they cannot name arbitrary paths.
 """
 
 import logging
@@ -37,7 +37,7 @@ _HEADERS = {
     "Referrer-Policy": "same-origin",
     "X-Content-Type-Options": "nosniff",
 }
-# A video's key follows from its content, so the browser may keep its previews.
+# A video's key is derived from its content, so the browser can cache previews.
 _PREVIEW_HEADERS = {"Content-Type": "video/mp4", "Cache-Control": "private, max-age=3600"}
 # The report is one file with inline styles and images. The sandbox keeps it from using the API.
 _REPORT_POLICY = "sandbox allow-scripts; default-src 'unsafe-inline' data:"
@@ -53,7 +53,7 @@ def _secure(app: Flask, token: str) -> None:
         is_own_page = request.origin in (None, f"http://{request.host}")
         has_token = secrets.compare_digest(request.path.split("/")[1].encode(), token.encode())
         if not (is_local and is_own_page and has_token):
-            abort(403, "Open the address that `flowdistill review` has printed.")
+            abort(403, "Open the address that `flowdistill review` printed in the terminal.")
 
     @app.after_request
     def add_headers(response: Response) -> Response:
@@ -185,7 +185,7 @@ def _add_file_routes(api: Blueprint, session: Session) -> None:
 
     @api.get("/videos/<key>")
     def original(key: str) -> Any:
-        # Flask answers range requests. Browsers find out a video's container themselves.
+        # Flask answers range requests. Browsers detect the actual container format themselves.
         return send_file(_video(session, key).file, "video/mp4", download_name=key)
 
     @api.get("/previews/<key>")
@@ -205,7 +205,7 @@ def _add_file_routes(api: Blueprint, session: Session) -> None:
 
 
 def create_app(session: Session, token: str) -> Flask:
-    """Build the WSGI application, which answers below ``/{token}/``."""
+    """Build the WSGI application, whose routes are all under ``/{token}/``."""
     # The Windows registry often maps .js to text/plain, which browsers refuse to run.
     mimetypes.add_type("text/javascript", ".js")
     app = Flask(__name__, static_url_path=f"/{token}/static")
@@ -239,7 +239,7 @@ def serve(session: Session, port: int, open_browser: bool) -> None:
         UserError: If the port cannot be used.
     """
     token = secrets.token_urlsafe(24)
-    # Its log of requests would repeat the token.
+    # The request log would expose the token.
     logging.getLogger("werkzeug").setLevel(logging.WARNING)
 
     try:
@@ -252,7 +252,7 @@ def serve(session: Session, port: int, open_browser: bool) -> None:
     url = f"http://{LOOPBACK}:{port}/{token}/"
     print(f"Open {url}")
     print(f"From another machine, first run: ssh -L {port}:{LOOPBACK}:{port} {socket.gethostname()}")
-    print(f"Each edit is saved at once in {session.log.path}. Ctrl-C stops the server.", flush=True)
+    print(f"Every edit is saved immediately to {session.log.path}. Press Ctrl-C to stop the server.", flush=True)
 
     # Other users can read a browser's command line, so it gets a private file that redirects, as in Jupyter.
     with tempfile.TemporaryDirectory(dir=session.run / "review") as folder:

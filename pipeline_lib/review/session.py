@@ -1,4 +1,4 @@
-"""Hold an output folder of ``flowdistill fit`` open for review: save edits, retrain, and keep the learning curve."""
+"""Open a run of ``flowdistill fit`` for review: save edits, retrain the model, and record the learning curve."""
 
 import getpass
 import json
@@ -360,7 +360,7 @@ class Session:
         return next((former for former, new in (self._dataset.renamed or {}).items() if new == name), name)
 
     def set_regions(self, video: ReviewVideo, boxes: Mapping[str, Sequence[float]], for_all: bool) -> None:
-        """Replace the regions of a video's file. Each is then a recording that can be coded at once.
+        """Replace the regions of a video's file. Each region immediately becomes a recording that can be coded.
 
         Args:
             video: The recording on which they were drawn.
@@ -390,10 +390,10 @@ class Session:
         return _table(rows, ["group", "subset", *coder])
 
     def selection(self, num_next: int | None, num_doubtful: int | None) -> bytes:
-        """Return as a CSV what the page would show first: to label next if ``num_next`` is given, else to check."""
+        """Return a CSV of the ``num_next`` videos to label next, or else of the ``num_doubtful`` labels to check."""
         rows = self.labels.batch(self.edits, num_next) if num_next else self.labels.suspects(self.edits)[:num_doubtful]
         if not rows:
-            raise UserError(f"{self.run} has nothing to select: all is labeled, or there are too few labels to check.")
+            raise UserError(f"{self.run} has nothing to select: everything is labeled, or too few labels exist.")
         for row in rows:
             row["label"] = "|".join(row.get("labels", ()))
             row["suggestion"] = "|".join(row.get("prediction") or ())
@@ -411,7 +411,7 @@ class Session:
         return self.training()
 
     def cancel(self) -> dict[str, Any]:
-        """Stop the retraining. Its finished jobs are kept."""
+        """Stop the retraining. The features that have been extracted so far are kept."""
         with self._lock:
             if self._fit and self._fit.poll() is None:
                 self._is_canceled = True

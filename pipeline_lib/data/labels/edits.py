@@ -77,6 +77,8 @@ class Edit(BaseModel):
     """Who made the edit: the name given with ``--coder``, or else the login name."""
     source: Literal["", "accepted", "blind"] = ""
     """Whether the label is an accepted suggestion or was made in blind mode. It is empty for other hand labels."""
+    multi_label: bool | None = None
+    """Whether classes may overlap. If so, an added bout does not imply that the other classes are absent."""
 
     @model_validator(mode="after")
     def _check_action(self) -> Self:

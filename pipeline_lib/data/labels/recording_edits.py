@@ -29,6 +29,7 @@ from pipeline_lib.data.labels.events import (
     Event,
     Recording,
     Span,
+    intersect_spans,
     merge_spans,
     subtract_spans,
     total_seconds,
@@ -102,6 +103,7 @@ class _Replay:
 
     Attributes:
         done: The time that is annotated in the label file or was marked as done.
+        multi_label_spans: The time of the bouts that were added while classes could overlap.
         unmatched: The deletions that did not find the bout that they were made for.
     """
 
@@ -114,6 +116,7 @@ class _Replay:
         self.unscored = defaultdict(list, coding.unscored)
         self.accepted = defaultdict(list, {label: list(spans) for label, spans in coding.accepted.items()})
         self.assisted = defaultdict(list, coding.assisted)
+        self.multi_label_spans: list[Span] = []
         self.is_blind = not coding.annotated
         self.unmatched: list[Edit] = []
         self._step_that_deleted_accepted: int | None = None
@@ -140,6 +143,8 @@ class _Replay:
         self.classes.add(edit.label)
         _cut_out(self.bouts[edit.label], edit.span)
         insort(self.bouts[edit.label], edit.span)
+        if edit.multi_label:
+            self.multi_label_spans.append(edit.span)
 
         # Moving a bout deletes and adds it in one step, which must not turn an accepted bout into a hand-coded one.
         if edit.is_accepted or edit.id == self._step_that_deleted_accepted:
@@ -185,8 +190,16 @@ class _Replay:
         events = [Event(label, *span) for label, spans in self.bouts.items() if label != BACKGROUND for span in spans]
         events.sort(key=lambda event: event.start)
         annotated = merge_spans(span for span in chain(self.done, *self.bouts.values()) if span.start < span.end)
-        unscored = {label: spans for label, spans in sorted(self.unscored.items()) if spans}
-        coding = Coding(events, annotated, unscored, is_blind=self.is_blind)
+        coding = Coding(events, annotated, is_blind=self.is_blind)
+
+        # If classes may overlap, a bout says nothing about the other classes until its time is done.
+        undecided = subtract_spans(intersect_spans(self.multi_label_spans, annotated), self.done)
+        for label in sorted(self.classes | self.unscored.keys()):
+            unscored = self.unscored[label]
+            if undecided:
+                unscored = merge_spans([*unscored, *subtract_spans(undecided, self.bouts[label])])
+            if unscored:
+                coding.unscored[label] = unscored
 
         all_accepted = merge_spans(chain(*self.accepted.values()))
         for label in sorted(self.classes):
@@ -194,7 +207,8 @@ class _Replay:
             if all_accepted:
                 # An accepted bout also implies that the other classes are absent, unless a person coded that time.
                 hand_coded = subtract_spans(self.done, self.assisted[label])
-                implied = subtract_spans(all_accepted, [*hand_coded, *self.bouts[label], *self.unscored[label]])
+                unknown = coding.unscored.get(label, [])
+                implied = subtract_spans(all_accepted, [*hand_coded, *self.bouts[label], *unknown])
                 accepted = merge_spans([*accepted, *implied])
             if accepted:
                 coding.accepted[label] = accepted

@@ -40,7 +40,7 @@ async function saveClassEdits(edits, description) {
 async function editClass(label) {
   const oldKey = state.styles.get(label).key;
   const keyField = {
-    label: "Key (if a command uses the same key, that command then needs Shift)",
+    label: "Key (a command with the same key will need Shift)",
     value: oldKey,
     validate: (key) => (/^[\p{L}\d]?$/u.test(key) ? "" : "Enter one letter or digit."),
   };
@@ -113,7 +113,7 @@ function drawNotices() {
   }
   for (const [label, seconds] of Object.entries(state.unscored_seconds ?? {})) {
     const action = button("Mark as absent", () => enqueue(() => markAbsent(label)));
-    notices.push(element("p", "", `“${label}” is unknown in ${clock(seconds)} of finished time. `, action));
+    notices.push(element("p", "", `“${label}” is unknown in ${clock(seconds)} min of finished time. `, action));
   }
   byId("notices").replaceChildren(...notices);
 }

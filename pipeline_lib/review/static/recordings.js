@@ -373,6 +373,10 @@ async function load(video) {
   const titleOf = (entry) => `${isDone(entry) ? "✓" : percent(entry.done)} · ${entry.name}`;
   menu.replaceChildren(...state.recordings.map((entry) => new Option(titleOf(entry), entry.video)));
   menu.value = video;
+  if (!state.coder) {
+    const owner = recording.coders.find((coder) => coder.trains)?.name;
+    byId("coder").textContent = owner ? `Labels of ${owner}` : "";
+  }
   showRegions(recording);
   if (isOther) {
     span = null;
@@ -463,7 +467,7 @@ function selectNeighbor(kind, step, time = now()) {
 }
 
 function editOf(action, { label, start, end }, reason = "") {
-  return { action, label, start: rounded(start), end: rounded(end), reason };
+  return { action, label, start: rounded(start), end: rounded(end), reason, multi_label: isMultiLabel() };
 }
 
 async function saveEdits(edits, description) {
@@ -597,7 +601,7 @@ function without(interval, holes) {
 
 /** Return the time and classes that "done" refers to. Classes that were added later count only if the user says so. */
 async function codedParts(interval) {
-  const unscored = recording.unscored.filter((part) => overlaps(part, interval));
+  const unscored = recording.skipped.filter((part) => overlaps(part, interval));
   const late = [...new Set(unscored.map((part) => part.label))];
   const everything = [{ ...interval, label: state.classes.join("|") }];
   if (late.length === 0) {
@@ -778,8 +782,20 @@ export const recordingsView = {
           key === "ArrowUp" ? -1 : 1,
         ),
     },
-    { keys: ["Enter"], text: "accept", run: onSelected(accept), isOffered: isUnblinded },
-    { keys: ["x"], aliases: ["Delete", "Backspace"], text: "reject, delete", run: onSelected(remove) },
+    {
+      keys: ["Enter"],
+      text: "accept",
+      help: "accept the selected suggestion",
+      run: onSelected(accept),
+      isOffered: isUnblinded,
+    },
+    {
+      keys: ["x"],
+      aliases: ["Delete", "Backspace"],
+      text: "reject, delete",
+      help: "reject the suggestion, or delete the bout",
+      run: onSelected(remove),
+    },
     {
       keys: ["i", "o"],
       help: "move the selected bout's start, end here",
@@ -794,7 +810,7 @@ export const recordingsView = {
       run: () => running.size > 0 && savePoint(...[...running].at(-1)),
     },
     { keys: ["Escape"], help: "discard the running bout, deselect", run: cancel },
-    { keys: ["d"], help: "done up to here: the rest is background", button: "done", run: doneUpToHere },
+    { keys: ["d"], help: "done up to here: uncoded time becomes background", button: "done", run: doneUpToHere },
     { keys: ["f"], help: "finish this recording, open the next", button: "finish", run: finishRecording },
     { keys: ["j"], text: "most informative span", run: nextSpan, isOffered: isUnblinded },
     { keys: ["r"], help: "this span is done, go to the next", run: finishSpan, isOffered: isUnblinded },
@@ -804,7 +820,12 @@ export const recordingsView = {
       run: (key) => nextRecording(key === "PageUp" ? -1 : 1),
     },
     { keys: ["g"], help: "go to a frame or time", run: askForFrame },
-    { keys: ["+", "-"], aliases: ["="], help: "zoom, as does the wheel", run: (key) => zoom(key === "-" ? 2 : 0.5) },
+    {
+      keys: ["+", "-"],
+      aliases: ["="],
+      help: "zoom in, out (or use the mouse wheel)",
+      run: (key) => zoom(key === "-" ? 2 : 0.5),
+    },
     { keys: ["m"], help: "sound on, off", run: () => (player.muted = !player.muted) },
     { keys: ["s"], help: "set the subject", button: "subject", run: setSubject, isOffered: isUnblinded },
     {

@@ -36,6 +36,8 @@ export interface Recording extends RecordingSummary {
   regions: [string, number, number, number, number][];
   annotated: Interval[];
   unscored: Item[];
+  /** The parts of `unscored` that lie in finished time. */
+  skipped: Item[];
   events: Item[];
   suggestions: Item[];
   predictions: Item[];

@@ -109,6 +109,14 @@ def test_a_class_that_is_added_later_is_unknown_until_it_is_coded() -> None:
     assert scored_spans(replay(edits[:1], [*EVENTS, Event("rear", 14, 15)])[0], "rear") == [(0, 20)]
 
 
+def test_a_bout_leaves_overlapping_classes_unknown_until_its_time_is_done() -> None:
+    edits = [edit("add", "walk", 30, 35, reason="suggestion", multi_label=True)]
+    recording, _ = replay(edits)
+    assert scored_spans(recording, "run") == [(0, 20)]
+    assert recording.accepted == {"walk": [(30, 35)]}
+    assert scored_spans(replay([*edits, edit("reviewed", end=60)])[0], "run") == [(0, 60)]
+
+
 def test_classes_keep_their_color_and_key() -> None:
     before = class_styles("abc", [])
     edits = [Edit(action="rename", label="a"), Edit(action="rename", label="b", name="z")]

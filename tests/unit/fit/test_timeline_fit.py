@@ -30,6 +30,13 @@ def test_a_held_out_set_is_scored_by_a_model_that_never_saw_its_labels(subset: s
     assert (alarms["recall"], alarms["false_alarms_per_hour"]) == (0, pytest.approx(6 * 60))
 
 
+def test_accepted_suggestions_are_trained_on_but_not_scored(tmp_path: Path) -> None:
+    accepted = events("two.mp4").assign(label=lambda table: "accepted:" + table["label"])
+    fitted = fit(tmp_path, pd.concat([events("one.mp4"), events("two.mp4"), accepted]))
+    alarms = fitted.results.thresholds["0.5"]
+    assert (alarms["events"], alarms["recall"]) == (6, 1)
+
+
 @pytest.mark.slow
 def test_only_annotated_time_counts_but_all_is_predicted(tmp_path: Path) -> None:
     span = pd.DataFrame([{"path": "one.mp4", "label": "annotated", "start": 0, "end": 20}])
