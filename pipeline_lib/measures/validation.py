@@ -91,13 +91,16 @@ def _exposure(error: HeldOutError, seconds: np.ndarray, predicted: np.ndarray) -
     return np.asarray(exposure / (1 + error.predicted_total / scale))
 
 
-def _variance_components(errors: np.ndarray, exposures: np.ndarray, subjects: np.ndarray) -> ErrorVariance:
+def _variance_components(
+    errors: np.ndarray, exposures: np.ndarray, subjects: np.ndarray, min_within: float = 0.0
+) -> ErrorVariance:
     """Fit the random-effects model by a weighted one-way ANOVA.
 
     Args:
         errors: The error in each block of time, float (N,).
         exposures: The exposure of each block, float (N,), which sums to 1.
         subjects: The index of each block's subject, int (N,).
+        min_within: A lower bound for the variance within subjects.
     """
     subject_exposures = np.bincount(subjects, exposures)
     subject_rates = np.bincount(subjects, errors) / subject_exposures
@@ -108,6 +111,7 @@ def _variance_components(errors: np.ndarray, exposures: np.ndarray, subjects: np
     within_sum_of_squares = exposures @ (errors / exposures - subject_rates[subjects]) ** 2
     # With one block per subject the two components cannot be separated, so each gets half of the variance.
     within = within_sum_of_squares / within_df if within_df else between_mean_square / 2
+    within = max(within, min_within)
 
     concentration = subject_exposures @ subject_exposures
     typical_exposure = (1 - concentration) / between_df
@@ -203,7 +207,9 @@ def _estimate_error(label: str, measure: Measure, rows: pd.DataFrame, is_split_b
         rank = math.ceil(COVERAGE * (len(errors) + 1))
         error = replace(error, latency_margin=float(np.sort(abs(errors))[rank - 1]))
     else:
-        variance = _variance_components(errors, _exposure(error, seconds, predicted), subjects)
+        # A sample without any miscount does not show that there never is one, so it counts as half a miscount.
+        min_within = 0.5 if measure == "bouts" else 0.0
+        variance = _variance_components(errors, _exposure(error, seconds, predicted), subjects, min_within)
         error = replace(error, variance=variance)
     return _judge(error, np.bincount(subjects, errors), variance)
 

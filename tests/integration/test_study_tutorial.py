@@ -1,0 +1,163 @@
+"""Follow docs/study.md in Chromium, and recompute its numbers from the exported events without the library.
+
+The pictures of the tutorial are left in the test's temporary folder.
+"""
+
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+from documents import REPOSITORY, blocks, commands
+from playwright.sync_api import Browser, Page
+from review_page import answer, name_class, open_page, press, retrain, served
+from sklearn.metrics import cohen_kappa_score
+from small_fit import flowdistill
+
+pytestmark = [pytest.mark.slow, pytest.mark.media, pytest.mark.timeout(3600)]
+
+CLASSES = ["fall", "sit_down", "stand_up"]
+FPS = 9
+TRIAL_START = 2
+KEYS = ["subject", "lighting", "label"]
+
+
+def write_study(source: Path) -> pd.DataFrame:
+    """Copy the tutorial's recordings to the current folder, write their sheet, and return their true events."""
+    truth = pd.read_csv(source / "events.csv")
+    truth = truth[truth["path"].str.endswith(("2.mp4", "4.mp4"))]
+    sheet = truth[["path", "group"]].drop_duplicates().set_axis(["file", "subject"], axis=1)
+    sheet = sheet.assign(start=TRIAL_START, lighting=sheet["file"].str.extract("(light|dark)")[0])
+    sheet.to_csv("sheet.csv", index=False)
+
+    Path("videos").mkdir()
+    for file in sheet["file"]:
+        shutil.copyfile(source / file, file)
+    return truth
+
+
+def code_recordings(page: Page, truth: pd.DataFrame, count: int, max_shift: int = 0) -> None:
+    """Code and finish the next recordings by keyboard, with boundaries that are off by up to ``max_shift`` frames."""
+    random = np.random.default_rng(0)
+    paths = {Path(path).read_bytes(): path for path in truth["path"].unique()}
+    for _ in range(count):
+        # A blind coder is not told the file's name, so the video is recognized by its content.
+        path = paths[page.request.get(page.evaluate("player.currentSrc")).body()]
+        for event in truth[truth["path"] == path].itertuples():
+            for second in (event.start, event.end):
+                answer(page, "g", str(round(second * FPS) + random.integers(-max_shift, max_shift + 1)))
+                press(page, str(CLASSES.index(event.label) + 1))
+        press(page, "f")
+
+
+def measures_by_pandas(events: pd.DataFrame) -> pd.DataFrame:
+    """Compute the measures of each subject, lighting and class."""
+    trials = events[["observation", "subject", "lighting", "trial_end"]].drop_duplicates()
+    bouts = events.assign(seconds=events["end"] - events["start"]).groupby(["observation", "label"], as_index=False)
+    bouts = bouts.agg(bouts=("start", "size"), seconds=("seconds", "sum"), onset=("start", "min"))
+    rows = trials.merge(pd.DataFrame({"label": CLASSES}), how="cross").merge(bouts, how="left")
+    rows["latency"] = rows["onset"].fillna(rows["trial_end"]) - TRIAL_START
+    rows["censored"] = rows["onset"].isna()
+    rows["observed"] = rows["trial_end"] - TRIAL_START
+
+    table = rows.groupby(KEYS).agg(
+        bouts=("bouts", "sum"),
+        total_seconds=("seconds", "sum"),
+        latency_seconds=("latency", "mean"),
+        latency_censored=("censored", "any"),
+        observed_seconds=("observed", "sum"),
+    )
+    return table.assign(bouts_per_minute=60 * table["bouts"] / table["observed_seconds"]).astype(float)
+
+
+def agreement_by_libraries(labels: pd.DataFrame, label: str) -> tuple[float, float]:
+    """Compute the coders' frame-by-frame kappa, and the ICC of their total durations."""
+    import pingouin
+
+    shared = labels[labels.groupby("path")["coder"].transform("nunique") == 2]
+    frames = {"Ann": [], "Ben": []}
+    totals = []
+    for (path, coder), rows in shared.groupby(["path", "coder"]):
+        times = np.arange(TRIAL_START + 0.5 / FPS, rows["end"].max(), 1 / FPS)[:, None]
+        starts, ends = rows.loc[rows["label"] == label, ["start", "end"]].to_numpy().T
+        frames[coder].extend(((starts <= times) & (times < ends)).any(axis=1))
+        totals.append({"path": path, "coder": coder, "seconds": (ends - starts).sum()})
+
+    iccs = pingouin.intraclass_corr(pd.DataFrame(totals), "path", "coder", "seconds").set_index("Type")["ICC"]
+    return cohen_kappa_score(frames["Ann"], frames["Ben"]), iccs["ICC(A,1)"]
+
+
+def read_results_view(page: Page) -> tuple[list[float], str]:
+    """Download every file of the Results view, and return the measures and the methods paragraph that it shows."""
+    press(page, "v")
+    page.wait_for_selector("#table td")
+    press(page, "s")
+    page.screenshot(path="results.png")
+    for link in page.locator("#results a").all():
+        with page.expect_download() as download:
+            link.click()
+        download.value.save_as(Path("downloads", download.value.suggested_filename))
+
+    page.locator("#methods").scroll_into_view_if_needed()
+    page.screenshot(path="agreement.png")
+    cells = page.locator("#table .value").all_inner_texts()
+    return [float(cell.removeprefix("> ")) for cell in cells], page.inner_text("#methods")
+
+
+def test_the_tutorial_equals_an_independent_calculation(
+    browser: Browser, media: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    sheet, *shell, python = blocks(REPOSITORY / "docs" / "study.md")
+    create, as_ann, as_ben, as_ann_again, *exports = [words[1:] for block in shell for words in commands(block.text)]
+    truth = write_study(media / "thermal_ceiling")
+    assert Path("sheet.csv").read_text().startswith(sheet.text)
+
+    flowdistill(tmp_path, *create)
+    with served(tmp_path, *as_ann[2:]) as url, open_page(browser, url) as page:
+        for name in CLASSES:
+            name_class(page, name)
+        code_recordings(page, truth, 12)
+    with served(tmp_path, *as_ben[2:]) as url, open_page(browser, url) as page:
+        code_recordings(page, truth, 6, max_shift=4)
+    with served(tmp_path, *as_ann_again[2:]) as url, open_page(browser, url) as page:
+        retrain(page)
+        shown, methods = read_results_view(page)
+    for words in exports:
+        flowdistill(tmp_path, *words)
+    variables = {}
+    exec(python.text, variables)
+
+    for name in ("tidy.csv", "wide.csv", "events.csv", "plot.svg"):
+        assert Path(name).read_bytes() == Path("downloads", name).read_bytes(), name
+    assert variables["results"].methods() == methods
+
+    events = pd.read_csv("events.csv")
+    is_anns = events["subject"] < truth["group"].max()
+    np.testing.assert_allclose(
+        events.loc[is_anns, ["start", "end"]], truth[["start", "end"]][: is_anns.sum()], atol=0.01
+    )
+    assert set(events["source"].dropna()) == {"hand", "predicted"}
+
+    tidy = pd.read_csv("tidy.csv", index_col=KEYS)
+    expected = measures_by_pandas(events).loc[tidy.index]
+    assert len(expected) == 4 * 2 * len(CLASSES)
+    for table in (tidy, variables["table"]):
+        np.testing.assert_allclose(table[expected.columns].astype(float), expected, atol=0.001)
+    np.testing.assert_allclose(shown, np.ravel(expected[["bouts", "total_seconds", "latency_seconds"]]), atol=0.006)
+    wide = expected.pivot_table("total_seconds", ["label", "subject"], "lighting")
+    np.testing.assert_allclose(pd.read_csv("wide.csv")[["dark", "light"]], wide, atol=0.001)
+
+    labels = pd.read_csv("labels.csv")
+    agreement = pd.read_csv("downloads/agreement.csv", index_col=["raters", "label"]).loc["Ann vs. Ben"]
+    for label, axes in zip(CLASSES, variables["results"].plot(group_by="lighting").axes, strict=True):
+        means = [bar[0].get_ydata()[0] for bar in axes.containers]
+        np.testing.assert_allclose(means, wide.loc[label].mean(), atol=0.001)
+        reported = agreement.loc[label, ["kappa", "duration_icc"]]
+        np.testing.assert_allclose(reported, agreement_by_libraries(labels, label), atol=0.001)
+        assert f"{reported['kappa']:.2f} for {label}" in methods
+
+    coded = labels.query("label == 'annotated'").drop_duplicates("path")
+    hand_share = (coded["end"] - coded["start"]).sum() / (expected["observed_seconds"].sum() / len(CLASSES))
+    assert f"{hand_share:.1%} was coded by hand" in methods
