@@ -67,11 +67,18 @@ class StudyResults:
             >>> StudyResults.from_timelines([model.timeline("long.mp4")], model).table()  # doctest: +SKIP
         """
         timelines = list(timelines)
-        errors = model.config.errors if isinstance(model.config, FusedConfig) else ()
+        ethograms = [Ethogram.from_timeline(timeline) for timeline in timelines]
+        if not isinstance(model.config, FusedConfig):
+            return cls(ethograms)
+
+        errors = model.config.errors
         if any(np.any(np.not_equal(timeline.threshold, Timeline.threshold)) for timeline in timelines):
             advice = "The held-out error was measured at the default threshold, so it does not apply to this one."
             errors = tuple(HeldOutError(label=error.label, measure=error.measure, advice=advice) for error in errors)
-        return cls([Ethogram.from_timeline(timeline) for timeline in timelines], errors)
+        colors: dict[str, str] = {}
+        for timeline in timelines:
+            colors.update(zip(timeline.event_classes, timeline.colors, strict=False))
+        return cls(ethograms, errors, colors=colors)
 
     @property
     def classes(self) -> list[str]:

@@ -3,27 +3,22 @@
 import http.client
 import io
 import json
-import os
 import re
 import shutil
 import subprocess
-import sys
 import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import av
-import forkserver
 import numpy as np
 import pandas as pd
 import psutil
 import pytest
-from playwright.sync_api import Browser, Page, sync_playwright
+from playwright.sync_api import Browser, Page
+from review_page import answer, fill_dialog, name_class, open_page, press, retrain, served
 from small_fit import CLASSES, flowdistill, square_frames, write_video
-from small_project import program
 
 from flowdistill import fit
 from pipeline_lib.__main__ import main
@@ -38,15 +33,6 @@ from pipeline_lib.review.videos import SAMPLE_RATE, audio_preview, preview
 
 HOSTILE = '<img src=x onerror="window.attacked=1">'
 FIT = ("-o", "run", "--backbone", "none")
-
-
-@pytest.fixture(scope="module")
-def browser() -> Iterator[Browser]:
-    chromium = shutil.which("chromium")
-    if not chromium:
-        pytest.skip("no `chromium` on PATH, and pip cannot install one: apt-get install chromium")
-    with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu"])
 
 
 @pytest.fixture(scope="module")
@@ -66,18 +52,6 @@ def folder(embedded: Path, tmp_path: Path) -> Path:
     return tmp_path
 
 
-@contextmanager
-def served(folder: Path) -> Iterator[str]:
-    """Yield the address of a server for ``folder/run``, and then kill it as `kill -9` does."""
-    command = [forkserver.python(), "-m", "pipeline_lib", "review", "run", "--no-browser"]
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
-    with subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True) as server:
-        try:
-            yield re.search(r"http\S+", server.stdout.readline())[0]
-        finally:
-            program(server.pid).kill()
-
-
 def fetch(url: str, body: object = None, **headers: str) -> tuple[int, bytes]:
     """Send a request without normalizing its path, and return the status and the content."""
     parts = urlsplit(url)
@@ -89,50 +63,6 @@ def fetch(url: str, body: object = None, **headers: str) -> tuple[int, bytes]:
         connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"} | headers)
     response = connection.getresponse()
     return response.status, response.read()
-
-
-def open_page(browser: Browser, url: str) -> Page:
-    page = browser.new_page(viewport={"width": 1366, "height": 768})
-    page.set_default_timeout(120_000)
-    page.goto(url)
-    press(page)
-    return page
-
-
-def press(page: Page, *keys: str) -> None:
-    """Press keys, and wait until the page has confirmed them."""
-    for key in keys:
-        page.keyboard.press(key)
-    error = page.evaluate("""async () => {
-        while (document.body.ariaBusy !== "false") await new Promise((resolve) => setTimeout(resolve, 10));
-        return error.hidden ? "" : error.textContent;
-    }""")
-    assert not error
-
-
-def name_class(page: Page, name: str) -> None:
-    page.keyboard.press("n")
-    page.keyboard.insert_text(name)
-    press(page, "Enter")
-
-
-def answer(page: Page, key: str, text: str = "") -> None:
-    """Press a key that opens a dialog, type the answer, and confirm it."""
-    page.keyboard.press(key)
-    fill_dialog(page, text)
-
-
-def fill_dialog(page: Page, text: str = "") -> None:
-    page.wait_for_selector("#question[open]")
-    page.keyboard.type(text)
-    press(page, "Enter")
-
-
-def retrain(page: Page) -> None:
-    press(page, "t")
-    page.wait_for_selector("#retrain:enabled", timeout=900_000)
-    press(page)
-    assert "failed" not in page.inner_text("#training-state"), page.text_content("#log pre")
 
 
 def test_keys_label_skip_and_undo_and_nobody_else_gets_in(browser: Browser, folder: Path) -> None:
