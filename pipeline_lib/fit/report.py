@@ -20,9 +20,10 @@ from pipeline_lib.config.fit_options import path_resolver
 from pipeline_lib.config.measures import HeldOutError
 from pipeline_lib.data.manifest.data_checks import findings_html, read_findings
 from pipeline_lib.fit.evaluation import FitEvaluation, read_results
+from pipeline_lib.measures.notes import list_measures
 from pipeline_lib.metrics.intervals import Interval
 from pipeline_lib.report.parts import Tile, split_tile, verdict_tile
-from pipeline_lib.utils.errors import counted, first_few
+from pipeline_lib.utils.errors import counted
 from pipeline_lib.utils.text import data_url, load_template, text_table
 
 if TYPE_CHECKING:
@@ -122,13 +123,8 @@ def measures_verdict(errors: Sequence[HeldOutError]) -> Tile:
     """Summarize which predicted bout counts, durations and latencies are reliable."""
     parts = []
     for verdict in ("reliable", "unreliable", "not validated"):
-        measures: dict[str, list[str]] = {}
-        for error in errors:
-            if error.verdict == verdict:
-                measures.setdefault(error.label, []).append(error.measure)
-        if measures:
-            classes = [f"{label} ({', '.join(names)})" for label, names in measures.items()]
-            parts.append(f"{verdict.capitalize()}: {first_few(classes, 4, ', ')}.")
+        if matching := [error for error in errors if error.verdict == verdict]:
+            parts.append(f"{verdict.capitalize()}: {list_measures(matching)}.")
 
     question = "Can I report predicted measures?"
     detail = " ".join(parts)

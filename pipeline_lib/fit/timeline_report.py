@@ -178,13 +178,16 @@ def _agreement_plot(study: StudyResults) -> Markup:
         return Markup()
 
     figure = Figure(figsize=(10, 5.4))
-    for column, (top, bottom) in zip(MEASURES.values(), figure.subplots(2, len(MEASURES)).T, strict=True):
+    limits = study.validation().set_index(["label", "measure"])[["loa_low", "loa_high"]].to_dict("index")
+    for (measure, column), (top, bottom) in zip(MEASURES.items(), figure.subplots(2, len(MEASURES)).T, strict=True):
         for index, (label, rows) in enumerate(table.groupby("label", sort=False)):
             coded = rows[column]
             predicted = rows[f"other_{column}"]
             style = series_style(index) | {"color": study.color(str(label)), "s": 14, "alpha": 0.7}
             top.scatter(coded, predicted, label=label, **style)
             bottom.scatter((predicted + coded) / 2, predicted - coded, **style)
+            for level in filter(np.isfinite, limits[label, measure].values()):
+                bottom.axhline(level, color=style["color"], linewidth=0.6, linestyle="--")
         top.axline((0, 0), slope=1, color="gray", linewidth=0.6)
         top.set(title=QUANTITIES[column].title, xlabel="hand-coded", ylabel="predicted")
         bottom.axhline(0, color="gray", linewidth=0.6)

@@ -54,6 +54,14 @@ def format_error(measure: str, bias: float, loa_low: float, loa_high: float) -> 
     return text.replace("-", "−")
 
 
+def list_measures(errors: Iterable[HeldOutError]) -> str:
+    """Name the measures by class, as in ``fall (bouts, duration) and sit (latency)``."""
+    measures = defaultdict(list)
+    for error in errors:
+        measures[error.label].append(error.measure)
+    return _listing(f"{label} ({', '.join(names)})" for label, names in measures.items())
+
+
 def _count_observations(rows: pd.DataFrame) -> str:
     names = rows[["observation", "region"]].drop_duplicates()["observation"]
     return f"{counted(len(names), 'observation')} ({first_few(names.unique(), 2, ', ')})"
@@ -66,16 +74,22 @@ def verdict_warnings(table: pd.DataFrame, errors: Sequence[HeldOutError]) -> lis
         table: The result of ``StudyResults.table``, with one row per observation and class.
         errors: The held-out error of each class and measure.
     """
-    affected: dict[tuple[str, str], dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
-    for error in errors:
-        verdicts = table.loc[table["label"] == error.label, f"{error.measure}_verdict"]
-        if error.advice and (verdicts == error.verdict).any():
-            affected[error.verdict, error.advice][error.label].append(_MEASURE_NAMES[error.measure])
-
     messages = []
-    for (verdict, advice), measures in sorted(affected.items(), reverse=True):
-        names = _listing(f"{label} ({', '.join(names)})" for label, names in measures.items())
-        messages.append(f"Predictions are {verdict} for {names}. {advice}")
+    for verdict in ("unreliable", "not validated"):
+        affected = []
+        for error in errors:
+            row_verdicts = table.loc[table["label"] == error.label, f"{error.measure}_verdict"]
+            if error.verdict == verdict and error.advice and (row_verdicts == verdict).any():
+                affected.append(error)
+        if not affected:
+            continue
+
+        advice = affected[0].advice
+        if any(error.advice != advice for error in affected):
+            advice = (
+                f"For {list_measures(affected[:1])}: {advice} The table of held-out errors has advice for the rest."
+            )
+        messages.append(f"Predictions are {verdict} for {list_measures(affected)}. {advice}")
 
     is_unfamiliar = table["unfamiliar_seconds"] > MAX_UNFAMILIAR_FRACTION * table["recorded_seconds"]
     unfamiliar = table[is_unfamiliar & (table["predicted_fraction"] > 0)]
@@ -201,6 +215,9 @@ def describe_validation(validation: pd.DataFrame, agreement: pd.DataFrame) -> st
         f"and the {COVERAGE:.0%} limits of agreement (LoA) are given per observation."
     )
     for label, rows in validation.groupby("label", sort=False):
+        if rows["loa_low"].isna().all():
+            sentences.append(f"For {label}, no predicted measure was validated.")
+            continue
         clauses = []
         for row in rows.to_dict("records"):
             clause = f"the {_MEASURE_NAMES[row['measure']]} was {row['verdict']}"

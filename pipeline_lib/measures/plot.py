@@ -157,12 +157,12 @@ def _add_heading(axes: Axes, label: str, cells: pd.DataFrame, errors: pd.DataFra
         verdict = max(predicted["verdict"], key=VERDICTS.index)
         lines[0] = f"Predictions: {verdict}"
     if predicted["bias"].notna().any():
-        lines[1] = format_error(*errors[["measure", "bias", "loa_low", "loa_high"]].iloc[0])
+        lines[1] = format_error(*errors[["measure", "bias", "loa_low", "loa_high"]].iloc[0]) + " per trial"
 
     axes.set_title(textwrap.fill(label, 26), pad=32)
     color = _VERDICT_COLORS.get(verdict, _GRAY)
     placement = {"xycoords": "axes fraction", "textcoords": "offset points", "verticalalignment": "top"}
-    axes.annotate("\n".join(lines), (0, 1), (0, 27), fontsize=8, color=color, **placement)
+    axes.annotate("\n".join(lines), (0, 1), (0, 27), fontsize=7.5, color=color, **placement)
 
 
 def _legend_entries(cells: pd.DataFrame, time_courses: Sequence[str]) -> dict[str, Line2D]:
@@ -187,7 +187,7 @@ def _legend_entries(cells: pd.DataFrame, time_courses: Sequence[str]) -> dict[st
 
     for index, group in enumerate(time_courses):
         entries[f"{group}: mean ± SEM"] = Line2D([], [], linewidth=1, **_group_style(index))
-    if not time_courses:
+    if not time_courses and cells.groupby(["label", "group"])["value"].count().max() > 1:
         entries["mean ± SEM"] = Line2D([], [], linestyle="", marker="+", markersize=10, color=INK)
     return entries
 
@@ -216,8 +216,8 @@ def plot_subjects(
     groups = sorted(set(cells["group"]), key=natural_key)
     labels = cells["label"].unique()
 
-    panel_width = 3.4 if bin_seconds else max(2.7, min(0.95 * len(groups), 3.6), 0.3 * len(groups))
-    num_rows = math.ceil(len(labels) / max(1, int(11 / panel_width)))
+    panel_width = 3.4 if bin_seconds else max(2.9, min(1.0 * len(groups), 3.9), 0.3 * len(groups))
+    num_rows = math.ceil(len(labels) / max(1, int(11.8 / panel_width)))
     num_columns = math.ceil(len(labels) / num_rows)
     panel_height = 4.4 if len(groups) > 4 and not bin_seconds else 2.9
     figure = Figure(figsize=(max(3.6, panel_width * num_columns), panel_height * num_rows + 0.5))
@@ -241,5 +241,6 @@ def plot_subjects(
             axes.set_ylabel(quantity.title)
 
     entries = _legend_entries(cells, groups if bin_seconds else ())
-    figure.legend(entries.values(), entries.keys(), loc="outside lower center", ncols=num_columns, fontsize=8)
+    if entries:
+        figure.legend(entries.values(), entries.keys(), loc="outside lower center", ncols=num_columns, fontsize=8)
     return figure
