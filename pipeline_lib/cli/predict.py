@@ -20,6 +20,7 @@ from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path
 
 if TYPE_CHECKING:
+    from pipeline_lib.data.labels.sheet import Sheet
     from pipeline_lib.inference.predictor import Predictor
     from pipeline_lib.inference.timeline import Timeline
     from pipeline_lib.report.timelines import Writer
@@ -404,9 +405,29 @@ def _timeline_writers(
     return writers
 
 
+def _run_sheet(run: Path, videos: Sequence[str]) -> "Sheet":
+    """Return the rows of a run's own sheet that describe any of the videos."""
+    from pipeline_lib.artifacts.layout import RunLayout
+    from pipeline_lib.config.fit_options import read_options
+    from pipeline_lib.data.labels.sheet import read_sheet, rows_about
+    from pipeline_lib.data.listing.matching import FileIndex
+
+    options = read_options(run)
+    sheet = read_sheet(Path(options.sheet) if options and options.sheet else RunLayout(run).sheet())
+    if options and options.sheet and not sheet.path.is_file():
+        print(f"The run's sheet {sheet.path} is missing, so whole videos are scored.", file=sys.stderr)
+    if not options or not sheet.rows:
+        return sheet
+
+    source = as_path(options.videos or options.labels)
+    folder = source if source.is_dir() else source.parent
+    study = FileIndex([str(folder)], renamed=options.renamed) if folder.is_dir() else FileIndex([])
+    return rows_about(sheet, videos, study)
+
+
 def _choose_observations(run: Path, option: str | None, videos: Sequence[str], regions: Regions) -> list[Observation]:
     """Return the observations of the videos according to ``--sheet``, or else according to the run's sheet."""
-    from pipeline_lib.data.labels.sheet import SHEET, Sheet, read_observations, read_sheet, rows_about
+    from pipeline_lib.data.labels.sheet import Sheet, read_observations
 
     if option == "none":
         observations = read_observations(Sheet(Path(), [], []), videos, regions)
@@ -415,7 +436,7 @@ def _choose_observations(run: Path, option: str | None, videos: Sequence[str], r
         if not observations:
             raise UserError(f"The sheet {option} has no rows. Add one row per trial (docs/sheet.md).")
     else:
-        observations = read_observations(rows_about(read_sheet(run / SHEET), videos, ()), videos, regions)
+        observations = read_observations(_run_sheet(run, videos), videos, regions)
 
     for observation in observations:
         if regions and not observation.region:
@@ -425,7 +446,7 @@ def _choose_observations(run: Path, option: str | None, videos: Sequence[str], r
 
 def _print_length_hints(predictor: "Predictor", timelines: Sequence["Timeline"]) -> None:
     """Point out videos that look like pieces of one recording, or that are too short for a model of events."""
-    from pipeline_lib.data.labels.pieces import length_hints
+    from pipeline_lib.data.datasets.hints import length_hints
 
     if predictor.config.finds_events:
         seconds = {one.video: one.seconds for one in timelines if one.observation and one.observation.is_whole_file}

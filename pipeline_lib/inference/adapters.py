@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -37,8 +37,15 @@ from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.data.video.playlist import ObservationReader
 from pipeline_lib.data.video.reader import MAX_MISSING_FRACTION, missing_fraction, to_rgb
 from pipeline_lib.data.video.recording import Timing, per_region, read_windows
-from pipeline_lib.data.video.regions import Region
-from pipeline_lib.data.video.views import PAIR_SECONDS, STEPS_PER_WINDOW, sample_views, sliding_views, step_times
+from pipeline_lib.data.video.repeats import fill_repeats
+from pipeline_lib.data.video.views import (
+    PAIR_SECONDS,
+    STEPS_PER_WINDOW,
+    sample_views,
+    sampling_fps,
+    sliding_views,
+    step_times,
+)
 from pipeline_lib.encoders.base import limited_threads
 from pipeline_lib.encoders.fitted_model import FusedModel
 from pipeline_lib.encoders.store import feature_attributes, find_features, observed_footage, read_timing
@@ -360,11 +367,11 @@ class ViewAdapter(Adapter):
     def _encode(self, video: JpegVideo) -> Arrays:
         return self.model.encoders.encode_clips([self.views(video, video.fps)])[0]
 
-    def _stored_scores(self, video: object, region: Region | None = None) -> tuple[list[Arrays], Timing] | None:
-        """Classify each sample of a local file whose features the run holds, and return the file's timing too."""
-        if self.layout is None or not isinstance(video, str | Path) or not Path(str(video)).is_file():
+    def _stored_scores(self, observation: Observation) -> tuple[list[Arrays], Timing] | None:
+        """Classify each sample of a local video from the run's cached features, and also return the video's timing."""
+        if self.layout is None or not all(Path(file).is_file() for file in observation.files):
             return None
-        stored = find_features(self.layout, observed_footage(Observation((str(video),), region)), self.config.encoders)
+        stored = find_features(self.layout, observed_footage(observation), self.config.encoders)
         if not stored:
             return None
 
@@ -388,7 +395,7 @@ class ViewAdapter(Adapter):
         )
 
     def stored_prediction(self, video: object) -> Prediction | None:
-        stored = self._stored_scores(video)
+        stored = self._stored_scores(Observation((str(video),))) if isinstance(video, str | Path) else None
         if stored is None:
             return None
         scores, timing = stored
@@ -493,9 +500,13 @@ class EventAdapter(ViewAdapter):
         """Score all windows of each region: from the run's features, or after those that are finished in ``cache``."""
         trial = observations[0]
         regions = [observation.region for observation in observations]
-        from_run = [self._stored_scores(trial.files[0], region) for region in regions]
-        if trial.is_whole_file and all(from_run):
-            return [(stack_rows(scores), timing) for scores, timing in filter(None, from_run)]
+        from_run = list(filter(None, map(self._stored_scores, observations)))
+        # The run's features were computed at the video's own rate, which may not be the one that the model needs.
+        is_same_rate = all(
+            sampling_fps(timing.fps) == sampling_fps(timing.fps, self.config.fps) for _, timing in from_run
+        )
+        if len(from_run) == len(observations) and is_same_rate:
+            return [(stack_rows(scores), timing) for scores, timing in from_run]
 
         video = self._reader(observations)
         files = [(str(path.resolve()), file_identity(path)) for path in map(as_path, trial.files)]
@@ -504,7 +515,9 @@ class EventAdapter(ViewAdapter):
         if not all(rows.is_complete for rows in stored):
             writers = [RowWriter(rows.path) for rows in stored]
             first = min(writer.num_rows for writer in writers)
-            windows = read_windows(video, self.config.frame_format, self.config.window, self.model.views, first)
+            windows = read_windows(
+                video, self.config.frame_format, self.config.window, self.model.views, first, self.config.fps
+            )
             for step, outputs in enumerate(per_region(self._score, windows, len(regions)), first):
                 for writer, row in zip(writers, outputs, strict=True):
                     if step == writer.num_rows:
@@ -530,7 +543,9 @@ class EventAdapter(ViewAdapter):
 
     def _score_stream(self, stream: Stream) -> Iterator[tuple[Arrays, ...]]:
         """Yield the scores of each region for every step. A window also stands for the skipped ones before it."""
-        slide = partial(sliding_views, fps=stream.fps, window=self.config.window, views=self.model.views)
+
+        def slide(frames: Iterable[np.ndarray]) -> Iterator[Arrays]:
+            return sliding_views(fill_repeats(frames, stream.fps), stream.fps, self.config.window, self.model.views)
 
         def windows() -> Generator[tuple[int, tuple[Arrays, ...]], None, None]:
             with closing(stream.crops):

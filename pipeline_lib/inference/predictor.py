@@ -10,9 +10,9 @@ from typing import Literal, TypeAlias
 import torch
 
 from pipeline_lib.artifacts.checksums import file_digest
+from pipeline_lib.data.video.durations import measure
 from pipeline_lib.data.video.in_memory import JpegVideo, decode_file, encode_frames, probe_video, to_uint8
 from pipeline_lib.data.video.observation import Observation, group_by_trial
-from pipeline_lib.data.video.playlist import measure
 from pipeline_lib.data.video.recording import aspect_ratio, describe_missing
 from pipeline_lib.data.video.regions import Region, make_region
 from pipeline_lib.inference.adapters import Adapter

@@ -20,8 +20,9 @@ from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.data.labels.classes import PALETTE
 from pipeline_lib.data.labels.events import BACKGROUND, Event
+from pipeline_lib.data.video.durations import measure
 from pipeline_lib.data.video.observation import Observation
-from pipeline_lib.data.video.playlist import ObservationReader, measure
+from pipeline_lib.data.video.playlist import ObservationReader
 from pipeline_lib.inference.timeline import Timeline
 from pipeline_lib.motion.visualize import write_video
 from pipeline_lib.utils.cpu import cores
@@ -84,12 +85,12 @@ def write_events(file: TextIO, timelines: Sequence[Timeline], folder: Path) -> N
 
         for label, start, end, score in sorted(events, key=lambda event: event.start):
             first, last = (round((second - timeline.start) * timeline.fps) for second in (start, end))
-            index, _ = observation.locate(start)
+            in_file = observation.in_file(start, end)
             row = {
-                "path": _link(observation.files[index], folder),
+                "path": _link(in_file.path, folder),
                 "label": label,
-                "start": round(start - observation.offsets[index], 3),
-                "end": round(end - observation.offsets[index], 3),
+                "start": round(in_file.start, 3),
+                "end": round(in_file.end, 3),
                 "score": "" if label == BACKGROUND else f"{score:.4f}",
                 "unfamiliar": bool(timeline.unfamiliar[first : max(last, first + 1)].any()),
                 "onset": round(start - observation.start, 3),

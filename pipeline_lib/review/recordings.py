@@ -15,6 +15,7 @@ from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.fit import FitSpec
+from pipeline_lib.data.labels.edit_anchors import EditAnchors
 from pipeline_lib.data.labels.edits import (
     RECORDING_ACTIONS,
     Edit,
@@ -47,6 +48,7 @@ from pipeline_lib.data.labels.recording_edits import (
 )
 from pipeline_lib.data.labels.recordings import read_recordings
 from pipeline_lib.data.listing.schema import UNLABELED, LabelNotes
+from pipeline_lib.data.video.durations import probe_duration
 from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.fit.evaluation import read_results
 from pipeline_lib.fit.report import describe_model
@@ -56,7 +58,7 @@ from pipeline_lib.measures.ethogram import Ethogram
 from pipeline_lib.measures.study import StudyResults, combine_results
 from pipeline_lib.measures.suggestions import suggest
 from pipeline_lib.review.selection import label_margins, margins
-from pipeline_lib.review.videos import ReviewVideo, read_or_recall, usable_videos
+from pipeline_lib.review.videos import ReviewVideo, decoding_options, read_or_recall, usable_videos
 from pipeline_lib.utils.errors import UserError
 
 WINDOWS_PER_SPAN = 5
@@ -102,11 +104,11 @@ def rank_spans(
     span_seconds = max(MIN_SPAN_SECONDS, WINDOWS_PER_SPAN * window)
     scores = {}
     for index, recording in enumerate(recordings):
-        times = np.arange(STEP_SECONDS / 2, recording.seconds, STEP_SECONDS)
+        times = np.arange(recording.start + STEP_SECONDS / 2, recording.seconds, STEP_SECONDS)
         is_open = ~is_within(reviewed[index], times)
         priorities = _priorities(recording, timelines[index], times) * is_open
-        num_spans = max(1, round(recording.seconds / span_seconds))
-        for start, end in pairwise(np.linspace(0, recording.seconds, num_spans + 1).round(3).tolist()):
+        num_spans = max(1, round(recording.duration / span_seconds))
+        for start, end in pairwise(np.linspace(*recording.span, num_spans + 1).round(3).tolist()):
             rows = slice(*np.searchsorted(times, (start, end)))
             if is_open[rows].any():
                 scores[index, Span(start, end)] = float(priorities[rows].mean())
@@ -177,6 +179,7 @@ class Recordings:
     Attributes:
         videos: The recordings that may be edited, by handle. Held-out recordings are excluded.
         classes: The classes in the user's label files.
+        anchors: Converts edits between the clocks of observations and those of their files.
     """
 
     kind = "recordings"
@@ -191,16 +194,23 @@ class Recordings:
         self._originals = read_or_recall(spec.run, lambda: _read_originals(spec.dataset), schema, usable.values())
         recordings = [recording for _, recording in self._originals]
         self.classes = coded_classes(recordings)
+        self.anchors = EditAnchors(recordings)
+        # The sheet may have gained files since the last fit.
+        for key, recording in self._originals:
+            if recording.file not in self._sizes and (probe := probe_duration(recording.file)).usable:
+                self._sizes[recording.file] = (probe.width, probe.height)
+                decoding = decoding_options(recording.file)
+                usable[recording.file] = ReviewVideo(recording.name, recording.name, recording.file, key, decoding)
 
         self._held_out_subset = held_out_subset({recording.subset for recording in recordings})
         held_out_groups = {one.group or one.title for one in recordings if one.subset == self._held_out_subset}
         self.videos: dict[str, ReviewVideo] = {}
-        self._indices: dict[VideoKey, int] = {}
+        self._indices: dict[str, int] = {}
         for index, (key, original) in sorted(enumerate(self._originals), key=lambda entry: entry[1][1].title):
             if original.file in usable and (original.group or original.title) not in held_out_groups:
-                video = usable[original.file]._replace(name=original.title, key=key)
+                video = usable[original.file].of_recording(original, key)
                 self.videos[video.handle] = video
-                self._indices[key] = index
+                self._indices[video.handle] = index
 
         self._timelines = held_out_timelines(spec, weights, recordings)
         self._evaluation = read_results(weights) if weights and any(self._timelines) else None
@@ -228,7 +238,7 @@ class Recordings:
 
     def edited(self, edits: Sequence[Edit], video: ReviewVideo) -> Recording:
         """Return one recording with the edits applied."""
-        key, original = self._originals[self._indices[video.key]]
+        key, original = self._originals[self._indices[video.handle]]
         return edit_recording(original, edits_by_video(edits, [key])[key], self._held_out_subset, self.classes)
 
     def coders(self, edits: Sequence[Edit]) -> list[str]:
@@ -275,7 +285,7 @@ class Recordings:
         unscored_seconds: dict[str, float] = defaultdict(float)
         annotated_seconds = event_seconds = 0.0
         for video in self.videos.values():
-            index = self._indices[video.key]
+            index = self._indices[video.handle]
             summaries.append(_summary(video, recordings[index], coder))
             annotated_seconds += total_seconds(recordings[index].annotated)
             event_seconds += total_seconds(Span(event.start, event.end) for event in recordings[index].events)
@@ -306,7 +316,7 @@ class Recordings:
         """Describe a recording for the editor, with the labels of ``coder`` or else those used for training."""
         edited = self.edited(edits, video)
         recording = edited.coded_by(coder or edited.coder)
-        predictions, suggestions = self._suggest(self._indices[video.key], recording, edits)
+        predictions, suggestions = self._suggest(self._indices[video.handle], recording, edits)
         unscored = [Event(label, *span) for label, spans in recording.unscored.items() for span in spans]
         return _summary(video, edited, coder) | {
             "start": recording.start,
@@ -327,7 +337,8 @@ class Recordings:
         edited = self._edited(edits)
         recordings = [edited[index] for index in self._indices.values()]
         timelines = [self._timelines[index] for index in self._indices.values()]
-        histories = edits_by_video(edits, self._indices).values()
+        by_key = edits_by_video(edits, (video.key for video in self.videos.values()))
+        histories = [by_key[video.key] for video in self.videos.values()]
         reviewed = [merge_spans(edit.span for edit in history if edit.action == "reviewed") for history in histories]
 
         videos = list(self.videos.values())
@@ -366,13 +377,19 @@ class Recordings:
     def rows(self, edits: Sequence[Edit]) -> Iterator[dict[str, Any]]:
         """Yield the merged events and annotated spans as rows of a CSV that ``fit`` reads."""
         preferred = training_coder(edits)
-        for recording in sorted(self._edited(edits), key=lambda recording: recording.coder != preferred):
+        recordings = self._edited(edits)
+        annotated_videos = {(recording.file, recording.region) for recording in recordings if recording.annotated}
+        for recording in sorted(recordings, key=lambda recording: recording.coder != preferred):
             subset = (recording.subset or "train") if recording.annotated else UNLABELED
             region = recording.region.name if recording.region else ""
             row = {"path": recording.file, "region": region, "group": recording.group, "subset": subset}
-            if not recording.annotated:
+            if recording.group == recording.observation.subject and not recording.annotated:
+                # A row without times applies to all trials of its video, and the sheet already names this subject.
+                row["group"] = ""
+            if (recording.file, recording.region) not in annotated_videos:
                 yield row
             # `fit` trains on the coder who comes first.
             for coder in sorted(recording.codings, key=lambda name: name != recording.coder):
                 for label, start, end, _ in recording.codings[coder].rows():
-                    yield row | {"label": label, "start": start, "end": min(end, recording.seconds), "coder": coder}
+                    times = recording.observation.in_file(start, min(end, recording.seconds))
+                    yield row | times._asdict() | {"label": label, "coder": coder}

@@ -193,7 +193,7 @@ def _add_file_routes(api: Blueprint, session: Session) -> None:
         video = _video(session, key)
         offset = request.args.get("offset", 0.0, float)
         seconds = request.args.get("seconds", MAX_SECONDS, float)
-        content = preview(video.file, video.decoding, offset, seconds, request.args.get("fps", MAX_FPS, float))
+        content = preview(video.pieces(offset, seconds), offset, seconds, request.args.get("fps", MAX_FPS, float))
         return content, _PREVIEW_HEADERS
 
     @api.get("/audio/<key>")
@@ -201,7 +201,7 @@ def _add_file_routes(api: Blueprint, session: Session) -> None:
         video = _video(session, key)
         offset = request.args.get("offset", 0.0, float)
         seconds = request.args.get("seconds", MAX_SECONDS, float)
-        return audio_preview(video.file, video.decoding, offset, seconds), _PREVIEW_HEADERS
+        return audio_preview(video.pieces(offset, seconds), offset, seconds), _PREVIEW_HEADERS
 
 
 def create_app(session: Session, token: str) -> Flask:

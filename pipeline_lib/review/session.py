@@ -175,6 +175,8 @@ class Session:
     def edits(self) -> list[Edit]:
         """The edits in effect, with the class names that the user's label files have now."""
         edits = resolve_aliases(without_undone(self.log.rows()), self._aliases)
+        if isinstance(self.labels, Recordings):
+            edits = self.labels.anchors.to_observations(edits)
         return self.labels.match_classes(edits)
 
     def revisions(self, edits: Sequence[Edit]) -> dict[VideoKey, int]:
@@ -264,7 +266,8 @@ class Session:
                 if request.get("revision") not in (None, latest.get(edit.key, 0)):
                     raise UserError("This video was edited in another tab. Reload the page to see those edits.")
 
-        return self.log.append([*definitions, *edits], check=check_revisions)
+        rows = self.labels.anchors.to_files(edits) if isinstance(self.labels, Recordings) else edits
+        return self.log.append([*definitions, *rows], check=check_revisions)
 
     def undo(self, id: int, action: Literal["undo", "redo"] = "undo") -> None:
         """Undo or redo one of the current user's own steps."""

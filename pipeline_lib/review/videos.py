@@ -1,8 +1,10 @@
 """Find the videos of a run, name them for the page and the log of edits, and transcode them for the browser."""
 
 import io
+import itertools
 import logging
-from collections.abc import Callable, Iterable
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from fractions import Fraction
@@ -19,8 +21,10 @@ from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.fit import FitSpec
 from pipeline_lib.data.labels.edits import VideoKey
+from pipeline_lib.data.labels.events import Recording
 from pipeline_lib.data.video.content import read_shard_list
 from pipeline_lib.data.video.decode import DecodingOptions, decode_video
+from pipeline_lib.data.video.durations import probe_duration
 from pipeline_lib.data.video.probe import READING_OPTIONS
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path, local_copy
@@ -40,6 +44,20 @@ _CONTAINER_OPTIONS = {"movflags": "frag_keyframe+empty_moov+default_base_moof"}
 _ENCODER_OPTIONS = {"preset": "ultrafast", "tune": "zerolatency", "crf": "24", "g": "30"}
 
 
+class Piece(NamedTuple):
+    """A file to play, and the time in seconds that it covers on the player's clock."""
+
+    file: str
+    decoding: DecodingOptions
+    start: float = 0.0
+    end: float = math.inf
+
+
+def decoding_options(file: str) -> DecodingOptions:
+    """Probe a video, and return the options with which the pipeline decodes it."""
+    return DecodingOptions.of(probe_duration(file).to_json(), FrameFormat())
+
+
 class ReviewVideo(NamedTuple):
     """A clip or recording that the page may show and edit.
 
@@ -49,6 +67,7 @@ class ReviewVideo(NamedTuple):
         file: Its absolute path or URL.
         key: Its identifier in the log of edits.
         decoding: How the pipeline decodes it.
+        trial: The recording, if it is only a part of the file or continues in further files.
     """
 
     id: str
@@ -56,11 +75,29 @@ class ReviewVideo(NamedTuple):
     file: str
     key: VideoKey
     decoding: DecodingOptions
+    trial: Recording | None = None
 
     @property
     def handle(self) -> str:
         """Its identifier in URLs: a content digest, so that a stale tab cannot edit another video."""
-        return digest(self.key)[:16]
+        return digest([self.key, self.trial.contents, self.trial.start] if self.trial else self.key)[:16]
+
+    def of_recording(self, recording: Recording, key: VideoKey) -> "ReviewVideo":
+        """Return the video of a recording that begins with this file. Its clock starts with the file, not the trial."""
+        decoding = replace(self.decoding, start=None, end=None, max_frames=None)
+        trial = None if recording.observation.is_whole_file else recording
+        return self._replace(name=recording.title, key=key, decoding=decoding, trial=trial)
+
+    def pieces(self, offset: float, seconds: float) -> list[Piece]:
+        """Return the files that play during the ``seconds`` after ``offset``."""
+        if self.trial is None:
+            return [Piece(self.file, self.decoding)]
+        files, starts = self.trial.observation.files, self.trial.observation.offsets
+        pieces = []
+        for file, start, end in zip(files, starts, [*starts[1:], math.inf], strict=True):
+            if start < offset + seconds and offset < end:
+                pieces.append(Piece(file, decoding_options(file), start, end))
+        return pieces
 
     def describe(self, **fields: Any) -> dict[str, Any]:
         """Return its identifiers and ``fields`` as a row for the page or a CSV."""
@@ -119,56 +156,90 @@ def frame_times(path: str, stream: int, first: float) -> list[float]:
     return list((first + times - times[:1]).round(4).tolist())
 
 
-def preview(
-    path: str, options: DecodingOptions, offset: float = 0.0, seconds: float = MAX_SECONDS, fps: float = MAX_FPS
-) -> bytes:
-    """Transcode a part of a video to H.264 at a constant frame rate.
+def _piece_images(
+    piece: Piece, offset: float, seconds: float, fps: float, stretch: bool
+) -> Iterator[tuple[np.ndarray, float]]:
+    """Yield a part of one file as planar YUV 4:2:0 images, uint8 (1.5 H, W), each with the frame rate."""
+    options = piece.decoding
+    start = (options.start or 0) + max(0.0, offset - piece.start)
+    end = min(start + seconds, options.end or np.inf)
+    # With `min_fps`, frames are selected by their timestamps, which keeps the times of a variable frame rate.
+    options = replace(options, start=start, end=end, short_side=SHORT_SIDE, fps=fps, min_fps=options.source_fps)
+    options = replace(options, keep_corrupt=True, normalize_contrast=stretch)
 
-    The pipeline's own decoder reads it, so the preview has the timestamps that training uses.
+    with local_copy(piece.file) as file, decode_video(file, options) as frames:
+        height = frames.height // 2 * 2
+        width = frames.width // 2 * 2
+        # If the sound starts before the first frame, players show the first frame until then.
+        num_copies = 1 + round(max(0, options.start_offset - start) * frames.fps)
+        for luma, *chroma in frames:
+            planes = [luma[:height, :width], *(plane[: height // 2, : width // 2] for plane in chroma)]
+            image = np.concatenate(planes, axis=None).reshape(-1, width)
+            yield from itertools.repeat((image, frames.fps), num_copies)
+            num_copies = 1
+
+
+def _joined_images(
+    pieces: Sequence[Piece], offset: float, seconds: float, fps: float, stretch: bool
+) -> Iterator[tuple[np.ndarray, float]]:
+    """Yield the images of consecutive files at the rate of the first, so that every frame keeps its time."""
+    count = 0
+    rate = 0.0
+    for piece in pieces:
+        start = max(offset, piece.start)
+        duration = min(offset + seconds, piece.end) - start
+        if len(pieces) > 1 and duration < 0.5 / fps:
+            continue
+        for index, (image, piece_fps) in enumerate(_piece_images(piece, start, duration, fps, stretch)):
+            rate = rate or piece_fps
+            shown_until = min(start + (index + 1) / piece_fps, piece.end) - offset
+            while count < round(shown_until * rate):
+                count += 1
+                yield image, rate
+
+
+def preview(
+    pieces: Sequence[Piece],
+    offset: float = 0.0,
+    seconds: float = MAX_SECONDS,
+    fps: float = MAX_FPS,
+    stretch: bool = False,
+) -> bytes:
+    """Transcode a part of a clip or recording to H.264 at a constant frame rate.
+
+    The pipeline's own decoder reads the files, so the preview has the timestamps that training uses.
 
     Args:
-        path: The video.
-        options: How the pipeline decodes it, including the start and end of a trimmed clip.
-        offset: Seconds from the start of the clip.
+        pieces: The consecutive files that show this part.
+        offset: The start of the part on the player's clock, in seconds. The clock of a trimmed clip starts with it.
         seconds: The maximum duration.
         fps: The maximum frame rate.
+        stretch: Whether to stretch the contrast even if it is above ``MIN_CONTRAST``.
 
     Returns:
         A fragmented MP4 without audio.
 
     Raises:
-        DecodingError: If the video cannot be decoded. Past its end, the preview is empty instead.
+        DecodingError: If a file cannot be decoded. Past the end of the video, the preview is empty instead.
     """
-    start = (options.start or 0) + offset
-    end = min(start + seconds, options.end or np.inf)
-    # With `min_fps`, frames are selected by their timestamps, which keeps the times of a variable frame rate.
-    options = replace(
-        options, start=start, end=end, short_side=SHORT_SIDE, fps=fps, min_fps=options.source_fps, keep_corrupt=True
-    )
-
     output = io.BytesIO()
     contrast = 0
-    with local_copy(path) as file, decode_video(file, options) as frames:
-        height = frames.height // 2 * 2
-        width = frames.width // 2 * 2
-        rate = Fraction(frames.fps).limit_denominator(1001)
-        # If the sound starts before the first frame, players show the first frame until then.
-        num_copies = 1 + round(max(0, options.start_offset - start) * frames.fps)
-
-        with av.open(output, "w", format="mp4", options=_CONTAINER_OPTIONS) as container:
-            stream = container.add_stream(
-                "libx264", rate, _ENCODER_OPTIONS, height=height, width=width, pix_fmt="yuvj420p"
-            )
-            for index, (luma, *chroma) in enumerate(frames):
-                contrast = max(contrast, np.ptp(luma))
-                planes = [luma[:height, :width], *(plane[: height // 2, : width // 2] for plane in chroma)]
-                image = np.concatenate(planes, axis=None).reshape(-1, width)
-                for _ in range(num_copies if index == 0 else 1):
-                    container.mux(stream.encode(av.VideoFrame.from_ndarray(image, format="yuvj420p")))
+    stream = None
+    with av.open(output, "w", format="mp4", options=_CONTAINER_OPTIONS) as container:
+        for image, image_fps in _joined_images(pieces, offset, seconds, fps, stretch):
+            frame = av.VideoFrame.from_ndarray(image, format="yuvj420p")
+            if stream is None:
+                rate = Fraction(image_fps).limit_denominator(1001)
+                stream = container.add_stream(
+                    "libx264", rate, _ENCODER_OPTIONS, height=frame.height, width=frame.width, pix_fmt="yuvj420p"
+                )
+            contrast = max(contrast, np.ptp(image[: frame.height]))
+            container.mux(stream.encode(frame))
+        if stream is not None:
             container.mux(stream.encode())
 
-    if contrast < MIN_CONTRAST and not options.normalize_contrast:
-        return preview(path, replace(options, normalize_contrast=True), fps=fps)
+    if contrast < MIN_CONTRAST and not stretch:
+        return preview(pieces, offset, seconds, fps, stretch=True)
     return output.getvalue()
 
 
@@ -195,24 +266,29 @@ def _read_samples(container: av.container.InputContainer, start: float, seconds:
     return np.pad(samples, (max(0, delay), num_samples))[:num_samples]
 
 
-def audio_preview(path: str, options: DecodingOptions, offset: float, seconds: float) -> bytes:
+def audio_preview(pieces: Sequence[Piece], offset: float, seconds: float) -> bytes:
     """Encode the audio of a part of a recording as FLAC, whose parts join without a gap, unlike those of AAC.
 
     Args:
-        path: The recording.
-        options: How the pipeline decodes it, which defines time 0.
+        pieces: The consecutive files that show this part.
         offset: The start of the part, in seconds.
         seconds: Its duration. It is padded with silence, because a player stalls where a track has no data.
 
     Returns:
         A fragmented MP4, or no bytes if the recording has no audio.
     """
-    with local_copy(path) as file, av.open(f"file:{file}", options=READING_OPTIONS) as source:
-        if not source.streams.audio:
-            return b""
-        video = source.streams.video[options.stream]
-        origin = float((video.start_time or 0) * (video.time_base or 0)) - options.start_offset
-        samples = _read_samples(source, origin + offset, seconds)
+    samples = np.zeros(round(seconds * SAMPLE_RATE), np.int16)
+    for piece in pieces:
+        with local_copy(piece.file) as file, av.open(f"file:{file}", options=READING_OPTIONS) as source:
+            # The first file decides whether the player has a sound track. Later files without sound are silent.
+            if not source.streams.audio and not piece.start:
+                return b""
+            if source.streams.audio:
+                video = source.streams.video[piece.decoding.stream]
+                origin = float((video.start_time or 0) * (video.time_base or 0)) - piece.decoding.start_offset
+                first = max(0, round((piece.start - offset) * SAMPLE_RATE))
+                position = origin + max(0.0, offset - piece.start)
+                samples[first:] = _read_samples(source, position, seconds)[: len(samples) - first]
 
     frame = av.AudioFrame.from_ndarray(samples[None], "s16", "mono")
     frame.sample_rate = SAMPLE_RATE

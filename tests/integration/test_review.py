@@ -29,7 +29,7 @@ from pipeline_lib.fit.evaluation import read_results
 from pipeline_lib.fit.run import open_run
 from pipeline_lib.review.server import create_app
 from pipeline_lib.review.session import Session
-from pipeline_lib.review.videos import SAMPLE_RATE, audio_preview, preview
+from pipeline_lib.review.videos import SAMPLE_RATE, Piece, audio_preview, preview
 
 HOSTILE = '<img src=x onerror="window.attacked=1">'
 FIT = ("-o", "run", "--backbone", "none")
@@ -217,7 +217,9 @@ def test_a_preview_shows_the_frames_of_its_part(tmp_path: Path, name: str, codec
             image[:, 3 * index : 3 * index + 3] = high
             video.mux(stream.encode(av.VideoFrame.from_ndarray(image, format="gray16le")))
         video.mux(stream.encode())
-    content = preview(str(tmp_path / name), DecodingOptions(64, start=1.5, end=3.0, source_fps=10.0), offset=0.5)
+    content = preview(
+        [Piece(str(tmp_path / name), DecodingOptions(64, start=1.5, end=3.0, source_fps=10.0))], offset=0.5
+    )
     with av.open(io.BytesIO(content)) as video:
         assert video.streams.video[0].codec.name == "h264"
         frames = [frame.to_ndarray(format="gray") for frame in video.decode(video=0)]
@@ -235,7 +237,7 @@ def write_beeping_video(path: Path, *options: str) -> None:
 @pytest.mark.parametrize("name", ["a.avi", "a.wmv", "a.mov"])
 def test_transcoded_audio_keeps_its_time_and_is_padded(tmp_path: Path, name: str) -> None:
     write_beeping_video(tmp_path / name)
-    content = audio_preview(str(tmp_path / name), DecodingOptions(64), offset=6, seconds=3)
+    content = audio_preview([Piece(str(tmp_path / name), DecodingOptions(64))], offset=6, seconds=3)
     with av.open(io.BytesIO(content)) as audio:
         samples = np.hstack([frame.to_ndarray()[0] for frame in audio.decode(audio=0)])
     assert len(samples) == 3 * SAMPLE_RATE
@@ -525,3 +527,28 @@ def test_four_real_recordings_are_coded_and_predicted_by_keyboard(
     np.testing.assert_allclose(2 * pd.read_csv(tmp_path / "run/regions.csv")[["width", "height"]], [size], atol=3)
     flowdistill(tmp_path, "review", "run", "--results", "-o", "bouts.csv")
     assert list(pd.read_csv(tmp_path / "bouts.csv")["region"].fillna("")) == ["", "", "bed", ""]
+
+
+@pytest.mark.slow
+def test_consecutive_files_are_coded_as_one_recording(browser: Browser, tmp_path: Path) -> None:
+    frames = np.concatenate([square_frames("fall", 0)] * 5)
+    frames[np.arange(60), :8, np.arange(60)] = 255
+    for number, piece in enumerate(np.split(frames, [20, 41])):
+        write_video(tmp_path / "videos" / f"{number}.mp4", piece)
+    (tmp_path / "sheet.csv").write_text("file,subject,start\nvideos,rat,0.4\n")
+    command = ["fit", tmp_path / "videos", "-o", tmp_path / "run", "--sheet", tmp_path / "sheet.csv", "--dry-run"]
+    assert main(list(map(str, command))) == 0
+
+    with served(tmp_path) as url:
+        page = open_page(browser, url)
+        name_class(page, "walk")
+        assert shown_frame(page) == 6
+        for frame in (19, 20, 41, 59):
+            answer(page, "g", str(frame))
+            assert shown_frame(page) == frame
+        code_bouts(page, [(15, 45)])
+
+    # Without the sheet's row, each file keeps its part of the bout.
+    (tmp_path / "sheet.csv").write_text("file\n")
+    events = pd.read_csv(io.BytesIO(Session(tmp_path / "run").merged_labels())).query("label == 'walk'")
+    np.testing.assert_allclose(15 * events[["start", "end"]], [(15, 20), (0, 21), (0, 4)], atol=0.02)

@@ -26,7 +26,7 @@ from pipeline_lib.data.labels.times import UNITS_HINT, time_role
 from pipeline_lib.data.listing.annotation_files import SUBSET_ALIASES, csv_rows, read_header, read_listing
 from pipeline_lib.data.listing.matching import VIDEO_SUFFIXES, FileIndex, is_hidden
 from pipeline_lib.data.listing.schema import TEST, UNLABELED, LabelNotes, ListedVideo
-from pipeline_lib.data.video.playlist import probe_duration
+from pipeline_lib.data.video.durations import probe_duration
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path, is_remote
 

@@ -158,6 +158,7 @@ class Recording:
         coder: The coder of the labels above, which are the ones used for training. An unnamed coder is "".
         codings: The labels of every coder of this recording, by name.
         colors: The color of every class in the study, as ``#rrggbb``.
+        contents: The content digest of each file, by which the edit log refers to it.
     """
 
     observation: Observation
@@ -172,6 +173,7 @@ class Recording:
     coder: str = ""
     codings: dict[str, Coding] = field(default_factory=dict)
     colors: dict[str, str] = field(default_factory=dict)
+    contents: tuple[str, ...] = ()
 
     @property
     def coding(self) -> Coding:

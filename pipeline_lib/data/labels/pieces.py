@@ -1,36 +1,12 @@
-"""Handle recordings that a camera has split into several files: recognize the pieces, and join their labels."""
+"""Join the labels of a recording that a camera has split into several files."""
 
-import itertools
-import re
-from collections import defaultdict, deque
-from collections.abc import Mapping, Sequence
-from pathlib import Path
-
-import av
-import numpy as np
+from collections.abc import Sequence
 
 from pipeline_lib.data.labels.events import ANNOTATED, UNSCORED, Row, Span
-from pipeline_lib.data.labels.sheet import natural_order
 from pipeline_lib.data.listing.schema import UNLABELED
-from pipeline_lib.data.video.probe import READING_OPTIONS
-from pipeline_lib.data.video.timing import THUMBNAIL_SIDE, frame_change, main_stream
-from pipeline_lib.data.video.views import CONTEXT_BEFORE, STEPS_PER_WINDOW
-from pipeline_lib.utils.errors import first_few
-from pipeline_lib.utils.storage import is_remote
 
-PIECES_HINT = (
-    "Some files look like consecutive pieces of one recording: {}. The model starts over in each file, so it will miss "
-    "events. To join the pieces, put their folder or a pattern such as cam1_*.mp4 in one row of a sheet, and pass "
-    "--sheet (docs/sheet.md)."
-)
 # Annotation tools round times to a frame, and may disagree about the duration of a file by about as much.
 _CUT_TOLERANCE_SECONDS = 0.1
-# Examining a cut decodes a few seconds of video, so only the first cuts of the first series are examined.
-_MAX_CUTS = 3
-_MAX_SERIES = 4
-_NUM_EDGE_FRAMES = 5
-# A new keyframe changes a still scene by up to this many gray levels.
-_KEYFRAME_LEVELS = 3.0
 
 
 def _with_explicit_coverage(rows: Sequence[Row], piece: Span, classes: set[str]) -> list[Row]:
@@ -72,7 +48,7 @@ def join_rows(rows_by_piece: Sequence[Sequence[Row]], pieces: Sequence[Span], cl
                 continue
 
             start, end = (round(piece.start + second, 6) for second in row.span)
-            track = row._replace(origin="", path="", span=None, ethogram=None)
+            track = row._replace(origin="", path="", span=None, ethogram=None, unit="seconds", file_frames=None)
             is_state = start < end
             if is_state and row.span.start <= _CUT_TOLERANCE_SECONDS and track in continuing:
                 position, start = continuing.pop(track)
@@ -83,80 +59,3 @@ def join_rows(rows_by_piece: Sequence[Sequence[Row]], pieces: Sequence[Span], cl
             if is_state and abs(end - piece.end) <= _CUT_TOLERANCE_SECONDS:
                 reaching_cut[track] = position, start
     return joined
-
-
-def _edge_frames(file: str, at_end: bool) -> list[np.ndarray]:
-    """Decode gray thumbnails of the first or last frames of a video."""
-    with av.open(f"file:{file}", options=READING_OPTIONS, metadata_errors="ignore") as container:
-        track = main_stream(container)
-        if not container.duration:
-            return []
-        if at_end:
-            container.seek((container.start_time or 0) + max(0, container.duration - av.time_base))
-            frames = list(deque(container.decode(track), _NUM_EDGE_FRAMES))
-        else:
-            frames = list(itertools.islice(container.decode(track), _NUM_EDGE_FRAMES))
-    side = THUMBNAIL_SIDE
-    return [frame.to_ndarray(width=side, height=side, format="gray", interpolation="AREA") for frame in frames]
-
-
-def _continues(first: str, second: str) -> bool:
-    """Return whether the picture changes no more from one file to the next than it does within the files."""
-    try:
-        before = _edge_frames(first, at_end=True)
-        after = _edge_frames(second, at_end=False)
-    except av.FFmpegError:
-        return False
-    if not before or not after:
-        return False
-    within = [frame_change(*pair) for frames in (before, after) for pair in itertools.pairwise(frames)]
-    return frame_change(before[-1], after[0]) <= 1.5 * max(within, default=0.0) + _KEYFRAME_LEVELS
-
-
-def likely_pieces(seconds_by_file: Mapping[str, float]) -> list[str]:
-    """Find series of videos that seem to be pieces of one recording, and describe each as ``FIRST to LAST``.
-
-    The files of such a series share a folder, and their names differ only in digits. A recorder cuts at a fixed
-    duration or size, so all files but the last are about equally long. Trials of a fixed length look the same, so the
-    picture must also continue across the cuts.
-    """
-    series = defaultdict(list)
-    for file in sorted(seconds_by_file, key=natural_order):
-        if not is_remote(file):
-            series[Path(file).parent, re.sub(r"\d+", "0", Path(file).name)].append(file)
-
-    candidates = []
-    for files in series.values():
-        durations = [seconds_by_file[file] for file in files]
-        full_length = 0.9 * max(durations)
-        cuts = [pair for pair in itertools.pairwise(files) if seconds_by_file[pair[0]] >= full_length]
-        if len(cuts) >= len(files) / 2:
-            candidates.append((files, cuts[:_MAX_CUTS]))
-
-    descriptions = []
-    for files, cuts in candidates[:_MAX_SERIES]:
-        if sum(itertools.starmap(_continues, cuts)) > len(cuts) / 2:
-            first, last = Path(files[0]), Path(files[-1])
-            descriptions.append(f"{Path(first.parent.name, first.name).as_posix()} to {last.name}")
-    return descriptions
-
-
-def length_hints(seconds_by_file: Mapping[str, float], window: float) -> list[str]:
-    """Return warnings about videos that look like pieces, or that are shorter than the model's context.
-
-    Args:
-        seconds_by_file: The duration of each video that is scored on its own.
-        window: The seconds per window of the model.
-    """
-    hints = []
-    if pieces := likely_pieces(seconds_by_file):
-        hints.append(PIECES_HINT.format(first_few(pieces, 3)))
-
-    context = CONTEXT_BEFORE * window / STEPS_PER_WINDOW
-    short = [Path(file).name for file, seconds in seconds_by_file.items() if seconds < context]
-    if short:
-        hints.append(
-            f"Some videos are shorter than the {context:g} s of context that the model uses, so events may be missed: "
-            f"{first_few(short, 3)}. If they are pieces of a longer recording, join them with --sheet (docs/sheet.md)."
-        )
-    return hints

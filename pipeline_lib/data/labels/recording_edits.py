@@ -7,6 +7,7 @@ from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 
+from pipeline_lib.data.labels.edit_anchors import EditAnchors, crop_edits
 from pipeline_lib.data.labels.edits import (
     MISSING_CLASS_WARNING,
     RECORDING_ACTIONS,
@@ -243,6 +244,7 @@ def edit_recording(
         A copy with every coder's labels in ``codings``. The labels for training are those of the ``training_coder`` if
         that person has coded this recording, and otherwise those of the recording's first coder.
     """
+    edits = crop_edits(edits, recording)
     if recording.subset == held_out:
         edits = [edit for edit in edits if edit.action not in RECORDING_ACTIONS]
     originals = {coder: coding for coder, coding in _codings(recording).items() if coding.annotated or coding.events}
@@ -336,7 +338,7 @@ def edit_recordings(recordings: Sequence[Recording], path: str | None, notes: La
         path: The log, which need not exist.
         notes: Receives warnings about edits that have no effect, and about whose labels are used for training.
     """
-    edits = without_undone(read_log(Path(path))) if path else []
+    edits = EditAnchors(recordings).to_observations(without_undone(read_log(Path(path)))) if path else []
     # Computing a key reads the video, which is only necessary if there are edits.
     keyed = [(recording_key(recording) if edits else VideoKey(""), recording) for recording in recordings]
     edited = apply_edits(keyed, match_classes(keyed, edits, notes), notes)

@@ -5,6 +5,7 @@ import os
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path, PureWindowsPath
 
 import av
@@ -36,8 +37,8 @@ from pipeline_lib.data.listing.annotation_files import SUBSET_ALIASES, annotatio
 from pipeline_lib.data.listing.matching import RAW_SUFFIXES, FileIndex, split_suffix
 from pipeline_lib.data.listing.moved import MovedVideos
 from pipeline_lib.data.listing.schema import UNLABELED, LabelNotes
+from pipeline_lib.data.video.durations import END_TOLERANCE_SECONDS, probe_duration
 from pipeline_lib.data.video.observation import Observation
-from pipeline_lib.data.video.playlist import END_TOLERANCE_SECONDS, probe_duration
 from pipeline_lib.data.video.probe import READING_OPTIONS, Probe
 from pipeline_lib.data.video.regions import Region, Regions, names_video, read_regions, regions_for
 from pipeline_lib.data.video.timing import main_stream
@@ -375,7 +376,7 @@ def _group_by_files(
         groups[entry.observation.files].append(entry)
 
     empty_cells = dict.fromkeys(listed[0].observation.columns if listed else (), "")
-    for known, origin in [*listed, *unlisted]:
+    for known, origin, _ in [*listed, *unlisted]:
         group = groups[known.files]
         available: Sequence[Region | None] = regions_for(regions, known.files[0])
         for region in available or [None]:
@@ -569,7 +570,7 @@ def read_recordings(dataset: DatasetConfig, notes: LabelNotes | None = None) -> 
 
     regions, entries = _read_study(dataset, index, notes)
     # Labels may name a sequence of files as the sheet does. Its clock is that of its first file.
-    first_files = {one.name: one.files[0] for one, _ in entries if len(one.files) > 1}
+    first_files = {alias: entry.observation.files[0] for entry in entries for alias in entry.aliases}
     rows = [row._replace(path=first_files.get(row.path.rstrip("/"), row.path)) for row in rows]
 
     problems: list[str] = []
@@ -589,7 +590,10 @@ def read_recordings(dataset: DatasetConfig, notes: LabelNotes | None = None) -> 
             for position, entry in enumerate(group):
                 group[position], total = entry.measure([probes[file] for file in entry.observation.files])
             group_rows = _rows_of_files(group[0], total, rows_by_file, probes, ethogram, notes, problems)
-            listed += _label_trials(group, total, group_rows, ethogram, notes)
+            files = list(group[0].observation.files)
+            contents = tuple(probes[file].sampled_digest or probes[file].content_digest for file in files)
+            trials = _label_trials(group, total, group_rows, ethogram, notes)
+            listed += [replace(recording, contents=contents) for recording in trials]
         except UserError as error:
             problems.append(str(error))
     listed = with_first_coder(listed, rows)

@@ -31,8 +31,8 @@ from pipeline_lib.data.listing.annotation_files import (
 )
 from pipeline_lib.data.listing.matching import VIDEO_SUFFIXES, FileIndex, is_hidden, split_suffix
 from pipeline_lib.data.listing.moved import MovedVideos
+from pipeline_lib.data.video.durations import measure
 from pipeline_lib.data.video.observation import Observation
-from pipeline_lib.data.video.playlist import measure
 from pipeline_lib.data.video.probe import Probe
 from pipeline_lib.data.video.regions import ALL_VIDEOS, Region, Regions, regions_for
 from pipeline_lib.utils.errors import UserError, first_few
@@ -41,8 +41,6 @@ from pipeline_lib.utils.storage import as_path, is_remote
 
 logger = logging.getLogger(__name__)
 
-SHEET = "sheet.csv"
-"""The name of the sheet inside a run, which is used unless ``--sheet`` names another file."""
 DEFAULT_COLUMNS = ("file", "region", "subject", "start", "end")
 NOT_IN_SHEET = "Some videos have no row in the sheet, so they are scored from their first frame to their last: {}."
 
@@ -77,12 +75,14 @@ class Sheet:
         columns: The header.
         rows: The cells of each row, by column name.
         lines: The line number of each row, if the sheet was read from a file.
+        moved: The videos of a run, if they were moved after the sheet was written.
     """
 
     path: Path
     columns: list[str]
     rows: list[dict[str, str]]
     lines: list[int] = field(default_factory=list, compare=False)
+    moved: MovedVideos | None = field(default=None, compare=False)
 
     @property
     def own_columns(self) -> list[str]:
@@ -91,18 +91,25 @@ class Sheet:
 
 
 class Entry(NamedTuple):
-    """An observation, and the file and line of the sheet that describe it."""
+    """An observation as a row of the sheet describes it.
+
+    Attributes:
+        observation: The observation.
+        origin: The file and line of the row, for messages.
+        aliases: The names by which label files can refer to all of its files together.
+    """
 
     observation: Observation
     origin: str
+    aliases: tuple[str, ...] = ()
 
     def measure(self, probes: Sequence[Probe] | None = None) -> tuple["Entry", float]:
-        """Call ``playlist.measure`` on the observation, and add the line to any error."""
+        """Call ``durations.measure`` on the observation, and add the line to any error."""
         try:
             observation, total = measure(self.observation, probes)
         except UserError as error:
             raise UserError(f"{self.origin}: {error}") from None
-        return Entry(observation, self.origin), total
+        return self._replace(observation=observation), total
 
 
 def _check_columns(path: Path, columns: Sequence[str]) -> None:
@@ -212,7 +219,7 @@ class _VideoFinder:
             if not name:
                 raise row.error("the column `file` is empty.")
             if relinked := self._among_moved(name):
-                files += relinked
+                files += [self._known.get(real_path(file), file) for file in relinked]
                 continue
 
             matches = self._on_disk(name) or _ending_in(name, self._known_paths) or _ending_in(name, self._nearby_paths)
@@ -310,8 +317,9 @@ def _parse_entries(rows: Sequence[CsvRow], finder: _VideoFinder, regions: Region
         name = files[0].removeprefix(f"{root}/")
     columns = {column: cell for column, cell in row.items() if column not in _SPELLINGS}
     observation = Observation(tuple(files), None, start, end, row["subject"], columns, row["observation"] or name)
+    aliases = (name, observation.name) if len(files) > 1 else ()
     chosen = _regions_of_row(row, regions_for(regions, files[0]))
-    return [Entry(replace(observation, region=region), row.origin) for region in chosen]
+    return [Entry(replace(observation, region=region), row.origin, aliases) for region in chosen]
 
 
 def _contradictions(entries: Sequence[Entry]) -> list[str]:
@@ -345,10 +353,10 @@ def _with_unique_names(entries: Sequence[Entry]) -> list[Entry]:
     """Tell several trials in one video apart by adding their start to the name."""
     counts = Counter(entry.observation.title for entry in entries)
     renamed = []
-    for observation, origin in entries:
+    for observation, origin, aliases in entries:
         if counts[observation.title] > 1:
             observation = replace(observation, name=f"{observation.name} from {observation.start:.10g} s")
-        renamed.append(Entry(observation, origin))
+        renamed.append(Entry(observation, origin, aliases))
     return renamed
 
 
@@ -393,7 +401,7 @@ def sheet_entries(
 def entry_warnings(entries: Sequence[Entry]) -> list[str]:
     """Return warnings about rows of a sheet that are valid but probably not what the user meant."""
     warnings = []
-    rows = Counter(origin for observation, origin in entries if observation.subject)
+    rows = Counter(origin for observation, origin, _ in entries if observation.subject)
     if shared := [origin for origin, num_regions in rows.items() if num_regions > 1]:
         warnings.append(
             f"Some rows assign one subject to all regions of a video: {first_few(shared, 3)}. If each region holds a "
@@ -401,7 +409,7 @@ def entry_warnings(entries: Sequence[Entry]) -> list[str]:
         )
 
     spellings = defaultdict(set)
-    for observation, _ in entries:
+    for observation, _, _ in entries:
         for column, cell in {"subject": observation.subject, **observation.columns}.items():
             spellings[column, re.sub(r"[\s_]", "", cell.casefold())].add(cell)
     for (column, _), cells in spellings.items():
@@ -411,7 +419,7 @@ def entry_warnings(entries: Sequence[Entry]) -> list[str]:
     return warnings
 
 
-def rows_about(sheet: Sheet, videos: Iterable[str], study_videos: Iterable[str]) -> Sheet:
+def rows_about(sheet: Sheet, videos: Iterable[str], study: FileIndex) -> Sheet:
     """Keep the rows of a run's sheet that describe any of the given videos.
 
     This lets a model score new videos when its training videos are no longer available.
@@ -419,9 +427,9 @@ def rows_about(sheet: Sheet, videos: Iterable[str], study_videos: Iterable[str])
     Args:
         sheet: The sheet that the run was fitted with.
         videos: The videos to score.
-        study_videos: The videos of the run. Short names refer to these, not to new videos with the same name.
+        study: The videos of the run. Short names refer to these, not to new videos of the same name.
     """
-    finder = _VideoFinder(sheet.path.absolute().parent, study_videos)
+    finder = _VideoFinder(sheet.path.absolute().parent, study.files(), study.moved)
     wanted = set(map(real_path, videos))
     lines: set[int] = set()
     for rows in _rows_by_observation(sheet):
@@ -429,7 +437,7 @@ def rows_about(sheet: Sheet, videos: Iterable[str], study_videos: Iterable[str])
             if any(real_path(file) in wanted for row in rows for file in finder.find(row)):
                 lines.update(row.line for row in rows)
     kept = [cells for cells, line in zip(sheet.rows, sheet.lines, strict=True) if line in lines]
-    return replace(sheet, rows=kept, lines=sorted(lines))
+    return replace(sheet, rows=kept, lines=sorted(lines), moved=study.moved)
 
 
 def read_observations(
@@ -456,7 +464,7 @@ def read_observations(
         sheet = read_sheet(Path(sheet))
     regions = regions if isinstance(regions, Mapping) else {ALL_VIDEOS: regions}
     files = list(map(str, videos))
-    entries = sheet_entries(sheet, regions, files)
+    entries = sheet_entries(sheet, regions, files, moved=sheet.moved)
     for warning in entry_warnings(entries):
         logger.warning(warning)
 

@@ -10,8 +10,17 @@ measured from the start of the trial.
 from bisect import bisect_right
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from pipeline_lib.data.video.regions import Region
+
+
+class FileSpan(NamedTuple):
+    """A span as label files state it: in seconds of the file in which it starts. It may end in a later file."""
+
+    path: str
+    start: float
+    end: float
 
 
 @dataclass(frozen=True)
@@ -71,6 +80,11 @@ class Observation:
         """Return the index of the file that plays at a given time, and the corresponding time within that file."""
         index = max(0, bisect_right(self.offsets, second) - 1)
         return index, round(second - self.offsets[index], 6)
+
+    def in_file(self, start: float, end: float) -> FileSpan:
+        """Convert a span on the observation's clock to the clock of the file in which it starts."""
+        index, second = self.locate(start)
+        return FileSpan(self.files[index], second, round(end - self.offsets[index], 6))
 
 
 def group_by_trial(observations: Iterable[Observation]) -> list[list[Observation]]:

@@ -4,76 +4,16 @@ import itertools
 import math
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from pipeline_lib.data.video.content import file_identity
+from pipeline_lib.data.video.durations import measure
 from pipeline_lib.data.video.observation import Observation
-from pipeline_lib.data.video.probe import Probe
-from pipeline_lib.data.video.probe_pool import probe_safely
 from pipeline_lib.data.video.reader import Box, FramePredicate, Reader, TimedFrame, VideoError
 from pipeline_lib.data.video.recording import VideoReader
 from pipeline_lib.data.video.timing import FrameRate
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.storage import as_path, is_remote
-
-END_TOLERANCE_SECONDS = 1.0
-"""How far a trial or an event may reach past the end of a video, because people round times up."""
-# Each probe starts a process, and a study is read again after every change of its sheet.
-_PROBES: dict[object, Probe] = {}
-
-
-def probe_duration(file: str) -> Probe:
-    """Probe the headers of a video, and decode the video only if they do not state its duration."""
-    key = (file, file_identity(Path(file))) if not is_remote(file) and Path(file).is_file() else None
-    if key in _PROBES:
-        return _PROBES[key]
-
-    probe = probe_safely(file, decode=False)
-    if probe.usable and not probe.seconds:
-        probe = probe_safely(file)
-    if key and probe.usable:
-        _PROBES[key] = probe
-    return probe
-
-
-def measure(observation: Observation, probes: Sequence[Probe] | None = None) -> tuple[Observation, float]:
-    """Lay the files of an observation end to end, and check that its trial and region fit into them.
-
-    Args:
-        observation: The observation to check.
-        probes: The result of ``probe_duration`` for each file. By default, the files are probed here.
-
-    Returns:
-        The observation with its ``offsets`` filled in, and the time in seconds at which its last file ends.
-
-    Raises:
-        UserError: If a file is unreadable, the files differ in size, or the trial or region lies outside them.
-    """
-    probes = probes or [probe_duration(file) for file in observation.files]
-    width, height = probes[0].width or 0, probes[0].height or 0
-    edges = [0.0]
-    for file, probe in zip(observation.files, probes, strict=True):
-        if not probe.usable or not probe.seconds:
-            raise UserError(f"{file} cannot be used ({probe.problem or 'no duration'}).")
-        if (probe.width, probe.height) != (width, height):
-            raise UserError(
-                f"{file} is {probe.width}×{probe.height}, but {observation.files[0]} is {width}×{height}. The files "
-                "of one observation must come from the same camera."
-            )
-        edges.append(round(edges[-1] + probe.start_offset + probe.seconds, 6))
-
-    total = edges.pop()
-    end = total if observation.end is None else observation.end
-    if not 0 <= observation.start < min(end, total) or end > total + END_TOLERANCE_SECONDS:
-        raise UserError(
-            f"The trial from {observation.start:g} to {end:g} s does not fit into {observation.name}, which ends at "
-            f"{total:.2f} s. Give its start and end as a video player shows them, such as 83.5 or 1:23.5."
-        )
-    if observation.region:
-        observation.region.check_inside(width, height, observation.name)
-    return replace(observation, offsets=tuple(edges)), total
+from pipeline_lib.utils.storage import as_path
 
 
 class _Trial:

@@ -29,9 +29,10 @@ from pipeline_lib.data.video.reader import (
     packet_timing,
     to_rgb,
 )
+from pipeline_lib.data.video.repeats import fill_repeats
 from pipeline_lib.data.video.timing import main_stream
-from pipeline_lib.data.video.views import PAIR_SECONDS, STEPS_PER_WINDOW, View, frame_gap, sliding_views
-from pipeline_lib.utils.errors import UserError
+from pipeline_lib.data.video.views import PAIR_SECONDS, STEPS_PER_WINDOW, View, sampling_fps, sliding_views
+from pipeline_lib.utils.errors import UserError, first_few
 
 logger = logging.getLogger(__name__)
 
@@ -275,8 +276,22 @@ def per_region(
     return zip(*(transform(values(queue)) for queue in queues), strict=True)
 
 
+def _warn_of_slow_spans(video: VideoReader, spans: Sequence[tuple[float, float]]) -> None:
+    listed = [f"{video.start + start:.0f} to {video.start + end:.0f} s" for start, end in spans if end - start >= 1]
+    if listed:
+        logger.warning(
+            f"{video.path}: the camera delivered fewer pictures per second than the model needs "
+            f"({first_few(listed, 3, ', ')}). The frames in between were interpolated, so fast movements may be missed."
+        )
+
+
 def read_windows(
-    video: VideoReader, frame_format: FrameFormat, window: float, views: Mapping[str, View], first: int = 0
+    video: VideoReader,
+    frame_format: FrameFormat,
+    window: float,
+    views: Mapping[str, View],
+    first: int = 0,
+    model_fps: float | None = None,
 ) -> Iterator[tuple[dict[str, np.ndarray], ...]]:
     """Yield the ``sliding_views`` of each box of a recording, and report the progress.
 
@@ -286,16 +301,21 @@ def read_windows(
         window: Seconds per window.
         views: The views to compute, by name.
         first: The index of the first window to yield.
+        model_fps: When predicting, the frame rate of the training videos.
 
     Raises:
         UserError: If the recording has no window.
     """
     if video.fps < 0.5 / PAIR_SECONDS:
         logger.warning(f"{video.path} has only {video.fps:.3g} fps, so its motion features are unreliable.")
-    # The other frames are in no pair.
-    fps = video.fps / frame_gap(video.fps)
-    crops = video.crops(fps, frame_format)
-    windows = per_region(lambda frames: sliding_views(frames, fps, window, views), crops, len(video.boxes))
+    fps = sampling_fps(video.fps, model_fps)
+    slow_spans: list[list[tuple[float, float]]] = []
+
+    def windows_of(frames: Iterator[np.ndarray]) -> Iterator[dict[str, np.ndarray]]:
+        slow_spans.append([])
+        return sliding_views(fill_repeats(frames, fps, slow_spans[-1]), fps, window, views)
+
+    windows = per_region(windows_of, video.crops(fps, frame_format), len(video.boxes))
 
     total = max(1, round(video.duration * STEPS_PER_WINDOW / window))
     with Progress(video.path.name, total, "windows", min(first, total)) as progress:
@@ -304,3 +324,4 @@ def read_windows(
             progress.advance(min(1, total - progress.count))
         if not progress.count:
             raise UserError(f"{video.path} has too few frames to show any motion.")
+    _warn_of_slow_spans(video, max(slow_spans, key=len))

@@ -21,6 +21,8 @@ T = TypeVar("T")
 NUM_PAIRS = 16
 PAIR_SECONDS = 1 / 14
 """Time between the frames of a pair: two frames at 25 or 30 fps."""
+_MAX_RATE_RATIO = 1.35
+"""A model tolerates pairs that are this much longer or shorter than in training, as at 24 instead of 30 fps."""
 MOTION_HEIGHT = 96
 MOTION_WIDTH = 128
 
@@ -248,6 +250,20 @@ def step_times(num_steps: int, window: float, first: int = 0) -> np.ndarray:
 def frame_gap(fps: float) -> int:
     """Return the distance between the frames of a pair."""
     return max(1, round(fps * PAIR_SECONDS))
+
+
+def sampling_fps(video_fps: float, model_fps: float | None = None) -> float:
+    """Return the rate at which a video is read, so that each frame and the next form a pair.
+
+    A model judges speed by the displacement within a pair. So if pairs would be much longer or shorter than in the
+    training videos, whose rate is ``model_fps``, the video is read at the rate that was used for those.
+
+    Examples:
+        >>> sampling_fps(25, model_fps=30), sampling_fps(5, model_fps=30), sampling_fps(27, model_fps=9)
+        (12.5, 15.0, 9.0)
+    """
+    own, trained = (fps / frame_gap(fps) for fps in (video_fps, model_fps or video_fps))
+    return own if 1 / _MAX_RATE_RATIO < own / trained < _MAX_RATE_RATIO else trained
 
 
 def _spaced_pairs(frames: Iterable[np.ndarray], fps: float, rate: float) -> Iterator[tuple[np.ndarray, np.ndarray]]:

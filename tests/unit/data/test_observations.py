@@ -1,0 +1,207 @@
+"""Cutting a recording into files, padding it outside the trial, or repeating its frames changes nothing."""
+
+import itertools
+import tempfile
+from pathlib import Path
+
+import cv2
+import numpy as np
+import pandas as pd
+import pytest
+from ffmpeg_command import ffmpeg
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+from small_fit import write_video
+
+from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.data.datasets.hints import likely_pieces
+from pipeline_lib.data.datasets.scan import scan_dataset
+from pipeline_lib.data.labels.edit_anchors import EditAnchors
+from pipeline_lib.data.labels.edits import Edit
+from pipeline_lib.data.labels.events import Event, Recording
+from pipeline_lib.data.labels.sheet import read_observations
+from pipeline_lib.data.video.observation import Observation
+from pipeline_lib.data.video.playlist import ObservationReader
+from pipeline_lib.data.video.regions import Region
+from pipeline_lib.data.video.repeats import fill_repeats
+from pipeline_lib.utils.errors import UserError
+
+FPS = 15
+NUM_FRAMES = 90
+
+
+def numbered_frames() -> np.ndarray:
+    """Return frames with a bar in the column of their number."""
+    frames = np.zeros((NUM_FRAMES, 32, NUM_FRAMES, 3), np.uint8)
+    frames[np.arange(NUM_FRAMES), :, np.arange(NUM_FRAMES)] = 255
+    return frames
+
+
+def read_numbers(reader: ObservationReader, fps: float) -> list[int]:
+    return [frame.sum(axis=(0, 2)).argmax() for frame in reader.frames(fps, FrameFormat())]
+
+
+def write_lines(path: Path, *lines: str) -> Path:
+    path.write_text("\n".join(lines) + "\n")
+    return path
+
+
+@pytest.fixture(scope="module")
+def study(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A video of 6 s, and the same frames in three files whose names sort correctly only by number."""
+    folder = tmp_path_factory.mktemp("study")
+    write_video(folder / "whole.mp4", numbered_frames())
+    for number, frames in enumerate(np.split(numbered_frames(), 3), 9):
+        write_video(folder / "cam" / f"part{number}.mp4", frames)
+    return folder
+
+
+@pytest.mark.parametrize("num_examples", [3, pytest.param(30, marks=pytest.mark.slow)])
+def test_a_trial_has_the_same_frames_wherever_its_files_are_cut(num_examples: int) -> None:
+    @settings(max_examples=num_examples)
+    @example({21, 49}, 23, 80, 2, ".mp4")
+    @given(
+        st.sets(st.sampled_from(range(7, NUM_FRAMES, 7)), max_size=3),
+        st.integers(0, 50),
+        st.integers(55, NUM_FRAMES),
+        st.integers(1, 3),
+        st.sampled_from([".mp4", ".mkv", ".avi", ".ts"]),
+    )
+    def check(cuts: set[int], first: int, last: int, step: int, suffix: str) -> None:
+        with tempfile.TemporaryDirectory() as folder:
+            pieces = np.split(numbered_frames(), sorted(cuts))
+            files = [write_video(Path(folder, f"{index}{suffix}"), piece) for index, piece in enumerate(pieces)]
+            reader = ObservationReader(files, 1, start=round(first / FPS, 3), end=round(last / FPS, 3))
+
+            assert read_numbers(reader, FPS / step) == list(range(first, last, step))
+            assert not reader.missing
+
+    check()
+
+
+@pytest.mark.parametrize("suffix", [".mp4", pytest.param(".mkv", marks=pytest.mark.slow)])
+def test_seeking_to_a_trial_follows_the_clock_of_a_player(study: Path, tmp_path: Path, suffix: str) -> None:
+    video = tmp_path / f"late{suffix}"
+    sound = ("-f", "lavfi", "-t", 7, "-i", "anullsrc=r=48000:cl=mono")
+    encoding = ("-g", 8, "-bf", 3, "-fps_mode", "passthrough", "-c:a", "flac")
+    ffmpeg(*sound, "-itsoffset", 1, "-i", study / "whole.mp4", *encoding, video)
+    assert read_numbers(ObservationReader([video], 1, start=5.4, end=6.4), FPS / 2) == list(range(66, 81, 2))
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        ["cam,,r1,0:01,5,drug"],
+        ["cam/part*.mp4,,r1,1,5,drug"],
+        ["part9|C:\\data\\cam\\part10.mp4|cam/part11.mp4,,r1,1,5,drug"],
+        ["part9.mp4,a,r1,1,5,", "part10.mp4,a,r1,,,drug", "part11.mp4,a,,,,"],
+    ],
+)
+def test_a_sheet_can_name_consecutive_files_in_several_ways(study: Path, rows: list[str]) -> None:
+    (trial,) = read_observations(write_lines(study / "sheet.csv", "File,observation,Subject,start,end,Dose", *rows))
+    assert [Path(file).stem for file in trial.files] == ["part9", "part10", "part11"]
+    assert (trial.offsets, trial.start, trial.end) == ((0, 2, 4), 1, 5)
+    assert (trial.subject, trial.columns) == ("r1", {"Dose": "drug"})
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        "gone.mp4,,,r2,,",
+        "cam,,left,r2,2,",
+        "cam/part10.mp4,,right,r2,,",
+        "whole.mp4,a,left,r2,,",
+        "whole.mp4,,middle,r2,,",
+        "whole.mp4,,left,r2,4,3",
+        "whole.mp4,,left,r2,1,60",
+        "whole.mp4,,left,r2,soon,",
+    ],
+)
+def test_a_wrong_row_is_reported_with_its_line(study: Path, row: str) -> None:
+    sheet = write_lines(study / "sheet.csv", "file,observation,region,subject,start,end", "cam,a,left,r1,0,3", "", row)
+    with pytest.raises(UserError, match=r"^\S*sheet\.csv:4: "):
+        read_observations(sheet, regions=[Region("left", 0, 0, 32, 32), Region("right", 32, 0, 32, 32)])
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        ["cam,walk,1.5,2.5", "cam,rear,3.5,5"],
+        ["cam/part9.mp4,walk,1.5,2.5", "cam/part10.mp4,rear,1.5,3"],
+        ["part9.mp4,walk,1.5,2", "part10.mp4,walk,0,0.5", "part10.mp4,rear,1.5,2", "part11.mp4,rear,0,1"],
+    ],
+)
+def test_labels_of_pieces_are_joined_and_divided_among_trials(study: Path, rows: list[str]) -> None:
+    sheet = write_lines(study / "sheet.csv", "file,subject,start,end", "cam,r1,1,3", "cam,r2,3,4.5", "whole.mp4,r3,,")
+    labels = write_lines(study / "events.csv", "path,label,start,end", *rows)
+
+    first, second, unlabeled = scan_dataset(labels, sheet=sheet).recordings
+
+    assert (first.events, first.annotated, first.group) == ([Event("walk", 1.5, 2.5)], [(1, 3)], "r1")
+    assert (second.events, second.annotated, second.group) == ([Event("rear", 3.5, 4.5)], [(3, 4.5)], "r2")
+    assert not unlabeled.annotated
+
+
+def test_a_piece_without_its_own_label_file_is_not_background(study: Path) -> None:
+    pd.DataFrame({"walk": np.arange(30) >= 15}).to_csv(study / "cam/part9.csv")
+    write_lines(study / "cam/part10.csv", "label,start,end", "walk,0,1")
+    (study / "events.csv").unlink(missing_ok=True)
+
+    (recording,) = scan_dataset(study / "cam", sheet=write_lines(study / "sheet.csv", "file", "cam")).recordings
+
+    assert (recording.events, recording.annotated) == ([Event("walk", 1, 3)], [(0, 4)])
+
+
+@given(st.integers(0, 29), st.integers(0, 30), st.permutations("abc"))
+def test_an_edit_stays_on_its_frames_when_files_are_reordered(start: int, length: int, order: list[str]) -> None:
+    def anchors(contents: tuple[str, ...]) -> EditAnchors:
+        return EditAnchors([Recording(Observation(contents, offsets=(0, 10, 20)), "", "", 30, contents=contents)])
+
+    def frames(edits: list[Edit], contents: list[str]) -> set[tuple[str, int]]:
+        seconds = itertools.chain.from_iterable(range(round(edit.start), round(edit.end)) for edit in edits)
+        return {(contents[second // 10], second % 10) for second in seconds}
+
+    edits = [Edit(action="add", label="walk", content="a", start=start, end=min(30, start + length))]
+    logged = anchors(tuple("abc")).to_files(edits)
+
+    assert anchors(tuple("abc")).to_observations(logged) == edits
+    assert frames(anchors(tuple(order)).to_observations(logged), order) == frames(edits, list("abc"))
+
+
+def moving_square(positions: np.ndarray) -> np.ndarray:
+    """Render a textured square at the given columns, with a little sensor noise."""
+    random = np.random.default_rng(0)
+    frames = random.integers(60, 62, (len(positions), 64, 128, 3), np.uint8)
+    square = cv2.resize(random.integers(140, 255, (5, 5, 3), np.uint8), (24, 24))
+    for frame, left in zip(frames, positions, strict=True):
+        frame[20:44, left : left + 24] = square
+    return frames
+
+
+@pytest.mark.parametrize("num_copies", [2, 3, 5])
+def test_repeated_pictures_are_replaced_by_the_motion_that_they_hide(num_copies: int) -> None:
+    positions = 10 + np.arange(41)
+    repeated = moving_square(positions)[::num_copies].repeat(num_copies, axis=0)[:41]
+
+    restored = np.stack(list(fill_repeats(repeated, FPS)))
+
+    left_edges = (restored[:, 24:40].mean(axis=(1, 3)) > 110).argmax(axis=1)
+    assert np.abs(left_edges - positions)[4 * num_copies : 39].mean() < 0.3
+
+
+@settings(max_examples=10)
+@given(st.lists(st.tuples(st.integers(6, 12), st.integers(1, 12)), min_size=4, max_size=6))
+def test_a_subject_that_stops_and_starts_is_left_alone(bouts: list[tuple[int, int]]) -> None:
+    speeds = np.concatenate([[1] * moving + [0] * resting for moving, resting in bouts])
+    frames = moving_square(speeds.cumsum())
+    np.testing.assert_array_equal(list(fill_repeats(frames, FPS)), frames)
+
+
+def test_pieces_are_told_from_trials_of_equal_length(tmp_path: Path) -> None:
+    frames = moving_square(np.arange(90))
+    pieces = [write_video(tmp_path / f"cam{index}.mp4", part) for index, part in enumerate(np.split(frames, 3))]
+    trials = [write_video(tmp_path / f"rat{index}.mp4", frames[index : index + 30]) for index in range(3)]
+
+    (series,) = likely_pieces(dict.fromkeys(map(str, pieces + trials), 2.0))
+
+    assert "cam0.mp4" in series
