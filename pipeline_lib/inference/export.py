@@ -27,7 +27,7 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.fit_options import stored_path
 from pipeline_lib.config.registry import CHANNELS, streams
-from pipeline_lib.data.video import reader, timing, views
+from pipeline_lib.data.video import reader, repeats, timing, views
 from pipeline_lib.inference.adapters import Adapter, ClipAdapter, EventAdapter, ViewAdapter
 from pipeline_lib.models import hmm
 from pipeline_lib.models.inception3d import InceptionHead
@@ -48,7 +48,7 @@ INT8_TOLERANCE = 0.1
 """The same with int8 layers, where a difference in the last bit can round an activation to the next of 256 levels."""
 
 _AXES = {0: "batch", 2: "frames", 3: "height", 4: "width"}
-_ONNX_FILES = ("model.onnx", "views.py", "hmm.py", "reader.py", "timing.py")
+_ONNX_FILES = ("model.onnx", "views.py", "hmm.py", "reader.py", "repeats.py", "timing.py")
 _FILES = ("README.md", "model.safetensors", *_ONNX_FILES)
 _FOOTER = b"\n<!-- Written by `flowdistill export`. Remove this line to keep it from replacing the file. -->\n"
 
@@ -163,6 +163,8 @@ def export_model(adapter: Adapter, weights: Path, folder: Path, onnx: bool) -> N
         write_bytes(folder / "reader.py", Path(reader.__file__).read_bytes().replace(b"pipeline_lib.data.video.", b""))
         if isinstance(adapter, EventAdapter):
             write_bytes(folder / "hmm.py", Path(hmm.__file__).read_bytes())
+            source = Path(repeats.__file__).read_bytes()
+            write_bytes(folder / "repeats.py", source.replace(b"pipeline_lib.data.video.", b""))
 
     template = load_template(__package__, DATA_FILES)
     is_fit = not isinstance(adapter, ClipAdapter)

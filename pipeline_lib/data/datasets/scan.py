@@ -1,4 +1,4 @@
-"""Find out how a folder or a file of labels describes a dataset (docs/labels.md)."""
+"""Detect the format of a user's folder or label file, and read it as a dataset (docs/labels.md)."""
 
 import itertools
 import os
@@ -33,7 +33,7 @@ from pipeline_lib.utils.storage import as_path, is_remote
 Kind = Literal["clips", "recordings"]
 """Whether each video has one label, or events with times."""
 MIN_RECORDING_SECONDS = 30.0
-"""Unlabeled videos of at least this median duration are taken for recordings."""
+"""Unlabeled videos of at least this median duration are treated as recordings."""
 _NUM_PROBED = 5
 # The duration that a point event counts as when the window is chosen.
 _POINT_SECONDS = 1.0
@@ -61,7 +61,7 @@ class _Options:
 
 @dataclass(frozen=True)
 class DatasetScan:
-    """A user's dataset as it was understood.
+    """The result of detecting and reading a user's dataset.
 
     Attributes:
         videos: The clips or recordings, with the subsets that the user gave them.
@@ -240,7 +240,7 @@ def _annotates_one_video(path: Path, index: FileIndex, options: _Options) -> boo
 
 
 def _roots(labels: Path, names: Sequence[str]) -> list[str]:
-    """Return the folders that hold the videos that a file names, by paths that start at its own folder."""
+    """Return the folders to search for the videos of a label file, whose paths are relative to that file."""
     base = labels.parent
     roots = [] if names and all(map(os.path.isabs, names)) else [base]
     if names and not (base / names[0]).exists() and Path(names[0]).exists():
@@ -276,7 +276,7 @@ def _scan_files(files: Mapping[str, Path], roots: list[str], options: _Options, 
     )
     scan = read_dataset(dataset)
     if not scan.videos:
-        raise UserError(" ".join([f"{first} lists no clip, and no event in any video.", *scan.notes.messages()]))
+        raise UserError(" ".join([f"{first} contains neither clips nor events.", *scan.notes.messages()]))
     if events:
         durations = [event.end - event.start for recording in scan.recordings for event in recording.events]
         typical = statistics.median([seconds or _POINT_SECONDS for seconds in durations] or [2])
@@ -364,7 +364,7 @@ def _scan_folder(folder: Path, options: _Options) -> DatasetScan:
     scan = read_dataset(DatasetConfig(format="folder", videos=roots))
 
     are_recordings = options.kind == "recordings"
-    # A single subfolder, such as videos/, is no class.
+    # A single subfolder, such as videos/, is not a class.
     if options.kind is None and len(scan.classes) < 2:
         are_recordings = bool(options.regions) or typical_seconds(index.files()) >= MIN_RECORDING_SECONDS
     return _scan_files({}, roots, options, events=True) if are_recordings else scan
@@ -380,13 +380,13 @@ def scan_dataset(
     videos: str | None = None,
     renamed: dict[str, str] | None = None,
 ) -> DatasetScan:
-    """Infer the configuration of a dataset, and read its labels. Videos without one are in the subset ``unlabeled``.
+    """Infer the configuration of a dataset, and read its labels. Videos without labels are in the subset ``unlabeled``.
 
     Args:
         path: A file of labels, or a folder of videos with class folders, with files of labels, or with neither.
-        kind: Overrules what the videos are taken for. By default, they are recordings if their labels have times, or
+        kind: Overrides the kind of the videos. By default, they are recordings if their labels have times, or
             if they have no labels and last ``MIN_RECORDING_SECONDS``.
-        columns: The user's column for some roles, such as ``{"start": "tmin"}``.
+        columns: The user's column names by role, such as ``{"start": "tmin"}``.
         classes: The labels, columns or tiers that are classes, as for ``ClassMap``.
         regions: A CSV of regions.
         sheet: The study sheet (docs/sheet.md), which need not exist yet.

@@ -17,7 +17,7 @@ from pipeline_lib.data.video.content import printable
 from pipeline_lib.utils.errors import counted, first_few
 
 _MAX_CLASSES = 60
-# Shares of the annotated time beyond which the labels may not mean what they say.
+# A share of background outside this range suggests that the labels were misread.
 _MIN_BACKGROUND = 0.05
 _MAX_BACKGROUND = 0.98
 
@@ -51,7 +51,7 @@ def _background_seconds(recordings: Sequence[Recording]) -> float:
 
 
 def _warn_of_shares(scan: DatasetScan) -> None:
-    """Warn of implausibly much or little background, and of classes that are always present."""
+    """Warn about an implausible share of background, and about classes that are always present."""
     annotated = sum(total_seconds(recording.annotated) for recording in scan.recordings)
     seconds: dict[str, float] = defaultdict(float)
     for recording in scan.recordings:
@@ -78,7 +78,7 @@ def _warn_of_shares(scan: DatasetScan) -> None:
 
 
 def _kind(scan: DatasetScan, index: FileIndex) -> str:
-    """Say what the videos of a folder without label files are taken for, if there is room for doubt."""
+    """Explain whether videos without label files are treated as clips or recordings, if that is not obvious."""
     if scan.dataset.annotations:
         return ""
     if scan.recordings:
@@ -89,7 +89,7 @@ def _kind(scan: DatasetScan, index: FileIndex) -> str:
 
 
 def _unlisted(scan: DatasetScan, index: FileIndex) -> str:
-    """Name the videos that lie in the dataset's folders, but that its label files do not mention."""
+    """List the videos in the dataset's folders that no label file mentions."""
     if not scan.dataset.annotations:
         return ""
     files = set(index.files()) - set(match(scan.videos, index))
@@ -104,14 +104,14 @@ def label_warnings(scan: DatasetScan, source: Path) -> list[str]:
     notes = scan.notes
     classes = [*scan.classes, ANNOTATED] if scan.recordings else scan.classes
     for names in _spellings(classes):
-        notes.warn("These count as different classes: {}. If they are one, spell them alike.", names)
+        notes.warn("These count as different classes: {}. If they are the same, use one spelling.", names)
     for name in classes:
         if re.search(r"\w\s*[,+|;]\s*\w", name):
             notes.warn("Each of these counts as one class: {}. A table can give several labels as a|b.", repr(name))
         if re.fullmatch(r"(?i)nan?|n/a|null|\?+", name):
             notes.warn("These count as classes: {}. For a video without a label, leave the cell empty.", repr(name))
     for names in _spellings(_given_groups(scan)):
-        notes.warn("These count as different groups: {}. If they are one, spell them alike.", names)
+        notes.warn("These count as different groups: {}. If they are the same, use one spelling.", names)
 
     for path in label_files(source) if source.is_dir() else ():
         if str(path) not in (*scan.dataset.annotations.values(), scan.dataset.sheet):

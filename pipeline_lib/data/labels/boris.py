@@ -31,7 +31,7 @@ class _Behavior(NamedTuple):
     modifier: str
 
     def parts(self) -> dict[str, str]:
-        """Return the fields without BORIS's words for an empty one."""
+        """Return the fields with BORIS's placeholders replaced by empty strings."""
         modifiers = [text.strip() for text in re.split(r"[|,]", self.modifier)]
         modifier = "_".join(text for text in modifiers if text not in ("", "None", "NA"))
         subject = "" if self.subject == "No focal subject" else self.subject
@@ -64,7 +64,7 @@ class _Observation:
     """The events of files that are played one after the other.
 
     Attributes:
-        lengths: The seconds of each file but the last.
+        lengths: The duration in seconds of each file except the last.
         offset: The seconds that BORIS has added to every event.
         variables: The group, the subset and the region, if given.
         interval: The annotated part, without the offset.
@@ -122,7 +122,7 @@ class _Observation:
 
 
 def _rows(observations: Sequence[_Observation], label_parts: Sequence[str], notes: LabelNotes) -> Iterator[Row]:
-    """List the rows of all observations. Files of one playlist form a group, unless they have one."""
+    """List the rows of all observations. The files of a playlist share a group unless the user gave one."""
     links: dict[str, str] = {}
     for observation in observations:
         if len(observation.files) > 1:
@@ -241,7 +241,7 @@ def read_export(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> It
     times = ("start (s)", "stop (s)") if "start (s)" in header else ("time",)
     needed = {"behavior", file_column, kind_column, *times}
     if not needed <= set(header):
-        raise UserError(f"{path}: this export of BORIS cannot be read. Give the .boris project.")
+        raise UserError(f"{path}: this kind of BORIS export is not supported. Use the .boris project instead.")
 
     columns = _variable_columns(path, header, mapping, notes)
     notes.columns |= {

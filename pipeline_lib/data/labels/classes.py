@@ -26,7 +26,7 @@ def split_marker(label: str) -> tuple[str, str]:
 
 
 class ClassMap:
-    """Maps the labels, columns or tiers of label files to classes, whatever their case.
+    """Maps the labels, columns or tiers of label files to classes, ignoring case.
 
     Args:
         entries: ``NAME`` keeps a name, ``NAME=CLASS`` renames it, ``NAME=`` drops it, and ``*`` keeps all others.
@@ -57,7 +57,7 @@ class ClassMap:
         return self._classes.get(label.casefold(), label if is_kept else "")
 
     def check(self, labels: Iterable[str], notes: LabelNotes) -> None:
-        """Raise ``UserError`` for an entry that is none of the files' ``labels``, and warn of those without one."""
+        """Raise ``UserError`` if an entry matches no label, and warn about labels that match no entry."""
         names = sorted({split_marker(label)[1] for label in labels} - {"", ANNOTATED})
         unknown = sorted(self._classes.keys() - {name.casefold() for name in names})
         if unknown:

@@ -26,7 +26,7 @@ ASSISTED = "assisted:"
 """The prefix of a label that marks a span of ``Coding.assisted``."""
 MARKERS = (UNSCORED, ACCEPTED, ASSISTED)
 """The prefixes of labels that describe how a class was coded, and are not events."""
-# An annotator's imprecision.
+# Overlaps up to this length are attributed to imprecise annotation.
 _OVERLAP_SECONDS = 0.1
 # A class that shares no more of its time with others loses little in a model with one label at a time.
 _MAX_OVERLAP_FRACTION = 0.1
@@ -54,10 +54,10 @@ class Span(NamedTuple):
 
 
 class Row(NamedTuple):
-    """A statement of a label file about a recording. Without a label, it only lists the recording.
+    """One entry of a label file, in a form that all formats share. Without a label, it only lists a recording.
 
     Attributes:
-        origin: Where it stands, for error messages.
+        origin: The file and line, for error messages.
         rater: The name of the coder, if the file gives one.
         annotation: The label file, BORIS observation or Label Studio annotation that the row belongs to.
         unit: The unit of ``span``. ``frames`` count from the first frame, and ``ticks`` from 0 s, at the frame rate.
@@ -65,8 +65,8 @@ class Row(NamedTuple):
         is_foreign: Whether ``path`` may begin with the folders of another computer.
         file_seconds: The duration that the file must have for the times to apply.
         file_frames: The number of frames that the file must have, if the rows of a table are assumed to be frames.
-        region: The name of the region that it is about. If empty, it is about the whole file.
-        subject: Who showed the behavior, if the file tells. In a video with regions, it names the region.
+        region: The name of a region, or an empty string if the entry applies to the whole video.
+        subject: Who showed the behavior, if known. In a video with regions, it names the region.
         ethogram: The classes that its file has a column or a tier for. None if the file can name any class.
     """
 
@@ -88,7 +88,7 @@ class Row(NamedTuple):
 
     @property
     def is_event(self) -> bool:
-        """Whether it says that a class is present."""
+        """Whether the entry marks a class as present."""
         return self.label not in ("", ANNOTATED, BACKGROUND) and not self.label.startswith(MARKERS)
 
 
@@ -332,8 +332,8 @@ def is_partly_scored(recordings: Sequence[Recording]) -> bool:
 def is_multi_label(recordings: Iterable[Recording]) -> bool:
     """Return whether a model must predict several classes at once. Pass only recordings that are trained on.
 
-    That is so if a class shares more than a tenth of its time with others, unless that is one overlap of up to 1 s.
-    It is also so for partly scored recordings, from which one label at a time could not learn where a class is absent.
+    This is the case if a class shares more than a tenth of its time with other classes, not counting a single overlap
+    of up to 1 s. Partly scored recordings also need it, because a softmax cannot leave one class unknown.
     """
     recordings = list(recordings)
     if is_partly_scored(recordings):
@@ -365,7 +365,7 @@ def point_classes(recordings: Iterable[Recording]) -> list[str]:
 def widen_points(recording: Recording, seconds: float) -> Recording:
     """Give each point event a duration of ``seconds`` around its time, so that a model of states can learn it.
 
-    Points that are close together get less, so that they stay separate events.
+    Points that are close together get shorter durations, so that they stay separate events.
     """
     events = [event for event in recording.events if event.start < event.end]
     points = sorted(event for event in recording.events if event.start == event.end)

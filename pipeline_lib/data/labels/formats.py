@@ -63,7 +63,7 @@ def _read_elan(path: Path, mapping: Mapping[str, str], notes: LabelNotes, classe
             raise ValueError(error) from error
     videos = [media for media in document.media_descriptors if split_suffix(media["MEDIA_URL"])[1] in VIDEO_SUFFIXES]
     if not videos:
-        raise UserError(f"{path} is linked to no video. Add one in ELAN, under Edit → Linked Files.")
+        raise UserError(f"{path} is not linked to a video. Add one in ELAN, under Edit → Linked Files.")
     relative = unquote(videos[0].get("RELATIVE_MEDIA_URL", "")).removeprefix("file:/")
     video = os.path.normpath(path.parent / relative) if relative else unquote(videos[0]["MEDIA_URL"])
     # The milliseconds of the video that lie before the start of ELAN's timeline.
@@ -115,7 +115,7 @@ def _region_rows(row: Row, region: Mapping[str, Any], fps: float | None, notes: 
     elif region["type"] == "taxonomy":
         yield from (row._replace(label=branch[-1]) for branch in value["taxonomy"])
     else:
-        notes.warn("Regions that are no labels on a timeline are left out: {}.", region["type"])
+        notes.warn("Label Studio regions of these types are not supported and were skipped: {}.", region["type"])
 
 
 def _read_label_studio(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> Iterator[Row]:
@@ -156,7 +156,7 @@ def _read_tool_file(
         return list(_read_elan(path, mapping, notes, classes))
     rows = list(_read_label_studio(path, mapping, notes))
     if not any(row.label for row in rows) and any(row.subset != UNLABELED for row in rows):
-        raise UserError(f"{path} has no TimelineLabels, Labels, Choices or Taxonomy, which are all that can be read.")
+        raise UserError(f"{path} has no TimelineLabels, Labels, Choices or Taxonomy, which are the supported tags.")
     return rows
 
 
@@ -171,9 +171,9 @@ def read_rows(path: Path, mapping: Mapping[str, str], notes: LabelNotes, classes
     """Read a file of time-stamped labels in any format of docs/labels.md.
 
     Args:
-        path: The file, whose suffix tells its format.
-        mapping: The user's column for some roles.
-        notes: Receives how the file was read, and the warnings.
+        path: The file, whose suffix determines the format.
+        mapping: The column for each role that was given with ``--columns``.
+        notes: Collects the detected format, the role of each column, and warnings.
         classes: Chooses among columns and tiers. The labels of the rows are not renamed yet.
     """
     suffix = split_suffix(path.name.replace(".boris.gz", ".boris"))[1]

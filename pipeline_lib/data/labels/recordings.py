@@ -55,9 +55,9 @@ def _parts(name: str) -> list[str]:
 
 
 def find_file(row: Row, index: FileIndex) -> tuple[str, bool]:
-    """Return the one file that a row names, and whether its path is exact.
+    """Find the video that a row refers to, and return its path and whether the row spelled that path exactly.
 
-    A path from another computer is matched by its longest known end.
+    A path from another computer is matched by as many of its last components as possible.
     """
     if index.moved and len(moved := index.moved.find(row.path)) == 1:
         return moved[0], False
@@ -69,10 +69,10 @@ def find_file(row: Row, index: FileIndex) -> tuple[str, bool]:
     for first in range(len(parts) if is_foreign else min(1, len(parts))):
         # Roots may overlap.
         files = list(dict.fromkeys(index.ending_in(parts[first:])))
-        # A camera's raw stream often lies beside its copy in a container.
+        # A camera's raw stream is often stored next to a copy in a container.
         files = [file for file in files if split_suffix(file)[1] not in RAW_SUFFIXES] or files
         if len(files) > 1:
-            raise UserError(f"{row.path} may be {' or '.join(files[:3])}. Give more of its path.")
+            raise UserError(f"{row.path} matches both {' and '.join(files[:2])}. Add its folder to the path.")
         if files:
             return files[0], False
     if row.is_foreign and _UPLOAD_PREFIX.match(row.path):
@@ -82,7 +82,7 @@ def find_file(row: Row, index: FileIndex) -> tuple[str, bool]:
 
 
 def _rows_by_file(rows: Iterable[Row], index: FileIndex, problems: list[str]) -> dict[str, list[Row]]:
-    """Group rows by the file that they name, however they spell its path."""
+    """Group rows by the file that they name, regardless of how they spell its path."""
     rows_by_path = defaultdict(list)
     for row in rows:
         rows_by_path[row.path].append(row)
@@ -147,7 +147,7 @@ def _in_seconds(rows: Sequence[Row], file: str, probe: Probe) -> Iterator[Row]:
 
 
 def _only_value(rows: Sequence[Row], values: Iterable[str], role: str) -> str:
-    """Return the one group or subset that some of a recording's rows give."""
+    """Return the group or subset of a recording, and raise ``UserError`` if its rows disagree."""
     distinct = sorted(set(values) - {""})
     if len(distinct) > 1:
         raise UserError(f"{rows[0].origin}: {rows[0].path} is in more than one {role}: {', '.join(distinct)}.")
@@ -194,7 +194,7 @@ def _set_events(recording: Recording, rows: Sequence[Row], notes: LabelNotes) ->
 
     for label, label_spans in spans.items():
         if len(set(label_spans)) < len(label_spans):
-            notes.warn("Repeated events count once: {}.", f"{label} in {name}")
+            notes.warn("Duplicate events are counted once: {}.", f"{label} in {name}")
         merged = merge_spans(set(label_spans), join_adjacent=False)
         if len(merged) < len(set(label_spans)):
             notes.warn(
@@ -238,7 +238,7 @@ def _warn_of_tails(recording: Recording, rows: Sequence[Row], notes: LabelNotes)
 
 
 def _set_unscored(recording: Recording, rows: Sequence[Row], ethogram: set[str], notes: LabelNotes) -> None:
-    """Record where classes are unknown: where a row says so, and everywhere if only other files have a column."""
+    """Mark a class as unknown where a row says so, and everywhere if the label file has no column for it."""
     spans = defaultdict(list)
     for row in rows:
         if row.span and row.label.startswith(UNSCORED):
@@ -550,14 +550,14 @@ def read_recordings(dataset: DatasetConfig, notes: LabelNotes | None = None) -> 
 
     Args:
         dataset: Its ``annotations`` are files in any format of docs/labels.md. A key such as ``test`` or
-            ``test/a.eaf`` gives the subset of the rows that have none. Without any, all videos are unlabeled.
-        notes: Receives how the files were read, and the warnings.
+            ``test/a.eaf`` gives the subset of the rows that have none. Without annotations, all videos are unlabeled.
+        notes: Collects the detected format, the role of each column, and warnings.
 
     Returns:
         One recording per row of the sheet, and one for each other video or region.
 
     Raises:
-        UserError: One error for all missing videos and all events outside their video.
+        UserError: If a video is missing, an event lies outside its video, or a row of the sheet is invalid.
     """
     notes = notes or LabelNotes()
     index = FileIndex(dataset.videos, renamed=dataset.renamed)

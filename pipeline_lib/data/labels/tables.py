@@ -49,13 +49,13 @@ def is_present(cell: str, column: str) -> bool:
 def select_columns(
     path: Path, header: Collection[str], roles: Sequence[str], mapping: Mapping[str, str], notes: LabelNotes
 ) -> dict[str, str]:
-    """Return the column of each role that has one.
+    """Assign the columns of a table to roles, and return the column of each role that was found.
 
     Args:
         path: The table, for error messages.
         header: Its column names, in lowercase.
         roles: The roles that its format can use, such as ``path`` and ``group``.
-        mapping: The column for some roles, from ``--columns``. The others take their own name or a synonym.
+        mapping: The columns given with ``--columns``. Other roles are found by their name or a synonym.
         notes: Receives the role of each column, and the roles without one.
 
     Raises:
@@ -63,9 +63,9 @@ def select_columns(
     """
     for role, column in mapping.items():
         if column and role not in roles:
-            raise UserError(f"--columns: {path} has no use for `{role}`, only for {', '.join(roles)}.")
+            raise UserError(f"--columns: {path} does not support the role `{role}`. Its roles are {', '.join(roles)}.")
         if column and column.lower() not in header:
-            raise UserError(f"--columns: {path} has no `{column}`, only {', '.join(header)}.")
+            raise UserError(f"--columns: {path} has no column `{column}`. Its columns are {', '.join(header)}.")
 
     columns = {role: column.lower() for role, column in mapping.items() if column}
     for role in roles:
@@ -116,10 +116,10 @@ class LabelTable:
     """A CSV whose labels are in the columns ``label``, ``label_2``, … or in one column of 0 and 1 per class.
 
     Attributes:
-        columns: The column of each role that the table has.
+        columns: The column name for each role that was found.
         units: The unit that the name of each time column states, by role.
         class_columns: The columns of 0 and 1, if it has no column of labels or if ``classes`` names them.
-        empty_columns: The columns beside those that hold no value, in lowercase.
+        empty_columns: The lowercase names of unassigned columns that contain no values.
     """
 
     def __init__(

@@ -3,6 +3,8 @@
 A slow camera that is exported at 30 fps repeats each picture, and so does a reader when a camera slows down in poor
 light. Pairs of frames then show either no motion or a jump, which a model mistakes for resting and running. This
 module finds such repeats and replaces them by motion-compensated interpolation. All other frames pass unchanged.
+
+This file needs only NumPy, OpenCV and ``timing.py``, because an export ships it.
 """
 
 from collections import deque
