@@ -48,6 +48,8 @@ rule all:
 
 
 onstart:
+    prepare_slurm()
+    register_run()
     freeze_run()
     end_jobs_on_interrupt()
     interrupt_with_watcher()
@@ -57,12 +59,12 @@ onstart:
 
 
 onsuccess:
-    remove_tokens()
+    end_run()
     report_outdated()
 
 
 onerror:
-    remove_tokens()
+    end_run()
     log_message("Not everything has finished. Finished work is kept, and the same command resumes.")
     # The kernel's OOM killer leaves nothing in the job's log.
     if any("died with <Signals.SIGKILL" in Path(name).read_text(errors="replace") for name in log):

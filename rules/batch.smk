@@ -7,7 +7,10 @@ import signal
 import sys
 
 from pipeline_lib.orchestration.interrupts import end_jobs_on_interrupt, interrupt_with_watcher
+from pipeline_lib.orchestration.slurm import prepare_slurm
 from pipeline_lib.utils.gpu import visible_gpus
+
+prepare_slurm()
 
 # The profiles' warning of the time limit is for trainings. These jobs lose nothing, whenever they end.
 signal.signal(signal.SIGUSR1, signal.SIG_IGN)
@@ -36,5 +39,6 @@ rule infer:
 
 
 onstart:
+    prepare_slurm()
     end_jobs_on_interrupt()
     interrupt_with_watcher()

@@ -10,7 +10,7 @@ import re
 import shlex
 import sys
 import tempfile
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from itertools import chain
 from pathlib import Path
 
@@ -26,12 +26,14 @@ from pipeline_lib.config.experiments import PUBLISHERS
 from pipeline_lib.config.data import MissingDataError, check_data
 from pipeline_lib.config_loader.validate import RULES
 from pipeline_lib.utils.errors import UserError, machine_fault, nearest
+from pipeline_lib.orchestration.active_runs import active_runs, check_conflicts, registered, workflow_record
 from pipeline_lib.orchestration.interrupts import end_jobs_on_interrupt, interrupt_after, interrupt_with_watcher
 from pipeline_lib.orchestration.flags import read_flags
 from pipeline_lib.orchestration.jobs import STAGE_RULES, UnknownArtifactError
 from pipeline_lib.orchestration.pretrained import check_fetchable, fetch_named_weights
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.reruns import Reruns
+from pipeline_lib.orchestration.slurm import prepare_slurm
 from pipeline_lib.orchestration.snapshot import code_folder, load_snapshot_plan, take_snapshot
 
 log_to_stderr()
@@ -97,6 +99,8 @@ CONFIG = PLAN.configuration
 LAYOUT = PLAN.layout
 RERUNS = Reruns(PLAN, FLAGS)
 SCRATCH = tempfile.TemporaryDirectory()
+REGISTRATION = ExitStack()
+prepare_slurm(CONFIG.hardware.local_disk)
 
 
 def one_of(names):
@@ -291,6 +295,15 @@ def fetch_pretrained_weights():
 
 
 @combine_errors()
+def register_run():
+    """Stop if this run conflicts with an active one. Otherwise, protect its files from later runs and from `gc`."""
+    try:
+        REGISTRATION.enter_context(registered(LAYOUT, workflow_record(RERUNS)))
+    except OSError as error:
+        raise UserError(machine_fault(error) or f"cannot write to {LAYOUT.active_runs()}: {error}") from error
+
+
+@combine_errors()
 def freeze_run():
     """Make all jobs of this run use the code and configuration as they are now."""
     try:
@@ -301,7 +314,8 @@ def freeze_run():
     use_library(code_folder(snapshot) / PACKAGE.name)
 
 
-def remove_tokens():
+def end_run():
+    REGISTRATION.close()
     for token in RERUNS.scheduled.values():
         token.unlink(missing_ok=True)
 

@@ -143,6 +143,10 @@ class Layout:
         """Return a file in the ledger's folder for an artifact, which is given by its path below the root."""
         return self.root / ".jobs" / artifact / name
 
+    def active_runs(self) -> Path:
+        """Return the folder in which each run records the artifacts that it is using."""
+        return self.root / ".jobs" / ".runs"
+
     def snapshots(self) -> Path:
         """Return the folder with the frozen code and configuration of each run."""
         return self.root / ".jobs" / ".snapshots"

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from typer import Argument, Option
 
-from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.layout import SCORES, WEIGHTS, Layout
 from pipeline_lib.cli import common
 from pipeline_lib.utils.errors import UserError
 
@@ -24,6 +24,7 @@ def train(
     With --set or --overfit the result goes to trials/ in the output root.
     """
     from pipeline_lib.cli import stages
+    from pipeline_lib.orchestration.active_runs import registered_command
 
     options.plan, name = common.plan_experiment(
         options.experiment, options.project, options.configfiles or (), options.settings or ()
@@ -33,15 +34,21 @@ def train(
     folder = layout.trial if options.settings or overfit else layout.experiment
     output = options.output or folder(options.experiment, run.split, run.seed)
     logger.info(f"{run} → {output}")
-    return stages.train(run.training, layout.root, output, options.num_workers, overfit)
+    reads = [layout.summary(run.dataset), *run.training_shards, *run.source_weights]
+    with registered_command(layout, reads, output / WEIGHTS):
+        return stages.train(run.training, layout.root, output, options.num_workers, overfit)
 
 
 def evaluate(options: common.RunOptions, protocol: common.Protocol = None) -> None:
     """Evaluate one trained run: write scores.h5 and metrics.json."""
     from pipeline_lib.cli import stages
+    from pipeline_lib.orchestration.active_runs import registered_command
 
-    spec = options.run.evaluation(options.protocol(protocol))
-    stages.evaluate(spec, options.layout.root, options.output, options.num_workers)
+    run = options.run
+    spec = run.evaluation(options.protocol(protocol))
+    output = options.output or options.layout.evaluation(*spec.path_parts)
+    with registered_command(options.layout, [run.weights, *run.evaluation_shards], output / SCORES):
+        stages.evaluate(spec, options.layout.root, output, options.num_workers)
 
 
 def export(

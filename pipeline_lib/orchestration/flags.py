@@ -40,6 +40,8 @@ class Flags:
         forced: the rules or files of ``--forcerun``, and the targets under ``--force``.
         force_all: whether ``--forceall`` is given.
         lists_rules: whether Snakemake only lists the rules.
+        is_dry_run: Whether ``--dry-run`` is given.
+        is_local: Whether the jobs are known to run on this machine rather than on a cluster.
     """
 
     words: tuple[str, ...] = ()
@@ -48,6 +50,8 @@ class Flags:
     forced: frozenset[str] = frozenset()
     force_all: bool = False
     lists_rules: bool = False
+    is_dry_run: bool = False
+    is_local: bool = False
 
 
 def read_flags(argv: Sequence[str]) -> Flags:
@@ -64,7 +68,8 @@ def read_flags(argv: Sequence[str]) -> Flags:
     parser = _parser()
     separate_words = _split_short_options(words)
     profile = parser.parse_known_args(separate_words)[0].profile
-    parser.set_defaults(**_read_profile(profile))
+    profile_options = _read_profile(profile)
+    parser.set_defaults(**profile_options)
     options, others = parser.parse_known_args(separate_words)
 
     for names, alternative in _UNSUPPORTED.items():
@@ -77,6 +82,7 @@ def read_flags(argv: Sequence[str]) -> Flags:
             raise UserError(f"--until takes only rules in this workflow: to make {word}, name it as the target.")
     # Snakemake starts itself again with --force for a single job, whose inputs are finished.
     forces_targets = options.force and "--target-jobs" not in words
+    has_unread_profile = bool(options.workflow_profile or (profile and not profile_options))
     return Flags(
         words=words,
         until=frozenset(options.until),
@@ -84,6 +90,8 @@ def read_flags(argv: Sequence[str]) -> Flags:
         forced=frozenset([*options.forcerun, *others] if forces_targets else options.forcerun),
         force_all=options.forceall,
         lists_rules=any(re.fullmatch(r"-l|--lt|--list.*", word) for word in words),
+        is_dry_run=options.dry_run,
+        is_local=options.executor == "local" and not has_unread_profile,
     )
 
 
@@ -101,6 +109,9 @@ def _split_short_options(words: Sequence[str]) -> list[str]:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(add_help=False)
     parser.add_argument("--profile", default=os.environ.get("SNAKEMAKE_PROFILE"))
+    parser.add_argument("--workflow-profile")
+    parser.add_argument("--executor", "-e", default="local")
+    parser.add_argument("--dry-run", "--dryrun", "-n", action="store_true")
     parser.add_argument("--until", "-U", nargs="*", default=[])
     parser.add_argument("--omit-from", "-O", nargs="*", default=[])
     parser.add_argument("--forcerun", "-R", nargs="*", default=[])

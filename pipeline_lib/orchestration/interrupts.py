@@ -26,7 +26,9 @@ def end_jobs_on_interrupt() -> None:
     If only Snakemake receives SIGINT (``kill -INT``, a supervisor), it just waits for its jobs to finish.
     """
     handler = signal.getsignal(signal.SIGINT)
-    if threading.current_thread() is not threading.main_thread() or handler != signal.default_int_handler:
+    # A shell starts background commands with SIGINT ignored, but `kill -INT` has to stop them too.
+    has_custom_handler = handler not in (signal.default_int_handler, signal.SIG_IGN)
+    if threading.current_thread() is not threading.main_thread() or has_custom_handler:
         return
 
     def handle(number: int, frame: FrameType | None) -> None:
@@ -38,10 +40,7 @@ def end_jobs_on_interrupt() -> None:
 
 def interrupt_after(minutes: float) -> None:
     """Interrupt this process and its jobs after ``minutes``, like Ctrl-C. Call it from the main thread."""
-    # A shell starts commands in its background with SIGINT ignored.
-    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
-        signal.signal(signal.SIGINT, signal.default_int_handler)
-        end_jobs_on_interrupt()
+    end_jobs_on_interrupt()
     main = threading.get_ident()
 
     def interrupt() -> None:

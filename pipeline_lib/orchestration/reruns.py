@@ -57,13 +57,19 @@ def differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> Iterator[str]
             yield f"{key} changed" if is_digest else f"{key}: {before!s:.60} → {after!s:.60}"
 
 
-def _changes(old: Mapping[str, Any], new: Mapping[str, Any]) -> str:
+def describe_changes(old: Mapping[str, Any], new: Mapping[str, Any]) -> str:
+    """Summarize how the parameters, code and inputs of two job descriptions differ. Return "" if they are equal."""
     changes = list(differences(old["parameters"], new["parameters"]))
     if old["code"]["version"] != new["code"]["version"]:
         changes.append(f"stage version {old['code']['version']} → {new['code']['version']}")
     for before, after in ((old["code"]["edits"], new["code"]["edits"]), (old["inputs"], new["inputs"])):
         changes += [f"{name} changed" for name in sorted({*before, *after}) if before.get(name) != after.get(name)]
     return first_few(changes, _MAX_CHANGES)
+
+
+def new_run_id() -> str:
+    """Return a unique name for a run that starts now."""
+    return f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
 
 
 class Reruns:
@@ -83,7 +89,7 @@ class Reruns:
         self.layout = plan.layout
         self.jobs = Jobs(plan)
         self.flags = flags or Flags()
-        self.run_id = f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
+        self.run_id = new_run_id()
         self.requested: dict[str, None] = {}
         self.scheduled: dict[str, Path] = {}
         self.build = cache(self.jobs.build)
@@ -100,7 +106,8 @@ class Reruns:
         """Return the name of the rule that makes an artifact."""
         return self.jobs.rule(self.job(name))
 
-    def _is_forced(self, name: str) -> bool:
+    def is_forced(self, name: str) -> bool:
+        """Return whether the command line asks to recompute an artifact even if it is up to date."""
         if name in self._built or not (self.flags.forced or self.flags.force_all):
             return False
         return self.flags.force_all or name in self._forced_artifacts or self.rule(name) in self.flags.forced
@@ -130,7 +137,7 @@ class Reruns:
         """Decide whether an artifact is up to date, can be restored, or has to be computed."""
         if name not in self._decisions:
             decision = self._decide(self.job(name))
-            if self._is_forced(name):
+            if self.is_forced(name):
                 # Its result is unknown again, so the jobs that read it start too.
                 decision = replace(decision, action="run", result=None, reason="forced")
             elif decision.action == "restore" and self.flags.until and self.rule(name) in self.flags.until:
@@ -146,6 +153,11 @@ class Reruns:
             self._identities[key] = code_identity(job.stage, job.modules, job.parameters)
         return self._identities[key]
 
+    def settings(self, name: str) -> dict[str, Any]:
+        """Return the part of a job's key that is known before any job runs: its parameters, code and external files."""
+        job = self.job(name)
+        return describe(replace(job, inputs=()), self._code(job), self.decide(name).state, lambda _: {})
+
     def _decide(self, job: Job) -> Decision:
         state = read_state(self.layout, job.name)
         code = self._code(job)
@@ -155,11 +167,11 @@ class Reruns:
             if not state.description or job.stage in ("evaluate", "retrieve", "features"):
                 return Decision("run", state)
             new_description = state.description | {"parameters": job.parameters, "code": code}
-            return Decision("run", state, reason=_changes(state.description, new_description))
+            return Decision("run", state, reason=describe_changes(state.description, new_description))
         description = describe(job, code, state, lambda name: (results[name] or {})["parts"])
         result = state.results.get(digest(description))
         if result is None:
-            reason = _changes(state.description, description) if state.token else ""
+            reason = describe_changes(state.description, description) if state.token else ""
             return Decision("run", state, description, reason=reason)
 
         decision = Decision("done", state, description, result)
@@ -185,7 +197,7 @@ class Reruns:
             return str(self.layout.token(name, decision.state.token))
         if name not in self.scheduled or decision.action == "restore":
             kind = "restore" if decision.action == "restore" else "run"
-            if self._is_forced(name):
+            if self.is_forced(name):
                 kind = "force"
             self.scheduled[name] = self.layout.token(name, "+".join([f"{kind}-{self.run_id}", *self._same_flow(name)]))
         return str(self.scheduled[name])
@@ -310,7 +322,7 @@ class Reruns:
         except UserError:
             return f"note: {checkpoint} is set aside if its code, configuration or inputs have changed."
         planned = decision.description or started | {"parameters": job.parameters, "code": self._code(job)}
-        changes = _changes(started, planned)
+        changes = describe_changes(started, planned)
         if changes:
             return f"warning: {checkpoint} is set aside, not resumed: {changes}. Undo that to resume from it."
         if decision.description is None:

@@ -2,6 +2,8 @@
 rerun-incomplete: true
 # The workflow compares parameters, code and inputs itself (docs/reruns.md). These two triggers are for downloads.
 rerun-triggers: [mtime, params]
+# The workflow detects conflicting runs itself. Snakemake's lock file would keep blocking new runs after a crash.
+nolock: true
 show-failed-logs: true
 keep-going: true
 # All GPUs of this machine, in thousandths.

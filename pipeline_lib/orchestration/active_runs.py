@@ -1,0 +1,278 @@
+"""Keep track of the runs that are using an output root, so that other runs and ``gc`` do not interfere with them.
+
+Each run writes a record to ``Layout.active_runs()``, with the artifacts that it uses and the settings that it expects
+them to have. The record is not a lock: it counts only while the run's process or one of its jobs is alive, so there is
+nothing to clean up after a crash.
+"""
+
+import json
+import os
+import shlex
+import shutil
+import socket
+import sys
+import threading
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from pipeline_lib.artifacts.atomic import write_json
+from pipeline_lib.artifacts.checksums import digest
+from pipeline_lib.artifacts.layout import WEIGHTS, Layout
+from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
+from pipeline_lib.orchestration.reruns import Reruns, describe_changes, new_run_id
+from pipeline_lib.orchestration.slurm import JOB_NAME_FILE, queued_jobs
+from pipeline_lib.utils.caches import user_name
+from pipeline_lib.utils.errors import UserError, first_few
+
+# Processes on other machines cannot be inspected, so each run touches its record regularly.
+_HEARTBEAT_SECONDS = 15
+_TIMEOUT_SECONDS = 120
+
+
+@dataclass(frozen=True)
+class RunRecord:
+    """The artifacts that one command needs, and the process that runs it. The defaults describe this process.
+
+    Attributes:
+        run_id: A unique name, which is also part of the command line of each job.
+        uses: Maps each artifact that the run reads or writes to a key of ``settings``, or to "" if that is unknown.
+        settings: The distinct results of ``Reruns.settings`` by digest. All shards of a stage share one entry.
+        writes: The artifacts that the run computes or restores.
+        overwrites: The artifacts that the run replaces even if they are up to date, as with ``--forcerun``.
+    """
+
+    run_id: str
+    uses: dict[str, str]
+    settings: dict[str, dict[str, Any]]
+    writes: list[str]
+    overwrites: list[str]
+    user: str = field(default_factory=user_name)
+    host: str = field(default_factory=socket.gethostname)
+    pid: int = field(default_factory=os.getpid)
+    started: float = field(default_factory=lambda: psutil.Process().create_time())
+    folder: str = field(default_factory=os.getcwd)
+    arguments: list[str] = field(default_factory=lambda: sys.argv[1:])
+    has_ended: bool = False
+
+
+@dataclass(frozen=True)
+class ActiveRun:
+    """A run whose main process is alive, or whose jobs have outlived that process."""
+
+    record: RunRecord
+    orphaned_slurm_jobs: list[str] = field(default_factory=list)
+    orphaned_pids: list[str] = field(default_factory=list)
+
+    def describe(self) -> str:
+        """Say who started the run and how to stop it."""
+        record = self.record
+        started = time.strftime("%Y-%m-%d %H:%M", time.localtime(record.started))
+        origin = (
+            f"The run was started by {record.user} on {record.host} at {started}, in {record.folder}, with the "
+            f"arguments: {shlex.join(record.arguments)}\n"
+        )
+        orphaned = "Its main process has ended, but its jobs have not. To stop them, run"
+        if self.orphaned_slurm_jobs:
+            return f"{origin}{orphaned} `scancel {' '.join(self.orphaned_slurm_jobs)}`."
+        if self.orphaned_pids:
+            return f"{origin}{orphaned} `kill {' '.join(self.orphaned_pids)}`."
+        remedy = (
+            f"To stop it and its jobs, press Ctrl-C in its terminal or run `kill -INT {record.pid}` on {record.host}."
+        )
+        if not _is_inspectable(record):
+            remedy += f" If it has just crashed, try again in {_TIMEOUT_SECONDS // 60} minutes."
+        return origin + remedy
+
+
+def workflow_record(reruns: Reruns) -> RunRecord:
+    """Describe the artifacts that the requested targets of a workflow need."""
+    uses = {}
+    settings = {}
+    for name in reversed(reruns.closure(reruns.requested)):
+        values = reruns.settings(name)
+        uses[name] = digest(values)[:16]
+        settings[uses[name]] = values
+    writes = list(reruns.planned_jobs())
+    return RunRecord(reruns.run_id, uses, settings, writes, list(filter(reruns.is_forced, writes)))
+
+
+def active_runs(layout: Layout) -> list[ActiveRun]:
+    """List the runs that are using an output root. This function does not write any file."""
+    runs = []
+    for path in sorted(layout.active_runs().glob("*.json")):
+        try:
+            record = RunRecord(**json.loads(path.read_bytes()))
+            heartbeat_age = time.time() - path.stat().st_mtime
+        except (FileNotFoundError, ValueError, TypeError):
+            continue
+        if _is_alive(record, heartbeat_age):
+            runs.append(ActiveRun(record))
+            continue
+
+        slurm_jobs = []
+        with suppress(FileNotFoundError):
+            job_name = path.with_suffix(".slurm").read_text(encoding="utf-8").strip()
+            slurm_jobs = queued_jobs(job_name) if job_name else []
+        pids = _job_pids(record)
+        if slurm_jobs or pids:
+            runs.append(ActiveRun(record, slurm_jobs, pids))
+    return runs
+
+
+def check_conflicts(record: RunRecord, others: Iterable[ActiveRun]) -> None:
+    """Raise ``UserError`` if a planned run would replace or duplicate the work of an active run."""
+    for other in others:
+        conflicts = list(dict.fromkeys(_conflicts(record, other)))
+        if conflicts:
+            raise UserError(
+                "This run conflicts with an active run in the same output folder:\n  - "
+                + first_few(conflicts, 3, "\n  - ")
+                + f"\n{other.describe()}\nWait for that run or stop it, and then repeat this command. To run both at "
+                "the same time, give what you have changed a new name, or use a different `output`."
+            )
+
+
+@contextmanager
+def registered(layout: Layout, record: RunRecord) -> Iterator[None]:
+    """Mark a run as active for the duration of the context.
+
+    Raises:
+        UserError: If the run conflicts with one that is already active.
+    """
+    path = layout.active_runs().absolute() / f"{record.run_id}.json"
+    with artifact_lock(layout.active_runs()):
+        others = active_runs(layout)
+        check_conflicts(record, others)
+        _remove_ended_runs(layout, others)
+        write_json(path, asdict(record))
+    os.environ[JOB_NAME_FILE] = str(path.with_suffix(".slurm"))
+    has_ended = threading.Event()
+
+    def send_heartbeats() -> None:
+        while not has_ended.wait(_HEARTBEAT_SECONDS):
+            with suppress(OSError):
+                os.utime(path)
+
+    threading.Thread(target=send_heartbeats, daemon=True).start()
+    try:
+        yield
+    finally:
+        has_ended.set()
+        os.environ.pop(JOB_NAME_FILE, None)
+        # The record stays, because canceled jobs may still be saving their checkpoints.
+        with suppress(OSError, UserError):
+            write_json(path, asdict(replace(record, has_ended=True)))
+
+
+@contextmanager
+def registered_command(layout: Layout, reads: Iterable[Path], output: Path) -> Iterator[None]:
+    """Mark a command that runs one stage outside the workflow, such as ``flowdistill train``, as active."""
+    # Under torchrun, the first process stands for all. An output root may also belong to somebody else.
+    if os.environ.get("RANK", "0") != "0" or not os.access(layout.active_runs().parent, os.W_OK):
+        yield
+        return
+    writes = list(filter(None, [layout.key(output)]))
+    uses = dict.fromkeys([*filter(None, map(layout.key, reads)), *writes], "")
+    with registered(layout, RunRecord(new_run_id(), uses, {}, writes, writes)):
+        yield
+
+
+def paths_in_use(layout: Layout, paths: Iterable[Path]) -> dict[Path, str]:
+    """Find the result folders and stored versions among ``paths`` that are in use, and describe their users."""
+    users = {}
+    for run in active_runs(layout):
+        users |= dict.fromkeys(((layout.root / name).parent for name in run.record.uses), run.describe())
+
+    in_use = {}
+    for path in paths:
+        for folder, user in users.items():
+            if folder.is_relative_to(path) or path.is_relative_to(folder):
+                in_use[path] = user
+        # A workflow that imports this one as a module has no record, but its running jobs hold their locks.
+        for lock in () if path in in_use else path.rglob(".*.lock"):
+            try:
+                with artifact_lock(lock.with_name(lock.stem.removeprefix(".")), wait_seconds=0):
+                    pass
+            except LockHeldError as error:
+                in_use[path] = f"It is being written by {error.holder}."
+    return in_use
+
+
+def _is_inspectable(record: RunRecord) -> bool:
+    # Many login nodes hide the processes of other users.
+    return (record.host, record.user) == (socket.gethostname(), user_name())
+
+
+def _is_alive(record: RunRecord, heartbeat_age: float) -> bool:
+    if record.has_ended:
+        return False
+    has_heartbeat = heartbeat_age < _TIMEOUT_SECONDS
+    if not _is_inspectable(record):
+        return has_heartbeat
+    try:
+        process = psutil.Process(record.pid)
+        # Process IDs are reused. The start time identifies a process unless the clock has been set since.
+        is_same = abs(process.create_time() - record.started) < 2 or (has_heartbeat and record.pid != os.getpid())
+        return is_same and process.status() != psutil.STATUS_ZOMBIE
+    except psutil.Error:
+        return False
+
+
+def _job_pids(record: RunRecord) -> list[str]:
+    """Find the job processes of a run on this machine by the token on their command line."""
+    tokens = (f"run-{record.run_id}", f"force-{record.run_id}")
+    pids = []
+    for process in psutil.process_iter(["cmdline"]):
+        words = process.info["cmdline"] or ()
+        if "job" in words and any(word.startswith(tokens) for word in words):
+            pids.append(str(process.pid))
+    return pids
+
+
+def _conflicts(record: RunRecord, active: ActiveRun) -> Iterator[str]:
+    """Yield a sentence for each artifact that two runs cannot use at the same time."""
+    other = active.record
+    writes = set(record.writes)
+    other_writes = set(other.writes)
+    overwrites = {*record.overwrites, *other.overwrites}
+    # An orphaned local job may finish its work. The same job of the new run waits for it and reuses the result.
+    can_take_over = bool(active.orphaned_pids) and not active.orphaned_slurm_jobs
+
+    for name in record.uses:
+        if name not in other.uses or (name not in writes and name not in other_writes):
+            continue
+        label = name if name.startswith("report/") else name.rpartition("/")[0]
+        old = other.settings.get(other.uses[name])
+        new = record.settings.get(record.uses[name])
+        if old is None or new is None or name in overwrites:
+            yield f"{label} would be replaced by one run while the other run uses it"
+        elif changes := _changed_settings(old, new):
+            yield f"{label} has different settings in the two runs ({changes})"
+        elif name.endswith(WEIGHTS) and name in writes and name in other_writes and not can_take_over:
+            yield f"{label} would be trained by both runs"
+
+
+def _changed_settings(old: dict[str, Any], new: dict[str, Any]) -> str:
+    # The digest of pretrained weights is unknown until one of the runs has downloaded them.
+    known = {label: value for label, value in new["inputs"].items() if value and old["inputs"].get(label)}
+    # JSON turns tuples into lists, as it has done in the stored record.
+    return describe_changes(old, json.loads(json.dumps(new | {"inputs": old["inputs"] | known})))
+
+
+def _remove_ended_runs(layout: Layout, active: Iterable[ActiveRun]) -> None:
+    """Delete the records and snapshots of runs that have ended. A snapshot can hold large data files of plug-ins."""
+    active_ids = {run.record.run_id for run in active}
+    for path in layout.active_runs().glob("*.json"):
+        with suppress(OSError, ValueError):
+            # A run that has not reported its end may only be suspended on another machine.
+            is_old = time.time() - path.stat().st_mtime > 30 * 24 * 3600
+            if path.stem not in active_ids and (is_old or json.loads(path.read_bytes()).get("has_ended")):
+                shutil.rmtree(layout.snapshots() / f"run-{path.stem}", ignore_errors=True)
+                path.with_suffix(".slurm").unlink(missing_ok=True)
+                path.unlink()
