@@ -131,10 +131,6 @@ benchmarks: $(STAMP) ## the benchmarks that need no whole dataset, a line of JSO
 benchmarks-gpu: $(STAMP) ## the figures that need a GPU, kept in benchmarks/results under the GPU's name
 	@benchmarks/gpu.sh
 
-.PHONY: unlock
-unlock: $(STAMP) ## remove the lock that a killed snakemake left (make sure that none is running)
-	@PATH="$(CURDIR)/$(BIN):$$PATH" snakemake --unlock
-
 .PHONY: clean
 clean: ## remove caches, not results
 	rm -rf .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -49,7 +49,7 @@ rule all:
 
 onstart:
     prepare_slurm()
-    register_run()
+    check_and_register_run()
     freeze_run()
     end_jobs_on_interrupt()
     interrupt_with_watcher()

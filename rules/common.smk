@@ -26,12 +26,13 @@ from pipeline_lib.config.experiments import PUBLISHERS
 from pipeline_lib.config.data import MissingDataError, check_data
 from pipeline_lib.config_loader.validate import RULES
 from pipeline_lib.utils.errors import UserError, machine_fault, nearest
-from pipeline_lib.orchestration.active_runs import active_runs, check_conflicts, registered, workflow_record
+from pipeline_lib.orchestration.active_runs import registered, workflow_record
 from pipeline_lib.orchestration.interrupts import end_jobs_on_interrupt, interrupt_after, interrupt_with_watcher
 from pipeline_lib.orchestration.flags import read_flags
 from pipeline_lib.orchestration.jobs import STAGE_RULES, UnknownArtifactError
 from pipeline_lib.orchestration.pretrained import check_fetchable, fetch_named_weights
 from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.orchestration.preflight import Preflight
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.slurm import prepare_slurm
 from pipeline_lib.orchestration.snapshot import code_folder, load_snapshot_plan, take_snapshot
@@ -98,6 +99,7 @@ with combine_errors():
 CONFIG = PLAN.configuration
 LAYOUT = PLAN.layout
 RERUNS = Reruns(PLAN, FLAGS)
+PREFLIGHT = Preflight(RERUNS, log_message)
 SCRATCH = tempfile.TemporaryDirectory()
 REGISTRATION = ExitStack()
 prepare_slurm(CONFIG.hardware.local_disk)
@@ -191,6 +193,9 @@ def request(paths):
         if reasons:
             log_message(reasons)
         check_fetchable(runs_to_train(), is_dry=True)
+        # A real run is checked in `onstart`, and again here after each manifest.
+        if FLAGS.is_dry_run or PREFLIGHT.has_run:
+            PREFLIGHT.check()
         return tokens
 
     return [manifests, ancient(tokens)]
@@ -295,8 +300,9 @@ def fetch_pretrained_weights():
 
 
 @combine_errors()
-def register_run():
-    """Stop if this run conflicts with an active one. Otherwise, protect its files from later runs and from `gc`."""
+def check_and_register_run():
+    """Stop if a job is bound to fail or conflicts with an active run. Otherwise, mark this run as active."""
+    PREFLIGHT.check()
     try:
         REGISTRATION.enter_context(registered(LAYOUT, workflow_record(RERUNS)))
     except OSError as error:
@@ -323,6 +329,7 @@ def end_run():
 @combine_errors()
 def report_outdated():
     outdated = RERUNS.outdated()
+    PREFLIGHT.report_unmatched_videos()
     if outdated:
         log_message(
             f"{len(outdated)} results are not up to date yet, such as {outdated[0]}. Run the target again, without "
@@ -341,8 +348,8 @@ except WorkflowError:
 # In a container with a CPU quota, `--cores all` counts the host's cores, and that many jobs would not fit into memory.
 CORES_PER_THREAD = PROVIDED_CORES // cores() if PROVIDED_CORES == visible_cores() >= cores() else 1
 NUM_GPUS = 0 if CONFIG.hardware.device == "cpu" else len(visible_gpus())
-if NUM_GPUS and (warning := outdated_driver()):
-    log_message(f"warning: {warning}. Until then jobs run on the CPU.")
+if NUM_GPUS and outdated_driver():
+    # Small targets fall back to the CPU. The preflight checks stop large ones.
     NUM_GPUS = 0
 
 

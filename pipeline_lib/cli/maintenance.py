@@ -3,6 +3,7 @@
 import json
 import shutil
 from collections import Counter
+from contextlib import nullcontext
 from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated
@@ -11,7 +12,7 @@ from typer import Argument, Option
 
 from pipeline_lib.cli import common
 from pipeline_lib.utils.cpu import cores
-from pipeline_lib.utils.errors import UserError, nearest
+from pipeline_lib.utils.errors import UserError, first_few, nearest
 
 data = common.App(name="data", help="Download a dataset, or check which of its videos are usable.")
 
@@ -122,6 +123,8 @@ def _collect_run_garbage(run: Path, yes: bool) -> None:
 
 def _collect_garbage(config: common.ConfigOptions, keep: list[Path] | None, intermediates: bool, yes: bool) -> None:
     from pipeline_lib.artifacts import ledger
+    from pipeline_lib.artifacts.locks import artifact_lock
+    from pipeline_lib.orchestration.active_runs import paths_in_use
     from pipeline_lib.orchestration.plan import load_plan
     from pipeline_lib.orchestration.reruns import Reruns, unreferenced
 
@@ -150,7 +153,14 @@ def _collect_garbage(config: common.ConfigOptions, keep: list[Path] | None, inte
         # One line for all shards of a folder.
         shard = next((parent for parent in path.parents if parent.name == ledger.VERSIONS), None)
         labels[path] = shard if shard and not path.is_relative_to(root / "experiments") else path
-    _remove(labels, yes)
+
+    # The lock keeps a run from starting between the check and the removal.
+    with artifact_lock(plan.layout.active_runs()) if yes else nullcontext():
+        in_use = paths_in_use(plan.layout, paths)
+        for user in dict.fromkeys(in_use.values()):
+            kept = first_few(str(path) for path in in_use if in_use[path] == user)
+            print(f"Keeping what an active run is using: {kept}.\n{user}")
+        _remove({path: label for path, label in labels.items() if path not in in_use}, yes)
 
 
 def _remove(paths: dict[Path, Path], yes: bool) -> None:

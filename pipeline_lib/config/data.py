@@ -61,14 +61,16 @@ class Filter(Section):
     classes: PathText | None = None
     """Keep only the classes in this file, which has one class name per line."""
     largest_classes: PositiveInt | None = None
-    """Keep only this many classes, those with the most training videos; ties are broken by name. Mini-Kinetics-200 uses
-    the 200 largest classes of Kinetics-400 (S3D-G, section 3.1)."""
+    """Keep at most this many classes, those with the most training videos; ties are broken by name. Mini-Kinetics-200
+    uses the 200 largest classes of Kinetics-400 (S3D-G, section 3.1)."""
     per_class: dict[Literal["train", "validation"], int] = {}
     """Maximum number of videos per class in each subset, sampled with ``seed``."""
     total: dict[Literal["train", "validation"], int] = {}
     """Maximum number of videos in each subset, sampled with ``seed``."""
     prefer_usable: bool = Field(default=False, exclude_if=lambda value: not value)
     """Sample missing and rejected videos last. The sample then depends on the files, which are all probed."""
+    prefer_present: bool = Field(default=False, exclude_if=lambda value: not value)
+    """Sample missing videos last. This is faster than ``prefer_usable``, because only the sampled files are probed."""
     seed: int = 0
 
 

@@ -187,6 +187,8 @@ class ReportedExperiment(Section):
     """The initial weights: an experiment, pretrained weights or ``random``."""
     flow_init_from: str | None = None
     """The experiment that initializes the flow stream."""
+    shared_sources: list[str] = []
+    """Teachers and initializations of which one run serves several seeds of this experiment."""
     members: list[str] = []
     splits: list[int]
     seeds: list[int]

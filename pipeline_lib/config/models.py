@@ -10,6 +10,9 @@ from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.model_options import NetworkOptions
 from pipeline_lib.config.model_registry import NETWORKS
 
+MIN_SIDE = 16
+"""The smallest height and width of a clip, in pixels."""
+
 
 class ModelConfig(Section):
     """A registered model and its options."""

@@ -58,7 +58,7 @@ _KINETICS = "the official CSV (label,youtube_id,time_start,time_end,split[,is_cc
 FORMATS: dict[str, Format] = {
     "synthetic": Format(None, is_custom=True),
     "kinetics": Format(
-        "pipeline_lib.data.datasets.official:read_kinetics", {"train": _KINETICS, "validation": _KINETICS}
+        "pipeline_lib.data.datasets.official:read_kinetics", {"validation": _KINETICS}, any_list={"train": _KINETICS}
     ),
     "ucf101": Format(
         "pipeline_lib.data.datasets.official:read_ucf101",

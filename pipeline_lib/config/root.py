@@ -122,9 +122,10 @@ class Config(Section):
     def as_trial(self) -> Self:
         """Return a copy with few videos and steps, for ``trial``. Models, frame formats and protocols are unchanged."""
         datasets = {}
+        few_videos = {"total": _TRIAL_VIDEOS, "prefer_present": True}
         for name, dataset in self.datasets.items():
             # A subset takes all of its parent's few videos, of which its own filter might leave none.
-            sample = Filter() if dataset.subset_of else dataset.filter.model_copy(update={"total": _TRIAL_VIDEOS})
+            sample = Filter() if dataset.subset_of else dataset.filter.model_copy(update=few_videos)
             # In so small a sample, the fraction of unusable videos says little.
             changes = {"filter": sample, "num_shards": 2, "max_reject_fraction": 1.0}
             datasets[name] = dataset.model_copy(update=changes)

@@ -10,7 +10,7 @@ from pipeline_lib.config.errors import Checked, problems_of
 from pipeline_lib.config.experiments import IMAGENET, IMPORTED, RANDOM, Experiment
 from pipeline_lib.config.model_options import PluginOptions
 from pipeline_lib.config.model_registry import NETWORKS
-from pipeline_lib.config.models import ModelConfig, incompatibilities
+from pipeline_lib.config.models import MIN_SIDE, ModelConfig, incompatibilities
 from pipeline_lib.config.motions import METHODS
 from pipeline_lib.config.registry import FORMATS, PLUGINS, eval_modalities, streams
 from pipeline_lib.config.root import Config
@@ -142,6 +142,8 @@ class _Checks:
         teacher = self.teacher
         if objective.is_frozen and len(self.streams) > 1:
             yield "modality", "a frozen backbone supports one classifier, but `rgb+flow` models have two."
+        if self.model_name in ("hub", "motion_encoder") and experiment.modality != "rgb":
+            yield "modality", f"the model `{self.model_name}` takes only RGB. Set `rgb`, or choose another model."
         if experiment.modality not in objective.modalities:
             yield (
                 "modality",
@@ -153,7 +155,7 @@ class _Checks:
         if experiment.teacher is not None and not objective.needs_teacher:
             yield "teacher", f"the objective `{objective.name}` uses no teacher; remove it."
         if teacher and objective.distills_logits and teacher.objective.task != "classification":
-            hint = "Set `objective.endpoint` to features, or choose another teacher."
+            hint = "Set `objective.endpoint` to the name of a layer, or choose another teacher."
             yield "teacher", f"`{experiment.teacher}` was not trained on video classes, so it has no logits. {hint}"
 
         if experiment.motion is None and "flow" in self.streams:
@@ -255,6 +257,8 @@ class _Checks:
     def clip_sizes(self) -> Problems:
         experiment = self.experiment
         sampling = self.recipe.sampling
+        if sampling.crop < MIN_SIDE:
+            yield "overrides.sampling.crop", f"{sampling.crop} pixels are too few; set it to at least {MIN_SIDE}."
         for key, model in experiment.networks.items():
             frames = model.parsed_options.clip_frames
             side = model.parsed_options.clip_side
@@ -274,6 +278,10 @@ class _Checks:
                 protocol = self.config.protocols[name]
                 if frames and (protocol.num_clips == "all_frames" or protocol.num_frames not in (None, frames)):
                     yield key, f"`{name}` does not use clips of {frames} frames, which {self.model_name} needs."
+                if protocol.crop and protocol.crop < MIN_SIDE:
+                    yield key, f"`{name}` crops {protocol.crop} pixels; set its `crop` to at least {MIN_SIDE}."
+                if sampling.frame_offset and protocol.num_clips == "all_frames":
+                    yield key, f"`{name}` uses all frames, but the recipe samples frame pairs. Use `ten_clips` instead."
                 if side and protocol.crop not in (None, side):
                     yield key, f"`{name}` crops {protocol.crop} pixels, but {self.model_name} supports only {side}."
 

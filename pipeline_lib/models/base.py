@@ -13,12 +13,11 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from pipeline_lib.config.model_options import PluginOptions
+from pipeline_lib.config.models import MIN_SIDE
 from pipeline_lib.config.registry import PLUGINS
 from pipeline_lib.utils.errors import UserError, nearest
 
 LOGITS = "logits"
-MIN_SIDE = 16
-"""Minimum height and width of a clip in pixels."""
 
 
 @dataclass(frozen=True)
@@ -51,12 +50,12 @@ class ClipInput:
         if self.num_frames is not None and num_frames != self.num_frames:
             raise UserError(
                 f"the network takes clips of exactly {self.num_frames} frames and got {num_frames}; "
-                f"set its option num_frames to {num_frames} or sample {self.num_frames} frames"
+                f"sample {self.num_frames} frames (in an experiment, with overrides.sampling.num_frames)"
             )
         if self.side is not None and (height, width) != (self.side, self.side):
             raise UserError(
                 f"the network takes clips of exactly {self.side}×{self.side} pixels and got {height}×{width}; "
-                f"set its option side to the crop or crop {self.side} pixels"
+                f"crop the clips to {self.side} pixels (in an experiment, with overrides.sampling.crop)"
             )
 
         if self.takes_pairs and num_frames % 2:

@@ -30,7 +30,7 @@ from pipeline_lib.orchestration.slurm import JOB_NAME_FILE, queued_jobs
 from pipeline_lib.utils.caches import user_name
 from pipeline_lib.utils.errors import UserError, first_few
 
-# Processes on other machines cannot be inspected, so each run touches its record regularly.
+# Processes on other machines cannot be inspected, so each run rewrites its record regularly.
 _HEARTBEAT_SECONDS = 15
 _TIMEOUT_SECONDS = 120
 
@@ -82,9 +82,7 @@ class ActiveRun:
             return f"{origin}{orphaned} `scancel {' '.join(self.orphaned_slurm_jobs)}`."
         if self.orphaned_pids:
             return f"{origin}{orphaned} `kill {' '.join(self.orphaned_pids)}`."
-        remedy = (
-            f"To stop it and its jobs, press Ctrl-C in its terminal or run `kill -INT {record.pid}` on {record.host}."
-        )
+        remedy = f"To stop it, press Ctrl-C in its terminal or run `kill -INT {record.pid}` on {record.host}."
         if not _is_inspectable(record):
             remedy += f" If it has just crashed, try again in {_TIMEOUT_SECONDS // 60} minutes."
         return origin + remedy
@@ -156,14 +154,16 @@ def registered(layout: Layout, record: RunRecord) -> Iterator[None]:
 
     def send_heartbeats() -> None:
         while not has_ended.wait(_HEARTBEAT_SECONDS):
-            with suppress(OSError):
-                os.utime(path)
+            with suppress(OSError, UserError):
+                write_json(path, asdict(record))
 
-    threading.Thread(target=send_heartbeats, daemon=True).start()
+    heartbeat = threading.Thread(target=send_heartbeats, daemon=True)
+    heartbeat.start()
     try:
         yield
     finally:
         has_ended.set()
+        heartbeat.join()
         os.environ.pop(JOB_NAME_FILE, None)
         # The record stays, because canceled jobs may still be saving their checkpoints.
         with suppress(OSError, UserError):

@@ -42,6 +42,7 @@ class Flags:
         lists_rules: whether Snakemake only lists the rules.
         is_dry_run: Whether ``--dry-run`` is given.
         is_local: Whether the jobs are known to run on this machine rather than on a cluster.
+        profile: The folder that ``--profile`` names, if it is given as a path.
     """
 
     words: tuple[str, ...] = ()
@@ -52,6 +53,7 @@ class Flags:
     lists_rules: bool = False
     is_dry_run: bool = False
     is_local: bool = False
+    profile: Path | None = None
 
 
 def read_flags(argv: Sequence[str]) -> Flags:
@@ -92,6 +94,7 @@ def read_flags(argv: Sequence[str]) -> Flags:
         lists_rules=any(re.fullmatch(r"-l|--lt|--list.*", word) for word in words),
         is_dry_run=options.dry_run,
         is_local=options.executor == "local" and not has_unread_profile,
+        profile=Path(profile) if profile and Path(profile, "config.yaml").is_file() else None,
     )
 
 

@@ -5,6 +5,7 @@ fixed from then on, because changing it would move videos between shards and rec
 """
 
 import itertools
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
@@ -389,6 +390,14 @@ class Plan:
                 numbers.figures.setdefault(cell.row.metric or table.columns[cell.column].metric, cell.reported)
         return list(rows.values())
 
+    def _shared_sources(self, name: str) -> list[str]:
+        """List the upstream experiments that lack some of an experiment's seeds, so that those seeds share a run."""
+        runs = self.runs(name)
+        uses = Counter(source for run in runs if run.split == runs[0].split for source in with_sources(run.sources))
+        # Published weights have no seed.
+        shared = [source for source, count in uses.items() if count > 1 and source.recipe.steps != 0]
+        return list(dict.fromkeys(source.experiment for source in shared))
+
     def reported(self, name: str, first: Sequence[str] = ()) -> ReportedExperiment:
         """Describe an experiment or ensemble for the report. Results from the tables in ``first`` come first."""
         entry = self.configuration.experiments[name]
@@ -416,6 +425,7 @@ class Plan:
             **fields,
             **{key: getattr(entry, key) for key in training_keys},
             init_from=run.start_in_words,
+            shared_sources=self._shared_sources(name),
             features=entry.visualization_protocol if entry.features else None,
             motion=run.motion,
             model=entry.model.name,

@@ -236,8 +236,10 @@ def _status_folder(name: str) -> Iterator[Path]:
         try:
             stack.enter_context(artifact_lock(RUNS_FOLDER / key, wait_seconds=0))
         except LockHeldError as error:
-            message = f"`{name}` is already running in {Path.cwd()}, as {error.holder}. Wait for it, or stop it."
-            raise UserError(message) from None
+            raise UserError(
+                f"`{name}` is already running in {Path.cwd()}, as {error.holder}. Wait for it, or stop it with Ctrl-C "
+                "in its terminal or with `kill` and that process ID."
+            ) from None
         for leftover in RUNS_FOLDER.glob(f"{key}-*"):
             shutil.rmtree(leftover, ignore_errors=True)
         folder = tempfile.TemporaryDirectory(prefix=f"{key}-", dir=RUNS_FOLDER.absolute(), ignore_cleanup_errors=True)
@@ -259,7 +261,7 @@ def run_workflow(
         targets: what to make.
         options: Snakemake's options.
         snakefile: the workflow, relative to ``project``.
-        name: only one run of this name can be active in the working folder. It defaults to the targets.
+        name: only one run of this name can be active in the working folder. It defaults to all arguments.
         quiet: show only progress, warnings and failures.
 
     Raises:
@@ -269,7 +271,7 @@ def run_workflow(
         return subprocess.call(snakemake_command(project, targets, options, snakefile))
 
     command = snakemake_command(project, targets, ["--quiet", "rules", "progress", "--nolock", *options], snakefile)
-    with _status_folder(name or " ".join(targets)) as folder, catch_signals(_stop_signals()) as signals:
+    with _status_folder(name or " ".join([*targets, *options])) as folder, catch_signals(_stop_signals()) as signals:
         display = JobDisplay(folder, Console(stderr=True), quiet)
         # The workflow's own messages come on standard output. Snakemake's matter only if it fails before any job does.
         errors = folder / "snakemake.log"

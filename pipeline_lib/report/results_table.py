@@ -84,8 +84,8 @@ class Row:
     """Footnotes on being evaluated on other videos than the first row."""
     paper_marks: list[int] = field(default_factory=list)
     """Footnotes on differences from the paper's setup."""
-    chance_marks: list[int] = field(default_factory=list)
-    """The footnote on being no better than guessing."""
+    caveat_marks: list[int] = field(default_factory=list)
+    """Footnotes on being no better than guessing, and on seeds that share a teacher."""
     best: bool = False
 
     @property
@@ -185,7 +185,13 @@ def _table(results: Sequence[Result]) -> Table:
         if num_at_chance:
             scope = "" if num_at_chance == len(result.runs) else f" in {num_at_chance} of {len(result.runs)} runs"
             text = f"At chance{scope}: not significantly better than always guessing the most frequent class (95% CI)."
-            row.chance_marks.append(footnotes.mark(text))
+            row.caveat_marks.append(footnotes.mark(text))
+        for source in result.experiment.shared_sources:
+            text = (
+                f"Several seeds share one run of {source}, so ± and the confidence intervals leave out its variance. "
+                f"For independent runs, set experiments.{source}.seeds to {result.experiment.seeds}."
+            )
+            row.caveat_marks.append(footnotes.mark(text))
         if row.papers:
             row.paper_marks = footnotes.mark_deviations(result, row.papers[0].differs)
         rows.append(row)
@@ -205,7 +211,7 @@ def results_text(report: Report) -> str:
 
 def _table_text(table: Table) -> str:
     rows = table.rows
-    cells = {"experiment": [with_marks(row.result.name, row.marks + row.chance_marks) for row in rows]}
+    cells = {"experiment": [with_marks(row.result.name, row.marks + row.caveat_marks) for row in rows]}
     cells["input"] = [row.modality for row in rows]
     if any(row.result.experiment.init_from for row in rows):
         cells["init_from"] = [(row.result.experiment.init_from or NONE).partition(" (")[0] for row in rows]

@@ -14,13 +14,24 @@ from pipeline_lib.models.io import load_weights
 from pipeline_lib.utils.errors import UserError
 
 
+def _normalized(name: str) -> str:
+    return as_words(name).replace("_", " ")
+
+
 def same_classes(first: Sequence[str], second: Sequence[str]) -> bool:
     """Return True if two class lists match in names and order, ignoring how words are separated."""
+    return list(map(_normalized, first)) == list(map(_normalized, second))
 
-    def normalize(name: str) -> str:
-        return as_words(name).replace("_", " ")
 
-    return list(map(normalize, first)) == list(map(normalize, second))
+def match_classes(classes: Sequence[str], model_classes: Sequence[str]) -> dict[str, int]:
+    """Map each of ``classes`` that a model predicts to the index of its logit, ignoring case and punctuation."""
+
+    def letters(name: str) -> str:
+        return "".join(filter(str.isalnum, name.lower()))
+
+    exact = {name: index for index, name in enumerate(model_classes)}
+    similar = {letters(name): index for name, index in exact.items()}
+    return {name: exact.get(name, similar[letters(name)]) for name in classes if letters(name) in similar}
 
 
 def initialize(network: nn.Module, path: Path, classes: Sequence[str] = ()) -> list[str]:

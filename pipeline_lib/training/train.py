@@ -26,7 +26,13 @@ from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
 from pipeline_lib.artifacts.layout import SPECIFICATION, TRAINING_LOG, WEIGHTS, Layout
 from pipeline_lib.artifacts.ledger import claim
 from pipeline_lib.artifacts.manifest_summary import read_summary
-from pipeline_lib.artifacts.provenance import artifact_digest, companion_digests, distribution_versions, torch_versions
+from pipeline_lib.artifacts.provenance import (
+    artifact_digest,
+    companion_digests,
+    distribution_versions,
+    read_metadata,
+    torch_versions,
+)
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.experiments import RANDOM
 from pipeline_lib.config.inference import InferenceConfig
@@ -38,15 +44,15 @@ from pipeline_lib.data.loading.batches import input_clip, to_model_input
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import INITIALIZATION, generator
 from pipeline_lib.models import batch_norm
-from pipeline_lib.models.base import TwoStreams, VideoNetwork
+from pipeline_lib.models.base import LOGITS, TwoStreams, VideoNetwork
 from pipeline_lib.models.build import autocast, build_network, load_network, to_device
 from pipeline_lib.models.io import load_weights, save_weights
-from pipeline_lib.objectives.base import TrainingObjective, TrainModule
+from pipeline_lib.objectives.base import Outputs, TrainingObjective, TrainModule
 from pipeline_lib.tasks.base import load_task
 from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED, CheckpointPolicy, Checkpoints
 from pipeline_lib.training.collapse import CollapseMonitor, ignores_input
 from pipeline_lib.training.cuda_graphs import trial_pass
-from pipeline_lib.training.initialize import initialize, same_classes, summarize_keys
+from pipeline_lib.training.initialize import initialize, match_classes, same_classes, summarize_keys
 from pipeline_lib.training.inputs import (
     BatchPlan,
     MicroBatches,
@@ -195,10 +201,27 @@ def train(
             return _run_trainer(trainer, objective, stage)
 
         if ranks.is_main:
-            network = first_network(spec, layout, index.classes, ranks)
-            _finish(stage, network, b"", spec, index, {}, {})
+            classes = _pretrained_classes(spec, layout, index.classes)
+            network = first_network(spec, layout, classes, ranks)
+            # Evaluation looks up labels by name, so the weights store the dataset's spelling.
+            for name, logit in match_classes(index.classes, classes).items():
+                classes[logit] = name
+            _finish(stage, network, b"", spec, replace(index, classes=tuple(classes)), {}, {})
         ranks.barrier()
         return 0
+
+
+def _pretrained_classes(spec: TrainingSpec, layout: Layout, classes: Sequence[str]) -> list[str]:
+    """Return the classes of a model that is evaluated without training.
+
+    If the dataset has only some of the pretrained classes, the model keeps its whole classifier. Dropping the other
+    logits would make the task easier, and the accuracy could no longer be compared with the published one.
+    """
+    for path in start_paths(spec, layout).values():
+        pretrained = read_metadata(path).get("config", {}).get("classes") or []
+        if len(match_classes(classes, pretrained)) == len(classes):
+            return list(pretrained)
+    return list(classes)
 
 
 def _build_trainer(
@@ -423,7 +446,7 @@ def first_network(spec: TrainingSpec, layout: Layout, classes: Sequence[str], ra
             raise UserError(
                 f"experiment {spec.experiment}: its recipe trains nothing (`steps: 0`), and {init_from} does "
                 f"not hold the whole network: {summarize_keys(random_keys)} would stay random. A classifier is taken "
-                f"over if its classes are those of {spec.dataset}, in the same order."
+                f"over if it predicts all classes of {spec.dataset}."
             )
     return network
 
@@ -493,17 +516,36 @@ def _keeps_activations(
     return not num_full_ranks
 
 
+class _ClassSubsetTeacher(TrainModule):
+    """A teacher whose logits are restricted to the student's classes, in the student's order."""
+
+    def __init__(self, network: VideoNetwork, indices: Sequence[int]) -> None:
+        super().__init__(network)
+        self.indices: torch.Tensor
+        self.register_buffer("indices", torch.tensor(indices), persistent=False)
+
+    def forward(self, clip: torch.Tensor, names: tuple[str, ...]) -> Outputs:
+        """Return features by endpoint name, with ``logits`` of the shape (B, len(indices))."""
+        outputs = super().forward(clip, names)
+        return {name: x.index_select(1, self.indices) if name == LOGITS else x for name, x in outputs.items()}
+
+
 def _load_teacher(spec: TrainingSpec, layout: Layout, classes: Sequence[str], device: torch.device) -> nn.Module | None:
     """Load the teacher, frozen and in eval mode, if there is one."""
     path = teacher_path(spec, layout)
     if path is None:
         return None
     network, config = load_network(path)
-    if spec.objective.distills_logits and not same_classes(config.classes or (), classes):
-        raise UserError(
-            f"experiment {spec.experiment}: its teacher {path} predicts other classes than the {len(classes)} of "
-            f"{spec.dataset}. Set objective.endpoint to features, or choose a teacher with the same classes."
-        )
+    teacher_classes = config.classes or ()
+    matches = match_classes(classes, teacher_classes)
+    if len(matches) < len(classes):
+        if spec.objective.distills_logits:
+            raise UserError(
+                f"experiment {spec.experiment}: its teacher {path} does not predict all {len(classes)} classes of "
+                f"{spec.dataset}. Choose a teacher that does, or set objective.endpoint to the name of a layer."
+            )
+    elif not same_classes(teacher_classes, classes):
+        return to_device(_ClassSubsetTeacher(network, list(matches.values())), device).eval()
     return to_device(TrainModule(network), device).eval()
 
 

@@ -54,8 +54,7 @@ def make_data(media: Path, folder: Path) -> dict[str, Any]:
         sections[name] = _boxes(clips, folder / name)
     # Some of the few clips are damaged.
     common = {"num_shards": 1, "probe": "headers", "max_failed_fraction": 0.5}
-    whole = {name: common | section for name, section in sections.items()}
-    return whole | {"mini_kinetics200": {"filter": {"largest_classes": 2}}}
+    return {name: common | section for name, section in sections.items()}
 
 
 def _copied(clip: Path, target: Path) -> Path:

@@ -96,7 +96,6 @@ def test_an_orphan_that_finishes_is_not_redone(project: Project) -> None:
     for orphan in orphans:
         orphan.resume()
     wait_for(lambda: not workers(project, "train"))
-    shutil.rmtree(project.folder / ".snakemake" / "locks")
     assert not project.succeed("demo").jobs
     assert (project.folder / TEACHER).read_bytes() == original
 
@@ -105,15 +104,6 @@ def test_an_orphan_that_finishes_is_not_redone(project: Project) -> None:
 def test_a_killed_snakemake_leaves_an_orphan_that_spoils_nothing(project: Project, artifact: str) -> None:
     original = drop(project, artifact)
     orphans = kill_snakemake(project, artifact)
-    if artifact == FRAMES:
-        # Snakemake's lock is the same whatever was made: looked at once, because each start takes seconds.
-        refused = project.run(artifact)
-        assert refused.status != 0
-        assert "unlock" in refused.text
-        command = project.command()
-        subprocess.run([*command[:-1], "--unlock"], cwd=project.folder, check=True, capture_output=True)
-    else:
-        shutil.rmtree(project.folder / ".snakemake" / "locks")
     with project.start(artifact) as second:
         wait_for(lambda: "waiting for process" in project.log(LOGS[artifact]))
         assert not (project.folder / artifact).exists()

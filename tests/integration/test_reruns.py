@@ -388,9 +388,12 @@ def test_a_job_whose_inputs_another_run_replaces_is_not_recorded(project: Projec
         wait_for(lambda: list((project.folder / BASELINE).parent.glob("checkpoints/digest")))
         (worker,) = workers(project, "train")
         worker.suspend()
-        other = ("--config", "set=frame_formats.short64_native.jpeg_quality=50", "--nolock")
+        other = ("--config", "set=frame_formats.short64_native.jpeg_quality=50")
         try:
-            project.succeed(f"{FRAMES}/000.h5", options=other)
+            refused = project.run(f"{FRAMES}/000.h5", options=other)
+            assert refused.status != 0 and "kill -INT" in refused.text
+            # Without `onstart`, as in a workflow that imports this one as a module, nothing refuses the second run.
+            project.succeed(f"{FRAMES}/000.h5", options=(*other, "--no-hooks"))
         finally:
             worker.resume()
         snakemake.communicate(timeout=300)

@@ -23,6 +23,7 @@ from pipeline_lib.data.listing.annotation_files import (
     annotation_paths,
     class_list,
     match_lines,
+    name_classes,
 )
 from pipeline_lib.data.listing.matching import VIDEO_SUFFIXES, FileIndex, files_below, is_hidden, split_suffix
 from pipeline_lib.data.listing.schema import TEST, UNLABELED, LabelNotes, ListedVideo, Listing, subset_columns
@@ -78,6 +79,7 @@ def read_table(dataset: DatasetConfig) -> Listing:
             raise table.missing("label")
         videos += _join_rows(table.parse(partial(parse_row, units=table.units)), notes)
 
+    videos = name_classes(videos, dataset)
     classes.check((label for video in videos for label in video.labels), notes)
     videos = [_with_classes(video, classes, dataset, notes) for video in videos]
     return Listing(videos, all_sources(dataset), class_list(dataset), notes=notes)

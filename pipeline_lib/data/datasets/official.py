@@ -23,12 +23,15 @@ from pipeline_lib.data.listing.annotation_files import (
     annotation_paths,
     class_list,
     finite,
+    is_numbered_list,
     match_lines,
+    name_classes,
     named_sources,
     parse_rows,
     read_lines,
     read_text,
 )
+from pipeline_lib.data.listing.matching import YOUTUBE_ID_LENGTH, video_stem
 from pipeline_lib.data.listing.schema import UNLABELED, ListedVideo, Listing
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
@@ -82,6 +85,19 @@ def _csv_segment(key: str, row: CsvRow) -> ListedVideo:
     return _segment(key, row["youtube_id"], start, end, row["label"], row.get("split", ""))
 
 
+def _numbered_segment(key: str, row: CsvRow) -> ListedVideo:
+    """List a row of PySlowFast or MMAction2, whose file is usually called ``ID_START_END`` or ``ID``."""
+    stem = video_stem(row["path"].rpartition("/")[2])
+    segment = re.fullmatch(r"(.{11})_(\d{6})_(\d{6})", stem)
+    if segment:
+        video = _segment(key, segment[1], float(segment[2]), float(segment[3]), row["label"], "")
+        return video._replace(names=(row["path"], segment[1], stem))
+    # Any other name may be repeated in several class folders.
+    id = stem if len(stem) == YOUTUBE_ID_LENGTH else video_stem(row["path"])
+    labels = _single(row["label"]) if row["label"] else ()
+    return ListedVideo(id, labels, _single(SUBSET_NAMES.get(key, "")), (row["path"], id))
+
+
 def _read_json(path: Path, key: str) -> list[ListedVideo]:
     try:
         videos = []
@@ -101,15 +117,18 @@ def _read_json(path: Path, key: str) -> list[ListedVideo]:
 def read_kinetics(dataset: DatasetConfig) -> Listing:
     """Read the Kinetics annotation files.
 
-    ``annotations`` must have ``train`` and ``validation`` (CSV or JSON) and may have more files. ``annotations.labels``
-    may point to a class list.
+    ``annotations`` must have ``validation``, and ``train`` if anything is trained. Each is an official CSV or JSON
+    file, or a list of PySlowFast or MMAction2. ``annotations.labels`` may point to a class list.
     """
     videos: list[ListedVideo] = []
     for key, path in annotation_paths(dataset).items():
         if path.suffix == ".json":
             videos += _read_json(path, key)
+        elif is_numbered_list(path):
+            videos += parse_rows(path, (), partial(_numbered_segment, key))
         else:
             videos += parse_rows(path, ("label", "youtube_id", "time_start", "time_end"), partial(_csv_segment, key))
+    videos = name_classes(videos, dataset)
     return Listing(_group_by_youtube_id(videos), all_sources(dataset), class_list(dataset), knows_sources=True)
 
 

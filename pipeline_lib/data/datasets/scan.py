@@ -23,7 +23,13 @@ from pipeline_lib.data.labels.recordings import read_recordings
 from pipeline_lib.data.labels.tables import TIME_ROLES, LabelTable
 from pipeline_lib.data.labels.timed_tables import video_beside
 from pipeline_lib.data.labels.times import UNITS_HINT, time_role
-from pipeline_lib.data.listing.annotation_files import SUBSET_ALIASES, csv_rows, read_header, read_listing
+from pipeline_lib.data.listing.annotation_files import (
+    SUBSET_ALIASES,
+    csv_rows,
+    is_numbered_list,
+    read_header,
+    read_listing,
+)
 from pipeline_lib.data.listing.matching import VIDEO_SUFFIXES, FileIndex, is_hidden
 from pipeline_lib.data.listing.schema import TEST, UNLABELED, LabelNotes, ListedVideo
 from pipeline_lib.data.video.durations import probe_duration
@@ -199,6 +205,13 @@ def _lists_videos(path: Path, folder: Path, index: FileIndex, options: _Options)
     return num_found > (0 if belongs else len(names) / 2)
 
 
+def _subset_in_name(path: Path) -> str:
+    """Return the subset that a list is named after, as in ``val.csv`` or ``kinetics400_val_list.txt``, or ""."""
+    words = re.split(r"[\W_]+", path.stem.lower()) if is_numbered_list(path) else [path.stem.lower()]
+    subsets = {SUBSET_ALIASES.get(word, "") for word in words} - {""}
+    return subsets.pop() if len(subsets) == 1 else ""
+
+
 def _find_lists(folder: Path, index: FileIndex, options: _Options) -> dict[str, Path]:
     """Find the CSVs in or next to ``folder`` that list its videos, keyed by subset.
 
@@ -209,6 +222,7 @@ def _find_lists(folder: Path, index: FileIndex, options: _Options) -> dict[str, 
     for parent in [folder] if is_remote(folder) else [folder, folder.parent]:
         try:
             tables = sorted(path for path in parent.iterdir() if re.fullmatch(r"[^.].*\.[ct]sv", path.name))
+            tables += filter(is_numbered_list, sorted(parent.glob("[!.]*.txt")))
         except OSError:
             continue
         if parent != folder and any(class_videos(folder)):
@@ -217,7 +231,7 @@ def _find_lists(folder: Path, index: FileIndex, options: _Options) -> dict[str, 
         if len(matches) == 1:
             return {"train": matches[0]}
         if matches:
-            by_subset = {SUBSET_ALIASES.get(table.stem.lower(), ""): table for table in matches}
+            by_subset = {_subset_in_name(table): table for table in matches}
             if "" in by_subset or len(by_subset) < len(matches):
                 raise UserError(
                     f"{folder}: several CSVs list its videos ({', '.join(map(str, matches))}). Name them train.csv and "

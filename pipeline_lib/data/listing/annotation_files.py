@@ -16,7 +16,7 @@ from typing import Any, TextIO, TypeVar
 from pipeline_lib.artifacts.checksums import digest, file_digest
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.registry import FORMATS
-from pipeline_lib.data.listing.schema import TEST, UNLABELED, Listing
+from pipeline_lib.data.listing.schema import TEST, UNLABELED, ListedVideo, Listing
 from pipeline_lib.data.listing.split import assign_folds, fold_subsets
 from pipeline_lib.data.video.content import printable
 from pipeline_lib.utils.errors import UserError, first_few
@@ -150,8 +150,51 @@ class CsvRow(dict[str, str]):
             raise self.error(f"{column} is {text!r:.200}, not a number.") from None
 
 
+_NUMBERED_LINE = re.compile(
+    rf"(?P<path>\S.*?\.(?:[A-Za-z]\w{{1,3}}|3gp))(?: +-1|(?P<labels>(?: +{WHOLE_NUMBER})+|[,\t] *{WHOLE_NUMBER}))"
+)
+
+
+def is_numbered_list(path: Path) -> bool:
+    """Return whether a file is a video list of PySlowFast or MMAction2, with lines such as ``golf/a.mp4 3``."""
+    try:
+        first = next(filter(None, map(str.strip, csv_lines(path))), "")
+    except (OSError, UserError):
+        return False
+    return first == "path label" or bool(_NUMBERED_LINE.fullmatch(first[:5000]))
+
+
+def _numbered_cells(path: Path) -> Iterator[tuple[int, list[str]]]:
+    """Present a numbered list as a table with the columns ``path`` and ``label``. The class -1 means unlabeled."""
+    yield 0, ["path", "label"]
+    for line, match in match_lines(path, f"path label|{_NUMBERED_LINE.pattern}", "a path and a class number"):
+        if match["path"]:
+            numbers = map(int, re.findall(r"\d+", match["labels"] or ""))
+            yield line, [match["path"], "|".join(map(str, numbers))]
+
+
+def name_classes(videos: Sequence[ListedVideo], dataset: DatasetConfig) -> list[ListedVideo]:
+    """Replace the class numbers of PySlowFast's and MMAction2's lists with names. Other annotations are unchanged.
+
+    The names come from ``annotations.labels``, in which line 1 is class 0. Without that file they come from the videos'
+    folders, provided that each class has a folder name of its own. Otherwise the numbers serve as names.
+    """
+    if not any(map(is_numbered_list, annotation_paths(dataset).values())):
+        return list(videos)
+    names = {str(number): name for number, name in enumerate(class_list(dataset) or ())}
+    if not names:
+        pairs = {(label, Path(video.names[0]).parent.name) for video in videos for label in video.labels}
+        folders = {folder for _, folder in pairs} - SUBSET_ALIASES.keys()
+        if len(pairs) == len(dict(pairs)) == len(folders) > 1:
+            names = dict(pairs)
+    return [video._replace(labels=tuple(names.get(label, label) for label in video.labels)) for video in videos]
+
+
 def read_cells(path: Path, num_skipped: int = 0) -> Iterator[tuple[int, list[str]]]:
     """Yield ``(line number, stripped cells)`` after ``num_skipped`` lines, split at commas, semicolons or tabs."""
+    if not num_skipped and is_numbered_list(path):
+        yield from _numbered_cells(path)
+        return
     try:
         lines = itertools.islice(csv_lines(path), num_skipped, None)
         first = next(lines, "")
@@ -300,6 +343,14 @@ def read_listing(dataset: DatasetConfig) -> Listing:
     read = pkgutil.resolve_name(format.importer or "")
     try:
         listing: Listing = read(dataset)
+    except UserError as error:
+        numbered = list(filter(is_numbered_list, annotation_paths(dataset).values()))
+        if not numbered or dataset.format in ("table", "kinetics"):
+            raise
+        raise UserError(
+            f"{numbered[0]} is a video list of PySlowFast or MMAction2, which the format {dataset.format} cannot read. "
+            f"Set the dataset's `format` to table ({DOCUMENT})."
+        ) from error
     except (OSError, UnicodeDecodeError, csv.Error) as error:
         files = ", ".join(str(path) for path in dataset.annotations.values() if path)
         raise UserError(

@@ -57,6 +57,12 @@ def _prefix(folder: str) -> str:
     return folder if folder.endswith("/") else f"{folder}/"
 
 
+def video_stem(name: str) -> str:
+    """Remove all video suffixes from a name. Downloaders that merge streams leave two, as in ``ID.mp4.mkv``."""
+    stem, suffix = split_suffix(name)
+    return video_stem(stem) if suffix in VIDEO_SUFFIXES else name
+
+
 def _is_folder(entry: _Entry) -> bool:
     """Return ``entry.is_dir()``, or False for a symlink loop."""
     try:
@@ -183,6 +189,11 @@ class FileIndex:
                 self._by_stem[name if folders else split_suffix(name)[0]].append(path)
         self.moved = None if renamed is None else MovedVideos(self.roots[0], self.files(), renamed)
 
+        # Files with several suffixes come last, so that `ID.mp4` is preferred to `ID.mp4.mkv`.
+        for stem in [] if folders else [stem for stem in self._by_stem if "." in stem]:
+            if video_stem(stem) != stem:
+                self._by_stem[video_stem(stem)] += self._by_stem[stem]
+
     def file(self, path: str) -> Path:
         """Return a video's ``Path``. In object storage it has its status from the listing, which saves a request."""
         return self._objects.get(path) or as_path(path)
@@ -231,7 +242,7 @@ class FileIndex:
         if self.folders or suffix not in VIDEO_SUFFIXES:
             stem = name
         folder, _, bare = stem.rpartition("/")
-        candidates = self._by_stem.get(bare, [])
+        candidates = self._by_stem.get(bare) or self._by_stem.get(video_stem(bare), [])
         if folder:
             tail = "/" + folder.strip("/").removeprefix("./")
             candidates = [path for path in candidates if composed(path.rsplit("/", 1)[0]).endswith(tail)]
@@ -261,7 +272,9 @@ class FileIndex:
         """Group the paths by the first 11 characters of their names."""
         paths_by_id = defaultdict(list)
         for stem, paths in self._by_stem.items():
-            paths_by_id[stem[:YOUTUBE_ID_LENGTH]].extend(paths)
+            # A file with several suffixes is indexed twice.
+            if self.folders or video_stem(stem) == stem:
+                paths_by_id[stem[:YOUTUBE_ID_LENGTH]].extend(paths)
         return paths_by_id
 
 
@@ -321,19 +334,22 @@ def apply_filter(
     Args:
         videos: The annotated videos.
         settings: The filter. A YouTube ID in its ``ids`` matches all segments of that video.
-        unusable: IDs that are sampled last if ``prefer_usable`` is set.
+        unusable: IDs that are sampled last if ``prefer_usable`` or ``prefer_present`` is set.
 
     Raises:
         UserError: If the filter asks for classes that the dataset lacks, or leaves no video.
     """
 
     def rank(video: ListedVideo) -> tuple[bool, bytes]:
-        is_last = settings.prefer_usable and video.id in unusable
+        is_last = (settings.prefer_usable or settings.prefer_present) and video.id in unusable
         return is_last, hashlib.sha256(f"{settings.seed}:{video.id}".encode()).digest()
 
     kept = list(videos)
     if settings.ids is not None:
-        ids = {Path(line).stem if line.endswith((".mp4", ".mkv", ".webm")) else line for line in _lines(settings.ids)}
+        ids = {
+            video_stem(Path(line).name) if line.endswith((".mp4", ".mkv", ".webm")) else line
+            for line in _lines(settings.ids)
+        }
         # An exact video ID matches only that video, even if it has the length of a YouTube ID.
         youtube_ids = {id for id in ids if len(id) == YOUTUBE_ID_LENGTH} - {video.id for video in kept}
         kept = [video for video in kept if video.id in ids or video.id[:YOUTUBE_ID_LENGTH] in youtube_ids]
@@ -351,11 +367,6 @@ def apply_filter(
     if settings.largest_classes is not None:
         sizes = Counter(label for video in kept if video.subsets[0] == "train" for label in set(video.labels))
         names = set(sorted(sizes, key=lambda label: (-sizes[label], label))[: settings.largest_classes])
-        if len(names) < settings.largest_classes:
-            raise UserError(
-                f"filter.largest_classes: {settings.largest_classes} classes are wanted, but only {len(names)} have "
-                "training videos."
-            )
         kept = [video for video in kept if names.intersection(video.labels)]
 
     if settings.per_class:

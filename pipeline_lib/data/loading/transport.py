@@ -75,7 +75,7 @@ def _share(tensor: torch.Tensor) -> bool:
 def _warn_of_pipes() -> None:
     logger.warning(
         f"{SHARED_MEMORY} has no space for a batch, so batches go through pipes, which is slower. Increase the "
-        "container's shared memory (docker run --shm-size=8g), or use fewer --num-workers."
+        "container's shared memory (docker run --shm-size=8g), or give the job fewer cores."
     )
 
 
@@ -142,8 +142,9 @@ def _received(batches: Iterator[Any]) -> Iterator[dict[str, torch.Tensor]]:
                     raise
                 reason = str(error).splitlines()[0]
                 raise UserError(
-                    f"a data loader worker died ({reason}), most likely because it ran out of memory. Use fewer "
-                    "workers (--num-workers) or request more memory, and run the same command again to resume."
+                    f"a data loader worker died ({reason}), most likely because it ran out of memory. Give the job "
+                    "more memory, or fewer cores so that it starts fewer workers (`flowdistill train` also takes "
+                    "--num-workers). The same command then resumes."
                 ) from error
 
             if batch is None:

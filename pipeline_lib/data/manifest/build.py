@@ -45,7 +45,14 @@ from pipeline_lib.config.registry import FORMATS
 from pipeline_lib.config.stage_modules import manifest_modules
 from pipeline_lib.data.labels.edits import edit_clips
 from pipeline_lib.data.listing.annotation_files import composed, listed_inputs, read_listing
-from pipeline_lib.data.listing.matching import FileIndex, apply_filter, filter_identity, match, split_suffix
+from pipeline_lib.data.listing.matching import (
+    FileIndex,
+    apply_filter,
+    filter_identity,
+    match,
+    unknown_files,
+    video_stem,
+)
 from pipeline_lib.data.listing.schema import (
     ACCEPTED,
     MISSING,
@@ -69,6 +76,7 @@ from pipeline_lib.data.manifest.checks import (
     manifest_findings,
 )
 from pipeline_lib.data.manifest.data_checks import (
+    UNMATCHED,
     check_fraction,
     count_by_subset,
     findings_text,
@@ -187,7 +195,7 @@ def _part_of_source(video: ListedVideo, probe: Probe) -> ListedVideo:
     """Resolve a file named after its source video, which may be the trimmed segment or the whole source."""
     if video.trim or probe.seconds is None or video.start is None or video.end is None:
         return video
-    is_named_by_source = video.names[1:] == (split_suffix(video.path.rsplit("/", 1)[-1])[0],)
+    is_named_by_source = video.names[1:] == (video_stem(video.path.rsplit("/", 1)[-1]),)
     return video._replace(trim=is_named_by_source and probe.seconds >= video.end - video.start + 2)
 
 
@@ -232,6 +240,42 @@ def _with_paths(videos: Sequence[ListedVideo], dataset: DatasetConfig) -> tuple[
         reason = "" if stored_path == path else "unusable name: it is not UTF-8; rename it"
         matched.append(video._replace(path=stored_path, reason=video.reason or reason))
     return matched, index
+
+
+def _unmatched_findings(listing: Listing, videos: Sequence[ListedVideo], index: FileIndex) -> list[Finding]:
+    """Warn if videos are missing while other files match no row, which suggests a different naming scheme."""
+    missing = [video.names[0] for video in videos if not video.path and not video.reason]
+    if not missing:
+        return []
+    # The files of videos that the filter has dropped do match a row.
+    is_filtered = len(videos) < len(listing.videos)
+    matched = set(match(listing.videos, index) if is_filtered else (video.path for video in videos))
+    files = index.files()
+    if index.folders:
+        matched.update(path.rpartition("/")[0] for path in files)
+    unmatched = [path for path in files if path not in matched]
+    if not unmatched and not index.folders:
+        unmatched = [f"{root}/{name}" for root in index.roots for name in unknown_files(root)]
+    if not unmatched:
+        return []
+
+    found = (
+        f"No file was found for {counted(len(missing), 'listed video')}, such as {printable(missing[0])}, and no row "
+        f"was found for {counted(len(unmatched), 'file')}, such as {printable(unmatched[0])}."
+    )
+    advice = "If these are the same videos, rename the files or correct the annotations."
+    return [Finding(UNMATCHED, "warning", found, 0, "Both are left out.", advice)]
+
+
+def _filter_findings(settings: Filter, columns: Mapping[str, list[Any]]) -> list[Finding]:
+    """Warn if a partial copy of a dataset has fewer classes than the filter asks for."""
+    if settings.largest_classes is None:
+        return []
+    num_classes = len({label for labels in columns["labels"] for label in labels})
+    if num_classes >= settings.largest_classes:
+        return []
+    found = f"filter.largest_classes asks for {settings.largest_classes} classes, but there are only {num_classes}."
+    return [Finding("few_classes", "warning", found, 0, "All of them are used.")]
 
 
 def _with_printable_names(video: ListedVideo) -> ListedVideo:
@@ -383,7 +427,10 @@ def list_videos(name: str, dataset: DatasetConfig) -> tuple[Listing, list[Listed
     if listing.drawn and not dataset.cross_validation:
         # These count by subset, so they wait for the final split.
         settings = settings.model_copy(update={"per_class": {}, "total": {}})
-    return listing, sorted(apply_filter(videos, settings), key=lambda video: video.id)
+    missing = set()
+    if settings.prefer_present:
+        missing = {video.id for video in _with_paths(videos, dataset)[0] if not video.path}
+    return listing, sorted(apply_filter(videos, settings, missing), key=lambda video: video.id)
 
 
 def _group_and_split(
@@ -555,7 +602,9 @@ def build_manifest(
             videos = apply_filter(videos, dataset.filter, reasons.keys())
         accepted = [video for video in videos if video.id not in reasons]
         columns = _columns(videos, probes, reasons, dataset)
-        check_fraction(name, dataset, columns, index.about())
+        unmatched = _unmatched_findings(listing, videos, index)
+        check_fraction(name, dataset, columns, index.about(), unmatched)
+        findings += unmatched + _filter_findings(dataset.filter, columns)
 
         # A manifest is never taken as finished, because the files in the videos' folders may have changed.
         inputs = listed_inputs(listing)
@@ -648,6 +697,7 @@ def build_subset(spec: ManifestSpec, output: Path) -> dict[str, Any]:
         is_checked = all(finding.level != "skipped" for finding in read_findings(parent_folder))
         origin = SplitOrigin(f"The split is that of {dataset.subset_of}.", doubt=doubt, is_checked=is_checked)
         findings = manifest_findings(columns, dataset.num_splits, bool(keyframes), origin) + inherited
+        findings += _filter_findings(dataset.filter, columns)
         summary = {
             "format": parent.format,
             "subset_of": dataset.subset_of,

@@ -16,6 +16,9 @@ from pipeline_lib.data.listing.schema import ACCEPTED, MISSING, REJECTED, Findin
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.text import text_table
 
+UNMATCHED = "unmatched"
+"""The check that reports missing videos together with files that match no row."""
+
 _SETTINGS = {
     "too short": "min_frames",
     "too small": "min_short_side",
@@ -53,7 +56,13 @@ def with_setting(code: str) -> str:
     return f"{code} (set by `{_SETTINGS[code]}`)" if code in _SETTINGS else code
 
 
-def check_fraction(name: str, dataset: DatasetConfig, columns: dict[str, list[Any]], contents: str = "") -> None:
+def check_fraction(
+    name: str,
+    dataset: DatasetConfig,
+    columns: dict[str, list[Any]],
+    contents: str = "",
+    unmatched: Sequence[Finding] = (),
+) -> None:
     """Raise ``UserError`` if too many videos are unusable, or if a whole subset is missing.
 
     Args:
@@ -61,10 +70,16 @@ def check_fraction(name: str, dataset: DatasetConfig, columns: dict[str, list[An
         dataset: Gives the limit, ``max_reject_fraction``.
         columns: The manifest's values by column name.
         contents: What the video folders hold, for the message.
+        unmatched: Findings about files that match no row, for the message.
     """
     total = len(columns["id"])
     accepted = columns["status"].count(ACCEPTED)
-    searched = ", ".join(dataset.videos) or "no folder"
+    searched = ", ".join(dataset.videos) or (
+        f"the folders of {dataset.subset_of}" if dataset.subset_of else "no folder"
+    )
+    # A subset inherits this key and cannot set it.
+    key = f"datasets.{dataset.subset_of or name}.max_reject_fraction"
+    hints = "".join(f"\n{finding.found} {finding.advice}" for finding in unmatched)
     if accepted and dataset.max_reject_fraction < 1:
         # A small subset that is missing would stay below the threshold.
         for subsets in count_by_subset(columns, dataset.num_splits).values():
@@ -72,7 +87,7 @@ def check_fraction(name: str, dataset: DatasetConfig, columns: dict[str, list[An
                 if subset != "none" and not counts[ACCEPTED] and not counts[REJECTED]:
                     raise UserError(
                         f"{name}: no video of the subset `{subset}` was found in {searched}. Is its folder missing, or "
-                        f"its disk not mounted? To continue without it, set datasets.{name}.max_reject_fraction: 1."
+                        f"its disk not mounted? To continue without it, set {key}: 1.{hints}"
                     )
 
     fraction = 1 - accepted / total
@@ -85,9 +100,10 @@ def check_fraction(name: str, dataset: DatasetConfig, columns: dict[str, list[An
     ]
     raise UserError(
         f"{name}: {total - accepted} of {total} listed videos are unusable ({fraction:.0%}; "
-        f"datasets.{name}.max_reject_fraction allows {dataset.max_reject_fraction:.0%}):\n"
+        f"{key} allows {dataset.max_reject_fraction:.0%}):\n"
         + "\n".join(lines)
-        + f"\nLooked in {searched}{contents and f': {contents}'}. docs/manifests.md explains the reasons."
+        + f"\nLooked in {searched}{contents and f': {contents}'}. docs/manifests.md explains the reasons.{hints}"
+        + (f"\nTo work with the {accepted} usable videos, set {key}: 1." if accepted else "")
     )
 
 

@@ -160,8 +160,7 @@ def test_the_largest_classes_are_counted_in_the_training_list_and_ties_go_to_the
             assert {video.labels[0] for video in kept} == expected
             assert {video.subsets[0] for video in kept} == {"train", "validation"}
     assert filter_identity(Filter(largest_classes=3)) != filter_identity(Filter(largest_classes=2))
-    with pytest.raises(UserError, match=r"largest_classes: 5.*4"):
-        apply_filter(videos, Filter(largest_classes=5))
+    assert apply_filter(videos, Filter(largest_classes=5)) == apply_filter(videos, Filter(largest_classes=4))
 
 
 def test_mini_kinetics_by_the_rule_and_by_the_published_ids(tmp_path: Path) -> None:

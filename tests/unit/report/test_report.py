@@ -158,7 +158,7 @@ def test_paper_numbers_are_marked_with_what_differs(tree: Layout) -> None:
     note = "Differs from the paper: random first weights; 2 of 10 listed videos could not be evaluated."
     assert rows["d3d"].paper_marks == [table.footnotes[note]]
     # These tiny models are at chance, which is the first footnote of every table here.
-    assert rows["d3d"].chance_marks == [1]
+    assert rows["d3d"].caveat_marks == [1]
     assert len(rows["baseline"].result.runs) == 2
     assert rows["baseline"].spread(table.columns[0]).startswith("± ")
     assert rows["teacher"].paper_marks == []

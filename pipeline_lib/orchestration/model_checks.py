@@ -1,0 +1,231 @@
+"""Build the models of pending jobs and try them on dummy inputs. ``preflight`` runs this module as a subprocess.
+
+Networks run on PyTorch's meta device, which computes only shapes, so the checks need neither videos nor a GPU.
+"""
+
+import json
+import os
+import re
+import sys
+import traceback
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from pipeline_lib.artifacts.plugin_files import data_files, plugin_root, source_files
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.job_specs import MotionSpec, ProposalsSpec, TrainingSpec
+from pipeline_lib.config.proposals import HubDetector, PersonDetector
+from pipeline_lib.config.registry import CHANNELS, PLUGINS
+from pipeline_lib.models.base import ClipInput, VideoNetwork
+from pipeline_lib.models.build import build_network
+from pipeline_lib.models.pretrained.hub import fetch
+from pipeline_lib.objectives.base import Outputs, TrainingObjective
+from pipeline_lib.orchestration.snapshot import local_plugins
+from pipeline_lib.plugins import load_plugins
+from pipeline_lib.training.train import build_objective
+from pipeline_lib.utils.caches import PACKAGE
+from pipeline_lib.utils.device import choose_device
+from pipeline_lib.utils.errors import UserError
+
+# These errors do not depend on the input. Any other error may be due to the dummy data or to the missing GPU.
+_CERTAIN_ERRORS = (UserError, NameError, FileNotFoundError)
+_BATCH_SIZE = 2
+
+
+class _NotDownloadedError(Exception):
+    """A Hub model is unavailable. A dry run downloads nothing, and a real run reports the reason when it starts."""
+
+
+def check_training(spec: TrainingSpec, protocols: Mapping[str, EvalConfig], num_classes: int | None) -> None:
+    """Check that an experiment's model and teacher accept its clips, and that its loss can be computed.
+
+    Args:
+        spec: The training.
+        protocols: The experiment's evaluation protocols by name.
+        num_classes: The number of classes in the dataset, or None if its manifest has not been built yet.
+
+    Raises:
+        UserError: If the training or one of its evaluations would fail. Plug-ins can raise any other error.
+    """
+    student = _build(spec, num_classes or 2)
+    teacher = _build(spec.teacher, num_classes or 2) if spec.teacher else None
+    problems = [*_clip_problems("the model", student.input, spec), *_protocol_problems(student.input, spec, protocols)]
+    if teacher is not None:
+        problems += _clip_problems("the teacher, which sees the student's clips,", teacher.input, spec)
+    if problems:
+        raise UserError("; ".join(problems) + ".")
+
+    sampling = spec.recipe.sampling
+    try:
+        student.endpoint_shapes(None, sampling.num_frames, sampling.crop)
+    except RuntimeError as error:
+        # Operators that need real values are not a fault of the model, and neither is a guessed number of classes.
+        if num_classes is None or isinstance(error, NotImplementedError) or "meta" in str(error).lower():
+            raise
+        shape = (student.input.channels, sampling.num_frames, sampling.crop, sampling.crop)
+        raise UserError(f"{spec.model.name} fails on clips of the shape (C, T, H, W) = {shape}: {error}") from error
+
+    objective = build_objective(spec)
+    module = objective.attach(student)
+    # An adapter guarantees matching shapes, and the other built-in losses are covered by the configuration checks.
+    is_plain_distillation = spec.objective.name == "distillation" and not hasattr(module, "adapter")
+    if is_plain_distillation or spec.objective.name in PLUGINS["objective"]:
+        _try_loss(objective, student, teacher)
+
+
+def _require_download(name: str) -> None:
+    try:
+        fetch(name)
+    except UserError:
+        raise _NotDownloadedError(f"{name} has not been downloaded") from None
+
+
+def _build(spec: TrainingSpec, num_classes: int) -> VideoNetwork:
+    if spec.model.name == "hub":
+        _require_download(spec.model.options["backbone"])
+    return build_network(spec.model, num_classes, spec.modality)
+
+
+def _clip_problems(subject: str, required: ClipInput, spec: TrainingSpec) -> Iterator[str]:
+    sampling = spec.recipe.sampling
+    changes: dict[str, Any] = {}
+    if required.num_frames not in (None, sampling.num_frames):
+        changes["num_frames"] = required.num_frames
+    if required.side and required.side != sampling.crop:
+        changes["crop"] = required.side
+        # The frames must be at least as large as the crop.
+        for key, sides in (("resize", sampling.resize), ("short_side", sampling.short_side)):
+            if sides and min(sides) < required.side:
+                changes[key] = [round(side * required.side / sampling.crop) for side in sides]
+    if changes:
+        values = ", ".join(f"{key}: {value}" for key, value in changes.items())
+        yield (
+            f"{subject} does not accept clips of {sampling.num_frames} frames and {sampling.crop}×{sampling.crop} "
+            f"pixels, so set `overrides: {{sampling: {{{values}}}}}` in this experiment"
+        )
+
+
+def _protocol_problems(required: ClipInput, spec: TrainingSpec, protocols: Mapping[str, EvalConfig]) -> Iterator[str]:
+    if spec.objective.needs_keyframes:
+        if required.side:
+            yield "detection uses whole frames, so choose a model that accepts any input size"
+        return
+    for name, protocol in protocols.items():
+        has_other_length = protocol.num_clips == "all_frames" or protocol.num_frames not in (None, required.num_frames)
+        if (required.num_frames and has_other_length) or (required.side and protocol.crop not in (None, required.side)):
+            yield f"the model does not accept the clips of the protocol `{name}`, so replace it with `ten_clips`"
+
+
+def _try_loss(objective: TrainingObjective, student: VideoNetwork, teacher: VideoNetwork | None) -> None:
+    """Compute the loss on random tensors that have the shapes of the networks' outputs."""
+    sampling = objective.spec.recipe.sampling
+
+    def forward(network: VideoNetwork, _clip: torch.Tensor, names: Sequence[str]) -> Outputs:
+        shapes = network.endpoint_shapes(names, sampling.num_frames, sampling.crop)
+        return {name: torch.rand(_BATCH_SIZE, *shape, requires_grad=True) for name, shape in shapes.items()}
+
+    batch = {name: torch.zeros(_BATCH_SIZE, dtype=torch.int64) for name in ("labels", "videos", "samples")}
+    batch["flow_scale"] = torch.ones(_BATCH_SIZE, 2)
+    for modality in objective.modalities:
+        batch[modality] = torch.rand(_BATCH_SIZE, CHANNELS[modality], sampling.num_frames, sampling.crop, sampling.crop)
+    try:
+        objective.losses(partial(forward, student), batch, None if teacher is None else partial(forward, teacher))
+    except KeyError as error:
+        if error.args[0] not in CHANNELS:
+            raise
+        raise UserError(
+            f"the loss reads batch[{error}], so pass modalities=[{error}] to register_objective."
+        ) from error
+
+
+def _check(request: Mapping[str, Any]) -> None:
+    section = request["key"].partition(".")[0]
+    if section == "experiments":
+        protocols = {name: EvalConfig.model_validate_json(text) for name, text in request["protocols"].items()}
+        check_training(TrainingSpec.model_validate_json(request["spec"]), protocols, request["num_classes"])
+    elif section == "hardware":
+        try:
+            choose_device("cuda")
+        except UserError as error:
+            raise UserError(str(error).replace("hardware.device: cuda", "this target needs a GPU", 1)) from None
+    elif section == "motions":
+        from pipeline_lib.motion.base import create_method
+
+        motion = MotionSpec.model_validate_json(request["spec"]).motion_kind
+        create_method(motion, torch.device("cpu"), 1)
+    else:
+        from pipeline_lib.tasks.detection.proposals import load_detector
+
+        detector = ProposalsSpec.model_validate_json(request["spec"]).proposals
+        assert isinstance(detector, PersonDetector)
+        if isinstance(detector, HubDetector):
+            _require_download(detector.model)
+        load_detector(detector, "cpu")
+
+
+def _record_reads() -> dict[Path, set[str]]:
+    """Start recording the files that are opened for reading, each with the source files on the call stack."""
+    callers: dict[Path, set[str]] = {}
+
+    def record(event: str, arguments: tuple[Any, ...]) -> None:
+        if event != "open" or isinstance(arguments[0], int) or arguments[2] & (os.O_WRONLY | os.O_RDWR):
+            return
+        path = Path(os.fsdecode(arguments[0])).absolute()
+        if path.suffix not in (".py", ".pyc") and not any(map(path.is_relative_to, (sys.prefix, PACKAGE))):
+            stack = traceback.walk_stack(sys._getframe())
+            callers.setdefault(path, set()).update(frame.f_code.co_filename for frame, _ in stack)
+
+    sys.addaudithook(record)
+    return callers
+
+
+def _untracked_files(callers: Mapping[Path, set[str]], specs: Sequence[Any]) -> Iterator[str]:
+    """Yield an error for each plug-in that has read files in its folder that are neither hashed nor frozen."""
+    for module in local_plugins():
+        root = plugin_root(module).absolute()
+        source = Path(str(sys.modules[module].__file__))
+        sources = {str(root / name) for name in source_files(module)}
+        tracked = {path.resolve() for path in data_files(module, {"specs": specs}).values()}
+        read = {path for path, stack in callers.items() if stack & sources and path.is_relative_to(root)}
+        # Hidden folders and package metadata belong to the libraries that the plug-in imports.
+        read = {path for path in read if not re.search(r"(^|/)\.\w|-info/", path.relative_to(root).as_posix())}
+        untracked = {path.resolve() for path in read if path.is_file()} - tracked
+        if untracked:
+            names = sorted(os.path.relpath(path, source.parent.resolve()) for path in untracked | tracked)
+            yield (
+                f"{source} reads {min(untracked)}, but does not spell out that name, so edits to the file would go "
+                f"unnoticed. Add `DATA_FILES = {json.dumps(names)}` to the plug-in (docs/plugins.md)."
+            )
+
+
+def main() -> None:
+    """Read the plug-ins and requests from standard input, and write the findings to the file named by the argument."""
+    message = json.load(sys.stdin)
+    callers = _record_reads()
+    load_plugins(message["plugins"])
+
+    errors = []
+    warnings = []
+    for request in message["requests"]:
+        try:
+            _check(request)
+        except _NotDownloadedError as error:
+            warnings.append(f"{request['key']} was not checked, because {error}.")
+        except Exception as error:
+            frame = traceback.extract_tb(error.__traceback__)[-1]
+            reason = f"{type(error).__name__}: {error} ({frame.filename}:{frame.lineno})"
+            if isinstance(error, _CERTAIN_ERRORS):
+                errors.append(f"{request['key']}: {error if isinstance(error, UserError) else reason}")
+            elif request.get("num_classes", 0) is not None:
+                warnings.append(f"{request['key']} failed on dummy inputs, so its job may fail too. {reason}")
+
+    errors += _untracked_files(dict(callers), [json.loads(request["spec"]) for request in message["requests"]])
+    Path(sys.argv[1]).write_text(json.dumps({"errors": errors, "warnings": warnings}), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,357 @@
+"""Detect at plan time the errors that a job would otherwise raise hours or days into a run.
+
+``config_loader`` validates the configuration on its own. The checks here also need the machine, the manifests or the
+models, and they cover only the jobs that are about to run.
+"""
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
+from pipeline_lib.artifacts.manifest_summary import ManifestSummary, read_summary
+from pipeline_lib.artifacts.provenance import read_metadata
+from pipeline_lib.config.errors import combine_errors
+from pipeline_lib.config.experiments import IMPORTED, Experiment
+from pipeline_lib.config.proposals import HubDetector, TorchvisionDetector
+from pipeline_lib.config.stage_modules import training_modules
+from pipeline_lib.config_loader.validate import check_experiments
+from pipeline_lib.data.manifest.data_checks import UNMATCHED, read_findings
+from pipeline_lib.models.pretrained.sources import SOURCES
+from pipeline_lib.orchestration.active_runs import active_runs, check_conflicts, workflow_record
+from pipeline_lib.orchestration.pretrained import check_starts
+from pipeline_lib.orchestration.reruns import Reruns
+from pipeline_lib.orchestration.run import Run
+from pipeline_lib.utils.caches import PACKAGE
+from pipeline_lib.utils.errors import UserError, first_few
+from pipeline_lib.utils.gpu import outdated_driver, visible_gpus
+
+# The smallest clips in the papers are those of R(2+1)D: 8 frames of 112×112 pixels, cropped from 128×171.
+_PAPER_CLIP_PIXELS = 8 * 112**2
+_PAPER_SHORT_SIDE = 128
+# Fine-tuning D3D on UCF101 reads about twice this many pixels. The demos and `trial` read far fewer.
+_MAX_PIXELS_ON_CPU = 1e11
+_USE_CPU = "To run on the CPU anyway, set `device: cpu` under `hardware` in your configuration."
+
+
+class _NetworkJob(NamedTuple):
+    """A pending job that runs a network. ``protocol`` is None for a training."""
+
+    run: Run
+    stage: str
+    protocol: str | None
+
+
+class Preflight:
+    """Check the pending jobs of a run. Call ``check`` again whenever a manifest has been built.
+
+    Args:
+        reruns: The requested artifacts and Snakemake's options.
+        log: Prints a warning for the user.
+    """
+
+    def __init__(self, reruns: Reruns, log: Callable[[str], None]) -> None:
+        self.reruns = reruns
+        self.config = reruns.plan.configuration
+        self.layout = reruns.layout
+        self.has_run = False
+        self._log = log
+        self._warnings: set[str] = set()
+        self._checked_models: list[dict[str, Any]] = []
+
+    def check(self) -> None:
+        """Raise one ``UserError`` that lists every problem that the pending jobs are known to have."""
+        names = [name for name, rule in self.reruns.planned_jobs().items() if rule != "restore"]
+        jobs = list(self._network_jobs(names))
+        if self.reruns.flags.is_dry_run or not self.has_run:
+            # A target that is given as a file has not been through these two checks yet.
+            trainings = [job.run for job in jobs if job.protocol is None]
+            experiments = dict.fromkeys(run.experiment for run in trainings)
+            check_experiments(self.config, self.reruns.plan.sources, experiments, compatibility=True)
+            check_starts(trainings)
+            self._check_machine(names, jobs)
+        self.has_run = True
+
+        self.report_unmatched_videos()
+        problems = [problem for job in jobs for problem in self._data_problems(job)]
+        problems += self._model_problems(self._model_requests(names, jobs))
+        if problems:
+            raise combine_errors(problems)
+
+    def report_unmatched_videos(self) -> None:
+        """Warn about each dataset in which listed videos are missing although other files match no row."""
+        for name in self.reruns.closure(self.reruns.requested):
+            if not name.startswith("manifests/") or self.reruns.decide(name).action != "done":
+                continue
+            folder = (self.layout.root / name).parent
+            for finding in read_findings(folder):
+                if finding.check == UNMATCHED:
+                    self._warn(f"{folder.name}: {finding.found} {finding.done} {finding.advice}")
+
+    def _warn(self, message: str) -> None:
+        if message not in self._warnings:
+            self._warnings.add(message)
+            self._log(f"warning: {message}")
+
+    def _refuse_to_start(self, message: str) -> None:
+        """Raise ``UserError``, but only warn in a dry run, which may be planning for another machine or for later."""
+        if not self.reruns.flags.is_dry_run:
+            raise UserError(message)
+        self._warn(message)
+
+    def _network_jobs(self, names: Sequence[str]) -> Iterator[_NetworkJob]:
+        for name in names:
+            folder, *parts = name.split("/")
+            if folder in ("experiments", "evaluations") and isinstance(self.config.experiments[parts[0]], Experiment):
+                run = self.reruns.plan.run(parts[0], *parts[1].split("-"))
+                yield _NetworkJob(run, self.reruns.job(name).stage, parts[2] if folder == "evaluations" else None)
+
+    # The machine
+
+    def _check_machine(self, names: Sequence[str], jobs: Sequence[_NetworkJob]) -> None:
+        others = active_runs(self.layout)
+        try:
+            if others:
+                check_conflicts(workflow_record(self.reruns), others)
+        except UserError as error:
+            self._refuse_to_start(str(error))
+
+        trainings = [job.run for job in jobs if job.protocol is None and job.run.recipe.steps != 0]
+        for run in trainings:
+            self._check_sync_bn(run)
+        if not self.reruns.flags.is_local:
+            return
+
+        hardware = self.config.hardware
+        if trainings and hardware.local_disk and not Path(os.path.expandvars(hardware.local_disk)).is_dir():
+            self._refuse_to_start(
+                f"hardware.local_disk: {hardware.local_disk} is not a folder on this machine. Create the folder, or "
+                "remove the key."
+            )
+        if hardware.device != "cpu":
+            self._check_gpus(names, jobs, trainings)
+
+    def _check_sync_bn(self, run: Run) -> None:
+        """Check that each GPU gets at least one clip of every synchronized BatchNorm batch."""
+        recipe = run.recipe
+        if not recipe.sync_bn or self.config.hardware.device == "cpu":
+            return
+        flags = self.reruns.flags
+        num_gpus = self.config.hardware.gpus_per_training or 1
+        setting = "hardware.gpus_per_training"
+        if flags.profile and not flags.is_local:
+            from pipeline_lib.orchestration.estimate import Limits
+
+            num_gpus = Limits.of_profile(flags.profile).gpus.get(run.trained.stage, 1)
+            setting = f"the rule {run.trained.stage} in {flags.profile}"
+
+        size = recipe.micro_batch_size or recipe.global_batch_size
+        smallest = recipe.global_batch_size % size or size
+        if smallest < num_gpus:
+            raise UserError(
+                f"experiments.{run.experiment}: with sync_bn, a batch of {smallest} clips cannot be split across "
+                f"{num_gpus} GPUs. Use at most {smallest} GPUs for {setting}."
+            )
+
+    def _check_gpus(self, names: Sequence[str], jobs: Sequence[_NetworkJob], trainings: Sequence[Run]) -> None:
+        """Refuse to fall back to the CPU for work of the papers' size."""
+        large_jobs = [job.run.experiment for job in jobs if _clip_pixels(job.run) >= _PAPER_CLIP_PIXELS]
+        flow_jobs = [name for name in names if self.reruns.rule(name) in ("extract_motion", "extract_motion_later")]
+        for name in flow_jobs:
+            if self.config.frame_formats[name.split("/")[2]].short_side >= _PAPER_SHORT_SIDE:
+                large_jobs.append(name.rpartition("/")[0])
+        requires_gpu = self.config.hardware.device == "cuda" and bool(jobs or flow_jobs)
+
+        if visible_gpus():
+            problem = outdated_driver()
+            if problem and (large_jobs or requires_gpu):
+                raise UserError(f"{problem} (docs/cluster.md, Software environments). {_USE_CPU}")
+            if problem:
+                self._warn(f"{problem}. Until then, jobs run on the CPU.")
+            elif large_jobs and not self.reruns.flags.is_dry_run:
+                # Only torch itself can tell whether it was built for this kind of GPU.
+                for problem in self._model_problems([{"key": "hardware.device", "spec": "{}"}]):
+                    raise UserError(problem)
+            return
+
+        too_long = [run.experiment for run in trainings if self._training_pixels(run) > _MAX_PIXELS_ON_CPU]
+        if too_long or requires_gpu:
+            reason = f"{too_long[0]} is too large to train on a CPU" if too_long else "hardware.device is cuda"
+            self._refuse_to_start(
+                f"No GPU was found on this machine, and {reason}. Check that `nvidia-smi` works, or submit the jobs to "
+                f"a cluster with --profile (docs/cluster.md). {_USE_CPU}"
+            )
+
+    def _training_pixels(self, run: Run) -> float:
+        recipe = run.recipe
+        if recipe.epochs is None:
+            return recipe.num_steps * recipe.global_batch_size * _clip_pixels(run)
+        # The manifest may not exist yet, but the number of shards is close to the square root of its size.
+        num_videos = self.config.datasets[run.dataset].shards ** 2
+        return recipe.epochs * num_videos * _clip_pixels(run)
+
+    # The data
+
+    def _summary(self, dataset: str) -> ManifestSummary | None:
+        """Read a dataset's manifest summary, or return None if the manifest has yet to be built."""
+        path = self.layout.summary(dataset)
+        return read_summary(path) if self.reruns.decide(self.reruns.jobs.name(path)).action == "done" else None
+
+    def _data_problems(self, job: _NetworkJob) -> Iterator[str]:
+        run = job.run
+        dataset = self.config.datasets[run.dataset]
+        dataset_key = f"datasets.{dataset.subset_of or run.dataset}"
+        if run.objective.needs_keyframes and dataset.probe == "none" and not dataset.fps:
+            self._refuse_to_start(f"{dataset_key}.probe: detection needs the videos' frame rates. Set it to `headers`.")
+        summary = self._summary(run.dataset)
+        if summary is None:
+            return
+
+        for subsets in self._needed_subsets(job):
+            usable = [split for split in run.trained.splits if _num_videos(summary, split, subsets)]
+            if run.split not in usable:
+                alternative = f", or set experiments.{run.experiment}.splits to {usable}" if usable else ""
+                yield (
+                    f"{run.dataset} has no usable video in the {subsets[0]} subset of split {run.split}. Add such "
+                    f"videos to the annotations and folders of {dataset_key}{alternative}. `flowdistill data check "
+                    f"{self.layout.manifest_folder(run.dataset)}` lists what is missing."
+                )
+
+        if job.protocol is None:
+            yield from self._class_problems(run, summary.classes)
+        elif run.objective.needs_keyframes:
+            unknown = sorted(set(self.config.protocols[job.protocol].eval_classes or ()) - set(summary.classes))
+            if unknown:
+                yield (
+                    f"protocols.{job.protocol}.eval_classes: {run.dataset} does not have the classes "
+                    f"{first_few(unknown)}. Remove them, or set the key to null to evaluate all classes."
+                )
+
+    def _needed_subsets(self, job: _NetworkJob) -> Iterator[Sequence[str]]:
+        """Yield each group of subsets in which a job needs at least one video."""
+        if job.protocol is None:
+            yield job.run.training.subsets
+            if job.run.recipe.val_every:
+                yield ["validation"]
+            return
+        yield [self.config.protocols[job.protocol].subset]
+        if job.stage == "retrieve":
+            yield ["train"]
+
+    def _class_problems(self, run: Run, classes: Sequence[str]) -> Iterator[str]:
+        """Check that a teacher, or a model that is evaluated without training, predicts the dataset's classes."""
+        if run.recipe.steps == 0:
+            key, name, known = "init_from", run.start_in_words, self._predicted_classes(run)
+            remedy = "fine-tune the model with a recipe that has steps"
+        elif run.teacher is not None and run.objective.distills_logits:
+            key, name, known = "teacher", run.teacher.experiment, self._predicted_classes(run.teacher)
+            remedy = f"train a teacher on {run.dataset}"
+        else:
+            return
+        if known is None or set(classes) <= set(known):
+            return
+
+        # This imports torch, which most plans do not need.
+        from pipeline_lib.training.initialize import match_classes
+
+        matches = match_classes(classes, known)
+        unknown = [label for label in classes if label not in matches]
+        if unknown:
+            yield (
+                f"experiments.{run.experiment}.{key}: {name} does not predict these classes of {run.dataset}: "
+                f"{first_few(unknown)}. Its own classes include {first_few(known)}. Use those names in your "
+                f"annotations (for numbered classes, list the names in annotations.labels), or {remedy}."
+            )
+
+    def _predicted_classes(self, run: Run) -> Sequence[str] | None:
+        """Return the classes that a run's model will predict, or None if they are not known yet."""
+        if run.recipe.steps != 0:
+            summary = self._summary(run.dataset)
+            return summary.classes if summary else None
+        if run.init_from is not None:
+            return self._predicted_classes(run.init_from)
+
+        path = self.layout.start(run.first_weights)
+        if path.is_file():
+            return list(read_metadata(path).get("config", {}).get("classes") or ()) or None
+        source = SOURCES.get(run.first_weights.removeprefix(IMPORTED))
+        if source is None or source.torchvision is None:
+            return None
+        from pipeline_lib.models.pretrained.importer import classes
+
+        return classes(source)
+
+    # The models
+
+    def _model_requests(self, names: Sequence[str], jobs: Sequence[_NetworkJob]) -> Iterator[dict[str, Any]]:
+        """Yield a request to ``model_checks`` for each model that the configuration checks know too little about."""
+        for run in {job.run.experiment: job.run for job in jobs}.values():
+            spec = run.training
+            models = [spec.model, spec.teacher.model] if spec.teacher else [spec.model]
+            has_plugins = any(module.startswith(PLUGIN_PREFIX) for module in training_modules(spec))
+            needs_shapes = "none" in (getattr(spec.objective, "adapter", ""), getattr(spec.objective, "decoder", ""))
+            if has_plugins or needs_shapes or any(model.name == "hub" for model in models):
+                protocols = filter(None, [*run.trained.protocols, run.trained.retrieval])
+                summary = self._summary(run.dataset)
+                num_classes = len(summary.classes) if summary else None
+                yield {
+                    "key": f"experiments.{run.experiment}",
+                    "spec": spec.model_dump_json(),
+                    "protocols": {name: self.config.protocols[name].model_dump_json() for name in protocols},
+                    # Only a plug-in can depend on the number, so nothing else is checked again after the manifest.
+                    "num_classes": num_classes if has_plugins else 2,
+                }
+
+        for folder in dict.fromkeys(name.rpartition("/")[0] for name in names):
+            match folder.split("/"):
+                case ["motion", dataset, frames, name] if self.config.motions[name].parsed_parameters.weights_file:
+                    motion = self.reruns.plan.motion(dataset, frames, name)
+                    yield {"key": f"motions.{name}", "spec": motion.model_dump_json()}
+                case ["proposals", dataset, frames, name]:
+                    detector = self.config.proposals[name]
+                    has_own_weights = isinstance(detector, TorchvisionDetector) and detector.weights_file
+                    if has_own_weights or isinstance(detector, HubDetector):
+                        proposals = self.reruns.plan.proposals(dataset, frames, name)
+                        yield {"key": f"proposals.{name}", "spec": proposals.model_dump_json()}
+
+    def _model_problems(self, requests: Iterable[dict[str, Any]]) -> list[str]:
+        """Run ``model_checks`` in a subprocess, so that Snakemake does not hold the models in memory for days."""
+        requests = [request for request in requests if request not in self._checked_models]
+        if not requests:
+            return []
+        self._checked_models += requests
+
+        search_path = os.pathsep.join(filter(None, [str(PACKAGE.parent), os.environ.get("PYTHONPATH")]))
+        variables = os.environ | {"PYTHONPATH": search_path, "PYTHONSAFEPATH": "1"}
+        if self.reruns.flags.is_dry_run:
+            variables["HF_HUB_OFFLINE"] = "1"
+        with tempfile.TemporaryDirectory() as folder:
+            result = Path(folder, "problems.json")
+            command = [sys.executable, "-m", "pipeline_lib.orchestration.model_checks", str(result)]
+            message = json.dumps({"plugins": self.config.plugins, "requests": requests})
+            process = subprocess.run(command, input=message, env=variables, capture_output=True, text=True, check=False)
+            if not result.is_file():
+                # A login node may have too little memory, or lack a library that the jobs' environment has.
+                reason = process.stderr.strip().rpartition("\n")[2] or f"exit status {process.returncode}"
+                self._warn(f"The models could not be checked in advance on this machine ({reason}).")
+                return []
+            findings = json.loads(result.read_bytes())
+
+        for warning in findings["warnings"]:
+            self._warn(warning)
+        return list(findings["errors"])
+
+
+def _clip_pixels(run: Run) -> int:
+    sampling = run.recipe.sampling
+    return sampling.num_frames * sampling.crop**2
+
+
+def _num_videos(summary: ManifestSummary, split: int, subsets: Sequence[str]) -> int:
+    counts = summary.subsets.get(f"subset_{split}", {})
+    return sum(counts[subset]["accepted"] for subset in subsets if subset in counts)

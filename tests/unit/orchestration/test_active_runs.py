@@ -1,0 +1,83 @@
+"""Runs that share an output root: conflicts are refused, `gc` keeps what is in use, and dead runs count for nothing."""
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import nullcontext
+from dataclasses import asdict, replace
+from pathlib import Path
+
+import pytest
+
+from pipeline_lib.__main__ import main
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.orchestration.active_runs import RunRecord, active_runs, registered, workflow_record
+from pipeline_lib.orchestration.flags import Flags
+from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.orchestration.reruns import Reruns
+from pipeline_lib.utils.errors import UserError
+
+Planner = Callable[..., RunRecord]
+
+
+@pytest.fixture
+def planned(repository: Path, tmp_path: Path) -> Planner:
+    def record(experiment: str, *settings: str, forced: tuple[str, ...] = ()) -> RunRecord:
+        plan = load_plan(repository, [], {"output": str(tmp_path)}, settings, [experiment])
+        reruns = Reruns(plan, Flags(forced=frozenset(forced)))
+        reruns.request([plan.run(experiment).weights])
+        return workflow_record(reruns)
+
+    return record
+
+
+def test_only_conflicting_runs_are_refused(planned: Planner, tmp_path: Path) -> None:
+    layout = Layout(tmp_path)
+    edited = planned("teacher_demo", "recipes.demo_flow.schedule.lr=0.123")
+    cases = [
+        (edited, rf"(?s)0\.123.*kill -INT {os.getpid()}"),
+        (planned("d3d_demo"), "teacher_demo"),
+        (planned("baseline_demo", "frame_formats.short64_native.jpeg_quality=50"), "jpeg_quality"),
+        (planned("baseline_demo", forced=("extract_frames",)), "frames/synthetic"),
+        (planned("baseline_demo", "recipes.demo_flow.schedule.lr=0.123"), None),
+    ]
+    with registered(layout, planned("teacher_demo")):
+        for record, message in cases:
+            with pytest.raises(UserError, match=message) if message else nullcontext(), registered(layout, record):
+                assert len(active_runs(layout)) == 2
+    with registered(layout, edited):
+        assert len(list(layout.active_runs().glob("*.json"))) == 1
+
+
+def test_a_run_is_active_while_its_process_its_job_or_its_heartbeat_lasts(tmp_path: Path) -> None:
+    layout = Layout(tmp_path)
+    layout.active_runs().mkdir(parents=True)
+    path = layout.active_runs() / "test.json"
+    wait = [sys.executable, "-c", "import sys; sys.stdin.read()"]
+    with subprocess.Popen([*wait, "job", f"run-{tmp_path}"], stdin=subprocess.PIPE) as job:
+        with subprocess.Popen(wait, stdin=subprocess.PIPE) as snakemake:
+            record = RunRecord(str(tmp_path), {}, {}, [], [], pid=snakemake.pid)
+            path.write_text(json.dumps(asdict(record)))
+            assert f"kill -INT {snakemake.pid}" in active_runs(layout)[0].describe()
+        assert f"kill {job.pid}" in active_runs(layout)[0].describe()
+    assert not active_runs(layout)
+
+    path.write_text(json.dumps(asdict(replace(record, host="another-login-node"))))
+    assert active_runs(layout)
+    os.utime(path, (0, 0))
+    assert not active_runs(layout)
+
+
+def test_gc_keeps_what_an_active_run_uses(planned: Planner, repository: Path, tmp_path: Path) -> None:
+    used = [tmp_path / "experiments/renamed/1-0/checkpoints", tmp_path / "frames/synthetic/short64_native"]
+    unused = [tmp_path / "experiments/abandoned/1-0", tmp_path / "frames/shapes/short48_native"]
+    for folder in used + unused:
+        folder.mkdir(parents=True)
+    (tmp_path / "my.yaml").write_text(f"output: {tmp_path}")
+    command = ["gc", "--project", str(repository), "--configfile", str(tmp_path / "my.yaml"), "--yes"]
+
+    with registered(Layout(tmp_path), planned("renamed", "experiments.renamed={extends: baseline_demo}")):
+        assert main(command) == main([*command, "--intermediates"]) == 0
+    assert all(map(Path.exists, used)) and not any(map(Path.exists, unused))
