@@ -253,7 +253,7 @@ class Backbone(nn.Module):
                     output_loading_info=True,
                     dtype=torch.float32,
                 )
-        except (OSError, ValueError, KeyError, RuntimeError) as error:
+        except (OSError, ValueError, KeyError, TypeError, RuntimeError) as error:
             reason = str(error).partition("\n")[0][:300]
             raise UserError(f"{name} is not a timm or transformers vision model with safetensors: {reason}") from error
         # Classification checkpoints have no pooler, and it is not used here.

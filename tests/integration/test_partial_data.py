@@ -42,7 +42,7 @@ def partial_config(experiments: list[str], media: Path, output: Path) -> dict[st
 
     # Kinetics has three training videos and one validation video.
     (data / "kinetics").mkdir()
-    for pattern, count in (("train/aBsEiLiNg01*", 2), ("train/pAnCaKe*", 1), ("val/*AirDrum*", 1)):
+    for pattern, count in (("train/aBsEiLiNg01*", 2), ("train/pAnCaKe*", 1), ("val/*/*AirDrum*", 1)):
         for path in sorted(media.glob(f"kinetics_sample/videos/{pattern}"))[:count]:
             shutil.copy(path, data / "kinetics")
     # UCF101 has its complete official lists, and one video in the test set of each split.

@@ -1,9 +1,11 @@
 """The cluster profile on a real SLURM: the stages, two tasks of one training, jobs that end before their work does."""
 
+import os
 import re
 import shutil
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -18,6 +20,8 @@ from many_videos import PREDICT, check_rows, make_videos
 from safetensors.torch import load_file
 from small_project import Project, Run, wait_for
 
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.orchestration.active_runs import active_runs
 from pipeline_lib.orchestration.doctor import Doctor
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.training.checkpoints import Checkpoints
@@ -299,3 +303,85 @@ def test_doctor_checks_collectives_on_the_nodes_of_the_profile(
     monkeypatch.chdir(project.folder)
     monkeypatch.setenv("PROCESSES_PER_TASK", "1")
     assert "2 node" in Doctor(load_plan(project.folder), 0, Path("profiles/site")).collectives()
+
+
+@pytest.fixture
+def preempting_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Start a second SLURM, which is found through ``SLURM_CONF`` and cancels the jobs that `owner` preempts."""
+    standard = Path("/etc/slurm/slurm.conf")
+    if os.getuid() != 0 or not standard.is_file() or "tests/slurm/start.sh" not in standard.read_text():
+        pytest.skip("needs root and the configuration of tests/slurm/start.sh")
+
+    # The paths of SLURM's sockets must be short.
+    with tempfile.TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True) as folder:
+        shutil.copytree(standard.parent, folder, dirs_exist_ok=True)
+        text = re.sub("=(/var/spool/pipeline_slurm|/var/log/slurm|/run)/", f"={folder}/", standard.read_text())
+        text = re.sub(r"NodeName=(?!pipeline1 ).*\n", "", text).replace("Port=17001", "Port=17101")
+        text += "SlurmctldPort=17100\nPreemptType=preempt/partition_prio\nPreemptMode=CANCEL\n"
+        Path(folder, "slurm.conf").write_text(text + "PartitionName=owner Nodes=ALL PriorityTier=10\n")
+        monkeypatch.setenv("SLURM_CONF", f"{folder}/slurm.conf")
+        daemons = [subprocess.Popen(words) for words in (["slurmctld", "-Dc"], ["slurmd", "-DN", "pipeline1"])]
+        try:
+            wait_for(lambda: time.sleep(1) or slurm.answers())
+            yield
+        finally:
+            subprocess.run(["scancel", "--partition=main"], check=False)
+            time.sleep(2)
+            for daemon in daemons:
+                daemon.terminate()
+                daemon.wait()
+
+
+PLUGIN = """
+import time
+from pathlib import Path
+from flowdistill import register_objective
+
+@register_objective("weighted")
+def weighted(batch, student):
+    weight = float(Path(__file__).with_name("weight.txt").read_text())
+    print(f"weight={weight}", flush=True)
+    time.sleep(1)
+    return weight * student(batch)["logits"].square().mean()
+"""
+
+
+@pytest.mark.usefixtures("preempting_cluster")
+@pytest.mark.timeout(1800)
+def test_a_training_survives_preemption_an_edit_a_second_run_and_gc(
+    sources: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    project = sources.copy(tmp_path / "project")
+    (project.folder / "lab.py").write_text(PLUGIN)
+    (project.folder / "weight.txt").write_text("1")
+    project.edit("small.yaml", "targets:", "plugins: [lab.py]\nhardware: {local_disk: $SLURM_TMPDIR}\ntargets:")
+    project.edit("small.yaml", "features: []", "features: [], objective: {name: weighted}, overrides: {steps: 9999}")
+    (tmp_path / "disk").mkdir()
+    monkeypatch.setenv("SLURM_TMPDIR", str(tmp_path / "disk"))
+    slurm.site_profile(project, retries=1)
+    project.succeed("baseline_demo/frames")
+
+    def log() -> str:
+        return project.log("train", "baseline_demo", "1-0")
+
+    with slurm.start(project, WEIGHTS) as first:
+        wait_for(lambda: time.sleep(0.5) or log().count("weight=") > 3 or first.poll() is not None, 600)
+        assert first.poll() is None, slurm.finish(first).text
+        assert str(tmp_path / "disk") in log()
+
+        (project.folder / "weight.txt").write_text("2")
+        second = slurm.finish(slurm.start(project, WEIGHTS))
+        assert second.status != 0 and not slurm.job_ids(second.text), second.text
+        assert "weight.txt" in second.text and f"kill -INT {first.pid}" in second.text
+        subprocess.run(project.cli("gc", "--intermediates", "--yes"), cwd=project.folder, check=True)
+
+        subprocess.run(["sbatch", "-p", "owner", "--exclusive", "-o", "/dev/null", "--wrap", "true"], check=True)
+        wait_for(lambda: time.sleep(0.5) or (resumed(project) and "weight=" in log()) or first.poll() is not None, 600)
+        assert resumed(project) and "weight=1.0" in log() and "weight=2.0" not in log()
+        first.kill()
+
+    # The job outlives Snakemake, and counts as an active run until it is canceled as the message says.
+    (orphaned,) = active_runs(Layout(project.output))
+    (remedy,) = re.findall("`(scancel .*)`", orphaned.describe())
+    subprocess.run(remedy.split(), check=True)
+    wait_for(lambda: time.sleep(0.5) or not active_runs(Layout(project.output)))

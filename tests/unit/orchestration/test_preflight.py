@@ -1,5 +1,6 @@
 """Errors that can be known in advance stop a run before its jobs start, and their remedies work."""
 
+import json
 import re
 import subprocess
 import sys
@@ -9,6 +10,7 @@ from typing import Any
 import pytest
 import timm
 import yaml
+from safetensors.torch import save_file
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.orchestration import preflight
@@ -80,7 +82,11 @@ def test_seeds_that_share_a_teacher_are_reported() -> None:
 
 @pytest.mark.slow
 def test_a_hub_student_is_told_which_clips_to_sample(tmp_path: Path) -> None:
-    timm.models.save_for_hf(timm.create_model("test_resnet"), tmp_path / "backbone", safe_serialization=True)
+    model = timm.create_model("test_resnet")
+    config = {"architecture": "test_resnet", "num_classes": 1000, "pretrained_cfg": model.pretrained_cfg}
+    (tmp_path / "backbone").mkdir()
+    (tmp_path / "backbone/config.json").write_text(json.dumps(config))
+    save_file(model.state_dict(), tmp_path / "backbone/model.safetensors")
     student = {
         "extends": "d3d_demo",
         "model": {"name": "hub", "options": {"backbone": str(tmp_path / "backbone")}},
