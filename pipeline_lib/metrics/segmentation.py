@@ -39,6 +39,21 @@ def segments(labels: np.ndarray) -> np.ndarray:
     return np.column_stack([starts, ends, classes])[np.lexsort((classes, starts))]
 
 
+def _intersecting_pairs(predicted: np.ndarray, truth: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return the indices into ``predicted`` and ``truth`` of all intersecting segments of the same class."""
+    # Laying the classes end to end makes the true segments disjoint, so that binary search applies.
+    length = max(predicted[:, 1].max(initial=0), truth[:, 1].max(initial=0))
+    order = np.lexsort((truth[:, 0], truth[:, 2]))
+    true_starts, true_ends = truth[order, :2].T + length * truth[order, 2]
+    starts, ends = predicted[:, :2].T + length * predicted[:, 2]
+
+    first = np.searchsorted(true_ends, starts, side="right")
+    counts = np.searchsorted(true_starts, ends) - first
+    rows = np.repeat(np.arange(len(predicted)), counts)
+    ranks = np.arange(len(rows)) - np.searchsorted(rows, rows)
+    return rows, order[first[rows] + ranks]
+
+
 def match_segments(predicted: np.ndarray, truth: np.ndarray, overlap: float) -> Matches:
     """Match each predicted segment to the true one of its class with the highest IoU.
 
@@ -49,16 +64,22 @@ def match_segments(predicted: np.ndarray, truth: np.ndarray, overlap: float) -> 
     """
     is_correct = np.zeros(len(predicted), bool)
     is_found = np.zeros(len(truth), bool)
-    for row, (start, end, label) in enumerate(predicted if len(truth) else ()):
-        intersection = np.minimum(end, truth[:, 1]) - np.maximum(start, truth[:, 0])
-        union = np.maximum(end, truth[:, 1]) - np.minimum(start, truth[:, 0])
-        ious = intersection / union * (truth[:, 2] == label)
-        best = ious.argmax()
-        if overlap == 0:
-            is_correct[row] = ious[best] > 0
-            is_found |= ious > 0
-        elif ious[best] >= overlap and not is_found[best]:
-            is_correct[row] = is_found[best] = True
+    rows, partners = _intersecting_pairs(predicted, truth)
+
+    if overlap > 0:
+        starts = np.stack([predicted[rows, 0], truth[partners, 0]])
+        ends = np.stack([predicted[rows, 1], truth[partners, 1]])
+        ious = (ends.min(axis=0) - starts.max(axis=0)) / (ends.max(axis=0) - starts.min(axis=0))
+
+        # Each prediction claims its best partner, and the earliest claim on a true segment wins.
+        order = np.lexsort((-ious, rows))
+        claims = order[np.unique(rows[order], return_index=True)[1]]
+        claims = claims[ious[claims] >= overlap]
+        winners = claims[np.unique(partners[claims], return_index=True)[1]]
+        rows, partners = rows[winners], partners[winners]
+
+    is_correct[rows] = True
+    is_found[partners] = True
     return Matches(is_correct, is_found)
 
 
