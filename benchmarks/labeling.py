@@ -27,7 +27,8 @@ from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.fit.clips import LabeledVideos, predict_held_out
 from pipeline_lib.fit.cross_validation import cross_validate
 from pipeline_lib.fit.run import open_run
-from pipeline_lib.fit.timelines import Steps, choose_decoder, split_steps
+from pipeline_lib.fit.timelines import Steps, split_steps
+from pipeline_lib.fit.timelines import predict_held_out as predict_timelines
 from pipeline_lib.inference.timeline import Timeline
 from pipeline_lib.metrics.segmentation import segmental_f1
 from pipeline_lib.review.recordings import rank_spans
@@ -121,20 +122,8 @@ class Coding:
         ids = self.ids(shown)
         is_predicted = np.isin(steps.targets.ids, ids)[steps.targets.videos] & ~train
         split = steps.split(train, is_predicted, self.spec.class_weights)
-        model = cross_validate(steps.targets, [split], self.store)[split]
-        decoder = choose_decoder(steps, model, self.store.specs.values())
-
-        probabilities = np.zeros((len(train), len(steps.classes)))
-        for rows in steps.runs(is_predicted):
-            probabilities[rows] = decoder.decode(model, rows, steps.is_observed[rows])
-        timelines = {}
-        for id in ids:
-            own = probabilities[steps.rows[id]]
-            start = steps.timings[id].start
-            timelines[id] = Timeline(
-                id, steps.classes, own, np.zeros(len(own), bool), steps.fps, start, steps.multi_label
-            )
-        return timelines
+        timelines = predict_timelines(steps, [split], self.store).timelines
+        return {id: timelines[id] for id in ids}
 
     def choose(self, pool: np.ndarray) -> np.ndarray:
         """Return the steps of a mask that the user codes by following the page."""

@@ -22,9 +22,13 @@ MOTION_WEIGHTS = PACKAGE / "models" / "motion_encoder.safetensors"
 BUILTIN_ENCODERS = {
     "activity": "pipeline_lib.encoders.activity:ActivityEncoder",
     "appearance": "pipeline_lib.encoders.appearance:AppearanceEncoder",
+    "change": "pipeline_lib.encoders.change:ChangeEncoder",
     "motion": "pipeline_lib.encoders.motion:MotionEncoder",
+    "scene": "pipeline_lib.encoders.scene:SceneEncoder",
 }
 """The class of each encoder. They are imported by name, because planning must not import torch."""
+CHANGED_PIXELS = "change.counts"
+"""The name of the features that ``fit.thresholds`` is applied to."""
 BACKBONE_ALIASES = {
     "none": None,
     "vjepa2": "facebook/vjepa2-vitl-fpc16-256-ssv2@4aa02df83918538fc21cfaf576382fa20e489a80",
@@ -55,7 +59,7 @@ def encoder_names(plugin_encoders: list[str], backbone: str | None, window: floa
     """List the built-in and plug-in encoders of a run. ``window`` is None for clips."""
     names = ["motion", *plugin_encoders]
     if window:
-        names.append("activity")
+        names += ["activity", "change", "scene"]
     if backbone:
         names.append("appearance")
     return sorted(set(names))
@@ -71,8 +75,10 @@ class EncoderOptions(Section):
 
 
 class HeadOptions(Section):
-    """How ``fit`` uses one output of a :class:`flowdistill.FrozenEncoder`. Each gets a ridge regression."""
+    """How ``fit`` uses one output of a :class:`flowdistill.FrozenEncoder`."""
 
+    ridge: bool = True
+    """Train a ridge regression on this output. Turn it off for an output that only flags unfamiliar video."""
     standardize: bool = True
     """Give each dimension the same variance. That suits the features of a network, but not Fisher vectors."""
     random_features: bool = False
@@ -80,7 +86,11 @@ class HeadOptions(Section):
     logistic: bool = False
     """Also fit a softmax regression, if the samples are a few thousand clips or less, with one label each."""
     familiarity: bool = False
-    """Flag videos whose features are far from those of all training videos as unfamiliar."""
+    """Flag a video as unfamiliar if its cosine similarity to all training videos is low. This suits embeddings, and
+    applies only if the model uses the encoder to classify."""
+    tolerance: float | None = None
+    """Flag a video as unfamiliar if its Euclidean distance from all training videos exceeds this value, or up to twice
+    this value if the training videos are diverse. This suits cheap measurements, since the encoder then always runs."""
     auxiliary: bool = False
     """In recordings, drop the encoder if the others find events as well without it. That suits indirect evidence."""
 
@@ -227,7 +237,7 @@ class FusedConfig(Section):
     frame_format: FrameFormat
     encoders: dict[str, EncoderRecord]
     features: tuple[FeatureSpec, ...]
-    """The features that have a head. Those that did not help are absent."""
+    """The features that the model classifies with. Features that did not help are left out."""
     familiarity: tuple[FeatureSpec, ...] = ()
     """The features that are compared with those of the training videos."""
     backbone: str | None = None
@@ -258,7 +268,7 @@ class FusedConfig(Section):
     @property
     def views(self) -> tuple[str, ...]:
         """The names of the model's inputs."""
-        return tuple(dict.fromkeys(feature.view for feature in self.features))
+        return tuple(dict.fromkeys(feature.view for feature in (*self.features, *self.familiarity)))
 
     @property
     def encoder_options(self) -> EncoderOptions:

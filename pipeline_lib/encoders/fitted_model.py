@@ -8,6 +8,7 @@ that ``fit.targets`` explains.
 - ``NAME.references`` and ``NAME.threshold`` for ``Familiarity``.
 - ``encoders.ENCODER.…``: the encoders that are saved with the model.
 - ``hmm.…``: the arguments of ``hmm.decode``, for a model of events.
+- ``thresholds.weight``, ``thresholds.bias`` and ``thresholds.shares``, if the model uses thresholds on changed pixels.
 """
 
 import logging
@@ -19,8 +20,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from pipeline_lib.config.fit import BUILTIN_ENCODERS, FusedConfig
-from pipeline_lib.data.video.views import View
+from pipeline_lib.config.fit import BUILTIN_ENCODERS, CHANGED_PIXELS, FusedConfig, HeadOptions
+from pipeline_lib.data.video.views import PAIRS_PER_STEP, View
 from pipeline_lib.encoders.base import Encoders, encoder_class, encoder_code, encoder_identity, plugin_source
 from pipeline_lib.utils.errors import UserError
 
@@ -41,20 +42,25 @@ class Familiarity(nn.Module):
     """Compares features with those of training videos, as in nearest-neighbor outlier detection (Sun et al. 2022).
 
     Args:
-        references: Features (M, D) of unit length.
-        threshold: A scalar: the cosine to the nearest reference that nearly all held-out videos reach.
+        references: The features (M, D) of training samples. For cosine similarity they have unit length.
+        threshold: A scalar, the lowest similarity to the nearest reference that is still familiar.
+        options: If these set a ``tolerance``, the similarity is the negative Euclidean distance instead of the cosine.
     """
 
     references: Tensor
     threshold: Tensor
 
-    def __init__(self, references: Tensor, threshold: Tensor) -> None:
+    def __init__(self, references: Tensor, threshold: Tensor, options: HeadOptions) -> None:
         super().__init__()
+        self.is_euclidean = bool(options.tolerance)
         self.register_buffer("references", references.float())
         self.register_buffer("threshold", threshold)
 
     def forward(self, features: Tensor) -> Tensor:
-        """Map features (…, D) to the cosine to the nearest reference minus the threshold. Negative is unfamiliar."""
+        """Map features (…, D) to their highest similarity minus the threshold. Negative values are unfamiliar."""
+        if self.is_euclidean:
+            nearest = (self.references.square().sum(dim=-1) - 2 * features @ self.references.T).amin(dim=-1)
+            return -(nearest + features.square().sum(dim=-1)).clamp(min=0).sqrt() - self.threshold
         return (F.normalize(features, dim=-1) @ self.references.T).amax(dim=-1) - self.threshold
 
 
@@ -78,36 +84,43 @@ class FusedHeads(nn.Module):
 
     Attributes:
         inputs: The features that ``forward`` takes, by name and in its order.
+        outputs: The names of the tensors that ``forward`` returns.
     """
 
     bias: Tensor
+    threshold_weight: Tensor
+    threshold_bias: Tensor
 
     def __init__(self, config: FusedConfig, tensors: Mapping[str, Tensor]) -> None:
         super().__init__()
         self.config = config
         self.inputs = {feature.name: feature for feature in (*config.features, *config.familiarity)}
+        self.outputs = ["scores", "familiarity", *(["threshold_logits"] if config.finds_events else [])]
         self.register_buffer("bias", tensors["bias"])
+        self.register_buffer("threshold_weight", tensors.get("thresholds.weight"))
+        self.register_buffer("threshold_bias", tensors.get("thresholds.bias"))
 
         self.heads = nn.ModuleList()
-        for feature in config.features:
+        self._head_features = [feature for feature in config.features if feature.head.ridge]
+        for feature in self._head_features:
             self.heads.append(_Head(tensors[f"{feature.name}.weight"], tensors.get(f"{feature.name}.frequencies")))
 
         self.familiarities = nn.ModuleList()
         for feature in config.familiarity:
             references = tensors[f"{feature.name}.references"]
-            self.familiarities.append(Familiarity(references, tensors[f"{feature.name}.threshold"]))
+            self.familiarities.append(Familiarity(references, tensors[f"{feature.name}.threshold"], feature.head))
         self.eval()
 
-    def forward(self, *inputs: Tensor) -> tuple[Tensor, Tensor]:
+    def forward(self, *inputs: Tensor) -> tuple[Tensor, ...]:
         """Classify float32 features (D,).
 
         Returns:
             The probabilities (num_classes,) of a clip, or the scores (O, G, S) of a window for ``hmm.decode``; and the
-            lowest ``Familiarity``, a scalar.
+            lowest ``Familiarity``, a scalar. A model of events also returns the threshold logits for ``hmm.refine``.
         """
         features = dict(zip(self.inputs, inputs, strict=True))
         scores = self.bias
-        for feature, head in zip(self.config.features, self.heads, strict=True):
+        for feature, head in zip(self._head_features, self.heads, strict=True):
             scores = scores + head(features[feature.name]).view(self.bias.shape)
 
         margin = torch.ones(())
@@ -115,14 +128,19 @@ class FusedHeads(nn.Module):
             margin = torch.minimum(margin, familiarity(features[feature.name]))
 
         if self.config.finds_events:
-            return scores, margin
+            return scores, margin, self._threshold_logits(features)
         probabilities = scores[0].softmax(dim=1)
         return probabilities[:, 1] if self.config.multi_label else probabilities[0], margin
 
+    def _threshold_logits(self, features: Mapping[str, Tensor]) -> Tensor:
+        if CHANGED_PIXELS not in features:
+            return torch.zeros(PAIRS_PER_STEP, len(self.config.classes) - 1)
+        return features[CHANGED_PIXELS].view(PAIRS_PER_STEP, -1) @ self.threshold_weight + self.threshold_bias
+
     def classify(self, features: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:
-        """Return ``forward`` of stored features (D,) by name, as the arrays ``scores`` and ``familiarity``."""
-        scores, familiarity = self(*(torch.from_numpy(features[name]).float() for name in self.inputs))
-        return {"scores": scores.numpy(), "familiarity": familiarity.numpy()}
+        """Apply ``forward`` to stored features (D,) by name, and return an array for each name in ``outputs``."""
+        outputs = self(*(torch.from_numpy(features[name]).float() for name in self.inputs))
+        return {name: values.numpy() for name, values in zip(self.outputs, outputs, strict=True)}
 
 
 class FusedModel:
@@ -137,6 +155,7 @@ class FusedModel:
     Attributes:
         heads: Its ``FusedHeads``.
         hmm: The keyword arguments of ``hmm.decode``. Empty for a model of clips.
+        threshold_shares: The ``shares`` of ``hmm.refine``.
 
     Raises:
         UserError: If an encoder is not registered, or is not the one that the model was trained with.
@@ -149,6 +168,7 @@ class FusedModel:
         self.device = device
         self.heads = FusedHeads(config, tensors)
         self.hmm = {name: values.numpy() for name, values in _with_prefix(tensors, "hmm.").items()}
+        self.threshold_shares = tensors.get("thresholds.shares", torch.zeros(len(config.classes) - 1)).numpy()
         self._states = _with_prefix(tensors, "encoders.")
         self._options = config.encoder_options.model_copy(update={"backbone": backbone})
 
@@ -180,7 +200,7 @@ class FusedModel:
 
     @cached_property
     def encoders(self) -> Encoders:
-        """The encoders whose features have a head."""
+        """The encoders that the model uses. Encoders that did not help in training are never built."""
         encoders = Encoders(self.config.encoders, self._options, self.device)
         self._check_encoders()
         for name, module in encoders.modules.items():

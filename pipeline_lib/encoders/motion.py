@@ -24,7 +24,7 @@ class MotionEncoder(FrozenEncoder):
         if options.window:
             # This zoom encloses all motion, so it can stand in for the whole frame.
             self.views = [View("pairs", zoom=True)]
-            self.outputs = {"plain": HeadOptions(standardize=False, familiarity=True)}
+            self.outputs = {"plain": HeadOptions(standardize=False)}
         else:
             self.views = [View("pairs"), View("pairs", zoom=True)]
             self.outputs = {

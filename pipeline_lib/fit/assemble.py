@@ -12,10 +12,10 @@ from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.fit.calibration import FusionWeights
 from pipeline_lib.fit.cross_validation import HeadKey, SplitModel
 from pipeline_lib.fit.evaluation import FitEvaluation
-from pipeline_lib.fit.heads import fit_neighbors
+from pipeline_lib.fit.familiarity import fit_detectors
 from pipeline_lib.fit.targets import evenly_spaced
 
-_MAX_FAMILIARITY_SAMPLES = 3000
+_MAX_TIMED_VIDEOS = 3000
 
 
 class Fitted(NamedTuple):
@@ -28,19 +28,6 @@ class Fitted(NamedTuple):
     report: str
 
 
-def _familiarity_tensors(model: SplitModel, store: FeatureStore, feature: FeatureSpec) -> dict[str, torch.Tensor]:
-    """Choose the references and the threshold that tell unfamiliar samples by some features."""
-    rows = evenly_spaced(np.flatnonzero(model.split.head_weights), _MAX_FAMILIARITY_SAMPLES)
-    groups = model.targets.groups[rows]
-    if len(set(groups)) == 1:
-        groups = model.split.inner_folds[rows]
-    neighbors = fit_neighbors(store.features(feature.name, model.targets.ids, rows), groups)
-    return {
-        f"{feature.name}.references": torch.from_numpy(neighbors.references),
-        f"{feature.name}.threshold": torch.tensor(neighbors.threshold),
-    }
-
-
 def assemble_model(
     spec: FitSpec,
     model: SplitModel,
@@ -48,42 +35,40 @@ def assemble_model(
     store: FeatureStore,
     classes: tuple[str, ...],
     thresholds: tuple[float, ...] | None,
+    extra_features: tuple[FeatureSpec, ...] = (),
 ) -> tuple[FusedConfig, dict[str, torch.Tensor]]:
     """Return the config and the tensors of a ``FusedModel``.
 
     Args:
         spec: The labeled videos and the encoders.
         model: The heads of the final split.
-        fusion: Their weights.
-        store: The features that they were fitted on.
+        fusion: The weights of the heads.
+        store: The features that the heads were fitted on.
         classes: The class names.
         thresholds: The threshold of each class, if several can be present at once.
+        extra_features: Features that the model uses without a head. The caller adds their tensors.
     """
     tensors = model.tensors(fusion)
-    features = tuple(dict.fromkeys(key.feature for key in fusion.weights))
-    names = sorted({feature.encoder for feature in features})
+    features = (*dict.fromkeys(key.feature for key in fusion.weights), *extra_features)
+    detectors = fit_detectors(model, fusion, store)
+    for feature, neighbors in detectors.items():
+        tensors[f"{feature.name}.references"] = torch.from_numpy(neighbors.references)
+        tensors[f"{feature.name}.threshold"] = torch.tensor(neighbors.threshold)
 
-    # One kind of features per encoder, from a view that the model computes anyway.
-    views = {feature.view for feature in features}
-    familiarity: dict[str, FeatureSpec] = {}
-    for feature in store.specs.values():
-        if feature.head.familiarity and feature.view in views and feature.encoder not in familiarity:
-            familiarity[feature.encoder] = feature
-            tensors |= _familiarity_tensors(model, store, feature)
-
+    names = sorted({feature.encoder for feature in (*features, *detectors)})
     options = spec.encoder_options
     saved = [name for name in names if encoder_class(name).is_saved_with_model]
     for name, module in Encoders(saved, options, torch.device("cpu")).modules.items():
         tensors |= module.state_dict(prefix=f"encoders.{name}.")
 
-    videos = evenly_spaced(np.unique(model.targets.videos[model.split.train]), _MAX_FAMILIARITY_SAMPLES)
+    videos = evenly_spaced(np.unique(model.targets.videos[model.split.train]), _MAX_TIMED_VIDEOS)
     timings = [store.timing(model.targets.ids[video]) for video in videos]
     config = FusedConfig(
         classes=classes,
         frame_format=spec.frame_format,
         encoders={name: spec.encoders[name] for name in names},
         features=features,
-        familiarity=tuple(familiarity.values()),
+        familiarity=tuple(detectors),
         backbone=spec.backbone if "appearance" in names else None,
         int8=spec.int8,
         window=spec.window or float(np.median([timing.duration for timing in timings])),

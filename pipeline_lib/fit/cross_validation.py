@@ -16,7 +16,7 @@ from pipeline_lib.fit.targets import NO_FOLD, UNKNOWN, Split, Targets, evenly_sp
 
 MAX_CALIBRATION_SAMPLES = 3000
 """A few weights need no more held-out scores than this."""
-MIN_SEARCH_STEPS = 100
+MIN_SEARCH_STEPS = 50
 """An inner fold of recordings that has this many steps within events suffices to choose a penalty."""
 
 
@@ -210,7 +210,7 @@ class SplitModel:
     def votes(self, rows: np.ndarray, fusion: FusionWeights[HeadKey]) -> np.ndarray:
         """Return the fused votes (len(rows), O, G, S) on some of ``scored_rows``. Their sum over O is ``logits``."""
         positions = np.searchsorted(self.scored_rows, rows)
-        votes = fusion.bias / len(self.targets.offsets)
+        votes = np.full((len(rows), *self.targets.shape), fusion.bias / len(self.targets.offsets))
         for key, weights in fusion.weights.items():
             votes = votes + weights[:, None, None] * self._votes[key][positions]
         return votes
@@ -242,8 +242,9 @@ def cross_validate(targets: Targets, splits: Sequence[Split], source: FeatureSou
     train_rows = np.flatnonzero(np.any([split.head_weights for split in splits], axis=0))
     other_rows = np.setdiff1d(np.concatenate([model.scored_rows for model in models.values()]), train_rows)
 
-    with Progress("heads", len(source.specs) * len(splits), "heads") as progress:
-        for name, feature in source.specs.items():
+    specs = {name: feature for name, feature in source.specs.items() if feature.head.ridge}
+    with Progress("heads", len(specs) * len(splits), "heads") as progress:
+        for name, feature in specs.items():
             values = source.features(name, targets.ids, train_rows)
             for model in models.values():
                 model.fit_heads(feature, values, train_rows)
@@ -263,7 +264,7 @@ def cross_validate(targets: Targets, splits: Sequence[Split], source: FeatureSou
 
 def view_weights(fusion: FusionWeights[HeadKey], specs: Mapping[str, FeatureSpec]) -> dict[str, float]:
     """Sum the fusion weights of the heads of each view. A view that is not used gets 0."""
-    totals = dict.fromkeys((feature.view for feature in specs.values()), 0.0)
+    totals = dict.fromkeys((feature.view for feature in specs.values() if feature.head.ridge), 0.0)
     for key, weights in fusion.weights.items():
         totals[key.feature.view] += float(weights.sum())
     return totals

@@ -43,6 +43,7 @@ METRICS = {
     "accuracy": "frame acc.",
     "recall": "found",
     "false_alarms_per_hour": "false alarms/h",
+    "false_seconds_per_hour": "false s/h",
     "balanced_accuracy": "balanced",
     "macro_f1": "macro-F1",
     "micro_f1": "micro-F1",
@@ -79,7 +80,7 @@ def table(results: FitEvaluation, without: tuple[str, ...] = ()) -> tuple[list[s
         for key in keys:
             if key not in metrics:
                 row.append("")
-            elif key == "false_alarms_per_hour":
+            elif key in ("false_alarms_per_hour", "false_seconds_per_hour"):
                 row.append(f"{metrics[key]:.1f}")
             elif key == "interval":
                 row.append(Interval(0, *metrics[key]).format())
@@ -104,8 +105,11 @@ def _view_title(view: str) -> str:
 
 
 def _used_views(results: FitEvaluation) -> str:
-    """List in words the views that have a weight in a model."""
-    return ", and ".join(f"the {_view_title(view)}" for view, weight in sorted(results.weights.items()) if weight)
+    """Describe the inputs that have a weight in a model."""
+    inputs = [f"the {_view_title(view)}" for view, weight in sorted(results.weights.items()) if weight]
+    if classes := [name for name, share in results.threshold_shares.items() if share]:
+        inputs.append(f"a threshold on changed pixels for {', '.join(classes)}")
+    return ", and ".join(inputs)
 
 
 def _views_sentence(results: FitEvaluation) -> str:
@@ -113,7 +117,7 @@ def _views_sentence(results: FitEvaluation) -> str:
     unused = sorted(view for view, weight in results.weights.items() if not weight)
     if results.finds_events and "appearance" in unused:
         unused.remove("appearance")
-        sentence += " The backbone did not help, and only flags unfamiliar video: `--backbone none` is faster."
+        sentence += " The backbone did not help and was left out. With `--backbone none`, new videos are added faster."
     if unused:
         sentence += f" Left out, because they did not help: {', '.join(map(_view_title, unused))}."
     return sentence

@@ -30,7 +30,8 @@ class FitResult:
         needs: The labels that are still needed, if there were too few to fit a model. Otherwise empty.
         weights: The model's file. None after a dry run, or with too few labels.
         metrics: Held-out metrics, as fractions: ``top1`` for clips, ``map`` for multi-label clips, ``f1_50`` for
-            recordings, and others beside each. Recordings also have ``false_alarms_per_hour``.
+            recordings, and others beside each. Recordings also have ``false_alarms_per_hour`` and
+            ``false_seconds_per_hour``.
         interval: The 95% confidence interval of that main metric.
         predictions: The held-out predictions, as in ``held_out.csv``: one row per clip or per predicted event.
         warnings: The problems that ``fit`` found in the labels and videos, such as duplicates across a split.

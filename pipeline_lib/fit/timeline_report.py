@@ -86,14 +86,20 @@ class Comparison:
 
 
 def _alarms(comparisons: Sequence[Comparison], columns: slice = slice(None)) -> dict[str, float]:
-    """Count the events that a prediction of their class touches, and the predictions that touch none."""
+    """Count the events that are found, the false alarms, and the time that is predicted with a wrong class."""
     touched = Matches.concatenate(one.match(0, columns) for one in comparisons)
     hours = sum(one.is_scored[:, columns].any(axis=1).sum() / one.truth.fps for one in comparisons) / 3600
+
+    false_seconds = 0.0
+    for one in comparisons:
+        predicted, truth = one.labels
+        false_seconds += (predicted & ~truth)[:, columns].any(axis=1).sum() / one.truth.fps
     return {
         "events": len(touched.is_found),
         "predicted_events": len(touched.is_correct),
         "recall": float(touched.is_found.sum() / max(len(touched.is_found), 1)),
         "false_alarms_per_hour": float((~touched.is_correct).sum() / hours) if hours else 0.0,
+        "false_seconds_per_hour": float(false_seconds / hours) if hours else 0.0,
         "f1_50": Matches.concatenate(one.match(0.5, columns) for one in comparisons).f1,
     }
 
@@ -128,7 +134,7 @@ def _metrics(comparisons: Sequence[Comparison]) -> dict[str, Any]:
     for name, overlap in OVERLAPS.items():
         metrics[name] = Matches.concatenate(one.match(overlap) for one in comparisons).f1
     alarms = _alarms(comparisons)
-    return metrics | {name: alarms[name] for name in ("recall", "false_alarms_per_hour")}
+    return metrics | {name: alarms[name] for name in ("recall", "false_alarms_per_hour", "false_seconds_per_hour")}
 
 
 def _majority_baseline(comparisons: Sequence[Comparison]) -> tuple[str, list[Comparison]]:
@@ -144,13 +150,23 @@ def _majority_baseline(comparisons: Sequence[Comparison]) -> tuple[str, list[Com
     return majority, constant
 
 
-def summarize(comparisons: Sequence[Comparison]) -> FitEvaluation:
-    """Score held-out timelines against their labels. The caller adds how the model was trained."""
+def summarize(comparisons: Sequence[Comparison], changed_pixels: Sequence[Comparison] = ()) -> FitEvaluation:
+    """Score held-out timelines against their labels. The caller adds how the model was trained.
+
+    Args:
+        comparisons: The held-out predictions of the model.
+        changed_pixels: The predictions of a threshold on changed pixels for the same spans, as a further baseline.
+    """
     comparisons = [one for one in comparisons if one.is_scored.any()]
     if not comparisons:
         raise TooFewLabels("No held-out time is annotated. Annotate a part of the recordings that are held out.")
 
     majority, baseline = _majority_baseline(comparisons)
+    models = {f"always {majority}": _metrics(baseline)}
+    if changed_pixels:
+        models["changed pixels"] = _metrics([one for one in changed_pixels if one.is_scored.any()])
+    models["timeline"] = _metrics(comparisons) | {"interval": _interval(comparisons)}
+
     per_class = {}
     for column, name in enumerate(comparisons[0].truth.event_classes):
         per_class[name] = _alarms(comparisons, slice(column, column + 1))
@@ -160,10 +176,7 @@ def summarize(comparisons: Sequence[Comparison]) -> FitEvaluation:
     return FitEvaluation(
         metric="f1_50",
         final="timeline",
-        models={
-            f"always {majority}": _metrics(baseline),
-            "timeline": _metrics(comparisons) | {"interval": _interval(comparisons)},
-        },
+        models=models,
         num_evaluated=len({one.id for one in comparisons}),
         per_class=per_class,
         thresholds=thresholds,

@@ -4,7 +4,7 @@ All arrays have one row per step of all recordings in turn. States are those of 
 """
 
 import itertools
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -14,7 +14,7 @@ from scipy.ndimage import maximum_filter1d
 
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.fit import FeatureSpec, FitSpec
+from pipeline_lib.config.fit import CHANGED_PIXELS, FitSpec
 from pipeline_lib.data.datasets.events import listed_recordings
 from pipeline_lib.data.labels.classes import class_colors
 from pipeline_lib.data.labels.events import (
@@ -29,43 +29,61 @@ from pipeline_lib.data.labels.events import (
     widen_points,
 )
 from pipeline_lib.data.video.reader import MAX_MISSING_FRACTION, missing_fraction
-from pipeline_lib.data.video.views import STEPS_PER_WINDOW, step_times
-from pipeline_lib.encoders.fitted_model import FusedHeads
+from pipeline_lib.data.video.views import PAIRS_PER_STEP, STEPS_PER_WINDOW, pair_times, step_times
+from pipeline_lib.encoders.fitted_model import Familiarity
 from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.fit import heads
 from pipeline_lib.fit.assemble import Fitted, assemble_model
-from pipeline_lib.fit.calibration import FusionWeights
-from pipeline_lib.fit.cross_validation import HeadKey, SplitModel, cross_validate, group_folds, view_weights
+from pipeline_lib.fit.cross_validation import SplitModel, cross_validate, group_folds, view_weights
+from pipeline_lib.fit.decoding import Decoder, choose_decoder
+from pipeline_lib.fit.familiarity import fit_detectors
 from pipeline_lib.fit.targets import NO_FOLD, UNKNOWN, Split, Splits, Targets, evenly_spaced, one_hot
 from pipeline_lib.fit.timeline_report import Comparison, summarize, timelines_report
 from pipeline_lib.inference.timeline import Timeline, find_unfamiliar, timelines_table
 from pipeline_lib.measures.ethogram import Ethogram
 from pipeline_lib.measures.study import StudyResults, combine_results
 from pipeline_lib.measures.validation import estimate_errors
-from pipeline_lib.metrics.segmentation import segmental_f1, segments
+from pipeline_lib.metrics.segmentation import segments
 from pipeline_lib.models import hmm
 from pipeline_lib.utils.errors import TooFewLabels, UserError
 
 NUM_INNER_FOLDS = 3
-_NUM_FINALISTS = 6
-EVIDENCE_SCALES = (0.5, 0.8, 0.3, 1.2, 0.15, 2.0)
-"""Neighboring steps share their evidence, so it is scaled. Less means fewer changes of class. The first wins a tie."""
-BACKGROUND_BIASES = (0.0, 1.0, 2.0)
-"""Added to the log-likelihood of background, which is more varied than the heads can model. More means fewer events."""
-MAX_SUBSTATES = 3
-"""If events are of similar length, each phase has a minimum duration of up to this many steps."""
+_MIN_THINNED_STEPS = 1000
+_MIN_THINNED_LABEL_STEPS = 100
 GAP_STEPS = 2 * max(hmm.OFFSETS) + STEPS_PER_WINDOW
 """In a split by time, training keeps this distance from the held-out steps."""
 
 
-def subsample_frequent_labels(labels: np.ndarray, count: int) -> np.ndarray:
-    """Return at most ``count`` ascending positions in int ``labels``. Rare labels keep all of theirs."""
-    kept = []
+def sample_steps(labels: np.ndarray, has_event: np.ndarray, class_weights: bool) -> np.ndarray:
+    """Choose and weight the steps that the heads are fitted on.
+
+    Frequent labels are capped, so that at most ``heads.MAX_DUAL_SAMPLES`` steps remain. Overlapping windows are nearly
+    redundant and the solver's cost is cubic, so a large training set is also thinned to every second step of an event
+    and every fourth step of background. The remaining steps take over the weight of the ones that are thinned out.
+
+    Args:
+        labels: int (N,), the label of each training step, numbered from 0 without gaps.
+        has_event: bool (N,), false for background.
+        class_weights: Weight each label by the inverse square root of its frequency.
+
+    Returns:
+        The weight (N,) of each step, which is 0 if the step is left out.
+    """
     sizes = np.bincount(labels)
+    capped = np.zeros_like(sizes)
     for rank, label in enumerate(np.argsort(sizes, kind="stable")):
-        kept.append(evenly_spaced(np.flatnonzero(labels == label), count // (len(sizes) - rank)))
-        count -= len(kept[-1])
-    return np.sort(np.concatenate(kept))
+        capped[label] = min(sizes[label], (heads.MAX_DUAL_SAMPLES - capped.sum()) // (len(sizes) - rank))
+    totals = capped ** (0.5 if class_weights else 1.0)
+    totals *= capped.sum() / totals.sum()
+
+    thinned = np.bincount(labels, np.where(has_event, 2, 1) / STEPS_PER_WINDOW)
+    thinned *= max(1, _MIN_THINNED_STEPS / thinned.sum())
+    counts = np.minimum(capped, np.maximum(thinned, _MIN_THINNED_LABEL_STEPS).astype(int))
+
+    weights = np.zeros(len(labels))
+    for label, count in enumerate(counts):
+        weights[evenly_spaced(np.flatnonzero(labels == label), count)] = totals[label] / count
+    return weights
 
 
 def _labels(states: np.ndarray) -> np.ndarray:
@@ -86,6 +104,8 @@ class Steps:
         multi_label: Whether each class has a chain of its own.
         targets: The states of the steps. They are unknown in time that is not annotated, or is missing.
         is_observed: bool (N,), false where too much of a step's window is missing.
+        pair_labels: bool (N, 4, C - 1), the event classes in each of the four frame pairs of a step.
+        changed_pixels: float32 (N, 4, K), the output of ``ChangeEncoder`` for each frame pair.
     """
 
     def __init__(self, spec: FitSpec, store: FeatureStore) -> None:
@@ -110,6 +130,7 @@ class Steps:
         self.rows: dict[str, slice] = {}
         parts: list[np.ndarray] = []
         observed = []
+        pair_labels = []
         for id, recording in self.recordings.items():
             timing = self.timings[id]
             times = timing.start + step_times(store.num_rows(id), spec.window)
@@ -120,6 +141,8 @@ class Steps:
             observed.append(missing_fraction(timing.missing, times, spec.window) <= MAX_MISSING_FRACTION)
             states[~observed[-1]] = UNKNOWN
 
+            centers = timing.start + pair_times(len(times), spec.window)
+            pair_labels.append(active(recording.events, self.classes, centers)[:, 1:].astype(bool))
             first = sum(map(len, parts))
             self.rows[id] = slice(first, first + len(times))
             parts.append(states)
@@ -130,6 +153,15 @@ class Steps:
         self.targets = Targets(list(self.recordings), videos, groups, np.concatenate(parts), num_states, hmm.OFFSETS)
         self.has_event = (self.targets.states > 0).any(axis=1)
         self.is_observed = np.concatenate(observed)
+
+        shape = (len(videos), PAIRS_PER_STEP, -1)
+        self.pair_labels = np.concatenate(pair_labels).reshape(shape)
+        self.changed_pixels = heads.to_float(store.features(CHANGED_PIXELS, self.targets.ids)).reshape(shape)
+
+    def known_pairs(self, rows: np.ndarray) -> np.ndarray:
+        """Return which event classes are annotated in each frame pair of ``rows``, as bool (4 · len(rows), C - 1)."""
+        is_known = np.broadcast_to(self.targets.states[rows] != UNKNOWN, (len(rows), len(self.classes) - 1))
+        return is_known.repeat(PAIRS_PER_STEP, axis=0)
 
     @property
     def colors(self) -> tuple[str, ...]:
@@ -196,10 +228,9 @@ class Steps:
             folds[:] = NO_FOLD
 
         label_sets = np.unique(_labels(self.targets.states[rows]), axis=0, return_inverse=True)[1].ravel()
-        kept = subsample_frequent_labels(label_sets, heads.MAX_DUAL_SAMPLES)
-        weights = np.bincount(label_sets[kept])[label_sets[kept]] ** (-0.5 if class_weights else 0.0)
+        has_event = (self.targets.states[rows] > 0).any(axis=1)
         head_weights = np.zeros(len(train))
-        head_weights[rows[kept]] = weights / weights.mean()
+        head_weights[rows] = sample_steps(label_sets, has_event, class_weights)
         # Overlapping windows are not independent samples.
         return Split(train, held_out, folds, head_weights, fusion_weights=train / STEPS_PER_WINDOW)
 
@@ -283,165 +314,71 @@ def split_steps(spec: FitSpec, steps: Steps) -> tuple[Splits, bool]:
     return splits, is_split_by_time
 
 
-class Decoder(NamedTuple):
-    """The weights that turn votes into log-likelihoods, and the keyword arguments of ``hmm.posterior``."""
+class CrossValidation(NamedTuple):
+    """The model of each split, and the predictions for the steps that it holds out.
 
-    fusion: FusionWeights[HeadKey]
-    parameters: dict[str, np.ndarray]
-    learns_order: bool
-
-    def decode(self, model: SplitModel, rows: np.ndarray, is_observed: np.ndarray) -> np.ndarray:
-        """Compute the class probabilities (T, C) of consecutive steps, as ``predict`` does.
-
-        Args:
-            model: The heads that scored the steps.
-            rows: The steps, int (T,).
-            is_observed: bool (T,). The windows of the other steps do not vote.
-        """
-        votes = model.votes(rows, self.fusion)
-        is_counted = hmm.align_votes(np.broadcast_to(is_observed[:, None], votes.shape[:2]))
-        votes[~is_counted] = 0
-        return hmm.class_probabilities(hmm.posterior(votes.sum(axis=1), **self.parameters))
-
-
-class _Setting(NamedTuple):
-    """A point of the grid on which decoders are tuned."""
-
-    background_bias: float
-    learns_order: bool
-    scale: float
-    max_substates: int = 1
-
-
-def _substates(transitions: np.ndarray, limit: int) -> np.ndarray:
-    """Give each phase (G, S) up to ``limit`` substates, but no more than fit into 3/4 of its mean duration."""
-    mean_durations = 1 / (1 - np.diagonal(transitions, axis1=1, axis2=2))
-    substates = np.clip(0.75 * mean_durations, 1, limit).astype(int)
-    substates[:, 0] = 1
-    return np.asarray(substates)
-
-
-def _decode_inner_folds(
-    steps: Steps, model: SplitModel, fusion: FusionWeights[HeadKey], settings: Sequence[_Setting]
-) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-    """Yield the labels (T, C) of each run of the inner folds, and its predictions (T, len(settings), C), as bool."""
-    split = model.split
-    _, num_chains, num_states = steps.targets.shape
-    is_background = np.arange(num_states) == 0
-    for fold in range(split.inner_folds.max() + 1):
-        # Chains are independent, so one pass decodes all settings side by side.
-        train = split.train & (split.inner_folds != fold)
-        by_order = {learns_order: steps.transitions(train, learns_order) for learns_order in (False, True)}
-        transitions = np.concatenate([by_order[setting.learns_order] for setting in settings])
-        initial = np.tile(steps.initial(train), (len(settings), 1))
-        substates = np.concatenate([_substates(by_order[one.learns_order], one.max_substates) for one in settings])
-
-        runs = steps.runs(split.inner_folds == fold)
-        for rows in itertools.chain.from_iterable(map(heads.blocks, runs)):
-            logits = model.logits(rows, fusion)
-            scaled = [setting.scale * (logits + setting.background_bias * is_background) for setting in settings]
-            posteriors = hmm.posterior(np.hstack(scaled), transitions, initial, substates)
-            predicted = steps.active(hmm.class_probabilities(posteriors.reshape(-1, num_chains, num_states)))
-
-            states = steps.targets.states[rows]
-            truth = steps.active(hmm.class_probabilities(one_hot(states, num_states)))
-            yield truth, predicted.reshape(len(rows), len(settings), -1) & (states != UNKNOWN)[:, None]
-
-
-def _inner_f1(
-    steps: Steps, model: SplitModel, fusion: FusionWeights[HeadKey], settings: Sequence[_Setting]
-) -> dict[_Setting, float]:
-    """Compute the F1@0.5 of each setting on the inner folds, or 0 if there are none."""
-    runs = list(_decode_inner_folds(steps, model, fusion, settings))
-    truth = [labels for labels, _ in runs]
-    scores = {}
-    for index, setting in enumerate(settings):
-        predicted = [predictions[:, index] for _, predictions in runs]
-        scores[setting] = segmental_f1(predicted, truth, 0.5) if runs else 0.0
-    return scores
-
-
-def _tune_decoder(steps: Steps, model: SplitModel, fusion: FusionWeights[HeadKey]) -> tuple[Decoder, float]:
-    """Return the decoder of a fusion that has the highest F1@0.5 on the inner folds, and that score."""
-    # The transitions hold the prior, so it is taken out of the votes.
-    fusion = fusion._replace(bias=fusion.bias - model.log_prior)
-    orders = (False, True) if steps.targets.num_states > 1 + hmm.PHASES else (False,)
-    settings = [_Setting(*values) for values in itertools.product(BACKGROUND_BIASES, orders, EVIDENCE_SCALES)]
-    scores = _inner_f1(steps, model, fusion, settings)
-
-    # Substates are slow to decode, so only the best few settings get them.
-    finalists = sorted(scores, key=scores.__getitem__, reverse=True)[:_NUM_FINALISTS]
-    scores |= _inner_f1(steps, model, fusion, [setting._replace(max_substates=MAX_SUBSTATES) for setting in finalists])
-    best = max(scores, key=scores.__getitem__)
-
-    weights = {key: best.scale * values for key, values in fusion.weights.items()}
-    bias = fusion.bias.copy()
-    bias[:, 0] += best.background_bias
-    transitions = steps.transitions(model.split.train, best.learns_order)
-    parameters = {
-        "transitions": transitions,
-        "initial": steps.initial(model.split.train),
-        "substates": _substates(transitions, best.max_substates),
-    }
-    return Decoder(FusionWeights(weights, best.scale * bias), parameters, best.learns_order), scores[best]
-
-
-def choose_decoder(steps: Steps, model: SplitModel, features: Collection[FeatureSpec]) -> Decoder:
-    """Choose the heads and the decoder of a split by the F1@0.5 of its inner folds.
-
-    Each auxiliary encoder has to raise that score. It can tell a class by its scene or by what usually precedes it, and
-    would overrule equally good heads that see the event itself.
-
-    Args:
-        steps: The labels.
-        model: The heads of the split.
-        features: What they were fitted on.
+    Attributes:
+        models: The heads of each split.
+        decoders: The decoder of each split.
+        timelines: The held-out predictions by recording id, with one row per frame pair.
+        baselines: The held-out predictions of the thresholds on changed pixels alone.
     """
-    fusion = model.fusion()
-    decoder, f1 = _tune_decoder(steps, model, fusion)
-    primary = {feature.encoder for feature in features if not feature.head.auxiliary}
-    if not primary or f1 == 0:
-        return decoder
 
-    # Smaller subsets come later, and win a tie.
-    auxiliary = sorted({key.feature.encoder for key in fusion.weights} - primary)
-    for size in reversed(range(len(auxiliary))):
-        for subset in itertools.combinations(auxiliary, size):
-            candidate, candidate_f1 = _tune_decoder(steps, model, model.fusion(primary.union(subset)))
-            if candidate_f1 >= f1:
-                decoder, f1 = candidate, candidate_f1
-    return decoder
+    models: dict[Split, SplitModel]
+    decoders: dict[Split, Decoder]
+    timelines: dict[str, Timeline]
+    baselines: dict[str, Timeline]
 
 
-def _with_familiarity(fusion: FusionWeights[HeadKey], features: Collection[FeatureSpec]) -> FusionWeights[HeadKey]:
-    """Add heads of weight 0, so that an encoder that does not help to find events still tells unfamiliar video."""
-    weights = dict(fusion.weights)
-    for feature in features:
-        if feature.head.familiarity and not any(key.feature.view == feature.view for key in weights):
-            weights[HeadKey(feature)] = np.zeros(len(hmm.OFFSETS))
-    return fusion._replace(weights=weights)
-
-
-def _familiarity(final: FusedHeads, store: FeatureStore, id: str) -> np.ndarray:
-    """Return the familiarity (T,) of the steps of a recording to the final model."""
-    margins = np.ones(store.num_rows(id))
-    for feature, familiarity in zip(final.config.familiarity, final.familiarities, strict=True):
-        for rows in heads.blocks(np.arange(len(margins))):
-            features = torch.from_numpy(store.features(feature.name, [id], rows)).float()
-            margins[rows] = np.minimum(margins[rows], familiarity(features).numpy())
+def _held_out_familiarity(model: SplitModel, decoder: Decoder, store: FeatureStore) -> np.ndarray:
+    """Compare the held-out steps of a split with its training steps. Negative values are unfamiliar."""
+    rows = np.flatnonzero(model.split.held_out)
+    margins = np.ones(len(rows))
+    for feature, (references, threshold) in fit_detectors(model, decoder.fusion, store).items():
+        familiarity = Familiarity(torch.from_numpy(references), torch.tensor(threshold), feature.head)
+        for block in heads.blocks(np.arange(len(rows))):
+            features = torch.from_numpy(store.features(feature.name, model.targets.ids, rows[block])).float()
+            margins[block] = np.minimum(margins[block], familiarity(features).numpy())
     return margins
 
 
-def _timelines(steps: Steps, probabilities: np.ndarray, final: FusedHeads, store: FeatureStore) -> dict[str, Timeline]:
-    """Cut the probabilities (N, C) of all steps into a timeline for each recording."""
+def predict_held_out(steps: Steps, splits: Sequence[Split], store: FeatureStore) -> CrossValidation:
+    """Train a model for each split, and predict its held-out steps. All other steps get probabilities of 0.
+
+    Args:
+        steps: All steps and their labels.
+        splits: Splits whose held-out steps do not overlap.
+        store: The features of the steps.
+    """
+    models = cross_validate(steps.targets, splits, store)
+    decoders = {split: choose_decoder(steps, model, store.specs.values()) for split, model in models.items()}
+
+    shape = (PAIRS_PER_STEP, len(steps.classes))
+    probabilities = np.zeros((len(steps.targets.states), *shape), np.float32)
+    baseline = np.zeros_like(probabilities)
+    familiarity = np.zeros(len(probabilities))
+    for split, decoder in decoders.items():
+        for rows in steps.runs(split.held_out):
+            probabilities[rows] = decoder.decode(steps, models[split], rows).reshape(-1, *shape)
+            baseline[rows] = decoder.baseline(steps, rows).reshape(-1, *shape)
+        if split.held_out.any():
+            familiarity[split.held_out] = _held_out_familiarity(models[split], decoder, store)
+    familiarity *= steps.is_observed
+
+    timelines = _timelines(steps, probabilities, familiarity)
+    return CrossValidation(models, decoders, timelines, _timelines(steps, baseline, familiarity))
+
+
+def _timelines(steps: Steps, probabilities: np.ndarray, familiarity: np.ndarray) -> dict[str, Timeline]:
+    """Cut the probabilities (N, 4, C) and the familiarity (N,) of all steps into a timeline for each recording."""
     timelines = {}
     for id, recording in steps.recordings.items():
         timelines[id] = Timeline(
             video=recording.file,
             classes=steps.classes,
-            probabilities=probabilities[steps.rows[id]],
-            unfamiliar=find_unfamiliar(_familiarity(final, store, id)),
-            fps=steps.fps,
+            probabilities=probabilities[steps.rows[id]].reshape(-1, len(steps.classes)),
+            unfamiliar=find_unfamiliar(familiarity[steps.rows[id]]).repeat(PAIRS_PER_STEP),
+            fps=steps.fps * PAIRS_PER_STEP,
             start=steps.timings[id].start,
             multi_label=steps.multi_label,
             point_classes=steps.point_classes,
@@ -507,26 +444,20 @@ def fit_timelines(spec: FitSpec) -> Fitted:
     store = FeatureStore(spec)
     steps = Steps(spec, store)
     splits, is_split_by_time = split_steps(spec, steps)
-    models = cross_validate(steps.targets, splits.all, store)
-    decoders = {split: choose_decoder(steps, model, store.specs.values()) for split, model in models.items()}
+    models, decoders, timelines, baselines = predict_held_out(steps, splits.all, store)
 
     decoder = decoders[splits.final]
-    fusion = _with_familiarity(decoder.fusion, store.specs.values())
+    extra = (store.specs[CHANGED_PIXELS],) if decoder.shares.any() else ()
     thresholds = (0.5,) * len(steps.classes) if steps.multi_label else None
-    config, tensors = assemble_model(spec, models[splits.final], fusion, store, steps.classes, thresholds)
+    config, tensors = assemble_model(
+        spec, models[splits.final], decoder.fusion, store, steps.classes, thresholds, extra
+    )
     config = config.model_copy(update={"point_classes": steps.point_classes, "colors": steps.colors})
-    for name, values in decoder.parameters.items():
-        tensors[f"hmm.{name}"] = torch.tensor(values, dtype=torch.float32)
-
-    probabilities = np.zeros((len(steps.targets.states), len(steps.classes)), np.float32)
-    for split, model in models.items():
-        for rows in steps.runs(split.held_out):
-            probabilities[rows] = decoders[split].decode(model, rows, steps.is_observed[rows])
-    timelines = _timelines(steps, probabilities, FusedHeads(config, tensors), store)
+    tensors |= decoder.tensors()
 
     comparisons = _comparisons(steps, splits, timelines)
     results = replace(
-        summarize(comparisons),
+        summarize(comparisons, _comparisons(steps, splits, baselines)),
         held_out=splits.held_out,
         num_folds=len(splits.folds),
         is_split_by_time=is_split_by_time and splits.held_out == "folds",
@@ -537,6 +468,7 @@ def fit_timelines(spec: FitSpec) -> Fitted:
         missing={id: timing.missing for id, timing in steps.timings.items() if timing.missing},
         weights=view_weights(decoder.fusion, store.specs),
         learns_order=decoder.learns_order,
+        threshold_shares=dict(zip(steps.classes[1:], decoder.shares.tolist(), strict=True)),
     )
     study = _study_results(steps, timelines, results.is_split_by_time)
     results = replace(results, errors=tuple(study.errors))

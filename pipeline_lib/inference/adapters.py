@@ -40,7 +40,9 @@ from pipeline_lib.data.video.recording import Timing, per_region, read_windows
 from pipeline_lib.data.video.repeats import fill_repeats
 from pipeline_lib.data.video.views import (
     PAIR_SECONDS,
+    PAIRS_PER_STEP,
     STEPS_PER_WINDOW,
+    pair_times,
     sample_views,
     sampling_fps,
     sliding_views,
@@ -408,8 +410,9 @@ class ViewAdapter(Adapter):
 
     def features(self, video: JpegVideo, protocol: EvalConfig, branch: str | None, layer: str | None) -> Tensor:
         """Concatenate the features of one view, or of all."""
-        if layer is not None or branch not in (None, *self.config.views):
-            raise UserError(f"{self.name} has no layers to choose, only the branches {', '.join(self.config.views)}.")
+        branches = dict.fromkeys(feature.view for feature in self.config.features)
+        if layer is not None or branch not in (None, *branches):
+            raise UserError(f"{self.name} has no layers to choose, only the branches {', '.join(branches)}.")
         features = self._encode(video)
         parts = [features[feature.name] for feature in self.config.features if branch in (None, feature.view)]
         return torch.from_numpy(np.concatenate(parts)).float()
@@ -484,17 +487,19 @@ class EventAdapter(ViewAdapter):
             raise UserError(f"{self.name} finds events with the window that it was trained with.")
 
     def _score(self, windows: Iterable[Arrays]) -> Iterator[Arrays]:
-        """Yield the ``scores`` and the ``familiarity`` of consecutive windows."""
+        """Yield the outputs of the heads for consecutive windows."""
         return map(self.model.heads.classify, self.model.encoders.encode_windows(windows))
 
     def _decode(
         self, rows: Arrays, times: np.ndarray, missing: Sequence[tuple[float, float]]
     ) -> tuple[np.ndarray, np.ndarray]:
-        """Return the probabilities (T, C) of consecutive windows around ``times``, and which are unfamiliar."""
+        """Decode the windows centered at ``times``. Return probabilities and an unfamiliar flag for each frame pair."""
         # Equal scores are no evidence for any state.
         is_observed = missing_fraction(missing, times, self.config.window) <= MAX_MISSING_FRACTION
         probabilities = hmm.decode(rows["scores"] * is_observed[:, None, None, None], **self.model.hmm)
-        return probabilities, find_unfamiliar(rows["familiarity"] * is_observed)
+        shares = self.model.threshold_shares
+        probabilities = hmm.refine(probabilities, rows["threshold_logits"], shares, self.config.multi_label)
+        return probabilities, find_unfamiliar(rows["familiarity"] * is_observed).repeat(PAIRS_PER_STEP)
 
     def _score_trial(self, observations: Sequence[Observation], cache: Path) -> list[tuple[Arrays, Timing]]:
         """Score all windows of each region: from the run's features, or after those that are finished in ``cache``."""
@@ -525,7 +530,7 @@ class EventAdapter(ViewAdapter):
             for writer, timing in zip(writers, video.timings, strict=True):
                 writer.finish(feature_attributes([], timing))
 
-        names = ["scores", "familiarity"]
+        names = self.model.heads.outputs
         return [(stack_rows(list(rows.blocks(names)), np.concatenate), read_timing(rows)) for rows in stored]
 
     def timelines(self, observations: Sequence[Observation], cache: Path | None) -> list[Timeline]:
@@ -538,7 +543,7 @@ class EventAdapter(ViewAdapter):
         for observation, (rows, timing) in zip(observations, scored, strict=True):
             times = step_times(len(rows["scores"]), self.config.window)
             decoded = self._decode(rows, timing.start + times, timing.missing)
-            timelines.append(self._timeline(observation, timing, times, decoded))
+            timelines.append(self._timeline(observation, timing, pair_times(len(times), self.config.window), decoded))
         return timelines
 
     def _score_stream(self, stream: Stream) -> Iterator[tuple[Arrays, ...]]:
@@ -576,14 +581,16 @@ class EventAdapter(ViewAdapter):
                     yield Prediction.blank(self.classes, name, second)
                     continue
                 probabilities, unfamiliar = self._decode(stack_rows([rows[region] for rows in history]), times, missing)
+                # The center of a step lies between two of its frame pairs.
+                center = (step - count) * PAIRS_PER_STEP + PAIRS_PER_STEP // 2
                 yield Prediction(
                     config.classes,
-                    probabilities[step - count].astype(np.float64),
+                    probabilities[[center - 1, center]].mean(axis=0, dtype=np.float64),
                     num_clips=len(config.views),
                     num_frames=round(config.window * stream.fps),
                     second=second,
                     thresholds=config.thresholds,
-                    unfamiliar=bool(unfamiliar[step - count]),
+                    unfamiliar=bool(unfamiliar[center]),
                     region=name,
                 )
 

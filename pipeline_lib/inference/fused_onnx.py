@@ -55,7 +55,7 @@ class Example(NamedTuple):
 def make_example(adapter: ViewAdapter, cache: Path | None) -> Example:
     """Encode a synthetic video with torch, or read the result from ``cache``, so that no backbone is loaded."""
     model = adapter.model
-    encoder_of = {feature.view: feature.encoder for feature in model.config.features}
+    encoder_of = {feature.view: feature.encoder for feature in model.heads.inputs.values()}
     example = Example({}, {}, {})
     for name in model.config.views:
         key = model.config.encoders[encoder_of[name]].key
@@ -142,7 +142,7 @@ def build_graph(model: FusedModel, example: Example, cache: Path | None) -> onnx
         cache: A folder that keeps the traced encoders.
     """
     graph = helper.make_graph([], "model", [], [])
-    encoder_of = {feature.view: feature.encoder for feature in model.config.features}
+    encoder_of = {feature.view: feature.encoder for feature in model.heads.inputs.values()}
     traced = {}
     for name, view in example.views.items():
         encoder = encoder_of[name]
@@ -158,7 +158,7 @@ def build_graph(model: FusedModel, example: Example, cache: Path | None) -> onnx
         _call(graph, callee, f"encoders/{name}/", [name, *weights], outputs)
 
     heads = _trace_heads(model.heads, example.features).graph
-    outputs = ["scores" if model.config.finds_events else "probabilities", "familiarity"]
+    outputs = model.heads.outputs if model.config.finds_events else ["probabilities", "familiarity"]
     weights = _move_weights(heads, graph, "head_weights/")
     _call(graph, heads, "heads/", [*model.heads.inputs, *weights], outputs)
     for name, value in zip(outputs, heads.output, strict=True):

@@ -1,18 +1,20 @@
 """The hidden Markov model that turns the scores of sliding windows into class probabilities over time.
 
-This file needs only NumPy, because an export ships it as its decoding.
+This file depends only on NumPy and SciPy, because it is copied into every ONNX export of a timeline model.
 
 The model has G independent chains of S states. If classes exclude each other, there is one chain. Otherwise each class
 of events has its own. State 0 is background, and each class of the chain follows with ``PHASES`` states.
 """
 
 import numpy as np
+from scipy.special import expit, logit
 
 OFFSETS = (-6, -4, -2, 0, 2, 4, 6)
 """Each window votes on the steps at these distances from its own, which gives every step its context."""
 PHASES = 3
 """An event passes through this many states, because its beginning and its end look different, and it takes time."""
 _MIN_LOGIT = -60.0
+_MIN_PROBABILITY = 1e-4
 
 
 def align_votes(scores: np.ndarray) -> np.ndarray:
@@ -22,25 +24,27 @@ def align_votes(scores: np.ndarray) -> np.ndarray:
 
 
 def _normalize(values: np.ndarray) -> np.ndarray:
-    return np.asarray(values / values.sum(axis=-1, keepdims=True))
+    # NumPy sums a short last axis several times faster with einsum.
+    return np.asarray(values / np.einsum("...s->...", values)[..., None])
 
 
 def _forward(emissions: np.ndarray, transitions: np.ndarray, initial: np.ndarray) -> np.ndarray:
-    """Return alpha (T, G, S), the probability of each state given the observations up to its step."""
+    """Return alpha (T, G, B, S), the probability of each state given the observations up to its step."""
     alpha = np.empty_like(emissions)
-    prior = initial
+    prior = initial[:, None]
     for step, emission in enumerate(emissions):
         alpha[step] = _normalize(prior * emission)
-        prior = (alpha[step][:, None] @ transitions)[:, 0]
+        prior = alpha[step] @ transitions
     return alpha
 
 
 def _backward(emissions: np.ndarray, transitions: np.ndarray) -> np.ndarray:
-    """Return beta (T, G, S), the likelihood of the later observations given each state, scaled against underflow."""
+    """Return beta (T, G, B, S), the likelihood of later observations given each state, scaled against underflow."""
     beta = np.ones_like(emissions)
+    transposed = np.ascontiguousarray(transitions.swapaxes(1, 2))
     for step in reversed(range(len(emissions) - 1)):
         following = emissions[step + 1] * beta[step + 1]
-        beta[step] = _normalize((transitions @ following[..., None])[..., 0])
+        beta[step] = _normalize(following @ transposed)
     return beta
 
 
@@ -71,10 +75,11 @@ def _expand_states(
 def posterior(
     logits: np.ndarray, transitions: np.ndarray, initial: np.ndarray, substates: np.ndarray | int = 1
 ) -> np.ndarray:
-    """Compute the state probabilities (T, G, S) by the forward-backward algorithm (Rabiner 1989).
+    """Compute the state probabilities, in the shape of ``logits``, by the forward-backward algorithm (Rabiner 1989).
 
     Args:
-        logits: Log-likelihoods (T, G, S), up to a constant for each step and chain.
+        logits: Log-likelihoods (T, G, S), up to a constant for each step and chain. A batch of B sequences has the
+            shape (T, G, B, S). Shorter sequences can be padded at the end with zeros, which does not affect them.
         transitions: (G, S, S), the positive probability of going from a row's state to a column's.
         initial: (G, S), the positive probability of each state at the first step.
         substates: (G, S), the minimum number of steps in each state, which must be below the mean. Its duration is
@@ -84,11 +89,13 @@ def posterior(
         transitions, initial = _expand_states(transitions, initial, np.full(initial.shape, substates, int))
     # Without the floor, underflow could rule out every path through the substates.
     shifted = np.maximum(logits - logits.max(axis=-1, keepdims=True), _MIN_LOGIT)
-    emissions = np.exp(shifted, dtype=np.float64).repeat(initial.shape[1] // logits.shape[2], axis=2)
+    num_steps, num_chains, *_, num_states = logits.shape
+    emissions = np.exp(shifted, dtype=np.float64).reshape(num_steps, num_chains, -1, num_states)
+    emissions = emissions.repeat(initial.shape[1] // num_states, axis=3)
 
     alpha = _forward(emissions, transitions, initial)
     beta = _backward(emissions, transitions)
-    return _normalize((alpha * beta).reshape(*logits.shape, -1).sum(axis=3))
+    return _normalize(np.einsum("...k->...", (alpha * beta).reshape(*logits.shape, -1)))
 
 
 def decode(
@@ -109,5 +116,35 @@ def decode(
 def class_probabilities(states: np.ndarray) -> np.ndarray:
     """Map the probabilities of states (T, G, S) to those of classes (T, C)."""
     background = states[:, :, 0].prod(axis=1)
-    classes = states[:, :, 1:].reshape(len(states), -1, PHASES).sum(axis=2)
+    classes = np.einsum("tcp->tc", states[:, :, 1:].reshape(len(states), -1, PHASES))
     return np.column_stack([background, classes]).astype(np.float32)
+
+
+def refine(
+    probabilities: np.ndarray, threshold_logits: np.ndarray, shares: np.ndarray, multi_label: bool
+) -> np.ndarray:
+    """Interpolate the probabilities of steps to their frame pairs, and blend in the thresholds on changed pixels.
+
+    Args:
+        probabilities: (T, C), the result of ``decode``.
+        threshold_logits: (T, P, C - 1), the logit of each event class in each of the P frame pairs of a step.
+        shares: (C - 1,), the weight of the threshold in the logit of each class, from 0 (unused) to 1 (used alone).
+        multi_label: Whether events can overlap.
+
+    Returns:
+        float32 class probabilities (T · P, C), background first.
+    """
+    num_steps, num_pairs, _ = threshold_logits.shape
+    positions = (np.arange(num_steps * num_pairs) + 0.5) / num_pairs - 0.5
+    events = np.column_stack([np.interp(positions, np.arange(num_steps), column) for column in probabilities.T[1:]])
+
+    logits = logit(events.clip(_MIN_PROBABILITY, 1 - _MIN_PROBABILITY))
+    blended = expit((1 - shares) * logits + shares * threshold_logits.reshape(events.shape))
+    events = np.where(shares > 0, blended, events)
+
+    if multi_label:
+        background = (1 - events).prod(axis=1)
+    else:
+        events /= np.maximum(events.sum(axis=1, keepdims=True), 1)
+        background = np.maximum(1 - events.sum(axis=1), 0)
+    return np.column_stack([background, events]).astype(np.float32)

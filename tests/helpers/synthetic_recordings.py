@@ -24,6 +24,7 @@ FEATURE = FeatureSpec(
 )
 AUXILIARY = FeatureSpec(encoder="activity", view="activity", output="context", head=HeadOptions(auxiliary=True))
 APPEARANCE = FeatureSpec(encoder="appearance", view="appearance", output="global", head=HeadOptions(auxiliary=True))
+CHANGE = FeatureSpec(encoder="change", view="change", output="counts", head=HeadOptions(ridge=False))
 
 
 def events(path: str, subset: str = "train") -> pd.DataFrame:
@@ -50,7 +51,7 @@ def write_run(
         signals: How much each kind of features changes in an event.
         missing: The missing time of every recording.
     """
-    signals = signals or {FEATURE: 2}
+    signals = (signals or {FEATURE: 2}) | {CHANGE: 0}
     paths = labels["path"].unique()
     for number, path in enumerate(paths):
         write_video(folder / path, np.full((15 * SECONDS, 32, 32, 3), 2 * number, np.uint8))
@@ -66,7 +67,7 @@ def write_run(
     for path in paths:
         id = Path(path).stem
         for feature, signal in signals.items():
-            features = random.normal(0, 0.3, (2 * SECONDS, 16))
+            features = random.normal(2 if feature == CHANGE else 0, 0.3, (2 * SECONDS, 16))
             features[:, 3 if id == unrelated else 2] += 5
             for event in events(path).itertuples():
                 features[2 * event.start : 2 * event.end, "ab".index(event.label)] += signal

@@ -92,7 +92,7 @@ def test_a_stream_and_the_script_of_the_export_agree_with_the_timeline(folder: P
         return list(np.load(folder / "export/out.npz").values())
 
     probabilities, unfamiliar = run_script("silent.mp4")
-    assert np.abs(probabilities - expected).mean() < 0.02
+    assert np.abs(probabilities - timeline.resample(8, 88).probabilities).mean() < 0.02
     assert not unfamiliar.any()
 
     write_video(folder / "noise.mp4", np.random.RandomState(0).randint(0, 256, (90, 72, 96, 3), np.uint8))

@@ -247,6 +247,11 @@ def step_times(num_steps: int, window: float, first: int = 0) -> np.ndarray:
     return (first + np.arange(num_steps) + 0.5) * window / STEPS_PER_WINDOW
 
 
+def pair_times(num_steps: int, window: float) -> np.ndarray:
+    """Return the nominal times of all frame pairs of the first ``num_steps`` steps, in the unit of ``step_times``."""
+    return step_times(num_steps * PAIRS_PER_STEP, window / PAIRS_PER_STEP)
+
+
 def frame_gap(fps: float) -> int:
     """Return the distance between the frames of a pair."""
     return max(1, round(fps * PAIR_SECONDS))

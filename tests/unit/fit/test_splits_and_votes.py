@@ -15,6 +15,7 @@ from pipeline_lib.fit import heads
 from pipeline_lib.fit.calibration import DEFAULT_WEIGHT, Calibrator, choose_thresholds, fuse_heads
 from pipeline_lib.fit.clips import inner_folds, split_videos
 from pipeline_lib.fit.cross_validation import cross_validate, view_weights
+from pipeline_lib.fit.familiarity import fit_neighbors
 from pipeline_lib.fit.targets import NO_FOLD, UNKNOWN, Split, Targets, evenly_spaced
 from pipeline_lib.utils.errors import TooFewLabels
 
@@ -179,7 +180,7 @@ def test_familiarity_is_measured_against_other_groups(num_groups):
     sources = groups if num_groups > 1 else np.arange(40)
     nearest = [row[sources != source].max() for row, source in zip(cosine_similarity(features), sources, strict=True)]
     low, median = np.percentile(nearest, [1, 50])
-    assert heads.fit_neighbors(features, groups).threshold == pytest.approx(low - (median - low) / 4, abs=1e-5)
+    assert fit_neighbors(features, groups).threshold == pytest.approx(low - (median - low) / 4, abs=1e-5)
 
 
 def test_a_first_block_is_solved_exactly_and_a_second_takes_a_damped_step(monkeypatch):

@@ -13,8 +13,9 @@ from pipeline_lib.config.fit import EncoderOptions
 from pipeline_lib.encoders.appearance import AppearanceEncoder
 from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.fit.cross_validation import cross_validate
+from pipeline_lib.fit.decoding import choose_decoder
 from pipeline_lib.fit.targets import NO_FOLD, UNKNOWN, Targets
-from pipeline_lib.fit.timelines import GAP_STEPS, Steps, choose_decoder, split_steps
+from pipeline_lib.fit.timelines import GAP_STEPS, Steps, split_steps
 from pipeline_lib.models import hmm
 from pipeline_lib.utils.errors import TooFewLabels
 
@@ -92,7 +93,7 @@ def test_held_out_labels_change_no_decoder_and_the_true_ones_are_found(steps, sp
         split = steps.split(~held_out, held_out, class_weights=True)
         model = cross_validate(steps.targets, [split], store)[split]
         decoder = choose_decoder(steps, model, store.specs.values())
-        return decoder.decode(model, np.flatnonzero(held_out), steps.is_observed[held_out])
+        return decoder.decode(steps, model, np.flatnonzero(held_out))[1::4]
 
     probabilities = predict(steps)
     states = steps.targets.states
@@ -171,10 +172,9 @@ def test_each_auxiliary_encoder_is_kept_only_if_it_finds_more_events(motion, act
     assert [key.feature.encoder for key in decoder.fusion.weights] == [used]
 
 
-def test_a_backbone_that_adds_nothing_only_tells_unfamiliar_video(tmp_path):
+def test_a_backbone_that_adds_nothing_is_left_out_of_the_model(tmp_path):
     encoder = AppearanceEncoder(EncoderOptions(backbone=str(tiny_backbone("vit", tmp_path / "vit")), window=2))
     feature = APPEARANCE.model_copy(update={"head": encoder.outputs["global"]})
     fitted = fit(tmp_path, pd.concat([events("a.mp4"), events("b.mp4")]), signals={FEATURE: 2, feature: 4})
 
-    assert not fitted.tensors[f"{feature.name}.weight"].any()
-    assert set(fitted.config.familiarity) == {FEATURE, feature}
+    assert list(fitted.config.encoders) == ["motion"]

@@ -6,13 +6,13 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
-from synthetic_recordings import AUXILIARY, FEATURE, events, fit, write_run
+from synthetic_recordings import FEATURE, events, fit, write_run
 
 from pipeline_lib.artifacts import fingerprint
 from pipeline_lib.encoders import fitted_model
 from pipeline_lib.encoders.fitted_model import FusedModel
 from pipeline_lib.encoders.store import FeatureStore
-from pipeline_lib.fit.timelines import fit_timelines, subsample_frequent_labels
+from pipeline_lib.fit.timelines import fit_timelines, sample_steps
 from pipeline_lib.models import hmm
 
 
@@ -50,7 +50,7 @@ def test_only_annotated_time_counts_but_all_is_predicted(tmp_path: Path) -> None
     rows = {Path(row["video"]).stem: row for row in fitted.predictions.to_pylist()}
     for id in ("one", "same"):
         middles = 2 * events(id)["start"] + 3
-        assert list(np.argmax(rows[id]["probabilities"], axis=1)[middles]) == [1, 2] * 3
+        assert list(np.argmax(rows[id]["probabilities"], axis=1)[4 * middles]) == [1, 2] * 3
     unfamiliar = {id: np.mean(row["unfamiliar"]) for id, row in rows.items()}
     assert unfamiliar == {"one": 0, "two": 0, "same": 0, "other": 1}
 
@@ -69,22 +69,9 @@ def test_the_labels_of_a_test_recording_change_no_tensor_of_the_model(tmp_path: 
     first = fit(tmp_path / "first", pd.concat([events("one.mp4"), held_out]))
     second = fit(tmp_path / "second", pd.concat([events("one.mp4"), relabeled]))
     assert (first.results.num_train, first.results.num_evaluated) == (1, 1)
-    assert first.config == second.config
+    assert first.config.model_dump(exclude={"errors"}) == second.config.model_dump(exclude={"errors"})
     for name, tensor in first.tensors.items():
         assert tensor.equal(second.tensors[name]), name
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("motion_signal", "used"), [(2, "motion"), (0, "activity")])
-def test_auxiliary_features_are_used_only_if_needed_and_never_hide_unfamiliar_video(
-    motion_signal: float, used: str, tmp_path: Path
-) -> None:
-    labels = pd.concat([events("one.mp4"), events("two.mp4"), events("other.mp4", "test")])
-    fitted = fit(tmp_path, labels, unrelated="other", signals={FEATURE: motion_signal, AUXILIARY: 4})
-    assert [view for view, weight in fitted.results.weights.items() if weight] == [used]
-
-    unfamiliar = [Path(row["video"]).stem for row in fitted.predictions.to_pylist() if any(row["unfamiliar"])]
-    assert unfamiliar == ["other"]
 
 
 @pytest.mark.slow
@@ -96,7 +83,7 @@ def test_held_out_probabilities_are_those_of_the_saved_model_without_the_missing
     scores = np.stack([model.heads.classify({FEATURE.name: row})["scores"] for row in features])
     # More than a quarter of the windows around 22.75 to 28.25 s is missing.
     scores[45:57] = 0
-    expected = hmm.decode(scores, **model.hmm)
+    expected = hmm.refine(hmm.decode(scores, **model.hmm), np.zeros((120, 4, 2)), model.threshold_shares, False)
 
     (row,) = [row for row in fitted.predictions.to_pylist() if row["video"].endswith("held.mp4")]
     np.testing.assert_allclose(row["probabilities"], expected, atol=1e-3)
@@ -119,12 +106,21 @@ def test_a_model_warns_once_the_code_of_its_features_has_changed(
     assert FEATURE.encoder in caplog.text
 
 
-def test_background_is_thinned_and_rare_events_are_not() -> None:
-    labels = np.zeros(43_200, int)
-    labels[1000:1240] = 1
-    kept = subsample_frequent_labels(labels, 5000)
-    assert list(np.bincount(labels[kept])) == [4760, 240]
-    assert np.diff(kept).max() <= 10
+@pytest.mark.parametrize(
+    ("sizes", "kept", "totals"),
+    [
+        ([400, 100], [400, 100], [400, 100]),
+        ([3000, 800, 60], [750, 400, 60], [3000, 800, 60]),
+        ([43_000, 90], [3910, 90], [3910, 90]),
+    ],
+    ids=["small", "thinned", "capped"],
+)
+def test_frequent_labels_are_thinned_without_losing_weight(sizes: list, kept: list, totals: list) -> None:
+    labels = np.repeat(np.arange(len(sizes)), sizes)
+    weights = sample_steps(labels, labels > 0, class_weights=False)
+    assert list(np.bincount(labels, weights > 0)) == kept
+    assert np.bincount(labels, weights) == pytest.approx(totals)
+    assert np.diff(np.flatnonzero(weights)).max() <= np.ceil(sizes[0] / kept[0]) + 1
 
 
 def test_overlapping_events_are_all_scored(tmp_path: Path) -> None:

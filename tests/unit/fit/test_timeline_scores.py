@@ -66,6 +66,12 @@ def test_a_class_that_nobody_scored_has_no_false_alarms() -> None:
     assert (masked["false_alarms_per_hour"], masked["f1_50"], masked["accuracy"]) == (0, 1, 1)
 
 
+def test_false_time_reveals_one_long_false_alarm_and_an_overlong_bout() -> None:
+    results = summarize([compare("aaaaaaaa", "........"), compare("bbbb....", "bb......")])
+    assert results.metrics["false_seconds_per_hour"] == pytest.approx(3600 * 10 / 16)
+    assert results.per_class["b"]["false_seconds_per_hour"] == pytest.approx(3600 * 2 / 16)
+
+
 def test_points_match_within_a_second() -> None:
     comparison = compare("..a........a", "a.......a...")
     assert scores(comparison)["f1_50"] == 0

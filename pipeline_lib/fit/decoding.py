@@ -1,0 +1,282 @@
+"""Choose how the scores of a split's heads are decoded over time.
+
+Every choice is made on the inner folds of the training data: the encoders to use, the settings of the hidden Markov
+model, and how much each class relies on a threshold on changed pixels.
+"""
+
+import itertools
+from collections.abc import Collection, Iterator, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+import torch
+
+from pipeline_lib.config.fit import FeatureSpec
+from pipeline_lib.fit import heads
+from pipeline_lib.fit.calibration import FusionWeights
+from pipeline_lib.fit.cross_validation import HeadKey, SplitModel
+from pipeline_lib.fit.targets import UNKNOWN, evenly_spaced, one_hot
+from pipeline_lib.fit.thresholds import Thresholds, binary_kappa, fit_thresholds
+from pipeline_lib.metrics.segmentation import segmental_f1
+from pipeline_lib.models import hmm
+
+if TYPE_CHECKING:
+    from pipeline_lib.fit.timelines import Steps
+
+EVIDENCE_SCALES = (0.5, 0.8, 0.3, 1.2, 0.15, 2.0)
+"""Factors on the log-likelihoods, since neighboring steps are not independent. Smaller factors smooth more."""
+BACKGROUND_BIASES = (0.0, 1.0, 2.0)
+"""Candidate offsets for the log-likelihood of background, which is hard to model. Larger offsets give fewer events."""
+MAX_SUBSTATES = 3
+"""If events are of similar length, each phase has a minimum duration of up to this many steps."""
+THRESHOLD_SHARES = (1.0, 0.5, 0.0)
+"""Candidate weights of the changed-pixels threshold in the logit of a class. The simplest model wins a tie."""
+MIN_THRESHOLD_KAPPA = 0.6
+"""A threshold is a candidate only if its agreement with the labels is substantial (Landis and Koch 1977)."""
+MIN_UNTESTED_KAPPA = 0.8
+"""If the labels are too few for inner folds, a threshold is used only if its agreement is almost perfect."""
+_NUM_FINALISTS = 6
+_MAX_BATCH_STEPS = 3000
+_MAX_THRESHOLD_STEPS = 50_000
+
+
+class Decoder(NamedTuple):
+    """Turns the votes of a split's heads into class probabilities.
+
+    Attributes:
+        fusion: The weights that turn votes into log-likelihoods.
+        parameters: The keyword arguments of ``hmm.posterior``.
+        learns_order: Whether the transitions depend on which class follows which.
+        thresholds: The threshold on changed pixels for each event class.
+        shares: (C - 1,), the weight of each threshold in ``hmm.refine``.
+    """
+
+    fusion: FusionWeights[HeadKey]
+    parameters: dict[str, np.ndarray]
+    learns_order: bool
+    thresholds: Thresholds
+    shares: np.ndarray
+
+    def decode(self, steps: "Steps", model: SplitModel, rows: np.ndarray) -> np.ndarray:
+        """Compute the class probabilities (4T, C) of the frame pairs of consecutive steps, as ``predict`` does.
+
+        Args:
+            steps: All steps.
+            model: The heads that scored the steps.
+            rows: The steps to decode, int (T,).
+        """
+        votes = model.votes(rows, self.fusion)
+        is_counted = hmm.align_votes(np.broadcast_to(steps.is_observed[rows, None], votes.shape[:2]))
+        votes[~is_counted] = 0
+        probabilities = hmm.class_probabilities(hmm.posterior(votes.sum(axis=1), **self.parameters))
+
+        threshold_logits = self.thresholds.linear.scores(steps.changed_pixels[rows])
+        return hmm.refine(probabilities, threshold_logits, self.shares, steps.multi_label)
+
+    def baseline(self, steps: "Steps", rows: np.ndarray) -> np.ndarray:
+        """Return the classes, bool (4T, C), that the thresholds alone predict for the frame pairs of ``rows``."""
+        logits = _pairs(self.thresholds.linear.scores(steps.changed_pixels[rows]))
+        is_present = logits > 0
+        if not steps.multi_label:
+            is_present &= logits.argmax(axis=1, keepdims=True) == np.arange(logits.shape[1])
+        return np.column_stack([~is_present.any(axis=1), is_present])
+
+    def tensors(self) -> dict[str, torch.Tensor]:
+        """Return the hidden Markov model and the thresholds under the names that ``FusedModel`` expects."""
+        arrays = {f"hmm.{name}": values for name, values in self.parameters.items()}
+        if self.shares.any():
+            weight, bias = self.thresholds.linear
+            arrays |= {"thresholds.weight": weight, "thresholds.bias": bias, "thresholds.shares": self.shares}
+        return {name: torch.tensor(values, dtype=torch.float32) for name, values in arrays.items()}
+
+
+class _Setting(NamedTuple):
+    """A point of the grid on which the hidden Markov model is tuned."""
+
+    background_bias: float
+    learns_order: bool
+    scale: float
+    max_substates: int = 1
+
+
+class _Candidate(NamedTuple):
+    """The weights of a set of heads, their best setting, and its F1@0.5 on the inner folds."""
+
+    fusion: FusionWeights[HeadKey]
+    setting: _Setting
+    f1: float
+
+
+def _pairs(values: np.ndarray) -> np.ndarray:
+    """Flatten an array (T, 4, K) to one row per frame pair."""
+    return values.reshape(-1, values.shape[-1])
+
+
+def _join(runs: Sequence[np.ndarray]) -> np.ndarray:
+    """Concatenate boolean labels with a row of background between the runs, so that no two events merge."""
+    return np.insert(np.concatenate(runs), np.cumsum(list(map(len, runs))), False, axis=0)
+
+
+def _substates(transitions: np.ndarray, limit: int) -> np.ndarray:
+    """Give each phase (G, S) up to ``limit`` substates, but no more than fit into 3/4 of its mean duration."""
+    mean_durations = 1 / (1 - np.diagonal(transitions, axis1=1, axis2=2))
+    substates = np.clip(0.75 * mean_durations, 1, limit).astype(int)
+    substates[:, 0] = 1
+    return np.asarray(substates)
+
+
+def _batches(runs: Sequence[np.ndarray]) -> Iterator[list[np.ndarray]]:
+    """Group runs of similar length into batches of bounded size. The longest run of a batch comes first."""
+    pending = sorted(itertools.chain.from_iterable(map(heads.blocks, runs)), key=len, reverse=True)
+    while pending:
+        size = _MAX_BATCH_STEPS // len(pending[0])
+        yield pending[:size]
+        pending = pending[size:]
+
+
+def _decode_inner_folds(
+    steps: "Steps", model: SplitModel, fusion: FusionWeights[HeadKey], settings: Sequence[_Setting]
+) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+    """Yield the rows (T,) of each run of the inner folds, with its class probabilities (T, len(settings), C)."""
+    split = model.split
+    _, num_chains, num_states = steps.targets.shape
+    is_background = np.arange(num_states) == 0
+    for fold in range(split.inner_folds.max() + 1):
+        # Chains are independent, so one pass decodes all settings side by side.
+        train = split.train & (split.inner_folds != fold)
+        by_order = {learns_order: steps.transitions(train, learns_order) for learns_order in (False, True)}
+        transitions = np.concatenate([by_order[setting.learns_order] for setting in settings])
+        initial = np.tile(steps.initial(train), (len(settings), 1))
+        substates = np.concatenate([_substates(by_order[one.learns_order], one.max_substates) for one in settings])
+
+        for batch in _batches(steps.runs(split.inner_folds == fold)):
+            padded = np.zeros((len(batch[0]), len(initial), len(batch), num_states), np.float32)
+            for index, rows in enumerate(batch):
+                logits = model.logits(rows, fusion)
+                scaled = [setting.scale * (logits + setting.background_bias * is_background) for setting in settings]
+                padded[: len(rows), :, index] = np.hstack(scaled)
+            posteriors = hmm.posterior(padded, transitions, initial, substates)
+
+            for index, rows in enumerate(batch):
+                states = posteriors[: len(rows), :, index].reshape(-1, num_chains, num_states)
+                yield rows, hmm.class_probabilities(states).reshape(len(rows), len(settings), -1)
+
+
+def _inner_f1(
+    steps: "Steps", model: SplitModel, fusion: FusionWeights[HeadKey], settings: Sequence[_Setting]
+) -> dict[_Setting, float]:
+    """Compute the F1@0.5 of each setting on the inner folds, or 0 if there are no inner folds."""
+    true_runs = []
+    predicted_runs = []
+    for rows, probabilities in _decode_inner_folds(steps, model, fusion, settings):
+        states = steps.targets.states[rows]
+        true_runs.append(steps.active(hmm.class_probabilities(one_hot(states, steps.targets.num_states))))
+        active = steps.active(probabilities.reshape(-1, len(steps.classes)))
+        predicted_runs.append(active.reshape(len(rows), len(settings), -1) & (states != UNKNOWN)[:, None])
+    if not true_runs:
+        return dict.fromkeys(settings, 0.0)
+
+    truth = _join(true_runs)
+    predicted = _join(predicted_runs)
+    return {setting: segmental_f1([predicted[:, index]], [truth], 0.5) for index, setting in enumerate(settings)}
+
+
+def _tune(steps: "Steps", model: SplitModel, fusion: FusionWeights[HeadKey]) -> _Candidate:
+    """Search the grid for the setting with the highest F1@0.5 on the inner folds. Earlier settings win ties."""
+    # The transitions already contain the class prior, so it is removed from the votes.
+    fusion = fusion._replace(bias=fusion.bias - model.log_prior)
+    orders = (False, True) if steps.targets.num_states > 1 + hmm.PHASES else (False,)
+    settings = [_Setting(*values) for values in itertools.product(BACKGROUND_BIASES, orders, EVIDENCE_SCALES)]
+    scores = _inner_f1(steps, model, fusion, settings)
+
+    # Substates are slow to decode, so they are tried only with the best few settings.
+    finalists = sorted(scores, key=scores.__getitem__, reverse=True)[:_NUM_FINALISTS]
+    scores |= _inner_f1(steps, model, fusion, [setting._replace(max_substates=MAX_SUBSTATES) for setting in finalists])
+    best = max(scores, key=scores.__getitem__)
+    return _Candidate(fusion, best, scores[best])
+
+
+def _select_encoders(steps: "Steps", model: SplitModel, features: Collection[FeatureSpec]) -> _Candidate:
+    """Drop the auxiliary encoders that do not raise F1@0.5.
+
+    An auxiliary encoder can recognize a class from the scene or from what usually precedes it. Such shortcuts should
+    not overrule equally good heads that see the event itself.
+    """
+    best = _tune(steps, model, model.fusion())
+    primary = {feature.encoder for feature in features if feature.head.ridge and not feature.head.auxiliary}
+    if not primary or best.f1 == 0:
+        return best
+
+    # Smaller subsets come later, so they win ties.
+    auxiliary = sorted({key.feature.encoder for key in best.fusion.weights} - primary)
+    for size in reversed(range(len(auxiliary))):
+        for subset in itertools.combinations(auxiliary, size):
+            candidate = _tune(steps, model, model.fusion(primary.union(subset)))
+            if candidate.f1 >= best.f1:
+                best = candidate
+    return best
+
+
+def _choose_shares(steps: "Steps", model: SplitModel, candidate: _Candidate, thresholds: Thresholds) -> np.ndarray:
+    """Weight each class's threshold to maximize F1@0.5 plus frame-wise kappa, so that bouts and time both count."""
+    shares = np.zeros(len(thresholds.kappas))
+    columns = np.flatnonzero(thresholds.kappas >= MIN_THRESHOLD_KAPPA)
+    if not len(columns):
+        return shares
+    runs = list(_decode_inner_folds(steps, model, candidate.fusion, [candidate.setting]))
+    if not runs:
+        return (thresholds.kappas >= MIN_UNTESTED_KAPPA).astype(float)
+
+    is_known = _join([steps.known_pairs(rows) for rows, _ in runs])
+    truth = _join([_pairs(steps.pair_labels[rows]) for rows, _ in runs]) & is_known
+
+    def score() -> float:
+        # All classes are scored, because a threshold can take time away from a different class.
+        predicted_runs = []
+        for rows, probabilities in runs:
+            logits = thresholds.linear.scores(steps.changed_pixels[rows])
+            predicted_runs.append(steps.active(hmm.refine(probabilities[:, 0], logits, shares, steps.multi_label)))
+        predicted = _join(predicted_runs) & is_known
+        kappa = binary_kappa((predicted & truth)[is_known].mean(), predicted[is_known].mean(), truth[is_known].mean())
+        return segmental_f1([predicted], [truth], 0.5) + float(kappa)
+
+    for column in columns:
+        scores = {}
+        for share in THRESHOLD_SHARES:
+            shares[column] = share
+            scores[share] = score()
+        shares[column] = max(scores, key=scores.__getitem__)
+    return shares
+
+
+def choose_decoder(steps: "Steps", model: SplitModel, features: Collection[FeatureSpec]) -> Decoder:
+    """Choose the encoders, the hidden Markov model and the thresholds of a split, using only its training labels.
+
+    Args:
+        steps: All steps and their labels.
+        model: The heads of the split.
+        features: All kinds of stored features.
+    """
+    train = model.split.train
+    candidate = _select_encoders(steps, model, features)
+    setting = candidate.setting
+
+    rows = evenly_spaced(np.flatnonzero(train), _MAX_THRESHOLD_STEPS)
+    signals = _pairs(steps.changed_pixels[rows])
+    thresholds = fit_thresholds(signals, _pairs(steps.pair_labels[rows]), steps.known_pairs(rows))
+    shares = _choose_shares(steps, model, candidate, thresholds)
+
+    weights = {key: setting.scale * values for key, values in candidate.fusion.weights.items()}
+    if (shares == 1).all():
+        # The heads have no effect, so `predict` does not have to run their encoders.
+        weights = {}
+    bias = candidate.fusion.bias.copy()
+    bias[:, 0] += setting.background_bias
+
+    transitions = steps.transitions(train, setting.learns_order)
+    parameters = {
+        "transitions": transitions,
+        "initial": steps.initial(train),
+        "substates": _substates(transitions, setting.max_substates),
+    }
+    return Decoder(FusionWeights(weights, setting.scale * bias), parameters, setting.learns_order, thresholds, shares)

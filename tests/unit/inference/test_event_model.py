@@ -1,0 +1,113 @@
+"""Fit models of events on rendered recordings, and check their predictions for new recordings against the truth."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import cv2
+import numpy as np
+import pandas as pd
+import pytest
+from small_fit import write_video
+
+import flowdistill
+from pipeline_lib.fit.evaluation import read_results
+
+FPS = 15
+BOUTS = [(2.2, 4.8), (7.4, 9.6), (12.0, 15.2), (17.6, 19.8), (22.2, 24.6), (27.0, 29.4)]
+NEW_BOUTS = [(2.2, 5.2), (8.8, 11.2)]
+"""These boundaries are 0.2 s from the nearest edge of a step."""
+
+
+def render(bouts: list[tuple[float, float]], seconds: int, speed_in_bouts: int = 0, room: int = 0) -> np.ndarray:
+    """Render a noisy scene with a strip that moves down, except that it has ``speed_in_bouts`` during the bouts."""
+    rng = np.random.default_rng(room)
+    texture = cv2.resize(rng.integers(10, 245, (12, 16, 3), dtype=np.uint8), (96, 72))
+    speeds = np.full(FPS * seconds, 2)
+    for start, end in bouts:
+        speeds[round(FPS * start) : round(FPS * end)] = speed_in_bouts
+
+    frames = np.stack([texture] * len(speeds))
+    for frame, shift in zip(frames, speeds.cumsum(), strict=True):
+        frame[:, 36:60] = np.roll(texture[:, 36:60], shift, axis=0)
+    return frames + rng.integers(0, 8, (*frames.shape[:3], 1), dtype=np.uint8)
+
+
+def fit(folder: Path, speed_in_bouts: int) -> flowdistill.FitResult:
+    write_video(folder / "train.mp4", render(BOUTS, 32, speed_in_bouts))
+    write_video(folder / "new.mp4", render(NEW_BOUTS, 14, speed_in_bouts))
+    labels = pd.DataFrame(BOUTS, columns=["start", "end"]).assign(path=str(folder / "train.mp4"), label="bout")
+    return flowdistill.fit(labels, folder / "run", folds=2, cores=1)
+
+
+@pytest.fixture(scope="module")
+def freezing(tmp_path_factory):
+    return fit(tmp_path_factory.mktemp("freezing"), speed_in_bouts=0)
+
+
+@pytest.fixture(scope="module")
+def reversing(tmp_path_factory):
+    return fit(tmp_path_factory.mktemp("reversing"), speed_in_bouts=-2)
+
+
+def predicted_bouts(result: flowdistill.FitResult) -> list[tuple[float, float]]:
+    timeline = result.model.timeline(result.run.parent / "new.mp4")
+    assert not timeline.unfamiliar.any()
+    return [(event.start, event.end) for event in timeline.events]
+
+
+def test_freezing_is_timed_more_finely_than_a_step_and_runs_no_network(freezing):
+    np.testing.assert_allclose(predicted_bouts(freezing), NEW_BOUTS, atol=0.14)
+    assert set(freezing.model.model.encoders.modules) == {"change", "scene"}
+    assert read_results(freezing.weights).models["changed pixels"]["accuracy"] > 0.95
+
+
+def test_a_change_of_direction_is_found_by_the_heads_but_not_by_the_baseline(reversing):
+    np.testing.assert_allclose(predicted_bouts(reversing), NEW_BOUTS, atol=0.5)
+    assert "change" not in reversing.model.config.encoders
+    assert read_results(reversing.weights).models["changed pixels"]["accuracy"] < 0.75
+
+
+def test_a_stream_labels_each_step_at_its_center(freezing):
+    predictions = list(freezing.model.stream(render([(2, 5)], 8), fps=FPS, every=0.5))
+    frozen = [prediction.second for prediction in predictions if prediction.probabilities[1] > 0.5]
+    assert frozen == [2.25, 2.75, 3.25, 3.75, 4.25, 4.75]
+    assert not any(prediction.unfamiliar for prediction in predictions)
+
+
+CHANGES = {
+    "another_room": lambda frames: render([], 6, room=1),
+    "night_mode": lambda frames: frames @ [[0.299], [0.587], [0.114]],
+    "covered_lens": lambda frames: frames // 16,
+    "slightly_darker": lambda frames: frames * 0.85,
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_only_the_time_after_a_large_change_of_scene_is_unfamiliar(freezing, change, tmp_path):
+    frames = render([], 12)
+    frames[6 * FPS :] = CHANGES[change](frames[6 * FPS :])
+    write_video(tmp_path / "changed.mp4", frames)
+
+    spans = freezing.model.timeline(tmp_path / "changed.mp4").unfamiliar_spans
+    assert spans == ([] if change == "slightly_darker" else [pytest.approx((6, 12), abs=0.5)])
+
+
+@pytest.mark.slow
+def test_the_onnx_export_of_a_threshold_model_agrees_with_predict(freezing, tmp_path):
+    frames = render(NEW_BOUTS, 20)
+    frames[14 * FPS :] = CHANGES["night_mode"](frames[14 * FPS :])
+    write_video(tmp_path / "video.mp4", frames)
+    freezing.model.export(tmp_path)
+
+    script = re.findall(r"```python\n(.*?)```", (tmp_path / "README.md").read_text("utf-8"), re.DOTALL)[1]
+    script = script.replace("print(timeline(", 'numpy.savez("out.npz", *timeline(')
+    subprocess.run([sys.executable, "-c", script], cwd=tmp_path, check=True)
+    probabilities, unfamiliar = np.load(tmp_path / "out.npz").values()
+
+    expected = freezing.model.timeline(tmp_path / "video.mp4")
+    times = (np.arange(len(probabilities)) + 0.5) / 8
+    interpolated = np.interp(expected.times, times, probabilities[:, 1])
+    np.testing.assert_allclose(interpolated, expected.probabilities[:, 1], atol=0.01)
+    np.testing.assert_array_equal(unfamiliar, times > 14)
