@@ -27,7 +27,7 @@ from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.fit.clips import LabeledVideos, predict_held_out
 from pipeline_lib.fit.cross_validation import cross_validate
 from pipeline_lib.fit.run import open_run
-from pipeline_lib.fit.timelines import Steps, split_steps
+from pipeline_lib.fit.steps import Steps, split_steps
 from pipeline_lib.fit.timelines import predict_held_out as predict_timelines
 from pipeline_lib.inference.timeline import Timeline
 from pipeline_lib.metrics.segmentation import segmental_f1

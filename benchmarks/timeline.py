@@ -1,7 +1,7 @@
 """Measure the timelines of `fit`: accuracy beside a frozen ResNet with a TCN, CPU time, and the speed of `predict`.
 
     python benchmarks/timeline.py --media FOLDER --output RUNS [egogestar] [rodents] [sparse]
-    python benchmarks/timeline.py --media FOLDER --output RUNS thermal_ceiling ceiling_falls --backbone none default
+    python benchmarks/timeline.py --media FOLDER --output RUNS thermal_ceiling ceiling_falls --backbone none xclip
     python benchmarks/timeline.py --output RUNS --tcn --groups EGH,DFI jigsaws.csv
 
 A CSV holds the events of real, wholly annotated recordings, with their source as `group`. `thermal_ceiling`,
@@ -14,10 +14,10 @@ video, beside decoding it with ffmpeg.
 """
 
 import argparse
-import json
 import os
 import subprocess
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import av
@@ -28,8 +28,12 @@ from accuracy import FLOWDISTILL, MEDIA, folds_table
 from common import emit, log
 from tcn import predict_held_out
 
+from pipeline_lib.artifacts.layout import FUSION_PREDICTIONS, RunLayout
+from pipeline_lib.config.fit_options import path_resolver
 from pipeline_lib.data.labels.events import BACKGROUND, Event, active
 from pipeline_lib.data.video.recording import VideoReader
+from pipeline_lib.fit.evaluation import read_results
+from pipeline_lib.fit.history import current_model
 from pipeline_lib.inference.timeline import Timeline, read_timelines
 from pipeline_lib.metrics.segmentation import segmentation_metrics
 
@@ -133,13 +137,15 @@ def accuracy(listing: Path, folder: Path, backbone: str, arguments: argparse.Nam
 
     run = run_folder(folder, backbone)
     options = ["--folds", str(min(table["group"].nunique(), MAX_FOLDS))]
-    if backbone != "default":
-        options += ["--backbone", backbone]
+    options += ["--backbone", backbone]
     cost = timed([*FLOWDISTILL, "fit", listing, "-o", run, *options])
-    feature_bytes = sum(path.stat().st_size for path in (run / "output/embeddings").rglob("*.npz"))
+    feature_bytes = sum(path.stat().st_size for path in RunLayout(run).root.rglob("*.npz"))
 
-    fusion = run / "output/fusions/model"
-    models = {"fit": read_timelines(fusion / "predictions.parquet")}
+    weights = current_model(run)
+    evaluation = read_results(weights)
+    resolve = path_resolver(run)
+    held_out = read_timelines(weights.with_name(FUSION_PREDICTIONS))
+    models = {"fit": [replace(timeline, video=resolve(timeline.video)) for timeline in held_out]}
     if arguments.tcn:
         groups = dict(zip(table["path"], table["group"], strict=True))
         models["tcn"] = predict_held_out(labels, groups, cache=folder / "resnet")
@@ -151,7 +157,9 @@ def accuracy(listing: Path, folder: Path, backbone: str, arguments: argparse.Nam
         "cpu_seconds_per_minute": round(cost["cpu"] / minutes, 1),
         "peak_memory_mib": cost["memory"],
         "feature_mb_per_hour": round(feature_bytes / 1e6 / (minutes / 60), 1),
-        "thresholds": json.loads((fusion / "results.json").read_text())["thresholds"],
+        "thresholds": evaluation.thresholds,
+        "table": evaluation.models,
+        "unfamiliar_fraction": round(float(np.concatenate([one.unfamiliar for one in held_out]).mean()), 3),
     }
     for name, timelines in models.items():
         results[name] = score(timelines, labels, set(labels))
@@ -187,7 +195,7 @@ def main() -> None:
     parser.add_argument("datasets", nargs="*", default=["egogestar", "rodents", "sparse"])
     parser.add_argument("--media", type=Path, default=MEDIA)
     parser.add_argument("--output", type=Path, default=Path("output/timeline"))
-    parser.add_argument("--backbone", nargs="+", default=["none"], help="each gets a run; `default` is that of fit")
+    parser.add_argument("--backbone", nargs="+", default=["none"], help="each gets a run")
     parser.add_argument("--tcn", action="store_true", help="also train the reference of tcn.py")
     parser.add_argument("--groups", help="also score only these groups, separated by commas")
     parser.add_argument(

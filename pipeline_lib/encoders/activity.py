@@ -26,7 +26,7 @@ def _context_filters() -> Tensor:
 
 
 class ActivityEncoder(FrozenEncoder):
-    """Pools ``activity_signals`` at several time scales. They assume a fixed camera; else the fusion can drop them."""
+    """Pools ``activity_signals`` at several time scales. The signals are meaningful only for a fixed camera."""
 
     filters: Tensor
 

@@ -1,6 +1,6 @@
 """The model of ``flowdistill fit``, for clips and for recordings: a sum of heads on frozen encoders.
 
-Its weights file has these tensors, where NAME is that of some features. The scores of a sample have the shape (O, G, S)
+The weights file has these tensors, where NAME is a ``FeatureSpec.name``. A sample's scores have the shape (O, G, S)
 that ``fit.targets`` explains.
 
 - ``NAME.weight`` (O · G · S, D), which includes the fusion weights, and one ``bias`` (O, G, S).
@@ -39,7 +39,7 @@ def fourier_features(features: Tensor, frequencies: Tensor) -> Tensor:
 
 
 class Familiarity(nn.Module):
-    """Compares features with those of training videos, as in nearest-neighbor outlier detection (Sun et al. 2022).
+    """Detects out-of-distribution samples by their nearest neighbor in the training set (Sun et al. 2022).
 
     Args:
         references: The features (M, D) of training samples. For cosine similarity they have unit length.
@@ -80,7 +80,7 @@ class _Head(nn.Module):
 
 
 class FusedHeads(nn.Module):
-    """Classifies the features of one sample, and tells whether it is like the training samples.
+    """Classifies the features of one sample, and measures how similar it is to the training samples.
 
     Attributes:
         inputs: The features that ``forward`` takes, by name and in its order.

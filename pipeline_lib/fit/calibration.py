@@ -20,7 +20,7 @@ DEFAULT_WEIGHT = 10.0
 
 
 class Calibration(NamedTuple):
-    """The weights (K,) of some scores and that of the log prior in the logits, and the summed cross-entropy in nats."""
+    """The fitted weights (K,) of the scores, the weight of the log prior, and the total cross-entropy in nats."""
 
     weights: np.ndarray
     prior_weight: float
@@ -63,12 +63,12 @@ class Calibrator:
         return self._cross_entropy(np.log(counts + 1e-12))[0]
 
     def fit(self, scores: np.ndarray, shrinkage: float = 0.0, min_weight: float = 0.0) -> Calibration:
-        """Weight K scores.
+        """Fit one weight for each of K scores with L-BFGS-B.
 
         Args:
             scores: (N, K, G, S).
             shrinkage: The penalty on the squared distance of the weights from their mean.
-            min_weight: Their lower bound.
+            min_weight: The lower bound of the weights.
         """
         num_samples, num_scores = scores.shape[:2]
         prior = np.broadcast_to(self.log_prior, (num_samples, 1, *self.log_prior.shape))
@@ -86,7 +86,7 @@ class Calibrator:
         return Calibration(result.x[:-1], float(result.x[-1]), float(result.fun))
 
     def fit_head(self, votes: np.ndarray) -> Calibration:
-        """Weight one head's votes (N, O, G, S). They stay positive, so that its ranking survives however poor it is."""
+        """Calibrate one head's votes (N, O, G, S). The weights stay positive, so even a weak head keeps its ranking."""
         return self.fit(votes, min_weight=0.01)
 
 
@@ -97,7 +97,7 @@ class FusionWeights(NamedTuple, Generic[Key]):
     bias: np.ndarray
 
     def logits(self, votes: Mapping[Key, np.ndarray], rows: np.ndarray) -> np.ndarray:
-        """Sum some rows of each head's votes (N, O, G, S) to logits (len(rows), G, S)."""
+        """Compute the logits (len(rows), G, S) of ``rows`` as the weighted sum of the heads' votes (N, O, G, S)."""
         logits = self.bias
         for key, weights in self.weights.items():
             logits = logits + np.einsum("o,nogs->ngs", weights, votes[key][rows])
@@ -108,7 +108,7 @@ def fuse_heads(votes: Mapping[Key, np.ndarray], calibrator: Calibrator) -> Fusio
     """Weight heads by their held-out votes (N, O, G, S).
 
     Each head is calibrated alone, and left out unless it clearly beats the prior. The weights of the others shrink
-    toward equal ones, because free weights or forward selection overfit a few groups. More samples allow more freedom.
+    toward equal ones, because free weights or forward selection overfit a few groups. Shrinkage fades as N grows.
     """
     num_samples, num_offsets = next(iter(votes.values())).shape[:2]
     if not num_samples:

@@ -15,29 +15,29 @@ from pipeline_lib.fit.calibration import Calibrator, FusionWeights, fuse_heads
 from pipeline_lib.fit.targets import NO_FOLD, UNKNOWN, Split, Targets, evenly_spaced, one_hot
 
 MAX_CALIBRATION_SAMPLES = 3000
-"""A few weights need no more held-out scores than this."""
+"""Calibration fits only a few weights, so it uses at most this many out-of-fold samples."""
 MIN_SEARCH_STEPS = 50
-"""An inner fold of recordings that has this many steps within events suffices to choose a penalty."""
+"""For recordings, a single inner fold is enough to choose the ridge penalty if it has this many event steps."""
 
 
 class FeatureSource(Protocol):
-    """What cross-validation needs of a ``FeatureStore``."""
+    """The part of the ``FeatureStore`` interface that cross-validation uses."""
 
     specs: dict[str, FeatureSpec]
 
     def features(self, name: str, ids: Sequence[str], rows: np.ndarray) -> np.ndarray:
-        """Return the features (len(rows), D) of some ascending samples of these videos."""
+        """Return the features (len(rows), D) of the ascending ``rows``, which are numbered across ``ids``."""
 
 
 class HeadKey(NamedTuple):
-    """Names a head: a ridge regression on some features, or a softmax regression."""
+    """Identifies a head by its input features and its type, which is ridge or logistic regression."""
 
     feature: FeatureSpec
     is_logistic: bool = False
 
 
 def group_folds(groups: np.ndarray, max_folds: int) -> np.ndarray:
-    """Return a fold (N,) for each sample, such that groups stay whole. A single group is fold 0."""
+    """Assign each sample to a fold (N,) with ``GroupKFold``. If there is only one group, all are in fold 0."""
     folds = np.zeros(len(groups), int)
     num_folds = min(max_folds, len(np.unique(groups)))
     if num_folds > 1:
@@ -47,9 +47,9 @@ def group_folds(groups: np.ndarray, max_folds: int) -> np.ndarray:
 
 
 class SplitModel:
-    """The heads of one split. It reads no label outside ``split.train``.
+    """The heads of one split. They are fitted without access to any label outside ``split.train``.
 
-    Each head scores the held-out samples, and also each inner fold after it was fitted without that fold.
+    Each head scores the held-out samples, and also produces out-of-fold scores for the inner folds.
 
     Attributes:
         log_prior: (G, S), the weighted log frequency of each state in training.
@@ -88,7 +88,7 @@ class SplitModel:
         return np.asarray((encoded - is_known * mean).reshape(len(rows), -1))
 
     def _search_fold(self, rows: np.ndarray, chains: np.ndarray) -> int | None:
-        """Return an inner fold of some samples that can choose the penalty alone, or None if all are needed."""
+        """Choose one inner fold on which to compare penalties, or return None if all folds are needed."""
         if len(self.targets.offsets) == 1:
             return None
         folds = self.split.inner_folds[rows]
@@ -99,7 +99,7 @@ class SplitModel:
         return fold if counts[fold] >= MIN_SEARCH_STEPS else None
 
     def _penalty_loss(self, rows: np.ndarray, chains: np.ndarray, search_fold: int | None) -> heads.Loss:
-        """Return the calibrated cross-entropy of the votes of some samples on themselves, as a function of them."""
+        """Return a loss function that maps out-of-fold scores for ``rows`` to calibrated cross-entropy."""
         folds = self.split.inner_folds[rows]
         is_searched = folds != NO_FOLD if search_fold is None else folds == search_fold
         positions = evenly_spaced(np.flatnonzero(is_searched), MAX_CALIBRATION_SAMPLES)
@@ -149,7 +149,7 @@ class SplitModel:
         Args:
             feature: The kind of features.
             values: The features (len(value_rows), D).
-            value_rows: Ascending samples, which include those with ``split.head_weights``.
+            value_rows: The ascending sample indices of ``values``. They include every sample with a head weight.
         """
         rows = self._head_rows
         if feature.head.random_features:
@@ -167,7 +167,7 @@ class SplitModel:
         self._scores = {key: np.zeros((len(self.scored_rows), *self.targets.shape), np.float32) for key in fitted}
 
     def score(self, values: np.ndarray, rows: np.ndarray) -> None:
-        """Apply the latest heads to the features (len(rows), D) of those samples that are among ``scored_rows``."""
+        """Apply the latest heads to the features (len(rows), D) of a block. Only ``scored_rows`` are scored."""
         is_scored = np.isin(rows, self.scored_rows)
         folds = self.split.inner_folds[rows]
         for fold in np.unique(folds[is_scored]):
@@ -193,7 +193,7 @@ class SplitModel:
         self._scores = {}
 
     def fusion(self, encoders: Collection[str] | None = None) -> FusionWeights[HeadKey]:
-        """Weight the heads of some encoders, or of all, on the inner folds."""
+        """Fit the fusion weights on the out-of-fold scores, for the heads of ``encoders`` or else for all heads."""
         keys = tuple(key for key in self._votes if encoders is None or key.feature.encoder in encoders)
         if keys not in self._fusions:
             inner_rows = np.flatnonzero(self.split.inner_folds != NO_FOLD)
@@ -204,11 +204,11 @@ class SplitModel:
         return self._fusions[keys]
 
     def logits(self, rows: np.ndarray, fusion: FusionWeights[HeadKey]) -> np.ndarray:
-        """Return the fused logits (len(rows), G, S) of some of ``scored_rows``."""
+        """Return the fused logits (len(rows), G, S) for a subset of ``scored_rows``."""
         return fusion.logits(self._votes, np.searchsorted(self.scored_rows, rows))
 
     def votes(self, rows: np.ndarray, fusion: FusionWeights[HeadKey]) -> np.ndarray:
-        """Return the fused votes (len(rows), O, G, S) on some of ``scored_rows``. Their sum over O is ``logits``."""
+        """Return the fused votes (len(rows), O, G, S) for ``rows``. Summing them over O gives ``logits``."""
         positions = np.searchsorted(self.scored_rows, rows)
         votes = np.full((len(rows), *self.targets.shape), fusion.bias / len(self.targets.offsets))
         for key, weights in fusion.weights.items():
@@ -216,7 +216,7 @@ class SplitModel:
         return votes
 
     def tensors(self, fusion: FusionWeights[HeadKey]) -> dict[str, torch.Tensor]:
-        """Return the heads as ``FusedHeads`` takes them. Those on the same features add up to one linear layer."""
+        """Return the tensors of ``FusedHeads``. Heads with the same input are merged into one linear layer."""
         num_offsets, num_chains, num_states = self.targets.shape
         arrays = {"bias": np.tile(fusion.bias / num_offsets, (num_offsets, 1, 1))}
         for key, weights in fusion.weights.items():

@@ -6,7 +6,7 @@ model, and how much each class relies on a threshold on changed pixels.
 
 import itertools
 from collections.abc import Collection, Iterator, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -15,13 +15,11 @@ from pipeline_lib.config.fit import FeatureSpec
 from pipeline_lib.fit import heads
 from pipeline_lib.fit.calibration import FusionWeights
 from pipeline_lib.fit.cross_validation import HeadKey, SplitModel
+from pipeline_lib.fit.steps import Steps
 from pipeline_lib.fit.targets import UNKNOWN, evenly_spaced, one_hot
 from pipeline_lib.fit.thresholds import Thresholds, binary_kappa, fit_thresholds
 from pipeline_lib.metrics.segmentation import segmental_f1
 from pipeline_lib.models import hmm
-
-if TYPE_CHECKING:
-    from pipeline_lib.fit.timelines import Steps
 
 EVIDENCE_SCALES = (0.5, 0.8, 0.3, 1.2, 0.15, 2.0)
 """Factors on the log-likelihoods, since neighboring steps are not independent. Smaller factors smooth more."""
@@ -57,7 +55,7 @@ class Decoder(NamedTuple):
     thresholds: Thresholds
     shares: np.ndarray
 
-    def decode(self, steps: "Steps", model: SplitModel, rows: np.ndarray) -> np.ndarray:
+    def decode(self, steps: Steps, model: SplitModel, rows: np.ndarray) -> np.ndarray:
         """Compute the class probabilities (4T, C) of the frame pairs of consecutive steps, as ``predict`` does.
 
         Args:
@@ -73,7 +71,7 @@ class Decoder(NamedTuple):
         threshold_logits = self.thresholds.linear.scores(steps.changed_pixels[rows])
         return hmm.refine(probabilities, threshold_logits, self.shares, steps.multi_label)
 
-    def baseline(self, steps: "Steps", rows: np.ndarray) -> np.ndarray:
+    def baseline(self, steps: Steps, rows: np.ndarray) -> np.ndarray:
         """Return the classes, bool (4T, C), that the thresholds alone predict for the frame pairs of ``rows``."""
         logits = _pairs(self.thresholds.linear.scores(steps.changed_pixels[rows]))
         is_present = logits > 0
@@ -135,7 +133,7 @@ def _batches(runs: Sequence[np.ndarray]) -> Iterator[list[np.ndarray]]:
 
 
 def _decode_inner_folds(
-    steps: "Steps", model: SplitModel, fusion: FusionWeights[HeadKey], settings: Sequence[_Setting]
+    steps: Steps, model: SplitModel, fusion: FusionWeights[HeadKey], settings: Sequence[_Setting]
 ) -> Iterator[tuple[np.ndarray, np.ndarray]]:
     """Yield the rows (T,) of each run of the inner folds, with its class probabilities (T, len(settings), C)."""
     split = model.split
@@ -163,7 +161,7 @@ def _decode_inner_folds(
 
 
 def _inner_f1(
-    steps: "Steps", model: SplitModel, fusion: FusionWeights[HeadKey], settings: Sequence[_Setting]
+    steps: Steps, model: SplitModel, fusion: FusionWeights[HeadKey], settings: Sequence[_Setting]
 ) -> dict[_Setting, float]:
     """Compute the F1@0.5 of each setting on the inner folds, or 0 if there are no inner folds."""
     true_runs = []
@@ -181,7 +179,7 @@ def _inner_f1(
     return {setting: segmental_f1([predicted[:, index]], [truth], 0.5) for index, setting in enumerate(settings)}
 
 
-def _tune(steps: "Steps", model: SplitModel, fusion: FusionWeights[HeadKey]) -> _Candidate:
+def _tune(steps: Steps, model: SplitModel, fusion: FusionWeights[HeadKey]) -> _Candidate:
     """Search the grid for the setting with the highest F1@0.5 on the inner folds. Earlier settings win ties."""
     # The transitions already contain the class prior, so it is removed from the votes.
     fusion = fusion._replace(bias=fusion.bias - model.log_prior)
@@ -196,7 +194,7 @@ def _tune(steps: "Steps", model: SplitModel, fusion: FusionWeights[HeadKey]) -> 
     return _Candidate(fusion, best, scores[best])
 
 
-def _select_encoders(steps: "Steps", model: SplitModel, features: Collection[FeatureSpec]) -> _Candidate:
+def _select_encoders(steps: Steps, model: SplitModel, features: Collection[FeatureSpec]) -> _Candidate:
     """Drop the auxiliary encoders that do not raise F1@0.5.
 
     An auxiliary encoder can recognize a class from the scene or from what usually precedes it. Such shortcuts should
@@ -217,7 +215,7 @@ def _select_encoders(steps: "Steps", model: SplitModel, features: Collection[Fea
     return best
 
 
-def _choose_shares(steps: "Steps", model: SplitModel, candidate: _Candidate, thresholds: Thresholds) -> np.ndarray:
+def _choose_shares(steps: Steps, model: SplitModel, candidate: _Candidate, thresholds: Thresholds) -> np.ndarray:
     """Weight each class's threshold to maximize F1@0.5 plus frame-wise kappa, so that bouts and time both count."""
     shares = np.zeros(len(thresholds.kappas))
     columns = np.flatnonzero(thresholds.kappas >= MIN_THRESHOLD_KAPPA)
@@ -249,7 +247,7 @@ def _choose_shares(steps: "Steps", model: SplitModel, candidate: _Candidate, thr
     return shares
 
 
-def choose_decoder(steps: "Steps", model: SplitModel, features: Collection[FeatureSpec]) -> Decoder:
+def choose_decoder(steps: Steps, model: SplitModel, features: Collection[FeatureSpec]) -> Decoder:
     """Choose the encoders, the hidden Markov model and the thresholds of a split, using only its training labels.
 
     Args:

@@ -16,7 +16,7 @@ PENALTIES = (0.3, 0.01, 0.03, 0.1, 1.0, 3.0)
 """The ridge penalties that are tried, for features whose mean squared norm is 1. The first wins a tie."""
 LOGISTIC_PENALTY = 0.01
 MAX_DUAL_SAMPLES = 4000
-"""The dual solve is cubic in the samples. Above this number, solvers take over that are linear in them."""
+"""The dual solve is cubic in the samples. Larger training sets use a solver with linear cost."""
 MAX_PRIMAL_FEATURES = 2048
 """The primal solve is cubic in the features. Wider ones are solved approximately, in blocks of samples."""
 BLOCK_PENALTY = 0.1
@@ -40,7 +40,7 @@ class Problem(NamedTuple):
     """The N training samples of a head.
 
     Attributes:
-        read: Returns a new float32 array (len(positions), D) with the features of the samples at some positions.
+        read: Returns a new float32 array (len(positions), D) with the features of the samples at ``positions``.
         targets: float32 (N, K).
         sample_weights: Positive (N,).
         folds: int (N,), the inner fold of each sample, or ``NO_FOLD``.
@@ -57,9 +57,9 @@ class Problem(NamedTuple):
 
 
 Head = dict[int, Linear]
-"""A head that was fitted without each inner fold and, under ``NO_FOLD``, the one that was fitted on all samples."""
+"""Maps each inner fold to the model fitted without that fold, and ``NO_FOLD`` to the model fitted on all samples."""
 Loss = Callable[[np.ndarray], float]
-"""Rates held-out scores (N, K). Those of samples outside the searched folds are 0."""
+"""Computes a loss from out-of-fold scores (N, K). Samples outside the searched folds have scores of 0."""
 
 
 def to_float(features: np.ndarray) -> np.ndarray:
@@ -70,7 +70,7 @@ def to_float(features: np.ndarray) -> np.ndarray:
 
 
 def blocks(rows: np.ndarray) -> list[np.ndarray]:
-    """Split rows into blocks whose features fit in memory. No rows give no block."""
+    """Split rows into blocks whose features fit in memory. The list is empty if there are no rows."""
     return np.array_split(rows, 1 + len(rows) // _BLOCK_SIZE) if len(rows) else []
 
 
@@ -106,10 +106,10 @@ def _solve(matrix: np.ndarray, penalty: float | np.ndarray, targets: np.ndarray)
 
 
 def _solve_dual(problem: Problem, loss: Loss) -> Head:
-    """Solve for one coefficient per sample."""
+    """Solve the ridge regression in its dual (kernel) form, with one coefficient per sample."""
     targets = problem.targets
     inputs = problem.read(np.arange(len(targets)))
-    # The constant stands for the bias.
+    # Adding 1 is equivalent to a constant feature, which provides the intercept.
     kernel = inputs @ inputs.T + 1
     # Rounding can make the kernel slightly indefinite, which the penalty of a heavy sample would not make up for.
     jitter = 2e-7 * np.trace(kernel)
@@ -145,7 +145,7 @@ def _solve_dual(problem: Problem, loss: Loss) -> Head:
 
 
 def _solve_primal(problem: Problem, loss: Loss, width: int) -> Head:
-    """Solve for one coefficient per feature, from the weighted sums of x xᵀ and of x yᵀ."""
+    """Solve the normal equations, accumulating the weighted sums of x xᵀ and x yᵀ block by block."""
     covariance = np.zeros((width + 1, width + 1))
     correlation = np.zeros((width + 1, problem.targets.shape[1]))
 
@@ -217,7 +217,7 @@ def fit_ridge(problem: Problem, loss: Loss, standardize: bool) -> Head:
 
     Args:
         problem: The training samples.
-        loss: Rates their held-out scores.
+        loss: The loss of the out-of-fold scores, which selects the penalty.
         standardize: Give each feature the same variance.
     """
     positions = np.arange(len(problem.targets))

@@ -23,7 +23,7 @@ NO_FOLD = -1
 
 @dataclass(frozen=True)
 class Targets:
-    """The labels of N samples, which are those of all videos in turn.
+    """The labels of N samples, which are ordered by video.
 
     Attributes:
         ids: The manifest ids of the videos.
@@ -52,7 +52,7 @@ class Targets:
         return len(self.offsets), self.states.shape[1], self.num_states
 
     def neighbor_states(self, rows: np.ndarray, is_visible: np.ndarray) -> np.ndarray:
-        """Return the states (len(rows), O, G) that some samples vote on. Outside ``is_visible`` they are unknown."""
+        """Return the states (len(rows), O, G) that ``rows`` vote on. States outside ``is_visible`` are unknown."""
         shifted = rows[:, None] + np.array(self.offsets)
         neighbors = shifted.clip(0, len(self.states) - 1)
         is_known = (neighbors == shifted) & is_visible[neighbors] & (self.videos[neighbors] == self.videos[rows, None])
@@ -67,7 +67,7 @@ class Split:
         train: bool, the labeled samples whose labels the model may use.
         held_out: bool, the samples that it predicts.
         inner_folds: int, the fold of each training sample or ``NO_FOLD``. Every setting is chosen on these folds.
-        head_weights: The weight of each sample in the heads. Those with 0 are left out.
+        head_weights: The weight of each sample in the heads. Samples with a weight of 0 are left out.
         fusion_weights: Its weight in the calibration and the fusion, where an independent sample counts 1 on average.
     """
 
@@ -119,5 +119,5 @@ def one_hot(states: np.ndarray, num_states: int) -> np.ndarray:
 
 
 def evenly_spaced(rows: np.ndarray, count: int) -> np.ndarray:
-    """Return at most ``count`` of the rows."""
+    """Select at most ``count`` evenly spaced rows, including the first and the last."""
     return np.asarray(rows[np.linspace(0, len(rows) - 1, min(count, len(rows))).round().astype(int)])

@@ -256,7 +256,7 @@ class Predictor:
 
         Args:
             video: The video.
-            branch: One of ``config.views`` of a model from ``fit``. By default all are concatenated.
+            branch: A view that a model from ``fit`` classifies with. By default all are concatenated.
             layer: One of ``model.endpoints`` of any other model.
             fps: Frame rate of an array or tensor.
             num_clips: As in :meth:`predict`, but 1 by default.

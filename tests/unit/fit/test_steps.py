@@ -14,8 +14,8 @@ from pipeline_lib.encoders.appearance import AppearanceEncoder
 from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.fit.cross_validation import cross_validate
 from pipeline_lib.fit.decoding import choose_decoder
+from pipeline_lib.fit.steps import GAP_STEPS, Steps, split_steps
 from pipeline_lib.fit.targets import NO_FOLD, UNKNOWN, Targets
-from pipeline_lib.fit.timelines import GAP_STEPS, Steps, split_steps
 from pipeline_lib.models import hmm
 from pipeline_lib.utils.errors import TooFewLabels
 

@@ -12,7 +12,8 @@ from pipeline_lib.artifacts import fingerprint
 from pipeline_lib.encoders import fitted_model
 from pipeline_lib.encoders.fitted_model import FusedModel
 from pipeline_lib.encoders.store import FeatureStore
-from pipeline_lib.fit.timelines import fit_timelines, sample_steps
+from pipeline_lib.fit.steps import sample_steps
+from pipeline_lib.fit.timelines import fit_timelines
 from pipeline_lib.models import hmm
 
 

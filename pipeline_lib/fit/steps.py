@@ -1,0 +1,304 @@
+"""Turn labeled recordings into training samples, and split them for cross-validation.
+
+A sample is a step, which is the stride of the sliding window. Arrays have one row per step, with the recordings
+concatenated in order. The label of a step is a state of the hidden Markov model in ``models.hmm`` (see docs/method.md).
+"""
+
+import itertools
+from collections.abc import Sequence
+
+import numpy as np
+from scipy.ndimage import maximum_filter1d
+
+from pipeline_lib.artifacts.layout import MANIFEST
+from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.config.fit import CHANGED_PIXELS, FitSpec
+from pipeline_lib.data.datasets.events import listed_recordings
+from pipeline_lib.data.labels.classes import class_colors
+from pipeline_lib.data.labels.events import (
+    BACKGROUND,
+    Event,
+    active,
+    is_multi_label,
+    known,
+    point_classes,
+    widen_points,
+)
+from pipeline_lib.data.video.reader import MAX_MISSING_FRACTION, missing_fraction
+from pipeline_lib.data.video.views import PAIRS_PER_STEP, STEPS_PER_WINDOW, pair_times, step_times
+from pipeline_lib.encoders.store import FeatureStore
+from pipeline_lib.fit import heads
+from pipeline_lib.fit.cross_validation import group_folds
+from pipeline_lib.fit.targets import NO_FOLD, UNKNOWN, Split, Splits, Targets, evenly_spaced, one_hot
+from pipeline_lib.inference.timeline import Timeline
+from pipeline_lib.metrics.segmentation import segments
+from pipeline_lib.models import hmm
+from pipeline_lib.utils.errors import TooFewLabels, UserError, first_few
+
+NUM_INNER_FOLDS = 3
+_MIN_THINNED_STEPS = 1000
+_MIN_THINNED_LABEL_STEPS = 100
+GAP_STEPS = 2 * max(hmm.OFFSETS) + STEPS_PER_WINDOW
+"""The gap between training and held-out steps in a split by time. It keeps their windows from sharing frames."""
+
+
+def sample_steps(labels: np.ndarray, has_event: np.ndarray, class_weights: bool) -> np.ndarray:
+    """Choose and weight the steps that the heads are fitted on.
+
+    Frequent labels are capped, so that at most ``heads.MAX_DUAL_SAMPLES`` steps remain. Overlapping windows are nearly
+    redundant and the solver's cost is cubic, so a large training set is also thinned to every second step of an event
+    and every fourth step of background. The remaining steps take over the weight of the ones that are thinned out.
+
+    Args:
+        labels: int (N,), the label of each training step, numbered from 0 without gaps.
+        has_event: bool (N,), false for background.
+        class_weights: Weight each label by the inverse square root of its frequency.
+
+    Returns:
+        The weight (N,) of each step, which is 0 if the step is left out.
+    """
+    sizes = np.bincount(labels)
+    capped = np.zeros_like(sizes)
+    for rank, label in enumerate(np.argsort(sizes, kind="stable")):
+        capped[label] = min(sizes[label], (heads.MAX_DUAL_SAMPLES - capped.sum()) // (len(sizes) - rank))
+    totals = capped ** (0.5 if class_weights else 1.0)
+    totals *= capped.sum() / totals.sum()
+
+    thinned = np.bincount(labels, np.where(has_event, 2, 1) / STEPS_PER_WINDOW)
+    thinned *= max(1, _MIN_THINNED_STEPS / thinned.sum())
+    counts = np.minimum(capped, np.maximum(thinned, _MIN_THINNED_LABEL_STEPS).astype(int))
+
+    weights = np.zeros(len(labels))
+    for label, count in enumerate(counts):
+        weights[evenly_spaced(np.flatnonzero(labels == label), count)] = totals[label] / count
+    return weights
+
+
+def _labels(states: np.ndarray) -> np.ndarray:
+    """Map states to class indices. Background and unknown states become 0."""
+    return (states + hmm.PHASES - 1) // hmm.PHASES
+
+
+class Steps:
+    """The steps of all recordings, with their labels.
+
+    Attributes:
+        fps: Steps per second.
+        recordings: The decodable recordings by id. ``timings`` and ``rows`` have the same keys.
+        originals: All recordings by id, as they were labeled: point events are not widened.
+        manifest: The manifest row of each decodable recording.
+        classes: ``background``, then the classes of events.
+        point_classes: The classes without a duration. In ``recordings``, their events last one step per phase.
+        multi_label: Whether each class has a chain of its own.
+        targets: The states of the steps. They are unknown in time that is not annotated, or is missing.
+        is_observed: bool (N,), false where too much of a step's window is missing.
+        pair_labels: bool (N, 4, C - 1), the event classes in each of the four frame pairs of a step.
+        changed_pixels: float32 (N, 4, K), the output of ``ChangeEncoder`` for each frame pair.
+    """
+
+    def __init__(self, spec: FitSpec, store: FeatureStore) -> None:
+        assert spec.window is not None
+        self.fps = STEPS_PER_WINDOW / spec.window
+        listed = listed_recordings(spec.manifest)
+        self.originals = listed
+        self.point_classes = tuple(point_classes(listed.values()))
+        listed = {id: widen_points(recording, hmm.PHASES / self.fps) for id, recording in listed.items()}
+        self.recordings = {id: recording for id, recording in listed.items() if id not in store.rejected}
+        if not self.recordings:
+            reasons = [f"{id} ({reason})" for id, reason in store.rejected.items()]
+            raise UserError(f"None of the recordings could be decoded: {first_few(reasons)}.")
+        self.timings = {id: store.timing(id) for id in self.recordings}
+
+        events = [recording.events for recording in self.recordings.values()]
+        self.classes = (BACKGROUND, *sorted({event.label for event in itertools.chain(*events)}))
+        manifest = read_table(spec.manifest / MANIFEST).to_pandas().set_index("id")
+        self.manifest = manifest.loc[list(self.recordings)]
+        is_trained_on = self.manifest[f"subset_{spec.final_split}"] == "train"
+        self.multi_label = is_multi_label(itertools.compress(self.recordings.values(), is_trained_on))
+
+        self.rows: dict[str, slice] = {}
+        parts: list[np.ndarray] = []
+        observed = []
+        pair_labels = []
+        for id, recording in self.recordings.items():
+            timing = self.timings[id]
+            times = timing.start + step_times(store.num_rows(id), spec.window)
+            states = self._states(recording.events, times)
+            # A single chain is known wherever background is: during an event, or if all classes were scored.
+            is_known = known(recording, self.classes, times)
+            states[~(is_known[:, 1:] if self.multi_label else is_known[:, :1])] = UNKNOWN
+            observed.append(missing_fraction(timing.missing, times, spec.window) <= MAX_MISSING_FRACTION)
+            states[~observed[-1]] = UNKNOWN
+
+            centers = timing.start + pair_times(len(times), spec.window)
+            pair_labels.append(active(recording.events, self.classes, centers)[:, 1:].astype(bool))
+            first = sum(map(len, parts))
+            self.rows[id] = slice(first, first + len(times))
+            parts.append(states)
+
+        videos = np.repeat(np.arange(len(parts)), list(map(len, parts)))
+        groups = np.array([recording.group for recording in self.recordings.values()])[videos]
+        num_states = 1 + hmm.PHASES * (1 if self.multi_label else len(self.classes) - 1)
+        self.targets = Targets(list(self.recordings), videos, groups, np.concatenate(parts), num_states, hmm.OFFSETS)
+        self.has_event = (self.targets.states > 0).any(axis=1)
+        self.is_observed = np.concatenate(observed)
+
+        shape = (len(videos), PAIRS_PER_STEP, -1)
+        self.pair_labels = np.concatenate(pair_labels).reshape(shape)
+        self.changed_pixels = heads.to_float(store.features(CHANGED_PIXELS, self.targets.ids)).reshape(shape)
+
+    def known_pairs(self, rows: np.ndarray) -> np.ndarray:
+        """Return which event classes are annotated in each frame pair of ``rows``, as bool (4 · len(rows), C - 1)."""
+        is_known = np.broadcast_to(self.targets.states[rows] != UNKNOWN, (len(rows), len(self.classes) - 1))
+        return is_known.repeat(PAIRS_PER_STEP, axis=0)
+
+    @property
+    def colors(self) -> tuple[str, ...]:
+        """The color of each class of events."""
+        colors = class_colors(self.classes) | next(iter(self.recordings.values())).colors
+        return tuple(colors[label] for label in self.classes[1:])
+
+    def _states(self, events: Sequence[Event], times: np.ndarray) -> np.ndarray:
+        """Return the states (T, G) of the steps of one recording."""
+        states = np.zeros((len(times), len(self.classes) - 1 if self.multi_label else 1), int)
+        for label, start, end, _ in events:
+            # An event that is shorter than a step could lie between two of them, so it gets the nearest.
+            middle = (start + end) / 2
+            length = max(end - start, 1 / self.fps)
+            phases = np.floor(hmm.PHASES * ((times - middle) / length + 0.5)).astype(int)
+            is_inside = (phases >= 0) & (phases < hmm.PHASES)
+            index = self.classes.index(label) - 1
+            if self.multi_label:
+                states[is_inside, index] = 1 + phases[is_inside]
+            else:
+                states[is_inside, 0] = 1 + index * hmm.PHASES + phases[is_inside]
+        return states
+
+    def runs(self, mask: np.ndarray) -> list[np.ndarray]:
+        """Split the steps in a boolean mask (N,) into runs of consecutive rows. No run spans two recordings."""
+        runs = []
+        for rows in self.rows.values():
+            for first, end, _ in segments(mask[rows, None]).tolist():
+                runs.append(rows.start + np.arange(first, end))
+        return runs
+
+    def folds_by_time(self, mask: np.ndarray, num_folds: int) -> np.ndarray:
+        """Assign each step to a fold (N,) by cutting each recording into parts with equally many steps of ``mask``."""
+        folds = np.zeros(len(mask), int)
+        for rows in self.rows.values():
+            counts = mask[rows].cumsum()
+            folds[rows] = np.maximum(counts - 1, 0) * num_folds // max(counts[-1], 1)
+        return folds
+
+    def split(self, train: np.ndarray, held_out: np.ndarray, class_weights: bool) -> Split:
+        """Build a split and its inner folds. Frequent labels are subsampled, which bounds memory and time.
+
+        Args:
+            train: bool (N,), the steps to train on. Unlabeled steps are ignored.
+            held_out: bool (N,), the steps to predict.
+            class_weights: Weight each label by the inverse square root of its frequency.
+
+        Raises:
+            TooFewLabels: If there are fewer labeled steps than inner folds.
+        """
+        train = train & self.targets.is_labeled
+        rows = np.flatnonzero(train)
+        if len(rows) < NUM_INNER_FOLDS:
+            raise TooFewLabels(
+                "There is not enough annotated time to both train and evaluate a model. "
+                f"Annotate at least {6 * GAP_STEPS / self.fps:.0f} s."
+            )
+
+        folds = np.full(len(train), NO_FOLD)
+        folds[train] = group_folds(self.targets.groups[train], NUM_INNER_FOLDS)
+        if not self._shares_classes(folds):
+            folds[train] = self.folds_by_time(train, NUM_INNER_FOLDS)[train]
+        if not self._shares_classes(folds):
+            # With one event per class, held-out scores would only suggest that the heads are useless.
+            folds[:] = NO_FOLD
+
+        label_sets = np.unique(_labels(self.targets.states[rows]), axis=0, return_inverse=True)[1].ravel()
+        has_event = (self.targets.states[rows] > 0).any(axis=1)
+        head_weights = np.zeros(len(train))
+        head_weights[rows] = sample_steps(label_sets, has_event, class_weights)
+        # Overlapping windows are not independent samples.
+        return Split(train, held_out, folds, head_weights, fusion_weights=train / STEPS_PER_WINDOW)
+
+    def _shares_classes(self, folds: np.ndarray) -> bool:
+        """Check that most event steps belong to a class that occurs in more than one fold."""
+        present = hmm.class_probabilities(one_hot(self.targets.states, self.targets.num_states))[:, 1:]
+        counts = one_hot(folds, folds.max() + 1).T @ present
+        is_shared = (counts > 0).sum(axis=0) > 1
+        return bool(counts[:, is_shared].sum() > counts.sum() / 2)
+
+    def transitions(self, train: np.ndarray, learns_order: bool) -> np.ndarray:
+        """Estimate the transitions (G, S, S). Unless ``learns_order``, only how long each class lasts is learned."""
+        _, num_chains, num_states = self.targets.shape
+        rows = np.flatnonzero(train[:-1] & train[1:] & (np.diff(self.targets.videos) == 0))
+        before = self.targets.states[rows]
+        after = self.targets.states[rows + 1]
+        counts = np.full((num_chains, num_states, num_states), 0.05 / hmm.PHASES**2)
+        np.add.at(counts, (np.arange(num_chains), before, after), (before != UNKNOWN) & (after != UNKNOWN))
+
+        if not learns_order:
+            # Keep how often each state is left, but not where it leads.
+            labels = _labels(np.arange(num_states))
+            is_switch = labels[:, None] != labels
+            switches = counts * is_switch
+            num_exits = switches.sum(axis=2, keepdims=True)
+            entries = switches.sum(axis=1, keepdims=True) * is_switch
+            counts = np.where(is_switch, num_exits * entries / entries.sum(axis=2, keepdims=True), counts)
+        return np.asarray(counts / counts.sum(axis=2, keepdims=True))
+
+    def initial(self, train: np.ndarray) -> np.ndarray:
+        """Estimate the initial distribution (G, S) from the first steps of the recordings."""
+        states = one_hot(self.targets.states[train], self.targets.num_states)
+        is_first = np.diff(self.targets.videos, prepend=-1)[train] != 0
+        # The pseudocount, one recording that starts at a random moment, gives every state a positive probability.
+        frequencies = states.sum(axis=0) + 1
+        counts = states[is_first].sum(axis=0) + frequencies / frequencies.sum(axis=1, keepdims=True)
+        return np.asarray(counts / counts.sum(axis=1, keepdims=True))
+
+    def active(self, probabilities: np.ndarray) -> np.ndarray:
+        """Map class probabilities (T, C) to the classes of events that are predicted, as bool (T, C - 1)."""
+        unfamiliar = np.zeros(len(probabilities), bool)
+        return Timeline("", self.classes, probabilities, unfamiliar, self.fps, multi_label=self.multi_label).active
+
+
+def split_steps(spec: FitSpec, steps: Steps) -> tuple[Splits, bool]:
+    """Build the splits that the manifest defines. Each step is held out by exactly one split.
+
+    Returns:
+        The splits, and whether the recordings had to be split by time because too few groups have events.
+
+    Raises:
+        TooFewLabels: If no model can be both trained and evaluated.
+    """
+    is_labeled = steps.targets.is_labeled
+
+    def subset(split: int, name: str) -> np.ndarray:
+        is_member = steps.manifest[f"subset_{split}"] == name
+        return np.asarray(is_member.to_numpy()[steps.targets.videos])
+
+    folds = [subset(fold, "validation") for fold in spec.folds]
+    folds = [fold for fold in folds if (fold & is_labeled).any()]
+    pool = np.any([np.zeros_like(is_labeled), *folds], axis=0)
+    if not (pool & steps.has_event).any():
+        raise TooFewLabels("The training recordings have no events. Annotate a few, or change the `subset` column.")
+
+    is_split_by_time = bool(sum((fold & steps.has_event).any() for fold in folds) < 2)
+    gap = 0
+    if is_split_by_time:
+        parts = steps.folds_by_time(is_labeled, spec.num_folds)
+        folds = [pool & (parts == fold) for fold in range(spec.num_folds)]
+        gap = GAP_STEPS
+
+    class_weights = spec.class_weights
+    is_validation = subset(spec.validation_split, "validation") & ~pool
+    splits = Splits(
+        folds=[steps.split(pool & ~maximum_filter1d(fold, 2 * gap + 1), fold, class_weights) for fold in folds],
+        validation=steps.split(pool, is_validation, class_weights) if is_validation.any() else None,
+        final=steps.split(subset(spec.final_split, "train"), ~pool & ~is_validation, class_weights),
+        has_test_set=bool(subset(spec.final_split, "validation").any()),
+    )
+    return splits, is_split_by_time
