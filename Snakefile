@@ -1,10 +1,12 @@
-"""From raw video to motion-distilled networks. `flowdistill list experiments` lists the targets.
+"""Train motion-distilled action recognition models, starting from raw video.
 
     videos → manifest → frames → optical flow → teacher → student → evaluation → report
 
-rules/data.smk goes as far as the flow, rules/train.smk trains, and rules/evaluate.smk evaluates and reports.
-A rule's `output` is an empty token, because Snakemake deletes outputs before a job starts. Its docstring names the
-files that it really reads and writes, below the `output` folder of config.yaml.
+Run `snakemake --cores all demo` to try it, and `flowdistill list experiments` to see the other targets.
+
+rules/data.smk prepares frames and flow, rules/train.smk trains the models, and rules/evaluate.smk evaluates them.
+Snakemake deletes a job's outputs before it starts the job, so the `output` of each rule is only an empty token file.
+The rule's docstring names the files that it actually reads and writes, relative to the `output` folder of config.yaml.
 """
 
 import os
@@ -20,11 +22,11 @@ min_version("9.17")
 if os.name != "posix":
     sys.exit("error: The training workflow needs Linux or macOS. On Windows, use it inside WSL (see docs/install.md).")
 
-# SLURM sends SIGUSR1 to every process of a job shortly before its time limit. The stage catches it and saves a checkpoint;
-# the Snakemake process above it has to survive until then.
+# SLURM sends SIGUSR1 to every process of a job shortly before its time limit. The trainer catches the signal and saves a
+# checkpoint. Its parent Snakemake process ignores the signal, so that it stays alive until the checkpoint is written.
 signal.signal(signal.SIGUSR1, signal.SIG_IGN)
 
-# A cluster's node reads this file again for each job. It takes the library, the rules and the configuration from the
+# On a cluster, each job parses this file again. It loads the library, the rules and the configuration from the
 # snapshot that the run made when it started (pipeline_lib/orchestration/snapshot.py).
 NODE_SNAPSHOT = os.environ.get("FLOWDISTILL_SNAPSHOT") if "--target-jobs" in sys.argv else None
 CODE = ""
@@ -41,7 +43,7 @@ include: os.path.join(CODE, "rules/targets.smk")
 
 
 rule all:
-    """the demo"""
+    """Run the demo. This is the default target."""
     default_target: True
     input:
         target("demo"),
@@ -65,10 +67,10 @@ onsuccess:
 
 onerror:
     end_run()
-    log_message("Not everything has finished. Finished work is kept, and the same command resumes.")
+    log_message("Some jobs did not finish. Completed work has been kept, so you can run the same command again to resume.")
     # The kernel's OOM killer leaves nothing in the job's log.
     if any("died with <Signals.SIGKILL" in Path(name).read_text(errors="replace") for name in log):
         log_message(
-            "A job was killed (SIGKILL), probably for too little memory. Close other programs, or run one job at a time "
+            "A job was killed (SIGKILL), probably because the machine has too little memory. Close other programs, or run one job at a time "
             "(--cores 1)."
         )

@@ -1,18 +1,19 @@
 # yaml-language-server: $schema=workflow/schemas/config.json
-# Edit this file, or override single values with --configfile my.yaml. docs/keys.md explains every key.
-# Dataset formats, frame formats, motions and evaluation protocols are in workflow/presets, and can be overridden too.
+# Edit this file, or put your changes in a file of your own and pass it with --configfile. docs/keys.md explains every key.
+# You can also override the presets in workflow/presets: datasets, frame formats, motion methods and evaluation protocols.
 
-output: output          # all results are written below this folder
+output: output          # All results are written to this folder.
 
 hardware:
-  device: auto          # auto | cpu | cuda
-  num_threads: 1        # per CPU training; fixed, because it affects floating-point rounding
+  device: auto          # One of auto, cpu or cuda. Paper-size models train on the CPU only if you choose cpu.
+  num_threads: 1        # Threads per training job on the CPU. The number is fixed because it affects rounding.
 
-select: [demo]          # the experiments and targets that `evaluate` and `report` cover
-debug_scale: 1.0        # 0.01 trains with a hundredth of the steps and of the batch size
-plugins: []             # Python files with your own models, losses or dataset formats (docs/plugins.md)
+select: [demo]          # The targets `evaluate` and `report` cover these experiments and targets.
+debug_scale: 1.0        # For a quick test, 0.01 trains with 1% of the steps and 1% of the batch size.
+plugins: []             # Python files that define your own models, losses or dataset formats (docs/plugins.md).
 
-# Fill in the datasets that you use. `annotations` are the official files, and `videos` are folders (docs/manifests.md).
+# Fill in only the datasets that you use. Under `annotations`, give the paths of the official annotation files. Under
+# `videos`, list the folders that contain the videos. docs/manifests.md has examples.
 datasets:
   kinetics400:
     annotations: {train: null, validation: null}
@@ -38,7 +39,7 @@ datasets:
   egogestar:
     videos: []
 
-  # Action detection (docs/detection.md)
+  # These datasets are for action detection (docs/detection.md).
   ava:
     annotations: {train: null, validation: null, actions: null, excluded_train: null, excluded_validation: null}
     videos: []

@@ -1,6 +1,6 @@
-"""The jobs of `flowdistill predict --profile` and `flowdistill features --profile`.
+"""Run the jobs of `flowdistill predict --profile` and `flowdistill features --profile`.
 
-This is a workflow of its own. It runs in the folder of shards that `pipeline_lib/orchestration/batch.py` has prepared.
+This is a separate workflow. It runs in the folder of shards that `pipeline_lib/orchestration/batch.py` has prepared.
 """
 
 import signal
@@ -12,7 +12,7 @@ from pipeline_lib.utils.gpu import visible_gpus
 
 prepare_slurm()
 
-# The profiles' warning of the time limit is for trainings. These jobs lose nothing, whenever they end.
+# The profiles send this signal before the time limit. These jobs save each video as it finishes, so they can ignore it.
 signal.signal(signal.SIGUSR1, signal.SIG_IGN)
 
 
@@ -21,7 +21,7 @@ resource_scopes:
 
 
 rule infer:
-    """apply a model to a shard of videos"""
+    """Apply a model to one shard of videos."""
     input:
         "{shard}.videos.json",
     output:

@@ -1,7 +1,8 @@
-"""The validated configuration, and what all rules share.
+"""Load and validate the configuration, and define the helpers that all rules use.
 
-A rule's output is a token, never the result itself: `pipeline_lib/artifacts/ledger.py` says why, and
-`pipeline_lib/orchestration/reruns.py` decides which token to ask for. All tokens are `ancient` inputs, so file times rerun no stage.
+Rules are connected by token files instead of by their results (see `pipeline_lib/artifacts/ledger.py`). If a result is
+up to date, `pipeline_lib/orchestration/reruns.py` requests a token that already exists. Otherwise it requests a new one,
+which makes Snakemake run the job. Tokens are marked `ancient`, so modification times never trigger a rerun.
 """
 
 import inspect
@@ -19,7 +20,7 @@ from snakemake.exceptions import WorkflowError
 from pipeline_lib.artifacts.progress import STATUS_FOLDER, log_to_stderr, publish_plan
 from pipeline_lib.utils.caches import PACKAGE, SNAPSHOT, linked_package
 
-# Snakemake looks beside the Snakefile first, so each clone runs its own library.
+# Snakemake puts the Snakefile's folder first on `sys.path`, so each clone imports its own copy of the library.
 from pipeline_lib.utils.cpu import cores, visible_cores
 from pipeline_lib.utils.gpu import CORES_PER_GPU, visible_gpus, outdated_driver
 from pipeline_lib.config.experiments import PUBLISHERS
@@ -40,13 +41,13 @@ from pipeline_lib.orchestration.snapshot import code_folder, load_snapshot_plan,
 log_to_stderr()
 PROJECT = Path(inspect.getfile(lambda: None)).absolute().parent.parent
 
-# Jobs call `python`: Snakemake's own, unless a conda environment puts its interpreter first. Both use this clone's library.
+# Jobs run with the same Python interpreter as Snakemake, unless a conda environment puts its own first on PATH.
 SEARCH_PATH = [str(Path(sys.executable).parent), str(PROJECT.joinpath("profiles", "slurm")), *os.get_exec_path()]
 os.environ.update(PATH=os.pathsep.join(SEARCH_PATH))
 
 
 def use_library(package):
-    """Make jobs import this copy of the library. The rules set PYTHONSAFEPATH, or the working folder would come first."""
+    """Make jobs import this copy of the library. PYTHONSAFEPATH keeps the working folder from shadowing it."""
     # PYTHONPATH cannot hold a folder with a colon in its name, and site-packages would shadow a conda environment.
     is_importable = (package.parent / "rules" / "common.smk").is_file() and os.pathsep not in str(package)
     library = shlex.quote(str(package.parent if is_importable else linked_package(package)))
@@ -58,13 +59,13 @@ use_library(LIBRARY if LIBRARY.is_dir() else PACKAGE)
 
 
 def log_message(message):
-    # `flowdistill run` hides Snakemake's standard error. Otherwise standard output may be a graph or a table.
+    # `flowdistill run` shows only standard output. Plain Snakemake reserves standard output for graphs and tables.
     print(message, file=sys.stdout if STATUS_FOLDER in os.environ else sys.stderr, flush=True)
 
 
 @contextmanager
 def combine_errors():
-    """Exit with one message about a user's mistake, where Snakemake would print a traceback."""
+    """Turn a `UserError` into a plain error message, instead of the traceback that Snakemake would print."""
     try:
         yield
     except UserError as error:
@@ -72,7 +73,7 @@ def combine_errors():
 
 
 def check_folder_name(role, folder):
-    # Snakemake takes braces for wildcards, and its patterns and logs need one line of UTF-8.
+    # Snakemake interprets braces as wildcards, and cannot handle line breaks or invalid UTF-8 in paths.
     if re.search("[{}\x00-\x1f\ud800-\udfff]", str(folder)):
         raise UserError(
             f"{role}: Snakemake cannot use the folder {str(folder)!r}. Choose a path without braces, control characters "
@@ -81,9 +82,9 @@ def check_folder_name(role, folder):
 
 
 def requested_names():
-    """Return what names the built-in experiments to load, or None for all of them.
+    """Return the arguments that determine which built-in experiments to load, or None to load all of them.
 
-    Snakemake tells a Snakefile nothing about its targets. They are on the command line, as are a cluster job's wildcards.
+    Snakemake does not pass the requested targets to a Snakefile, so they are taken from the command line.
     """
     return ["demo", *FLAGS.words] if FLAGS.words and not FLAGS.lists_rules else None
 
@@ -111,7 +112,7 @@ def one_of(names):
 
 
 def none_of(names):
-    """Build a wildcard constraint that matches any other folder name. It compiles faster than a list of hundreds."""
+    """Build a wildcard constraint that excludes these names. This compiles faster than listing all allowed names."""
     return rf"(?!(?:{one_of(names)})/)\w+"
 
 
@@ -138,7 +139,7 @@ wildcard_constraints:
 
 
 class Artifact:
-    """The directives of a rule that makes the artifact at `path`, which has wildcards. Its log lies below `logs`."""
+    """Provide a rule's inputs, token, log and arguments, given the wildcard patterns of its result and log folder."""
 
     def __init__(self, path, *logs):
         self.pattern = LAYOUT.key(path)
@@ -150,7 +151,7 @@ class Artifact:
         return self.pattern.format(**wildcards)
 
     def has_inputs(self, wildcards):
-        # A cluster's node reads this file again for its one job. Another process has planned that job and run its inputs.
+        # On a compute node, the job needs no inputs, because the main Snakemake process has already produced them.
         return wildcards.token.startswith("done-") or RERUNS.run_id in wildcards.token
 
     @combine_errors()
@@ -168,7 +169,7 @@ class Artifact:
 
 
 def wait_for_manifests(names):
-    """Have Snakemake ask again once the manifests behind these artifacts are built, since most shards may be unchanged."""
+    """Postpone planning these artifacts until their manifests are built, which reveals the shards that have changed."""
     if FLAGS.is_partial:
         return []
     for manifest in dict.fromkeys(manifest for name in names for manifest in RERUNS.manifests(name)):
@@ -179,7 +180,7 @@ def wait_for_manifests(names):
 
 
 def request(paths):
-    """Build the inputs of a rule that asks for the files that `paths(wildcards)` returns."""
+    """Build the input functions that bring the files returned by `paths(wildcards)` up to date."""
 
     @combine_errors()
     def manifests(wildcards):
@@ -211,7 +212,7 @@ def check_target_data(name):
 
 
 def artifacts_of_rules(name, paths, rule_names):
-    """Return the files that these rules make for the target `name`, which asks for `paths`."""
+    """Return the files that the given rules produce on the way to `paths`, the results of the target `name`."""
     artifacts = RERUNS.of_rules(paths, rule_names)
     if not artifacts:
         used = dict.fromkeys(map(RERUNS.rule, RERUNS.closure(map(RERUNS.jobs.name, paths))))
@@ -244,7 +245,7 @@ def stage_of_target(name, stage):
 
 
 def requested_file(wildcards):
-    # Snakemake copies an `update` output to .snakemake/backups/PATH. With `..` that would be somebody's real file.
+    # Snakemake copies an `update` output to .snakemake/backups/PATH. With `..`, that could overwrite a real file.
     if ".." in LAYOUT.root.parts:
         raise UserError(f"output: to ask for a file by its path, write {LAYOUT.root} as an absolute path.")
     return [LAYOUT.root / wildcards.file]
@@ -265,8 +266,8 @@ def file_inputs(wildcards):
         Reruns(load_plan(PROJECT, changes=config)).pending([name])
         raise not_loaded(name) from None
     if not pending:
-        # Not `ancient`. A restored file keeps its old time, but its token is new. So Snakemake runs the rule `file`,
-        # which renews that time, and then the user's rules that read the file.
+        # These tokens are deliberately not `ancient`. A restored file keeps its old modification time but gets a new
+        # token, so Snakemake runs the rule `file` to update that time, followed by the user's rules that read the file.
         return RERUNS.request(paths)
     # Snakemake runs a job whose output exists only if an input is newer, and not while it waits for a checkpoint.
     return [SCRATCH.name, Path(SCRATCH.name, wildcards.file)]
@@ -294,7 +295,7 @@ def runs_to_train():
 
 @combine_errors()
 def fetch_pretrained_weights():
-    """Fail now rather than after days of frame extraction, and download here, because compute nodes are often offline."""
+    """Download pretrained weights before the first job, because compute nodes are often offline."""
     check_fetchable(runs_to_train(), is_dry=False)
     fetch_named_weights(CONFIG, RERUNS.scheduled)
 
@@ -337,7 +338,7 @@ def report_outdated():
         )
 
 
-# Cores and GPUs of this machine. On a cluster the profile sets threads and GPUs instead.
+# The remaining helpers share this machine's cores and GPUs among jobs. On a cluster, the profile sets these resources.
 
 
 try:
@@ -353,7 +354,7 @@ if NUM_GPUS and outdated_driver():
     NUM_GPUS = 0
 
 
-# A profile cannot know the number of GPUs, so the default one provides 1,000 thousandths of all of them.
+# The default profile cannot know how many GPUs there are, so jobs reserve GPUs in thousandths of the machine's total.
 resource_scopes:
     gpu_permille="local",
 
@@ -370,11 +371,11 @@ def training_gpus(wildcards):
 
 @combine_errors()
 def launcher(num_gpus):
-    """Return what starts a job: `python`, or a command that first reserves GPUs of this machine."""
+    """Return the command that starts a job. If the machine has GPUs, the command first reserves `num_gpus` of them."""
     if not NUM_GPUS:
         return "python"
     if num_gpus > NUM_GPUS:
-        raise UserError(f"hardware.gpus_per_training: {num_gpus}, but {NUM_GPUS} GPUs can be used here")
+        raise UserError(f"hardware.gpus_per_training: {num_gpus}, but {NUM_GPUS} GPUs can be used here. Lower it.")
     hold = f"env PIPELINE_CORES={gpu_threads(num_gpus) // CORES_PER_THREAD} python -m pipeline_lib.utils.gpu"
     count = num_gpus if CONFIG.hardware.gpus_per_training else f"1-{num_gpus}"
     return f"{hold} 1 python" if num_gpus == 1 else f"{hold} {count} torchrun --standalone"
@@ -389,8 +390,8 @@ def gpu_threads(num_gpus, otherwise=CORES_PER_THREAD):
 def cpu_threads(num_jobs, least=1):
     """Return the cores that each of `num_jobs` CPU jobs reserves.
 
-    A job starts when all its cores are free at once, so none takes more than half, or it would wait for every training.
-    Beside GPUs it takes as many as a GPU job: many small jobs would starve those, and larger ones would wait for them.
+    A job can start only when all of its cores are free, so no job reserves more than half of the machine. On a machine
+    with GPUs, CPU jobs reserve as many cores as GPU jobs do, so that neither kind of job can starve the other.
     """
     if NUM_GPUS:
         return PROVIDED_CORES // max(1, PROVIDED_CORES // gpu_threads(CONFIG.hardware.gpus_per_training or 1))

@@ -1,4 +1,4 @@
-"""From videos to shards: manifests, frames, motion and proposals."""
+"""Prepare the data: validate the videos, extract their frames, and compute optical flow and person boxes."""
 
 SHARD = ("{dataset}", "{frame_format}", "{shard}")
 MOTION_SHARD = ("{dataset}", "{frame_format}", "{motion}", "{shard}")
@@ -12,9 +12,9 @@ STRENGTH = Artifact(LAYOUT.strength(*MOTION_SHARD), "strength", *MOTION_SHARD)
 PROPOSALS = Artifact(LAYOUT.proposals(*PROPOSAL_SHARD), "proposals", *PROPOSAL_SHARD)
 
 
-# Optional: no other stage asks for it. It has no code identity, because no edit should fetch videos again.
+# This rule runs only on request. It has no cache key, because a code edit should never download the videos again.
 rule fetch_videos:
-    """Download a source's videos.
+    """Download the videos of one entry of `downloads`.
 
     Reads the lists that `downloads.SOURCE` names.
     Writes its `destination` folder, and downloads/SOURCE/summary.json.
@@ -58,7 +58,8 @@ rule generate_videos:
         "PYTHONSAFEPATH=1 exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
-# After a checkpoint, Snakemake forgets the jobs that --until or --omit-from leave last, and reports success.
+# With --until or --omit-from, Snakemake drops the final jobs after a checkpoint and still reports success. The manifest
+# is therefore an ordinary rule when one of those options is used.
 if FLAGS.is_partial:
 
     rule manifest:
@@ -126,7 +127,7 @@ rule extract_frames:
 
 
 rule extract_motion:
-    """Compute the optical flow, or another motion, of one shard.
+    """Compute the optical flow, or another motion representation, for one shard.
 
     Reads frames/DATASET/FORMAT/SHARD.h5.
     Writes motion/DATASET/FORMAT/MOTION/SHARD.h5.
@@ -139,7 +140,7 @@ rule extract_motion:
         MOTION.log,
     wildcard_constraints:
         motion=motions_of("extract_motion"),
-    # Teachers wait for motion, so it runs before the baselines.
+    # Teachers cannot start without flow, so it takes priority over training the baselines.
     priority: 10
     conda:
         "../envs/flow.yaml"
@@ -153,7 +154,8 @@ rule extract_motion:
         "PYTHONSAFEPATH=1 exec {resources.launcher} -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
-# After the first motion of all shards, or both jobs would compute the same flow at once.
+# This rule handles representations that are derived from the same flow as an earlier one. Its lower priority keeps two
+# jobs from computing that flow at the same time.
 use rule extract_motion as extract_motion_later with:
     wildcard_constraints:
         motion=motions_of("extract_motion_later"),

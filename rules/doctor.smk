@@ -1,4 +1,4 @@
-"""The job of `flowdistill doctor --profile`. This is a workflow of its own."""
+"""Run the test job of `flowdistill doctor --profile`. This is a separate workflow."""
 
 import os
 import sys
@@ -12,9 +12,9 @@ os.environ.update(PATH=os.pathsep.join(SEARCH_PATH))
 prepare_slurm()
 
 
-# Under this name the profile gives it the nodes, GPUs and launcher of a distillation.
+# The rule is called `distill` so that the profile gives it the same nodes, GPUs and launcher as a real distillation.
 rule distill:
-    """Check the collectives between all ranks. Reads nothing; writes result.txt."""
+    """Check that all ranks can communicate, and write the outcome to result.txt."""
     output:
         FOLDER / "result.txt",
     log:

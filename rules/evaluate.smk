@@ -1,4 +1,4 @@
-"""Evaluation of networks and ensembles, and the report."""
+"""Evaluate models and ensembles, and write the report."""
 
 EVALUATION = ("{experiment}", "{split}", "{seed}", "{protocol}")
 EVALUATION_LOG = ("{experiment}", "{split}-{seed}", "{protocol}")
@@ -23,7 +23,7 @@ rule evaluate_run:
         SCORES.log,
     wildcard_constraints:
         experiment=none_of(PLAN.names_of_stage("ensemble")),
-    # Before frames, which could take the cores that an idle GPU needs.
+    # Frame extraction could otherwise occupy all cores and leave a GPU idle.
     priority: 1
     conda:
         "../envs/training.yaml"
@@ -37,7 +37,7 @@ rule evaluate_run:
         "PYTHONSAFEPATH=1 exec {resources.launcher} -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
-# Reads the same files; writes retrieval.json with nearest-neighbor recall and k-NN accuracy.
+# Compute nearest-neighbor recall and k-NN accuracy from the same inputs, and write them to retrieval.json.
 use rule evaluate_run as retrieve with:
     input:
         RETRIEVAL.inputs,
@@ -49,7 +49,7 @@ use rule evaluate_run as retrieve with:
         arguments=RETRIEVAL.arguments,
 
 
-# Reads the same files; writes features.parquet with one pooled feature vector per video.
+# Compute one pooled feature vector per video from the same inputs, and write the vectors to features.parquet.
 use rule evaluate_run as features with:
     input:
         FEATURES.inputs,
@@ -61,7 +61,7 @@ use rule evaluate_run as features with:
         arguments=FEATURES.arguments,
 
 
-# Reads the scores.h5 of its members; writes their average as scores.h5, and metrics.json.
+# Average the scores of an ensemble's members, and write scores.h5 and metrics.json.
 use rule evaluate_run as ensemble with:
     wildcard_constraints:
         experiment=one_of(PLAN.names_of_stage("ensemble")),
@@ -74,7 +74,7 @@ use rule evaluate_run as ensemble with:
 rule write_report:
     """Write a target's report.
 
-    Reads the manifests, training logs and evaluations behind it.
+    Reads the manifests, training logs and evaluations of the target's experiments.
     Writes report/TARGET.html.
     """
     input:

@@ -1,10 +1,10 @@
-"""What a user asks for, by name or by path. A target makes its report and everything that the report shows."""
+"""Define the targets that users request by name or by path. A named target builds its report and all results in it."""
 
 STORED = Artifact(LAYOUT.root / "{artifact}", "restore", "{artifact}")
 
 
 rule restore:
-    """Bring back a result of an earlier configuration.
+    """Restore a stored result after the configuration has been changed back.
 
     Reads .versions/ beside the result.
     Writes the result at its usual path.
@@ -24,7 +24,7 @@ rule restore:
         "PYTHONSAFEPATH=1 exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
-# Snakemake leaves an `update` output in place, so this rule only stands for the job that writes the file.
+# This rule lets users request a result by its path. It writes nothing, and `update` keeps Snakemake from deleting the file.
 rule file:
     input:
         file_inputs,
@@ -50,24 +50,24 @@ if str(rules.file.output[0]) != str(LAYOUT.root / "{file}"):
 
 
 rule download:
-    """optional: fetch the videos that `downloads` in the configuration names"""
+    """Download the videos that are listed under `downloads` in the configuration."""
     input:
         combine_errors()(lambda wildcards: PLAN.downloads()),
 
 
 rule evaluate:
-    """scores and metrics of what `select` in the configuration names"""
+    """Compute scores and metrics for the experiments under `select` in the configuration."""
     input:
         target(PLAN.selected, PLAN.results),
 
 
 rule report:
-    """one HTML page on what `select` in the configuration names"""
+    """Write one HTML report for the experiments under `select` in the configuration."""
     input:
         target(PLAN.selected),
 
 
-# Every target, table and experiment that was loaded is a rule.
+# Define a rule for each target, table and experiment that has been loaded.
 for _name in target_names(PLAN):
 
     rule:
@@ -77,7 +77,7 @@ for _name in target_names(PLAN):
             target(_name),
 
 
-# So is one stage of a target, such as `distill_k400/frames`, if the command line names it.
+# Define a rule for each single stage that the command line requests, such as `distill_k400/frames`.
 for _word in dict.fromkeys(FLAGS.words):
     _name, _, _stage = _word.partition("/")
     if _stage.isidentifier() and _name in target_names(PLAN) and not Path(_word).exists():

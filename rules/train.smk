@@ -1,4 +1,4 @@
-"""Training. There is one trainer, but each stage has a rule, because users force and configure rules by name."""
+"""Train the models. All stages share one trainer, but each has its own rule so that it can be configured by name."""
 
 WEIGHTS = Artifact(LAYOUT.weights("{experiment}", "{split}", "{seed}"), "train", "{experiment}", "{split}-{seed}")
 
@@ -7,7 +7,7 @@ rule import_weights:
     """Download and convert pretrained weights.
 
     Reads the publisher's checkpoint.
-    Writes the safetensors file in `output`, which is not a token.
+    Writes imported/SOURCE.safetensors. Unlike in the other rules, this file is the declared output.
     """
     output:
         LAYOUT.imported("{source}"),
@@ -29,7 +29,7 @@ rule train_teacher:
     """Train a network, or resume its training.
 
     Reads the manifest, all frames or motion shards, and the teacher's and the initial weights, if any.
-    Writes experiments/EXPERIMENT/SPLIT-SEED/weights.safetensors and metrics.jsonl; checkpoints/ until it ends.
+    Writes experiments/EXPERIMENT/SPLIT-SEED/weights.safetensors and metrics.jsonl, and checkpoints/ while it runs.
     """
     input:
         WEIGHTS.inputs,
@@ -39,13 +39,13 @@ rule train_teacher:
         WEIGHTS.log,
     wildcard_constraints:
         experiment=one_of(PLAN.names_of_stage("train_teacher")),
-    # Students wait for teachers. Long trainings go before fine-tuning and evaluation, which fill the gaps.
+    # Teachers go first because students depend on them. Shorter jobs, such as fine-tuning, fill the gaps.
     priority: 10
     conda:
         "../envs/training.yaml"
     threads: lambda wildcards: gpu_threads(training_gpus(wildcards), CONFIG.hardware.num_threads * CORES_PER_THREAD)
     resources:
-        # A cluster's profile sets torchrun here (docs/cluster.md).
+        # A cluster profile replaces this with torchrun (docs/cluster.md).
         launcher=lambda wildcards: launcher(training_gpus(wildcards)),
         gpu_permille=lambda wildcards: gpu_permille(training_gpus(wildcards)),
     params:

@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
+from pipeline_lib.utils.caches import user_name
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import try_lock, user_id
 from pipeline_lib.utils.safe_load import parse_json
@@ -29,7 +30,7 @@ def _holder(file: IO[str]) -> str:
     file.seek(0)
     try:
         owner = parse_json(file.read())
-        return f"process {owner['pid']} on {owner['host']}"
+        return f"process {owner['pid']} on {owner['host']} (user {owner['user']})"
     except (ValueError, KeyError, TypeError):
         return "another process"
 
@@ -116,5 +117,6 @@ def artifact_lock(artifact: Path, wait_seconds: float = 600.0) -> Iterator[None]
         # The holder's name only serves error messages, so the lock still works if the disk is too full to write it.
         with suppress(OSError):
             os.ftruncate(file.fileno(), 0)
-            os.write(file.fileno(), json.dumps({"pid": os.getpid(), "host": socket.gethostname()}).encode())
+            owner = {"pid": os.getpid(), "host": socket.gethostname(), "user": user_name()}
+            os.write(file.fileno(), json.dumps(owner).encode())
         yield

@@ -31,10 +31,14 @@ def _config_option(name: str, text: str, metavar: str) -> Any:
     return Option(name, help=text, metavar=metavar, rich_help_panel="Configuration")
 
 
-Project = Annotated[Path | None, _config_option("--project", "Folder of config.yaml.", "FOLDER")]
-ConfigFiles = Annotated[list[Path] | None, _config_option("--configfile", "Config overlay. Repeatable.", "FILE")]
-Settings = Annotated[list[str] | None, _config_option("--set", "Override a config value. Repeatable.", "KEY=VALUE")]
-OtherRoot = Annotated[Path | None, _config_option("--root", "Output root, instead of the configured one.", "FOLDER")]
+Project = Annotated[Path | None, _config_option("--project", "The folder that contains config.yaml.", "FOLDER")]
+ConfigFiles = Annotated[
+    list[Path] | None, _config_option("--configfile", "Read settings from this file. Can be repeated.", "FILE")
+]
+Settings = Annotated[list[str] | None, _config_option("--set", "Override one setting. Can be repeated.", "KEY=VALUE")]
+OtherRoot = Annotated[
+    Path | None, _config_option("--root", "Use this output folder instead of the configured one.", "FOLDER")
+]
 
 Target = Annotated[str, Argument(help="A target, a paper table such as d3d_table2, an experiment, or `selected`.")]
 Experiment = Annotated[str, Option(help="Name of the experiment.")]

@@ -19,9 +19,9 @@ data = common.App(name="data", help="Download a dataset, or check which of its v
 
 @data.command()
 def download(
-    name: Annotated[str, Argument(help="A key of `downloads` in the config.")],
+    name: Annotated[str, Argument(help="The name of an entry under `downloads` in the configuration.")],
     retry_failed: Annotated[bool, Option("--retry-failed", help="Retry the items that failed earlier.")] = False,
-    output: Annotated[Path | None, common.output_option("Summary to write, instead of one in the output root.")] = None,
+    output: Annotated[Path | None, common.output_option("Write the download summary to this file.")] = None,
     *,
     config: common.ConfigOptions,
 ) -> None:
@@ -40,7 +40,7 @@ def download(
 def check(
     manifest: Annotated[Path, Argument(help="A manifest folder, such as output/manifests/kinetics400.")],
     reason: Annotated[str | None, Option(help="List every video rejected for this reason, such as truncated.")] = None,
-    limit: Annotated[int, Option(help="Examples per reason.")] = 3,
+    limit: Annotated[int, Option(help="How many example videos to show for each reason.")] = 3,
 ) -> None:
     """Print how many of a dataset's videos are usable, and why the others are not."""
     from pipeline_lib.data.manifest.data_checks import check_table
@@ -52,7 +52,10 @@ def verify(
     folder: Annotated[Path, Argument(help="The output root or a folder in it.")] = common.DEFAULT_ROOT,
     threads: common.Threads = None,
 ) -> int:
-    """Verify checksums. Exit with 1 if an artifact is corrupt or missing."""
+    """Verify the checksums of stored results.
+
+    The exit status is 1 if a file is corrupt or missing.
+    """
     from pipeline_lib.orchestration.verify import verify
 
     result = verify(folder, threads or cores())
@@ -61,10 +64,13 @@ def verify(
 
 
 def provenance(
-    path: Annotated[Path, Argument(help="metrics.json, scores.h5, weights, a shard, a manifest or a report.")],
+    path: Annotated[Path, Argument(help="A result file, such as metrics.json, weights, a shard or a report.")],
     as_json: common.AsJson = False,
 ) -> int:
-    """Trace an artifact to its inputs. Exit with 1 if one has changed."""
+    """Show which code, settings and inputs produced a result.
+
+    The exit status is 1 if one of the inputs has changed since then.
+    """
     from pipeline_lib.orchestration.verify import chain_of
 
     chain = chain_of(path)
@@ -96,13 +102,18 @@ def schema(
 
 def gc(
     run: Annotated[Path | None, Argument(help="An output folder of `fit`. Its saved models are kept.")] = None,
-    keep: Annotated[list[Path] | None, Option(help="Another config file with this output root. Repeatable.")] = None,
-    intermediates: Annotated[bool, Option("--intermediates", help="Select frames and flow instead.")] = False,
-    yes: Annotated[bool, Option("--yes", help="Remove what is listed.")] = False,
+    keep: Annotated[
+        list[Path] | None, Option(help="Also keep the results of this config file. Can be repeated.")
+    ] = None,
+    intermediates: Annotated[bool, Option("--intermediates", help="List frames and flow instead.")] = False,
+    yes: Annotated[bool, Option("--yes", help="Delete the listed files.")] = False,
     *,
     config: common.ConfigOptions,
 ) -> None:
-    """List superseded and unreferenced results; remove them with --yes."""
+    """Free disk space by removing results that are no longer needed.
+
+    Without --yes, the files are only listed. Anything that an active run uses is kept.
+    """
     if run is None:
         _collect_garbage(config, keep, intermediates, yes)
         return
@@ -144,7 +155,7 @@ def _collect_garbage(config: common.ConfigOptions, keep: list[Path] | None, inte
             # One forgotten option must not delete everything that the user's own config file describes.
             paths = [path for path in paths if path not in unknown]
             print(
-                f"Keeping {len(unknown)} results that config.yaml has no job for, such as {unknown[0]}. To include "
+                f"Keeping {len(unknown)} results that config.yaml does not define, such as {unknown[0]}. To include "
                 "them, name your configuration with --configfile (config.yaml, if you have no other)."
             )
 

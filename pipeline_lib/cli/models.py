@@ -18,8 +18,9 @@ def train(
     options: common.RunOptions,
     overfit: Annotated[int | None, Option(min=1, help="Sanity check: train on the first N videos only.")] = None,
 ) -> int:
-    """Train one run of an experiment whose inputs exist.
+    """Train a single model without Snakemake.
 
+    The frames, flow and teacher must already exist.
     --set also takes the experiment's own keys, such as recipe.steps=20 or objective.distill_weight=1.
     With --set or --overfit the result goes to trials/ in the output root.
     """
@@ -40,7 +41,7 @@ def train(
 
 
 def evaluate(options: common.RunOptions, protocol: common.Protocol = None) -> None:
-    """Evaluate one trained run: write scores.h5 and metrics.json."""
+    """Evaluate a trained model, and write scores.h5 and metrics.json."""
     from pipeline_lib.cli import stages
     from pipeline_lib.orchestration.active_runs import registered_command
 

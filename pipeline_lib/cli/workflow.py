@@ -19,22 +19,23 @@ if TYPE_CHECKING:
 def run(
     context: Context,
     target: Annotated[
-        str, Argument(help="A target (demo), one of its stages (demo/flow), an experiment, or the path of a result.")
+        str, Argument(help="What to build: a target (demo), one stage (demo/flow), an experiment or a result file.")
     ],
     options: Annotated[
-        list[str] | None, Argument(help="After TARGET: --configfile, --set, Snakemake's options.")
+        list[str] | None, Argument(help="Options for the workflow and for Snakemake. Put them after TARGET.")
     ] = None,
 ) -> int:
     """Run the workflow for a target and print its results.
 
-    All of Snakemake's options can follow the target. The usual ones:
+    Finished work is reused, so the same command also resumes an interrupted run.
+    You can add Snakemake's options after the target. These are the most common:
 
-    --cores N          CPU cores to use (default: all)
-    --dry-run          list the jobs and say why they would run
-    --configfile FILE  config overlay; repeatable
-    --set KEY=VALUE    override a config value; repeatable
-    --profile NAME     run on a cluster, such as `slurm`
-    --forcerun RULE    recompute a stage and what depends on it
+    --cores N          Use N CPU cores instead of all.
+    --dry-run          List the jobs and explain why they would run.
+    --configfile FILE  Read settings from FILE. Can be repeated.
+    --set KEY=VALUE    Override one setting. Can be repeated.
+    --profile NAME     Submit the jobs to a cluster, as in --profile slurm.
+    --forcerun RULE    Recompute a stage even if it is up to date.
     """
     from pipeline_lib.config_loader.load import find_project
     from pipeline_lib.orchestration.plan import load_plan
@@ -85,8 +86,8 @@ def run(
 
 def estimate(
     target: common.Target = "selected",
-    profile: Annotated[Path | None, Option(help="Snakemake profile (slurm, or a folder) whose limits apply.")] = None,
-    cores: Annotated[int | None, Option(min=1, help="CPU cores, without --profile.", show_default="all")] = None,
+    profile: Annotated[Path | None, Option(help="Estimate for this cluster profile: slurm, small or a folder.")] = None,
+    cores: Annotated[int | None, Option(min=1, help="Number of local CPU cores to assume.", show_default="all")] = None,
     as_json: common.AsJson = False,
     *,
     config: common.ConfigOptions,
@@ -131,20 +132,23 @@ def estimate(
     if on_gpu and measured["rates"]:
         print(f"GPU rates are those that `flowdistill doctor` measured with D3D and TV-L1 on {measured['gpu']}.")
     if on_gpu and bounds[0] != bounds[1]:
-        print("Ranges run from an H100 to an A100. They are computed, not measured: `flowdistill doctor` measures.")
+        print("Ranges are calculated for an H100 and an A100. Run `flowdistill doctor` to measure your own GPU.")
     if not on_gpu and hardware.device == "auto":
-        print("There is no GPU here, so this is for CPUs. For GPUs, add --set hardware.device=cuda.")
+        print("No GPU was found, so this estimate is for CPUs. To estimate for GPUs, add --set hardware.device=cuda.")
 
 
 def doctor(
-    seconds: Annotated[float, Option(min=0, help="Duration of each measurement on the GPU.")] = 20.0,
+    seconds: Annotated[float, Option(min=0, help="How many seconds each GPU measurement should take.")] = 20.0,
     profile: Annotated[
-        Path | None, Option(help="Also submit a job with this Snakemake profile that checks collectives across nodes.")
+        Path | None, Option(help="Also test communication between nodes by submitting a job with this profile.")
     ] = None,
     *,
     config: common.ConfigOptions,
 ) -> int:
-    """Check the installation and the GPUs, and measure their speed for `estimate`. Exit with 1 if a check fails."""
+    """Check the installation and the GPUs.
+
+    The measured GPU speed is saved for `estimate`. The exit status is 1 if a check fails.
+    """
     import torch
 
     from pipeline_lib.artifacts.checksums import write_checked_json

@@ -1,5 +1,6 @@
 """Turn the configuration into the jobs that Snakemake schedules.
 
 Start with ``plan`` and ``run``, which the rules query. ``jobs`` describes each job, and ``reruns`` decides whether it
-has to run.
+has to run. Before a run starts, ``preflight`` checks its jobs, ``active_runs`` refuses conflicts with other runs, and
+``snapshot`` freezes its code.
 """

@@ -58,7 +58,7 @@ class RankedClass(BaseModel):
 
 
 class Result(BaseModel):
-    """What became of one video or one window of a stream. A command fills in only the fields that apply to it.
+    """The result for one video or one window of a stream. Each command fills in only the fields that it needs.
 
     Attributes:
         video: The name of the video, as the user gave it.
@@ -145,13 +145,13 @@ WRITERS: dict[str, Callable[[Path, Iterable[Result], Sequence[str], int], None]]
 
 
 class Worker(NamedTuple):
-    """A loaded model. ``run`` processes one video, and ``digest`` covers all else that its result depends on."""
+    """A loaded model. ``run`` processes one video, and ``digest`` is a hash of the model and its settings."""
 
     run: Callable[[str], Result]
     digest: str
 
     def try_video(self, video: str) -> Result:
-        """Process a video. If it is unreadable, the result says why."""
+        """Process a video. If it cannot be read, return a result whose ``problem`` gives the reason."""
         name = printable(video)
         try:
             return self.run(video)
@@ -162,7 +162,7 @@ class Worker(NamedTuple):
 
 
 class StoredResult(NamedTuple):
-    """Where a video's result lies, and the ``identity`` of the file that it is from. That is None after a failure."""
+    """The location of a video's result. ``identity`` identifies the video file, or is None if processing failed."""
 
     blob: Path
     offset: int
@@ -199,7 +199,7 @@ class Batch:
         return sorted(path.name.partition(".")[0] for path in self.folder.glob("*.videos.json"))
 
     def stored(self) -> dict[str, StoredResult]:
-        """Find the latest result of each video. This waits for the jobs of a killed run that are still going on."""
+        """Find the latest result of each video, after waiting for any jobs that have outlived an earlier run."""
         stored = {}
         for shard in self.shards():
             with artifact_lock(self.folder / shard), Journal(self.folder / shard, self.folder.name) as journal:
@@ -209,7 +209,7 @@ class Batch:
         return stored
 
     def add_shards(self, videos: Iterable[str]) -> list[str]:
-        """Divide the videos that have no current result into new shards, and return the names of those."""
+        """Assign the videos without an up-to-date result to new shards, and return the shard names."""
         stored = self.stored()
         pending = []
         for video in videos:
@@ -263,4 +263,4 @@ def submit(snakefile: str, folder: Path, targets: Sequence[str], profile: Path) 
     if Limits.of_profile(profile).jobs is None:
         options += ["--cores", "all"]
     if run_workflow(project, targets, options, snakefile, name=str(folder)):
-        raise UserError("Not all videos have finished. Those that have are kept, and the same command resumes.")
+        raise UserError("Some videos were not processed. Run the same command again to resume.")

@@ -1,4 +1,4 @@
-"""Check the collectives of a training: ``torchrun -m pipeline_lib.orchestration.collectives DEVICE RESULT``."""
+"""Test communication between ranks: ``torchrun -m pipeline_lib.orchestration.collectives DEVICE RESULT``."""
 
 import sys
 import time
@@ -16,7 +16,7 @@ _TIMEOUT_MINUTES = 3
 
 
 def check_collectives(device_name: str, result: Path) -> None:
-    """Broadcast, gather and all-reduce over all ranks, and write a sentence about it to ``result``."""
+    """Run a broadcast, a gather and an all-reduce over all ranks, and write a summary to ``result``."""
     device = choose_device(device_name)
     with init_distributed(device.type, _TIMEOUT_MINUTES) as ranks:
         size = ranks.world_size

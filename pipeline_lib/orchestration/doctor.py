@@ -45,11 +45,11 @@ NCCL_SECONDS = 90
 
 
 class SkippedError(Exception):
-    """A check cannot run here. The message says why."""
+    """Raised when a check cannot run on this machine. The message gives the reason."""
 
 
 def calls_per_second(function: Callable[[], object], seconds: float) -> float:
-    """Time a function after one call to warm up. It has to wait for the GPU itself."""
+    """Measure a function's call rate after one warm-up call. The function must synchronize with the GPU."""
     function()
     start = time.perf_counter()
     calls = 0
@@ -70,7 +70,7 @@ def _all_reduce(rank: int, world_size: int, folder: str) -> None:
 
 
 class Doctor:
-    """Checks that return what they found, or raise. They use the model, recipe and frames of ``d3d_k400``.
+    """Run hardware checks with the settings of ``d3d_k400``. Each check returns a summary or raises an error.
 
     Attributes:
         rates: Fields of ``Speeds`` that have been measured, each over ``seconds``.
@@ -116,7 +116,7 @@ class Doctor:
         )
 
     def flow(self) -> str:
-        """Compare TV-L1 from a CUDA graph with the CPU's, and time it. Without a GPU, compare with the true motion."""
+        """Check and time TV-L1. The reference is the CPU's flow or, if there is no GPU, the true motion."""
         motion = Motion(method="tvl1")
         frames = np.ascontiguousarray(moving_texture(65, 256, 340)[..., 0])
         method = create_method(motion, self.device, 1)
@@ -156,7 +156,7 @@ class Doctor:
         return f"{rate:.1f} clips/s of RGB and flow per core, without disk reads"
 
     def training(self) -> str:
-        """Compare D3D's pass from a CUDA graph with eager mode, and time it. On a CPU, run a small one."""
+        """Check a D3D step from a CUDA graph against eager mode, and time it. On a CPU, only run a small step."""
         device = self.device
         recipe = self.recipe
         model = self.spec.model
@@ -219,9 +219,9 @@ class Doctor:
         return f"an all-reduce over {gpus} gives the right sum"
 
     def collectives(self) -> str:
-        """Submit a job with the resources that the profile gives a distillation, and check its collectives."""
+        """Submit a job with the resources of the rule ``distill``, and check that its ranks can communicate."""
         if self.profile is None:
-            raise SkippedError("--profile checks them across the nodes of a cluster")
+            raise SkippedError("pass --profile to test communication between the nodes of a cluster")
         project = self.plan.base.parent.absolute()
         logs = self.plan.layout.log("doctor").parent.absolute()
         logs.mkdir(parents=True, exist_ok=True)
@@ -234,5 +234,5 @@ class Doctor:
         with (folder / "snakemake.log").open("w") as log:
             status = subprocess.call(command, stdout=log, stderr=log)
         if status:
-            raise UserError(f"the job failed: see the logs in {folder}. NCCL_DEBUG=INFO makes them say more.")
+            raise UserError(f"the job failed: see the logs in {folder}. Set NCCL_DEBUG=INFO for more detail.")
         return (folder / "result.txt").read_text(encoding="utf-8")

@@ -127,7 +127,7 @@ def _listed_size(plan: Plan, dataset: str) -> DatasetSize:
     without_videos = config.model_copy(update={"videos": [], "replacements": [], "probe": "none"})
     problems = missing_data(dataset, without_videos if annotation_paths(config) else config)
     if problems:
-        raise UserError(f"There is no list to count the videos of. {problems[0]}")
+        raise UserError(f"The videos cannot be counted without their annotations. {problems[0]}")
 
     listing = read_listing(config)
     videos = apply_filter(listing.videos, datasets[config.subset_of].filter) if config.subset_of else listing.videos
@@ -229,7 +229,7 @@ def _manifest(plan: Plan, dataset: str, frame_formats: Iterable[str]) -> StageCo
 def _extraction(
     plan: Plan, dataset: str, frame_format: str, motions: list[str], speeds: Speeds | None
 ) -> list[StageCost]:
-    """Estimate the frames of one frame format, and each of their motions."""
+    """Estimate the cost of extracting one frame format and each motion that is computed from it."""
     size = dataset_size(plan, dataset)
     length = frames_per_video(plan, dataset, frame_format)
     shards = plan.configuration.datasets[dataset].shards
@@ -274,7 +274,7 @@ def _count_gmacs(model_json: str, num_frames: int, crop: int, in_channels: int) 
 
 
 def _gmacs(run: Run) -> float:
-    """Count one forward pass of a run's networks on a training clip."""
+    """Count the GMACs of one forward pass of a run's networks on a training clip."""
     model = run.model.model_dump_json()
     sampling = run.recipe.sampling
     image_model = run.objective.frame_network

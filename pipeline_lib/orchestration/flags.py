@@ -1,7 +1,8 @@
-"""Read those of Snakemake's options that the workflow has to act on itself, and reject those that cannot work.
+"""Read the Snakemake options that affect planning, and reject the options that this workflow cannot support.
 
-Snakemake sees only tokens (see ``artifacts.ledger``), and its public API tells a Snakefile nothing about its options.
-So they are read from the command line and from the profile that it names. docs/snakemake.md has the whole table.
+Snakemake sees only token files (see ``artifacts.ledger``), so the workflow has to implement options such as
+``--forcerun`` itself. The public API does not expose them, so they are parsed from the command line and the profile.
+docs/snakemake.md lists the supported options.
 """
 
 import argparse
@@ -31,15 +32,15 @@ _UNSUPPORTED = {
 
 @dataclass(frozen=True)
 class Flags:
-    """What the user has asked of Snakemake.
+    """The Snakemake options that affect planning.
 
     Attributes:
-        words: the command line without the program; empty if Snakemake is called through its Python API.
-        until: the rules or files of ``--until``.
-        is_partial: whether ``--until`` or ``--omit-from`` cuts off the end of the DAG.
-        forced: the rules or files of ``--forcerun``, and the targets under ``--force``.
-        force_all: whether ``--forceall`` is given.
-        lists_rules: whether Snakemake only lists the rules.
+        words: The command line without the program; empty if Snakemake is called through its Python API.
+        until: The rules or files of ``--until``.
+        is_partial: Whether ``--until`` or ``--omit-from`` cuts off the end of the DAG.
+        forced: The rules or files of ``--forcerun``, and the targets under ``--force``.
+        force_all: Whether ``--forceall`` is given.
+        lists_rules: Whether Snakemake only lists the rules.
         is_dry_run: Whether ``--dry-run`` is given.
         is_local: Whether the jobs are known to run on this machine rather than on a cluster.
         profile: The folder that ``--profile`` names, if it is given as a path.
@@ -152,7 +153,7 @@ def _check_repeated_options(words: Sequence[str]) -> None:
 
 
 def _check_groups(groups: Sequence[str] | dict[str, str]) -> None:
-    """Reject a group of several rules. A cluster's node does not plan, so it would run their jobs in any order."""
+    """Reject groups that mix rules, because a compute node does not know in which order to run their jobs."""
     pairs = groups.items() if isinstance(groups, dict) else [word.partition("=")[::2] for word in groups]
     first_rules: dict[str, str] = {}
     for rule, group in pairs:

@@ -1,4 +1,4 @@
-"""End the jobs of a Snakemake process on an interrupt, at a time limit, or when ``flowdistill run`` is killed."""
+"""Stop Snakemake's jobs on Ctrl-C, at a time limit, or when ``flowdistill run`` is killed."""
 
 import logging
 import os
@@ -53,7 +53,7 @@ def interrupt_after(minutes: float) -> None:
 
 
 def interrupt_with_watcher() -> None:
-    """Interrupt this process and its jobs once its watcher is killed. Call it from the main thread."""
+    """Stop this process and its jobs if the parent ``flowdistill`` command dies. Call this from the main thread."""
     watcher = os.environ.pop(WATCHER, None)
     if watcher is None:
         return

@@ -54,7 +54,7 @@ _EVALUATIONS = {
 
 
 class UnknownArtifactError(UserError):
-    """The configuration has no job that makes a path."""
+    """Raised when no job in the configuration produces the requested path."""
 
 
 def _command(name: str, spec: Section | None, /, **options: Any) -> list[str]:
@@ -70,7 +70,7 @@ def _require(name: str, valid: Iterable[str]) -> None:
 
 
 class Jobs:
-    """Builds the jobs of a plan from the names of their artifacts."""
+    """Build the job that produces an artifact, given the artifact's path below the output root."""
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
@@ -94,7 +94,7 @@ class Jobs:
 
     @cached_property
     def motion_rules(self) -> dict[str, str]:
-        """The rule of each motion. Of the motions that share a flow, the first one's job computes all."""
+        """The rule of each motion. If several motions share a flow, the job of the first computes all of them."""
         rules = {}
         flows = []
         for name, motion in self.config.motions.items():
@@ -113,8 +113,8 @@ class Jobs:
         """Describe the job that makes ``name``, a path below the output root.
 
         Raises:
-            UnknownArtifactError: the configuration has no such job.
-            UserError: it has, but the job cannot be planned, for example because its dataset is missing.
+            UnknownArtifactError: If the configuration has no such job.
+            UserError: If the job cannot be planned, for example because its dataset is missing.
         """
         job, words = self._build(name)
         modules = list(job.modules)
@@ -278,7 +278,7 @@ class Jobs:
         _require(target, self.plan.report_names)
         spec = self.plan.report(target)
         paths = [*map(self.layout.summary, self.plan.datasets_behind(target)), *self.plan.report_inputs(target)]
-        # Digests and no defaults, because a command-line argument holds at most 128 KiB.
+        # A command-line argument is limited to 128 KiB, so values are hashed and defaults are omitted.
         parameters = {key: digest(value) for key, value in non_default(spec).items()}
         job = Job(name, "report", stage_modules.REPORT, parameters, self._inputs(paths, EVERYTHING))
         short_spec = spec.model_dump_json(exclude_defaults=True)

@@ -8,7 +8,7 @@ from pipeline_lib.utils.errors import UserError
 
 
 def missing(plan: Plan, name: str) -> dict[str, str]:
-    """Return description → short name of the datasets and pretrained weights that are still needed to run a table."""
+    """Find the datasets and pretrained weights that a table still needs, as short names keyed by description."""
     try:
         runs = with_sources(plan.runs(*plan.configuration.tables[name].experiments))
     except UserError as error:

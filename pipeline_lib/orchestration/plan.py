@@ -62,7 +62,7 @@ def shards_for(num_videos: int) -> int:
 
 
 def _automatic_shards(layout: Layout, name: str, dataset: DatasetConfig) -> int | None:
-    """Return the shard count of the last manifest, even a deleted one, or else choose one if the videos are listed."""
+    """Return the shard count that the dataset had before, or choose one from the length of its annotations."""
     path = layout.summary(name)
     record = read_state(layout, str(layout.key(path))).description or read_record(path) or {}
     recorded: int | None = record.get("parameters", {}).get("dataset", {}).get("num_shards")
@@ -111,7 +111,7 @@ def load_plan(
 
 
 class Plan:
-    """The jobs of one configuration.
+    """Provide the runs, job specs and result paths of one configuration.
 
     Args:
         configuration: A validated configuration.
@@ -187,7 +187,7 @@ class Plan:
         table = self.configuration.tables.get(name)
         if table is None:
             raise UserError(f"There is no target `{name}`. {nearest(name, self.report_names)}")
-        missing = "; ".join(dict.fromkeys(row.not_yet for row in table.rows if row.not_yet)) or "nothing of ours"
+        missing = "; ".join(dict.fromkeys(row.not_yet for row in table.rows if row.not_yet)) or "it has no experiments"
         raise UserError(f"{name} ({table.source}) cannot be run yet: {missing}.")
 
     # Runs
@@ -202,7 +202,7 @@ class Plan:
         return [run for name in names for run in self._runs[name]]
 
     def _check(self, name: str) -> None:
-        """Check an experiment and its dependencies when it is first asked for."""
+        """Validate an experiment and its dependencies the first time that the experiment is requested."""
         for source in ancestors(self.configuration, name):
             self._check(source)
         if name not in self._checked:
@@ -219,7 +219,7 @@ class Plan:
         choices = [set(self._numbers(source, key)) for source, seed in members if key == "splits" or seed is None]
         numbers = sorted(set.intersection(*choices)) if choices else [0]
         if not numbers:
-            raise UserError(f"experiments.{name}: its members have no {key} in common.")
+            raise UserError(f"experiments.{name}: its members have no {key} in common. Give them the same `{key}`.")
         return numbers
 
     def run(self, experiment: str, split: int | str | None = None, seed: int | str | None = None) -> Run:
@@ -246,14 +246,14 @@ class Plan:
             f"{self._numbers(experiment, 'splits')} and the seeds {self._numbers(experiment, 'seeds')}."
         )
 
-    # What the stages before a training get
+    # Specs of the data stages
 
     def downloads(self) -> list[Path]:
         """Return the summary paths of all downloads. Raise ``UserError`` if none is configured."""
         if not self.configuration.downloads:
             raise UserError(
                 "The target download has nothing to fetch: `downloads` in the configuration is empty. "
-                "docs/download.md says what to write there."
+                "docs/download.md explains how to configure a download."
             )
         return [self.layout.download_summary(name) for name in self.configuration.downloads]
 
@@ -265,7 +265,7 @@ class Plan:
         """Return a download's local list files. They are inputs, so adding to one reruns the download."""
         download = self.configuration.downloads[name]
         files = filter(None, [*download.annotations, download.urls])
-        # Snakemake takes braces for a wildcard.
+        # Snakemake would interpret braces as a wildcard.
         return [file for file in files if Path(file).is_file() and not {"{", "}"} & set(file)]
 
     def generate(self, name: str) -> ManifestSpec:
@@ -277,7 +277,7 @@ class Plan:
         """Return the dataset config for the manifest stage. A synthetic one points to its generated files."""
         dataset = self.configuration.datasets[name]
         if dataset.subset_of is not None:
-            # The rest comes with the manifest of the whole.
+            # All other settings take effect through the parent dataset's manifest.
             inherited = {key: getattr(dataset, key) for key in ("num_shards", "num_splits", "max_reject_fraction")}
             return DatasetConfig(
                 subset_of=dataset.subset_of, own_shards=dataset.own_shards, filter=dataset.filter, **inherited
@@ -375,7 +375,7 @@ class Plan:
         return [*self.results(name), *scores, *features, *weights]
 
     def _printed(self, name: str, first: Sequence[str]) -> list[PrintedNumbers]:
-        """Collect the papers' reported results for an experiment, those from the tables in ``first`` first."""
+        """Collect the published results of an experiment, starting with the tables named in ``first``."""
         tables = self.configuration.tables
         rows: dict[tuple[int, str], PrintedNumbers] = {}
         for key in dict.fromkeys([*first, *tables]):

@@ -33,7 +33,7 @@ def check_starts(runs: Iterable[Run]) -> None:
         if reasons:
             problems.append(
                 f"{_key(run)}: the weights of `{run.first_weights}` do not fit: {'; '.join(reasons)}. Set `model` and "
-                "its options to what the file holds, or start from other weights (docs/models.md)."
+                "its options to match the file, or choose different weights (docs/models.md)."
             )
     if problems:
         raise combine_errors(problems)
@@ -91,7 +91,7 @@ def _incompatibilities(run: Run) -> list[str]:
         model = ModelConfig(name=source.model, options=source.options or {})
         config = InferenceConfig(model=model, modality=source.modality or "rgb", two_dimensional=source.two_dimensional)
     else:
-        # What is still to be made by hand may have other options.
+        # The user has yet to import this file, and may choose different options for it.
         return []
     if config.two_dimensional:
         return inflation_incompatibilities(run.model, config.model)
@@ -105,7 +105,7 @@ def _unfetchable(name: str, run: Run) -> str | None:
     if path.is_file():
         return None
     if source is None:
-        return f"{path} is to be made: flowdistill weights import SOURCE FILE --output {path}"
+        return f"you have to import them: flowdistill weights import SOURCE FILE --output {path}"
     problem = unfetchable(name.removeprefix(IMPORTED), source, run.layout)
     if problem is None:
         return None
@@ -146,7 +146,7 @@ def _named_weights(config: Config, artifacts: Iterable[str]) -> dict[tuple[str, 
 
 
 def fetch_named_weights(config: Config, artifacts: Iterable[str]) -> None:
-    """Download the weights that these artifacts are computed with into their library's cache."""
+    """Download the Hub and torchvision weights that the given artifacts need into each library's cache."""
     for (model, *weights), key in _named_weights(config, artifacts).items():
         # Imported here, because torchvision takes seconds to load.
         from pipeline_lib.models.pretrained import hub, torchvision_weights

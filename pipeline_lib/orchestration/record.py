@@ -1,4 +1,4 @@
-"""Record a job in the ledger. This runs inside the job, in its minimal environment."""
+"""Record the result of a job in the ledger. This module runs inside the job, so it must have few dependencies."""
 
 from collections.abc import Callable
 from contextvars import copy_context
@@ -17,7 +17,7 @@ def run_and_record(layout: Layout, job: ledger.Job, token: str, run: Callable[[]
 
     Args:
         layout: The output root.
-        job: What determines the artifact.
+        job: The parameters, code and inputs of the artifact.
         token: Name of the file that Snakemake asked for. ``force-…`` recomputes a finished result.
         run: Writes the artifact and returns an exit status.
 
@@ -25,7 +25,7 @@ def run_and_record(layout: Layout, job: ledger.Job, token: str, run: Callable[[]
         The exit status of ``run``.
 
     Raises:
-        UserError: If an input changed meanwhile. The result is then set aside.
+        UserError: If an input changed while the job was running. The result is then set aside.
     """
     artifact = layout.root / job.name
     state = ledger.read_state(layout, job.name)

@@ -1,4 +1,4 @@
-"""Decide which jobs have to run, and why, by comparing the plan with the ledger. Nothing here writes a file."""
+"""Decide which jobs have to run by comparing their cache keys with the ledger. This module never writes files."""
 
 import datetime
 import json
@@ -27,15 +27,15 @@ _MAX_CHANGES = 3
 
 @dataclass(frozen=True)
 class Decision:
-    """What to do about one artifact.
+    """The action that brings one artifact up to date, and the reason for it.
 
     Attributes:
         action: ``done``; ``restore`` it from the store; ``run`` its job; or ``lazy``, for a deleted shard that is
             recomputed only if a job that reads it has to run.
-        state: the artifact's entry in the ledger.
-        description: what the job's key is the digest of; None until its inputs are known.
-        result: the ledger's entry for that key; None if the job has to run to find it out.
-        reason: why an existing result is not used.
+        state: The artifact's entry in the ledger.
+        description: The values that are hashed into the job's key, or None if the inputs are not known yet.
+        result: The ledger's entry for that key, or None if the job has to run first.
+        reason: Why an existing result is not used.
     """
 
     action: Literal["done", "restore", "run", "lazy"]
@@ -73,15 +73,15 @@ def new_run_id() -> str:
 
 
 class Reruns:
-    """The jobs of a plan and what to do about each. Decisions are made when first needed and then stay.
+    """Decide for each job of a plan whether it has to run. Decisions are made on demand and then cached.
 
     Args:
-        plan: the configuration's jobs.
+        plan: The configuration's jobs.
         flags: Snakemake's options.
 
     Attributes:
-        requested: the artifacts that the targets ask for, in order.
-        scheduled: artifact → token, of the jobs that Snakemake has been told to run.
+        requested: The artifacts that the targets ask for, in order.
+        scheduled: The token of each artifact that Snakemake has been asked to produce.
     """
 
     def __init__(self, plan: Plan, flags: Flags | None = None) -> None:
@@ -120,12 +120,12 @@ class Reruns:
         return tuple(dict.fromkeys(other for source in self.job(name).inputs for other in source.names))
 
     def _manifests(self, name: str) -> tuple[str, ...]:
-        """Return the manifests that an artifact depends on, each after those that it is derived from."""
+        """Return the manifests that an artifact depends on, with each parent dataset before its subsets."""
         names = [manifest for other in self.upstream(name) for manifest in (*self.manifests(other), other)]
         return tuple(other for other in dict.fromkeys(names) if other.startswith("manifests/"))
 
     def closure(self, names: Iterable[str]) -> list[str]:
-        """Return the artifacts and all that they depend on, nearest first."""
+        """Return the given artifacts and their transitive dependencies in breadth-first order."""
         queue = list(dict.fromkeys(names))
         visited = set(queue)
         for name in queue:
@@ -147,7 +147,7 @@ class Reruns:
         return self._decisions[name]
 
     def _code(self, job: Job) -> dict[str, Any]:
-        # The shards of a stage share theirs.
+        # All shards of a stage have the same code identity, so it is computed once.
         key = digest([job.stage, job.modules, job.parameters])
         if key not in self._identities:
             self._identities[key] = code_identity(job.stage, job.modules, job.parameters)
@@ -163,7 +163,7 @@ class Reruns:
         code = self._code(job)
         results = {name: self.decide(name).result for name in self.upstream(job.name)}
         if None in results.values():
-            # Its inputs may come out equal. Then the job starts, finds its result finished and ends.
+            # If the inputs turn out to be unchanged, the job will start, find its result up to date, and exit.
             if not state.description or job.stage in ("evaluate", "retrieve", "features"):
                 return Decision("run", state)
             new_description = state.description | {"parameters": job.parameters, "code": code}
@@ -191,7 +191,7 @@ class Reruns:
         return replace(decision, action="run", result=None, reason="missing or corrupt")
 
     def token(self, name: str) -> str:
-        """Return the file to ask Snakemake for. It exists if and only if there is nothing to do."""
+        """Return the token file to request from Snakemake. It exists only if the artifact is up to date."""
         decision = self.decide(name)
         if decision.action == "done" and name not in self._built:
             return str(self.layout.token(name, decision.state.token))
@@ -203,7 +203,7 @@ class Reruns:
         return str(self.scheduled[name])
 
     def _same_flow(self, name: str) -> list[str]:
-        """Find the other motions to compute in this job's pass. The token carries them to a cluster's node."""
+        """Find the other requested motions that derive from this job's flow, so that one pass can compute all."""
         if self.job(name).stage != "extract_motion":
             return []
         motions = self.plan.configuration.motions
@@ -217,7 +217,7 @@ class Reruns:
         return siblings
 
     def of_rules(self, paths: Iterable[Path], rules: Iterable[str]) -> list[str]:
-        """Return those of the files' artifacts and dependencies that one of the given rules makes."""
+        """Return the artifacts that the given rules produce, among ``paths`` and their dependencies."""
         rules = set(rules)
         return [name for name in self.closure(map(self.jobs.name, paths)) if self.rule(name) in rules]
 
@@ -236,7 +236,7 @@ class Reruns:
         return [self.token(name) for name in dict.fromkeys([*names, *self._repairs(names)])]
 
     def planned_jobs(self) -> dict[str, str]:
-        """Return the rule of each artifact that the requests so far will make."""
+        """Map each artifact that will be computed or restored to the name of its rule."""
         planned = {}
         for name in reversed(self.closure(self.requested)):
             action = self.decide(name).action
@@ -247,11 +247,11 @@ class Reruns:
         return planned
 
     def _repairs(self, names: Iterable[str]) -> list[str]:
-        """Find upstream jobs that only recreate a recorded result. No dependent job would ask for them."""
+        """Find the upstream artifacts that only need to be restored or recreated, which no job would request."""
         return [name for name in self.pending(names) if self.decide(name).result is not None]
 
     def pending(self, names: Iterable[str]) -> list[str]:
-        """Return what has to be run or restored for these artifacts. Deleted shards count only if they are named."""
+        """List the artifacts and dependencies that are not up to date. Deleted shards count only if requested."""
         names = list(names)
         lazy = [name for name in names if self.decide(name).action == "lazy"]
         return lazy + [name for name in self.closure(names) if self.decide(name).action in ("run", "restore")]
@@ -275,7 +275,7 @@ class Reruns:
         return [*map(self.token, dict.fromkeys(names)), *files]
 
     def manifest_built(self, name: str) -> None:
-        """Plan the jobs downstream of a manifest again, once it is built. None of them has started yet."""
+        """Discard the decisions that depend on a manifest, so that they are made again from its new content."""
         if name not in self._built:
             self._built.add(name)
             for other in [other for other in self._decisions if other == name or name in self.manifests(other)]:
@@ -307,7 +307,7 @@ class Reruns:
         return [*head, json.dumps(asdict(job) | {"log": log}), *words]
 
     def checkpoint_warning(self, name: str) -> str:
-        """Say why an artifact's job will not, or may not, resume from its checkpoint; empty if nothing is at stake."""
+        """Return a warning if a training job may not resume from its checkpoint, or else an empty string."""
         job = self.job(name)
         decision = self.decide(name)
         if job.stage != "train" or decision.action != "run":
@@ -320,17 +320,17 @@ class Reruns:
         try:
             started = read_checked_json(folder / ledger.CLAIMANT_FILE)
         except UserError:
-            return f"note: {checkpoint} is set aside if its code, configuration or inputs have changed."
+            return f"note: {checkpoint} will be set aside if its code, configuration or inputs have changed."
         planned = decision.description or started | {"parameters": job.parameters, "code": self._code(job)}
         changes = describe_changes(started, planned)
         if changes:
-            return f"warning: {checkpoint} is set aside, not resumed: {changes}. Undo that to resume from it."
+            return f"warning: {checkpoint} will be set aside ({changes}). To resume from it, undo the change."
         if decision.description is None:
-            return f"note: {checkpoint} is set aside if the jobs before this training change its inputs."
+            return f"note: {checkpoint} will be set aside if earlier jobs change the inputs of this training."
         return ""
 
     def explain(self) -> str:
-        """Say why results are replaced and checkpoints set aside, each reason once; empty if there is nothing new."""
+        """Explain why results are out of date and checkpoints are set aside, omitting reasons already given."""
         lines = []
         messages = []
         for name in reversed(self.closure(self.requested)):
@@ -347,12 +347,12 @@ class Reruns:
                 lines.append(line)
 
         if lines:
-            title = "Out of date (jobs that depend on these recompute only if the content changes):"
+            title = "These results are out of date. Later results are recomputed only if their inputs change:"
             messages.insert(0, f"{title}\n  " + first_few(lines, _MAX_LINES, "\n  "))
         return "\n".join(messages)
 
     def outdated(self) -> list[str]:
-        """Decide everything anew after a run, and return the requested artifacts that are not up to date."""
+        """Check the requested artifacts again after a run, and return the ones that are still out of date."""
         self.flags = Flags()
         self._decisions.clear()
         return self.pending(self.requested)
@@ -368,7 +368,7 @@ _RESULT_FOLDERS = {
 
 
 def unreferenced(layout: Layout, plans: Sequence[Reruns]) -> Iterator[Path]:
-    """Yield the folders of results that no plan has a job for, and the stored versions that no plan would restore."""
+    """Yield the result folders and stored versions that none of the given plans needs."""
     for pattern, file in _RESULT_FOLDERS.items():
         for folder in sorted(filter(Path.is_dir, layout.root.glob(pattern))):
             artifacts = [*folder.glob("[0-9]*.h5"), *folder.glob("[0-9]*.parquet")] or [folder / file]
@@ -376,7 +376,7 @@ def unreferenced(layout: Layout, plans: Sequence[Reruns]) -> Iterator[Path]:
                 yield folder
                 continue
             for version in sorted(folder.glob(f"{ledger.VERSIONS}/*/*")):
-                # Unfinished work lies under the name of its folder: `checkpoints`, or `.NAME.part`.
+                # Unfinished work is stored under the name of its folder: `checkpoints`, or `.NAME.part`.
                 name = version.parent.name.removeprefix(".").removesuffix(".part").replace("checkpoints", WEIGHTS)
                 in_use = [_versions_in_use(reruns, folder / name) for reruns in plans]
                 if all(versions is not None and version.name not in versions for versions in in_use):
@@ -384,7 +384,7 @@ def unreferenced(layout: Layout, plans: Sequence[Reruns]) -> Iterator[Path]:
 
 
 def _versions_in_use(reruns: Reruns, artifact: Path) -> set[str] | None:
-    """Name the versions of an artifact that a plan needs; None if that is open until its jobs have run."""
+    """Return the versions of an artifact that a plan needs, or None if this depends on jobs that have not run."""
     try:
         result = reruns.decide(reruns.jobs.name(artifact)).result
     except UserError as error:

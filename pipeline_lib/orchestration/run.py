@@ -1,4 +1,4 @@
-"""A single run: its artifact paths, its job specs and the runs it depends on."""
+"""Describe one run of an experiment: its result paths, its job specs and the runs that it depends on."""
 
 import math
 from collections.abc import Callable, Iterable
@@ -27,7 +27,7 @@ def with_catalog_options(model: ModelConfig) -> ModelConfig:
 
 @dataclass(frozen=True)
 class Run:
-    """One training of an experiment, or one combination of an ensemble's members. Create it with ``Plan.run``."""
+    """An experiment or ensemble with one particular split and seed. Use ``Plan.run`` to create it."""
 
     experiment: str
     split: int
@@ -53,7 +53,7 @@ class Run:
             )
         return entry
 
-    # Where its artifacts lie
+    # Result paths
 
     @cached_property
     def layout(self) -> Layout:
@@ -84,7 +84,7 @@ class Run:
         """The metrics file of each protocol."""
         return [self.layout.metrics(*self.path_parts, protocol) for protocol in self.entry.protocols]
 
-    # What it starts or learns from
+    # Teacher and initial weights
 
     def _source(self, name: str) -> "Run":
         """Return the run of experiment ``name`` that serves as this run's teacher or initialization.
@@ -105,7 +105,7 @@ class Run:
             raise UserError(
                 f"experiments.{self.experiment}: it depends on {name}, which has no split {split} "
                 f"(experiments.{name}.splits: {source.splits}); a model from another split was trained on its "
-                "validation videos."
+                f"validation videos. Add {split} to the splits of {name}."
             )
         seed = self.seed if self.seed in source.seeds else source.seeds[0]
         return Run(name, split, seed, self.configuration)
@@ -139,7 +139,7 @@ class Run:
 
     @property
     def first_weights(self) -> str:
-        """``init_from`` as the trainer gets it: a run, imported weights or ``random``."""
+        """The resolved value of ``init_from``: the name of a run, of imported weights, or ``random``."""
         if self.init_from is not None:
             return str(self.init_from)
         if self.imagenet is not None:
@@ -201,7 +201,7 @@ class Run:
             update |= objective.random_start
         return objective.model_copy(update=update)
 
-    # What it reads
+    # Input data
 
     @property
     def dataset(self) -> str:
@@ -264,7 +264,7 @@ class Run:
         names = shard_names(self.configuration.datasets[self.dataset].shards)
         return [path(self.shard_owner, self.trained.frame_format, *variant, shard) for shard in names]
 
-    # What its jobs get
+    # Job specs
 
     @property
     def recipe(self) -> Recipe:

@@ -1,8 +1,8 @@
-"""Freeze the code and configuration of a run, so that its jobs and retries do not see later edits of the clone.
+"""Freeze the code and configuration of a run, so that later edits do not affect its jobs and retries.
 
-Below ``Layout.snapshots()``, a run has a folder with ``config.json``, ``plugins/`` and ``code.txt``, which names the
-copy of the code. Runs of the same code share that copy, with Python's and Numba's caches. Jobs inherit the run's folder
-through the environment variable ``SNAPSHOT``.
+Each run gets a folder in ``Layout.snapshots()`` with its configuration (``config.json``), its plug-ins (``plugins/``)
+and the name of its copy of the library (``code.txt``). Runs with identical code share that copy, including Python's and
+Numba's caches. Jobs find the run's folder through the environment variable that ``SNAPSHOT`` names.
 """
 
 import json
@@ -67,7 +67,7 @@ def load_snapshot_plan(folder: Path) -> Plan:
 
 
 def _code_files(project: Path) -> Iterator[tuple[str, Path]]:
-    """Yield the name in a snapshot and the path of each file of the library and the rules."""
+    """Yield each file of the library and the workflow as a pair of its name in the snapshot and its path."""
     parts = [PACKAGE, PACKAGE.with_name("flowdistill"), *(project / name for name in _PROJECT_PARTS)]
     for part in parts:
         for path in (part, *part.rglob("*")):
@@ -79,7 +79,7 @@ def _code_files(project: Path) -> Iterator[tuple[str, Path]]:
 
 
 def _copy_code(project: Path, snapshots: Path) -> Path:
-    """Copy the code into a folder that is named after its content, unless that exists, and return the folder."""
+    """Copy the code to a folder named after its hash, or reuse an existing copy. Return the folder."""
     files = dict(_code_files(project))
     hashes = {name: file_digest(path) for name, path in files.items() if path.parent.name != "__pycache__"}
     folder = snapshots / f"code-{digest([hashes, project_commit()])[:16]}"

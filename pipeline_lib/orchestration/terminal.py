@@ -1,4 +1,4 @@
-"""Run Snakemake with live progress: a bar for each job, and one with an estimate for the whole run."""
+"""Run Snakemake with a progress bar for each job and a time estimate for the whole run."""
 
 import json
 import os
@@ -44,7 +44,7 @@ def runs_jobs(options: Sequence[str]) -> bool:
 
 
 def find_profile(project: Path, name: Path) -> Path:
-    """Return the project's profile of this name (``slurm``, ``profiles/slurm``), unless such a folder exists here."""
+    """Resolve a name such as ``slurm`` to a built-in profile, unless a local folder has that name."""
     shipped = project / "profiles" / name.name
     return shipped if not name.exists() and shipped.is_dir() and str(name.parent) in (".", "profiles") else name
 
@@ -88,7 +88,7 @@ def _tail(log: Path) -> str:
 
 @dataclass
 class JobTime:
-    """How long a job has run, in seconds, and how long it says that it still needs (None if it does not)."""
+    """The elapsed seconds of a job and its own estimate of the remaining seconds, if it has one."""
 
     elapsed: float
     left: float | None
@@ -101,9 +101,9 @@ def overall_progress(rules: dict[str, str], times: dict[str, JobTime], num_paral
     A job is assumed to take the mean time of the others of its rule. Rules without any measurement are only named.
 
     Args:
-        rules: artifact → rule, for all jobs of the run in the order of their stages.
-        times: artifact → times, for the jobs that have started.
-        num_parallel: how many jobs run at a time.
+        rules: The rule of each artifact in the run, in the order of the stages.
+        times: The timing of each job that has started, by artifact.
+        num_parallel: How many jobs run at a time.
     """
     durations = defaultdict(list)
     for name, job in times.items():
@@ -133,7 +133,7 @@ def overall_progress(rules: dict[str, str], times: dict[str, JobTime], num_paral
 
 
 class JobDisplay:
-    """Shows the status files that running jobs write into a folder (``artifacts.progress.publish``).
+    """Display the progress that jobs report through status files (see ``artifacts.progress.publish``).
 
     If ``quiet`` is set, jobs that have ended are not printed, except failed ones with ``shows_failures``.
     """
@@ -166,7 +166,7 @@ class JobDisplay:
         self.console.print(line, style=style, markup=False, highlight=False, soft_wrap=True)
 
     def update(self) -> None:
-        """Read every job's status, and print the jobs that have ended. A log gets the others from time to time."""
+        """Refresh the bars and print finished jobs. Without a terminal, also print running jobs periodically."""
         is_log_due = not self.console.is_terminal and time.monotonic() - self._last_logged >= 3 * LOG_INTERVAL_SECONDS
         with suppress(OSError, ValueError):
             self._rules = json.loads((self.folder / PLAN_FILE).read_bytes())
@@ -254,15 +254,15 @@ def run_workflow(
     name: str | None = None,
     quiet: bool = False,
 ) -> int:
-    """Run Snakemake in the working folder and return its exit status. Show progress instead of its bookkeeping.
+    """Run Snakemake in the working folder with progress bars instead of its log, and return its exit status.
 
     Args:
-        project: the folder of the Snakefile.
-        targets: what to make.
+        project: The folder of the Snakefile.
+        targets: The rules or files to build.
         options: Snakemake's options.
-        snakefile: the workflow, relative to ``project``.
-        name: only one run of this name can be active in the working folder. It defaults to all arguments.
-        quiet: show only progress, warnings and failures.
+        snakefile: The workflow, relative to ``project``.
+        name: Only one run of this name can be active in the working folder. It defaults to all arguments.
+        quiet: Show only progress, warnings and failures.
 
     Raises:
         UserError: If such a run is active.
@@ -282,7 +282,7 @@ def run_workflow(
                 stdout=subprocess.PIPE,
                 stderr=stderr,
                 text=True,
-                # So that it gets each signal once: from this process, and not from the terminal too.
+                # This process forwards signals, so Snakemake must not receive them from the terminal as well.
                 start_new_session=True,
             )
 

@@ -1,4 +1,4 @@
-"""Verify the artifacts below an output root, and trace one's provenance back to the annotation files.
+"""Verify the checksums of artifacts, and trace an artifact's provenance back to the annotation files.
 
 Each stage writes the SHA-256 of its files to a sidecar, which covers every byte. If the sidecar is missing, the
 artifact's embedded checksums still cover everything that later stages read.
@@ -121,7 +121,7 @@ def _describe_origin(artifact: Path, record: Record) -> list[str]:
 
 
 def _counts(records: Sequence[Record]) -> list[str]:
-    """Format the total ``N videos, M rejected`` of some artifacts."""
+    """Sum the video counts of several artifacts, and format them as ``N videos, M rejected``."""
     total: Counter[str] = Counter()
     for record in records:
         total.update(record.get("counts", {}))
@@ -422,7 +422,7 @@ def verify(folder: Path, num_workers: int) -> Verification:
 
 
 def _is_artifact(root: Path, path: Path) -> bool:
-    """Return whether a file is of a type that stages write, unlike, say, a downloaded checkpoint."""
+    """Return whether a stage could have written this file, judging by its type."""
     parts = path.absolute().relative_to(root.absolute()).parts
     if parts[0] not in (*TOP_FOLDERS, "exports") or parts[:2] == ("imported", "downloads"):
         return False

@@ -1,9 +1,9 @@
 # A SLURM cluster: snakemake --profile profiles/slurm --configfile my.yaml -- distill_k400
-# Everything that differs between sites is here; docs/cluster.md explains it. Copy the folder and edit your copy.
+# This file holds all site-specific settings. Edit it, or a copy of its folder, as described in docs/cluster.md.
 executor: slurm
 jobs: 100                                     # jobs in the queue at a time
-# A job that ran out of time or memory, or lost its node, is submitted again and continues. So the longest training may take
-# this many time limits and one more.
+# A job that ran out of time or memory, or lost its node, is resubmitted and resumes. A training job can therefore run
+# for up to (retries + 1) times its time limit. Raise this number if jobs are often preempted.
 retries: 8
 slurm-status-command: squeue                  # works without accounting; use sacct if there is slurmdbd
 slurm-init-seconds-before-status-checks: 5
@@ -44,7 +44,7 @@ set-threads:
   pretrain: 64
   finetune: 16
 
-# Where GPUs have a partition of their own: add `slurm_partition: gpu` to each rule below with `gpu` or `gres`.
+# If the GPUs are in a separate partition, add `slurm_partition: gpu` to each rule below with `gpu` or `gres`.
 set-resources:
   manifest: {runtime: 720, mem_mb: "16000 * min(attempt, 3)"}
   extract_frames: {runtime: "240 * min(attempt, 3)", mem_mb: "8000 * min(attempt, 3)"}

@@ -1,5 +1,5 @@
 # A SLURM cluster where you have one GPU: snakemake --profile profiles/small --configfile my.yaml -- distill_k400
-# Everything that differs between sites is here; docs/cluster.md explains it. Copy the folder and edit your copy.
+# This file holds all site-specific settings. Edit it, or a copy of its folder, as described in docs/cluster.md.
 executor: slurm
 jobs: 4                                       # jobs in the queue at a time; those that need the GPU wait for it
 # A training may take this many time limits and one more: short limits are served sooner, and a retry continues.
@@ -43,7 +43,7 @@ set-threads:
   pretrain: 8
   finetune: 8
 
-# Where GPUs have a partition of their own: add `slurm_partition: gpu` to each rule below with `gpu` or `gres`.
+# If the GPUs are in a separate partition, add `slurm_partition: gpu` to each rule below with `gpu` or `gres`.
 set-resources:
   manifest: {runtime: 120}
   extract_frames: {runtime: 120, mem_mb: "8000 * min(attempt, 3)"}

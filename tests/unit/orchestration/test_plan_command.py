@@ -272,7 +272,7 @@ def test_command_prints_a_table_and_json(
     assert main(["estimate", "distil_k400"]) == 2
     assert "distill_k400" in capsys.readouterr().err
     assert main(["estimate", "distill_k400"]) == 2
-    assert "no list to count the videos of" in capsys.readouterr().err
+    assert "annotations" in capsys.readouterr().err
 
 
 @pytest.mark.slow

@@ -138,7 +138,7 @@ def test_a_file_that_no_address_leads_to_is_said_to_be_absent(planned: Any, tmp_
             "slim/inception_v1",
             "only a web page leads to them.*inception_v1_2016_08_28.*`init_from: imported/NAME` in the exp",
         ),
-        ("imported/mine", r"mine\.safetensors is to be made: .*weights import SOURCE FILE --output"),
+        ("imported/mine", r"weights import SOURCE FILE --output .*mine\.safetensors"),
     ):
         plan = planned(starting(init_from, model=full()) | {"output": str(tmp_path)})
         with pytest.raises(UserError, match=words):
