@@ -3,6 +3,7 @@
 import logging
 import socket
 import sys
+import time
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from datetime import UTC, datetime
@@ -77,6 +78,7 @@ class Stage(ExitStack):
         if self._exclusive:
             self.enter_context(artifact_lock(self.output))
         self._start = datetime.now(UTC)
+        self._cpu_start = time.process_time()
         return self
 
     def key(self, path: Path, name: str | None = None) -> str:
@@ -170,6 +172,7 @@ class Stage(ExitStack):
                 "started": self._start.isoformat(),
                 "finished": end.isoformat(),
                 "seconds": round((end - self._start).total_seconds(), 3),
+                "cpu_seconds": round(time.process_time() - self._cpu_start, 3),
                 "figures": dict(stats or {}),
                 "outside": self._outside,
             },

@@ -75,6 +75,11 @@ class ObjectiveSettings(Section):
         return ("train",)
 
     @property
+    def is_semi_supervised(self) -> bool:
+        """Whether the videos outside ``train_fraction`` are used without their labels, instead of being dropped."""
+        return False
+
+    @property
     def needs_strength(self) -> bool:
         """Whether the objective reads the per-frame motion strength tables."""
         return False

@@ -108,6 +108,11 @@ class Distillation(ObjectiveSettings):
     """Weight of the cross-entropy. 0 gives the paper's variant without action loss."""
     pooled: bool = False
     """Average-pool features over time and space before the loss, as in MARS (Crasto et al. 2019)."""
+    label_smoothing: ProperFraction = 0.0
+    """Label smoothing of the cross-entropy."""
+    unlabeled: bool = False
+    """Also distill on videos without labels: the dataset's ``unlabeled`` subset, and the training videos that
+    ``train_fraction`` leaves out. The cross-entropy is still averaged over the labeled videos only."""
 
     @model_validator(mode="after")
     def _check_options(self) -> "Distillation":
@@ -116,6 +121,14 @@ class Distillation(ObjectiveSettings):
         if self.temperature != 1.0 and self.distance != "kl":
             raise ValueError(f"temperature: `{self.distance}` has none; set distance to kl, or leave it out")
         return self
+
+    @property
+    def subsets(self) -> tuple[str, ...]:
+        return ("train", "unlabeled") if self.unlabeled else ("train",)
+
+    @property
+    def is_semi_supervised(self) -> bool:
+        return self.unlabeled
 
     @property
     def teacher_layer_name(self) -> str:
@@ -134,7 +147,8 @@ class Distillation(ObjectiveSettings):
 class StemDistillation(ObjectiveSettings):
     """Phase 1 of two-phase distillation: train an RGB stem below a frozen copy of the flow teacher, without labels.
 
-    Phase 2 is an ordinary experiment with this one as its ``init_from``.
+    Phase 2 is an ordinary experiment with this one as its ``init_from``. An RGB teacher can take the place of the flow
+    teacher, as a control for what the flow contributes.
     """
 
     name: Literal["stem_distillation"] = "stem_distillation"

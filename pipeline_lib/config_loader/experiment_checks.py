@@ -301,8 +301,8 @@ class _Checks:
             copy = f"with `{self.objective.name}` the model starts as a copy of its teacher"
             if experiment.init_from != RANDOM:
                 yield "init_from", f"{copy}; remove this key."
-            if teacher.modality != "flow" or teacher.dataset != experiment.dataset:
-                yield "teacher", f"{copy}, which needs `modality: flow` and the same dataset."
+            if teacher.modality == "rgb+flow" or teacher.dataset != experiment.dataset:
+                yield "teacher", f"{copy}, which must have a single stream and use the same dataset."
             if self.options != options:
                 yield "model", f"{copy}; give it the model and options of {experiment.teacher}."
 

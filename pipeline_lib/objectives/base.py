@@ -138,6 +138,20 @@ def cross_entropy(logits: Tensor, batch: Outputs, label_smoothing: float = 0.0) 
     return _mixed(mean_loss, batch)
 
 
+def masked_cross_entropy(logits: Tensor, batch: Outputs, label_smoothing: float = 0.0) -> Tensor:
+    """Compute the mean cross-entropy of a batch in which unlabeled clips, whose label is −1, contribute zero.
+
+    The mean is over all clips. A mean over the labeled ones would depend on how the batch is split into micro-batches.
+    The arguments are the same as for ``cross_entropy``, except that class weights are not supported.
+    """
+
+    def mean_loss(labels: Tensor) -> Tensor:
+        losses = F.cross_entropy(logits, labels, ignore_index=-1, reduction="none", label_smoothing=label_smoothing)
+        return losses.mean()
+
+    return _mixed(mean_loss, batch)
+
+
 def batch_top1(logits: Tensor, batch: Outputs) -> Tensor:
     """Compute top-1 accuracy. With mixup, the two labels are weighted by λ and 1 − λ."""
     return _mixed(lambda labels: top1(logits, labels), batch)

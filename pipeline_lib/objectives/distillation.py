@@ -8,14 +8,24 @@ corresponding RGB frames.
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+from torch.utils.data import Dataset
 
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.objectives import Distillation
 from pipeline_lib.config.registry import PLUGINS
 from pipeline_lib.data.loading.batches import input_clip
+from pipeline_lib.data.loading.dataset import Batch, ClipReader
 from pipeline_lib.models.base import LOGITS, VideoNetwork
 from pipeline_lib.models.build import build_network
-from pipeline_lib.objectives.base import Forward, Outputs, TrainingObjective, TrainModule, batch_top1, cross_entropy
+from pipeline_lib.objectives.base import (
+    Forward,
+    Outputs,
+    TrainingObjective,
+    TrainModule,
+    batch_top1,
+    cross_entropy,
+    masked_cross_entropy,
+)
 from pipeline_lib.utils.errors import UserError
 
 
@@ -115,6 +125,7 @@ class DistillationObjective(TrainingObjective):
         assert spec.teacher is not None
         self.teacher_modality = spec.teacher.modality
         self.clip = (spec.recipe.sampling.num_frames, spec.recipe.sampling.crop)
+        self.labeled_fraction = 1.0
         self.target = None
         if self.settings.endpoint != LOGITS and self.settings.adapter == "auto":
             with torch.device("meta"):
@@ -138,6 +149,13 @@ class DistillationObjective(TrainingObjective):
         if shape == target:
             return TrainModule(network)
         return AdaptedModule(network, settings.endpoint, Adapter(shape, target))
+
+    def training_clips(self, reader: ClipReader, flip: bool, no_flip_labels: frozenset[int]) -> Dataset[Batch]:
+        """Build the training dataset, and record which fraction of the videos is labeled."""
+        if self.settings.unlabeled:
+            num_labeled = sum(1 for labels in reader.index.labels if labels)
+            self.labeled_fraction = max(num_labeled, 1) / len(reader.index)
+        return super().training_clips(reader, flip, no_flip_labels)
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
         """Return ``total``, ``action`` (cross-entropy), ``distillation`` (before weighting by λ) and ``top1``.
@@ -169,7 +187,14 @@ class DistillationObjective(TrainingObjective):
             )
 
         logits = outputs[LOGITS].float()
-        ce_loss = cross_entropy(logits, batch)
+        top1 = batch_top1(logits, batch)
+        if settings.unlabeled:
+            # Rescaling estimates the means over the labeled videos, so adding unlabeled ones does not change λ's role.
+            ce_loss = masked_cross_entropy(logits, batch, settings.label_smoothing) / self.labeled_fraction
+            top1 = top1 / self.labeled_fraction
+        else:
+            ce_loss = cross_entropy(logits, batch, settings.label_smoothing)
+
         distill_loss = distance(
             settings.distance, features, target, settings.temperature, self.spec.recipe.global_batch_size
         )
@@ -177,7 +202,7 @@ class DistillationObjective(TrainingObjective):
             "total": settings.ce_weight * ce_loss + settings.distill_weight * distill_loss,
             "action": ce_loss.detach(),
             "distillation": distill_loss.detach(),
-            "top1": batch_top1(logits, batch),
+            "top1": top1,
         }
 
 

@@ -36,9 +36,21 @@ class StemDistillationObjective(TrainingObjective):
         """The layers whose features are matched."""
         return tuple(self.settings.endpoints)
 
+    @property
+    def teacher_modality(self) -> str:
+        """The teacher's input: ``flow``, or ``rgb`` in a control experiment."""
+        assert self.spec.teacher is not None
+        return self.spec.teacher.modality
+
     def attach(self, network: VideoNetwork) -> TrainModule:
         """Freeze all layers after the earliest endpoint."""
         network.freeze_after(min(self.settings.endpoints, key=network.endpoints.index))
+        if self.teacher_modality == self.modality:
+            # The stem of an RGB teacher was copied too, which would leave nothing to learn.
+            for module in network.modules():
+                is_trainable = any(parameter.requires_grad for parameter in module.parameters(recurse=False))
+                if is_trainable and (reset_parameters := getattr(module, "reset_parameters", None)):
+                    reset_parameters()
         return TrainStem(network)
 
     @torch.no_grad()
@@ -46,7 +58,7 @@ class StemDistillationObjective(TrainingObjective):
         """Estimate the variances once. Those of each micro-batch would make the gradient depend on its size."""
         moments: dict[str, list[torch.Tensor]] = {name: [] for name in self.teacher_endpoints}
         for batch in batches:
-            for name, features in teacher(batch["flow"], self.teacher_endpoints).items():
+            for name, features in teacher(batch[self.teacher_modality], self.teacher_endpoints).items():
                 moments[name].append(torch.stack(torch.var_mean(features, correction=0)))
 
         self.variances = {}
@@ -61,12 +73,12 @@ class StemDistillationObjective(TrainingObjective):
         Args:
             student: The teacher's copy with an RGB stem.
             batch: ``rgb`` and ``flow`` of the same clips, each (B, C, T, H, W).
-            teacher: The frozen flow model, on which ``calibrate`` has been called.
+            teacher: The frozen teacher, on which ``calibrate`` has been called.
         """
         assert teacher is not None
         endpoints = self.teacher_endpoints
         with torch.no_grad():
-            targets = teacher(batch["flow"], endpoints)
+            targets = teacher(batch[self.teacher_modality], endpoints)
 
         errors = {}
         for name, features in student(batch["rgb"], endpoints).items():

@@ -181,6 +181,7 @@ def open_train_index(
         "flow" in objective.modalities,
         with_strengths=spec.objective.needs_strength,
         share=spec.train_fraction,
+        rest_as_unlabeled=spec.objective.is_semi_supervised,
         with_keyframes=spec.objective.needs_keyframes,
         proposals=spec.objective.learned_boxes.proposals,
     )

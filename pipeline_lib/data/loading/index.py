@@ -210,6 +210,7 @@ def build_index(
     share: float = 1.0,
     with_keyframes: bool = False,
     proposals: str | None = None,
+    rest_as_unlabeled: bool = False,
 ) -> ClipIndex:
     """Index the usable videos of a subset by joining the dataset's manifest with its shards' tables.
 
@@ -225,6 +226,7 @@ def build_index(
         share: Fraction of each class to keep (``kept_fraction``).
         with_keyframes: Whether to load keyframes and boxes, for detection.
         proposals: Name of the keyframes' proposals, or None for their ground-truth boxes.
+        rest_as_unlabeled: Whether to keep the videos outside ``share`` and remove only their labels.
 
     Raises:
         UserError: If no video is usable, or the manifest has more shards.
@@ -279,9 +281,12 @@ def build_index(
     if share < 1.0:
         kept = kept_fraction(ids, labels, share)
         is_kept = [id in kept for id in ids]
-        rows = rows[is_kept]
-        ids = list(compress(ids, is_kept))
-        labels = list(compress(labels, is_kept))
+        if rest_as_unlabeled:
+            labels = [video_labels if keep else [] for video_labels, keep in zip(labels, is_kept, strict=True)]
+        else:
+            rows = rows[is_kept]
+            ids = list(compress(ids, is_kept))
+            labels = list(compress(labels, is_kept))
 
     inputs = _provenance_inputs(layout, frames_paths) | _provenance_inputs(layout, motion_paths)
     strengths = keyframes = None
