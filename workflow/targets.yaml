@@ -2,11 +2,13 @@
 # Sets of experiments that are trained, evaluated and reported together; the Snakefile has a rule of each name. The tables
 # of the papers lie in workflow/tables and are targets too.
 demo:
-  description: Motion distillation with few labels and misleading backgrounds
+  description: Two-phase motion distillation with few labels and misleading backgrounds
   experiments: [teacher_shapes, baseline_shapes, student_shapes]
   compare: [[student_shapes, baseline_shapes]]
   notes:
-    - Synthetic videos of 8 motions. 40 of the 200 training videos are labeled, and only there the background's color tells the class.
+    - The videos are synthetic and show 8 motions. The background color gives away the class in training, but not in validation.
+    - This task is designed to favor the student, which also sees five times as many videos as the baseline.
+    - Two-phase distillation is neither D3D nor MoDist. See docs/results.md for a controlled comparison on real video.
 demo_d3d:
   description: D3D's own recipe with a small S3D-G on synthetic videos
   experiments: [teacher_demo, baseline_demo, d3d_demo, d3d_demo_transfer, rgb_flow_demo, rgb_rgb_demo]

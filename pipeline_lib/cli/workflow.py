@@ -189,10 +189,11 @@ def _print_results(plan: "Plan", target: str, layout: Layout) -> None:
     from pipeline_lib.report.collect import collect
     from pipeline_lib.report.paper_tables.build import paper_text, paper_views
     from pipeline_lib.report.results_table import costs_text, differences_text, results_text
+    from pipeline_lib.report.training_inputs import training_inputs_text
 
     report = collect(plan.report(target), layout.root)
     page = layout.report(target)
     tables = [*map(paper_text, paper_views(report)), results_text(report), differences_text(report.comparisons)]
     checks = [findings_text(dataset.findings, f"Data checks of {name}") for name, dataset in report.datasets.items()]
-    print("\n\n".join(filter(None, [*checks, *tables, costs_text(report)])))
+    print("\n\n".join(filter(None, [*checks, training_inputs_text(report), *tables, costs_text(report)])))
     print(f"\nReport: {page}" + ("" if page.is_file() else " (not yet written: `flowdistill run` writes it)"))

@@ -5,7 +5,7 @@ The page is reproducible byte for byte: it contains no dates, host names or rand
 
 import json
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -26,9 +26,10 @@ from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.job_specs import ReportSpec
 from pipeline_lib.config.stage_modules import REPORT
 from pipeline_lib.data.manifest.data_checks import findings_html
+from pipeline_lib.metrics.intervals import MIN_RUNS
 from pipeline_lib.motion.color_wheel import wheel_legend
 from pipeline_lib.report import classes
-from pipeline_lib.report.collect import Report, collect, primary_column
+from pipeline_lib.report.collect import Comparison, Report, collect, primary_column
 from pipeline_lib.report.galleries import Gallery, MistakeGallery, galleries, mistake_galleries
 from pipeline_lib.report.paper_tables.build import paper_views
 from pipeline_lib.report.parts import Tile, split_tile, verdict_tile
@@ -37,6 +38,7 @@ from pipeline_lib.report.plots import representations, tradeoffs, training
 from pipeline_lib.report.plotting import image_url, svg
 from pipeline_lib.report.results import group_by, load_presentation
 from pipeline_lib.report.results_table import result_tables
+from pipeline_lib.report.training_inputs import TrainingInputs, training_inputs
 from pipeline_lib.tasks.files import NUM_NEIGHBORS
 from pipeline_lib.utils.text import load_template
 
@@ -59,7 +61,34 @@ def _render_plots(report: Report) -> dict[str, list[tuple[Markup, str]]]:
     return by_section
 
 
-def _tiles(report: Report) -> list[Tile]:
+def _comparison_tile(entry: Comparison, inputs: Mapping[str, TrainingInputs], names_protocol: bool) -> Tile:
+    """Summarize a comparison. It gets a plain yes or no only if its interval includes the variance between seeds."""
+    assert entry.difference is not None
+    label = f"{entry.label}, {entry.first.protocol}" if names_protocol else entry.label
+    detail = f"{label}: {entry.column.format_difference(entry.difference)}."
+
+    question = "Is it better?"
+    first = inputs.get(entry.first.name)
+    second = inputs.get(entry.second.name)
+    if first and second:
+        if first.is_distilled and not second.is_distilled:
+            question = f"Did {first.method} help?"
+        if first.num_videos != second.num_videos:
+            detail += (
+                f" The first model was trained on {first.num_videos:,} videos, the second on {second.num_videos:,}."
+            )
+
+    direction = entry.verdict.split()[0]
+    sign = {"better": 1, "worse": -1}.get(direction, 0)
+    num_seeds = min(entry.difference.num_first, entry.difference.num_second)
+    if sign and num_seeds < MIN_RUNS:
+        return Tile(
+            question, f"{direction.capitalize()} with {'this seed' if num_seeds == 1 else 'these seeds'}", detail
+        )
+    return verdict_tile(question, sign, sign, detail)
+
+
+def _tiles(report: Report, inputs: Mapping[str, TrainingInputs]) -> list[Tile]:
     """Build the summary tiles: the main model's score, its gain over the baseline, and the checks of the split."""
     tiles = []
     has_protocols = len({result.protocol for result in report.results}) > 1
@@ -77,11 +106,7 @@ def _tiles(report: Report) -> list[Tile]:
 
     for entry in report.comparisons[:1]:
         if entry.difference is not None:
-            label = f"{entry.label}, {entry.first.protocol}" if has_protocols else entry.label
-            detail = f"{label}: {entry.column.format_difference(entry.difference)}."
-            is_student = entry.first.experiment.stage in ("distill", "finetune") and entry.second.experiment.is_baseline
-            sign = {"better": 1, "worse": -1}.get(entry.verdict.split()[0], 0)
-            tiles.append(verdict_tile("Did distillation help?" if is_student else "Is it better?", sign, sign, detail))
+            tiles.append(_comparison_tile(entry, inputs, has_protocols))
 
     findings = [finding for dataset in report.datasets.values() for finding in dataset.findings]
     if any(finding.check == "split" for finding in findings):
@@ -148,13 +173,15 @@ def page(
     """
     versions, provenance = _provenance(report)
     tables = result_tables(report)
+    inputs = training_inputs(report)
     sections = []
     for task, results in group_by(report.results, lambda result: result.task).items():
         sections += load_presentation(task).sections(results)
 
     return load_template(__package__, DATA_FILES).render(
         report=report,
-        tiles=_tiles(report),
+        tiles=_tiles(report, inputs),
+        training_inputs=inputs,
         commands=_commands(report),
         papers=paper_views(report),
         tables=tables,

@@ -9,15 +9,19 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from itertools import product
+from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 import pandas as pd
 
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.manifest_summary import shard_owner
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.config.job_specs import PrintedNumbers, ReportedExperiment
 from pipeline_lib.report.collect import Comparison, Report
 from pipeline_lib.report.results import Column, Result, load_presentation, signed
+from pipeline_lib.report.training_inputs import Phase, read_phases, teacher_phases
 from pipeline_lib.utils.text import text_table
 
 NONE = "–"
@@ -242,7 +246,7 @@ def differences_text(comparisons: Sequence[Comparison]) -> str:
     return "\n".join(lines)
 
 
-COST_HEADER = ("experiment", "runs", "training", "on", "cost", "memory", "validation", "evaluation")
+COST_HEADER = ("experiment", "runs", "training", "teacher", "flow", "on", "cost", "memory", "validation", "evaluation")
 
 
 def costs_text(report: Report) -> str:
@@ -253,13 +257,18 @@ def costs_text(report: Report) -> str:
     cells = []
     for row in rows:
         cells.append([row.get(name, NONE) for name in COST_HEADER])
-    table = text_table(COST_HEADER, cells, left=(0, 3))
-    return f"time (training: of one run), cost (of all runs) and memory, as measured\n{table}"
+    table = text_table(COST_HEADER, cells, left=(0, COST_HEADER.index("on")))
+    return (
+        f"Measured time and memory\n{table}\n"
+        "`training` covers all phases of one run, and `cost` all phases of all runs. The teacher's training and the\n"
+        "optical flow of the whole dataset come on top of both, and can be shared between experiments."
+    )
 
 
 def cost_cells(report: Report, experiment: ReportedExperiment) -> dict[str, str]:
     """Format an experiment's compute cost by ``COST_HEADER`` column, omitting what no sidecar provides.
 
+    A model is charged for all of its phases, that is, for every training along its chain of ``init_from``.
     ``cost`` is the hours that GPUs were held, or the CPU time. ``memory`` is rank 0's peak, on the GPU if it has one.
     ``validation`` is its fraction of the training time, and ``evaluation`` the wall time of all evaluations.
     """
@@ -271,29 +280,58 @@ def cost_cells(report: Report, experiment: ReportedExperiment) -> dict[str, str]
     if evaluations:
         cells["evaluation"] = _duration(sum(map(_evaluation_seconds, evaluations)))
 
+    layout = report.layout
     runs = []
-    machines = []
-    num_listed = 0
     for split, seed in product(experiment.splits, experiment.seeds):
-        spec = report.trainings.get(f"{experiment.name}/{split}-{seed}", {}).get("specification", {})
-        if experiment.members or spec.get("recipe", {}).get("steps") == 0:
-            continue
-        num_listed += 1
-        sidecar = read_sidecar(report.layout.weights(experiment.name, split, seed))
-        if sidecar.get("figures"):
-            run = {"training_seconds": sidecar["seconds"], "processes": 1, "device": "cpu"} | sidecar["figures"]
-            threads = run["processes"] * spec.get("hardware", {}).get("num_threads", 1)
-            cpus = f"{threads} CPU threads" if threads > 1 else "1 CPU thread"
-            machines.append(cpus if run["device"] == "cpu" else f"{run['processes']} × {sidecar.get('gpu', 'GPU')}")
-            runs.append(run)
+        phases = read_phases(layout, layout.weights(experiment.name, split, seed))
+        if any(phase.steps for phase in phases):
+            runs.append([phase for phase in phases if phase.steps])
+    if not runs:
+        return cells
 
-    if num_listed:
-        cells["runs"] = str(num_listed) if len(runs) == num_listed else f"{len(runs)} of {num_listed}"
-    if runs:
-        cells["training"] = _duration(fmean(run["training_seconds"] for run in runs))
-        cells["on"] = ", ".join(dict.fromkeys(machines))
-        cells |= _resource_cells(runs)
-    return cells
+    # Several runs can start from one pretraining, which is paid for only once.
+    statistics = {phase.weights: _statistics(phase) for phases in runs for phase in phases}
+    measured = [phases for phases in runs if all(statistics[phase.weights] for phase in phases)]
+    cells["runs"] = str(len(runs)) if len(measured) == len(runs) else f"{len(measured)} of {len(runs)}"
+    if not measured:
+        return cells
+    trainings = list(filter(None, statistics.values()))
+    cells["training"] = _duration(fmean(map(_training_seconds, measured)))
+    cells["on"] = ", ".join(dict.fromkeys(training["machine"] for training in trainings))
+
+    teachers = [teacher_phases(layout, phases) for phases in measured]
+    if teacher_seconds := fmean(map(_training_seconds, teachers)):
+        cells["teacher"] = _duration(teacher_seconds)
+    shards = motion_shards(layout, measured[0] + teachers[0])
+    if flow_seconds := sum(read_sidecar(shard).get("seconds", 0) for shard in shards):
+        cells["flow"] = _duration(flow_seconds)
+    return cells | _resource_cells(trainings)
+
+
+def _statistics(phase: Phase) -> dict[str, Any]:
+    """Read the measurements of a training from its sidecar, or return an empty dict if there are none."""
+    sidecar = read_sidecar(phase.weights)
+    if not sidecar.get("figures"):
+        return {}
+    run = {"training_seconds": sidecar["seconds"], "processes": 1, "device": "cpu", **sidecar["figures"]}
+    threads = run["processes"] * phase.spec.get("hardware", {}).get("num_threads", 1)
+    cpus = f"{threads} CPU threads" if threads > 1 else "1 CPU thread"
+    return run | {"machine": cpus if run["device"] == "cpu" else f"{run['processes']} × {sidecar.get('gpu', 'GPU')}"}
+
+
+def _training_seconds(phases: Iterable[Phase]) -> float:
+    return float(sum(_statistics(phase).get("training_seconds", 0) for phase in phases))
+
+
+def motion_shards(layout: Layout, phases: Iterable[Phase]) -> set[Path]:
+    """Return the existing shards of optical flow, or of any other motion, that ``phases`` were trained with."""
+    shards: set[Path] = set()
+    for phase in phases:
+        spec = phase.spec
+        if spec.get("motion") and layout.summary(spec["dataset"]).is_file():
+            pattern = layout.motion(shard_owner(layout, spec["dataset"]), spec["frame_format"], spec["motion"], "*")
+            shards.update(pattern.parent.glob(pattern.name))
+    return shards
 
 
 def _resource_cells(runs: Sequence[dict[str, Any]]) -> dict[str, str]:

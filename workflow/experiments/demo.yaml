@@ -1,5 +1,6 @@
 # yaml-language-server: $schema=../schemas/experiments.json
-# `demo`: two-phase distillation, the recipe of `flowdistill fit`.
+# `demo` shows two-phase distillation, a method for small datasets that is neither D3D nor MoDist (docs/method.md).
+# The baseline gets as many steps as the teacher and both phases together, but it cannot use the unlabeled videos.
 teacher_shapes:
   description: Flow teacher, 200 steps on the labeled videos
   stage: train_teacher
@@ -27,7 +28,7 @@ stem_shapes:
 
 student_shapes:
   extends: teacher_shapes
-  description: Distilled student, 500 steps without labels and 100 with them. It needs no flow
+  description: Two-phase student, which needs no flow at inference
   stage: finetune
   modality: rgb
   motion: null
@@ -56,7 +57,7 @@ teacher_demo:
   motion: tvl1_small
   recipe: demo_flow
 
-# With a random stem, luck decides when the baseline finds the motion: two seeds were ten points apart.
+# The stem is initialized with frame differences. With a random stem, two seeds of the baseline were ten points apart.
 _demo_rgb: &demo_rgb
   <<: *demo
   model: {name: s3dg_slim, options: {depth_multiplier: 0.25, temporal_init: random, stem_init: differences}}
@@ -76,7 +77,7 @@ d3d_demo:
   recipe: demo_rgb
   seeds: [0, 1]
   teacher: teacher_demo
-  # λ = 100 is D3D's at Mixed_4f (its Table 6). Logits are the paper's best place, after 140,000 steps.
+  # D3D uses λ = 100 at Mixed_4f (Table 6). Distilling logits works best in the paper, but that takes 140,000 steps.
   objective: {name: distillation, endpoint: Mixed_4f, distill_weight: 100.0}
   features: *features
 

@@ -4,7 +4,7 @@ motions:
   tvl1: {method: tvl1, frame_offset: 1, bound: 20.0, jpeg_quality: 95}
   # R(2+1)D's temporal stream.
   farneback: {method: farneback, frame_offset: 1, bound: 20.0, jpeg_quality: 95}
-  # For two-phase distillation, as in `flowdistill fit`.
+  # For two-phase distillation on frame pairs, as in `demo` and `claim_jhmdb`.
   dis_pairs: {method: dis, frame_offset: 2, subtract_median: true, compress: 0.05, bound: 16.0}
   # The motion encoder's target. Its gradients count, so JPEG must not add noise.
   dis_compressed: {method: dis, subtract_median: true, compress: 0.05, bound: 16.0, jpeg_quality: 100}

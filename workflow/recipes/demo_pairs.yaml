@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-source: "The recipe of `flowdistill fit` (docs/fit.md), with four frame pairs per clip."
+source: "Chosen for the demo of two-phase distillation (docs/method.md), with four frame pairs per clip."
 optimizer: {name: adamw, beta2: 0.99, weight_decay: 0.05, weight_decay_norm: 0.0}
 schedule: {name: cosine, lr: 0.003, warmup_steps: 20}
 steps: 200

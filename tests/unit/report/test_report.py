@@ -308,7 +308,7 @@ def test_tiles_do_not_rank_one_data_set_against_another(tree: Layout) -> None:
         result.runs[0].metrics["metrics"]["video_top1"] = 1.0
         result.runs = result.runs[:1] * 2
     report.results[0].runs = report.results[0].runs[:1]
-    detail = _tiles(report)[0].detail
+    detail = _tiles(report, {})[0].detail
     assert detail.startswith(f"{names[0]} ") and "easier" not in detail
 
 

@@ -1,0 +1,39 @@
+"""A report says what each model was given, and charges a student for all of its phases."""
+
+from pathlib import Path
+
+from packed_set import make_packed_set, tiny_teacher, tiny_training
+
+from pipeline_lib.artifacts.checksums import write_checked_json
+from pipeline_lib.artifacts.stage import sidecar_path
+from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
+from pipeline_lib.models.io import save_weights
+from pipeline_lib.report.collect import Report
+from pipeline_lib.report.results_table import cost_cells
+from pipeline_lib.report.training_inputs import count_videos, read_phases, training_inputs
+
+
+def test_a_student_is_charged_for_both_phases_with_its_teacher_and_flow_beside_them(tmp_path: Path) -> None:
+    packed = make_packed_set(tmp_path, num_train=16, num_validation=4, lengths=(2,))
+    layout = packed.layout
+    teacher = tiny_teacher(packed, train_fraction=0.25)
+    objective = {"name": "stem_distillation", "endpoints": ["Mixed_3b"]}
+    stem = tiny_training(packed, experiment="stem", teacher=teacher, motion="exact", objective=objective)
+    student = tiny_training(packed, experiment="student", init_from="stem/1-0", train_fraction=0.25)
+    for spec, seconds in ((teacher, 20), (stem, 80), (student, 10), (student.model_copy(update={"seed": 1}), 18)):
+        path = layout.weights(spec.experiment, 1, spec.seed)
+        save_weights(path, {}, {"specification": spec.model_dump(mode="json")})
+        write_checked_json(sidecar_path(path), {"seconds": seconds, "figures": {"cpu_seconds": seconds}})
+    for shard in tmp_path.glob("**/motion/**/*.h5"):
+        write_checked_json(sidecar_path(shard), {"seconds": 3})
+
+    fields = {"description": "", "stage": "finetune", "dataset": packed.name, "modality": "rgb", "protocols": []}
+    experiment = ReportedExperiment(name="student", splits=[1], seeds=[0, 1], **fields)
+    report = Report(ReportSpec(name="demo", title="", experiments=[experiment]), layout)
+    # Both seeds share the first phase, so the cost is 80 + 10 + 18 seconds.
+    expected = {"training": "0:01:34", "teacher": "0:00:20", "flow": "0:00:06", "cost": "0.03 core h"}
+    assert cost_cells(report, experiment).items() >= expected.items()
+
+    phases = read_phases(layout, layout.weights("student", 1, 0))
+    assert [count_videos(report, phase) for phase in phases] == [(0, 16), (4, 0)]
+    assert training_inputs(report)["student"].method == "two-phase distillation"
