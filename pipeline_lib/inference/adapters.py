@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from scipy.special import softmax
 from torch import Tensor
 
 from pipeline_lib.artifacts.checksums import digest
@@ -55,7 +56,6 @@ from pipeline_lib.evaluation.evaluate import TrainedNetwork
 from pipeline_lib.inference.prediction import Prediction
 from pipeline_lib.inference.timeline import Timeline, find_unfamiliar
 from pipeline_lib.inference.video import Stream, boxes_of, newest, sliding_windows
-from pipeline_lib.metrics.classification import softmax
 from pipeline_lib.models import hmm
 from pipeline_lib.motion.base import MotionMethod, create_method
 from pipeline_lib.motion.in_memory import JpegFlow, memory_index
@@ -244,7 +244,11 @@ class ClipAdapter(Adapter):
     def classify(self, video: JpegVideo, protocol: EvalConfig) -> Prediction:
         """Classify a video that is in the model's frame format."""
         logits = self._run(video, protocol, TASK.forward(self.model, self.config.modality))
-        scores = logits.double().sigmoid().numpy() if self.config.multi_label else softmax(logits.numpy())
+        scores = (
+            logits.double().sigmoid().numpy()
+            if self.config.multi_label
+            else softmax(logits.numpy().astype(np.float64), axis=-1)
+        )
         return Prediction(self.classes, scores.mean(axis=0), len(logits), video.num_frames)
 
     def features(self, video: JpegVideo, protocol: EvalConfig, branch: str | None, layer: str | None) -> Tensor:

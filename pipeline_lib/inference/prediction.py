@@ -5,9 +5,9 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 
 import numpy as np
+from scipy.special import softmax
 
 from pipeline_lib.config.experiments import Averaged
-from pipeline_lib.metrics.classification import softmax
 from pipeline_lib.utils.errors import UserError
 
 
@@ -94,7 +94,7 @@ def average_predictions(predictions: Sequence[Prediction], average: Averaged = "
     """
     scores = np.stack([prediction.probabilities for prediction in predictions])
     if average == "logits":
-        mean = softmax(np.log(np.maximum(scores, np.finfo(np.float64).tiny)).mean(axis=0))
+        mean = softmax(np.log(np.maximum(scores, np.finfo(np.float64).tiny)).mean(axis=0), axis=-1)
     else:
         mean = scores.mean(axis=0)
     verdicts = [prediction.unfamiliar for prediction in predictions if prediction.unfamiliar is not None]

@@ -11,19 +11,6 @@ import numpy as np
 from pipeline_lib.metrics.intervals import Estimate, Interval, Statistic, bootstrap, wilson_interval
 
 
-def log_softmax(logits: np.ndarray) -> np.ndarray:
-    """Compute the log-softmax over the last axis in float64."""
-    shifted = logits.astype(np.float64) - logits.max(axis=-1, keepdims=True)
-    result: np.ndarray = shifted - np.log(np.exp(shifted).sum(axis=-1, keepdims=True))
-    return result
-
-
-def softmax(logits: np.ndarray) -> np.ndarray:
-    """Compute the softmax over the last axis in float64."""
-    result: np.ndarray = np.exp(log_softmax(logits))
-    return result
-
-
 def expected_calibration_error(confidence: np.ndarray, correct: np.ndarray, num_bins: int) -> float:
     """Compute the expected calibration error, in [0, 1] (Guo et al. 2017, equation 3).
 

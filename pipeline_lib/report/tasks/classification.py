@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
+from scipy.special import log_softmax
 
-from pipeline_lib.metrics.classification import log_softmax
 from pipeline_lib.metrics.intervals import Difference, ResampledGroups, difference_of_videos, unseen_fraction
 from pipeline_lib.report.results import (
     ClassDifference,
@@ -59,9 +59,9 @@ def student_teacher_distance(student: ScoreFile, teacher: ScoreFile) -> Distance
     squared_error = divergence = 0.0
     num_agree = num_clips = 0
     for (_, _, ours), (_, _, theirs) in zip(student.clips(ids), teacher.clips(ids), strict=True):
-        log_p_teacher = log_softmax(theirs)
+        log_p_teacher = log_softmax(theirs.astype(np.float64), axis=-1)
         squared_error += np.square(ours - theirs, dtype=np.float64).mean(axis=1).sum()
-        divergence += (np.exp(log_p_teacher) * (log_p_teacher - log_softmax(ours))).sum()
+        divergence += (np.exp(log_p_teacher) * (log_p_teacher - log_softmax(ours.astype(np.float64), axis=-1))).sum()
         num_agree += (ours.argmax(axis=1) == theirs.argmax(axis=1)).sum()
         num_clips += len(ours)
     return Distance(squared_error / num_clips, divergence / num_clips, num_agree / num_clips, num_clips)

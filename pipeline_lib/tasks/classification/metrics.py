@@ -10,8 +10,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
+from scipy.special import softmax
 
-from pipeline_lib.metrics.classification import expected_calibration_error, softmax
+from pipeline_lib.metrics.classification import expected_calibration_error
 from pipeline_lib.metrics.intervals import wilson_interval
 from pipeline_lib.tasks.classification.scores import ScoreFile
 from pipeline_lib.utils.errors import UserError
@@ -42,7 +43,7 @@ class VideoResult(NamedTuple):
 
 def evaluate_video(logits: np.ndarray, labels: list[int]) -> VideoResult:
     """Evaluate the logits (num_clips, num_classes) of a video with these class indices."""
-    probabilities = softmax(logits).mean(axis=0)
+    probabilities = softmax(logits.astype(np.float64), axis=-1).mean(axis=0)
     ranking = np.argsort(-probabilities, kind="stable")[:5].tolist()
     return VideoResult(
         prediction=ranking[0],

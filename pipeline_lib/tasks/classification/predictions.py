@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import TextIO
 
 import numpy as np
+from scipy.special import log_softmax, softmax
 
 from pipeline_lib.artifacts.provenance import Record
 from pipeline_lib.config.experiments import Averaged
-from pipeline_lib.metrics.classification import log_softmax, softmax
 from pipeline_lib.tasks.classification.scores import Clips, ScoreFile, same_clips, write_scores
 from pipeline_lib.tasks.files import ExportOptions, common_ids
 from pipeline_lib.utils.errors import UserError
@@ -30,7 +30,9 @@ def _log_mean_exp(values: np.ndarray) -> np.ndarray:
 
 def _whole_video(clips: Clips) -> Clips:
     """Average the clips of a video into one row."""
-    return Clips(np.array([-1]), np.array([0]), _log_mean_exp(log_softmax(clips.logits))[None])
+    return Clips(
+        np.array([-1]), np.array([0]), _log_mean_exp(log_softmax(clips.logits.astype(np.float64), axis=-1))[None]
+    )
 
 
 def combine(files: Mapping[str, Path], output: Path, record: Record, average: Averaged = "scores") -> None:
@@ -62,7 +64,10 @@ def combine(files: Mapping[str, Path], output: Path, record: Record, average: Av
 
     def average_video(*by_member: Clips) -> Clips:
         log_probs = np.stack(
-            [log_softmax(clips.logits)[:, order] for clips, order in zip(by_member, orders, strict=True)]
+            [
+                log_softmax(clips.logits.astype(np.float64), axis=-1)[:, order]
+                for clips, order in zip(by_member, orders, strict=True)
+            ]
         )
         # Log-probabilities equal logits up to a constant.
         mean = log_probs.mean(axis=0) if average == "logits" else _log_mean_exp(log_probs)
@@ -76,7 +81,7 @@ def _top_classes(predictions: Path, top: int) -> Iterator[tuple[str, int, str, s
     """Yield (id, rank, class, probability) for the ``top`` classes of each video. Ties are broken by class index."""
     scores = ScoreFile(predictions)
     for id, clips in zip(scores.ids, scores.clips(scores.ids), strict=True):
-        probabilities = softmax(clips.logits).mean(axis=0)
+        probabilities = softmax(clips.logits.astype(np.float64), axis=-1).mean(axis=0)
         for rank, label in enumerate(np.argsort(-probabilities, kind="stable")[:top], 1):
             yield id, rank, scores.classes[label], f"{probabilities[label]:.6f}"
 

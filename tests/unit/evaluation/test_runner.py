@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import simplejpeg
 import torch
+from scipy.special import softmax
 from score_arrays import whole
 from small_tree import CLASSES, CROP, HEIGHT, NUM_SHARDS, make_run, make_tree, training_spec
 from torchvision.transforms.v2 import functional as reference
@@ -21,7 +22,6 @@ from pipeline_lib.data.loading import eval_clips as protocol_clips
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.evaluation import evaluate as runner
 from pipeline_lib.evaluation.ensemble import evaluate_ensemble
-from pipeline_lib.metrics.classification import softmax
 from pipeline_lib.tasks import base
 from pipeline_lib.tasks.classification.scores import ScoreFile
 from pipeline_lib.tasks.files import manifest_hash
@@ -283,8 +283,8 @@ def test_an_ensemble_reads_score_files_only(tmp_path: Path) -> None:
     record = evaluate_ensemble(spec, layout.root, output)
     members = [ScoreFile(layout.scores(name, "1", "0", "p")) for name in ("baseline", "teacher")]
     combined = ScoreFile(output / "scores.h5")
-    expected = sum(softmax(whole(member).logits) for member in members) / 2
-    np.testing.assert_allclose(softmax(whole(combined).logits), expected, atol=1e-6)
+    expected = sum(softmax(whole(member).logits.astype(np.float64), axis=-1) for member in members) / 2
+    np.testing.assert_allclose(softmax(whole(combined).logits.astype(np.float64), axis=-1), expected, atol=1e-6)
     assert record["members"] == ["baseline/1-0", "teacher/1-0"]
     assert record["manifest"] == manifest_hash(members[0].record)
     assert combined.classes == CLASSES

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from scipy.special import softmax
 from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, training_spec, write_video
 from torch.utils.data import DataLoader
 
@@ -26,7 +27,6 @@ from pipeline_lib.data.video.content import write_shard_list
 from pipeline_lib.data.video.extract_frames import extract_frames
 from pipeline_lib.data.video.in_memory import decode_file, encode_frames
 from pipeline_lib.data.video.shards import Shard
-from pipeline_lib.metrics.classification import softmax
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.extract import extract_motion
 from pipeline_lib.motion.in_memory import JpegFlow
@@ -115,7 +115,7 @@ def test_predict_equals_evaluation_for_paths_arrays_and_tensors(tmp_path: Path) 
     clips = ProtocolClips(index, EvalConfig(num_clips=2, num_crops=3), predictor.adapter.trained.sampling, ["rgb"])
     forward = predictor.adapter.trained.computed(TASK.forward(predictor.model, "rgb"))
     (result,) = video_outputs(clips, forward, torch.device("cpu"))
-    expected = softmax(torch.stack(result.outputs).numpy()).mean(axis=0)
+    expected = softmax(torch.stack(result.outputs).numpy().astype(np.float64), axis=-1).mean(axis=0)
     assert expected.max() < 0.999
     tensor = torch.from_numpy(FRAMES)
     for video in (path, str(path), FRAMES, tensor, tensor.permute(0, 3, 1, 2).contiguous()):

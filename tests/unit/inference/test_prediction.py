@@ -17,6 +17,7 @@ import numpy as np
 import pytest
 import simplejpeg
 import torch
+from scipy.special import softmax
 from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, training_spec, write_video
 
 from pipeline_lib import Predictor
@@ -36,7 +37,6 @@ from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.evaluation.evaluate import load_trained
 from pipeline_lib.inference.adapters import ClipAdapter
 from pipeline_lib.inference.prediction import Prediction, average_predictions
-from pipeline_lib.metrics.classification import softmax
 from pipeline_lib.motion.extract import extract_motion
 from pipeline_lib.utils.errors import UserError
 
@@ -101,7 +101,9 @@ def test_rgb_prediction_equals_an_independent_reading(clip: Path, tmp_path: Path
         cut = resized[:, top : top + 32, left : left + 32].astype(np.float32) / 127.5 - 1
         with torch.no_grad():
             scores.append(network(torch.from_numpy(cut).permute(3, 0, 1, 2)[None])[0].numpy())
-    np.testing.assert_allclose(actual.probabilities, softmax(np.stack(scores)).mean(axis=0), atol=1e-4)
+    np.testing.assert_allclose(
+        actual.probabilities, softmax(np.stack(scores).astype(np.float64), axis=-1).mean(axis=0), atol=1e-4
+    )
 
 
 @pytest.mark.slow
@@ -134,7 +136,7 @@ def test_flow_prediction_computes_the_trainings_flow(clip: Path, tmp_path: Path)
             flow[channel, position] = (image[rows, left : left + 32] - 128) / 127
     assert np.abs(flow).max() > 0.05
     with torch.no_grad():
-        expected = softmax(network(torch.from_numpy(flow)[None]).numpy())[0]
+        expected = softmax(network(torch.from_numpy(flow)[None]).numpy().astype(np.float64), axis=-1)[0]
     np.testing.assert_allclose(actual.probabilities, expected, atol=1e-4)
 
 

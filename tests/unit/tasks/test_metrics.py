@@ -9,11 +9,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy import special, stats
+from scipy.special import softmax
 from score_arrays import replaced, score_file, whole
 from sklearn import metrics as reference
 
 from pipeline_lib.config.experiments import Averaged
-from pipeline_lib.metrics.classification import expected_calibration_error, log_softmax, softmax
+from pipeline_lib.metrics.classification import expected_calibration_error
 from pipeline_lib.metrics.intervals import Difference, difference_of_videos, wilson_interval
 from pipeline_lib.report.results import SplitRuns
 from pipeline_lib.report.tasks.classification import PRESENTATION, student_teacher_distance
@@ -144,12 +145,6 @@ def test_the_interval_holds_the_shares_that_a_score_test_does_not_reject(correct
         distance = abs(correct / trials - bound) / np.sqrt(bound * (1 - bound) / trials)
         assert distance == pytest.approx(stats.norm.ppf(0.975))
     assert (low == 0.0) == (correct == 0) and (high == 1.0) == (correct == trials)
-
-
-def test_softmax_survives_large_logits() -> None:
-    logits = np.array([[1e4, 0.0, -1e4]], dtype=np.float32)
-    np.testing.assert_allclose(softmax(logits), [[1, 0, 0]])
-    np.testing.assert_allclose(log_softmax(logits), special.log_softmax(logits.astype(float), axis=1))
 
 
 def test_the_bootstrap_over_videos_agrees_with_scipys_and_covers_the_normal_interval() -> None:
@@ -364,7 +359,7 @@ def test_ensemble_is_the_mean_of_softmax(tmp_path: Path) -> None:
     first, second = random_scores(1), random_scores(2)
     ensemble = combine({"a": first, "b": second}, tmp_path)
     expected = np.mean([special.softmax(whole(one).logits.astype(float), 1) for one in (first, second)], axis=0)
-    np.testing.assert_allclose(softmax(whole(ensemble).logits), expected, atol=1e-6)
+    np.testing.assert_allclose(softmax(whole(ensemble).logits.astype(np.float64), axis=-1), expected, atol=1e-6)
     assert same_clips(ensemble, first, first.ids)
     videos = (whole(first).video_probabilities + whole(second).video_probabilities) / 2
     np.testing.assert_allclose(whole(ensemble).video_probabilities, videos, atol=1e-6)
