@@ -57,13 +57,21 @@ def export(
     output: Annotated[
         Path | None, common.output_option("Folder to write, instead of RUN/export or ROOT/exports.")
     ] = None,
-    onnx: Annotated[bool, Option(help="Also write ONNX, verified with onnxruntime.")] = True,
+    onnx: Annotated[bool, Option(help="Write model.onnx, which runs with ONNX Runtime.")] = True,
+    pytorch: Annotated[
+        bool | None,
+        Option(
+            "--pytorch/--no-pytorch",
+            help="Write model.pt2 (torch.export), and torchvision, timm or transformers weights for their models.",
+            show_default="on, except for models from `fit`",
+        ),
+    ] = None,
     *,
     options: common.WeightsOptions,
     plugins: common.Plugins = None,
     backbone: common.Backbone = None,
 ) -> None:
-    """Export a trained model as ONNX and safetensors, with a model card."""
+    """Export a trained model for use without flowdistill, with a model card."""
     from pipeline_lib.config.fit import find_model
 
     predictor = common.ModelOptions(**vars(options), device="cpu", plugins=plugins, backbone=backbone).load(model)
@@ -74,8 +82,8 @@ def export(
         output = output or path / "export"
     else:
         output = output or Layout(options.root).export(model, options.split, options.seed)
-    predictor.export(output, onnx=onnx)
-    print(f"{output}: {'model.onnx, ' if onnx else ''}model.safetensors, and README.md, which says how to run it")
+    names = predictor.export(output, onnx=onnx, pytorch=pytorch)
+    print(f"Wrote {', '.join(names)} to {output}. README.md explains how to run the model.")
 
 
 @weights.command("list")

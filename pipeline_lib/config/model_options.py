@@ -513,7 +513,8 @@ class MotionEncoderOptions(NetworkOptions):
 class PretrainedOptions(NetworkOptions):
     """Options for a pretrained backbone with a new linear classifier (pipeline_lib/models/backbone.py)."""
 
-    endpoints: ClassVar[tuple[str, ...]] = ("features",)
+    endpoints: ClassVar[tuple[str, ...]] = ("stage1", "stage2", "stage3", "stage4", "features")
+    """The outputs after each quarter of the backbone's layers, and the pooled features."""
     shape_options: ClassVar[tuple[str, ...]] = ("backbone",)
 
     backbone: str = DEFAULT_BACKBONE

@@ -1,4 +1,6 @@
-"""Export a model as ONNX and safetensors, with a model card.
+"""Export a model for use without this package, together with a model card.
+
+Every format is verified against the loaded model before any file of an earlier export is replaced.
 
 TensorFlow 'SAME' padding and the pooling window of the Inception head branch on the input shape, and tracing would bake
 in one branch. ``traceable`` swaps in equivalent branch-free implementations.
@@ -9,26 +11,29 @@ import io
 import json
 import logging
 import os
+import shutil
 import tempfile
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, redirect_stdout
+from dataclasses import replace
 from pathlib import Path
 from types import MethodType
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from pipeline_lib.artifacts.atomic import write_bytes
-from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.provenance import read_metadata
+from pipeline_lib.artifacts.atomic import publish, write_bytes
+from pipeline_lib.artifacts.layout import SCORES, Layout
+from pipeline_lib.artifacts.provenance import code_label, read_record
 from pipeline_lib.config.fit_options import stored_path
-from pipeline_lib.config.registry import CHANNELS, streams
+from pipeline_lib.config.registry import streams
 from pipeline_lib.data.video import reader, repeats, timing, views
 from pipeline_lib.inference.adapters import Adapter, ClipAdapter, EventAdapter, ViewAdapter
+from pipeline_lib.inference.native import LIBRARIES, NativeExport, export_native, run_script
 from pipeline_lib.models import hmm
 from pipeline_lib.models.inception3d import InceptionHead
 from pipeline_lib.models.layers import PaddedConv3d, PaddedMaxPool3d
@@ -49,7 +54,7 @@ INT8_TOLERANCE = 0.1
 
 _AXES = {0: "batch", 2: "frames", 3: "height", 4: "width"}
 _ONNX_FILES = ("model.onnx", "views.py", "hmm.py", "reader.py", "repeats.py", "timing.py")
-_FILES = ("README.md", "model.safetensors", *_ONNX_FILES)
+_FILES = ("README.md", "model.safetensors", "model.pt2", *_ONNX_FILES, *(f"{name}_model" for name in LIBRARIES))
 _FOOTER = b"\n<!-- Written by `flowdistill export`. Remove this line to keep it from replacing the file. -->\n"
 
 
@@ -126,37 +131,61 @@ def traceable(network: nn.Module) -> nn.Module:
     return network
 
 
-def export_model(adapter: Adapter, weights: Path, folder: Path, onnx: bool) -> None:
-    """Write a model's weights, its card and its ONNX graph into a folder.
+class LoadedWeights(NamedTuple):
+    """A weights file as it was when a model was loaded. The file itself may since have been replaced by a refit."""
+
+    path: Path
+    content: bytes
+    metadata: dict[str, Any]
+
+
+def export_model(adapter: Adapter, weights: LoadedWeights, folder: Path, onnx: bool, pytorch: bool | None) -> list[str]:
+    """Write a model and its model card into a folder, and return the names of the files and subfolders written.
 
     Args:
         adapter: The model, on the CPU.
-        weights: The file that it was loaded from.
-        folder: A new folder, or that of an earlier export.
-        onnx: Also write ``model.onnx`` and, for a model from ``fit``, its preprocessing.
+        weights: The weights that the model was loaded from.
+        folder: A new folder, or an earlier export to replace.
+        onnx: Whether to write ``model.onnx`` and, for a model from ``fit``, the preprocessing code.
+        pytorch: Whether to write ``model.pt2`` and the native format. None does so unless the model is from ``fit``.
 
     Raises:
-        UserError: If other files would be replaced, or the graph cannot be traced or differs from torch.
+        UserError: If unrelated files would be replaced, or if a format does not reproduce the model's outputs.
     """
     existing = [name for name in _FILES if (folder / name).exists()]
     card = folder / "README.md"
     if existing and not (card.is_file() and _FOOTER.strip() in card.read_bytes()):
-        raise UserError(f"{folder} holds {', '.join(existing)}, but no earlier export. Choose another folder.")
+        raise UserError(f"{folder} is not an export, but contains {', '.join(existing)}. Choose a different folder.")
     if adapter.device.type != "cpu":
-        raise UserError("A model is exported from the CPU. Load it with device='cpu'.")
+        raise UserError("Only a model on the CPU can be exported. Load it with device='cpu'.")
+    if pytorch is None:
+        pytorch = isinstance(adapter, ClipAdapter)
+    elif pytorch:
+        adapter.clip_network("The PyTorch export")
 
-    metadata = read_metadata(weights)
-    context: dict[str, Any] = {"evaluations": metadata.get("evaluations", {})}
+    folder.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix=".export-", dir=folder) as temporary:
+        staging = Path(temporary)
+        _write_files(adapter, weights, staging, onnx, pytorch)
+        names = _replace_export(staging, folder)
+
+    if isinstance(adapter, ViewAdapter) and adapter.layout and can_be_written(adapter.layout.root):
+        with adapter.layout.export_log().open("ab") as log:
+            log.write(os.fsencode(stored_path(folder, adapter.layout.run)) + b"\n")
+    return names
+
+
+def _write_files(adapter: Adapter, weights: LoadedWeights, folder: Path, onnx: bool, pytorch: bool) -> None:
+    """Write all files of an export into an empty folder."""
+    is_fit = not isinstance(adapter, ClipAdapter)
+    context: dict[str, Any] = {"evaluations": weights.metadata.get("evaluations", {}), "native": None}
     if isinstance(adapter, ClipAdapter):
-        context |= _describe_experiment(adapter, weights, metadata)
-
-    if not onnx:
-        # Those of an earlier export may be for other weights.
-        for name in _ONNX_FILES:
-            (folder / name).unlink(missing_ok=True)
-    elif isinstance(adapter, ClipAdapter):
-        context["static_axes"] = _export_clip_network(adapter, folder / "model.onnx")
-    elif isinstance(adapter, ViewAdapter):
+        context |= _describe_experiment(adapter, weights)
+        if onnx:
+            context["static_axes"] = _export_clip_network(adapter, folder / "model.onnx")
+        if pytorch:
+            context["native"] = _export_pytorch(adapter, folder)
+    elif onnx and isinstance(adapter, ViewAdapter):
         context |= _export_fused_model(adapter, folder / "model.onnx")
         write_bytes(folder / "views.py", Path(views.__file__).read_bytes())
         write_bytes(folder / "timing.py", Path(timing.__file__).read_bytes())
@@ -167,39 +196,65 @@ def export_model(adapter: Adapter, weights: Path, folder: Path, onnx: bool) -> N
             write_bytes(folder / "repeats.py", source.replace(b"pipeline_lib.data.video.", b""))
 
     template = load_template(__package__, DATA_FILES)
-    is_fit = not isinstance(adapter, ClipAdapter)
-    text = template.render(context, adapter=adapter, config=adapter.config, is_fit=is_fit, onnx=onnx)
-    write_bytes(card, text.encode() + _FOOTER)
-    write_bytes(folder / "model.safetensors", weights.read_bytes())
-
-    if isinstance(adapter, ViewAdapter) and adapter.layout and can_be_written(adapter.layout.root):
-        with adapter.layout.export_log().open("ab") as log:
-            log.write(os.fsencode(stored_path(folder, adapter.layout.run)) + b"\n")
+    text = template.render(context, adapter=adapter, config=adapter.config, is_fit=is_fit, onnx=onnx, pytorch=pytorch)
+    write_bytes(folder / "README.md", text.encode() + _FOOTER)
+    write_bytes(folder / "model.safetensors", weights.content)
 
 
-def _describe_experiment(adapter: ClipAdapter, weights: Path, metadata: Mapping[str, Any]) -> dict[str, Any]:
-    """Collect what the card says about a training. Its spec may come from another version and lack any key."""
+def _replace_export(staging: Path, folder: Path) -> list[str]:
+    """Move a finished export into ``folder``, which never holds files of two models, even after an interruption."""
+    # The model card marks the folder as an export, so it is not deleted, and it is the first file to be replaced.
+    for path in (folder / name for name in _FILES if name != "README.md"):
+        if path.is_dir():
+            shutil.rmtree(path)
+        else:
+            path.unlink(missing_ok=True)
+
+    names = [name for name in _FILES if (staging / name).exists()]
+    for name in names:
+        if (staging / name).is_dir():
+            (staging / name).rename(folder / name)
+        else:
+            publish(staging / name, folder / name)
+    return names
+
+
+def _clip_shape(adapter: ClipAdapter) -> tuple[int, int, int, int]:
+    """Return the shape (C, T, H, W) of a network's training clips. A model of frame pairs takes both frames of each."""
+    sampling = adapter.trained.sampling
+    num_frames = sampling.num_frames * (2 if adapter.model.input.takes_pairs else 1)
+    return adapter.model.input.channels, num_frames, sampling.crop, sampling.crop
+
+
+def _describe_experiment(adapter: ClipAdapter, weights: LoadedWeights) -> dict[str, Any]:
+    """Collect the training details for the model card. A spec from a different version may lack any key."""
+    metadata = weights.metadata
     spec = metadata.get("specification", {})
     provenance = metadata.get("provenance", {})
     inputs = provenance.get("beside") or {}
-    # The evaluations are found only while the weights lie in their output root.
-    layout = Layout(weights.absolute().parent.parent.parent.parent)
-    evaluations = layout.evaluated(adapter.name, spec.get("split", 1), spec.get("seed", 0))
-    modalities = streams(adapter.config.modality)
+
+    # Evaluations can only be found while the weights are in their output root. They may belong to a later training.
+    layout = Layout(weights.path.parent.parent.parent.parent)
+    evaluations = []
+    for path in layout.evaluated(adapter.name, spec.get("split", 1), spec.get("seed", 0)):
+        record = read_record(path.with_name(SCORES))
+        if record is None or provenance.get("content") in record["inputs"].values():
+            evaluations.append(path)
+
     return {
         "spec": spec,
-        "provenance": provenance,
+        "version": code_label(provenance) if isinstance(provenance.get("code"), dict) else provenance.get("version"),
         "manifest": next((digest for name, digest in inputs.items() if name.startswith("manifests/")), None),
         "sampling": metadata["config"]["sampling"],
-        "modalities": modalities,
-        "num_channels": sum(CHANNELS[modality] for modality in modalities),
+        "modalities": streams(adapter.config.modality),
+        "clip_shape": ", ".join(map(str, _clip_shape(adapter))),
         "evaluations": {path.parent.name: parse_json(path.read_text("utf-8")) for path in evaluations},
     }
 
 
 @contextmanager
-def _exporting() -> Iterator[None]:
-    """Silence the ONNX exporter, and turn its errors into a ``UserError``."""
+def _exporting(name: str = "ONNX") -> Iterator[None]:
+    """Silence the exporter of the format ``name``, and turn its errors into a ``UserError``."""
     # On failure the exporter prints the whole graph.
     logging.getLogger("torch.onnx").setLevel(logging.CRITICAL)
     with torch.no_grad(), warnings.catch_warnings(), redirect_stdout(io.StringIO()):
@@ -211,7 +266,53 @@ def _exporting() -> Iterator[None]:
         # The exporter and the runtime raise many types of errors for unsupported operations.
         except Exception as failure:
             first_line = str(failure).strip().partition("\n")[0]
-            raise UserError(f"the ONNX export fails ({type(failure).__name__}: {first_line:.200})") from failure
+            raise UserError(f"the {name} export failed ({type(failure).__name__}: {first_line:.200})") from failure
+
+
+def _check_outputs(actual: np.ndarray, expected: np.ndarray, name: str, tolerance: float = TOLERANCE) -> None:
+    """Raise ``UserError`` if the outputs of the exported model ``name`` differ from those of the loaded model."""
+    error = np.abs(actual - expected).max() / max(np.abs(expected).max(), 1e-6)
+    if not error < tolerance:
+        raise UserError(f"the outputs of the {name} model have a relative error of {error:.1e}")
+
+
+@torch.no_grad()
+def _export_pytorch(adapter: ClipAdapter, folder: Path) -> NativeExport | None:
+    """Write ``model.pt2`` with ``torch.export`` and, if there is one, the native format. Reload and verify both."""
+    # Only contiguous tensors can be saved, whereas loaded convolutions are stored with their channels last.
+    network = copy.deepcopy(adapter.model)
+    for parameter in network.parameters():
+        parameter.data = parameter.data.contiguous()
+    trained = replace(adapter.trained, network=network)
+    clips = torch.rand(2, *_clip_shape(adapter), generator=torch.Generator().manual_seed(0)) * 2 - 1
+    # Verifying with a different batch size shows that the batch dimension is dynamic.
+    clip = clips[:1]
+    expected = adapter.model(clip).numpy()
+
+    try:
+        with _exporting("PyTorch"), (folder / "model.pt2").open("w+b") as file:
+            program = torch.export.export(network, (clips,), dynamic_shapes=({0: torch.export.Dim.DYNAMIC},))
+            # The example clips can be larger than the weights.
+            program.example_inputs = None
+            torch.export.save(program, file)
+            file.seek(0)
+            _check_outputs(torch.export.load(file).module()(clip).numpy(), expected, "torch.export")
+    except UserError as error:
+        raise UserError(f"Cannot write model.pt2: {error}. Skip it with --no-pytorch, or pytorch=False.") from error
+
+    try:
+        with _exporting("native"):
+            native = export_native(trained, folder)
+            if native is not None:
+                script = run_script(native.script)
+                logits = script["classify"](script["load"](folder), (clip + 1) / 2)
+                _check_outputs(logits.numpy(), expected, native.library)
+    except UserError as error:
+        logger.warning(f"{adapter.name} cannot be saved in its library's own format: {error}. Use model.pt2 instead.")
+        for library in LIBRARIES:
+            shutil.rmtree(folder / f"{library}_model", ignore_errors=True)
+        return None
+    return native
 
 
 def _save_verified(
@@ -239,9 +340,7 @@ def _save_verified(
     session = onnxruntime.InferenceSession(content, options, providers=["CPUExecutionProvider"])
 
     for inputs, expected in examples:
-        error = np.abs(session.run(None, inputs)[0] - expected).max() / max(np.abs(expected).max(), 1e-6)
-        if not error < tolerance:
-            raise UserError(f"onnxruntime's {graph.graph.output[0].name} have a relative error of {error:.1e}")
+        _check_outputs(session.run(None, inputs)[0], expected, "ONNX", tolerance)
     write_bytes(path, content)
 
 
@@ -282,26 +381,25 @@ def _export_clip_network(adapter: ClipAdapter, path: Path) -> dict[str, str]:
             continue
 
         if time and 2 not in axes:
-            static["frames"] = f"with other lengths {problem}"
+            static["frames"] = f"for different lengths, {problem}"
         if space and 3 not in axes:
-            static["height and width"] = f"with other sizes {problem}"
+            static["height and width"] = f"for different sizes, {problem}"
         for axis, reason in static.items():
             logger.info(f"{path.name} has static {axis}: {reason}")
         return static
-    raise UserError(f"Cannot write {path}: {problem}")
+    raise UserError(f"Cannot write {path.name}: {problem}. Skip it with --no-onnx, or onnx=False.")
 
 
 def _export_with_axes(adapter: ClipAdapter, axes: tuple[int, ...], path: Path) -> None:
     """Export a network with these dynamic axes, and verify it at three input shapes."""
     import onnx
 
-    crop = adapter.trained.sampling.crop
-    channels = adapter.model.input.channels
-    num_frames = adapter.trained.sampling.num_frames * (2 if adapter.model.input.takes_pairs else 1)
+    channels, num_frames, crop, _ = _clip_shape(adapter)
+    step = 2 if adapter.model.input.takes_pairs else 1
     # Vary every dynamic axis, including odd lengths and sizes that no stride divides.
     base = (2, channels, num_frames, crop, crop)
-    longer = (1, channels, num_frames + 3, crop + 17, crop + 8)
-    other = (3, channels, num_frames // 2 + 1 if num_frames >= 16 else 2 * num_frames, crop, crop + 25)
+    longer = (1, channels, num_frames + 3 * step, crop + 17, crop + 8)
+    other = (3, channels, step * (num_frames // 2 // step + 1) if num_frames >= 16 else 2 * num_frames, crop, crop + 25)
     generator = torch.Generator().manual_seed(0)
     clips = []
     for varied in (base, longer, other):

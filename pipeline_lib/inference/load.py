@@ -4,7 +4,10 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+import safetensors.torch
+
 from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.provenance import read_metadata, read_weights_file
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, check_not_imported
 from pipeline_lib.config.fit import FusedConfig, find_model, run_layout
@@ -14,10 +17,10 @@ from pipeline_lib.encoders.fitted_model import FusedModel
 from pipeline_lib.evaluation.evaluate import load_trained
 from pipeline_lib.inference.adapters import ClipAdapter, EventAdapter, ViewAdapter
 from pipeline_lib.inference.encoder_plugins import load_encoder_plugins
+from pipeline_lib.inference.export import LoadedWeights
 from pipeline_lib.inference.predictor import Predictor
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.build import build_model
-from pipeline_lib.models.io import load_weights
 from pipeline_lib.models.pretrained.hub import fetch, fetched, unfetchable
 from pipeline_lib.models.pretrained.importer import import_checkpoint
 from pipeline_lib.models.pretrained.sources import find_source
@@ -76,9 +79,10 @@ def load_model(
 
     if fused is not None:
         load_encoder_plugins(plugins or run_plugins(path))
-        model = _load_fused_model(fused, backbone, device)
+        weights = LoadedWeights(fused.absolute(), *read_weights_file(fused))
+        model = _load_fused_model(weights, backbone, device)
         adapter = EventAdapter if model.config.finds_events else ViewAdapter
-        return Predictor(adapter(model, str(name), run_layout(path), num_threads), num_threads, fused)
+        return Predictor(adapter(model, str(name), run_layout(path), num_threads), num_threads, weights)
     load_plugins(plugins)
     if backbone is not None:
         raise UserError(f"backbone applies only to a model from `fit`, not to {name}.")
@@ -96,15 +100,19 @@ def load_model(
     else:
         path = find_weights(layout, str(name), split, seed)
 
+    weights = LoadedWeights(path.absolute(), *read_weights_file(path))
     trained = load_trained(path, device)
+    if read_metadata(path).get("provenance") != weights.metadata.get("provenance"):
+        raise UserError(f"{path} was replaced while it was being loaded. Try again.")
     if trained.config.frame_format is None:
         raise UserError(f"{path} does not record its frame format. Train the model again.")
-    return Predictor(ClipAdapter(trained, num_threads), num_threads, path)
+    return Predictor(ClipAdapter(trained, num_threads), num_threads, weights)
 
 
-def _load_fused_model(path: Path, backbone: str | Path | None, device: str) -> FusedModel:
+def _load_fused_model(weights: LoadedWeights, backbone: str | Path | None, device: str) -> FusedModel:
     """Load a model from ``fit`` with the backbone that it was trained with, which may have moved to ``backbone``."""
-    tensors, metadata = load_weights(path)
+    path, content, metadata = weights
+    tensors = safetensors.torch.load(content)
     try:
         config = parsed(FusedConfig, metadata.get("config", {}), "config")
     except UserError:

@@ -1,5 +1,6 @@
 """Run a trained model on video files, arrays of frames, long recordings and live streams."""
 
+import hashlib
 import logging
 import math
 from collections.abc import Iterator, Sequence
@@ -9,14 +10,13 @@ from typing import Literal, TypeAlias
 
 import torch
 
-from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.data.video.durations import measure
 from pipeline_lib.data.video.in_memory import JpegVideo, decode_file, encode_frames, probe_video, to_uint8
 from pipeline_lib.data.video.observation import Observation, group_by_trial
 from pipeline_lib.data.video.recording import aspect_ratio, describe_missing
 from pipeline_lib.data.video.regions import Region, make_region
 from pipeline_lib.inference.adapters import Adapter
-from pipeline_lib.inference.export import export_model
+from pipeline_lib.inference.export import LoadedWeights, export_model
 from pipeline_lib.inference.gradcam import GradCam, Over, grad_cam
 from pipeline_lib.inference.prediction import Prediction
 from pipeline_lib.inference.timeline import Timeline
@@ -68,11 +68,12 @@ class Predictor:
         path: Its weights file.
     """
 
-    def __init__(self, adapter: Adapter, num_threads: int = 1, path: Path | None = None) -> None:
+    def __init__(self, adapter: Adapter, num_threads: int = 1, weights: LoadedWeights | None = None) -> None:
         self.adapter = adapter
         self.num_threads = num_threads
-        self.path = path
-        self.digest = file_digest(path) if path else ""
+        self.path = weights.path if weights else None
+        self.digest = hashlib.sha256(weights.content).hexdigest() if weights else ""
+        self._weights = weights
         self.model = adapter.model
         self.config = adapter.config
         self.classes = adapter.classes
@@ -280,17 +281,29 @@ class Predictor:
         protocol = self.adapter.protocol(num_clips, num_crops, default_clips=1)
         return self.adapter.features(self.read(video, fps), protocol, branch, layer)
 
-    def export(self, folder: str | Path, *, onnx: bool = True) -> None:
-        """Write ``model.onnx``, ``model.safetensors`` and a model card, ``README.md``, which says how to run both.
+    def export(self, folder: str | Path, *, onnx: bool = True, pytorch: bool | None = None) -> list[str]:
+        """Export the loaded model, with a model card (``README.md``) that shows how to run each format.
 
-        The ONNX file is verified against torch. That of a model from ``fit`` includes the backbone, and comes with its
-        preprocessing, ``views.py``.
+        The export always contains ``model.safetensors``, and every other format is verified against this model. A refit
+        or a new training after :func:`flowdistill.load_model` has no effect on what is exported.
+
+        Args:
+            folder: A new folder, or an earlier export to replace.
+            onnx: Whether to write ``model.onnx``. For a model from ``fit``, the file includes the encoders and comes
+                with Python files for preprocessing.
+            pytorch: Whether to write ``model.pt2`` with ``torch.export`` and, for a torchvision, timm or transformers
+                model, the weights in that library's format. This is the default, except for models from ``fit``, which
+                do not support it.
+
+        Returns:
+            The names of the files and subfolders that were written.
 
         Raises:
-            UserError: If the folder holds other files of these names, or the model cannot be expressed in ONNX.
+            UserError: If unrelated files would be overwritten, or if a format cannot represent the model. An earlier
+                export is then left unchanged.
         """
-        assert self.path is not None
-        export_model(self.adapter, self.path, Path(folder), onnx)
+        assert self._weights is not None
+        return export_model(self.adapter, self._weights, Path(folder), onnx, pytorch)
 
     def gradcam(
         self,

@@ -8,7 +8,7 @@ On the CPU, the linear layers of a frozen backbone can run in int8, with the ope
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import nullcontext
 from operator import itemgetter
 from pathlib import Path
@@ -24,7 +24,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from pipeline_lib.config.model_options import PretrainedOptions
-from pipeline_lib.models.base import ClipInput, PooledHead, StagedNetwork
+from pipeline_lib.models.base import LOGITS, ClipInput, PooledHead, StagedNetwork
 from pipeline_lib.models.pretrained.hub import fetch
 from pipeline_lib.utils.errors import UserError
 
@@ -42,6 +42,7 @@ VIEW_FRAMES = 4
 # Families whose own pooling is used, and the parameters that the others' features do not depend on.
 _POOLED = ("xclip", "timm_wrapper", "clip", "siglip")
 _UNUSED = ("pooler.", "mask_token", "predictor.")
+_STAGES = PretrainedOptions.endpoints[:-1]
 
 
 class Int8Linear(nn.Module):
@@ -217,8 +218,31 @@ def trend(features: Tensor) -> Tensor:
     return (torch.cos(math.pi * times)[:, None] * features).mean(dim=1)
 
 
+def load_pretrained(name: str) -> Any:
+    """Load a Hub model or a local folder on the CPU with ``AutoModel``, and check that no weights are missing."""
+    try:
+        # Weights cannot be loaded on the meta device, where shapes are inferred.
+        with torch.device("cpu"):
+            model, loaded = transformers.AutoModel.from_pretrained(
+                fetch(name),
+                use_safetensors=True,
+                trust_remote_code=False,
+                use_kernels=False,  # These would be code from the Hub.
+                output_loading_info=True,
+                dtype=torch.float32,
+            )
+    except (OSError, ValueError, KeyError, TypeError, RuntimeError) as error:
+        reason = str(error).partition("\n")[0][:300]
+        raise UserError(f"{name} is not a timm or transformers vision model with safetensors: {reason}") from error
+    # Classification checkpoints have no pooler, and it is not used here.
+    missing = sorted(key for key in loaded["missing_keys"] if not key.startswith("pooler."))
+    if missing:
+        raise UserError(f"{name}: the checkpoint lacks {missing[0]}, which would stay random.")
+    return model
+
+
 class Backbone(nn.Module):
-    """Maps float clips (B, 3, T, H, W) in [-1, 1] to pooled features (B, D), using pretrained weights.
+    """Maps float clips (B, 3, T, H, W) in [-1, 1] to named features, using pretrained weights.
 
     Args:
         name: ``OWNER/NAME[@REVISION]`` on the Hub, or a folder with the model's files.
@@ -231,8 +255,8 @@ class Backbone(nn.Module):
 
     Examples:
         >>> backbone = Backbone("timm/resnet18.a1_in1k").eval()  # doctest: +SKIP
-        >>> backbone(torch.zeros(1, 3, 8, 224, 224)).shape  # doctest: +SKIP
-        torch.Size([1, 512])
+        >>> backbone(torch.zeros(1, 3, 8, 224, 224))["features"].shape  # doctest: +SKIP
+        torch.Size([1, 512, 1, 1, 1])
     """
 
     def __init__(self, name: str) -> None:
@@ -242,25 +266,7 @@ class Backbone(nn.Module):
         with torch.device("cpu"):
             side, black, white = preprocessing(folder)
 
-        try:
-            # Weights cannot be loaded on the meta device, where shapes are inferred.
-            with torch.device("cpu"):
-                model, loaded = transformers.AutoModel.from_pretrained(
-                    folder,
-                    use_safetensors=True,
-                    trust_remote_code=False,
-                    use_kernels=False,  # These would be code from the Hub.
-                    output_loading_info=True,
-                    dtype=torch.float32,
-                )
-        except (OSError, ValueError, KeyError, TypeError, RuntimeError) as error:
-            reason = str(error).partition("\n")[0][:300]
-            raise UserError(f"{name} is not a timm or transformers vision model with safetensors: {reason}") from error
-        # Classification checkpoints have no pooler, and it is not used here.
-        missing = sorted(key for key in loaded["missing_keys"] if not key.startswith("pooler."))
-        if missing:
-            raise UserError(f"{name}: the checkpoint lacks {missing[0]}, which would stay random.")
-
+        model = load_pretrained(name)
         self.family = model.config.model_type
         # Of a vision-language model only the vision tower is kept.
         self.model = getattr(model, "vision_model", model)
@@ -284,6 +290,11 @@ class Backbone(nn.Module):
         return self.family == "xclip" or not self.input.num_frames
 
     @property
+    def has_pooler(self) -> bool:
+        """Whether frames are embedded by the model's own pooling layer."""
+        return self.family in _POOLED
+
+    @property
     def view_shape(self) -> tuple[int, int]:
         """The number of frames and their side in pixels that frozen features are computed from."""
         assert self.input.side is not None
@@ -305,19 +316,30 @@ class Backbone(nn.Module):
             Features (B, D) by name: ``global`` and, with motion pooling, ``moving`` and ``trend``.
         """
         video = self.normalize(clip_BCTHW)
+        pools_motion = pools_motion and self.embeds_frames and self.has_intermediates
+        features, layers = self._embed(video, pools_motion)
+        pooled = {"global": features}
+        if pools_motion:
+            # Later layers have traded local shape, such as a posture, for the categories of their pretraining.
+            pooled["moving"] = motion_pool(layers[len(layers) // 2], video).mean(dim=1)
+            late_layers = (layers[3 * len(layers) // 4], layers[-1])
+            pooled["trend"] = torch.cat([trend(motion_pool(layer, video)) for layer in late_layers], dim=1)
+        return pooled
+
+    def _embed(self, video: Tensor, with_hidden_states: bool) -> tuple[Tensor, tuple[Tensor, ...]]:
+        """Map normalized clips (B, T, 3, H, W) to features (B, D) and, on request, the output of every layer."""
         batch_size, num_frames = video.shape[:2]
-        if self.family == "vjepa2":
-            return {"global": self.model(video, skip_predictor=True).last_hidden_state.mean(dim=1)}
         if not self.embeds_frames:
-            return {"global": self.model(pixel_values=video).last_hidden_state.mean(dim=1)}
+            options = {"skip_predictor": True} if self.family == "vjepa2" else {}
+            output = self.model(video, output_hidden_states=with_hidden_states, **options)
+            return output.last_hidden_state.mean(dim=1), output.hidden_states or ()
 
         if self.family == "xclip":
             # Its attention across frames has no position embedding, so it takes any number of them.
             for layer in self.model.encoder.layers:
                 layer.num_frames = num_frames
-        pools_motion = pools_motion and self.has_intermediates
-        output = self.model(pixel_values=video.flatten(0, 1), output_hidden_states=pools_motion)
-        if self.family in _POOLED:
+        output = self.model(pixel_values=video.flatten(0, 1), output_hidden_states=with_hidden_states)
+        if self.has_pooler:
             features = output.pooler_output
         elif output.last_hidden_state.ndim == 4:
             features = output.last_hidden_state.mean(dim=(2, 3))
@@ -326,24 +348,58 @@ class Backbone(nn.Module):
             features = torch.cat([output.last_hidden_state[:, 0], output.last_hidden_state.mean(dim=1)], dim=1)
 
         frames = features.view(batch_size, num_frames, -1)
-        pooled = {"global": frames.mean(dim=1)}
+        features = frames.mean(dim=1)
         if self.family == "xclip":
             # Its temporal transformer has a fixed length, which repeated frames fill.
             length = cast(int, self.input.num_frames)
             tokens = self.projection(frames)[:, torch.arange(length, device=frames.device) * num_frames // length]
-            pooled["global"] = torch.cat([pooled["global"], self.temporal(tokens).pooler_output], dim=1)
+            features = torch.cat([features, self.temporal(tokens).pooler_output], dim=1)
+        return features, output.hidden_states or ()
 
-        if pools_motion:
-            # Later layers have traded local shape, such as a posture, for the categories of their pretraining.
-            layers = output.hidden_states
-            pooled["moving"] = motion_pool(layers[len(layers) // 2], video).mean(dim=1)
-            late_layers = (layers[3 * len(layers) // 4], layers[-1])
-            pooled["trend"] = torch.cat([trend(motion_pool(layer, video)) for layer in late_layers], dim=1)
-        return pooled
+    def _feature_map(self, hidden: Tensor, batch_size: int) -> Tensor:
+        """Arrange a layer's output as (B, C, T', H', W'), without class and register tokens."""
+        if hidden.ndim == 4:
+            return torch.unflatten(hidden, 0, (batch_size, -1)).transpose(1, 2)
 
-    def forward(self, clip_BCTHW: Tensor) -> Tensor:
-        """Embed a batch of clips."""
-        return self.pooled(clip_BCTHW, pools_motion=False)["global"]
+        _, num_tokens, width = hidden.shape
+        config = self.model.config
+        if self.embeds_frames:
+            side = math.isqrt(num_tokens)
+        else:
+            side = self.input.side // (config.tubelet_size[-1] if self.family == "vivit" else config.patch_size)
+        patches = hidden[:, num_tokens % side**2 :]
+        if self.family == "timesformer":
+            # TimeSformer orders its tokens by position first, and then by time.
+            return patches.reshape(batch_size, side, side, -1, width).permute(0, 4, 3, 1, 2)
+        return patches.reshape(batch_size, -1, side, side, width).permute(0, 4, 1, 2, 3)
+
+    def forward(self, clip_BCTHW: Tensor, stages: Collection[str] = ()) -> dict[str, Tensor]:
+        """Return the feature maps (B, C, T', H', W') of ``stages``, and the pooled ``features`` (B, D, 1, 1, 1)."""
+        features, layers = self._embed(self.normalize(clip_BCTHW), bool(stages))
+        outputs = {}
+        for number, name in enumerate(_STAGES, 1):
+            if name in stages:
+                depth = math.ceil(number * len(layers) / len(_STAGES))
+                outputs[name] = self._feature_map(layers[depth - 1], features.shape[0])
+        return outputs | {"features": features[:, :, None, None, None]}
+
+
+class HubNetwork(StagedNetwork):
+    """A pretrained backbone with a classifier, and with an endpoint after each quarter of its layers."""
+
+    def __init__(self, backbone: Backbone, head: PooledHead, num_classes: int) -> None:
+        # The nesting determines the keys of the weights files.
+        super().__init__({"features": nn.Sequential(backbone)}, head, backbone.input, num_classes)
+        if backbone.has_intermediates:
+            self.endpoints = (*_STAGES, *self.endpoints)
+
+    def compute(self, clip_BCTHW: Tensor, names: Collection[str]) -> dict[str, Tensor]:
+        """Compute the named endpoints. The whole backbone always runs."""
+        (backbone,) = self.blocks()
+        outputs = backbone(clip_BCTHW, tuple(name for name in _STAGES if name in names))
+        if LOGITS in names:
+            outputs[LOGITS] = self.head(outputs["features"])
+        return {name: output for name, output in outputs.items() if name in names}
 
 
 class FrozenBackbone(nn.Module):
@@ -430,7 +486,7 @@ class FrozenBackbone(nn.Module):
         return {kind: features[0] for kind, features in self.embed(clip[None]).items()}
 
 
-def build(config: PretrainedOptions, num_classes: int, in_channels: int) -> StagedNetwork:
+def build(config: PretrainedOptions, num_classes: int, in_channels: int) -> HubNetwork:
     """Build a pretrained backbone with a random linear classifier.
 
     Args:
@@ -447,11 +503,10 @@ def build(config: PretrainedOptions, num_classes: int, in_channels: int) -> Stag
     backbone = Backbone(config.backbone)
     num_frames, side = backbone.view_shape
     with torch.no_grad():
-        width = backbone.eval()(torch.zeros(1, 3, num_frames, side, side)).shape[1]
+        width = backbone.eval()(torch.zeros(1, 3, num_frames, side, side))["features"].shape[1]
 
     # These never get a gradient.
     for name, parameter in backbone.model.named_parameters():
-        if backbone.family not in _POOLED and any(part in name for part in _UNUSED):
+        if not backbone.has_pooler and any(part in name for part in _UNUSED):
             parameter.requires_grad_(False)
-    stages = {"features": nn.Sequential(backbone.train(), nn.Unflatten(1, (width, 1, 1, 1)))}
-    return StagedNetwork(stages, PooledHead(width, num_classes, config.dropout or 0.0), backbone.input, num_classes)
+    return HubNetwork(backbone.train(), PooledHead(width, num_classes, config.dropout or 0.0), num_classes)

@@ -134,7 +134,7 @@ CASES = {
     "features": Case("rgb {video} -o features --stride 4", TRAINED, "features/*.npy"),
     "train": Case(RUN, TRAINED, "{weights}"),
     "evaluate": Case(RUN, EVALUATED, "{scores}"),
-    "export": Case("rgb --no-onnx -o exported", TRAINED, "exported/README.md"),
+    "export": Case("rgb --no-onnx --no-pytorch -o exported", TRAINED, "exported/README.md"),
     "weights list": Case("", prints="timm/resnet18"),
     "weights import": Case("timm/resnet18 --offline -o resnet18.safetensors", writes="resnet18.safetensors"),
     "analyze compare": Case("{scores} {ensemble_scores} --json", ("job ensemble",), prints="{{"),

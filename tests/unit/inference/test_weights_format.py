@@ -62,7 +62,7 @@ def test_training_keys_of_another_version_do_not_break_loading(tmp_path: Path) -
     torch.testing.assert_close(load_run(layout, SPEC).network.state_dict(), model.state_dict())
     assert load_model(path).classes == CLASSES
     assert initialize(model, path, CLASSES) == []
-    assert main(["export", "baseline", "--root", str(tmp_path), "--no-onnx"]) == 0
+    assert main(["export", "baseline", "--root", str(tmp_path), "--no-onnx", "--no-pytorch"]) == 0
 
 
 @pytest.mark.slow

@@ -50,6 +50,25 @@ def test_each_family_gets_its_own_preprocessing_and_can_be_trained(family: str, 
         assert create_model("hub", backbone=name).endpoint_shapes()["features"][1:] == (1, 1, 1)
 
 
+@pytest.mark.parametrize("family", [family for family in FAMILIES if family != "resnet"])
+def test_an_intermediate_endpoint_keeps_the_time_and_place_of_each_patch(family: str, tmp_path: Path) -> None:
+    model = create_model("hub", num_classes=3, backbone=tiny_backbone(family, tmp_path)).eval()
+    clips = torch.zeros(2, 3, 4, SIDE, SIDE)
+    clips[1, :, -1, :16, 16:] = 1
+    outputs = model.forward_features(clips, ["stage1", "stage4", "logits"])
+    torch.testing.assert_close(outputs["logits"], model(clips))
+
+    assert outputs["stage4"].requires_grad and not outputs["stage4"].equal(outputs["stage1"])
+    change = (outputs["stage4"][1] - outputs["stage4"][0]).norm(dim=0)
+    assert change.shape in ((4, 2, 2), (2, 2, 2))
+    assert change[-1, 0, 1] == change.max()
+
+
+def test_the_stages_of_a_timm_resnet_are_its_four_layers() -> None:
+    shapes = create_model("hub", backbone="timm/resnet18.a1_in1k").endpoint_shapes(num_frames=2)
+    assert list(shapes.values())[:4] == [(64, 2, 56, 56), (128, 2, 28, 28), (256, 2, 14, 14), (512, 2, 7, 7)]
+
+
 def test_timm_features_are_the_mean_over_frames() -> None:
     import timm
 

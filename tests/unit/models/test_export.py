@@ -73,13 +73,13 @@ def test_an_export_holds_the_network_its_model_card_and_checked_onnx(
         actual = session.run(["logits"], {"clip": clip})[0]
         np.testing.assert_allclose(actual, expected, atol=1e-3 * np.abs(expected).max())
     _run_the_model_cards_code(out)
-    assert main(["export", "d3d", "--root", str(tmp_path), "--no-onnx"]) == 0
+    assert main(["export", "d3d", "--root", str(tmp_path), "--no-onnx", "--no-pytorch"]) == 0
     assert not (out / "model.onnx").exists()
 
 
 def _run_the_model_cards_code(out: Path) -> None:
     blocks = re.findall(r"```python\n(.*?)```", (out / "README.md").read_text(), re.DOTALL)
-    assert len(blocks) == 2
+    assert len(blocks) == 3
     write_video(frames_of(1, 12, HEIGHT, WIDTH), 25.0, out / "video.mkv")
     code = "\n".join(blocks).replace("video.mp4", "video.mkv")
     environment = {"PYTHONPATH": str(Path(__file__).parents[3]), "PATH": str(Path(sys.executable).parent)}
@@ -121,7 +121,7 @@ def test_the_model_card_names_data_and_teacher(tmp_path: Path) -> None:
     spec = training_spec("student", stage="distill", teacher=teacher)
     make_run(layout, spec)
     weights = layout.weights("student", "1", "0")
-    assert main(["export", "student", "--root", str(tmp_path), "--no-onnx"]) == 0
+    assert main(["export", "student", "--root", str(tmp_path), "--no-onnx", "--no-pytorch"]) == 0
     model_card = (tmp_path / "exports" / "student" / "1-0" / "README.md").read_text()
     digest = read_metadata(weights)["provenance"]["beside"]["manifests/tiny/summary.json"]
     assert f"- Data: `tiny`, 3 classes, manifest `{digest[:16]}`" in model_card
@@ -160,7 +160,7 @@ def test_a_file_that_says_how_frames_were_scaled_needs_no_frames_shards_for_its_
     frames = FrameFormat(short_side=HEIGHT, fps=8.0)
     metadata["config"] |= {"frame_format": frames.model_dump(mode="json"), "fps": frames.fps}
     save_weights(weights, tensors, metadata)
-    assert main(["export", "d3d", "--root", str(tmp_path), "--no-onnx"]) == 0
+    assert main(["export", "d3d", "--root", str(tmp_path), "--no-onnx", "--no-pytorch"]) == 0
     model_card = (tmp_path / "exports" / "d3d" / "1-0" / "README.md").read_text()
     assert "8 fps" in model_card and 'load_model("model.safetensors")' in model_card
 
@@ -181,7 +181,12 @@ def test_an_ensemble_names_each_members_weights_as_an_option(tmp_path: Path) -> 
 
 def test_an_export_without_onnx_needs_no_onnx(tmp_path: Path) -> None:
     trained(tmp_path)
-    assert main(["export", "d3d", "--root", str(tmp_path), "--output", str(tmp_path / "there"), "--no-onnx"]) == 0
+    assert (
+        main(
+            ["export", "d3d", "--root", str(tmp_path), "--output", str(tmp_path / "there"), "--no-onnx", "--no-pytorch"]
+        )
+        == 0
+    )
     assert sorted(path.name for path in (tmp_path / "there").iterdir()) == ["README.md", "model.safetensors"]
     assert "40–40 px" in (tmp_path / "there" / "README.md").read_text()
 
@@ -192,7 +197,16 @@ def test_an_export_leaves_the_readme_of_another_folder_alone(
     trained(tmp_path)
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine" / "README.md").write_text("my project")
-    command = ["export", "d3d", "--root", str(tmp_path), "--output", str(tmp_path / "mine"), "--no-onnx"]
+    command = [
+        "export",
+        "d3d",
+        "--root",
+        str(tmp_path),
+        "--output",
+        str(tmp_path / "mine"),
+        "--no-onnx",
+        "--no-pytorch",
+    ]
     assert main(command) == 2 and str(tmp_path / "mine") in capsys.readouterr().err
     assert [path.read_text() for path in (tmp_path / "mine").iterdir()] == ["my project"]
 
@@ -204,7 +218,12 @@ def test_the_model_card_says_how_resized_crops_were_taken(tmp_path: Path) -> Non
     tensors, metadata = load_weights(weights)
     metadata["specification"]["recipe"]["sampling"] |= {"area": [0.3, 1.0], "aspect": [0.5, 2.0]}
     save_weights(weights, tensors, metadata)
-    assert main(["export", "d3d", "--root", str(tmp_path), "--output", str(tmp_path / "there"), "--no-onnx"]) == 0
+    assert (
+        main(
+            ["export", "d3d", "--root", str(tmp_path), "--output", str(tmp_path / "there"), "--no-onnx", "--no-pytorch"]
+        )
+        == 0
+    )
     model_card = (tmp_path / "there" / "README.md").read_text()
     assert "30–100 % of a frame" in model_card and "40–40 px" not in model_card
 
@@ -213,7 +232,7 @@ def test_the_model_card_says_how_resized_crops_were_taken(tmp_path: Path) -> Non
 def test_the_model_card_says_which_frames_were_taken_and_how_they_were_resized(tmp_path: Path) -> None:
     def model_card(name: str, **sampling: object) -> str:
         trained(tmp_path / name, **sampling)
-        assert main(["export", "d3d", "--root", str(tmp_path / name), "--no-onnx"]) == 0
+        assert main(["export", "d3d", "--root", str(tmp_path / name), "--no-onnx", "--no-pytorch"]) == 0
         return (tmp_path / name / "exports" / "d3d" / "1-0" / "README.md").read_text()
 
     plain = model_card("plain")

@@ -6,6 +6,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from bare_objectives import objective_of
+from packed_set import make_packed_set, tiny_teacher, tiny_training
 from torch import nn
 
 from pipeline_lib.config.detection import Detection
@@ -14,6 +15,8 @@ from pipeline_lib.models.base import ClipInput, PooledHead, StagedNetwork
 from pipeline_lib.objectives.base import batch_top1, cross_entropy
 from pipeline_lib.objectives.detection import DetectionObjective, box_losses
 from pipeline_lib.objectives.flow_histograms import flow_histograms
+from pipeline_lib.training.inputs import open_train_index, training_clips
+from pipeline_lib.training.train import build_objective
 
 LOGITS = torch.tensor([[2.0, 0.0, -1.0], [0.5, 1.5, 1.0]])
 
@@ -67,6 +70,36 @@ def test_only_the_distilled_endpoint_is_adapted_and_only_if_it_must_be(pooled, c
     assert outputs["stem"].shape[1:] == ((channels, 2, 16, 16) if pooled else objective.target)
     assert outputs["block"].shape[1:] == (3, 2, 16, 16)
     assert hasattr(module, "adapter") == (channels != 3)
+
+
+def test_unlabeled_videos_are_distilled_but_do_not_dilute_the_cross_entropy(tmp_path):
+    packed = make_packed_set(tmp_path, num_train=16, num_validation=4, lengths=(8,))
+    settings = {"name": "distillation", "unlabeled": True, "label_smoothing": 0.1}
+    teacher = tiny_teacher(packed, train_fraction=0.25)
+    spec = tiny_training(packed, teacher=teacher, motion="exact", objective=settings, train_fraction=0.25)
+    objective = build_objective(spec)
+    index = open_train_index(spec, packed.layout, objective)
+    batch = training_clips(index, objective, spec).__getitems__(range(16))
+
+    # The student must not see any label that its teacher and its baseline lack.
+    is_labeled = batch["labels"] >= 0
+    labeled_ids = sorted(index.ids[row] for row in batch["videos"][is_labeled].tolist())
+    assert labeled_ids == list(open_train_index(teacher, packed.layout, build_objective(teacher)).ids)
+    assert (len(index), len(labeled_ids)) == (16, 4)
+
+    logits, targets = torch.randn(2, 16, 4)
+    losses = objective.losses(lambda *_: {"logits": logits}, batch, lambda *_: {"logits": targets})
+    expected = F.cross_entropy(logits[is_labeled], batch["labels"][is_labeled], label_smoothing=0.1)
+    torch.testing.assert_close(losses["total"], expected + F.mse_loss(logits, targets))
+
+
+def test_the_copy_of_an_rgb_teacher_gets_a_new_stem(network):
+    objective = objective_of(StemDistillation(endpoints=["stem"]))
+    objective.spec = objective.spec.model_copy(update={"teacher": objective_of(Classification()).spec})
+    before = {name: value.clone() for name, value in network.state_dict().items()}
+    objective.attach(network)
+    changed = {name for name, value in network.state_dict().items() if not value.equal(before[name])}
+    assert changed == {"stages.stem.0.weight", "stages.stem.0.bias"}
 
 
 def test_mixup_equals_soft_targets():

@@ -1,0 +1,145 @@
+"""Every format of an export gives the loaded model's outputs, in a process that cannot import this package."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from small_tree import HEIGHT, WIDTH, frames_of, make_run, training_spec, write_video
+from tiny_backbones import FAMILIES, tiny_backbone
+
+from pipeline_lib import load_model
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.config.data import Motion
+from pipeline_lib.config.models import ModelConfig
+from pipeline_lib.config.training import SamplingConfig
+from pipeline_lib.inference.predictor import Predictor
+from pipeline_lib.models.io import load_weights, save_weights
+from pipeline_lib.utils.errors import UserError
+
+PAIRS = {"spacing": "segments", "frame_offset": 2}
+OUTSIDER = """
+import os, re, sys
+sys.modules["pipeline_lib"] = sys.modules["flowdistill"] = None
+import numpy, torch
+
+torch.set_num_threads(1)
+torch.set_grad_enabled(False)
+for folder in sys.argv[1:]:
+    os.chdir(folder)
+    clips = torch.from_numpy(numpy.load("clips.npy"))
+    outputs = []
+    for block in re.findall(r"```python\\n(.*?)```", open("README.md", encoding="utf-8").read(), re.DOTALL)[1:]:
+        names = {}
+        exec(block, names)
+        if "session" in names:
+            outputs.append(names["session"].run(None, {"clip": clips.numpy()})[0])
+        elif "classify" in names:
+            outputs.append(names["classify"](names["load"](), (clips + 1) / 2))
+        else:
+            outputs.append(names["model"](clips))
+    numpy.save("outputs.npy", numpy.stack(outputs))
+"""
+
+
+def trained(root: Path, name: str, options: dict[str, Any], modality: str = "rgb", **sampling: Any) -> Predictor:
+    """Save and load a run whose weights all differ from the initial ones, and from those of the previous call."""
+    spec = training_spec("student", modality)
+    sampling = {"num_frames": 4, "crop": 32, "short_side": (32, 32)} | sampling
+    changes = {
+        "model": ModelConfig(name=name, options=options),
+        "recipe": spec.recipe.model_copy(update={"sampling": SamplingConfig(**sampling)}),
+        "motion_kind": Motion(method="dis"),
+    }
+    path = Layout(root).weights("student", 1, 0)
+    if not path.exists():
+        make_run(Layout(root), spec.model_copy(update=changes))
+    tensors, metadata = load_weights(path)
+    for key, tensor in tensors.items():
+        if key.endswith("running_var"):
+            tensor.uniform_(0.5, 1.5)
+        elif tensor.is_floating_point() and not (name == "hub" and key.startswith("input_")):
+            tensor.add_(0.01 * torch.randn_like(tensor))
+    save_weights(path, tensors, metadata)
+    return load_model(path, device="cpu")
+
+
+def check_cards(exports: dict[Path, Predictor], num_formats: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run every code block of the model cards, and compare each format with the loaded model."""
+    for folder, predictor in exports.items():
+        monkeypatch.chdir(folder)
+        card = Path("README.md").read_text("utf-8")
+        assert "None" not in card
+        write_video(frames_of(1, 12, HEIGHT, WIDTH), 25.0, folder / "video.mkv")
+        names: dict[str, Any] = {}
+        exec(re.findall(r"```python\n(.*?)```", card, re.DOTALL)[0].replace(".mp4", ".mkv"), names)
+        assert names["model"].digest == predictor.digest
+
+        shape = map(int, re.findall(r"shape \(B, ([\d, ]+)\)", card)[0].split(","))
+        np.save("clips.npy", torch.rand(3, *shape).numpy() * 2 - 1)
+
+    subprocess.run([sys.executable, "-c", OUTSIDER, *exports], check=True)
+    for folder, predictor in exports.items():
+        expected = predictor.model(torch.from_numpy(np.load(folder / "clips.npy"))).numpy()
+        outputs = np.load(folder / "outputs.npy")
+        assert len(outputs) == num_formats, folder
+        assert np.abs(outputs - expected).max() < 1e-4 * np.abs(expected).max(), folder
+
+
+def test_an_export_holds_the_loaded_model_of_frame_pairs_even_after_a_new_training(tmp_path, monkeypatch):
+    loaded = trained(tmp_path, "motion_net_small", {"width": 2}, **PAIRS)
+    assert trained(tmp_path, "motion_net_small", {"width": 2}, **PAIRS).digest != loaded.digest
+    loaded.export(tmp_path / "export")
+    check_cards({tmp_path / "export": loaded}, 2, monkeypatch)
+    assert np.load("clips.npy").shape == (3, 3, 8, 32, 32)
+
+
+def test_a_failed_export_leaves_the_earlier_one_unchanged(tmp_path):
+    folder = tmp_path / "export"
+    trained(tmp_path, "motion_net_small", {"width": 2}, **PAIRS).export(folder, onnx=False, pytorch=False)
+    before = {path: path.read_bytes() for path in folder.iterdir()}
+
+    later = trained(tmp_path, "motion_net_small", {"width": 2}, **PAIRS)
+    # ONNX traces through data-dependent control flow, but torch.export, which runs second, refuses it.
+    later.model.head.register_forward_hook(lambda _, __, logits: logits if logits.abs().sum() > 0 else -logits)
+    with pytest.raises(UserError, match="--no-pytorch"):
+        later.export(folder)
+    assert {path: path.read_bytes() for path in folder.iterdir()} == before
+    assert "model.onnx" in later.export(folder, pytorch=False)
+
+
+@pytest.mark.slow
+def test_torchvision_loads_its_models(tmp_path, monkeypatch):
+    mvit = {"depths": [1, 1], "width": 8, "num_frames": 4, "side": 32}
+    swin = {"depths": [1, 1], "width": 8, "num_heads": [1, 2], "window": [2, 4, 4]}
+    cases = [("r2plus1d_18", {}, "rgb", 4), ("s3d", {}, "flow", 8), ("mvit_v2_s", mvit, "rgb", 4)]
+    exports = {}
+    for name, options, modality, num_frames in [*cases, ("swin3d_t", swin, "rgb", 4)]:
+        folder = tmp_path / name
+        exports[folder] = trained(folder, f"torchvision/{name}", options, modality, num_frames=num_frames)
+        assert "torchvision_model" in exports[folder].export(folder, onnx=False)
+    check_cards(exports, 2, monkeypatch)
+
+
+@pytest.mark.slow
+def test_timm_and_transformers_load_hub_students(tmp_path, monkeypatch):
+    folder = tmp_path / "timm"
+    size = {"num_frames": 2, "crop": 224, "short_side": (224, 224)}
+    exports = {folder: trained(folder, "hub", {"backbone": "timm/resnet18.a1_in1k"}, **size)}
+    assert "timm_model" in exports[folder].export(folder, onnx=False)
+    for family in FAMILIES:
+        folder = tmp_path / family
+        exports[folder] = trained(folder, "hub", {"backbone": tiny_backbone(family, folder / "pretrained")})
+        assert "transformers_model" in exports[folder].export(folder, onnx=False)
+    check_cards(exports, 2, monkeypatch)
+
+
+@pytest.mark.slow
+def test_a_two_stream_model_that_torchvision_cannot_build_still_gets_a_program(tmp_path, monkeypatch):
+    predictor = trained(tmp_path, "torchvision/r3d_18", {"width": 4}, "rgb+flow")
+    assert "torchvision_model" not in predictor.export(tmp_path / "export")
+    check_cards({tmp_path / "export": predictor}, 2, monkeypatch)
