@@ -46,7 +46,7 @@ Protocol = Annotated[str | None, Option(help="Evaluation protocol.", show_defaul
 
 Root = Annotated[Path, Option(help="Output root.")]
 Plugins = Annotated[list[Path] | None, Option("--plugin", help="Plug-in file that defines the model. Repeatable.")]
-Backbone = Annotated[Path | None, Option(help="Folder to which the backbone of a `fit` has moved.")]
+Backbone = Annotated[Path | None, Option(help="The new path of the backbone of a model from `fit`, if it has moved.")]
 Device = Annotated[Literal["auto", "cpu", "cuda"], Option(help="Device to run on.")]
 Threads = Annotated[int | None, Option(min=1, help="CPU threads.", show_default="all")]
 AsJson = Annotated[bool, Option("--json", help="Print JSON instead of text.")]

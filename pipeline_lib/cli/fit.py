@@ -29,7 +29,8 @@ def fit(
     backbone: Annotated[
         str | None,
         Option(
-            help="A timm or transformers model on the Hub, a folder with its files, `xclip`, `vjepa2` or `none`.",
+            help="`xclip`, `vjepa2`, `none`, a timm or transformers model (its Hub name or folder), or a trained "
+            "experiment (its name or weights file).",
             show_default="xclip for clips, none for recordings",
         ),
     ] = None,

@@ -236,7 +236,7 @@ def locate_backbone(backbone: str, weights: Path) -> str:
         # The weights are either directly in the run, or in models/NUMBER/.
         for folder in weights.absolute().parents[:3]:
             options = read_options(folder)
-            if options and options.backbone and Path(options.backbone).is_dir():
+            if options and options.backbone and Path(options.backbone).exists():
                 return options.backbone
     return backbone
 

@@ -1,13 +1,15 @@
-"""The encoder ``appearance``: the pooled features of a pretrained image or video backbone."""
+"""The encoder ``appearance``: the pooled features of a pretrained backbone or a trained experiment."""
 
+from pathlib import Path
 from typing import Any
 
 from torch import Tensor
 
 from pipeline_lib.config.fit import EncoderOptions, HeadOptions
 from pipeline_lib.data.video.views import View
+from pipeline_lib.encoders.backbones import backbone_digest, is_experiment
 from pipeline_lib.encoders.base import FrozenEncoder
-from pipeline_lib.models.pretrained import hub
+from pipeline_lib.encoders.experiment import FrozenExperiment
 from pipeline_lib.utils.errors import UserError
 
 STEPS_PER_VIEW = 3
@@ -15,13 +17,28 @@ STEPS_PER_VIEW = 3
 
 
 class AppearanceEncoder(FrozenEncoder):
-    """Applies ``FrozenBackbone``."""
+    """Applies a ``FrozenBackbone`` or a ``FrozenExperiment``."""
+
+    network: Any
 
     def __init__(self, options: EncoderOptions) -> None:
+        super().__init__(options)
+        if is_experiment(options.backbone):
+            self._load_experiment(options)
+        else:
+            self._load_hub_model(options)
+
+    def _load_experiment(self, options: EncoderOptions) -> None:
+        self.network = FrozenExperiment(Path(str(options.backbone)), is_recording=bool(options.window))
+        whole = self.network.view
+        self.views = [whole] if options.window else [whole, whole._replace(zoom=True)]
+        outputs = dict.fromkeys(self.network.outputs, HeadOptions())
+        self.outputs = outputs | {"global": HeadOptions(logistic=True, familiarity=True)}
+
+    def _load_hub_model(self, options: EncoderOptions) -> None:
         # transformers takes seconds to import, and `identity` does not need it.
         from pipeline_lib.models.backbone import FrozenBackbone
 
-        super().__init__(options)
         self.network = FrozenBackbone(str(options.backbone), options.int8)
         self.is_cpu_only = options.int8
         outputs = dict.fromkeys(self.network.outputs, HeadOptions())
@@ -46,13 +63,13 @@ class AppearanceEncoder(FrozenEncoder):
     @classmethod
     def identity(cls, options: EncoderOptions) -> dict[str, Any]:
         """Return the digest of the backbone's files, and its precision."""
-        return {"backbone": hub.weights_digest(hub.fetch(str(options.backbone))), "int8": options.int8}
+        return {"backbone": backbone_digest(str(options.backbone)), "int8": options.int8}
 
     def forward(self, view: Tensor) -> dict[str, Tensor]:
-        """Map uint8 frames (T, side, side, 3) to float32 features (D,) by name."""
+        """Map one uint8 view to float32 features (D,) by name."""
         return self.encode_batch(view[None])[0]
 
     def encode_batch(self, views: Tensor) -> list[dict[str, Tensor]]:
-        """Embed uint8 clips (B, T, side, side, 3) in one pass."""
+        """Embed a batch of uint8 views."""
         features = self.network.embed(views)
         return [{name: features[name][row] for name in self.outputs} for row in range(len(views))]

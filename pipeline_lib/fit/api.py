@@ -81,7 +81,8 @@ def fit(
         videos: The folder that holds the videos, if they are not where the labels say. Videos that the run has seen
             before are recognized by their content, even if they were renamed.
         sheet: A CSV file with the subject, trial and treatment of each recording (docs/sheet.md).
-        backbone: A timm or transformers model on the Hub, a folder with its files, ``"xclip"``, ``"vjepa2"`` or
+        backbone: The name or the weights file of a trained experiment, a timm or transformers model on the Hub, a
+            folder with its files, ``"xclip"``, ``"vjepa2"`` or
             ``"none"``. The default is X-CLIP B/32 for clips and none for recordings.
         plugins: Python files or modules that register encoders (docs/plugins.md). Edited files are imported again.
         encoders: The registered encoders to use in addition to the built-in ones. The default is all of ``plugins``.

@@ -23,7 +23,9 @@ from pipeline_lib.artifacts.progress import Progress, hidden_progress
 from pipeline_lib.artifacts.rows import RowWriter
 from pipeline_lib.config.base import Section
 from pipeline_lib.config.fit import FeatureRequest, FitSpec
+from pipeline_lib.config.registry import plugin_sources
 from pipeline_lib.data.video.views import STEPS_PER_WINDOW
+from pipeline_lib.encoders.backbones import backbone_plugins
 from pipeline_lib.encoders.store import stored_features
 from pipeline_lib.fit.embed import Embedder, Resources
 from pipeline_lib.fit.status import FitStatus, write_status
@@ -234,7 +236,8 @@ def extract_features(spec: FitSpec, num_cores: int, profile: Path | None = None)
     resources = Resources(
         run=spec.run, backbone=spec.backbone, num_threads=num_threads, decoder_threads=decoder_threads
     )
-    job = EmbedJob(resources=resources, plugins=encoder_sources(spec.encoders), batches=batches)
+    plugins = [*encoder_sources(spec.encoders), *plugin_sources(*backbone_plugins(spec.backbone))]
+    job = EmbedJob(resources=resources, plugins=plugins, batches=batches)
 
     if profile:
         write_status(spec.run, FitStatus("features"))

@@ -26,11 +26,11 @@ from pipeline_lib.config.fit_options import (
     write_options,
 )
 from pipeline_lib.data.video.regions import parse_regions, write_regions
+from pipeline_lib.encoders.backbones import pin_backbone
 from pipeline_lib.fit.history import MODELS
 from pipeline_lib.fit.relink import known_videos, relink
 from pipeline_lib.fit.report import HELD_OUT
 from pipeline_lib.fit.run import RunState, infer_dataset, make_spec
-from pipeline_lib.models.pretrained import hub
 from pipeline_lib.utils.errors import UserError, nearest
 from pipeline_lib.utils.platforms import relative_path, shell_command
 from pipeline_lib.utils.storage import as_path, is_remote
@@ -89,11 +89,11 @@ def _dataframe_csv(labels: pd.DataFrame, path_column: str, start: Path) -> tuple
 
 
 def _pin(backbone: str) -> str:
-    """Resolve a backbone to a fixed revision on the Hub, or to an absolute folder. No weights are downloaded."""
+    """Resolve a backbone to a fixed revision on the Hub, or to an absolute path. No weights are downloaded."""
     if backbone in BACKBONE_ALIASES and not Path(backbone, "config.json").is_file():
         return backbone
     try:
-        return hub.pin(backbone)
+        return pin_backbone(backbone)
     except UserError as error:
         raise UserError(f"--backbone: {error} Alternatively, `--backbone none` needs no download.") from None
 

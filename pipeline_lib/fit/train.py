@@ -17,6 +17,7 @@ from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.fit import BACKBONE_ALIASES, FitSpec, encoder_names
 from pipeline_lib.config.fit_options import FitOptions, stored_path
 from pipeline_lib.config.registry import PLUGINS
+from pipeline_lib.encoders.backbones import backbone_plugins, fetch_backbone, is_experiment, pin_backbone
 from pipeline_lib.encoders.base import encoder_record, limited_threads
 from pipeline_lib.fit.assemble import Fitted
 from pipeline_lib.fit.clips import fit_clips
@@ -26,7 +27,6 @@ from pipeline_lib.fit.run import RunState
 from pipeline_lib.fit.timelines import fit_timelines
 from pipeline_lib.inference.encoder_plugins import load_encoder_plugins
 from pipeline_lib.models.io import save_weights
-from pipeline_lib.models.pretrained import hub
 from pipeline_lib.utils.errors import TooFewLabels, UserError, nearest
 from pipeline_lib.utils.gpu import outdated_driver, visible_gpus
 
@@ -43,7 +43,7 @@ def _plugin_encoders(options: FitOptions) -> list[str]:
         if name not in PLUGINS["encoder"]:
             raise UserError(f"--encoder: no --plugin registers `{name}`. {nearest(name, PLUGINS['encoder'])}")
     encoders = options.encoders or provided
-    if options.plugins and not encoders:
+    if options.plugins and not encoders and not backbone_plugins(options.backbone):
         raise UserError(f"--plugin: no encoder was found in {', '.join(options.plugins)}. Name one with --encoder.")
     return encoders
 
@@ -65,11 +65,15 @@ def with_encoders(spec: FitSpec, options: FitOptions, download: bool = True) -> 
     int8 = True
     if backbone:
         try:
-            backbone = hub.pin(backbone)
-            hub.fetch(backbone)
+            backbone = pin_backbone(backbone)
+            fetch_backbone(backbone)
         except UserError as error:
             raise UserError(f"{error} To use a local copy or no backbone, pass --backbone FOLDER or none.") from None
         int8 = (not visible_gpus() or bool(outdated_driver())) if options.int8 is None else options.int8
+    if is_experiment(backbone):
+        if options.int8:
+            raise UserError("An experiment cannot run in int8 as a backbone. Remove `int8` from the run's config.yaml.")
+        int8 = False
     spec = spec.model_copy(update={"backbone": backbone, "int8": int8})
 
     records = {}

@@ -41,7 +41,7 @@ class _Loaded(NamedTuple):
 
 
 _LOADED: dict[str, _Loaded] = {}
-"""The plug-ins that define encoders, by the file or module name from which they were loaded."""
+"""The plug-ins that define encoders or models, by the file or module name from which they were loaded."""
 _ADDED_FOLDERS: set[str] = set()
 """The entries of ``sys.path`` that were added to import them."""
 
@@ -109,7 +109,9 @@ def _load(source: str) -> None:
     """Import a plug-in that is not tracked yet. The user may have imported an earlier version of its modules."""
     already_imported = set(sys.modules)
     loaded = _import(source)
-    if not loaded.identities:
+    # A model can be the backbone, so its code determines features too.
+    has_models = any(model.module.removeprefix(PLUGIN_PREFIX) in loaded.files for model in PLUGINS["model"].values())
+    if not loaded.identities and not has_models:
         return
 
     tracked = {module for other in _LOADED.values() for module in other.files}

@@ -13,6 +13,7 @@ from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, check_not_impo
 from pipeline_lib.config.fit import FusedConfig, find_model, run_layout
 from pipeline_lib.config.fit_options import locate_backbone, run_plugins
 from pipeline_lib.config.models import ModelConfig
+from pipeline_lib.encoders.backbones import fetch_backbone
 from pipeline_lib.encoders.fitted_model import FusedModel
 from pipeline_lib.evaluation.evaluate import load_trained
 from pipeline_lib.inference.adapters import ClipAdapter, EventAdapter, ViewAdapter
@@ -21,7 +22,7 @@ from pipeline_lib.inference.export import LoadedWeights
 from pipeline_lib.inference.predictor import Predictor
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.build import build_model
-from pipeline_lib.models.pretrained.hub import fetch, fetched, unfetchable
+from pipeline_lib.models.pretrained.hub import fetched, unfetchable
 from pipeline_lib.models.pretrained.importer import import_checkpoint
 from pipeline_lib.models.pretrained.sources import find_source
 from pipeline_lib.plugins import list_models, load_plugins
@@ -54,7 +55,7 @@ def load_model(
         num_threads: CPU threads for video decoding and optical flow.
         plugins: Plug-in files or modules to import first. A weights file only names its model and imports nothing.
             For an output folder of ``fit``, the default is those in its config, so load only folders that you trust.
-        backbone: The folder of the backbone of a model from ``fit``, if it is no longer where it was in the training.
+        backbone: For a model from ``fit``, the new path of its backbone if that has moved since training.
 
     Raises:
         UserError: If the weights are missing, corrupt, from a newer version, or cannot be downloaded, or if
@@ -127,13 +128,13 @@ def _load_fused_model(weights: LoadedWeights, backbone: str | Path | None, devic
             raise UserError(f"{path} uses no backbone, so it cannot take {backbone}.")
         return FusedModel(config, tensors, choose_device(device))
     try:
-        folder = fetch(
+        location = fetch_backbone(
             str(backbone or locate_backbone(config.backbone, path)), config.encoders["appearance"].identity["backbone"]
         )
     except UserError as error:
-        hint = "If the backbone is in another folder, pass it as --backbone, or as `backbone` to load_model."
+        hint = "If the original backbone has moved, pass its new path as --backbone, or as `backbone` to load_model."
         raise UserError(str(error) if backbone else f"{error} {hint}") from None
-    return FusedModel(config, tensors, choose_device(device), str(folder.absolute()))
+    return FusedModel(config, tensors, choose_device(device), str(location.absolute()))
 
 
 def create_model(

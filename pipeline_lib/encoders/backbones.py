@@ -1,0 +1,98 @@
+"""Find and identify the backbone of ``flowdistill fit``: a Hugging Face Hub model, or a trained experiment."""
+
+from pathlib import Path
+
+from pipeline_lib.artifacts.checksums import cached_file_digest, digest
+from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX, plugin_hashes
+from pipeline_lib.artifacts.layout import WEIGHTS, Layout
+from pipeline_lib.artifacts.provenance import read_metadata
+from pipeline_lib.config.fit import find_model
+from pipeline_lib.config.inference import InferenceConfig
+from pipeline_lib.config.registry import plugin_modules
+from pipeline_lib.models.pretrained import hub
+from pipeline_lib.utils.errors import UserError
+
+EXCLUDE_FROM_FINGERPRINT = True
+
+
+def is_experiment(backbone: str | Path | None) -> bool:
+    """Return whether a result of ``pin_backbone`` is the weights file of an experiment."""
+    return str(backbone).endswith(".safetensors")
+
+
+def _find_weights(name: str) -> Path | None:
+    """Return the weights file that ``name`` refers to, or None if it does not refer to an experiment."""
+    path = Path(name).expanduser()
+    if is_experiment(name):
+        if not path.is_file():
+            raise UserError(f"The weights file {name} does not exist.")
+        return path
+    if (path / "config.json").is_file():
+        return None
+
+    candidates = [path / WEIGHTS, path / "1-0" / WEIGHTS, Layout(Path("output")).weights(name, 1, 0)]
+    exported = path / hub.WEIGHTS
+    if exported.is_file() and "format_version" in read_metadata(exported):
+        candidates.insert(0, exported)
+    weights = next((candidate for candidate in candidates if candidate.is_file()), None)
+    if weights is None and name.isidentifier() and not path.exists():
+        raise UserError(
+            f"{name} is neither a folder nor a trained experiment in ./output. Pass the path of an experiment's "
+            f"{WEIGHTS}, or OWNER/NAME for a model on the Hugging Face Hub."
+        )
+    return weights
+
+
+def pin_backbone(name: str) -> str:
+    """Resolve a backbone to an absolute path or to a fixed revision on the Hub, without downloading any weights.
+
+    Args:
+        name: A Hub model or its folder; an experiment's weights file, run folder or export; or the name of an
+            experiment in ``./output``, which selects split 1 and seed 0.
+
+    Raises:
+        UserError: If the backbone does not exist, or if it is not a video network for RGB input.
+    """
+    weights = _find_weights(name)
+    if weights is None:
+        return hub.pin(name)
+
+    config = read_metadata(weights).get("config")
+    if find_model(weights) or not isinstance(config, dict) or not config.get("sampling"):
+        raise UserError(f"{weights} is not a trained experiment. For a timm or transformers model, pass its folder.")
+    if config.get("modality") != "rgb":
+        raise UserError(f"{name} needs optical flow, which `fit` does not compute. Use its RGB student instead.")
+    return str(weights.absolute())
+
+
+def fetch_backbone(name: str, expected_digest: str | None = None) -> Path:
+    """Return the weights file of an experiment, or the folder of a Hub model, which is downloaded if necessary.
+
+    Raises:
+        UserError: If the backbone is unavailable, or if its ``backbone_digest`` is not ``expected_digest``.
+    """
+    weights = _find_weights(name)
+    if weights is None:
+        return hub.fetch(name, expected_digest)
+    if expected_digest is not None and backbone_digest(str(weights)) != expected_digest:
+        raise UserError(f"The backbone {name} has changed since this model was trained. Run `flowdistill fit` again.")
+    return weights
+
+
+def backbone_plugins(backbone: str | None) -> list[str]:
+    """Return the plug-in modules that define a pinned backbone. Raise ``UserError`` if one has not been loaded."""
+    if backbone is None or not is_experiment(backbone):
+        return []
+    config = InferenceConfig.from_metadata(read_metadata(Path(backbone)), Path(backbone))
+    return plugin_modules("model", config.model.name)
+
+
+def backbone_digest(backbone: str) -> str:
+    """Hash the content of a pinned backbone, including the code of a plug-in model. Its location does not matter."""
+    path = fetch_backbone(backbone)
+    if not is_experiment(path):
+        return hub.weights_digest(path)
+    hashes = [cached_file_digest(path)]
+    for module in backbone_plugins(str(path)):
+        hashes += sorted(plugin_hashes(module.removeprefix(PLUGIN_PREFIX)).values())
+    return digest(hashes)

@@ -1,0 +1,67 @@
+"""Use the network of a trained experiment, such as a distilled student, as the backbone of ``flowdistill fit``."""
+
+from pathlib import Path
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from pipeline_lib.data.video.views import NUM_PAIRS, View
+from pipeline_lib.models.base import LOGITS
+from pipeline_lib.models.build import load_network
+
+
+class FrozenExperiment(nn.Module):
+    """Computes frozen features with an experiment's RGB network, at the crop size that it was trained with.
+
+    Args:
+        weights: The experiment's weights file.
+        is_recording: Whether the samples are windows of a recording instead of clips.
+
+    Attributes:
+        view: The input that ``embed`` expects.
+        outputs: The names of the features. ``global`` is the input of the removed classifier. ``middle`` is the average
+            of the middle endpoint, which is less specific to the classes of the experiment.
+    """
+
+    def __init__(self, weights: Path, is_recording: bool) -> None:
+        super().__init__()
+        self.network, config = load_network(weights)
+        self.network.remove_classifier()
+        assert config.sampling is not None
+        self._side = config.sampling.crop
+        self._num_frames = config.sampling.num_frames
+        if is_recording and self.network.input.num_frames is None:
+            # A window provides only this many distinct moments, and repeated frames would hide the motion.
+            self._num_frames = min(self._num_frames, NUM_PAIRS)
+
+        takes_pairs = self.network.input.takes_pairs
+        self.view = View("pairs") if takes_pairs else View("frames", num_frames=self._num_frames, side=self._side)
+        layers = self.network.endpoints[:-1]
+        self._endpoints = {"global": LOGITS}
+        if len(layers) > 1:
+            self._endpoints["middle"] = layers[(len(layers) - 1) // 2]
+        self.outputs = tuple(self._endpoints)
+
+    def _pair_clips(self, pairs: Tensor) -> Tensor:
+        """Deal gray pairs (B, 16, 2, H, W) into K clips of the training length, (B · K, 3, T, side, side)."""
+        # Sampling at twice the size and averaging reduces aliasing, with operators that ONNX reproduces exactly.
+        frames = F.avg_pool2d(F.interpolate(pairs.flatten(0, 1), 2 * self._side, mode="bilinear"), 2)
+        frames = frames.reshape(-1, NUM_PAIRS, 2, self._side, self._side)
+
+        # Clip k takes every K-th pair from the k-th on, so each clip spans the whole sample.
+        num_clips = max(1, NUM_PAIRS // self._num_frames)
+        clips = [frames[:, first::num_clips][:, : NUM_PAIRS // num_clips].flatten(1, 2) for first in range(num_clips)]
+        return torch.stack(clips, dim=1).flatten(0, 1)[:, None].expand(-1, 3, -1, -1, -1)
+
+    def embed(self, views: Tensor) -> dict[str, Tensor]:
+        """Map a uint8 batch of ``view`` to float32 features (B, D) for each of ``outputs``."""
+        features: dict[str, list[Tensor]] = {name: [] for name in self.outputs}
+        # Running each sample alone keeps its rounding independent of the batch, and bounds the memory of 3D networks.
+        for view in torch.split(views, 1):
+            pixels = view.float() / 127.5 - 1
+            clips = self._pair_clips(pixels) if self.view.kind == "pairs" else pixels.permute(0, 4, 1, 2, 3)
+            activations = self.network.forward_features(clips, self._endpoints.values())
+            for name, endpoint in self._endpoints.items():
+                features[name].append(activations[endpoint].transpose(0, 1).flatten(1).mean(dim=1))
+        return {name: torch.stack(rows) for name, rows in features.items()}

@@ -1,0 +1,86 @@
+"""``fit`` with a trained experiment as its backbone."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from model_card import follow_card
+from small_fit import write_clips
+from small_tree import make_run, training_spec
+
+from flowdistill import UserError, fit, load_model
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.config.models import ModelConfig
+from pipeline_lib.encoders.experiment import FrozenExperiment
+from pipeline_lib.models.io import load_weights, save_weights
+
+
+def save_student(root: Path, name: str = "motion_net_small", modality: str = "rgb") -> Path:
+    spec = training_spec("student", modality)
+    make_run(Layout(root), spec.model_copy(update={"model": ModelConfig(name=name, options={"width": 8})}))
+    path = Layout(root).weights("student", 1, 0)
+    set_variances(path, 0.3)
+    return path
+
+
+def set_variances(path: Path, value: float) -> None:
+    tensors, metadata = load_weights(path)
+    for key, tensor in tensors.items():
+        if key.endswith("running_var"):
+            tensor.fill_(value)
+    save_weights(path, tensors, metadata)
+
+
+def test_a_network_of_pairs_gets_interleaved_clips_and_gives_the_input_of_its_classifier(tmp_path):
+    path = save_student(tmp_path)
+    student = load_model(path).model
+    backbone = FrozenExperiment(path, is_recording=False)
+    levels = torch.randint(0, 256, (16, 2), dtype=torch.uint8)
+    features = backbone.embed(levels[None, :, :, None, None].expand(1, 16, 2, 96, 128))["global"]
+
+    side = training_spec("student").recipe.sampling.crop
+    clips = torch.stack([levels[0::2], levels[1::2]]).view(2, 1, 16, 1, 1).expand(2, 3, 16, side, side)
+    expected = student(clips / 127.5 - 1).mean(dim=0)
+    torch.testing.assert_close(student.head.fc(features[0]), expected, rtol=1e-3, atol=1e-3)
+
+
+def test_a_moved_project_still_works_and_new_weights_give_the_model_of_a_fresh_fit(tmp_path, monkeypatch):
+    write_clips(tmp_path / "project/clips", range(6))
+    save_student(tmp_path / "project/output")
+    monkeypatch.chdir(tmp_path / "project")
+    fit("clips", "run", backbone="student", cores=1)
+    video = Path("clips/rise/rise00x.mp4").read_bytes()
+    before = load_model("run").features(video, branch="appearance")
+
+    monkeypatch.chdir(tmp_path)
+    Path("project").rename("moved")
+    assert load_model("moved/run").features(video, branch="appearance").equal(before)
+
+    weights = Layout(Path("moved/output")).weights("student", 1, 0)
+    set_variances(weights, 0.2)
+    with pytest.raises(UserError, match="has changed"):
+        load_model("moved/run")
+    fit("moved/clips", "moved/run", cores=1)
+    fit("moved/clips", "fresh", backbone=weights, cores=1)
+    refit, fresh = (load_weights(Path(run, "model.safetensors"))[0] for run in ("moved/run", "fresh"))
+    torch.testing.assert_close(refit, fresh, rtol=0, atol=0)
+    assert not load_model("fresh").features(video, branch="appearance").equal(before)
+
+
+def test_a_flow_teacher_is_refused(tmp_path):
+    write_clips(tmp_path / "clips", range(1))
+    with pytest.raises(UserError, match="optical flow"):
+        fit(tmp_path / "clips", tmp_path / "run", backbone=save_student(tmp_path, modality="flow"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["motion_net_small", "r3d_18"])
+def test_the_onnx_export_includes_the_experiment(name, tmp_path):
+    write_clips(tmp_path / "clips", range(6))
+    model = fit(tmp_path / "clips", tmp_path / "run", backbone=save_student(tmp_path, name), cores=1).model
+    assert "appearance" in model.config.encoders
+    model.export(tmp_path / "export")
+    video = tmp_path / "clips/rise/rise00x.mp4"
+    (answer,) = follow_card(tmp_path / "export", [video])
+    np.testing.assert_allclose(answer["probabilities"], model.predict(video).probabilities, atol=0.01)
