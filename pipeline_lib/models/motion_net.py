@@ -52,7 +52,7 @@ class PairStem(nn.Module):
         second = clip_BCTHW[:, :, 1::2]
         x = self.encoder(torch.cat([first + second, 8 * (second - first)], dim=1))
         # Averaged with the channels last, so that the gradient has the memory format of the others.
-        context = self.context(x.movedim(1, -1).mean(dim=(2, 3), keepdim=True).movedim(-1, 1))
+        context = self.context(x.movedim(1, 4).mean(dim=(2, 3), keepdim=True).movedim(4, 1))
         features: Tensor = self.decoder(self.local(x) + context)
         return features
 
