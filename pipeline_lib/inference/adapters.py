@@ -490,6 +490,13 @@ class EventAdapter(ViewAdapter):
         if window:
             raise UserError(f"{self.name} finds events with the window that it was trained with.")
 
+    def step_features(self, path: Path) -> Iterator[np.ndarray]:
+        """Yield the float32 features (D,) that the heads receive at each step of a recording."""
+        video = self._reader([Observation((str(path),))])
+        windows = read_windows(video, self.config.frame_format, self.config.window, self.model.views)
+        for features in self.model.encoders.encode_windows(views for (views,) in windows):
+            yield np.concatenate([features[feature.name] for feature in self.config.features], dtype=np.float32)
+
     def _score(self, windows: Iterable[Arrays]) -> Iterator[Arrays]:
         """Yield the outputs of the heads for consecutive windows."""
         return map(self.model.heads.classify, self.model.encoders.encode_windows(windows))

@@ -21,7 +21,7 @@ from torch import Tensor
 from pipeline_lib.artifacts.atomic import atomic_path, write_json
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.locks import artifact_lock
-from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.artifacts.progress import Progress, hidden_progress
 from pipeline_lib.artifacts.rows import RowWriter, StoredRows
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, EvalConfig
@@ -31,8 +31,8 @@ from pipeline_lib.data.video.content import hash_file
 from pipeline_lib.data.video.in_memory import FrameEncoder, JpegVideo, stored_fps
 from pipeline_lib.data.video.probe import FLAT_LEVELS
 from pipeline_lib.data.video.recording import VideoReader
-from pipeline_lib.data.video.views import View, sample_views, slide
-from pipeline_lib.inference.adapters import Adapter, ClipAdapter
+from pipeline_lib.data.video.views import STEPS_PER_WINDOW, View, sample_views, slide
+from pipeline_lib.inference.adapters import Adapter, ClipAdapter, EventAdapter
 from pipeline_lib.inference.predictor import Predictor
 from pipeline_lib.models.backbone import FrozenBackbone
 from pipeline_lib.models.pretrained.hub import fetch, weights_digest
@@ -60,11 +60,13 @@ class Track(NamedTuple):
         frame_format: The format of the frames that the model takes.
         embed: Takes such frames, and the seconds at which windows start in them, which may be negative. It yields the
             float32 features (D,) of each window.
+        reads_file: Whether ``embed`` decodes the recording itself. It then takes seconds from the first frame.
     """
 
     span: float
     frame_format: FrameFormat
     embed: Callable[[JpegVideo, np.ndarray], Iterator[np.ndarray]]
+    reads_file: bool = False
 
 
 def _shared_format(tracks: Sequence[Track]) -> FrameFormat:
@@ -144,7 +146,8 @@ def _append_missing(reader: VideoReader, tracks: Sequence[Track], stride: int, w
             outputs = []
             for track in tracks:
                 converted = _converted(video, frame_format, track.frame_format)
-                outputs.append(track.embed(converted, centers - track.span / 2))
+                origin = offset / fps if track.reads_file else 0.0
+                outputs.append(track.embed(converted, origin + centers - track.span / 2))
             for row, features in enumerate(zip(*outputs, strict=True), start // stride):
                 if row == writer.num_rows:
                     writer.append({"features": np.concatenate(features)})
@@ -207,6 +210,28 @@ def _window_track(features: Callable[[JpegVideo], Tensor], frame_format: FrameFo
     return Track(span, frame_format, embed)
 
 
+def _step_track(adapter: EventAdapter, path: Path) -> Track:
+    """Look up the nearest of the sliding windows on which a model of events was trained.
+
+    A window cannot be treated as a separate video, because its features depend on the context before and after it.
+    """
+    window = adapter.config.window
+    steps = adapter.step_features(path)
+    features = np.empty(0, np.float32)
+    num_read = 0
+
+    def embed(_: JpegVideo, starts: np.ndarray) -> Iterator[np.ndarray]:
+        nonlocal features, num_read
+        for center in starts + window / 2:
+            while num_read <= center * STEPS_PER_WINDOW / window:
+                with hidden_progress():
+                    features = next(steps, features)
+                num_read += 1
+            yield features
+
+    return Track(window, adapter.config.frame_format, embed, reads_file=True)
+
+
 def _backbone_features(backbone: FrozenBackbone, device: torch.device, video: JpegVideo) -> Tensor:
     whole = View("frames", num_frames=backbone.num_frames, side=backbone.side)
     (view,) = sample_views(video, video.fps, {"frames": whole}).values()
@@ -254,9 +279,10 @@ class Extractor:
                 self.digests.append(model.digest)
 
         if window and all(
-            isinstance(one, ClipAdapter) and one.config.sampling.spacing == "stride" for one in self.models
+            isinstance(one, EventAdapter) or (isinstance(one, ClipAdapter) and one.config.sampling.spacing == "stride")
+            for one in self.models
         ):
-            raise UserError("--window does not apply to a model whose clips have a fixed length.")
+            raise UserError("--window does not apply to a model whose clips or windows have a fixed length.")
         self.window = window or _DEFAULT_WINDOW
         first = self.models[0]
         if window is None and not isinstance(first, ClipAdapter | FrozenBackbone):
@@ -273,11 +299,13 @@ class Extractor:
             raise UserError(f"{folder} holds features of other models or settings ({path.name}). Choose another one.")
         write_json(path, settings)
 
-    def _tracks(self, fps: float) -> list[Track]:
+    def _tracks(self, video: Path, fps: float) -> list[Track]:
         tracks = []
         for model in self.models:
             if isinstance(model, ClipAdapter):
                 tracks.append(_clip_track(model, fps, self.window))
+            elif isinstance(model, EventAdapter):
+                tracks.append(_step_track(model, video))
             elif isinstance(model, FrozenBackbone):
                 frame_format = FrameFormat(short_side=model.side, jpeg_quality=95)
                 features = partial(_backbone_features, model, self.device)
@@ -309,7 +337,9 @@ class Extractor:
         cache = output.with_suffix(".part")
         try:
             reader = VideoReader(video, self.num_threads)
-            rows = scan(reader, self._tracks(reader.fps), self.stride, cache / f"{digest([record, modified])}.npz")
+            rows = scan(
+                reader, self._tracks(video, reader.fps), self.stride, cache / f"{digest([record, modified])}.npz"
+            )
         except UserError:
             # Keep the folder only if the next run can resume from it.
             if not any(cache.glob("*.npz")):

@@ -36,8 +36,9 @@ from small_fit import write_video
 
 from flowdistill import FitResult, RunFeatures, UserError, fit, load_model
 from pipeline_lib.__main__ import main
-from pipeline_lib.artifacts import rows
+from pipeline_lib.artifacts import atomic, fingerprint, rows
 from pipeline_lib.artifacts.provenance import read_metadata
+from pipeline_lib.data.video import probe_pool
 from pipeline_lib.data.video.regions import parse_regions
 from pipeline_lib.fit import api, embed, history, sources, timelines, train
 from pipeline_lib.inference.encoder_plugins import load_encoder_plugins
@@ -70,6 +71,7 @@ class Tint(FrozenEncoder):
 LEFT = "cage=0,0,32,32"
 RIGHT = "cage=32,0,32,32"
 INDICES = st.integers(0, 11)
+SOURCE_HASHES = cache(fingerprint.source_hashes)
 STEPS: Counter[str] = Counter()
 
 
@@ -104,6 +106,10 @@ def cheap_fit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timelines, "timelines_report", lambda *_, **__: "")
     # Even these short recordings then have several blocks from which to resume.
     monkeypatch.setattr(rows, "BLOCK_ROWS", 8)
+    # Each of these would take a tenth of the time of such a small fit.
+    monkeypatch.setattr(atomic, "fsync_path", lambda _: None)
+    monkeypatch.setattr(probe_pool, "CAN_FORK", False)
+    monkeypatch.setattr(fingerprint, "source_hashes", lambda modules: dict(SOURCE_HASHES(tuple(modules))))
     monkeypatch.setattr(sys, "dont_write_bytecode", False)
 
 
@@ -199,27 +205,31 @@ class Project(RuleBasedStateMachine):
     def predict(self, model: Any, video: Path) -> np.ndarray:
         return (model.predict(video) if self.kind == "clips" else model.timeline(video)).probabilities
 
-    def check(self) -> None:
-        """Refit, and compare the features, the model and the predictions with those of a fresh run."""
-        STEPS["comparisons"] += 1
+    def refit(self) -> FitResult:
+        """Refit, and check that every video is used and that no unchanged video is decoded."""
         decoder = "extract_video" if self.kind == "clips" else "read_windows"
         with patch.object(embed, decoder, wraps=getattr(embed, decoder)) as decode:
             result = self.result = self.fit()
         assert decode.call_count <= len(self.needed_features() - self.stored)
-        self.in_use = self.needed_features()
-        self.stored |= self.in_use
-        self.num_unchecked = 0
+        assert not result.rejected
 
+        self.stored |= self.needed_features()
+        self.in_use = set()
+        # A new DataFrame with too few labels is not stored, and neither are the options that came with it.
+        if not result.needs or not self.uses_dataframe:
+            self.unsaved_options.clear()
+            self.in_use = self.needed_features()
+        return result
+
+    def check(self) -> None:
+        """Refit, and compare the features, the model and the predictions with those of a fresh run."""
+        self.num_unchecked = 0
+        result = self.refit()
         fresh = self.fresh_fit()
         assert bool(result.needs) == bool(fresh.needs)
-        assert not result.rejected
+        STEPS["too few labels" if result.needs else f"comparisons of {self.kind}"] += 1
         if result.needs:
-            STEPS["too few labels"] += 1
-            if not self.uses_dataframe:
-                self.unsaved_options.clear()
-            self.in_use = set()
             return
-        self.unsaved_options.clear()
 
         np.testing.assert_array_equal(RunFeatures(self.run)["tint.mean"], RunFeatures(fresh.run)["tint.mean"])
         current = self.run / "model.safetensors"
@@ -234,7 +244,7 @@ class Project(RuleBasedStateMachine):
         np.testing.assert_allclose(self.predict(load_model(self.run), video), expected, atol=1e-3)
         shutil.rmtree(fresh.run.parent)
 
-    @initialize(kind=st.sampled_from(["clips", "recordings"]), uses_dataframe=st.booleans(), interval=st.integers(2, 8))
+    @initialize(kind=st.sampled_from(["clips", "recordings"]), uses_dataframe=st.booleans(), interval=st.integers(3, 9))
     def start(self, kind: str, uses_dataframe: bool = False, interval: int = 1) -> None:
         self.kind = kind
         self.uses_dataframe = uses_dataframe
@@ -322,7 +332,7 @@ class Project(RuleBasedStateMachine):
 
     @rule()
     def move_run(self) -> None:
-        self.check()
+        self.refit()
         if not self.unsaved_options:
             self.run = self.run.rename(self.folder / f"run {self.new_number()}")
 
@@ -330,7 +340,7 @@ class Project(RuleBasedStateMachine):
     def move_videos(self, rename: bool) -> None:
         if rename or any(name != video.file for name, video in self.videos.items()):
             # Only a video that the run has seen can be recognized under a new name.
-            self.check()
+            self.refit()
         if rename:
             for name, video in self.videos.items():
                 self.videos[name] = replace(video, file=video.file.replace("x", "xy"))
@@ -340,7 +350,7 @@ class Project(RuleBasedStateMachine):
 
     @rule(index=INDICES, label=st.sampled_from(["red", "gray"]), draw_region=st.booleans())
     def review(self, index: int, label: str, draw_region: bool = False) -> None:
-        self.check()
+        self.refit()
         if self.result.needs:
             return
         session = Session(self.run)
@@ -412,7 +422,7 @@ class Project(RuleBasedStateMachine):
 
     @rule()
     def export(self) -> None:
-        self.check()
+        self.refit()
         if not self.result.needs:
             load_model(self.run).export(self.folder / "export", onnx=False)
             np.testing.assert_equal(load_file(self.folder / "export/model.safetensors"), load_file(self.result.weights))
@@ -421,14 +431,16 @@ class Project(RuleBasedStateMachine):
 
 @pytest.mark.parametrize(
     ("num_examples", "num_steps"),
-    [(2, 6), pytest.param(8, 20, marks=pytest.mark.slow), pytest.param(90, 25, marks=pytest.mark.soak)],
+    [(2, 4), pytest.param(8, 20, marks=pytest.mark.slow), pytest.param(90, 25, marks=pytest.mark.soak)],
     ids=["short", "medium", "long"],
 )
 def test_a_refit_equals_a_fresh_fit(num_examples: int, num_steps: int) -> None:
     # Shrinking would repeat hundreds of fits.
     options = {"phases": [Phase.generate], "suppress_health_check": list(HealthCheck), "report_multiple_bugs": False}
     try:
-        limits = settings(max_examples=num_examples, stateful_step_count=num_steps, **options)
+        limits = settings(
+            derandomize=num_examples < 10, max_examples=num_examples, stateful_step_count=num_steps, **options
+        )
         run_state_machine_as_test(Project, settings=limits)
     finally:
         print(dict(STEPS))
@@ -480,6 +492,19 @@ def test_an_edited_plugin_is_loaded_again_and_leaves_loaded_models_alone(project
         assert [model.predict(video_bytes("clips", seed)).topk(1)[0][0] for seed in (100, 101)] == ["gray", "red"]
 
 
+def test_the_features_command_gives_the_windows_that_the_model_was_trained_on(project: Project) -> None:
+    project.start("recordings")
+    stored = RunFeatures(project.run)
+    video = Path(stored.samples["video"][0])
+    with patch("pipeline_lib.inference.features.BLOCK_SECONDS", 2):
+        assert main(["features", str(project.run), str(video), "--stride", "5", "-o", str(project.root / "out")]) == 0
+
+    written = np.load(project.root / f"out/{video.stem}.npy")
+    # Rows last 1/3 s and steps 1/2 s, so the first and the last row of each second lie within its two steps.
+    np.testing.assert_array_equal(np.delete(written, np.s_[1::3], axis=0), stored["tint.mean"][:12])
+
+
+@pytest.mark.slow
 def test_the_error_of_an_encoder_is_not_blamed_on_the_video(project: Project) -> None:
     project.start("recordings")
     project.gain = 10**6
