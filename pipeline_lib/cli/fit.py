@@ -130,7 +130,7 @@ def history(
     from pipeline_lib.fit.history import history_text, restore_model, saved_models, stale_export_warning
 
     if not saved_models(run):
-        raise UserError(f"{run} has no history of models. `flowdistill fit` starts one.")
+        raise UserError(f"{run} has no models yet. Train one with `flowdistill fit`.")
     if restore is not None:
         restore_model(run, restore)
     print(f"{history_text(run)}\n{stale_export_warning(run)}".rstrip())

@@ -29,7 +29,7 @@ class FrozenEncoder(nn.Module):
     features, and trains one head for each output of each view. See :func:`flowdistill.register_encoder` for an example.
 
     Args:
-        options: The settings of the run. ``options.window`` is None for clips.
+        options: The settings of the run. A plug-in receives only ``options.window``, which is None for clips.
 
     Attributes:
         views: What ``forward`` is applied to: a view of the whole frame, one with ``zoom=True``, or both.
@@ -50,7 +50,7 @@ class FrozenEncoder(nn.Module):
 
     @classmethod
     def identity(cls, options: EncoderOptions) -> dict[str, Any]:  # noqa: ARG003
-        """Return as JSON data what the features depend on besides code, such as the digest of a weights file."""
+        """Describe the inputs besides code that the features depend on, such as a weights file's digest, as JSON."""
         return {}
 
     def forward(self, view: Tensor) -> dict[str, Tensor]:
@@ -169,11 +169,11 @@ class Encoders:
     Args:
         names: The encoders to build.
         options: The settings of the run.
-        device: Where those run that are not bound to the CPU.
+        device: The device for all encoders that are not restricted to the CPU.
 
     Attributes:
         modules: The frozen encoders by name.
-        views: Their views. Each is named after its encoder, with the suffix ``_zoom`` if it is a zoom.
+        views: The views of all encoders. Each is named after its encoder, with the suffix ``_zoom`` if it is zoomed.
         features: The outputs of all views of each encoder.
     """
 
@@ -208,7 +208,7 @@ class Encoders:
                 self.features[name].append(FeatureSpec(encoder=name, view=view_name, output=output, head=head))
 
     def views_of(self, names: Iterable[str]) -> dict[str, View]:
-        """Return the views of some of the encoders."""
+        """Return the views that the named encoders need."""
         return {feature.view: self.views[feature.view] for name in names for feature in self.features[name]}
 
     def _device_of(self, encoder: FrozenEncoder) -> torch.device:

@@ -155,5 +155,5 @@ class FeatureStore:
         return self._any_rows(id).attribute("preview").tobytes()
 
     def thumbnail(self, id: str, feature: FeatureSpec) -> bytes:
-        """Return a JPEG of the middle frame of the view of a clip that some features are computed from."""
+        """Return a JPEG of the middle frame of the view that ``feature`` is computed from."""
         return self._rows[id][feature.encoder].attribute(f"thumbnail_{feature.view}").tobytes()

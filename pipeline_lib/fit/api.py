@@ -155,6 +155,8 @@ def fit(
             # Recordings can be coded in `review` while their features are still being extracted.
             spec = sources.commit(RunState(spec=spec))
         if dry_run:
+            if not sources.is_new:
+                show(f"This was a dry run, so {name} keeps its previous labels and options.")
             write_status(run, FitStatus("finished"))
             return FitResult(run, warnings=problems, rejected=_rejected(spec))
 
@@ -197,7 +199,7 @@ def _running(run: Path) -> Iterator[None]:
             raise
         finally:
             state = RunState.read(run)
-            for manifest in RunLayout(run).manifests().glob("*"):
+            for manifest in RunLayout(run).manifests().glob("[0-9a-f]" * 8):
                 if state is None or manifest.name != state.spec.manifest.name:
                     shutil.rmtree(manifest, ignore_errors=True)
 

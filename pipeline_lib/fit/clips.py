@@ -132,7 +132,7 @@ class LabeledVideos:
 
 
 class Predictions(NamedTuple):
-    """float32 probabilities (N, num_classes) of some ``rows`` of the videos, and decisions in the form of labels."""
+    """The float32 class probabilities (N, num_classes) and the predicted labels of the videos in ``rows``."""
 
     rows: np.ndarray
     probabilities: np.ndarray
@@ -201,7 +201,7 @@ def split_videos(spec: FitSpec, videos: LabeledVideos) -> Splits:
 
 
 def _probabilities(model: SplitModel, rows: np.ndarray, encoders: Collection[str] | None) -> np.ndarray:
-    """Return the class probabilities (len(rows), num_classes) of the fusion of some encoders."""
+    """Return the class probabilities (len(rows), num_classes) using only the heads of ``encoders``."""
     states = softmax(model.logits(rows, model.fusion(encoders)), axis=2).astype(np.float32)
     is_one_softmax = states.shape[1] == 1
     return np.asarray(states[:, 0] if is_one_softmax else states[:, :, 1])
@@ -243,7 +243,7 @@ def predict_held_out(videos: LabeledVideos, model: SplitModel, encoders: Collect
 
 @dataclass(frozen=True)
 class ClipModels:
-    """The fitted model of each split of some clips, and the kinds of features that they could choose from."""
+    """One fitted model for each split of the clips, and the kinds of features that were available to them."""
 
     videos: LabeledVideos
     splits: Splits
@@ -271,7 +271,7 @@ class ClipModels:
         return self.models[self.splits.final]
 
     def predict(self, encoders: Collection[str] | None = None, splits: Sequence[Split] | None = None) -> Predictions:
-        """Predict the videos that are reported, or those of other splits, with the fusion of some encoders or all."""
+        """Predict the held-out videos of ``splits`` using ``encoders``. The defaults give the reported result."""
         splits = splits or self.splits.evaluated
         return Predictions.concatenate(predict_held_out(self.videos, self.models[split], encoders) for split in splits)
 
@@ -325,7 +325,7 @@ def summarize(fitted: ClipModels) -> FitEvaluation:
 
 
 def predictions_table(fitted: ClipModels) -> pa.Table:
-    """List the held-out predictions of the fusion. Beside a test or validation set, also list those of the folds.
+    """List the held-out predictions of the fused model, including the folds if there is a test or validation set.
 
     The columns are ``id``, ``video`` (the file), ``start`` and ``end`` (null for a whole file), ``group``, ``subset``
     (``train``, ``validation`` or ``test``), ``label``, ``prediction`` and ``probabilities``.

@@ -82,7 +82,7 @@ class FitEvaluation:
 
 
 def read_results(model: Path) -> FitEvaluation:
-    """Read the evaluation that lies next to a model's weights, and check that it belongs to them."""
+    """Read the evaluation that is stored next to a model's weights, and check that it belongs to them."""
     path = model.with_name(FUSION_RESULTS)
     content = path.read_bytes()
     check_companion(model, path, content)

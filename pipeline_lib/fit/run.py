@@ -262,7 +262,8 @@ def unused_files(spec: FitSpec) -> list[Path]:
         keys.update(FeatureRequest(footage=footage, encoder=encoder).key for footage in spec.footage.values())
 
     # A recording has further files, which are called KEY-0, KEY-1 and so on.
-    files = [path for path in spec.layout.feature_store().glob("*/*") if path.stem.partition("-")[0] not in keys]
+    stored = spec.layout.feature_store().glob("[0-9a-f][0-9a-f]/*")
+    files = [path for path in stored if path.stem.partition("-")[0] not in keys]
     # Earlier versions kept their cache in this folder.
     former_cache = spec.run / "output"
     return sorted(files) + ([former_cache] if (former_cache / "manifests" / DATASET_NAME).is_dir() else [])

@@ -493,9 +493,11 @@ class EventAdapter(ViewAdapter):
     def step_features(self, path: Path) -> Iterator[np.ndarray]:
         """Yield the float32 features (D,) that the heads receive at each step of a recording."""
         video = self._reader([Observation((str(path),))])
-        windows = read_windows(video, self.config.frame_format, self.config.window, self.model.views)
+        config = self.config
+        names = [feature.name for feature in config.features] or list(self.model.heads.inputs)
+        windows = read_windows(video, config.frame_format, config.window, self.model.views, model_fps=config.fps)
         for features in self.model.encoders.encode_windows(views for (views,) in windows):
-            yield np.concatenate([features[feature.name] for feature in self.config.features], dtype=np.float32)
+            yield np.concatenate([features[name] for name in names], dtype=np.float32)
 
     def _score(self, windows: Iterable[Arrays]) -> Iterator[Arrays]:
         """Yield the outputs of the heads for consecutive windows."""

@@ -75,10 +75,10 @@ def _duration(seconds: float) -> str:
     return str(timedelta(seconds=round(seconds)))
 
 
-def _describe(status: dict[str, Any], with_estimate: bool) -> str:
+def _describe(status: dict[str, Any]) -> str:
     if "total" not in status:
         return "starting"
-    left = f", {_duration(status['seconds_left'])} left" if with_estimate and status["seconds_left"] is not None else ""
+    left = f", {_duration(status['seconds_left'])} left" if status["seconds_left"] is not None else ""
     return f"{status['count']}/{status['total']} {status['unit']}{left}  {status['note']}".rstrip()
 
 
@@ -133,14 +133,9 @@ def overall_progress(rules: dict[str, str], times: dict[str, JobTime], num_paral
 
 
 class JobDisplay:
-    """Display the progress that jobs report through status files (see ``artifacts.progress.publish``).
+    """Display the progress that jobs report through status files (see ``artifacts.progress.publish``)."""
 
-    If ``quiet`` is set, jobs that have ended are not printed, except failed ones with ``shows_failures``.
-    """
-
-    def __init__(self, folder: Path, console: Console, quiet: bool = False, shows_failures: bool = True) -> None:
-        self.quiet = quiet
-        self.shows_failures = shows_failures
+    def __init__(self, folder: Path, console: Console) -> None:
         self.folder = folder
         self.console = console
         self.bars = Progress(
@@ -199,10 +194,9 @@ class JobDisplay:
             self._tasks[path] = self.bars.add_task(label, total=None, text="")
             self._started[path] = time.monotonic()
         self._times[status["job"]] = JobTime(time.monotonic() - self._started[path], status.get("seconds_left"))
-        # Users of `fit` know nothing of its shards, and would take the estimate of one for that of the whole run.
-        text = _describe(status, with_estimate=not self.quiet)
+        text = _describe(status)
         self.bars.update(self._tasks[path], total=status.get("total"), completed=status.get("count", 0), text=text)
-        if is_log_due and not self.quiet:
+        if is_log_due:
             self.print(f"{'running':10} {label}  {text}")
 
     def _show_ended(self, path: Path, status: dict[str, Any]) -> None:
@@ -217,11 +211,11 @@ class JobDisplay:
 
         label = status["job"].removesuffix(f"/{WEIGHTS}")
         line = f"{outcome:10} {label} ({status['seconds']:.0f} s)  {status.get('note', '')}".rstrip()
-        if outcome == "failed" and self.shows_failures:
+        if outcome == "failed":
             self.num_failed += 1
             self.print(line, "red")
             self.print(f"{_tail(Path(status['log']))}\nLog: {Path(status['log']).absolute()}")
-        elif not self.quiet:
+        else:
             self.print(line if self.console.is_terminal or not self._rules else f"{line}  [{self._overall_text()}]")
 
 
@@ -252,7 +246,6 @@ def run_workflow(
     options: Sequence[str],
     snakefile: str = "Snakefile",
     name: str | None = None,
-    quiet: bool = False,
 ) -> int:
     """Run Snakemake in the working folder with progress bars instead of its log, and return its exit status.
 
@@ -262,7 +255,6 @@ def run_workflow(
         options: Snakemake's options.
         snakefile: The workflow, relative to ``project``.
         name: Only one run of this name can be active in the working folder. It defaults to all arguments.
-        quiet: Show only progress, warnings and failures.
 
     Raises:
         UserError: If such a run is active.
@@ -272,7 +264,7 @@ def run_workflow(
 
     command = snakemake_command(project, targets, ["--quiet", "rules", "progress", "--nolock", *options], snakefile)
     with _status_folder(name or " ".join([*targets, *options])) as folder, catch_signals(_stop_signals()) as signals:
-        display = JobDisplay(folder, Console(stderr=True), quiet)
+        display = JobDisplay(folder, Console(stderr=True))
         # The workflow's own messages come on standard output. Snakemake's matter only if it fails before any job does.
         errors = folder / "snakemake.log"
         with errors.open("w") as stderr:
@@ -308,8 +300,7 @@ def _watch(process: subprocess.Popen[str], display: JobDisplay, signals: list[in
 
     def relay() -> None:
         for line in process.stdout or ():
-            if not display.quiet or line.startswith(("warning", "A job was killed")):
-                display.print(line.rstrip("\n"))
+            display.print(line.rstrip("\n"))
 
     reader = threading.Thread(target=relay, daemon=True)
     num_forwarded = 0

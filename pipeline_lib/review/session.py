@@ -19,6 +19,7 @@ from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import FUSION, RunLayout
 from pipeline_lib.artifacts.provenance import artifact_digest
 from pipeline_lib.config.fit import run_layout
+from pipeline_lib.data.datasets.scan import EXPORT_COLUMN
 from pipeline_lib.data.labels.edits import (
     MISSING_CLASS_WARNING,
     STUDY_ACTIONS,
@@ -388,9 +389,9 @@ class Session:
 
     def merged_labels(self) -> bytes:
         """Return the user's labels with the edits applied, as a CSV that ``fit`` reads."""
-        rows = list(self.labels.rows(self.edits))
+        rows = [row | {EXPORT_COLUMN: _as_text(self.run.name)} for row in self.labels.rows(self.edits)]
         coder = ["coder"] if any(row.get("coder") for row in rows) else []
-        return _table(rows, ["group", "subset", *coder])
+        return _table(rows, ["group", "subset", *coder, EXPORT_COLUMN])
 
     def selection(self, num_next: int | None, num_doubtful: int | None) -> bytes:
         """Return a CSV of the ``num_next`` videos to label next, or else of the ``num_doubtful`` labels to check."""

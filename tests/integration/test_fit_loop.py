@@ -218,7 +218,7 @@ def test_a_dataframe_is_fitted_and_no_model_is_lost(
     pd.testing.assert_frame_equal(FitResult.load("run").predictions, first.predictions)
     assert main(["history", "run", "--restore", "3"]) == 2
     assert main(["gc", "run", "--yes"]) == 0
-    assert len(list(Path("run/models").iterdir())) == 2
+    assert list(saved_models(Path("run"))) == [1, 2]
 
 
 def test_stored_features_are_in_the_order_of_their_labels(fitted: Path) -> None:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path, PureWindowsPath
 from typing import Literal
 
-from pipeline_lib.artifacts.layout import MANIFEST
+from pipeline_lib.artifacts.layout import MANIFEST, RunLayout
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.data.datasets.custom import class_videos, subfolders
@@ -40,6 +40,10 @@ Kind = Literal["clips", "recordings"]
 """Whether each video has one label, or events with times."""
 MIN_RECORDING_SECONDS = 30.0
 """Unlabeled videos of at least this median duration are treated as recordings."""
+EXPORT_COLUMN = "exported_from"
+"""The column that marks labels which ``review`` has exported. It holds the name of the run."""
+# Every fit searches for labels again, and must not find the exports, selections, edits or regions of a run.
+_OWN_TABLES = ({EXPORT_COLUMN}, {"suggestion", "reason"}, {"action", "content", "reason"}, {"region", "left", "top"})
 _NUM_PROBED = 5
 # The duration that a point event counts as when the window is chosen.
 _POINT_SECONDS = 1.0
@@ -146,6 +150,11 @@ def with_edits(scan: DatasetScan, manifest_folder: Path) -> DatasetScan:
     return replace(scan, videos=videos)
 
 
+def _is_run(folder: Path) -> bool:
+    # During its first fit, a run has a status but no config yet.
+    return RunLayout(folder).config().exists() or RunLayout(folder).status().exists()
+
+
 def label_files(folder: Path) -> Iterator[Path]:
     """Yield the files below ``folder`` that may hold labels. Output folders and linked folders are skipped."""
     for child in sorted(folder.iterdir()):
@@ -154,7 +163,7 @@ def label_files(folder: Path) -> Iterator[Path]:
             continue
         if suffix in _LABEL_SUFFIXES:
             yield child
-        elif child.is_dir() and not os.path.islink(child) and not (child / "config.yaml").exists():  # noqa: PTH114
+        elif child.is_dir() and not os.path.islink(child) and not _is_run(child):  # noqa: PTH114
             yield from label_files(child)
 
 
@@ -167,6 +176,9 @@ def _open_if_labels(path: Path, options: _Options) -> LabelTable | None:
         table = options.open_table(path, notes)
     except UserError:
         return None
+    if any(columns <= notes.columns.keys() for columns in _OWN_TABLES):
+        return None
+
     ignored = {column for column, role in notes.columns.items() if column and not role} - table.empty_columns
     if "path" not in table.columns:
         ignored = {column for column in ignored if not time_role(column)}
@@ -257,9 +269,10 @@ def _roots(labels: Path, names: Sequence[str]) -> list[str]:
     """Return the folders to search for the videos of a label file, whose paths are relative to that file."""
     base = labels.parent
     roots = [] if names and all(map(os.path.isabs, names)) else [base]
-    if names and not (base / names[0]).exists() and Path(names[0]).exists():
-        # `predict` writes paths as they were given on the command line.
-        base = Path.cwd()
+    if names and not (base / names[0]).exists():
+        # `predict` writes paths as they were given on the command line, and a refit may start in another folder.
+        starts = [] if is_remote(base) else [*list(base.parents)[:2], Path.cwd()]
+        base = next((start for start in starts if (start / names[0]).exists()), base)
     outside = []
     for folder in sorted({as_path(os.path.normpath(base / name)).parent for name in set(names)}):
         if folder.is_relative_to(labels.parent) or not folder.is_dir():

@@ -18,6 +18,7 @@ from pipeline_lib.data.video.regions import parse_regions, read_regions, write_r
 from pipeline_lib.fit.run import RunState, open_run
 from pipeline_lib.fit.sources import PendingSources
 from pipeline_lib.fit.status import read_status
+from pipeline_lib.review.session import Session
 
 
 @pytest.fixture(autouse=True)
@@ -60,6 +61,19 @@ def test_recordings_never_turn_into_clips_unasked() -> None:
     with pytest.raises(UserError, match="--kind clips"):
         configure()
     assert configure(kind="clips").window is None
+
+
+def test_the_files_that_review_writes_are_not_mistaken_for_new_labels() -> None:
+    # The run is the parent of the videos, which is one of the places where `fit` looks for labels.
+    Path("run").mkdir()
+    Path("clips/fall").rename("run/videos")
+    configure("run/videos", kind="recordings")
+    session = Session(Path("run"))
+    session.save([{"video": next(iter(session.labels.videos)), "action": "add", "label": "a", "start": 0, "end": 0.3}])
+    Path("run/labels.csv").write_bytes(session.merged_labels())
+    Path("run/next.csv").write_bytes(session.selection(1, None))
+    assert not configure().dataset.annotations
+    assert configure("run/labels.csv", force=True).dataset.annotations
 
 
 def test_the_config_can_be_edited_and_a_mistake_is_named() -> None:
