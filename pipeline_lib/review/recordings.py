@@ -332,14 +332,16 @@ class Recordings:
             "suggestions": [event._asdict() for event in suggestions],
         }
 
-    def batch(self, edits: Sequence[Edit], size: int) -> list[dict[str, Any]]:
-        """Choose the unreviewed spans to look at next."""
-        edited = self._edited(edits)
+    def batch(self, edits: Sequence[Edit], size: int, coder: str | None = None) -> list[dict[str, Any]]:
+        """Choose the spans that ``coder``, or else the training coder, should look at next."""
+        edited = [recording.coded_by(coder or recording.coder) for recording in self._edited(edits)]
         recordings = [edited[index] for index in self._indices.values()]
         timelines = [self._timelines[index] for index in self._indices.values()]
         by_key = edits_by_video(edits, (video.key for video in self.videos.values()))
-        histories = [by_key[video.key] for video in self.videos.values()]
-        reviewed = [merge_spans(edit.span for edit in history if edit.action == "reviewed") for history in histories]
+        reviewed = []
+        for video, recording in zip(self.videos.values(), recordings, strict=True):
+            history = [edit for edit in by_key[video.key] if edit.coder == recording.coder]
+            reviewed.append(merge_spans(edit.span for edit in history if edit.action == "reviewed"))
 
         videos = list(self.videos.values())
         ranked = rank_spans(recordings, timelines, reviewed, self._window)

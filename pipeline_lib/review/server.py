@@ -130,7 +130,7 @@ def _add_label_routes(api: Blueprint, session: Session) -> None:
     @api.get("/batch")
     def batch() -> Any:
         edits = session.edits
-        return with_revisions(session.labels.batch(edits, request.args.get("size", 12, int)), edits)
+        return with_revisions(session.batch(request.args.get("size", 12, int)), edits)
 
     @api.get("/check")
     def check() -> Any:

@@ -211,6 +211,12 @@ class Session:
         state = self.state()
         return [*state["warnings"], *map(MISSING_CLASS_WARNING.format, state["missing_classes"])]
 
+    def batch(self, size: int) -> list[dict[str, Any]]:
+        """Choose up to ``size`` clips or spans to label next."""
+        if isinstance(self.labels, Recordings):
+            return self.labels.batch(self.edits, size, self.coder)
+        return self.labels.batch(self.edits, size)
+
     def recording(self, video: ReviewVideo) -> dict[str, Any]:
         """Describe a recording for the editor, as described by ``Recording`` in ``static/types.d.ts``."""
         edits = self.edits
@@ -395,7 +401,7 @@ class Session:
 
     def selection(self, num_next: int | None, num_doubtful: int | None) -> bytes:
         """Return a CSV of the ``num_next`` videos to label next, or else of the ``num_doubtful`` labels to check."""
-        rows = self.labels.batch(self.edits, num_next) if num_next else self.labels.suspects(self.edits)[:num_doubtful]
+        rows = self.batch(num_next) if num_next else self.labels.suspects(self.edits)[:num_doubtful]
         if not rows:
             raise UserError(f"{self.run} has nothing to select: everything is labeled, or too few labels exist.")
         for row in rows:

@@ -1,4 +1,4 @@
-"""Find the videos of a run, name them for the page and the log of edits, and transcode them for the browser."""
+"""List the videos of a run, identify them for the page and the edit log, and transcode them for the browser."""
 
 import io
 import itertools
@@ -62,11 +62,11 @@ class ReviewVideo(NamedTuple):
     """A clip or recording that the page may show and edit.
 
     Attributes:
-        id: Its id in the manifest.
-        name: Its path as the labels give it.
-        file: Its absolute path or URL.
-        key: Its identifier in the log of edits.
-        decoding: How the pipeline decodes it.
+        id: The id in the manifest.
+        name: The name that the page shows.
+        file: The absolute path or URL.
+        key: The identifier in the edit log.
+        decoding: The options with which the pipeline decodes the file.
         trial: The recording, if it is only a part of the file or continues in further files.
     """
 
@@ -79,7 +79,7 @@ class ReviewVideo(NamedTuple):
 
     @property
     def handle(self) -> str:
-        """Its identifier in URLs: a content digest, so that a stale tab cannot edit another video."""
+        """The identifier in URLs. It is a content digest, so an outdated tab cannot edit the wrong video."""
         return digest([self.key, self.trial.contents, self.trial.start] if self.trial else self.key)[:16]
 
     def of_recording(self, recording: Recording, key: VideoKey) -> "ReviewVideo":
@@ -100,7 +100,7 @@ class ReviewVideo(NamedTuple):
         return pieces
 
     def describe(self, **fields: Any) -> dict[str, Any]:
-        """Return its identifiers and ``fields`` as a row for the page or a CSV."""
+        """Return the video's identifiers and ``fields`` as a row for the page or a CSV."""
         return {"video": self.handle, "name": self.name, "path": self.file} | self.key._asdict() | fields
 
 
@@ -118,7 +118,7 @@ def usable_videos(spec: FitSpec) -> dict[str, ReviewVideo]:
 def read_or_recall(
     run: Path, read: Callable[[], Labels], schema: type[Labels], videos: Iterable[ReviewVideo]
 ) -> Labels:
-    """Read the user's labels, and keep a copy in the run for when the videos are not at hand.
+    """Read the user's labels, and keep a copy in the run for when the videos are unavailable.
 
     Args:
         run: The folder of the run.
@@ -134,7 +134,7 @@ def read_or_recall(
         missing = [video.file for video in videos if not as_path(video.file).exists()]
         if not missing or not copy.is_file():
             raise
-        logger.warning(f"Videos are missing, such as {missing[0]}. Your own labels are as `review` last read them.")
+        logger.warning(f"Videos are missing, such as {missing[0]}. Using the last saved copy of your labels.")
         return adapter.validate_json(copy.read_bytes())
     write_bytes(copy, adapter.dump_json(labels))
     return labels

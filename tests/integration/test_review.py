@@ -22,6 +22,7 @@ from small_fit import CLASSES, flowdistill, square_frames, write_video
 
 from flowdistill import fit
 from pipeline_lib.__main__ import main
+from pipeline_lib.data.datasets.events import listed_recordings
 from pipeline_lib.data.labels.events import Event
 from pipeline_lib.data.video.decode import DecodingOptions
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
@@ -169,13 +170,14 @@ def test_test_clips_are_never_offered_and_accepted_clips_are_never_evaluated(fol
     doubtful = pd.read_csv(io.BytesIO(session.selection(None, 12)))
     assert set(doubtful["path"]) == set(table.query("subset == 'train'")["path"])
     assert doubtful["path"][0] == videos[1]
-    [offered] = session.labels.batch([], 12)
+    [offered] = session.batch(12)
     assert offered["path"] == videos[2]
 
     session.save([{"action": "label", "video": offered["video"], "label": "fall", "source": "accepted"}])
     result = fit(folder / "run", cores=1)
     assert read_results(result.weights).num_train == 9
-    evaluated = {Path(video).name for video in result.predictions["video"]}
+    predictions = pd.read_parquet(result.weights.with_name("predictions.parquet"))
+    evaluated = {Path(video).name for video in predictions["video"]}
     assert evaluated == {Path(video).name for video in table.query("label != ''")["path"]}
 
 
@@ -266,16 +268,17 @@ def test_an_event_is_corrected_in_a_recording_that_browsers_cannot_decode(browse
         press(page, "Shift+ArrowDown", "Shift+ArrowDown", "x", "f")
         page.close()
     flowdistill(tmp_path, "fit", "events.csv", *FIT)
-    events = pd.read_parquet(open_run(tmp_path / "run").manifest / "events.parquet")
-    edited = events[(events["id"] == Path(name).stem) & (events["label"] != "annotated")]
+    recordings = listed_recordings(open_run(tmp_path / "run").manifest)
+    events = recordings[Path(name).stem].events
     for second, expected in ((0.4, ["rise"]), (2.0, []), (3.6, ["fall"])):
-        assert list(edited["label"][(edited["start"] < second) & (second < edited["end"])]) == expected
+        assert [event.label for event in events if event.start < second < event.end] == expected
     assert (tmp_path / "events.csv").read_bytes() == original
 
     # The export needs no log of edits to give the same events.
     flowdistill(tmp_path, "review", "run", "-o", "merged.csv")
     flowdistill(tmp_path, "fit", "merged.csv", "-o", "other", "--backbone", "none", "--dry-run")
-    pd.testing.assert_frame_equal(pd.read_parquet(open_run(tmp_path / "other").manifest / "events.parquet"), events)
+    exported = listed_recordings(open_run(tmp_path / "other").manifest)
+    assert [one.coding for one in exported.values()] == [one.coding for one in recordings.values()]
 
 
 def code_bouts(page: Page, bouts: list[tuple[int, int]]) -> None:
