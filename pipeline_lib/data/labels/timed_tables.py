@@ -133,6 +133,12 @@ def _read_events(table: LabelTable, notes: LabelNotes) -> list[Row]:
         roles = ["start", "end" if "end" in table.columns else "duration"]
         if roles[1] not in table.columns:
             raise table.missing("end")
+    else:
+        notes.warn(
+            "The rows of {} have a time but no end, so they are read as point events. If a behavior lasts until the "
+            "next row, give each row a start and an end.",
+            table.path.name,
+        )
     units = {table.units[role] for role in roles}
     if len(units) > 1 and ("frames" in units or ("unstated" in units and not units & {"seconds", "clock"})):
         names = " and ".join(table.columns[role] for role in roles)
@@ -147,6 +153,10 @@ def _read_events(table: LabelTable, notes: LabelNotes) -> list[Row]:
             raise cells.error(
                 "an event needs a path, a label, and a start and an end or a time. For a recording without any "
                 "event, give only its path."
+            )
+        if roles == ["time"] and {BACKGROUND, NO_CLASS}.intersection(labels):
+            raise cells.error(
+                "this table seems to list changes of state. Give each event a row with its start and end."
             )
         if units == {"frames"}:
             row = row._replace(unit="frames")
@@ -169,7 +179,7 @@ def _has_sampled_times(table: LabelTable) -> bool:
         return False
     step = np.median(gaps)
     is_regular = np.mean(np.abs(gaps - step) <= max(0.011, step / 50)) > 0.75
-    has_background = any(cells["label"] in ("", NO_CLASS, BACKGROUND) for cells in rows)
+    has_background = any(cells["label"].lower() in (*NOT_AVAILABLE, NO_CLASS, BACKGROUND) for cells in rows)
     return bool(is_regular and (has_background or step <= 1.02 * _MAX_SAMPLE_SECONDS))
 
 
@@ -198,7 +208,7 @@ def _all_rows(path: Path) -> Iterator[CsvRow]:
 def _sample_labels(cells: CsvRow, table: LabelTable, empty_is_absent: bool) -> list[str]:
     """Return the labels of one frame, including ``ANNOTATED``. A frame that nobody scored has none."""
     if not table.class_columns:
-        return [ANNOTATED, *table.labels(cells)]
+        return [ANNOTATED, *(label for label in table.labels(cells) if label.lower() not in NOT_AVAILABLE)]
 
     present = []
     unscored = []
@@ -246,6 +256,13 @@ def _check_sample_columns(table: LabelTable, notes: LabelNotes, classes: ClassMa
             f"{table.path} also holds measurements, so some of its columns of 0 and 1 may not be behaviors "
             f"({first_few(table.class_columns, 20, ', ')}). Name the behaviors with --classes."
         )
+    for column in unused if table.class_columns and not classes else ():
+        counts = Counter(row[column].lower() for row in csv_rows(table.path))
+        if counts["0"] > counts.total() / 2:
+            raise UserError(
+                f"{table.path}: the column {column} looks like a behavior, but has values other than 0 and 1. Correct "
+                "them, or leave the column out by naming the behaviors with --classes."
+            )
     if "time" not in table.columns and unused and not classes and read_header(table.path)[0]:
         raise UserError(
             f"{table.path} has no column `path`, `start` or `frame`, only {first_few(unused, 20, ', ')}. Say what they "
@@ -283,6 +300,11 @@ def _read_samples(table: LabelTable, notes: LabelNotes, classes: ClassMap) -> li
         if unit == "frames" and min(labels) == 1:
             # R, MATLAB and most people count from 1.
             labels = {frame - 1: names for frame, names in labels.items()}
+        elif unit != "frames" and sorted(labels)[:2] == [1, 2]:
+            raise UserError(
+                f"{table.path} starts at 1 s, so it is unclear whether a row describes the second before or after its "
+                "time. Give the time at which each step begins, starting with a row for 0."
+            )
         row = row._replace(
             unit=unit if unit in ("frames", "unstated") else "seconds",
             ethogram=frozenset(ethogram) or None,
@@ -316,6 +338,7 @@ def read_timed_table(path: Path, mapping: Mapping[str, str], notes: LabelNotes, 
         raise table.missing("start")
     if not has_events and "time" in table.columns and not table.class_columns:
         has_events = table.units["time"] != "frames" and not _has_sampled_times(table)
+    if "end" not in table.columns and not table.class_columns:
         _refuse_start_stop_log(table)
 
     rows = _read_events(table, notes) if has_events else _read_samples(table, notes, classes)

@@ -23,8 +23,8 @@ _UNIT_WORDS: dict[Unit, set[str]] = {
 _SECONDS_PER_UNIT = {"milliseconds": 0.001, "minutes": 60.0, "hours": 3600.0}
 _ROLE_WORDS = {
     "start": {"start", "begin", "onset", "from", "first"},
-    "end": {"end", "stop", "offset", "to", "last"},
-    "duration": {"duration", "dur", "length"},
+    "end": {"end", "stop", "offset", "to", "until", "finish", "last"},
+    "duration": {"duration", "dur", "len", "length"},
 }
 _TIME_WORDS = {"time", "timestamp", "t"}
 _FILLER_WORDS = {"in", "of", "index", "idx", "number", "no", "bout", "event"}

@@ -227,3 +227,18 @@ def test_empty_cells_are_unscored_only_in_a_table_of_zeros(cells: str, annotated
     (recording,) = scan_dataset(save(Export(table), video.parent, {})).recordings
     assert [event[:3] for event in recording.events] == [("walk", 4, 6)]
     assert recording.annotated == [(0, annotated_seconds)]
+
+
+@pytest.mark.parametrize(
+    "columns",
+    [
+        {"time": [0, 4, 6], "label": ["background", "walk", "background"]},
+        {"time": [4, 6], "duration": [2, 0], "label": "walk", "type": ["State start", "State stop"]},
+        {"second": [1, 2, 3, 4], "walk": [0, 1, 1, 0]},
+        {"time": [0, 1, 2, 3], "walk": [0, 1, 1, 0], "peck": [0, 2, 0, 0]},
+        {"label": ["walk"], "start_ms": ["4,000"], "end_ms": ["6,000"]},
+    ],
+)
+def test_ambiguous_tables_are_refused(columns: dict, video: Path) -> None:
+    with pytest.raises(UserError, match=r"rat\.csv"):
+        scan_dataset(save(Export(pd.DataFrame(columns)), video.parent, {}))
