@@ -2,7 +2,7 @@
 
 A Hypothesis state machine changes a project on disk, and keeps its own description of what the project should contain.
 Fresh runs are built from that description, so they share neither a cache nor stored options with the run under test.
-The videos are tiny and a color encoder replaces the built-in ones, but everything else is real.
+The videos are tiny and a color encoder replaces the expensive built-in ones. The plots of the report are skipped.
 """
 
 import json
@@ -38,6 +38,7 @@ from flowdistill import FitResult, RunFeatures, UserError, fit, load_model
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts import atomic, fingerprint, rows
 from pipeline_lib.artifacts.provenance import read_metadata
+from pipeline_lib.config.fit import encoder_names
 from pipeline_lib.data.video import probe_pool
 from pipeline_lib.data.video.regions import parse_regions
 from pipeline_lib.fit import api, embed, history, sources, timelines, train
@@ -102,7 +103,8 @@ def video_bytes(kind: str, seed: int) -> bytes:
 
 @pytest.fixture(autouse=True)
 def cheap_fit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(train, "encoder_names", lambda plugin_encoders, *_: plugin_encoders)
+    expensive = {"motion", "activity"}
+    monkeypatch.setattr(train, "encoder_names", lambda *arguments: sorted(set(encoder_names(*arguments)) - expensive))
     monkeypatch.setattr(timelines, "timelines_report", lambda *_, **__: "")
     # Even these short recordings then have several blocks from which to resume.
     monkeypatch.setattr(rows, "BLOCK_ROWS", 8)
@@ -231,7 +233,9 @@ class Project(RuleBasedStateMachine):
         if result.needs:
             return
 
-        np.testing.assert_array_equal(RunFeatures(self.run)["tint.mean"], RunFeatures(fresh.run)["tint.mean"])
+        features, fresh_features = RunFeatures(self.run), RunFeatures(fresh.run)
+        for name in fresh_features.names:
+            np.testing.assert_array_equal(features[name], fresh_features[name])
         current = self.run / "model.safetensors"
         np.testing.assert_equal(load_file(current), load_file(fresh.weights))
         assert read_metadata(current)["config"] == read_metadata(fresh.weights)["config"]
@@ -364,7 +368,9 @@ class Project(RuleBasedStateMachine):
             session.save([{"video": video.handle, "label": label, **edit}])
         assert session.state()["is_stale"]
 
-    @rule(step=st.sampled_from(["features", "training", "saving", "publishing"]), count=st.integers(0, 12))
+    @rule(
+        step=st.sampled_from(["features", "training", "saving", "publishing"]), count=st.sampled_from([0, 1, 4, 26, 30])
+    )
     def interrupt(self, step: str, count: int = 0) -> None:
         owner, name = {
             "features": (rows.RowWriter, "append"),
@@ -459,7 +465,7 @@ def test_each_region_and_each_box_has_its_own_features(project: Project) -> None
 
     project.start("recordings")
     project.change_region(RIGHT)
-    project.interrupt("features", 10)
+    project.interrupt("features", 30)
     project.check()
     assert red_range(RunFeatures(project.run)["tint.mean"]) < 20
 
@@ -501,7 +507,8 @@ def test_the_features_command_gives_the_windows_that_the_model_was_trained_on(pr
 
     written = np.load(project.root / f"out/{video.stem}.npy")
     # Rows last 1/3 s and steps 1/2 s, so the first and the last row of each second lie within its two steps.
-    np.testing.assert_array_equal(np.delete(written, np.s_[1::3], axis=0), stored["tint.mean"][:12])
+    expected = np.hstack([stored[feature.name] for feature in project.result.model.config.features])
+    np.testing.assert_array_equal(np.delete(written, np.s_[1::3], axis=0), expected[:12])
 
 
 @pytest.mark.slow
