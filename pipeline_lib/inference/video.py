@@ -299,6 +299,10 @@ def _open_pipe(source: Any) -> Iterator[_Connection]:
         raise StreamError(f"the stream broke off: {pipe.error}.")
 
 
+def _list_cameras(input_format: str) -> list[str]:
+    return [device.name for device in av.enumerate_input_devices(input_format) if "video" in device.media_types]
+
+
 def _open_camera(address: str) -> _Connection:
     """Connect to a camera or a network stream."""
     name = without_secrets(address)
@@ -313,7 +317,7 @@ def _open_camera(address: str) -> _Connection:
 
     try:
         if device:
-            address, container_format, options = find_webcam(int(device[1]))
+            address, container_format, options = find_webcam(int(device[1]), _list_cameras)
         container = av.open(address, "r", container_format, options=options, timeout=_CAMERA_TIMEOUT_SECONDS)
         # A longer pause would have ended the connection, so a larger jump is a reset of the camera's clock.
         return _Connection(container, max_jump=2 * _CAMERA_TIMEOUT_SECONDS)

@@ -60,7 +60,7 @@ from pipeline_lib.review.edit_log import EditLog, file_version
 from pipeline_lib.review.recordings import Recordings
 from pipeline_lib.review.videos import ReviewVideo
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.platforms import stop_process_tree
+from pipeline_lib.utils.process_tree import stop_process_tree
 from pipeline_lib.utils.storage import as_path
 
 # A spreadsheet runs a cell that begins with one of these as a formula.

@@ -1,7 +1,7 @@
 """Hide the differences between Linux, macOS and Windows.
 
 All other modules call these functions instead of testing ``sys.platform`` or importing ``fcntl``, ``resource`` or
-``msvcrt``. Importing this module needs only the standard library, because workflow jobs run in minimal environments.
+``msvcrt``. This module uses only the standard library, because workflow jobs run in minimal environments.
 """
 
 import ctypes
@@ -15,11 +15,10 @@ import select
 import shlex
 import signal
 import stat
-import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -293,30 +292,6 @@ class PipeReader:
         return total
 
 
-def stop_process_tree(process: "subprocess.Popen[Any]", grace_seconds: float = 10.0) -> None:
-    """Stop a child process and all of its descendants, and wait until the child has exited.
-
-    On POSIX the child receives SIGTERM and has ``grace_seconds`` to clean up. Windows has no such signal, so the child
-    is killed at once. That loses no finished work, because results are written atomically and locks end with a process.
-    """
-    import psutil
-
-    if process.poll() is not None:
-        return
-    descendants = []
-    with suppress(psutil.NoSuchProcess):
-        descendants = psutil.Process(process.pid).children(recursive=True)
-
-    process.terminate()
-    with suppress(subprocess.TimeoutExpired):
-        process.wait(grace_seconds)
-    process.kill()
-    for descendant in descendants:
-        with suppress(psutil.Error):
-            descendant.kill()
-    process.wait()
-
-
 def was_killed(exit_status: int) -> bool:
     """Return whether a child was ended by SIGKILL, as by the out-of-memory killer. Windows does not report this."""
     return sys.platform != "win32" and exit_status == -signal.SIGKILL
@@ -378,11 +353,7 @@ def address_space_bytes() -> int:
 
 
 def peak_memory_bytes() -> int:
-    """Return the peak resident memory of this process."""
-    if sys.platform == "win32":
-        import psutil
-
-        return int(psutil.Process().memory_info().peak_wset)
+    """Return the peak resident memory of this process. Like the training jobs that log it, this needs POSIX."""
     unit_bytes = 1 if sys.platform == "darwin" else 1024
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit_bytes
 
@@ -440,17 +411,20 @@ class Webcam(NamedTuple):
     options: dict[str, str]
 
 
-def find_webcam(index: int) -> Webcam:
-    """Describe one of this machine's cameras, counting from 0."""
+def find_webcam(index: int, list_cameras: Callable[[str], list[str]]) -> Webcam:
+    """Describe one of this machine's cameras.
+
+    Args:
+        index: The camera's number, counting from 0.
+        list_cameras: Returns the names of the cameras for an FFmpeg input format. Windows opens cameras by name.
+
+    Raises:
+        FileNotFoundError: If Windows has no camera with this number.
+    """
     if sys.platform == "darwin":
         return Webcam(str(index), "avfoundation", {"framerate": "30"})
     if sys.platform == "win32":
-        import av
-
-        # DirectShow opens cameras by name. Listing them fails if there is none.
-        names = []
-        with suppress(av.FFmpegError):
-            names = [device.name for device in av.enumerate_input_devices("dshow") if "video" in device.media_types]
+        names = list_cameras("dshow")
         if index >= len(names):
             raise FileNotFoundError(errno.ENOENT, f"Windows reports {len(names)} cameras")
         return Webcam(f"video={names[index]}", "dshow", {})

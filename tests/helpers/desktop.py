@@ -15,7 +15,8 @@ from typing import Any
 import psutil
 import pytest
 
-from pipeline_lib.utils.platforms import IS_WINDOWS, stop_process_tree
+from pipeline_lib.utils.platforms import IS_WINDOWS
+from pipeline_lib.utils.process_tree import stop_process_tree
 
 only_on_windows = pytest.mark.skipif(not IS_WINDOWS, reason="runs on Windows; see `make test-windows`")
 

@@ -24,6 +24,7 @@ from pipeline_lib.data.video.probe_pool import TIMED_OUT, probe_each
 from pipeline_lib.data.video.regions import names_video
 from pipeline_lib.utils import platforms
 from pipeline_lib.utils.errors import FileInUseError, UserError
+from pipeline_lib.utils.process_tree import stop_process_tree
 
 HOLD_LOCK = """
 import os, pathlib, time
@@ -50,7 +51,7 @@ def test_a_lock_excludes_other_processes_until_its_holder_dies(tmp_path: Path) -
             pass
 
 
-@pytest.mark.parametrize("stop", [platforms.stop_process_tree, press_ctrl_c])
+@pytest.mark.parametrize("stop", [stop_process_tree, press_ctrl_c])
 def test_stopping_a_command_stops_its_descendants(tmp_path: Path, stop) -> None:
     start_child = "import subprocess, sys; subprocess.run([sys.executable, '-c', sys.argv[1]])"
     with in_terminal([sys.executable, "-c", start_child, HOLD_LOCK], tmp_path) as parent:
