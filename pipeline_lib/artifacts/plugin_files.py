@@ -22,6 +22,7 @@ from typing import Any
 from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.utils.caches import PACKAGE, SNAPSHOT
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.platforms import change_time_ns
 
 EXCLUDE_FROM_FINGERPRINT = True
 
@@ -143,7 +144,7 @@ def data_digest(path: Path) -> str:
     # Two quick edits of a small file can get the same time stamp.
     if status.st_size < 2**20:
         return file_digest(path)
-    return _cached_digest(path, (status.st_size, status.st_mtime_ns, status.st_ctime_ns))
+    return _cached_digest(path, (status.st_size, status.st_mtime_ns, change_time_ns(path, status)))
 
 
 @lru_cache(maxsize=256)

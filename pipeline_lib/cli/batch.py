@@ -32,7 +32,7 @@ from pipeline_lib.orchestration.batch import WRITERS, Batch, RankedClass, Result
 from pipeline_lib.orchestration.stream_log import append_results
 from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError, first_few
-from pipeline_lib.utils.platforms import IS_WINDOWS, require_posix
+from pipeline_lib.utils.platforms import IS_WINDOWS, forward_slashes, require_posix
 from pipeline_lib.utils.storage import as_path, is_remote
 from pipeline_lib.utils.text import text_table
 
@@ -79,7 +79,7 @@ def expand_videos(patterns: Iterable[str]) -> dict[str, str]:
                 raise UserError(f"{pattern}: object storage has no globs. Give a folder, or a .txt file of URLs.")
             matches = sorted(name for name in glob.glob(pattern, recursive=True) if not Path(name).is_dir())  # noqa: PTH207
 
-        videos |= dict.fromkeys(matches, "") if matches else {pattern: problem}
+        videos |= dict.fromkeys(map(forward_slashes, matches), "") if matches else {pattern: problem}
     return videos
 
 

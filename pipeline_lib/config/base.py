@@ -28,11 +28,11 @@ def _local_path(value: str) -> str:
     if re.match(r"[A-Za-z][\w+.-]*://", value):
         without_secrets = re.sub(r"(?<=://).*@|\?.*", "", value)
         raise ValueError(f"{without_secrets!r} is a URL; only videos and annotations may be one, in s3:// or gs://")
-    return os.path.expanduser(value)  # noqa: PTH111 (Path would normalize the rest of the text)
+    return forward_slashes(os.path.expanduser(value))  # noqa: PTH111 (Path would normalize the rest of the text)
 
 
 PathText = Annotated[str, AfterValidator(_local_path)]
-"""A path in which ``~`` expands to the home directory."""
+"""A path in which ``~`` expands to the home directory. Its separator becomes ``/`` on Windows too."""
 
 
 def _source_path(value: str) -> str:

@@ -3,7 +3,6 @@
 import csv
 import html
 import json
-import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -41,7 +40,13 @@ def clock(seconds: float) -> str:
 
 def _link(video: str, folder: Path) -> str:
     """Return the path by which a file in ``folder`` finds a video."""
-    return video if Path(video).is_absolute() or "://" in video else os.path.relpath(video, folder)
+    return video if Path(video).is_absolute() or "://" in video else relative_path(video, folder)
+
+
+def _url(video: str, folder: Path) -> str:
+    """Return the URL by which a page in ``folder`` plays a video, which may be on a different drive."""
+    path = Path(relative_path(video, folder))
+    return path.as_uri() if path.is_absolute() else quote(path.as_posix())
 
 
 def _observation(timeline: Timeline) -> Observation:
@@ -221,7 +226,7 @@ def write_page(file: TextIO, timelines: Sequence[Timeline], folder: Path) -> Non
     entries = []
     for timeline in timelines:
         observation = _observation(timeline)
-        links = [quote(relative_path(video, folder)) for video in observation.files]
+        links = [_url(video, folder) for video in observation.files]
         entries.append((timeline, links, observation.offsets))
     file.write(load_template(__package__, DATA_FILES).render(timelines=entries, clock=clock, colors=PALETTE))
 

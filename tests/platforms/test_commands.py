@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -10,6 +11,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from urllib.parse import urljoin
 from urllib.request import ProxyHandler, Request, build_opener
 
 import cv2
@@ -170,14 +172,19 @@ def test_recordings_on_two_drives_with_a_backbone(project: Path, other_drive: Pa
         write_recording(video, seed)
     rows = [(str(video), LABELS[label], start, end) for video in videos for label, start, end in EVENTS]
     pd.DataFrame(rows, columns=["path", "label", "start", "end"]).to_csv("events.csv", index=False)
+    sheet = {"file": [*videos, other_drive / "new.mp4"], "subject": ["m1", "m2", "m3", "m4"]}
+    pd.DataFrame(sheet).to_csv("sheet.csv", index=False)
     backbone = tiny_backbone("xclip", project / "my backbone")
-    run("fit", "events.csv", "-o", "study", "--backbone", backbone, "--region", "all=0,0,96,72", "--cores", "1")
+    run("fit", "events.csv", "-o", "study", "--backbone", backbone, "--region", "all=0,0,96,72", "--sheet", "sheet.csv")
 
     outputs = [f"--output=out/found.{suffix}" for suffix in ("csv", "boris", "vtt", "html", "mp4")]
     run("predict", "study", other_drive / "*.mp4", "--timeline", *outputs, "--summary", "out/summary.csv")
     events = pd.read_csv("out/found.csv").query("label != 'background'")
     assert list(events["label"]) == [LABELS[label] for label, _, _ in EVENTS]
     np.testing.assert_allclose(events[["start", "end"]], [times for _, *times in EVENTS], atol=0.8)
+    assert set(events["subject"]) == {"m4"}
+    link = re.search(r"""[^"';]*new\.mp4""", Path("out/found.html").read_text("utf-8").partition("<video")[2])[0]
+    assert urljoin((project / "out/found.html").as_uri(), link) == (other_drive / "new.mp4").as_uri()
 
     run("review", "study", "--results", "-o", "out/results.csv")
     for table in ("out/summary.csv", "out/results.csv"):

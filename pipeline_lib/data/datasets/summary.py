@@ -114,7 +114,7 @@ def label_warnings(scan: DatasetScan, source: Path) -> list[str]:
         notes.warn("These count as different groups: {}. If they are the same, use one spelling.", names)
 
     for path in label_files(source) if source.is_dir() else ():
-        if str(path) not in (*scan.dataset.annotations.values(), scan.dataset.sheet):
+        if path.as_posix() not in (*scan.dataset.annotations.values(), scan.dataset.sheet):
             notes.warn(
                 "Some files are not read: {}. If one holds your labels, give it in place of the folder, or name its "
                 "columns of classes with --classes.",
