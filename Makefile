@@ -94,10 +94,12 @@ check: lint ## lint, and the documents' code blocks
 pytest: $(STAMP) ## the fast tests, in PROCESSES processes (3)
 	@$(PYTEST) -m "not slow and not soak"
 
-# Side by side, because mypy alone would leave a core idle.
+# Lint runs beside the tests, because mypy alone would leave a core idle. Libraries and killed processes leave temporary
+# files behind, so the run gets a temporary folder of its own.
 .PHONY: test
 test: ## lint and the fast tests, as CI runs them; at most 12 minutes on 2 cores
-	@$(MAKE) --no-print-directory --jobs 2 lint pytest
+	@export TMPDIR="$$(mktemp -d)"; trap 'chmod -R u+rwX "$$TMPDIR"; rm -rf "$$TMPDIR"' EXIT; \
+		$(MAKE) --no-print-directory --jobs 2 lint pytest
 
 .PHONY: test-all
 test-all: lint ## lint and all tests but the soak tests; for the SLURM tests, run tests/slurm/start.sh first
