@@ -171,8 +171,9 @@ def _table_problems(config: Config) -> Problems:
             entry = config.experiments.get(cell.experiment or "")
             if entry:
                 yield from unknown_name(f"{key}.rows", f"protocol of {cell.experiment}", cell.protocol, entry.protocols)
+        experiments = table.experiments
         for experiment in chain.from_iterable(table.compare):
-            yield from unknown_name(f"{key}.compare", "experiment", experiment, table.experiments)
+            yield from unknown_name(f"{key}.compare", "experiment", experiment, experiments)
 
 
 def _target_problems(config: Config) -> Problems:

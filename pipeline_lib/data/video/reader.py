@@ -279,7 +279,7 @@ def _tone_map(frame: av.VideoFrame) -> av.VideoFrame:
 
     The frames stage does the same with FFmpeg's ``zscale`` and ``tonemap`` filters, but PyAV lacks ``zscale``.
     """
-    light = _linear_light(frame.color_trc).take(frame.to_ndarray())
+    light: np.ndarray = _linear_light(frame.color_trc).take(np.asarray(frame.to_ndarray(), np.uint16))
     light = cv2.transform(light, _TO_BT709.get(frame.color_primaries, _TO_BT709[_BT2020]))
     if frame.color_trc == _HLG:
         luminance = np.maximum(cv2.transform(light, _BT709_LUMINANCE), 0)
