@@ -69,7 +69,9 @@ def combine_errors():
     try:
         yield
     except UserError as error:
-        sys.exit(f"error: {error}")
+        # Once jobs are running, Snakemake discards the message of a `SystemExit`.
+        log_message(f"error: {error}")
+        sys.exit(1)
 
 
 def check_folder_name(role, folder):

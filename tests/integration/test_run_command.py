@@ -149,3 +149,12 @@ def test_the_wheel_runs_the_workflow_outside_the_clone(finished: Project, reposi
     assert Path(script).read_text() == installed.read_text()
     assert "d3d_demo" in flowdistill("results", "demo", "--configfile", "small.yaml")
     assert "slurm" in flowdistill("run", "demo", "--configfile", "small.yaml", "--profile", "slurm", "--dry-run")
+
+
+@pytest.mark.slow
+def test_a_missing_subset_stops_the_run_after_the_manifest(sources: Project, tmp_path: Path) -> None:
+    project = sources.copy(tmp_path / "project")
+    project.edit("small.yaml", "    videos: [data]\n", "    videos: [data]\n    filter: {total: {validation: 0}}\n")
+    outcome = run(project, "baseline_demo")
+    assert outcome.returncode and re.search("error: .*validation", outcome.stdout), outcome.stdout
+    assert not (project.output / "frames").exists()
