@@ -13,9 +13,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
-from pipeline_lib.utils.caches import user_name
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.platforms import try_lock, user_id
+from pipeline_lib.utils.platforms import try_lock, user_id, user_name
 from pipeline_lib.utils.safe_load import parse_json
 
 EXCLUDE_FROM_FINGERPRINT = True

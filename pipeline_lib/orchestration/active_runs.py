@@ -27,8 +27,8 @@ from pipeline_lib.artifacts.layout import WEIGHTS, Layout
 from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
 from pipeline_lib.orchestration.reruns import Reruns, describe_changes, new_run_id
 from pipeline_lib.orchestration.slurm import JOB_NAME_FILE, queued_jobs
-from pipeline_lib.utils.caches import user_name
 from pipeline_lib.utils.errors import UserError, first_few
+from pipeline_lib.utils.platforms import user_name
 
 # Processes on other machines cannot be inspected, so each run rewrites its record regularly.
 _HEARTBEAT_SECONDS = 15
@@ -52,7 +52,7 @@ class RunRecord:
     settings: dict[str, dict[str, Any]]
     writes: list[str]
     overwrites: list[str]
-    user: str = field(default_factory=user_name)
+    user: str | None = field(default_factory=user_name)
     host: str = field(default_factory=socket.gethostname)
     pid: int = field(default_factory=os.getpid)
     started: float = field(default_factory=lambda: psutil.Process().create_time())
@@ -185,7 +185,7 @@ def registered_command(layout: Layout, reads: Iterable[Path], output: Path) -> I
 
 def paths_in_use(layout: Layout, paths: Iterable[Path]) -> dict[Path, str]:
     """Find the result folders and stored versions among ``paths`` that are in use, and describe their users."""
-    users = {}
+    users: dict[Path, str] = {}
     for run in active_runs(layout):
         users |= dict.fromkeys(((layout.root / name).parent for name in run.record.uses), run.describe())
 

@@ -175,7 +175,7 @@ def _record_reads() -> dict[Path, set[str]]:
         if event != "open" or isinstance(arguments[0], int) or arguments[2] & (os.O_WRONLY | os.O_RDWR):
             return
         path = Path(os.fsdecode(arguments[0])).absolute()
-        if path.suffix not in (".py", ".pyc") and not any(map(path.is_relative_to, (sys.prefix, PACKAGE))):
+        if path.suffix not in (".py", ".pyc") and not any(map(path.is_relative_to, (Path(sys.prefix), PACKAGE))):
             stack = traceback.walk_stack(sys._getframe())
             callers.setdefault(path, set()).update(frame.f_code.co_filename for frame, _ in stack)
 

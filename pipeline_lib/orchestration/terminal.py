@@ -300,6 +300,7 @@ def _watch(process: subprocess.Popen[str], display: JobDisplay, signals: list[in
 
     def relay() -> None:
         for line in process.stdout or ():
+            display.num_failed += line.startswith("error: ")
             display.print(line.rstrip("\n"))
 
     reader = threading.Thread(target=relay, daemon=True)

@@ -87,7 +87,11 @@ def test_a_target_runs_on_a_few_videos(kind: str, media: Path, output: Path) -> 
     config = partial_config(KINDS[kind], media, output)
     if "baseline_k400" in KINDS[kind]:
         config["experiments"]["baseline_k400"]["features"] = ["Mixed_5c"]
+        config["experiments"]["d3d_k400"]["seeds"] = [0, 1]
     run_to_the_report(config)
+    # A footnote says that the two students share their teacher.
+    page = (output / "report" / f"{'+'.join(KINDS[kind])}.html").read_text(encoding="utf-8")
+    assert ("experiments.teacher_k400.seeds" in page) == ("d3d_k400" in KINDS[kind])
 
 
 def test_a_published_model_is_evaluated_and_distilled_on_three_of_its_classes(media: Path, output: Path) -> None:

@@ -99,6 +99,14 @@ def test_a_hub_student_is_told_which_clips_to_sample(tmp_path: Path) -> None:
     check("student", experiments={"student": student | yaml.safe_load(remedy)})
 
 
+@pytest.mark.slow
+def test_unusable_raft_weights_are_refused_before_frames_are_extracted() -> None:
+    Path("raft.pth").write_text("not a checkpoint")
+    motions = {"mine": {"method": "raft", "parameters": {"model": "small", "weights": "raft.pth"}}}
+    with pytest.raises(UserError, match=r"motions\.mine: raft\.pth"):
+        check("teacher_demo", motions=motions, experiments={"teacher_demo": {"motion": "mine"}})
+
+
 PLUGIN = """
 from pathlib import Path
 from flowdistill import register_objective
