@@ -51,7 +51,7 @@ def test_a_project_of_clips_moves_to_windows_and_back(tmp_path: Path) -> None:
     assert linux_features.items() < features.items() and len(features) / len(linux_features) == 10 / 8
 
     project = project.rename(tmp_path / "on Linux again")
-    assert not Session(project / "run").unapplied()
+    assert not Session(project / "run").warnings()
     linux = flowdistill.fit(project / "run", force=True, cores=1).predictions
     assert feature_files(project / "run") == features
     pd.testing.assert_frame_equal(linux, windows, atol=1e-3)
@@ -103,7 +103,7 @@ def test_windows_finds_the_same_bouts_as_linux(media: Path, tmp_path: Path, monk
     flowdistill.fit("events.csv", "run", dry_run=True)
     shutil.copy(windows / "run/edits.csv", "run")
     flowdistill.fit("run")
-    assert not Session(linux / "run").unapplied()
+    assert not Session(linux / "run").warnings()
     assert main(predict.split()) == 0
 
     bouts = pd.read_csv(linux / "bouts.csv")
