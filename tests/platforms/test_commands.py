@@ -149,9 +149,9 @@ def test_no_label_is_lost_while_the_edits_are_open_in_excel(project: Path) -> No
     with open_in_excel(project / "run/edits.csv"):
         refused = client.post("/token/edits", json=edits[1:2])
         assert refused.status_code == 423 and "edits.csv" in refused.text
-        assert len(Session(project / "run").edits) == 1
+        assert [edit.action for edit in Session(project / "run").edits] == ["define", "label"]
     assert client.post("/token/edits", json=edits[1:2]).status_code == 200
-    assert [edit.label for edit in Session(project / "run").edits] == ["跳ぶ", "跳ぶ"]
+    assert [edit.label for edit in Session(project / "run").edits] == ["跳ぶ"] * 3
 
 
 def test_clips_with_a_backbone_are_exported(project: Path) -> None:
