@@ -1,5 +1,6 @@
 """The results of a study, as the review page, the command line, the report and the Python API present them."""
 
+from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Self
@@ -283,9 +284,10 @@ class StudyResults:
 
 
 def _coded_source(bout: Span, track: Track) -> str:
-    """Return whether a coded bout is an accepted suggestion, at least in part, or was coded by hand."""
-    overlaps = any(span.start < bout.end and bout.start < span.end for span in track.accepted)
-    return "accepted" if overlaps or bout in track.accepted else "hand"
+    """Return whether a coded bout is an accepted suggestion or was coded by hand."""
+    middle = (bout.start + bout.end) / 2
+    index = bisect_right(track.accepted, middle, key=lambda span: span.start) - 1
+    return "accepted" if index >= 0 and middle <= track.accepted[index].end else "hand"
 
 
 def combine_results(
