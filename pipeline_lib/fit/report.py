@@ -153,11 +153,16 @@ def describe_model(results: FitEvaluation) -> str:
     else:
         protocol += ", with each subject or group of recordings confined to one fold"
 
+    method = "ridge regression on frozen video features, decoded by a hidden Markov model"
+    for label, share in results.threshold_shares.items():
+        if share:
+            method += f"; for {label}, a threshold on the number of changed pixels had a weight of {share:.0%}"
+
     low, high = results.interval
     return (
-        "The model (ridge regression on frozen video features, decoded by a hidden Markov model) was trained on the "
-        f"coded time of {counted(results.num_train, 'observation')}. {protocol}, its segmental F1 score at an overlap "
-        f"of 0.5 was {results.score:.2f} (95% CI {low:.2f} to {high:.2f})."
+        f"The model ({method}) was trained on the coded time of {counted(results.num_train, 'observation')}. "
+        f"{protocol}, its segmental F1 score at an overlap of 0.5 was {results.score:.2f} "
+        f"(95% CI {low:.2f} to {high:.2f})."
     )
 
 

@@ -194,6 +194,9 @@ def _agreement_plot(study: StudyResults) -> Markup:
     limits = study.validation().set_index(["label", "measure"])[["loa_low", "loa_high"]].to_dict("index")
     for (measure, column), (top, bottom) in zip(MEASURES.items(), figure.subplots(2, len(MEASURES)).T, strict=True):
         for index, (label, rows) in enumerate(table.groupby("label", sort=False)):
+            if measure == "latency":
+                # Two censored latencies are equal by definition.
+                rows = rows[rows["bouts"] + rows["other_bouts"] > 0]
             coded = rows[column]
             predicted = rows[f"other_{column}"]
             style = series_style(index) | {"color": study.color(str(label)), "s": 14, "alpha": 0.7}

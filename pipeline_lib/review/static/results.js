@@ -55,7 +55,7 @@ const classColumn = {
 
 /** @type {(tag: "small" | "b", verdict: string, text?: string) => HTMLElement} */
 function verdictElement(tag, verdict, text = verdict) {
-  const node = element(tag, "", text);
+  const node = element(tag, "", text.replace("not validated", "not\u00a0validated"));
   node.dataset.verdict = verdict;
   return node;
 }
