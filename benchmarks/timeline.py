@@ -4,8 +4,8 @@
     python benchmarks/timeline.py --media FOLDER --output RUNS thermal_ceiling ceiling_falls --backbone none xclip
     python benchmarks/timeline.py --output RUNS --tcn --groups EGH,DFI jigsaws.csv
 
-A CSV holds the events of real, wholly annotated recordings, with their source as `group`. `thermal_ceiling`,
-`ceiling_falls` and `blinks` name such files in FOLDER. For the other sets, the clips of each fold of accuracy.py are
+A CSV holds the events of real recordings, with their source as `group`. `thermal_ceiling`, `ceiling_falls`,
+`blinks` and `mouse_freezing` name such files in FOLDER. For the other sets, the clips of accuracy.py's folds are
 joined in random order, so they have cuts, which real recordings lack. In `sparse`, one behavior of the rodents is the
 only event, and the rest is background.
 
@@ -30,7 +30,7 @@ from tcn import predict_held_out
 
 from pipeline_lib.artifacts.layout import FUSION_PREDICTIONS, RunLayout
 from pipeline_lib.config.fit_options import path_resolver
-from pipeline_lib.data.labels.events import BACKGROUND, Event, active
+from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, Event, Span, active, merge_spans, subtract_spans
 from pipeline_lib.data.video.recording import VideoReader
 from pipeline_lib.fit.evaluation import read_results
 from pipeline_lib.fit.history import current_model
@@ -41,6 +41,7 @@ RECORDINGS = {
     "thermal_ceiling": "thermal_ceiling/events.csv",
     "ceiling_falls": "ceiling_falls/events_sparse.csv",
     "blinks": "blinks/events.csv",
+    "mouse_freezing": "mouse_freezing/events_both.csv",
 }
 MAX_FOLDS = 5
 FPS = 25
@@ -99,15 +100,20 @@ def join_dataset(media: Path, dataset: str, folder: Path) -> Path:
 
 
 def read_labels(table: pd.DataFrame) -> dict[str, Timeline]:
-    """Return the labels of each video, with one row per frame."""
-    classes = (BACKGROUND, *sorted(set(table["label"].dropna()) - {BACKGROUND}))
+    """Return the labels of each video, with one row per frame. Time that is not annotated is `missing`."""
+    classes = (BACKGROUND, *sorted(set(table["label"].dropna()) - {BACKGROUND, ANNOTATED}))
     labels = {}
     for path, rows in table.groupby("path"):
         video = VideoReader(Path(path), num_threads=1)
         times = video.start + (np.arange(round(video.duration * video.fps)) + 0.5) / video.fps
         events = [Event(row.label, row.start, row.end) for row in rows.dropna(subset="label").itertuples()]
-        targets = active(events, classes, times)
-        labels[path] = Timeline(path, classes, targets, np.zeros(len(times), bool), video.fps, video.start)
+        targets = active([event for event in events if event.label != ANNOTATED], classes, times)
+        timeline = Timeline(path, classes, targets, np.zeros(len(times), bool), video.fps, video.start)
+
+        if annotated := [Span(event.start, event.end) for event in events if event.label == ANNOTATED]:
+            unknown = subtract_spans([Span(0, timeline.seconds)], merge_spans(annotated))
+            timeline = replace(timeline, missing=tuple(unknown))
+        labels[path] = timeline
     return labels
 
 
@@ -119,8 +125,9 @@ def score(timelines: list[Timeline], labels: dict[str, Timeline], videos: set[st
         path = str(Path(timeline.video).resolve())
         if path in videos:
             expected = labels[path]
-            predicted.append(timeline.resample(expected.fps, expected.seconds - expected.start).active)
-            truth.append(expected.active)
+            frames = timeline.resample(expected.fps, expected.seconds - expected.start)
+            predicted.append(frames.active[~expected.is_missing])
+            truth.append(expected.active[~expected.is_missing])
     return {name: round(100 * value, 1) for name, value in segmentation_metrics(predicted, truth).items()}
 
 
@@ -136,8 +143,9 @@ def accuracy(listing: Path, folder: Path, backbone: str, arguments: argparse.Nam
     labels = read_labels(table)
 
     run = run_folder(folder, backbone)
-    options = ["--folds", str(min(table["group"].nunique(), MAX_FOLDS))]
-    options += ["--backbone", backbone]
+    options = ["--backbone", backbone]
+    if table["group"].nunique() > 1:
+        options += ["--folds", str(min(table["group"].nunique(), MAX_FOLDS))]
     cost = timed([*FLOWDISTILL, "fit", listing, "-o", run, *options])
     feature_bytes = sum(path.stat().st_size for path in RunLayout(run).root.rglob("*.npz"))
 
