@@ -5,7 +5,6 @@ from typing import Generic, NamedTuple, TypeVar
 
 import numpy as np
 from scipy.optimize import minimize
-from sklearn.metrics import precision_recall_curve
 
 from pipeline_lib.fit.targets import one_hot
 
@@ -134,6 +133,8 @@ def choose_thresholds(probabilities: np.ndarray, labels: np.ndarray) -> tuple[fl
         probabilities: Held-out probabilities (N, num_classes).
         labels: bool (N, num_classes). A class that is never present gets 0.5.
     """
+    from sklearn.metrics import precision_recall_curve
+
     thresholds = []
     for scores, column in zip(probabilities.T, labels.T, strict=True):
         if not column.any():

@@ -5,7 +5,6 @@ from typing import NamedTuple, Protocol
 
 import numpy as np
 import torch
-from sklearn.model_selection import GroupKFold
 
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.config.fit import FeatureSpec
@@ -37,13 +36,17 @@ class HeadKey(NamedTuple):
 
 
 def group_folds(groups: np.ndarray, max_folds: int) -> np.ndarray:
-    """Assign each sample to a fold (N,) with ``GroupKFold``. If there is only one group, all are in fold 0."""
-    folds = np.zeros(len(groups), int)
-    num_folds = min(max_folds, len(np.unique(groups)))
-    if num_folds > 1:
-        for fold, (_, held_out) in enumerate(GroupKFold(num_folds).split(groups, groups=groups)):
-            folds[held_out] = fold
-    return folds
+    """Assign each sample to a fold (N,), adding the groups to the smallest fold in order of decreasing size.
+
+    This gives the folds of ``GroupKFold``, but accepts fewer groups than folds and avoids importing scikit-learn.
+    """
+    _, indices, sizes = np.unique(groups, return_inverse=True, return_counts=True)
+    folds = np.zeros(len(sizes), int)
+    fold_sizes = np.zeros(max_folds, int)
+    for group in np.argsort(sizes, kind="stable")[::-1]:
+        folds[group] = fold_sizes.argmin()
+        fold_sizes[folds[group]] += sizes[group]
+    return np.asarray(folds[indices])
 
 
 class SplitModel:

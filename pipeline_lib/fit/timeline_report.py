@@ -68,6 +68,10 @@ class Comparison:
         """The predicted and the true classes, each as bool (T, C) and false where they are not scored."""
         return self.predicted.active & self.is_scored, self.truth.active & self.is_scored
 
+    @cached_property
+    def _segments(self) -> list[np.ndarray]:
+        return [segments(labels) for labels in self.labels]
+
     def at_threshold(self, threshold: float) -> "Comparison":
         """Return the comparison for another threshold of the prediction."""
         return replace(self, predicted=replace(self.predicted, threshold=threshold))
@@ -76,7 +80,7 @@ class Comparison:
         """Match the events of the classes in ``columns`` at an IoU of ``overlap``, or within the tolerance."""
         matches = []
         for column, name in list(enumerate(self.truth.event_classes))[columns]:
-            predicted, truth = (segments(labels[:, [column]]) for labels in self.labels)
+            predicted, truth = (rows[rows[:, 2] == column] for rows in self._segments)
             if name in self.point_classes:
                 tolerance = POINT_TOLERANCE_SECONDS * self.truth.fps
                 matches.append(match_points(predicted[:, :2].mean(axis=1), truth[:, :2].mean(axis=1), tolerance))
@@ -190,7 +194,9 @@ def _agreement_plot(study: StudyResults) -> Markup:
     if table.empty:
         return Markup()
 
-    figure = Figure(figsize=(10, 5.4))
+    # Fixed margins render much faster than a constrained layout, and this plot is drawn at every refit.
+    figure = Figure(figsize=(10, 5.4), layout="none")
+    figure.subplots_adjust(left=0.07, right=1, bottom=0.09, top=0.95, wspace=0.3, hspace=0.3)
     limits = study.validation().set_index(["label", "measure"])[["loa_low", "loa_high"]].to_dict("index")
     for (measure, column), (top, bottom) in zip(MEASURES.items(), figure.subplots(2, len(MEASURES)).T, strict=True):
         for index, (label, rows) in enumerate(table.groupby("label", sort=False)):

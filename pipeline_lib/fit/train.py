@@ -20,11 +20,9 @@ from pipeline_lib.config.registry import PLUGINS
 from pipeline_lib.encoders.backbones import backbone_plugins, fetch_backbone, is_experiment, pin_backbone
 from pipeline_lib.encoders.base import encoder_record, limited_threads
 from pipeline_lib.fit.assemble import Fitted
-from pipeline_lib.fit.clips import fit_clips
 from pipeline_lib.fit.history import add_model, saved_models
 from pipeline_lib.fit.report import evaluations
 from pipeline_lib.fit.run import RunState
-from pipeline_lib.fit.timelines import fit_timelines
 from pipeline_lib.inference.encoder_plugins import load_encoder_plugins
 from pipeline_lib.models.io import save_weights
 from pipeline_lib.utils.errors import TooFewLabels, UserError, nearest
@@ -153,9 +151,15 @@ def train(spec: FitSpec, reuse: bool = True) -> Path:
         labeled = f"only one class ({classes[0]})" if classes else "no labels"
         raise TooFewLabels(f"The clips have {labeled}. Label a few clips from each of at least two classes.")
 
+    # Only clips need scikit-learn, which takes over a second to import.
+    if spec.window:
+        from pipeline_lib.fit.timelines import fit_timelines as fit_model
+    else:
+        from pipeline_lib.fit.clips import fit_clips as fit_model
+
     logger.info("Training and cross-validating the model")
     # The number of threads affects rounding, and the model should not depend on --cores.
     with limited_threads(1):
-        fitted = fit_timelines(spec) if spec.window else fit_clips(spec)
+        fitted = fit_model(spec)
     with tempfile.TemporaryDirectory(dir=spec.layout.root) as folder:
         return add_model(spec.run, _save(spec, fitted, Path(folder)))

@@ -83,7 +83,7 @@ def _seconds_before(spans: Iterable[Span], times: np.ndarray) -> np.ndarray:
     """Return how many seconds of ``spans`` precede each of the ``times``."""
     bounds = np.array(merge_spans(spans))
     if not len(bounds):
-        return np.zeros(len(times))
+        return np.zeros(times.shape)
     lengths = bounds[:, 1] - bounds[:, 0]
     elapsed = np.column_stack([lengths.cumsum() - lengths, lengths.cumsum()])
     return np.asarray(np.interp(times, bounds.ravel(), elapsed.ravel()))
@@ -99,7 +99,8 @@ def _measure_track(ethogram: Ethogram, track: Track, edges: np.ndarray) -> dict[
     uncoded = subtract_spans(unknown, ethogram.missing)
 
     def seconds_per_bin(spans: Iterable[Span], until: np.ndarray = bin_ends) -> np.ndarray:
-        return np.asarray(_seconds_before(spans, until) - _seconds_before(spans, bin_starts)).round(6)
+        before_start, before_end = _seconds_before(spans, np.array([bin_starts, until]))
+        return np.asarray(before_end - before_start).round(6)
 
     bouts, _ = np.histogram(onsets, edges)
     # A bin without an onset is censored: its latency is at least the length of the bin.

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import numpy as np
 import pandas as pd
-from scipy import stats
+from scipy.special import stdtrit
 
 from pipeline_lib.config.measures import ErrorVariance, HeldOutError, Measure
 from pipeline_lib.measures.bouts import measure_bouts
@@ -125,7 +125,7 @@ def _variance_components(
 
 
 def _t_quantile(degrees_of_freedom: int) -> float:
-    return float(stats.t.ppf((1 + COVERAGE) / 2, degrees_of_freedom))
+    return float(stdtrit(degrees_of_freedom, (1 + COVERAGE) / 2))
 
 
 def limits_of_agreement(error: HeldOutError, seconds: np.ndarray, predicted: np.ndarray) -> Limits:

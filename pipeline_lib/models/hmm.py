@@ -23,9 +23,14 @@ def align_votes(scores: np.ndarray) -> np.ndarray:
     return np.asarray(scores[sources, np.arange(len(OFFSETS))])
 
 
+def _sum_last_axis(values: np.ndarray) -> np.ndarray:
+    # For a short axis, a matrix product is several times faster than `sum`.
+    length = values.shape[-1]
+    return np.asarray(np.dot(values.reshape(-1, length), np.ones(length))).reshape(values.shape[:-1])
+
+
 def _normalize(values: np.ndarray) -> np.ndarray:
-    # NumPy sums a short last axis several times faster with einsum.
-    return np.asarray(values / np.einsum("...s->...", values)[..., None])
+    return np.asarray(values / _sum_last_axis(values)[..., None])
 
 
 def _forward(emissions: np.ndarray, transitions: np.ndarray, initial: np.ndarray) -> np.ndarray:
@@ -95,7 +100,7 @@ def posterior(
 
     alpha = _forward(emissions, transitions, initial)
     beta = _backward(emissions, transitions)
-    return _normalize(np.einsum("...k->...", (alpha * beta).reshape(*logits.shape, -1)))
+    return _normalize(_sum_last_axis((alpha * beta).reshape(*logits.shape, -1)))
 
 
 def decode(
@@ -116,7 +121,7 @@ def decode(
 def class_probabilities(states: np.ndarray) -> np.ndarray:
     """Map the probabilities of states (T, G, S) to those of classes (T, C)."""
     background = states[:, :, 0].prod(axis=1)
-    classes = np.einsum("tcp->tc", states[:, :, 1:].reshape(len(states), -1, PHASES))
+    classes = _sum_last_axis(states[:, :, 1:].reshape(len(states), -1, PHASES))
     return np.column_stack([background, classes]).astype(np.float32)
 
 

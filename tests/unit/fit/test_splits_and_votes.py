@@ -9,12 +9,13 @@ from scipy.special import log_softmax, softmax
 from sklearn.linear_model import Ridge
 from sklearn.metrics import f1_score
 from sklearn.metrics.pairwise import cosine_similarity, rbf_kernel
+from sklearn.model_selection import GroupKFold
 from synthetic_features import SPEC, SyntheticFeatures, labeled_videos
 
 from pipeline_lib.fit import heads
 from pipeline_lib.fit.calibration import DEFAULT_WEIGHT, Calibrator, choose_thresholds, fuse_heads
 from pipeline_lib.fit.clips import inner_folds, split_videos
-from pipeline_lib.fit.cross_validation import cross_validate, view_weights
+from pipeline_lib.fit.cross_validation import cross_validate, group_folds, view_weights
 from pipeline_lib.fit.familiarity import fit_neighbors
 from pipeline_lib.fit.targets import NO_FOLD, UNKNOWN, Split, Targets, evenly_spaced
 from pipeline_lib.utils.errors import TooFewLabels
@@ -152,6 +153,13 @@ def test_no_threshold_has_a_higher_f1_than_the_chosen_one():
     for scores, column, threshold in zip(probabilities.T[1:], labels.T[1:], thresholds[1:], strict=True):
         candidates = f1_score(np.tile(column[:, None], 21), scores[:, None] >= [threshold, *scores], average=None)
         assert candidates[0] == pytest.approx(candidates.max())
+
+
+@pytest.mark.parametrize("num_groups", [2, 3, 12])
+def test_group_folds_equal_scikit_learns(num_groups):
+    groups = np.random.default_rng(0).integers(num_groups, size=50)
+    for fold, (_, rows) in enumerate(GroupKFold(min(3, num_groups)).split(groups, groups=groups)):
+        assert (group_folds(groups, 3)[rows] == fold).all()
 
 
 def test_evenly_spaced_rows_include_both_ends_and_none_twice():
