@@ -32,7 +32,9 @@ THRESHOLD_SHARES = (1.0, 0.5, 0.0)
 MIN_THRESHOLD_KAPPA = 0.6
 """A threshold is a candidate only if its agreement with the labels is substantial (Landis and Koch 1977)."""
 MIN_UNTESTED_KAPPA = 0.8
-"""If the labels are too few for inner folds, a threshold is used only if its agreement is almost perfect."""
+"""If the labels are too few for inner folds, only an almost perfect threshold for stillness is used."""
+MIN_MOVEMENT_GAIN = 0.2
+"""A threshold for movement also fires on any other movement, so it has to raise F1@0.5 plus kappa by this much."""
 _NUM_FINALISTS = 6
 _MAX_BATCH_STEPS = 3000
 _MAX_THRESHOLD_STEPS = 50_000
@@ -223,7 +225,7 @@ def _choose_shares(steps: Steps, model: SplitModel, candidate: _Candidate, thres
         return shares
     runs = list(_decode_inner_folds(steps, model, candidate.fusion, [candidate.setting]))
     if not runs:
-        return (thresholds.kappas >= MIN_UNTESTED_KAPPA).astype(float)
+        return np.asarray(thresholds.detects_stillness & (thresholds.kappas >= MIN_UNTESTED_KAPPA), float)
 
     is_known = _join([steps.known_pairs(rows) for rows, _ in runs])
     truth = _join([_pairs(steps.pair_labels[rows]) for rows, _ in runs]) & is_known
@@ -243,6 +245,8 @@ def _choose_shares(steps: Steps, model: SplitModel, candidate: _Candidate, thres
         for share in THRESHOLD_SHARES:
             shares[column] = share
             scores[share] = score()
+        if not thresholds.detects_stillness[column]:
+            scores[0.0] += MIN_MOVEMENT_GAIN
         shares[column] = max(scores, key=scores.__getitem__)
     return shares
 

@@ -28,6 +28,11 @@ class Thresholds(NamedTuple):
     linear: Linear
     kappas: np.ndarray
 
+    @property
+    def detects_stillness(self) -> np.ndarray:
+        """Whether each class (C,) is predicted below its threshold rather than above it."""
+        return np.asarray(self.linear.weight.sum(axis=0) < 0)
+
 
 def binary_kappa(hit_rate: np.ndarray, predicted_rate: np.ndarray, true_rate: float) -> np.ndarray:
     """Compute Cohen's kappa of many binary classifiers at once.

@@ -29,27 +29,25 @@ def _sum_last_axis(values: np.ndarray) -> np.ndarray:
     return np.asarray(np.dot(values.reshape(-1, length), np.ones(length))).reshape(values.shape[:-1])
 
 
-def _normalize(values: np.ndarray) -> np.ndarray:
-    return np.asarray(values / _sum_last_axis(values)[..., None])
-
-
-def _forward(emissions: np.ndarray, transitions: np.ndarray, initial: np.ndarray) -> np.ndarray:
-    """Return alpha (T, G, B, S), the probability of each state given the observations up to its step."""
+def _forward(emissions: np.ndarray, transitions: np.ndarray, initial: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return alpha (T, G, B, S), each state's probability given the observations so far, and the scaling factors."""
     alpha = np.empty_like(emissions)
+    scales = np.empty_like(emissions[..., :1])
     prior = initial[:, None]
     for step, emission in enumerate(emissions):
-        alpha[step] = _normalize(prior * emission)
+        joint = prior * emission
+        scales[step, ..., 0] = 1 / _sum_last_axis(joint)
+        alpha[step] = joint * scales[step]
         prior = alpha[step] @ transitions
-    return alpha
+    return alpha, scales
 
 
-def _backward(emissions: np.ndarray, transitions: np.ndarray) -> np.ndarray:
-    """Return beta (T, G, B, S), the likelihood of later observations given each state, scaled against underflow."""
-    beta = np.ones_like(emissions)
+def _backward(scaled_emissions: np.ndarray, transitions: np.ndarray) -> np.ndarray:
+    """Return beta (T, G, B, S), the likelihood of later observations, scaled by the factors of the forward pass."""
+    beta = np.ones_like(scaled_emissions)
     transposed = np.ascontiguousarray(transitions.swapaxes(1, 2))
-    for step in reversed(range(len(emissions) - 1)):
-        following = emissions[step + 1] * beta[step + 1]
-        beta[step] = _normalize(following @ transposed)
+    for step in reversed(range(len(beta) - 1)):
+        beta[step] = (scaled_emissions[step + 1] * beta[step + 1]) @ transposed
     return beta
 
 
@@ -96,11 +94,13 @@ def posterior(
     shifted = np.maximum(logits - logits.max(axis=-1, keepdims=True), _MIN_LOGIT)
     num_steps, num_chains, *_, num_states = logits.shape
     emissions = np.exp(shifted, dtype=np.float64).reshape(num_steps, num_chains, -1, num_states)
-    emissions = emissions.repeat(initial.shape[1] // num_states, axis=3)
+    depth = initial.shape[1] // num_states
+    if depth > 1:
+        emissions = emissions.repeat(depth, axis=3)
 
-    alpha = _forward(emissions, transitions, initial)
-    beta = _backward(emissions, transitions)
-    return _normalize(_sum_last_axis((alpha * beta).reshape(*logits.shape, -1)))
+    alpha, scales = _forward(emissions, transitions, initial)
+    beta = _backward(emissions * scales, transitions)
+    return _sum_last_axis((alpha * beta).reshape(*logits.shape, depth))
 
 
 def decode(
