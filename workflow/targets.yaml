@@ -116,87 +116,49 @@ distill_transformers_k400:
     - [d3d_mvit_v2_s_k400, mvit_v2_s_k400]
     - [d3d_mvit_v2_s_blocks13_k400, mvit_v2_s_k400]
     - [d3d_swin3d_t_k400, swin3d_t_k400]
-claim_synthetic:
-  description: Does an RGB network learn motion from flow? Synthetic videos
-  experiments: [
-    synthetic_teacher, synthetic_baseline, synthetic_two_stream, synthetic_d3d_mixed4f, synthetic_d3d_logits,
-    synthetic_hinton, synthetic_mars, synthetic_baseline_differences
-  ]
+claim_jhmdb:
+  description: Motion distillation on JHMDB, compared with baselines of equal compute and with an RGB teacher
+  experiments:
+    - jhmdb_teacher
+    - jhmdb_baseline
+    - jhmdb_baseline_long
+    - jhmdb_d3d_logits
+    - jhmdb_d3d_features
+    - jhmdb_two_phase
+    - jhmdb_control
+    - jhmdb_quarter_teacher
+    - jhmdb_quarter_baseline
+    - jhmdb_quarter_baseline_long
+    - jhmdb_quarter_d3d_features
+    - jhmdb_quarter_two_phase
+    - jhmdb_quarter_control
   compare:
-    - [synthetic_d3d_mixed4f, synthetic_baseline]
-    - [synthetic_d3d_logits, synthetic_baseline]
-    - [synthetic_hinton, synthetic_baseline]
-    - [synthetic_mars, synthetic_baseline]
-    - [synthetic_d3d_mixed4f, synthetic_teacher]
-claim_egogestar:
-  description: Does an RGB network learn motion from flow? Gestures before a head-worn camera
-  experiments: [
-    egogestar_teacher, egogestar_baseline, egogestar_two_stream, egogestar_d3d_mixed4f, egogestar_d3d_logits,
-    egogestar_hinton, egogestar_mars, egogestar_baseline_long, egogestar_d3d_mixed4f_long
-  ]
-  compare:
-    - [egogestar_d3d_mixed4f, egogestar_baseline]
-    - [egogestar_d3d_logits, egogestar_baseline]
-    - [egogestar_hinton, egogestar_baseline]
-    - [egogestar_mars, egogestar_baseline]
-    - [egogestar_teacher, egogestar_baseline]
-    - [egogestar_two_stream, egogestar_baseline]
-    - [egogestar_baseline_long, egogestar_baseline]
-    - [egogestar_d3d_mixed4f, egogestar_baseline_long]
-    - [egogestar_d3d_mixed4f_long, egogestar_baseline_long]
-    - [egogestar_d3d_mixed4f, egogestar_teacher]
-claim_egogestar_56:
-  description: Does an RGB network with a random stem learn motion from flow? Gestures before a head-worn camera
-  experiments: [egogestar_56_teacher, egogestar_56_baseline, egogestar_56_d3d_mixed4f]
-  compare:
-    - [egogestar_56_d3d_mixed4f, egogestar_56_baseline]
+    - [jhmdb_two_phase, jhmdb_baseline_long]
+    - [jhmdb_two_phase, jhmdb_baseline]
+    - [jhmdb_two_phase, jhmdb_control]
+    - [jhmdb_d3d_features, jhmdb_baseline_long]
+    - [jhmdb_d3d_features, jhmdb_baseline]
+    - [jhmdb_d3d_features, jhmdb_control]
+    - [jhmdb_d3d_logits, jhmdb_baseline_long]
+    - [jhmdb_d3d_logits, jhmdb_baseline]
+    - [jhmdb_d3d_logits, jhmdb_control]
+    - [jhmdb_teacher, jhmdb_baseline_long]
+    - [jhmdb_baseline, jhmdb_baseline_long]
+    - [jhmdb_control, jhmdb_baseline_long]
+    - [jhmdb_quarter_two_phase, jhmdb_quarter_baseline_long]
+    - [jhmdb_quarter_two_phase, jhmdb_quarter_baseline]
+    - [jhmdb_quarter_two_phase, jhmdb_quarter_control]
+    - [jhmdb_quarter_d3d_features, jhmdb_quarter_baseline_long]
+    - [jhmdb_quarter_d3d_features, jhmdb_quarter_baseline]
+    - [jhmdb_quarter_d3d_features, jhmdb_quarter_control]
+    - [jhmdb_quarter_teacher, jhmdb_quarter_baseline_long]
+    - [jhmdb_quarter_baseline, jhmdb_quarter_baseline_long]
+    - [jhmdb_quarter_control, jhmdb_quarter_baseline_long]
+  notes:
+    - The networks are tiny and train for a few hundred steps, so the accuracies are not comparable with published results.
 claim_egogestar_modist:
-  description: Does an RGB network learn motion without labels? Gestures before a head-worn camera
-  experiments: [
-    egogestar_modist_linear, egogestar_rgb_only_linear, egogestar_random_linear, egogestar_modist_full,
-    egogestar_rgb_only_full, egogestar_random_full, egogestar_modist, egogestar_rgb_only
-  ]
+  description: Linear probes of MoDist and of RGB-only pretraining on egocentric gestures
+  experiments: [egogestar_modist_linear, egogestar_rgb_only_linear, egogestar_random_linear, egogestar_modist, egogestar_rgb_only]
   compare:
     - [egogestar_modist_linear, egogestar_rgb_only_linear]
     - [egogestar_modist_linear, egogestar_random_linear]
-    - [egogestar_modist_full, egogestar_rgb_only_full]
-    - [egogestar_modist_full, egogestar_random_full]
-claim_jhmdb:
-  description: Does an RGB network learn motion from flow? JHMDB's actions, from random weights
-  experiments: [
-    jhmdb_teacher, jhmdb_baseline, jhmdb_two_stream, jhmdb_d3d_res4, jhmdb_d3d_logits, jhmdb_hinton, jhmdb_mars,
-    jhmdb_baseline_long, jhmdb_res4_of_rgb
-  ]
-  compare:
-    - [jhmdb_d3d_res4, jhmdb_baseline]
-    - [jhmdb_d3d_logits, jhmdb_baseline]
-    - [jhmdb_hinton, jhmdb_baseline]
-    - [jhmdb_mars, jhmdb_baseline]
-    - [jhmdb_teacher, jhmdb_baseline]
-    - [jhmdb_two_stream, jhmdb_baseline]
-    - [jhmdb_baseline_long, jhmdb_baseline]
-    - [jhmdb_res4_of_rgb, jhmdb_baseline]
-    - [jhmdb_d3d_res4, jhmdb_baseline_long]
-    - [jhmdb_d3d_res4, jhmdb_res4_of_rgb]
-claim_jhmdb_modist:
-  description: Does an RGB network learn motion without labels? JHMDB's actions
-  experiments: [
-    jhmdb_modist_linear, jhmdb_rgb_only_linear, jhmdb_random_linear, jhmdb_modist_full,
-    jhmdb_rgb_only_full, jhmdb_baseline, jhmdb_modist, jhmdb_rgb_only
-  ]
-  compare:
-    - [jhmdb_modist_linear, jhmdb_rgb_only_linear]
-    - [jhmdb_modist_linear, jhmdb_random_linear]
-    - [jhmdb_modist_full, jhmdb_rgb_only_full]
-    - [jhmdb_modist_full, jhmdb_baseline]
-claim_jhmdb_imagenet:
-  description: Does an RGB network learn motion from flow? JHMDB's actions, from ImageNet
-  experiments: [
-    jhmdb_imagenet_teacher, jhmdb_imagenet_baseline, jhmdb_imagenet_two_stream, jhmdb_imagenet_two_rgb,
-    jhmdb_imagenet_d3d_res4, jhmdb_imagenet_hinton_both
-  ]
-  compare:
-    - [jhmdb_imagenet_d3d_res4, jhmdb_imagenet_baseline]
-    - [jhmdb_imagenet_hinton_both, jhmdb_imagenet_baseline]
-    - [jhmdb_imagenet_two_stream, jhmdb_imagenet_two_rgb]
-    - [jhmdb_imagenet_d3d_res4, jhmdb_imagenet_teacher]

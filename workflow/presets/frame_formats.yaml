@@ -10,7 +10,6 @@ frame_formats:
   # R(2+1)D on Kinetics: its authors bring the videos to this rate (facebookresearch/VMZ, c2/tutorials/kinetics_train.md).
   short128_30fps: {short_side: 128, fps: 30.0, jpeg_quality: 75}
   short128_native: {short_side: 128, jpeg_quality: 75}
-  short90_native: {short_side: 90}
   short96_native: {short_side: 96, jpeg_quality: 90}
   short64_native: {short_side: 64, jpeg_quality: 90}
   short64_8fps: {short_side: 64, fps: 8.0, jpeg_quality: 90}

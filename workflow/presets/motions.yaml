@@ -16,13 +16,6 @@ motions:
     bound: 8.0
     jpeg_quality: 95
     parameters: {num_scales: 4, num_warps: 3, iterations: 20}
-  # People in frames of 48 px move by a fraction of a pixel a frame, which 8 bits over ±8 px hardly hold.
-  tvl1_small_gap3:
-    method: tvl1
-    frame_offset: 3
-    bound: 2.0
-    jpeg_quality: 95
-    parameters: {num_scales: 4, num_warps: 3, iterations: 20}
   # MoDist's motion: Sobel edges of RAFT's flow to five frames back, clamped to 10; and what it compares them with. Only its
   # pre-training reads them.
   flow_edges:

@@ -1,13 +1,10 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-source: "Chosen on the baseline alone, on two folds of the training list of the first split."
-optimizer: {name: adamw, weight_decay: 0.05}
-schedule: {name: cosine, lr: 0.003, warmup_steps: 40}
-# The search's 400 steps on two thirds of the list are as many epochs.
-steps: 600
+source: "The demo's recipe, sized so that all of `claim_jhmdb` takes about an hour of CPU time (docs/results.md)."
+optimizer: {name: adamw, beta2: 0.99, weight_decay: 0.05, weight_decay_norm: 0.0}
+schedule: {name: cosine, lr: 0.003, warmup_steps: 20}
+steps: 500
 global_batch_size: 16
-batch_norm_momentum: 0.1
-sampling: {num_frames: 8, spacing: segments, crop: 40, resize: [48, 48]}
-dropout: 0.0
-# For the curve alone: the last weights are kept.
-val_every: 100
-save_every: 200
+dropout: 0.3
+log_every: 20
+val_every: 0
+sampling: {spacing: segments, num_frames: 4, frame_offset: 2, resize: [32, 32], crop: 32, area: [0.7, 1.0]}
