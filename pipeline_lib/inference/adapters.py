@@ -79,16 +79,16 @@ _MAX_ASPECT_FACTOR = 1.25
 
 
 class Adapter(ABC):
-    """What ``Predictor`` needs of a model.
+    """The interface through which ``Predictor`` runs any kind of model.
 
     Attributes:
-        name: Names the model in messages.
+        name: The model's name in messages.
         model: The model.
         config: Its architecture and preprocessing.
         classes: Class names in the order of its outputs.
         device: Where it runs.
-        default_fps: The frame rate of frames whose rate is not given.
-        needs_contrast: Whether nearly flat frames make it unreliable.
+        default_fps: The frame rate to assume for arrays and tensors.
+        needs_contrast: Whether low-contrast frames make the model unreliable.
     """
 
     name: str
@@ -126,7 +126,7 @@ class Adapter(ABC):
 
     @abstractmethod
     def features(self, video: JpegVideo, protocol: EvalConfig, branch: str | None, layer: str | None) -> Tensor:
-        """Extract the features (D,) that the classifier takes, or the activations of a layer.
+        """Extract the classifier's input features (D,), or the activations of a layer.
 
         Args:
             video: Frames in the model's format.
@@ -188,7 +188,7 @@ class Adapter(ABC):
 
 
 class ClipAdapter(Adapter):
-    """Runs the network of an experiment, or a pretrained one, on clips. ``num_threads`` compute its optical flow."""
+    """Runs an experiment or a pretrained network on clips, using ``num_threads`` threads for optical flow."""
 
     def __init__(self, trained: TrainedNetwork, num_threads: int = 1) -> None:
         assert trained.config.frame_format is not None
@@ -308,13 +308,13 @@ class ViewAdapter(Adapter):
 
     Args:
         model: The model.
-        name: Names it in messages.
-        layout: The results of the run that it comes from, whose stored features are reused.
+        name: The model's name in messages.
+        layout: The model's run folder, whose cached features are reused.
         num_threads: Threads of the video decoder.
     """
 
     model: FusedModel
-    # Views stretch flat frames.
+    # The views already normalize the contrast.
     needs_contrast = False
 
     def __init__(self, model: FusedModel, name: str, layout: RunLayout | None = None, num_threads: int = 1) -> None:
@@ -328,7 +328,7 @@ class ViewAdapter(Adapter):
         self.default_fps = model.config.fps
 
     def frame_format(self, fps: float | None, name: str) -> FrameFormat:
-        """Return the format of the training videos, and warn about ``name`` if its frame rate is far below theirs."""
+        """Return the training frame format, and warn if the video ``name`` has a much lower frame rate."""
         if fps and fps < min(self.config.fps, 1 / PAIR_SECONDS) / 2:
             logger.warning(
                 f"{name} has {fps:.3g} frames per second, but the training videos have {self.config.fps:.3g}. "
@@ -338,11 +338,11 @@ class ViewAdapter(Adapter):
         return frame_format
 
     def window(self, fps: float, frame_format: FrameFormat) -> int:
-        """Return the number of frames that last as long as a typical training video."""
+        """Return the duration of a typical training video, in frames at ``fps``."""
         return max(2, math.ceil(float(self.config.window) * fps))
 
     def protocol(self, num_clips: Any, num_crops: Any, default_clips: int) -> EvalConfig:
-        """Refuse any choice of clips and crops."""
+        """Raise ``UserError`` if clips or crops are requested, because this model always sees the whole video."""
         if num_clips is not None or num_crops is not None:
             raise UserError(f"{self.name} comes from `fit` and sees the whole video, so it takes no clips or crops.")
         return EvalConfig()
@@ -352,7 +352,7 @@ class ViewAdapter(Adapter):
         typical = self.config.window
         lengths = f"{name} lasts {seconds:.1f} s, but a typical training video lasts {typical:.1f} s."
         if seconds > max(20, 5 * typical):
-            logger.warning(f"{lengths} It gets one prediction; `predict --timeline` tells what happens when.")
+            logger.warning(f"{lengths} It gets a single prediction. Use `predict --timeline` to locate events.")
         elif seconds < typical / 5:
             logger.warning(f"{lengths} The prediction is unreliable.")
 
@@ -367,7 +367,7 @@ class ViewAdapter(Adapter):
             )
 
     def views(self, frames: Sequence[np.ndarray], fps: float) -> Arrays:
-        """Return the model's inputs for a video that is taken as one sample."""
+        """Compute the model's inputs, treating the whole video as one sample."""
         return sample_views(frames, fps, self.model.views)
 
     def _encode(self, video: JpegVideo) -> Arrays:
@@ -413,7 +413,7 @@ class ViewAdapter(Adapter):
         return self._prediction(self.model.heads.classify(self._encode(video)), video.num_frames)
 
     def features(self, video: JpegVideo, protocol: EvalConfig, branch: str | None, layer: str | None) -> Tensor:
-        """Concatenate the features of one view, or of all."""
+        """Concatenate the features of the view ``branch``, or of all views."""
         branches = dict.fromkeys(feature.view for feature in self.config.features)
         if layer is not None or branch not in (None, *branches):
             raise UserError(f"{self.name} has no layers to choose, only the branches {', '.join(branches)}.")

@@ -69,12 +69,12 @@ def read_boxes(path: Path, video: Path, fps: float, source_fps: float, start_off
     Args:
         path: Has the columns ``time`` (seconds) or ``frame`` (from 0), the corners, and optionally ``score``.
         video: If the CSV has a ``path`` column, the rows of other videos are skipped.
-        fps: The rate at which the frames of the result count.
-        source_fps: The rate at which the column ``frame`` counts.
+        fps: The frame rate of the returned frame indices.
+        source_fps: The frame rate of the indices in the column ``frame``.
         start_offset: The time of the video's first frame, in seconds.
 
     Raises:
-        UserError: If a row is invalid, or all rows are of other videos.
+        UserError: If a row is invalid, or no row belongs to this video.
     """
     rows: dict[int, list[tuple[float, ...]]] = {}
     other_videos: set[str] = set()
@@ -109,8 +109,8 @@ def classify_boxes(trained: TrainedNetwork, index: ClipIndex, proposals: Sequenc
 
     Args:
         trained: An action detector. If it proposes its own boxes, they replace the given ones.
-        index: Holds the video.
-        proposals: Boxes sorted by frame, at least one in all. Frames without boxes pass through unchanged.
+        index: An index that contains only the video.
+        proposals: At least one box, sorted by frame. Frames without boxes pass through unchanged.
     """
     nonempty = [proposal for proposal in proposals if len(proposal.boxes)]
     frames = np.array([proposal.frame for proposal in nonempty], np.int64)

@@ -44,7 +44,7 @@ from pipeline_lib.utils.errors import UserError
 logger = logging.getLogger(__name__)
 
 BLOCK_SECONDS = 30
-"""The frames of this much time, and of a window on each side, are in memory at once."""
+"""A recording is processed in blocks of this duration, plus one window of context on each side."""
 _MAX_BLOCK_FRAMES = 1800
 
 _CLIPS_PER_PASS = 8
@@ -77,7 +77,7 @@ def _shared_format(tracks: Sequence[Track]) -> FrameFormat:
             "These models differ in `normalize_contrast`, so they cannot share frames. Run them separately."
         )
     largest = max(formats, key=lambda frame_format: frame_format.short_side)
-    # At the video's own rate, because the number of windows has to match that of its frames.
+    # Keep the video's frame rate, because the stride between windows is measured in original frames.
     return largest.model_copy(update={"fps": None})
 
 
@@ -94,7 +94,7 @@ def _converted(video: JpegVideo, source: FrameFormat, target: FrameFormat) -> Jp
 
 
 def scan(reader: VideoReader, tracks: Sequence[Track], stride: int, path: Path) -> StoredRows:
-    """Apply some models along a recording. A killed process resumes from the stored rows, with the same results.
+    """Apply models to the sliding windows of a recording. An interrupted call resumes and gives the same results.
 
     Args:
         reader: The recording.
@@ -117,13 +117,13 @@ def scan(reader: VideoReader, tracks: Sequence[Track], stride: int, path: Path) 
 
 
 def _append_missing(reader: VideoReader, tracks: Sequence[Track], stride: int, writer: RowWriter) -> None:
-    """Compute the remaining windows in blocks, within which they share their frames and flow."""
+    """Compute the remaining windows block by block, so that overlapping windows share decoded frames and flow."""
     fps = reader.fps
     frame_format = _shared_format(tracks)
     block_frames = stride * math.ceil(min(BLOCK_SECONDS * fps, _MAX_BLOCK_FRAMES) / stride)
     margin = math.ceil(max(track.span for track in tracks) * fps) + stride
 
-    # A block that was begun is repeated as a whole, because other batches would round differently.
+    # Repeat an unfinished block from its start, because different batches would change the rounding.
     start = writer.num_rows * stride // block_frames * block_frames
     first_decoded = max(0, start - 2 * margin)
     decoded = reader.planes(fps, frame_format, first_decoded)
@@ -167,7 +167,7 @@ def is_backbone(name: str) -> bool:
     """Return whether a name is a model on the Hugging Face Hub or its folder, and not one for ``load_model``."""
     if Path(name).exists():
         return (Path(name) / "config.json").is_file()
-    # `timm/` begins the names of both kinds.
+    # Both Hub models and importable checkpoints can start with `timm/`.
     if name.startswith("timm/"):
         return name not in SOURCES
     return "/" in name and not name.endswith(".safetensors") and not name.startswith((*PUBLISHERS, IMPORTED))
@@ -242,7 +242,7 @@ def _backbone_features(backbone: FrozenBackbone, device: torch.device, video: Jp
 
 
 class Extractor:
-    """Computes the concatenated features of some models over time.
+    """Computes features over time with one or more models, and concatenates them.
 
     Args:
         models: Predictors, and names of backbones for ``is_backbone``.
@@ -289,7 +289,7 @@ class Extractor:
             self.window = first.config.window
 
     def claim(self, folder: Path) -> None:
-        """Record the settings in ``features.json``, so that files of other settings are never taken as finished."""
+        """Record the settings in ``features.json``, so that files made with different settings are never reused."""
         layout = "(D, T)" if self.transpose else "(T, D)"
         settings = {"models": self.digests, "stride": self.stride, "window": self.window, "layout": layout}
         path = folder / "features.json"

@@ -1,6 +1,6 @@
-"""Build the ONNX graph of a model from ``fit`` out of one graph per encoder, and one of its heads.
+"""Build the ONNX graph of a model from ``fit`` by joining the graphs of its encoders and heads.
 
-Tracing a backbone takes minutes, and a refit does not change it. So each encoder is traced once, on one view, and kept.
+Tracing a backbone takes minutes, and a refit does not change it. Each encoder's graph is therefore cached.
 """
 
 import io
@@ -124,7 +124,7 @@ def _move_weights(source: onnx.GraphProto, target: onnx.GraphProto, prefix: str)
 def _call(
     graph: onnx.GraphProto, callee: onnx.GraphProto, prefix: str, inputs: Sequence[str], outputs: Sequence[str]
 ) -> None:
-    """Append a copy of the nodes of ``callee`` to a graph, between some of its values."""
+    """Append a copy of the nodes of ``callee`` to a graph, connected to the named inputs and outputs."""
     renamed = compose.add_prefix_graph(callee, prefix)
     for name, value in zip(inputs, renamed.input, strict=True):
         graph.node.append(helper.make_node("Identity", [name], [value.name]))
@@ -139,7 +139,7 @@ def build_graph(model: FusedModel, example: Example, cache: Path | None) -> onnx
     Args:
         model: The model, on the CPU.
         example: The result of ``make_example``.
-        cache: A folder that keeps the traced encoders.
+        cache: The folder in which traced encoders are cached.
     """
     graph = helper.make_graph([], "model", [], [])
     encoder_of = {feature.view: feature.encoder for feature in model.heads.inputs.values()}

@@ -166,7 +166,7 @@ def grad_cam(
 
     Args:
         trained: A single-stream classifier.
-        index: Holds the video.
+        index: An index that contains only the video.
         protocol: The clips to take from it.
         class_name: The class to explain, or None for the predicted one.
         layer: The endpoint, or None for the deepest one with at least 4 × 4 positions.

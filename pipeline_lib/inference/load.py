@@ -54,7 +54,7 @@ def load_model(
         device: ``auto``, ``cpu`` or ``cuda``.
         num_threads: CPU threads for video decoding and optical flow.
         plugins: Plug-in files or modules to import first. A weights file only names its model and imports nothing.
-            For an output folder of ``fit``, the default is those in its config, so load only folders that you trust.
+            For an output folder of ``fit``, the plug-ins in its config are imported, so load only folders you trust.
         backbone: For a model from ``fit``, the new path of its backbone if that has moved since training.
 
     Raises:

@@ -21,9 +21,9 @@ class Prediction:
         num_clips: Number of clips, counting each crop, or the number of views of a model from ``fit``.
         num_frames: Number of frames in the video or window, after resampling.
         second: When the window ends, in seconds from the start of the stream. None for a whole video.
-        thresholds: The probability from which each class is present, for a multi-label model from ``fit``.
-        unfamiliar: Whether the video is unlike all training videos, so that the probabilities mean little, however
-            high they are. None if the model cannot tell: only those from ``fit`` can.
+        thresholds: The decision threshold of each class, for a multi-label model from ``fit``.
+        unfamiliar: Whether the video is unlike all training videos, in which case even a high probability is
+            unreliable. Only models from ``fit`` detect this; for other models it is None.
         region: The name of the region of the frame, or empty for the whole frame.
         time: The time of day of ``second`` in the local time zone, for a camera, a network stream or a pipe.
         missing: Whether the stream delivered no new image. The probabilities are then NaN, and there are no labels.
@@ -87,7 +87,7 @@ def top_classes(classes: Sequence[str], probabilities: np.ndarray, k: int) -> li
 
 
 def average_predictions(predictions: Sequence[Prediction], average: Averaged = "scores") -> Prediction:
-    """Average the predictions of models with the same classes. The counts are those of the last one.
+    """Average the predictions of models with the same classes. Clip and frame counts come from the last model.
 
     ``logits`` averages log probabilities per video. An ensemble's evaluation does so per clip, so with several clips
     its scores differ slightly.

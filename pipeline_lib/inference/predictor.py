@@ -42,7 +42,7 @@ NumClips: TypeAlias = int | Literal["all_frames"]
 
 
 def _validate_regions(regions: Sequence[Region]) -> Sequence[Region | None]:
-    """Return the regions or, if there are none, one None for the whole frame."""
+    """Validate the regions. Without any, return ``[None]``, which stands for the whole frame."""
     valid = [make_region(name, box, "regions") for name, *box in regions]
     if len({region.name for region in valid}) < len(valid):
         raise UserError("regions: give each region its own name.")
@@ -61,11 +61,11 @@ class Predictor:
 
     Attributes:
         model: For an experiment, the frozen ``nn.Module`` in eval mode, which takes float32 clips (B, C, T, H, W) in
-            [-1, 1]. That of ``fit`` has ``encoders`` and ``heads``.
+            [-1, 1]. A model from ``fit`` has the attributes ``encoders`` and ``heads``.
         config: Its architecture and preprocessing.
         classes: Class names in the order of the probabilities.
         device: Where the model runs.
-        path: Its weights file.
+        path: The weights file that the model was loaded from.
     """
 
     def __init__(self, adapter: Adapter, num_threads: int = 1, weights: LoadedWeights | None = None) -> None:
@@ -90,7 +90,7 @@ class Predictor:
         num_clips: NumClips | None = None,
         num_crops: Literal[1, 3] | None = None,
     ) -> Prediction:
-        """Classify a video, with the preprocessing of the evaluation. Log a warning if it is ``unfamiliar``.
+        """Classify a video with the same preprocessing as in evaluation, and warn if it is ``unfamiliar``.
 
         Args:
             video: The video.
@@ -124,7 +124,7 @@ class Predictor:
         return prediction
 
     def timeline(self, video: VideoFile | Observation, *, cache: Path | None = None) -> Timeline:
-        """Find what happens when in a video file of any length, with a model from ``fit``.
+        """Detect events in a video file of any length, using a model from ``fit``.
 
         Args:
             video: The video, or an :class:`Observation` to select a trial or to join consecutive files.
@@ -253,7 +253,7 @@ class Predictor:
         num_clips: NumClips | None = None,
         num_crops: Literal[1, 3] | None = None,
     ) -> torch.Tensor:
-        """Extract the features that the classifier takes, or the activations of a layer.
+        """Extract the classifier's input features, or the activations of a layer.
 
         Args:
             video: The video.

@@ -53,7 +53,7 @@ VideoFile: TypeAlias = str | os.PathLike[str] | bytes | BinaryIO
 Video: TypeAlias = "VideoFile | Frames"
 Source: TypeAlias = "VideoFile | Iterable[Frames]"
 ChooseFormat: TypeAlias = Callable[[float | None], FrameFormat]
-"""Maps the frame rate of a source to the frame format in which a model takes it."""
+"""Chooses a model's frame format, given the frame rate of the source."""
 
 _MAX_BACKOFF_SECONDS = 30.0
 _CAMERA_TIMEOUT_SECONDS = 20.0
@@ -62,14 +62,14 @@ _MAX_CAMERA_FPS = 240
 
 
 class StreamError(UserError):
-    """A camera, a network stream or a pipe cannot be opened, or broke off."""
+    """A camera, a network stream or a pipe could not be opened or was disconnected."""
 
 
 class _Connection:
     """The frames of an open camera, network stream or pipe.
 
     Attributes:
-        reader: Reads them, and closes the container at the end.
+        reader: Decodes the frames, and closes the container at the end.
         is_live: Whether the source has no known end.
         error: Why the frames ended early, or empty.
     """
@@ -101,7 +101,7 @@ class _Connection:
 
     @property
     def start_time(self) -> float:
-        """The Unix time of second 0, by the least delayed recent frame, so that it follows a drifting camera clock."""
+        """The Unix time of second 0. It is estimated from the least delayed recent frame, to follow clock drift."""
         return min(self._starts.copy())
 
 
@@ -113,10 +113,10 @@ class Stream:
         crops: Evenly spaced frames, each with one crop per region.
         fps: Their rate.
         frame_format: Their format.
-        reader: Has the size of the frames, and the missing time so far.
+        reader: The decoder, which tracks the frame size and the missing time.
         regions: The name of each crop, which is empty for the whole frame.
-        is_live: Whether the source goes on while nobody reads it.
-        connection: That of a camera, a network stream or a pipe.
+        is_live: Whether the source keeps producing frames while it is not being read.
+        connection: The open connection, if the source is a camera, a network stream or a pipe.
     """
 
     crops: Generator[tuple[Planes, ...], None, None]
@@ -182,12 +182,12 @@ def without_secrets(address: str) -> str:
 
 
 def video_name(video: object) -> str:
-    """Name a video at the start of a message."""
+    """Return a name for a video that can start an error message or a warning."""
     return str(video) if isinstance(video, str | os.PathLike) else "The video"
 
 
 def check_fps(fps: float | None, has_own_rate: bool) -> None:
-    """Raise ``UserError`` unless ``fps`` is None, or is a valid frame rate of frames that have none."""
+    """Raise ``UserError`` if ``fps`` is not positive, or is given for a source with its own frame rate."""
     if fps is not None and has_own_rate:
         raise UserError("fps applies only to arrays and tensors; a file or a camera has its own frame rate.")
     if fps is not None and not 0 < fps < math.inf:
@@ -341,7 +341,7 @@ def watch(
         connect: Opens the stream.
         predict: Yields the predictions of one connection, whose seconds start at 0.
         blanks: The ``missing`` prediction of each region, which is repeated during an outage.
-        every: Seconds between those.
+        every: Seconds between predictions during an outage.
         reconnect: The longest outage to wait for, in seconds.
 
     Raises:
@@ -424,7 +424,7 @@ def _all_windows(stream: Stream, length: int, step: int) -> Generator[Window, No
 
 
 def newest(windows: Generator[T, None, None], backlog: int = 1) -> Iterator[T]:
-    """Read windows in a thread and yield them. Once ``backlog`` of them wait for the caller, the oldest is dropped."""
+    """Read windows in a background thread, and drop the oldest whenever more than ``backlog`` are queued."""
     waiting: queue.Queue[T | Exception | None] = queue.Queue()
     stop = threading.Event()
 
