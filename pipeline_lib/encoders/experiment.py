@@ -58,8 +58,8 @@ class FrozenExperiment(nn.Module):
         """Map a uint8 batch of ``view`` to float32 features (B, D) for each of ``outputs``."""
         features: dict[str, list[Tensor]] = {name: [] for name in self.outputs}
         # Running each sample alone keeps its rounding independent of the batch, and bounds the memory of 3D networks.
-        for view in torch.split(views, 1):
-            pixels = view.float() / 127.5 - 1
+        for row in range(len(views)):
+            pixels = views[row : row + 1].float() / 127.5 - 1
             clips = self._pair_clips(pixels) if self.view.kind == "pairs" else pixels.permute(0, 4, 1, 2, 3)
             activations = self.network.forward_features(clips, self._endpoints.values())
             for name, endpoint in self._endpoints.items():

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 from model_card import follow_card
-from small_fit import write_clips
+from small_fit import square_frames, write_video
 from small_tree import make_run, training_spec
 
 from flowdistill import UserError, fit, load_model
@@ -14,6 +14,13 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.encoders.experiment import FrozenExperiment
 from pipeline_lib.models.io import load_weights, save_weights
+
+
+def write_clips(folder: Path, seeds: range) -> None:
+    """Write classes that also differ in brightness, so that `fit` keeps the heads of an untrained backbone."""
+    for label, brightness in (("fall", 0), ("rise", 120)):
+        for seed in seeds:
+            write_video(folder / label / f"{label}{seed:02d}x.mp4", square_frames(label, seed) // 2 + brightness)
 
 
 def save_student(root: Path, name: str = "motion_net_small", modality: str = "rgb") -> Path:
@@ -51,11 +58,11 @@ def test_a_moved_project_still_works_and_new_weights_give_the_model_of_a_fresh_f
     monkeypatch.chdir(tmp_path / "project")
     fit("clips", "run", backbone="student", cores=1)
     video = Path("clips/rise/rise00x.mp4").read_bytes()
-    before = load_model("run").features(video, branch="appearance")
+    before = load_model("run").features(video)
 
     monkeypatch.chdir(tmp_path)
     Path("project").rename("moved")
-    assert load_model("moved/run").features(video, branch="appearance").equal(before)
+    assert load_model("moved/run").features(video).equal(before)
 
     weights = Layout(Path("moved/output")).weights("student", 1, 0)
     set_variances(weights, 0.2)
@@ -65,7 +72,7 @@ def test_a_moved_project_still_works_and_new_weights_give_the_model_of_a_fresh_f
     fit("moved/clips", "fresh", backbone=weights, cores=1)
     refit, fresh = (load_weights(Path(run, "model.safetensors"))[0] for run in ("moved/run", "fresh"))
     torch.testing.assert_close(refit, fresh, rtol=0, atol=0)
-    assert not load_model("fresh").features(video, branch="appearance").equal(before)
+    assert not load_model("fresh").features(video).equal(before)
 
 
 def test_a_flow_teacher_is_refused(tmp_path):
