@@ -1,7 +1,6 @@
 """The encoder of docs/plugins.md in `fit`, `predict`, streams, the report and the export, for clips and recordings."""
 
 import shutil
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import patch
@@ -15,6 +14,7 @@ from small_fit import flowdistill, square_frames, write_video
 
 from flowdistill import UserError, load_model
 from pipeline_lib.config.registry import PLUGINS, SOURCES
+from pipeline_lib.inference.encoder_plugins import load_encoder_plugins
 
 pytestmark = pytest.mark.slow
 
@@ -30,7 +30,9 @@ def plugin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     (tmp_path / "color.py").write_text(code)
     with patch.dict(SOURCES):
         yield tmp_path / "color.py"
-    sys.modules.pop("color", None)
+    # A plug-in whose file is gone is unloaded.
+    (tmp_path / "color.py").unlink()
+    load_encoder_plugins([])
 
 
 def tinted(label: str, seed: int) -> np.ndarray:
@@ -46,8 +48,8 @@ def test_clips(plugin: Path, tmp_path: Path) -> None:
     assert "color of the whole frame" in Path("run/report.html").read_text()
 
     predictor = load_model("run", plugins=[plugin])
-    stored = predictor.predict(video)
-    assert "encoders" not in vars(predictor.model), "a training video was encoded again"
+    with patch.object(predictor.model.encoders, "encode_clips", side_effect=AssertionError("encoded again")):
+        stored = predictor.predict(video)
     np.testing.assert_allclose(predictor.predict(video.read_bytes()).probabilities, stored.probabilities, atol=1e-4)
     frames = np.concatenate([tinted("red", 20), tinted("green", 21)])
     assert [window.labels[0][0] for window in predictor.stream(iter(frames), every=0.8)] == ["red", "green"]

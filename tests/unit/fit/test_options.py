@@ -79,7 +79,7 @@ def test_the_files_that_review_writes_are_not_mistaken_for_new_labels() -> None:
 def test_the_config_can_be_edited_and_a_mistake_is_named() -> None:
     configure("clips")
     config = Path("run/config.yaml")
-    edited = config.read_text().replace("# short_side: 360", "short_side: 48  # mine")
+    edited = config.read_text().replace("# short_side: null", "short_side: 48  # mine")
     config.write_text(edited)
     assert configure().frame_format.short_side == 48
     assert config.read_text() == edited
