@@ -33,24 +33,24 @@ def main() -> None:
     parser.add_argument("action", choices=["record", "compare"])
     parser.add_argument("file", help="the .npz file with the input frames and the reference outputs")
     options = parser.parse_args()
-    kernels = {"motion_encoder": motion_features, "tvl1": tvl1_flow}
     torch.set_num_threads(1)
 
     if options.action == "record":
         frames = moving_texture()
-        np.savez(options.file, frames=frames, **{name: kernel(frames) for name, kernel in kernels.items()})
+        np.savez(options.file, frames=frames, features=motion_features(frames), flow=tvl1_flow(frames))
         return
 
     reference = np.load(options.file)
-    for name, kernel in kernels.items():
-        difference = kernel(reference["frames"]) - reference[name]
-        relative_error = np.linalg.norm(difference) / np.linalg.norm(reference[name])
-        print(
-            f"{name} on {platform.machine()}: largest difference {np.abs(difference).max():.1e}, "
-            f"relative L2 error {relative_error:.1e}",
-            flush=True,
-        )
-        assert relative_error < 1e-3
+    features = motion_features(reference["frames"])
+    relative_error = np.linalg.norm(features - reference["features"]) / np.linalg.norm(reference["features"])
+    print(f"motion encoder on {platform.machine()}: relative L2 error {relative_error:.1e}", flush=True)
+    assert relative_error < 1e-4
+
+    # TV-L1 amplifies rounding errors at single pixels. On this input, x86 code with and without FMA and AVX differs by
+    # 0.007 px on average, and by up to 0.9 px.
+    distances = np.linalg.norm(tvl1_flow(reference["frames"]) - reference["flow"], axis=1)
+    print(f"TV-L1 on {platform.machine()}: endpoint error {distances.mean():.4f} px, at most {distances.max():.2f} px")
+    assert distances.mean() < 0.03
 
 
 if __name__ == "__main__":

@@ -146,12 +146,13 @@ def test_no_label_is_lost_while_the_edits_are_open_in_excel(project: Path) -> No
     edits = [{"action": "label", "video": video, "label": "跳ぶ"} for video in session.labels.videos]
 
     assert client.post("/token/edits", json=edits[:1]).status_code == 200
+    saved = session.edits
     with open_in_excel(project / "run/edits.csv"):
         refused = client.post("/token/edits", json=edits[1:2])
         assert refused.status_code == 423 and "edits.csv" in refused.text
-        assert [edit.action for edit in Session(project / "run").edits] == ["define", "label"]
+        assert Session(project / "run").edits == saved
     assert client.post("/token/edits", json=edits[1:2]).status_code == 200
-    assert [edit.label for edit in Session(project / "run").edits] == ["跳ぶ"] * 3
+    assert [edit.label for edit in Session(project / "run").edits if edit.action == "label"] == ["跳ぶ", "跳ぶ"]
 
 
 def test_clips_with_a_backbone_are_exported(project: Path) -> None:
@@ -161,7 +162,7 @@ def test_clips_with_a_backbone_are_exported(project: Path) -> None:
     run("export", "run")
 
     assert list(Path("run/export").glob("*.onnx"))
-    model = flowdistill.load_model("run/export")
+    model = flowdistill.load_model("run/export/model.safetensors")
     for name in LABELS.values():
         assert model.predict(f"new/{name}.mp4").topk(1)[0][0] == name
 
@@ -220,9 +221,10 @@ def test_review_cancels_and_retrains_and_ends_with_ctrl_c(project: Path) -> None
     write_video(project / "clips" / LABELS["fall"] / "added.mp4", square_frames("fall", 10))
     with in_terminal([FLOWDISTILL, "review", "run", "--no-browser"], project) as server:
         url = printed_url(server)
+        client = build_opener(ProxyHandler({}))
 
         def request(method: str, route: str) -> Any:
-            with build_opener(ProxyHandler({})).open(Request(url + route, method=method)) as response:
+            with client.open(Request(url + route, method=method)) as response:
                 return json.load(response)
 
         others = set(psutil.Process(server.pid).children(recursive=True))

@@ -286,6 +286,15 @@ def _roots(labels: Path, names: Sequence[str]) -> list[str]:
     return list(map(str, roots))
 
 
+def _with_folders_of(recordings: Sequence[Recording], roots: Sequence[str]) -> list[str]:
+    """Add the folders of recordings that are outside of ``roots``. A sheet can list videos that no label names."""
+    roots = list(roots)
+    for folder in sorted({as_path(recording.file).parent for recording in recordings}):
+        if not any(folder.is_relative_to(root) for root in roots):
+            roots.append(folder.as_posix())
+    return roots
+
+
 def _scan_files(files: Mapping[str, Path], roots: list[str], options: _Options, events: bool) -> DatasetScan:
     """Read lists of clips, or recordings with ``events``. Their window is 2 s, or less for brief events."""
     annotations: dict[str, str | None] = {key: str(path) for key, path in files.items()}
@@ -308,7 +317,8 @@ def _scan_files(files: Mapping[str, Path], roots: list[str], options: _Options, 
         durations = [event.end - event.start for recording in scan.recordings for event in recording.events]
         typical = statistics.median([seconds or _POINT_SECONDS for seconds in durations] or [2])
         window = next((seconds for seconds in (0.5, 1.0) if typical < 1.5 * seconds), 2.0)
-        return replace(scan, dataset=dataset.model_copy(update={"window": window}))
+        roots = _with_folders_of(scan.recordings, dataset.videos)
+        return replace(scan, dataset=dataset.model_copy(update={"window": window, "videos": roots}))
     times = [
         column
         for column, role in scan.notes.columns.items()
