@@ -15,6 +15,7 @@ from typing import Any
 import psutil
 import pytest
 
+from pipeline_lib.artifacts.layout import RunLayout
 from pipeline_lib.utils.platforms import IS_WINDOWS
 from pipeline_lib.utils.process_tree import stop_process_tree
 
@@ -96,6 +97,6 @@ def has_exited(process: psutil.Process) -> bool:
 
 def feature_files(run: Path) -> dict[str, int]:
     """Return the modification time of each of a run's feature files, to check that none is computed again."""
-    times = {path.name: path.stat().st_mtime_ns for path in run.rglob("*.npz")}
+    times = {path.name: path.stat().st_mtime_ns for path in RunLayout(run).feature_store().rglob("*.npz")}
     assert times
     return times
