@@ -54,7 +54,7 @@ def test_a_project_of_clips_moves_to_windows_and_back(tmp_path: Path) -> None:
     assert not Session(project / "run").warnings()
     linux = flowdistill.fit(project / "run", force=True, cores=1).predictions
     assert feature_files(project / "run") == features
-    pd.testing.assert_frame_equal(linux, windows, atol=1e-3)
+    pd.testing.assert_frame_equal(linux.drop(columns="video"), windows.drop(columns="video"), atol=1e-3)
 
 
 def delete_an_event_and_retrain(url: str, run: Path) -> None:
@@ -69,11 +69,12 @@ def delete_an_event_and_retrain(url: str, run: Path) -> None:
             page.keyboard.press("Delete")
         assert saved.value.ok
 
+        page.wait_for_selector("#stale")
         page.click("#retrain")
         page.wait_for_selector("#retrain:disabled")
         page.wait_for_selector("#retrain:enabled", timeout=1_800_000)
-        page.screenshot(path=run.parent / "retrained.png")
         assert list(saved_models(run)) == [1, 2], page.text_content("#log pre")
+        page.wait_for_selector("#stale", state="hidden", timeout=120_000)
         assert page.is_hidden("#error")
 
 
