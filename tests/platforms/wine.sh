@@ -35,6 +35,8 @@ export WINEDLLOVERRIDES="ucrtbase=n,b;mscoree,mshtml,winedbg.exe,winemenubuilder
 export LC_ALL=C.UTF-8
 # Thread affinity in PyTorch's OpenMP needs a NUMA function that Wine 8 does not have.
 export KMP_AFFINITY=disabled
+# Wine 8 reports success for a symbolic link without creating it, which would leave downloaded models empty.
+export HF_HUB_DISABLE_SYMLINKS=1
 unset PYTHONPATH PYTHONDONTWRITEBYTECODE
 program=$folder/venv/Scripts/$1.exe
 [[ -f $program ]] || program=$1
