@@ -563,7 +563,9 @@ class EventAdapter(ViewAdapter):
         """Yield the scores of each region for every step. A window also stands for the skipped ones before it."""
 
         def slide(frames: Iterable[np.ndarray]) -> Iterator[Arrays]:
-            return sliding_views(fill_repeats(frames, stream.fps), stream.fps, self.config.window, self.model.views)
+            return sliding_views(
+                fill_repeats(frames, stream.fps, lookahead=0), stream.fps, self.config.window, self.model.views
+            )
 
         def windows() -> Generator[tuple[int, tuple[Arrays, ...]], None, None]:
             with closing(stream.crops):

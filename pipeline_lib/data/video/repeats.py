@@ -17,6 +17,7 @@ from pipeline_lib.data.video.timing import THUMBNAIL_SIDE, frame_change
 
 # Changes are in gray levels, as `frame_change` measures them. Re-encoding makes a repeat differ a little.
 _MAX_REPEAT_CHANGE = 2.5
+_MAX_COMPRESSED_CHANGE = 8.0
 _MIN_JUMP_CHANGE = 6.0
 _MIN_JUMP_RATIO = 4.0
 # A camera counts as slow after this many jumps that each follow repeats, until this many frames in a row are new.
@@ -92,7 +93,8 @@ class _Cadence:
         if previous is None:
             return False
         change = frame_change(previous, self._previous)
-        if change < _MAX_REPEAT_CHANGE:
+        # Strong compression leaves more noise after a larger jump.
+        if change < max(_MAX_REPEAT_CHANGE, min(self._last_jump / _MIN_JUMP_RATIO, _MAX_COMPRESSED_CHANGE)):
             self._num_repeats += 1
             self._noise = max(self._noise, change)
             return True
@@ -116,37 +118,58 @@ class _Cadence:
         return False
 
 
+def _classify(frames: Iterable[np.ndarray], fps: float, lookahead: float) -> Iterator[tuple[np.ndarray, bool, int]]:
+    """Yield each frame, whether it is a repeat, and the camera's repeats per picture now or ``lookahead`` s later."""
+    cadence = _Cadence(fps)
+    pending = deque[tuple[np.ndarray, bool, int]]()
+
+    def oldest() -> tuple[np.ndarray, bool, int]:
+        frame, is_repeat, repeats_per_picture = pending.popleft()
+        return frame, is_repeat, max(repeats_per_picture, cadence.repeats_per_picture)
+
+    for frame in frames:
+        pending.append((frame, cadence.is_repeat(frame), cadence.repeats_per_picture))
+        if len(pending) > lookahead * fps:
+            yield oldest()
+    while pending:
+        yield oldest()
+
+
 def fill_repeats(
-    frames: Iterable[np.ndarray], fps: float, filled: list[tuple[float, float]] | None = None
+    frames: Iterable[np.ndarray], fps: float, filled: list[tuple[float, float]] | None = None, lookahead: float = 1.5
 ) -> Iterator[np.ndarray]:
     """Yield one frame for each input frame, with the repeated pictures of a slow camera replaced by interpolation.
-
-    Frames are delayed only while the camera is slow, and then by at most one of its pictures.
 
     Args:
         frames: Evenly spaced uint8 RGB frames (H, W, 3).
         fps: Their rate.
         filled: Receives the start and end of each interpolated span, in seconds after the first frame.
+        lookahead: Seconds to read ahead. It takes a few pictures to recognize a slow camera, and this lets their
+            repeats be replaced too. Pass 0 for a live stream.
     """
     if fps < _MIN_FPS:
         yield from frames
         return
 
-    cadence = _Cadence(fps)
     held = deque[np.ndarray]()
-    for position, frame in enumerate(frames):
-        if cadence.is_repeat(frame):
+    interpolated: list[np.ndarray] = []
+    for position, (frame, is_repeat, repeats_per_picture) in enumerate(_classify(frames, fps, lookahead)):
+        if is_repeat:
             held.append(frame)
-            if len(held) > cadence.repeats_per_picture:
+            while len(held) > repeats_per_picture:
+                interpolated = []
                 yield held.popleft()
             continue
 
+        interpolated = list(interpolate(held[-1], frame, len(held))) if held else []
         if held:
-            yield from interpolate(held[-1], frame, len(held))
+            yield from interpolated
             if filled is not None:
                 start = (position - len(held) - 1) / fps
                 continues = filled and start - filled[-1][1] < _MAX_HOLD_SECONDS
                 filled.append((filled.pop()[0] if continues else start, position / fps))
             held.clear()
         yield frame
-    yield from held
+
+    # The last picture has no successor. Its repeats would look like a sudden stop, so the motion is reflected instead.
+    yield from [*reversed(interpolated), *held][: len(held)]

@@ -186,7 +186,7 @@ def test_repeated_pictures_are_replaced_by_the_motion_that_they_hide(num_copies:
     restored = np.stack(list(fill_repeats(repeated, FPS)))
 
     left_edges = (restored[:, 24:40].mean(axis=(1, 3)) > 110).argmax(axis=1)
-    assert np.abs(left_edges - positions)[4 * num_copies : 39].mean() < 0.3
+    assert np.abs(left_edges - positions)[:39].mean() < 0.3
 
 
 @settings(max_examples=10)
