@@ -37,7 +37,7 @@ from pipeline_lib.data.listing.annotation_files import SUBSET_ALIASES, annotatio
 from pipeline_lib.data.listing.matching import RAW_SUFFIXES, FileIndex, split_suffix
 from pipeline_lib.data.listing.moved import MovedVideos
 from pipeline_lib.data.listing.schema import UNLABELED, LabelNotes
-from pipeline_lib.data.video.durations import END_TOLERANCE_SECONDS, probe_duration
+from pipeline_lib.data.video.durations import END_TOLERANCE_SECONDS, probe_durations
 from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.data.video.probe import READING_OPTIONS, Probe
 from pipeline_lib.data.video.regions import Region, Regions, names_video, read_regions, regions_for
@@ -578,7 +578,7 @@ def read_recordings(dataset: DatasetConfig, notes: LabelNotes | None = None) -> 
     in_sheet = {real_path(file): file for entry in entries for file in entry.observation.files}
     unlisted_rows = {file: rows for file, rows in rows_by_file.items() if real_path(file) not in in_sheet}
     rows_by_file = {in_sheet.get(real_path(file), file): rows for file, rows in rows_by_file.items()}
-    probes = {file: probe_duration(file) for file in [*in_sheet.values(), *unlisted_rows]}
+    probes = probe_durations([*in_sheet.values(), *unlisted_rows])
     for path in filter(None, regions):
         if not any(names_video(path, file) for file in probes):
             notes.warn("There are regions for videos that are not among the recordings: {}.", path)

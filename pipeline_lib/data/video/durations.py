@@ -7,28 +7,31 @@ from pathlib import Path
 from pipeline_lib.data.video.content import file_identity
 from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.data.video.probe import Probe
-from pipeline_lib.data.video.probe_pool import probe_safely
+from pipeline_lib.data.video.probe_pool import probe_in_turn
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import is_remote
 
 END_TOLERANCE_SECONDS = 1.0
 """How far a trial or an event may reach past the end of a video, because people round times up."""
-# Each probe starts a process, and a study is read again after every change of its sheet.
+# Probing starts a process, and a study is read again after every change of its sheet.
 _PROBES: dict[object, Probe] = {}
 
 
-def probe_duration(file: str) -> Probe:
-    """Probe the headers of a video, and decode the video only if they do not state its duration."""
-    key = (file, file_identity(Path(file))) if not is_remote(file) and Path(file).is_file() else None
-    if key in _PROBES:
-        return _PROBES[key]
+def probe_durations(files: Sequence[str]) -> dict[str, Probe]:
+    """Probe the headers of videos, and decode a video only if its header does not state the duration."""
+    keys = {file: (file, file_identity(Path(file))) for file in files if not is_remote(file) and Path(file).is_file()}
+    probes = probe_in_turn([file for file in files if keys.get(file) not in _PROBES], decode=False)
+    probes |= probe_in_turn([file for file, probe in probes.items() if probe.usable and not probe.seconds], decode=True)
 
-    probe = probe_safely(file, decode=False)
-    if probe.usable and not probe.seconds:
-        probe = probe_safely(file)
-    if key and probe.usable:
-        _PROBES[key] = probe
-    return probe
+    for file, probe in probes.items():
+        if file in keys and probe.usable:
+            _PROBES[keys[file]] = probe
+    return {file: probes[file] if file in probes else _PROBES[keys[file]] for file in files}
+
+
+def probe_duration(file: str) -> Probe:
+    """Apply ``probe_durations`` to a single video."""
+    return probe_durations([file])[file]
 
 
 def measure(observation: Observation, probes: Sequence[Probe] | None = None) -> tuple[Observation, float]:
@@ -36,7 +39,7 @@ def measure(observation: Observation, probes: Sequence[Probe] | None = None) -> 
 
     Args:
         observation: The observation to check.
-        probes: The result of ``probe_duration`` for each file. By default, the files are probed here.
+        probes: The result of ``probe_durations`` for each file. By default, the files are probed here.
 
     Returns:
         The observation with its ``offsets`` filled in, and the time in seconds at which its last file ends.

@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import cache, partial
 from multiprocessing.connection import Connection
 from multiprocessing.pool import ThreadPool
@@ -138,8 +138,8 @@ class _Worker:
 class _WorkerPool:
     """Starts probing processes on demand and reuses them. Several threads can call ``ask`` at once."""
 
-    def __init__(self, decode: bool, seconds: float, probe: ProbeFunction) -> None:
-        self._start_worker = partial(_Worker, decode, seconds, probe)
+    def __init__(self, decode: bool, seconds: float, probe: ProbeFunction, context: Any = _CONTEXT) -> None:
+        self._start_worker = partial(_Worker, decode, seconds, probe, context)
         self._idle: list[_Worker] = []
 
     def ask(self, path: str) -> Probe:
@@ -210,20 +210,37 @@ def probe_each(
         pool.close()
 
 
-def probe_safely(path: str, decode: bool = True) -> Probe:
-    """Probe one file in a child process, so that a crash of the decoder does not end the caller.
+@contextmanager
+def _prober(decode: bool) -> Iterator[Callable[[str], Probe]]:
+    """Yield a function that probes local files in a child process.
 
     On Linux the child is a plain fork, which starts in milliseconds. On other platforms a child has to import the
     decoders first, so it is kept for later calls.
     """
-    with local_copy(path) as file:
-        if multiprocessing.current_process().daemon:
-            # A DataLoader or Pool worker may not have children.
-            return _guarded_probe(probe_file, str(file), decode)
-        if not CAN_FORK:
-            return _shared_pool(decode).ask(str(file.absolute()))
-        with closing(_Worker(decode, _MAX_TIMEOUT_SECONDS, probe_file, multiprocessing.get_context("fork"))) as worker:
-            return worker.ask(str(file))
+    if multiprocessing.current_process().daemon:
+        # A DataLoader or Pool worker may not have children.
+        yield partial(_guarded_probe, probe_file, decode=decode)
+    elif not CAN_FORK:
+        yield lambda file: _shared_pool(decode).ask(str(Path(file).absolute()))
+    else:
+        pool = _WorkerPool(decode, _MAX_TIMEOUT_SECONDS, probe_file, multiprocessing.get_context("fork"))
+        with closing(pool):
+            yield pool.ask
+
+
+def probe_in_turn(paths: Iterable[str], decode: bool) -> dict[str, Probe]:
+    """Probe several files in one child process, which is replaced if the decoder crashes."""
+    probes = {}
+    with _prober(decode) as ask:
+        for path in paths:
+            with local_copy(path) as file:
+                probes[path] = ask(str(file))
+    return probes
+
+
+def probe_safely(path: str, decode: bool = True) -> Probe:
+    """Probe one file in a child process, so that a crash of the decoder does not end the caller."""
+    return probe_in_turn([path], decode)[path]
 
 
 def run_in_subprocess(script: str, arguments: Sequence[str], seconds: float) -> "subprocess.CompletedProcess[bytes]":

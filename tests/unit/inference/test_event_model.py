@@ -101,6 +101,17 @@ def test_only_the_time_after_a_large_change_of_scene_is_unfamiliar(freezing, cha
     assert spans == ([] if change == "slightly_darker" else [pytest.approx((6, 12), abs=0.5)])
 
 
+def test_a_model_of_clips_flags_noise_but_not_a_training_clip(tmp_path):
+    for label, speed in {"down": 2, "up": -2}.items():
+        for room in range(3):
+            frames = render([(0, 1)], 1, speed, room=10 + room + speed)
+            write_video(tmp_path / "clips" / label / f"{label}{'abc'[room]}.mp4", frames)
+    model = flowdistill.fit(tmp_path / "clips", tmp_path / "run", backbone="none", cores=1).model
+
+    assert not model.predict(tmp_path / "clips/up/upa.mp4").unfamiliar
+    assert model.predict(np.random.default_rng(0).integers(0, 256, frames.shape, np.uint8), fps=FPS).unfamiliar
+
+
 @pytest.mark.slow
 def test_the_onnx_export_of_a_threshold_model_agrees_with_predict(freezing, tmp_path):
     frames = render(NEW_BOUTS, 20)
