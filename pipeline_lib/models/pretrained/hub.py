@@ -61,7 +61,10 @@ def pin(model: str) -> str:
             files = huggingface_hub.snapshot_download(
                 repository, revision=folder.name, allow_patterns=list(_ALL_FILES), dry_run=True
             )
-        download_bytes = sum(file.file_size or 0 for file in files if file.will_download)
+            download_bytes = sum(file.file_size or 0 for file in files if file.will_download)
+            if not download_bytes:
+                # The cache can hold the weights without a link to them, for example from a different revision.
+                folder = _download_snapshot(model, _ALL_FILES)
     if download_bytes:
         logger.info(f"Training begins by downloading {model} ({download_bytes / 1e6:,.0f} MB).")
     else:
