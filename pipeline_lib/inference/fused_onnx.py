@@ -6,7 +6,8 @@ Tracing a backbone takes minutes, and a refit does not change it. Each encoder's
 import io
 import json
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -82,6 +83,19 @@ def _drifting_texture() -> list[np.ndarray]:
     return [np.roll(texture, step, axis=(0, 1)) for step in range(32)]
 
 
+@contextmanager
+def _explicit_biases(encoder: nn.Module) -> Iterator[None]:
+    """Give 3D convolutions without a bias a zero bias, because the exporter would add one of the wrong shape."""
+    layers = [layer for layer in encoder.modules() if isinstance(layer, nn.Conv3d) and layer.bias is None]
+    try:
+        for layer in layers:
+            layer.bias = nn.Parameter(torch.zeros(layer.out_channels), requires_grad=False)
+        yield
+    finally:
+        for layer in layers:
+            layer.bias = None
+
+
 def _trace_encoder(model: FusedModel, name: str, view: np.ndarray, cache: Path | None) -> onnx.ModelProto:
     """Trace an encoder on a view of this shape, or read an earlier trace from the folder ``cache``."""
     key = digest([model.config.encoders[name].key, view.shape, torch.__version__])
@@ -93,7 +107,10 @@ def _trace_encoder(model: FusedModel, name: str, view: np.ndarray, cache: Path |
     logger.info(f"Tracing the encoder {name}.")
     encoder = _StoredOutputs(model.encoders.modules[name]).eval()
     # The optimizer would take most of the time, and ONNX Runtime has its own.
-    program = torch.onnx.export(encoder, (torch.from_numpy(view),), opset_version=_OPSET, optimize=False, verbose=False)
+    with _explicit_biases(encoder):
+        program = torch.onnx.export(
+            encoder, (torch.from_numpy(view),), opset_version=_OPSET, optimize=False, verbose=False
+        )
     assert program is not None
     traced: onnx.ModelProto = program.model_proto
     if path:

@@ -25,9 +25,10 @@ def write_clips(folder: Path, seeds: range) -> None:
 
 def save_student(root: Path, name: str = "motion_net_small", modality: str = "rgb") -> Path:
     spec = training_spec("student", modality)
-    make_run(Layout(root), spec.model_copy(update={"model": ModelConfig(name=name, options={"width": 8})}))
+    model = spec.model if name == spec.model.name else ModelConfig(name=name)
+    make_run(Layout(root), spec.model_copy(update={"model": model}))
     path = Layout(root).weights("student", 1, 0)
-    set_variances(path, 0.3)
+    set_variances(path, 0.3 if name == "motion_net_small" else 0.01)
     return path
 
 
@@ -82,7 +83,7 @@ def test_a_flow_teacher_is_refused(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["motion_net_small", "r3d_18"])
+@pytest.mark.parametrize("name", ["motion_net_small", "s3dg_slim"])
 def test_the_onnx_export_includes_the_experiment(name, tmp_path):
     write_clips(tmp_path / "clips", range(6))
     model = fit(tmp_path / "clips", tmp_path / "run", backbone=save_student(tmp_path, name), cores=1).model
