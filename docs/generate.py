@@ -26,7 +26,7 @@ def _table(header: list[str], rows: list[list[str]]) -> str:
 def readme() -> Iterator[str]:
     """Yield the README, with its links relative to the site."""
     text = (ROOT / "README.md").read_text("utf-8").replace("](docs/", "](").replace('src="docs/', 'src="')
-    yield re.sub(r"\[([^]]+)\]\((?:CONTRIBUTING|CHANGELOG)\.md\)", r"`\1`", text)
+    yield re.sub(r"\[([^]]+)\]\((?:CONTRIBUTING\.md|CHANGELOG\.md|CITATION\.cff)\)", r"`\1`", text)
 
 
 def _type(schema: dict[str, Any]) -> str:

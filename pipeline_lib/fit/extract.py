@@ -121,7 +121,7 @@ def _run_here(job: EmbedJob, on_step: Callable[[], None], on_batch: Callable[[Ba
     are_clips = job.batches[0][0].encoder.window is None
     group_size = _GPU_BATCH_SIZE if are_clips and embedder.device.type == "cuda" else 1
 
-    rejected = {}
+    rejected: dict[str, str] = {}
     for first in range(0, len(job.batches), group_size):
         group = job.batches[first : first + group_size]
         with hidden_progress():
@@ -186,7 +186,7 @@ def _run_on_cluster(job: EmbedJob, num_jobs: int, profile: Path, folder: Path) -
     outputs = [f"{index}.rejected.json" for index in range(num_jobs)]
     submit("rules/fit.smk", folder, outputs, profile)
 
-    rejected = {}
+    rejected: dict[str, str] = {}
     for output in outputs:
         rejected |= TypeAdapter(dict[str, str]).validate_json((folder / output).read_bytes())
     return rejected

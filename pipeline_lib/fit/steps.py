@@ -218,7 +218,7 @@ class Steps:
             folds[:] = NO_FOLD
 
         label_sets = np.unique(_labels(self.targets.states[rows]), axis=0, return_inverse=True)[1].ravel()
-        has_event = (self.targets.states[rows] > 0).any(axis=1)
+        has_event = self.targets.states[rows].max(axis=1) > 0
         head_weights = np.zeros(len(train))
         head_weights[rows] = sample_steps(label_sets, has_event, class_weights)
         # Overlapping windows are not independent samples.

@@ -195,5 +195,5 @@ def measure_bouts(
     if pool_by:
         text_columns = [name for name in descriptions if name not in (*pool_by, "observation", "region")]
         groups = table.groupby([*pool_by, "label", "bin_start"], sort=False)
-        table = groups.agg(dict.fromkeys(text_columns, _join_distinct) | _POOLING).reset_index()
+        table = groups.agg({**dict.fromkeys(text_columns, _join_distinct), **_POOLING}).reset_index()
     return _add_ratios(table)

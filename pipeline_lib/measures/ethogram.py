@@ -30,8 +30,8 @@ def _clip_bouts(bouts: Iterable[Span], spans: Sequence[Span]) -> list[Span]:
     starts, ends = np.reshape(spans, (-1, 2)).T
     parts = []
     for bout in bouts:
-        first = np.searchsorted(ends, bout.start, side="left")
-        last = np.searchsorted(starts, bout.end, side="right")
+        first = int(np.searchsorted(ends, bout.start, side="left"))
+        last = int(np.searchsorted(starts, bout.end, side="right"))
         for span in spans[first:last]:
             part = Span(max(bout.start, span.start), min(bout.end, span.end))
             if part.start < part.end or bout.start == bout.end:

@@ -3,7 +3,7 @@
 import math
 import textwrap
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -11,6 +11,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.ticker import MaxNLocator
+from matplotlib.typing import FillStyleType
 
 from pipeline_lib.config.measures import Measure
 from pipeline_lib.measures.notes import format_error
@@ -69,9 +70,10 @@ QUANTITIES = {
 }
 
 
-def _fill_style(verdict: str) -> str:
+def _fill_style(verdict: str) -> FillStyleType:
     """Return how a dot is filled: fully if it is hand-coded, by half if it is accepted, and otherwise not at all."""
-    return {"hand-coded": "full", "accepted": "left"}.get(verdict, "none")
+    styles: dict[str, FillStyleType] = {"hand-coded": "full", "accepted": "left"}
+    return styles.get(verdict, "none")
 
 
 def _draw_dots(axes: Axes, cells: pd.DataFrame, color: str, marker: str, size: float) -> None:
@@ -110,8 +112,8 @@ def _draw_groups(axes: Axes, cells: pd.DataFrame, groups: Sequence[str], color: 
         _draw_dots(axes, shown.assign(x=position - 0.08 + 0.5 * _spread(shown)), color, "o", size=6)
         if len(shown) > 1:
             values = shown["value"]
-            style = {"marker": "_", "markersize": 12, "linewidth": 1, "capsize": 2.5, "color": INK}
-            axes.errorbar(position + 0.28, values.mean(), values.sem(), **style)
+            bar_style: dict[str, Any] = {"marker": "_", "markersize": 12, "linewidth": 1, "capsize": 2.5, "color": INK}
+            axes.errorbar(position + 0.28, values.mean(), np.asarray(values.sem()), **bar_style)
 
         lines = [textwrap.fill(group, 30 if is_crowded else 12), f"n = {len(shown)}"]
         if len(shown) < len(members):
@@ -161,7 +163,7 @@ def _add_heading(axes: Axes, label: str, cells: pd.DataFrame, errors: pd.DataFra
 
     axes.set_title(textwrap.fill(label, 26), pad=32)
     color = _VERDICT_COLORS.get(verdict, _GRAY)
-    placement = {"xycoords": "axes fraction", "textcoords": "offset points", "verticalalignment": "top"}
+    placement: dict[str, Any] = {"xycoords": "axes fraction", "textcoords": "offset points", "verticalalignment": "top"}
     axes.annotate("\n".join(lines), (0, 1), (0, 27), fontsize=7.5, color=color, **placement)
 
 

@@ -116,7 +116,7 @@ def write_probabilities(file: TextIO, timelines: Sequence[Timeline], _: Path) ->
         first_frame = 0.0 if observation.start else timeline.start
         for position, (row, is_missing) in enumerate(zip(timeline.probabilities, timeline.is_missing, strict=True)):
             second = timeline.start + position / timeline.fps
-            index, _ = observation.locate(second + 0.5 / timeline.fps)
+            index = observation.locate(second + 0.5 / timeline.fps)[0]
             second = max(0.0, second - observation.offsets[index])
             frame = max(0, round((second - first_frame) * timeline.fps))
             values = ("" if is_missing else f"{value:.4f}" for value in row.tolist())

@@ -77,7 +77,7 @@ def read_phases(layout: Layout, weights: Path) -> list[Phase]:
 
 def teacher_phases(layout: Layout, phases: list[Phase]) -> list[Phase]:
     """Return the trainings behind all teachers of ``phases``, without duplicates and without ``phases`` themselves."""
-    by_path = {}
+    by_path: dict[Path, Phase] = {}
     for phase in phases:
         if teacher := phase.spec.get("teacher"):
             direct = read_phases(layout, layout.weights(teacher["experiment"], teacher["split"], teacher["seed"]))

@@ -104,7 +104,9 @@ class Clips:
         self._ids = [video.id for video in self.videos.values()]
 
         # Reading the features of 20,000 clips takes a minute, so the projection is cached across retrainings.
-        version = digest([one.key for one in (*(spec.footage[id] for id in self._ids), *spec.encoders.values())])
+        footage_keys = [spec.footage[id].key for id in self._ids]
+        encoder_keys = [encoder.key for encoder in spec.encoders.values()]
+        version = digest(footage_keys + encoder_keys)
         cache = spec.layout.root / "points.npz"
         if not cache.is_file() or version not in np.load(cache):
             logger.info(f"Reading the features of {len(self._ids):,} clips")

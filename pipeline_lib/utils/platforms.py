@@ -170,7 +170,7 @@ def check_not_in_use(path: Path) -> None:
 
 
 def change_time_ns(path: Path, status: os.stat_result) -> int:
-    """Return when a file last changed, in nanoseconds since 1970. Unlike the mtime, ``os.utime`` cannot set it back.
+    """Return when a file last changed, in nanoseconds since 1970. Unlike the mtime, this time cannot be set back.
 
     Args:
         path: A file or a folder.

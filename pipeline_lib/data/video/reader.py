@@ -279,8 +279,9 @@ def _tone_map(frame: av.VideoFrame) -> av.VideoFrame:
 
     The frames stage does the same with FFmpeg's ``zscale`` and ``tonemap`` filters, but PyAV lacks ``zscale``.
     """
-    light: np.ndarray = _linear_light(frame.color_trc).take(np.asarray(frame.to_ndarray(), np.uint16))
-    light = cv2.transform(light, _TO_BT709.get(frame.color_primaries, _TO_BT709[_BT2020]))
+    linear = _linear_light(frame.color_trc).take(np.asarray(frame.to_ndarray(), np.uint16))
+    matrix = _TO_BT709.get(frame.color_primaries, _TO_BT709[_BT2020])
+    light = np.asarray(cv2.transform(linear, matrix), np.float32)
     if frame.color_trc == _HLG:
         luminance = np.maximum(cv2.transform(light, _BT709_LUMINANCE), 0)
         light *= _PEAK_NITS * luminance[..., None] ** 0.2

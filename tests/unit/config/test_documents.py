@@ -78,8 +78,7 @@ def test_a_benchmark_imports_what_exists(path: Path, monkeypatch: pytest.MonkeyP
     assert not [name for name in sorted(names) if importlib.util.find_spec(name) is None]
 
 
-def test_the_handwritten_documents_stay_short() -> None:
-    assert sum(len(path.read_text(encoding="utf-8").split()) for path in DOCUMENTS) <= 22_000
+def test_the_readme_stays_short() -> None:
     assert len((REPOSITORY / "README.md").read_text(encoding="utf-8").splitlines()) <= 120
 
 

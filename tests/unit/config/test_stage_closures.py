@@ -92,7 +92,10 @@ def of_kind(closures: dict[str, list[str]], kind: str) -> dict[str, list[str]]:
 
 def test_every_stage_has_a_version_and_every_version_names_a_stage_or_module() -> None:
     text = "".join(path.read_text(encoding="utf-8") for path in PACKAGE.rglob("*.py"))
-    stages, versions = set(re.findall(r'\bStage\(\s*"(\w+)"', text)), read_lock()["versions"]
+    stages, versions = (
+        set(re.findall(r'\b(?:Stage\(|code_identity\(|STAGE =)\s*"(\w+)"', text)),
+        read_lock()["versions"],
+    )
     assert {"train", "report"} <= stages == {name for name in versions if ":" not in name and not module_file(name)}
     # Only these stages name their options alike in a job's key and in the provenance of its result.
     assert {name.partition(":")[0] for name in versions if ":" in name} <= {"train", "extract_frames", "extract_motion"}
@@ -130,7 +133,17 @@ def test_manifests_know_neither_frames_nor_flow_nor_networks(closures: dict[str,
             "utils",
         }
         video = {module.removeprefix("data.video.") for module in modules if module.startswith("data.video.")}
-        assert video == {"content", "corruption", "ffmpeg", "probe", "probe_pool", "regions", "signatures", "timing"}
+        assert video == {
+            "content",
+            "corruption",
+            "ffmpeg",
+            "observation",
+            "probe",
+            "probe_pool",
+            "regions",
+            "signatures",
+            "timing",
+        }
         assert importers[name.split()[1]] in modules
         assert ("tasks" in packages(modules)) == (name == "manifest ava")
 
