@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterable, Sequence
+from typing import Any
 
 import numpy as np
 import pandas as pd
@@ -195,5 +196,6 @@ def measure_bouts(
     if pool_by:
         text_columns = [name for name in descriptions if name not in (*pool_by, "observation", "region")]
         groups = table.groupby([*pool_by, "label", "bin_start"], sort=False)
-        table = groups.agg({**dict.fromkeys(text_columns, _join_distinct), **_POOLING}).reset_index()
+        joined: dict[str, Any] = dict.fromkeys(map(str, text_columns), _join_distinct)
+        table = groups.agg(joined | _POOLING).reset_index()
     return _add_ratios(table)
