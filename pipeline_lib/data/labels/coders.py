@@ -91,3 +91,20 @@ def with_first_coder(recordings: Iterable[Recording], rows: Iterable[Row]) -> li
         codings = {name: recording.codings[name] for name in [*order, *recording.codings] if name in recording.codings}
         selected.append(replace(recording, codings=codings).coded_by(next(iter(codings), "")))
     return selected
+
+
+def warn_of_divided_classes(recordings: Sequence[Recording], notes: LabelNotes) -> None:
+    """Warn if a recording's first coder never uses a class that another coder has marked in that recording."""
+    classes: dict[str, set[str]] = defaultdict(set)
+    for recording in recordings:
+        for coder, coding in recording.codings.items():
+            classes[coder].update(event.label for event in coding.events)
+
+    for recording in recordings:
+        marked = {event.label for coding in recording.codings.values() for event in coding.events}
+        for label in sorted(marked - classes[recording.coder]):
+            notes.warn(
+                "Only one coder's labels are used for each recording, and its first coder never marked some classes: "
+                "{}. If the coders divided the classes between them, give their rows the same coder.",
+                f"{label} in {recording.title}",
+            )

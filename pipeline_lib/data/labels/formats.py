@@ -6,7 +6,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 from urllib.parse import unquote
 
 from pipeline_lib.data.labels import boris
@@ -22,11 +22,10 @@ from pipeline_lib.utils.safe_load import parse_json
 from pipeline_lib.utils.storage import local_copy
 
 TABLE_SUFFIXES = (".csv", ".tsv", ".txt", "")
+_Tiers: TypeAlias = Mapping[str, Sequence[tuple[Span, str]]]
 
 
-def _tier_rows(
-    row: Row, tiers: Mapping[str, Sequence[tuple[Span, str]]], notes: LabelNotes, classes: ClassMap
-) -> list[Row]:
+def _tier_rows(row: Row, tiers: _Tiers, notes: LabelNotes, classes: ClassMap) -> list[Row]:
     """Turn the annotations of ELAN's tiers into copies of ``row``, labeled with their text or with their tier."""
     rows = []
     tiers_by_text = defaultdict(set)
@@ -49,6 +48,25 @@ def _tier_rows(
         return [row._replace(label=ANNOTATED)]
     has_class_tiers = tiers_by_text.keys() <= {*tiers, ANNOTATED} and any(row.is_event for row in rows)
     return [row._replace(ethogram=frozenset(tiers) if has_class_tiers else None) for row in rows]
+
+
+def _tiers_by_coder(
+    row: Row, tiers: _Tiers, attributes: Mapping[str, Mapping[str, str]], classes: ClassMap
+) -> Mapping[str, _Tiers]:
+    """Group ELAN's tiers by their annotator if several annotators coded the same class of the same participant."""
+    grouped: dict[str, dict[str, Sequence[tuple[Span, str]]]] = defaultdict(dict)
+    annotators = defaultdict(set)
+    for tier, annotations in tiers.items():
+        annotator = (attributes[tier].get("ANNOTATOR") or "").strip()
+        grouped[annotator][tier] = annotations
+        for event in _tier_rows(row, {tier: annotations}, LabelNotes(), classes):
+            if event.is_event and (label := classes.rename(event.label)):
+                annotators[attributes[tier].get("PARTICIPANT") or "", label].add(annotator)
+
+    is_repeated = any(len(names) > 1 for names in annotators.values())
+    if not is_repeated or any("" in names for names in annotators.values()):
+        return {row.rater: tiers}
+    return {annotator: own_tiers for annotator, own_tiers in grouped.items() if any(own_tiers.values())}
 
 
 def _read_elan(path: Path, mapping: Mapping[str, str], notes: LabelNotes, classes: ClassMap) -> Iterator[Row]:
@@ -86,7 +104,10 @@ def _read_elan(path: Path, mapping: Mapping[str, str], notes: LabelNotes, classe
         notes.columns[tier.lower()] = "label"
         for start, end, text, *_ in document.get_annotation_data_for_tier(tier):
             entries.append((Span((start + offset) / 1000, (end + offset) / 1000), text))
-    yield from _tier_rows(row, annotations, notes, classes)
+
+    attributes = {tier: document.get_parameters_for_tier(tier) for tier in annotations}
+    for coder, own_tiers in _tiers_by_coder(row, annotations, attributes, classes).items():
+        yield from _tier_rows(row._replace(rater=coder), own_tiers, notes, classes)
 
 
 def _region_rows(row: Row, region: Mapping[str, Any], fps: float | None, notes: LabelNotes) -> Iterator[Row]:

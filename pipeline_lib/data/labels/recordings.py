@@ -13,7 +13,7 @@ import numpy as np
 
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.data.labels.classes import ClassMap, split_marker
-from pipeline_lib.data.labels.coders import number_coders, rows_by_coder, with_first_coder
+from pipeline_lib.data.labels.coders import number_coders, rows_by_coder, warn_of_divided_classes, with_first_coder
 from pipeline_lib.data.labels.events import (
     ACCEPTED,
     ANNOTATED,
@@ -199,7 +199,7 @@ def _set_events(recording: Recording, rows: Sequence[Row], notes: LabelNotes) ->
         if len(merged) < len(set(label_spans)):
             notes.warn(
                 "Events of one class overlap, as with several coders or subjects, and are joined: {}. To "
-                "keep coders apart, add a column `coder`.",
+                "keep coders apart, add a column `coder`, or in ELAN set the annotator of each tier.",
                 f"{label} in {name}",
             )
 
@@ -497,6 +497,23 @@ def _warn_of_split_subjects(recordings: Iterable[Recording], notes: LabelNotes) 
             )
 
 
+def _unify_spellings(rows: Sequence[Row]) -> list[Row]:
+    """Ignore the case of keywords, of the class in a label such as ``Unscored: Rear``, and of the names of coders."""
+    labels = {row.label for row in rows}
+    classes = {label.casefold(): label for label in sorted(labels)}
+    spellings = {}
+    for label in labels:
+        prefix, _ = split_marker(label.lower())
+        if prefix:
+            name = label[len(prefix) :].strip()
+            spellings[label] = prefix + (name if name in labels else classes.get(name.casefold(), name))
+        elif label.lower() == ANNOTATED:
+            spellings[label] = ANNOTATED
+
+    coders = {row.rater.casefold(): row.rater for row in reversed(rows)}
+    return [row._replace(label=spellings.get(row.label, row.label), rater=coders[row.rater.casefold()]) for row in rows]
+
+
 def _read_annotations(dataset: DatasetConfig, notes: LabelNotes) -> list[Row]:
     """Read the rows of all label files, with their subsets and their final class names."""
     classes = ClassMap(dataset.classes)
@@ -507,6 +524,7 @@ def _read_annotations(dataset: DatasetConfig, notes: LabelNotes) -> list[Row]:
         for row in read_rows(path, dataset.columns, notes, classes):
             annotation = f"{key} {row.annotation}".strip() if len(paths) > 1 else row.annotation
             rows.append(row._replace(subset=row.subset or subset, annotation=annotation))
+    rows = _unify_spellings(rows)
     if not classes:
         return rows
 
@@ -597,6 +615,7 @@ def read_recordings(dataset: DatasetConfig, notes: LabelNotes | None = None) -> 
         except UserError as error:
             problems.append(str(error))
     listed = with_first_coder(listed, rows)
+    warn_of_divided_classes(listed, notes)
     _warn_of_split_subjects(listed, notes)
     raise_bad_rows(problems or _check_unstated_units(rows_by_file, probes))
     return edit_recordings(listed, dataset.edits, notes)

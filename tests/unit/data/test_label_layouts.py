@@ -242,3 +242,46 @@ def test_empty_cells_are_unscored_only_in_a_table_of_zeros(cells: str, annotated
 def test_ambiguous_tables_are_refused(columns: dict, video: Path) -> None:
     with pytest.raises(UserError, match=r"rat\.csv"):
         scan_dataset(save(Export(pd.DataFrame(columns)), video.parent, {}))
+
+
+def write_events(video: Path, *rows: str) -> Path:
+    path = video.with_name("typed.csv")
+    path.write_text("\n".join(["path,label,start,end,coder", *(f"{video.name},{row}" for row in rows)]))
+    return path
+
+
+def test_keywords_and_coders_are_read_in_any_case(video: Path) -> None:
+    rows = ["Annotated,0,15,", "walk,1,3,Ann", "rear,11,13,ann", "Unscored: Rear,0,10,ANN"]
+    (recording,) = scan_dataset(write_events(video, *rows)).recordings
+    assert list(recording.codings) == ["Ann"]
+    assert [event.label for event in recording.events] == ["walk", "rear"]
+    assert (recording.annotated, recording.unscored) == ([(0, 15)], {"rear": [(0, 10)]})
+
+
+def test_coders_who_divided_the_classes_get_a_warning(video: Path) -> None:
+    def warnings(*rows: str) -> str:
+        return str(scan_dataset(write_events(video, "walk,1,13,Ann", "rear,5,15,Ben", *rows)).notes.warnings)
+
+    assert "rear" in warnings()
+    assert "rear" not in warnings("rear,6,15,Ann")
+
+
+@pytest.mark.parametrize(
+    ("label", "participant", "expected"),
+    [("walk", "rat", {"Ann": 10, "Ben": 12}), ("rear", "rat", {"": 22}), ("walk", "intruder", {"": 13})],
+)
+def test_elan_annotators_are_kept_apart_if_they_code_the_same_thing(
+    video: Path, label: str, participant: str, expected: dict[str, int]
+) -> None:
+    document = Eaf()
+    document.add_linked_file(video.name, video.name, "video/mp4")
+    document.add_tier("first", part="rat", ann="Ann")
+    document.add_annotation("first", 2000, 12000, "walk")
+    document.add_tier("second", part=participant, ann="Ben")
+    document.add_annotation("second", 3000, 15000, label)
+    path = video.with_name(f"{label}_{participant}.eaf")
+    document.to_file(path)
+
+    (recording,) = scan_dataset(path).recordings
+    for coder, seconds in expected.items():
+        assert sum(event.end - event.start for event in recording.coded_by(coder).events) == seconds
