@@ -20,7 +20,7 @@ from pathlib import Path, PurePosixPath, PureWindowsPath
 from typing import NamedTuple
 
 from pipeline_lib.artifacts.atomic import write_bytes
-from pipeline_lib.data.labels.times import parse_time
+from pipeline_lib.data.labels.times import parse_time, time_role
 from pipeline_lib.data.listing.annotation_files import (
     CsvRow,
     composed,
@@ -54,7 +54,8 @@ _SPELLINGS = {
 }
 # The tables of results use these names, so a column of the sheet would overwrite a result.
 _RESERVED = re.compile(r"label|score|bouts|frame|second|unfamiliar|missing|onset|offset|bin_(start|end)|.*_seconds")
-_TIME_LIKE = re.compile(r"(trial_?)?(start|begin|end|stop)_?(time|frame|min|minutes|ms)?(_.*)?")
+# The words around the name of a time, as in `trial_start` or `start_time_local`.
+_TIME_QUALIFIERS = re.compile(r"trial|session|test|video|(?<=time)_.*|(?<=frame)_.*")
 
 
 def _normalized(column: str) -> str:
@@ -124,9 +125,8 @@ def _check_columns(path: Path, columns: Sequence[str]) -> None:
             continue
         if _RESERVED.fullmatch(meaning):
             raise UserError(f"{path}:1: the results have their own column `{meaning}`. Rename yours.")
-        time = _TIME_LIKE.fullmatch(_normalized(column))
-        role = "start" if time and time[2] in ("start", "begin") else "end"
-        if time and (time[3] or not time[4]) and role not in meanings:
+        role = time_role(_TIME_QUALIFIERS.sub("", _normalized(column)))
+        if role in ("start", "end") and role not in meanings:
             raise UserError(
                 f"{path}:1: if `{column}` is the {role} of the trial, convert it to seconds of the video and call it "
                 f"`{role}`. Otherwise, add an empty column `{role}`."
@@ -307,8 +307,8 @@ def _parse_entries(rows: Sequence[CsvRow], finder: _VideoFinder, regions: Region
             raise row.error("this observation lists the same file twice.")
 
     row = _common_cells(rows)
-    start = parse_time(row, "start") if row["start"] not in ("", "NA") else 0.0
-    end = parse_time(row, "end") if row["end"] not in ("", "NA") else None
+    start = parse_time(row, "start") if row["start"] else 0.0
+    end = parse_time(row, "end") if row["end"] else None
     if start < 0 or (end is not None and end <= start):
         raise row.error("the trial must start at 0 s or later, and end after its start.")
 
@@ -365,7 +365,9 @@ def _rows_by_observation(sheet: Sheet) -> list[list[CsvRow]]:
     groups: dict[object, list[CsvRow]] = defaultdict(list)
     for cells, line in zip(sheet.rows, sheet.lines or itertools.count(2), strict=False):
         by_role = {_role(column) or column: cells.get(column, "") for column in sheet.columns}
-        row = CsvRow(dict.fromkeys(_SPELLINGS, "") | by_role, sheet.path, line)
+        # R writes an empty cell as NA, which must not become one subject or join unrelated files.
+        empty_cells = {role: "" for role in _SPELLINGS if by_role.get(role, "NA") == "NA"}
+        row = CsvRow(by_role | empty_cells, sheet.path, line)
         groups[(row["observation"], row["region"]) if row["observation"] else line].append(row)
     return list(groups.values())
 
@@ -507,7 +509,7 @@ def set_subject(
     column = next(column for column in sheet.columns if _role(column) == "subject")
     for group in _rows_by_observation(sheet):
         first = group[0]
-        start = parse_time(first, "start") if first["start"] not in ("", "NA") else 0.0
+        start = parse_time(first, "start") if first["start"] else 0.0
         is_same_video = finder.find(first)[0] == observation.files[0] and first["region"] == observation.region_name
         if is_same_video and start == observation.start:
             for row in group:

@@ -93,7 +93,10 @@ class ObservationReader(VideoReader):
         for index in range(first, len(observation.files)):
             video = VideoReader(as_path(observation.files[index]), self._num_threads)
             origin = observation.offsets[index] + video.start
-            for second, frame in video.timed_frames(self.start - origin, partial(trial.needs, origin)):
+            # The needed frames are chosen for the first file's rate. A slower file shows each frame for longer.
+            is_slower = video.fps < 0.95 * (self._timing.fps or self.fps)
+            is_needed: FramePredicate = (lambda _: True) if is_slower else partial(trial.needs, origin)
+            for second, frame in video.timed_frames(self.start - origin, is_needed):
                 if origin + second < next_offsets[index]:
                     yield origin + second, frame
 

@@ -205,3 +205,22 @@ def test_pieces_are_told_from_trials_of_equal_length(tmp_path: Path) -> None:
     (series,) = likely_pieces(dict.fromkeys(map(str, pieces + trials), 2.0))
 
     assert "cam0.mp4" in series
+
+
+def test_a_later_file_with_a_lower_frame_rate_loses_no_frames(study: Path, tmp_path: Path) -> None:
+    files = [tmp_path / f"{rate}.avi" for rate in (60, FPS)]
+    for file in files:
+        ffmpeg("-i", study / "cam" / "part9.mp4", "-r", file.stem, "-c:v", "mjpeg", file)
+    assert read_numbers(ObservationReader(files, 1), 6)[12:] == [index * FPS // 6 for index in range(12)]
+
+
+@pytest.mark.parametrize("column", ["Start (mm:ss)", "trial_start_sec", "StopSeconds", "end_time", "first frame"])
+def test_a_column_that_looks_like_a_trial_time_is_never_ignored(study: Path, column: str) -> None:
+    with pytest.raises(UserError, match=r"sheet\.csv:1: "):
+        read_observations(write_lines(study / "sheet.csv", f"file,{column}", "whole.mp4,2"))
+
+
+def test_other_columns_are_copied_and_a_missing_value_of_r_is_no_subject(study: Path) -> None:
+    sheet = write_lines(study / "sheet.csv", "file,subject,observation,start_weight,drug", "whole.mp4,NA,NA,31,NA")
+    (trial,) = read_observations(sheet)
+    assert (trial.subject, trial.name, trial.columns) == ("", "whole.mp4", {"start_weight": "31", "drug": "NA"})
