@@ -415,6 +415,21 @@ def test_keys_can_be_chosen_and_none_is_lost_while_the_server_is_busy(browser: B
 
 
 @pytest.mark.slow
+def test_a_pasted_cell_with_a_line_break_does_not_shift_the_rows(browser: Browser, uncoded: Path) -> None:
+    paste = """(input, text) => {
+        const clipboardData = new DataTransfer();
+        clipboardData.setData("text", text);
+        input.dispatchEvent(new ClipboardEvent("paste", { clipboardData }));
+    }"""
+    with served(uncoded) as url:
+        page = open_page(browser, f"{url}#sheet")
+        page.get_by_label("subject, line 2").evaluate(paste, '"rat\n""one"""\t1\r\nrat 2"\t2\r\n')
+        labels = [f"{column}, line {line}" for line in (2, 3) for column in ("subject", "start")]
+        assert [page.get_by_label(label).input_value() for label in labels] == ['rat "one"', "1", 'rat 2"', "2"]
+        page.close()
+
+
+@pytest.mark.slow
 def test_the_sheet_limits_the_trial_and_a_late_class_stays_unknown(browser: Browser, uncoded: Path) -> None:
     with served(uncoded) as url:
         page = open_page(browser, f"{url}#sheet")

@@ -20,9 +20,16 @@ function setChanged(value) {
 
 const focusCell = (row, column) => table.tBodies[0].rows[row]?.querySelectorAll("input")[column].select();
 
+/** Split copied text into rows of cells. A spreadsheet quotes cells with line breaks, which must not start a row. */
+function parseBlock(text) {
+  const quotedCell = /(?<=^|[\t\n])"((?:[^"\t]|"")+)"(?=$|[\t\r\n])/g;
+  const unquoted = text.replace(quotedCell, (_, cell) => cell.replaceAll('""', '"').replace(/[\r\n]+/g, " "));
+  return unquoted.replace(/\r?\n$/, "").split(/\r?\n/).map((line) => line.split("\t"));
+}
+
 /** Fill a block of cells with tab-separated text, as copied from a spreadsheet. */
 function pasteBlock(text, top, left) {
-  const block = text.replace(/\r?\n$/, "").split(/\r?\n/).map((line) => line.split("\t"));
+  const block = parseBlock(text);
   if (block.some((cells) => left + cells.length > sheet.columns.length)) {
     return showStatus("Not pasted: add more columns first", "bad");
   }
