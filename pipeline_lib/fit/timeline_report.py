@@ -197,9 +197,10 @@ def _agreement_plot(study: StudyResults) -> Markup:
     # Fixed margins render much faster than a constrained layout, and this plot is drawn at every refit.
     figure = Figure(figsize=(10, 5.4))
     figure.set_layout_engine("none")
-    figure.subplots_adjust(left=0.07, right=1, bottom=0.09, top=0.95, wspace=0.3, hspace=0.3)
+    margins = {"left": 0.07, "right": 1, "bottom": 0.09, "top": 0.95, "wspace": 0.3, "hspace": 0.3}
+    panels = figure.subplots(2, len(MEASURES), gridspec_kw=margins)
     limits = study.validation().set_index(["label", "measure"])[["loa_low", "loa_high"]].to_dict("index")
-    for (measure, column), (top, bottom) in zip(MEASURES.items(), figure.subplots(2, len(MEASURES)).T, strict=True):
+    for (measure, column), (top, bottom) in zip(MEASURES.items(), panels.T, strict=True):
         for index, (label, rows) in enumerate(table.groupby("label", sort=False)):
             if measure == "latency":
                 # Two censored latencies are equal by definition.
