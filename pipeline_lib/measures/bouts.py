@@ -16,6 +16,8 @@ SOURCES = ("hand", "accepted", "predicted", "unknown")
 MAX_UNCODED_SECONDS = 0.25
 """Up to this much uncoded time is ignored, because label files and containers round the ends of a video differently."""
 
+_MAX_OVERRUN_SECONDS = 0.5
+_MAX_OVERRUN_FRACTION = 0.05
 _ADDITIVE_COLUMNS = (
     "bouts",
     "total_seconds",
@@ -69,13 +71,15 @@ def describe(ethogram: Ethogram) -> dict[str, str]:
 
 
 def _bin_edges(span: Span, bin_seconds: float | None) -> np.ndarray:
-    """Return the edges of the time bins of a trial. The last bin may be shorter than the others."""
+    """Return the edges of the time bins of a trial. The last bin ends with the trial."""
     if bin_seconds is None:
         return np.array(span, float)
     if not 0 < bin_seconds < math.inf:
         raise UserError(f"The length of a time bin must be a positive number of seconds, but it is {bin_seconds:g}.")
 
-    num_bins = max(1, math.ceil(round((span.end - span.start) / bin_seconds, 6)))
+    # A video often runs a few frames over. As a bin of their own, they would look like a whole bin without behavior.
+    overrun = min(_MAX_OVERRUN_SECONDS, _MAX_OVERRUN_FRACTION * bin_seconds)
+    num_bins = max(1, math.ceil(round((span.end - span.start - overrun) / bin_seconds, 6)))
     inner_edges = span.start + bin_seconds * np.arange(1, num_bins)
     return np.array([span.start, *inner_edges.round(6), span.end])
 

@@ -11,7 +11,7 @@ from pipeline_lib.config.measures import HeldOutError
 from pipeline_lib.measures.agreement import Raters, agreement_table
 from pipeline_lib.measures.bouts import SOURCES
 from pipeline_lib.measures.ethogram import Ethogram
-from pipeline_lib.measures.validation import COVERAGE, MAX_UNFAMILIAR_FRACTION, TOLERANCE
+from pipeline_lib.measures.validation import COVERAGE, GROUP_SIZE, MAX_UNFAMILIAR_FRACTION, TOLERANCE
 from pipeline_lib.utils.errors import counted, first_few
 
 CITATION = (
@@ -211,8 +211,9 @@ def describe_validation(validation: pd.DataFrame, agreement: pd.DataFrame) -> st
 
     sentences.append(
         f"We considered a predicted measure reliable if both its mean absolute error per held-out subject and the "
-        f"{COVERAGE:.0%} confidence interval of its bias were within {TOLERANCE:.0%} of the hand-coded mean. The bias "
-        f"and the {COVERAGE:.0%} limits of agreement (LoA) are given per observation."
+        f"{COVERAGE:.0%} prediction interval of its mean error in {GROUP_SIZE} new subjects were within "
+        f"{TOLERANCE:.0%} of the hand-coded mean. The bias and the {COVERAGE:.0%} limits of agreement (LoA) are given "
+        "per observation."
     )
     for label, rows in validation.groupby("label", sort=False):
         if rows["loa_low"].isna().all():

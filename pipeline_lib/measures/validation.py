@@ -31,6 +31,8 @@ VERDICTS = ("hand-coded", "accepted", "reliable", "not validated", "unreliable",
 COVERAGE = 0.9
 TOLERANCE = 0.2
 """The largest relative error of a reliable measure."""
+GROUP_SIZE = 5
+"""A reliable measure has to stay within the tolerance for this many new subjects, as in a small treatment group."""
 MIN_SUBJECTS = 3
 MIN_BOUTS = 10
 BLOCK_SECONDS = 60.0
@@ -222,8 +224,10 @@ def _judge(error: HeldOutError, subject_errors: np.ndarray, variance: ErrorVaria
         advice = "Check the predicted bouts by hand, or code more examples and retrain."
         return replace(error, verdict="unreliable", advice=advice)
 
-    # This is an equivalence test (TOST): the confidence interval of the bias must lie within the tolerance.
-    margin = _t_quantile(error.num_subjects - 1) * math.sqrt(variance.of_bias)
+    # New subjects add their own sampling error to that of the bias. After n subjects, the prediction interval for the
+    # mean of m new ones has the variance s² (1/n + 1/m) (Hahn and Meeker 1991, Statistical Intervals).
+    group_variance = variance.of_bias * (1 + error.num_subjects / GROUP_SIZE)
+    margin = _t_quantile(error.num_subjects - 1) * math.sqrt(group_variance)
     if abs(subject_errors.sum()) + margin > tolerance:
         advice = "The error is small so far, but uncertain. Hand-code recordings of more subjects, then retrain."
         return replace(error, advice=advice)

@@ -17,7 +17,7 @@ from pipeline_lib.data.labels.edits import Edit
 from pipeline_lib.review.server import create_app
 from pipeline_lib.review.session import Session
 
-ONSETS = {"a": [2, 8, 13, 19], "b": [3, 8, 14, 19], "c": [2, 7, 14, 20], "new": [7, 17]}
+ONSETS = {"a": [2, 8, 13, 19, 25], "b": [3, 8, 14, 19, 25], "c": [2, 7, 14, 20, 25], "new": [7, 17]}
 BOUT_SECONDS = 3
 SHEET = """file,subject,start,dose
 a.mp4,ann,,low
@@ -34,7 +34,7 @@ def fitted(tmp_path_factory: pytest.TempPathFactory) -> Path:
     texture = cv2.resize(np.random.default_rng(0).integers(0, 255, (6, 8, 3), dtype=np.uint8), (64, 48))
     rows = [{"path": "new.mp4", "subset": "unlabeled"}]
     for name, onsets in ONSETS.items():
-        speeds = np.zeros(15 * 25, int)
+        speeds = np.zeros(15 * (25 if name == "new" else 30), int)
         for onset in onsets:
             speeds[15 * onset : 15 * (onset + BOUT_SECONDS)] = 2
             if name != "new":
@@ -81,7 +81,7 @@ def test_every_interface_gives_the_true_measures_with_the_same_errors() -> None:
     for other in (pd.DataFrame(page["rows"]), results.table(bin_seconds=12)):
         np.testing.assert_allclose(other[numbers.columns].astype(float), numbers)
 
-    assert f"{75 / 98:.1%} was coded by hand" in page["methods"]
+    assert f"{90 / 113:.1%} was coded by hand" in page["methods"]
     assert page["methods"] == results.methods()
     assert page["methods"] in html.unescape(Path("run/report.html").read_text("utf-8"))
 

@@ -121,7 +121,7 @@ def test_a_subject_without_a_bout_stays_in_the_tables_and_the_plot() -> None:
 def test_verdicts_need_enough_subjects_and_small_errors_that_do_not_cancel() -> None:
     close = [Span(10.2, 14), Span(30, 36.5)]
     assert verdicts(held_out([close] * 10)) == ["reliable"] * 3
-    assert verdicts(held_out([close] * 5)) == ["reliable", "reliable", "not validated"]
+    assert verdicts(held_out([close] * 7)) == ["reliable", "reliable", "not validated"]
     assert verdicts(held_out([close] * 10, subject="ann")) == ["not validated"] * 3
     assert verdicts(held_out([close] * 10), is_split_by_time=True) == ["not validated"] * 3
     assert verdicts(held_out([close] * 4 + [BOUTS[:1]]))[0] == "not validated"
@@ -234,3 +234,16 @@ def test_the_iccs_equal_those_of_pingouin(two_coders: tuple[pd.Series, np.ndarra
         ratings = pd.DataFrame(values).stack().rename_axis(["coder", "recording"]).reset_index(name="value")
         iccs = pingouin.intraclass_corr(ratings, "recording", "coder", "value").set_index("Type")["ICC"]
         assert agreement[f"{measure}_icc"] == pytest.approx(iccs["ICC(A,1)"], abs=5e-4)
+
+
+@pytest.mark.parametrize(("seconds", "bin_ends"), [(60.04, [30, 60.04]), (59.96, [30, 59.96]), (62, [30, 60, 62])])
+def test_a_few_extra_frames_get_no_time_bin_of_their_own(seconds: float, bin_ends: list[float]) -> None:
+    table = measure_bouts([coded("a", [Span(50, seconds)], seconds)], 30)
+    assert list(table["bin_end"]) == bin_ends
+    assert table["total_seconds"].sum() == pytest.approx(seconds - 50)
+
+
+def test_a_small_bias_is_not_enough_if_a_new_group_could_be_far_off() -> None:
+    # The duration is 10% too long on average, but all of that error comes from one subject in ten.
+    predictions = [BOUTS] * 36 + [[Span(10, 14), Span(30, 46)]] * 4
+    assert verdicts(held_out(predictions))[1] == "not validated"
