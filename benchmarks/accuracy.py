@@ -128,7 +128,7 @@ def run_fit(table: pd.DataFrame, run: Path, options: list[str]) -> tuple[pd.Seri
     before = sum(os.times()[2:4])
     subprocess.run([*FLOWDISTILL, "fit", listing, "-o", run, *options], check=True, stdout=sys.stderr)
     seconds = sum(os.times()[2:4]) - before
-    predictions = pd.read_csv(run / "held_out.csv", dtype=str, index_col="video")["prediction"]
+    predictions = FitResult.load(run).predictions.set_index("video")["prediction"]
     return predictions, json.loads(FitResult.load(run).weights.with_name("results.json").read_text()), seconds
 
 

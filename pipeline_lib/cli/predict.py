@@ -20,7 +20,9 @@ from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path
 
 if TYPE_CHECKING:
+    from pipeline_lib.config.fit_options import FitOptions
     from pipeline_lib.data.labels.sheet import Sheet
+    from pipeline_lib.data.listing.matching import FileIndex
     from pipeline_lib.inference.predictor import Predictor
     from pipeline_lib.inference.timeline import Timeline
     from pipeline_lib.report.timelines import Writer
@@ -181,7 +183,7 @@ def predict(
     is_stream = has_camera or common.STDIN in videos
     common.reject_options("files and pipes", reconnect=not has_camera and reconnect is not None)
     common.reject_options("video files without --timeline", region=not (timeline or is_stream) and region)
-    regions = _choose_regions(region, Path(models[0]))
+    regions = _choose_regions(region, Path(models[0])) if timeline or is_stream else {}
 
     if timeline:
         common.reject_options("--timeline", experiment=experiment, weights=weights, top=top, json=as_json, boxes=boxes)
@@ -251,12 +253,35 @@ def _check_positive(**options: float | None) -> None:
             raise UserError(f"--{name} {value:g}: expected a positive number.")
 
 
-def _choose_regions(options: list[str] | None, run: Path) -> Regions:
-    """Return the regions given with ``--region``, falling back to the regions of the run."""
-    if options:
-        return {} if options == ["none"] else parse_regions(options)
-    path = run / "regions.csv"
-    return read_regions(path) if path.is_file() else {}
+def _run_videos(options: "FitOptions") -> "FileIndex":
+    """Index the videos of a run, which its sheet and its regions may still name by their former paths."""
+    from pipeline_lib.data.listing.matching import FileIndex
+
+    source = as_path(options.videos or options.labels)
+    folder = source if source.is_dir() else source.parent
+    return FileIndex([str(folder)], renamed=options.renamed) if folder.is_dir() else FileIndex([])
+
+
+def _choose_regions(arguments: list[str] | None, run: Path) -> Regions:
+    """Return the regions given with ``--region``, falling back to those that ``fit`` reads for the run."""
+    from pipeline_lib.artifacts.layout import RunLayout
+    from pipeline_lib.config.fit_options import read_options
+    from pipeline_lib.data.labels.recordings import follow_videos
+
+    if arguments:
+        return {} if arguments == ["none"] else parse_regions(arguments)
+
+    options = read_options(run)
+    path = RunLayout(run).regions()
+    if options and options.regions:
+        path = Path(options.regions)
+        if not path.is_file():
+            raise UserError(f"The run's regions {path} are missing. Give them with --region, or pass `--region none`.")
+
+    regions = read_regions(path) if path.is_file() else {}
+    if options and any(regions):
+        regions |= follow_videos(regions, _run_videos(options))
+    return regions
 
 
 def _regions_of(regions: Regions, video: str) -> list[Region]:
@@ -405,38 +430,37 @@ def _timeline_writers(
     return writers
 
 
-def _run_sheet(run: Path, videos: Sequence[str]) -> "Sheet":
-    """Return the rows of a run's own sheet that describe any of the videos."""
+def _choose_sheet(run: Path, option: str | None, videos: Sequence[str]) -> "Sheet | str":
+    """Return the sheet given with ``--sheet``, or else the rows of the run's sheet that describe any of the videos."""
     from pipeline_lib.artifacts.layout import RunLayout
     from pipeline_lib.config.fit_options import read_options
-    from pipeline_lib.data.labels.sheet import read_sheet, rows_about
-    from pipeline_lib.data.listing.matching import FileIndex
+    from pipeline_lib.data.labels.sheet import Sheet, read_sheet, rows_about
+
+    if option == "none":
+        return Sheet(Path(), [], [])
 
     options = read_options(run)
-    sheet = read_sheet(Path(options.sheet) if options and options.sheet else RunLayout(run).sheet())
-    if options and options.sheet and not sheet.path.is_file():
-        print(f"The run's sheet {sheet.path} is missing, so whole videos are scored.", file=sys.stderr)
+    path = Path(options.sheet) if options and options.sheet else RunLayout(run).sheet()
+    if option and (not path.is_file() or Path(option).resolve() != path.resolve()):
+        return option
+
+    sheet = read_sheet(path)
+    if options and options.sheet and not path.is_file():
+        print(f"The run's sheet {path} is missing, so whole videos are scored.", file=sys.stderr)
     if not options or not sheet.rows:
         return sheet
 
-    source = as_path(options.videos or options.labels)
-    folder = source if source.is_dir() else source.parent
-    study = FileIndex([str(folder)], renamed=options.renamed) if folder.is_dir() else FileIndex([])
-    return rows_about(sheet, videos, study)
+    study = _run_videos(options)
+    return replace(sheet, moved=study.moved) if option else rows_about(sheet, videos, study)
 
 
 def _choose_observations(run: Path, option: str | None, videos: Sequence[str], regions: Regions) -> list[Observation]:
     """Return the observations of the videos according to ``--sheet``, or else according to the run's sheet."""
-    from pipeline_lib.data.labels.sheet import Sheet, read_observations
+    from pipeline_lib.data.labels.sheet import read_observations
 
-    if option == "none":
-        observations = read_observations(Sheet(Path(), [], []), videos, regions)
-    elif option:
-        observations = read_observations(option, videos, regions)
-        if not observations:
-            raise UserError(f"The sheet {option} has no rows. Add one row per trial (docs/sheet.md).")
-    else:
-        observations = read_observations(_run_sheet(run, videos), videos, regions)
+    observations = read_observations(_choose_sheet(run, option, videos), videos, regions)
+    if not observations:
+        raise UserError(f"The sheet {option} has no rows. Add one row per trial (docs/sheet.md).")
 
     for observation in observations:
         if regions and not observation.region:

@@ -45,11 +45,11 @@ def run_layout(run: Path) -> RunLayout | None:
 
 
 def find_model(path: Path) -> Path | None:
-    """Return the weights of the fused model that ``path`` is, or is the output folder of; None for any other path."""
+    """Return the weights of a model from ``fit``, given its file, run or export. Return None for other paths."""
     if path.suffix == ".safetensors" and path.is_file():
         return path if read_metadata(path).get("provenance", {}).get("stage") == "fuse" else None
     if run_layout(path) is None:
-        return None
+        return find_model(path / FUSION) if (path / FUSION).is_file() else None
     if not (path / FUSION).is_file():
         raise UserError(f"{path} has no model yet. Run `flowdistill fit {path}`, which resumes.")
     return path / FUSION

@@ -222,11 +222,13 @@ def _from_workflow_config(run: Path, config: Mapping[str, Any]) -> dict[str, Any
 
 
 def annotation_files(run: Path) -> list[Path]:
-    """List the files that hold the labels of a run, so that no command overwrites them. Other paths have none."""
+    """List the files that hold the labels, edits, regions and sheet of a run, so that no command overwrites them."""
     options = read_options(run)
     if options is None:
         return []
-    files = [options.labels, *map(path_resolver(run), LastFit.read(run).label_files)]
+    layout = RunLayout(run)
+    files: list[str | Path] = [options.labels, *map(path_resolver(run), LastFit.read(run).label_files)]
+    files += [layout.edits(), options.regions or layout.regions(), options.sheet or layout.sheet()]
     return [Path(file) for file in files if Path(file).is_file()]
 
 

@@ -5,7 +5,6 @@ import re
 import shutil
 import textwrap
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -24,6 +23,8 @@ from pipeline_lib.measures.notes import list_measures
 from pipeline_lib.metrics.intervals import Interval
 from pipeline_lib.report.parts import Tile, split_tile, verdict_tile
 from pipeline_lib.utils.errors import counted
+from pipeline_lib.utils.platforms import relative_path
+from pipeline_lib.utils.storage import is_remote
 from pipeline_lib.utils.text import data_url, load_template, text_table
 
 if TYPE_CHECKING:
@@ -329,7 +330,7 @@ def clips_report(results: FitEvaluation, predictions: pd.DataFrame, store: "Feat
 
 
 def publish(model: Path, folder: Path, run: str) -> None:
-    """Write ``report.html`` and ``held_out.csv`` of a model into a run's folder.
+    """Write ``report.html`` and ``held_out.csv`` of a model into a run's folder. Paths are relative to it.
 
     Args:
         model: The weights, with their results beside them.
@@ -342,6 +343,10 @@ def publish(model: Path, folder: Path, run: str) -> None:
     write_bytes(folder / FUSION_REPORT, page.encode("utf-8", "backslashreplace"))
 
     resolve = path_resolver(folder)
+
+    def relocate(video: str, start: Path = Path()) -> str:
+        return video if is_remote(video) else relative_path(resolve(video), start)
+
     results = read_results(model)
     if results.finds_events:
         # These import matplotlib, which the job of a model of clips does not need.
@@ -349,10 +354,11 @@ def publish(model: Path, folder: Path, run: str) -> None:
         from pipeline_lib.report.timelines import write as write_timelines
 
         timelines = read_timelines(model.with_name(FUSION_PREDICTIONS))
-        write_timelines(folder / HELD_OUT, [replace(timeline, video=resolve(timeline.video)) for timeline in timelines])
+        write_timelines(folder / HELD_OUT, [timeline.map_paths(relocate) for timeline in timelines])
     else:
         predictions = read_table(model.with_name(FUSION_PREDICTIONS)).to_pandas()
-        write_held_out(folder / HELD_OUT, predictions.assign(video=predictions["video"].map(resolve)), results)
+        videos = [relocate(video, folder) for video in predictions["video"]]
+        write_held_out(folder / HELD_OUT, predictions.assign(video=videos), results)
 
 
 def write_held_out(path: Path, predictions: pd.DataFrame, results: FitEvaluation) -> None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Self
 
 import pandas as pd
 
-from pipeline_lib.config.fit_options import run_plugins
+from pipeline_lib.config.fit_options import path_resolver, run_plugins
 from pipeline_lib.fit.evaluation import read_results
 from pipeline_lib.fit.history import MODELS, current_model
 from pipeline_lib.fit.report import HELD_OUT
@@ -34,6 +34,7 @@ class FitResult:
             ``false_seconds_per_hour``.
         interval: The 95% confidence interval of that main metric.
         predictions: The held-out predictions, as in ``held_out.csv``: one row per clip or per predicted event.
+            Unlike in that file, the paths of the videos are absolute.
         warnings: The problems that ``fit`` found in the labels and videos, such as duplicates across a split.
         rejected: The reason why each unusable video was left out, by its id.
     """
@@ -57,8 +58,10 @@ class FitResult:
 
         results = read_results(weights)
         # Classes and groups may be called 01 or NA.
-        names = dict.fromkeys(("label", "prediction", "group", "region"), str)
+        names = dict.fromkeys(("label", "prediction", "group", "region", "subject", "observation"), str)
         predictions = pd.read_csv(run / HELD_OUT, converters=names)
+        column = "path" if results.finds_events else "video"
+        predictions[column] = predictions[column].map(path_resolver(run))
         return cls(run, weights=weights, metrics=results.metrics, interval=results.interval, predictions=predictions)
 
     @cached_property

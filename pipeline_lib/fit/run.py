@@ -249,7 +249,9 @@ def held_out_timelines(spec: FitSpec, weights: Path | None, recordings: Sequence
             # The disk with the videos may be unplugged.
             footage = spec.footage.get(recording_id(recording))
         timeline = stored.get(footage.key) if footage else None
-        timelines.append(timeline and replace(timeline, video=recording.file, region=recording.observation.region_name))
+        # The stored observation is dropped, because the sheet may have changed since the fit.
+        region = recording.observation.region_name
+        timelines.append(timeline and replace(timeline, video=recording.file, region=region, observation=None))
     return timelines
 
 

@@ -13,6 +13,7 @@ import numpy as np
 import torch
 
 from pipeline_lib.config.fit import CHANGED_PIXELS, FitSpec
+from pipeline_lib.config.fit_options import stored_path
 from pipeline_lib.data.labels.events import (
     Span,
     active,
@@ -199,4 +200,10 @@ def fit_timelines(spec: FitSpec) -> Fitted:
     results = replace(results, errors=tuple(study.errors))
     config = config.model_copy(update={"errors": results.errors})
     report = timelines_report(results, comparisons, study, spec.manifest)
-    return Fitted(config, tensors, results, timelines_table(timelines.values()), report)
+
+    stored = []
+    for id, timeline in timelines.items():
+        observation = steps.originals[id].observation
+        files = tuple(stored_path(file, spec.run) for file in observation.files)
+        stored.append(replace(timeline, observation=replace(observation, files=files)))
+    return Fitted(config, tensors, results, timelines_table(stored), report)

@@ -6,7 +6,7 @@ from typing import Any
 
 import safetensors.torch
 
-from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.layout import FUSION, Layout
 from pipeline_lib.artifacts.provenance import read_metadata, read_weights_file
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, check_not_imported
@@ -46,8 +46,9 @@ def load_model(
     """Load a trained or pretrained model for inference.
 
     Args:
-        name: The output folder of ``flowdistill fit``, the name of a trained experiment, the path of a ``.safetensors``
-            file, or a pretrained source such as ``torchvision/r2plus1d_18``, which is downloaded on first use.
+        name: The output folder of ``flowdistill fit`` or ``flowdistill export``, the name of a trained experiment, the
+            path of a ``.safetensors`` file, or a pretrained source such as ``torchvision/r2plus1d_18``, which is
+            downloaded on first use.
         root: The output root that holds experiments and downloads.
         split: The dataset split of the experiment's run.
         seed: The seed of the experiment's run.
@@ -72,6 +73,8 @@ def load_model(
     plugins = [plugins] if isinstance(plugins, str | Path) else plugins
     layout = Layout(Path(root))
     path = Path(name)
+    if (path / FUSION).is_file() and not run_layout(path) and not layout.weights(str(name), split, seed).is_file():
+        path /= FUSION
     is_file = path.suffix == ".safetensors"
     is_pretrained = str(name).startswith((*PUBLISHERS, IMPORTED))
     fused = find_model(path)
@@ -206,9 +209,17 @@ def find_weights(layout: Layout, experiment: str, split: int, seed: int) -> Path
                 f"{experiment} is an ensemble and has no weights of its own. Average its members with "
                 f"`predict VIDEO --weights {' --weights '.join(members)}{flag}`."
             )
+
+    folder = Path(experiment)
+    trained = ", ".join(layout.trained()) or "none"
+    if folder.name != experiment or (folder.is_dir() and not path.parent.parent.is_dir()):
+        problem = "holds no model that this command can use" if folder.is_dir() else "does not exist"
+        raise UserError(
+            f"{experiment} {problem}. Check the path, and that `fit` or `export` has finished. "
+            f"The trained experiments below {layout.root} are: {trained}."
+        )
     raise UserError(
-        f"{path} is missing: {experiment} {split}-{seed} has not been trained. "
-        f"Trained below {layout.root}: {', '.join(layout.trained()) or 'none'}."
+        f"{path} is missing: {experiment} {split}-{seed} has not been trained. Trained below {layout.root}: {trained}."
     )
 
 

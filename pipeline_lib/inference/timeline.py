@@ -1,19 +1,22 @@
 """Class probabilities over time, and the events that follow from them. This module does not import torch."""
 
 import itertools
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Self
 
 import numpy as np
 import pyarrow as pa
+from pydantic import TypeAdapter
 from scipy.ndimage import median_filter
 
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.data.labels.events import BACKGROUND, Event, Span
 from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.metrics.segmentation import segments
+
+_OBSERVATION_JSON = TypeAdapter(Observation)
 
 
 @dataclass(frozen=True)
@@ -38,8 +41,7 @@ class Timeline:
             probabilities should be ignored.
         point_classes: The classes whose events have no duration.
         colors: The color of each of ``event_classes`` in ``flowdistill review``, if the model has stored them.
-        observation: The files, trial, subject and sheet columns that a prediction was made for. It is not stored by
-            ``timelines_table``, because the sheet can change after a fit.
+        observation: The files, trial, subject and sheet columns that a prediction was made for.
 
     Examples:
         >>> probabilities = np.array([[0.9, 0.1], [0.2, 0.8], [0.4, 0.6]])
@@ -141,6 +143,11 @@ class Timeline:
         unfamiliar = np.interp(times, row_times, self.unfamiliar) > 0.5
         return replace(self, probabilities=np.column_stack(columns), unfamiliar=unfamiliar, fps=fps)
 
+    def map_paths(self, convert: Callable[[str], str]) -> Self:
+        """Return a copy in which ``convert`` has been applied to the path of every video file."""
+        observation = self.observation and replace(self.observation, files=tuple(map(convert, self.observation.files)))
+        return replace(self, video=convert(self.video), observation=observation)
+
     def crop(self, span: Span) -> Self:
         """Return a timeline with only the rows whose center falls within ``span``."""
         first, last = np.searchsorted(self.times, span).tolist()
@@ -156,9 +163,10 @@ def find_unfamiliar(familiarity: np.ndarray) -> np.ndarray:
 
 def timelines_table(timelines: Iterable[Timeline]) -> pa.Table:
     """Convert timelines to an Arrow table with one row per timeline and one column per attribute."""
-    rows = [
-        vars(timeline) | {"probabilities": list(timeline.probabilities), "observation": None} for timeline in timelines
-    ]
+    rows = []
+    for timeline in timelines:
+        observation = timeline.observation and _OBSERVATION_JSON.dump_json(timeline.observation).decode()
+        rows.append(vars(timeline) | {"probabilities": list(timeline.probabilities), "observation": observation})
     return pa.Table.from_pylist(rows)
 
 
@@ -172,5 +180,7 @@ def read_timelines(path: Path) -> list[Timeline]:
         row["missing"] = tuple(itertools.starmap(Span, row.get("missing", ())))
         row["colors"] = tuple(row.get("colors", ()))
         row["point_classes"] = tuple(row.get("point_classes", ()))
+        if row.get("observation"):
+            row["observation"] = _OBSERVATION_JSON.validate_json(row["observation"])
         timelines.append(Timeline(**row))
     return timelines

@@ -56,7 +56,8 @@ def copied(fitted: Path, tmp_path: Path) -> Path:
 
 def test_motion_alone_tells_rising_from_falling(fitted: Path) -> None:
     held_out = pd.read_csv(fitted / "my run/held_out.csv")
-    assert sorted(held_out["video"]) == sorted(map(str, fitted.glob("my clips/*/*.mp4")))
+    clips = [f"../{path.relative_to(fitted).as_posix()}" for path in fitted.glob("my clips/*/*.mp4")]
+    assert sorted(held_out["video"]) == sorted(clips)
     assert list(held_out["label"]) == [Path(video).parent.name for video in held_out["video"]]
     assert list(held_out["prediction"]) == list(held_out["label"])
     probabilities = held_out[[f"probability_{name}" for name in CLASSES]].to_numpy()

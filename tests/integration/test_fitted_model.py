@@ -71,7 +71,7 @@ def test_predict_gives_the_probabilities_of_the_evaluation(predictor: Predictor)
     held_out = pd.read_csv("run/held_out.csv")
     assert len(held_out) == 8
     expected = held_out[[f"probability_{name}" for name in LABELS]].to_numpy()
-    actual = [predictor.predict(video).probabilities for video in held_out["video"]]
+    actual = [predictor.predict(Path("run", video)).probabilities for video in held_out["video"]]
     np.testing.assert_allclose(actual, expected, atol=2e-3)
 
 

@@ -130,6 +130,8 @@ class Project(RuleBasedStateMachine):
         self.shift = 0
         self.gain = 1
         self.trial_start = 0.0
+        self.has_two_trials = False
+        self.joins_files = False
         self.event_seconds = 2.0
         self.options: dict[str, Any] = {"backbone": "none"}
         self.unsaved_options: dict[str, Any] = {"backbone": "none", "plugins": self.folder / "tint.py"}
@@ -161,13 +163,26 @@ class Project(RuleBasedStateMachine):
         if self.kind == "recordings":
             table["start"] = table["seed"].map(event_start)
             table["end"] = table["start"] + self.event_seconds
+        if self.joins_files:
+            table.loc[1, "group"] = table.loc[0, "group"]
         return table.drop(columns=["file", "seed"])
+
+    def trials(self) -> list[tuple[list[str], float, float | None]]:
+        """List the files, start and end of each trial. Only the first recording is ever joined or divided."""
+        names = list(self.videos)
+        count = 2 if self.joins_files else 1
+        spans = [(self.trial_start, 3.0), (3.0, None)] if self.has_two_trials else [(self.trial_start, None)]
+        return [(names[:count], *span) for span in spans] + [([name], self.trial_start, None) for name in names[count:]]
 
     def write_sources(self, folder: Path, plugin: str = "tint") -> None:
         paths = [f"videos/{name}" for name in self.videos]
         self.table(paths).to_csv(folder / "labels.csv", index=False)
         if self.has_sheet:
-            pd.DataFrame({"file": paths, "start": self.trial_start}).to_csv(folder / "sheet.csv", index=False)
+            trials = pd.DataFrame(self.trials(), columns=["file", "start", "end"])
+            trials["file"] = ["|".join(f"videos/{name}" for name in names) for names in trials["file"]]
+            # Recordings are sorted by name, and their default names depend on where the videos are.
+            trials["observation"] = [f"trial {index}" for index in trials.index]
+            trials.to_csv(folder / "sheet.csv", index=False)
         (folder / f"{plugin}.py").write_text(PLUGIN.format(shift=self.shift))
         (folder / f"{plugin}.json").write_text(json.dumps([self.gain, 1, 1]))
 
@@ -201,8 +216,8 @@ class Project(RuleBasedStateMachine):
 
     def needed_features(self) -> set[tuple[object, ...]]:
         window = self.options.get("window") or (2 if self.event_seconds == 2 else 1)
-        settings = (self.options.get("regions"), window, self.trial_start, self.shift, self.gain)
-        return {(video.seed, *settings) for video in self.videos.values()}
+        settings = (self.options.get("regions"), window, self.shift, self.gain)
+        return {(*(self.videos[name].seed for name in names), *span, *settings) for names, *span in self.trials()}
 
     def predict(self, model: Any, video: Path) -> np.ndarray:
         return (model.predict(video) if self.kind == "clips" else model.timeline(video)).probabilities
@@ -317,6 +332,12 @@ class Project(RuleBasedStateMachine):
     def change_trial(self) -> None:
         self.trial_start = 0.6 - self.trial_start
 
+    @precondition(lambda self: self.has_sheet)
+    @rule(joins_files=st.booleans(), has_two_trials=st.booleans())
+    def change_observations(self, joins_files: bool, has_two_trials: bool) -> None:
+        self.joins_files = joins_files
+        self.has_two_trials = has_two_trials
+
     @rule()
     def edit_plugin(self) -> None:
         self.shift = (self.shift + 1) % 3
@@ -351,6 +372,19 @@ class Project(RuleBasedStateMachine):
                 (self.video_folder / video.file).rename(self.video_folder / self.videos[name].file)
         self.video_folder = self.video_folder.rename(self.new_folder())
         self.unsaved_options["videos"] = self.video_folder
+
+    @precondition(lambda self: self.kind == "recordings")
+    @rule(index=INDICES, coder=st.sampled_from(["Ann", "Bo"]), trains=st.booleans())
+    def code(self, index: int, coder: str, trains: bool) -> None:
+        self.refit()
+        if self.result.needs:
+            return
+        session = Session(self.run, coder)
+        video = list(session.labels.videos.values())[index % len(session.labels.videos)]
+        start = session.recordings.edited([], video).start
+        session.save([{"video": video.handle, "action": "add", "label": "red", "start": start + 1, "end": start + 2}])
+        if trains:
+            session.train_on(coder)
 
     @rule(index=INDICES, label=st.sampled_from(["red", "gray"]), draw_region=st.booleans())
     def review(self, index: int, label: str, draw_region: bool = False) -> None:
@@ -517,3 +551,83 @@ def test_the_error_of_an_encoder_is_not_blamed_on_the_video(project: Project) ->
     project.gain = 10**6
     with pytest.raises(UserError, match=r"^The features tint\.mean"):
         project.fit()
+
+
+@pytest.mark.slow
+def test_joined_files_trials_and_coders_survive_a_move(project: Project) -> None:
+    project.start("recordings")
+    project.add_video("day0")
+    project.code(1, "Ann", trains=True)
+    project.change_observations(joins_files=True, has_two_trials=True)
+    project.review(0, "gray")
+    project.move_project(copy=True)
+    project.move_videos(rename=True)
+    project.check()
+    assert not project.result.needs
+
+
+@pytest.mark.slow
+def test_predict_reads_the_sheet_and_the_regions_as_fit_does(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    def predict(*arguments: str) -> pd.DataFrame:
+        assert main(["predict", "run", *arguments, "--timeline", "-o", "out.csv"]) == 0
+        return pd.read_csv("out.csv").drop(columns=["path", "observation"])
+
+    project.start("recordings")
+    project.joins_files = True
+    project.write_sources(project.folder)
+    monkeypatch.chdir(project.folder)
+    Path("sheet.csv").write_text("file,start,dose\n00[23]x.mp4,0.6,5\n")
+    boxes = "".join(f"{name},cage,0,0,32,32\n" for name in project.videos)
+    Path("boxes.csv").write_text(f"path,region,left,top,width,height\n{boxes}")
+    result = fit("run", regions="boxes.csv", cores=1)
+
+    held_out = pd.read_csv("run/held_out.csv").query("dose == 5")
+    assert list(held_out["path"]) == ["../videos/day1/002x.mp4", "../videos/day1/003x.mp4"]
+    assert list(held_out["start"]) == pytest.approx([3, 1], abs=0.6)
+    assert all(Path(path).is_file() for path in result.predictions["path"])
+
+    # The second file stands for its whole recording.
+    events = predict("videos/day1/003x.mp4")
+    assert list(events["region"]) == ["cage", "cage"]
+    assert list(events["onset"]) == pytest.approx([2.4, 6.4], abs=0.6)
+    for source in ("sheet.csv", "boxes.csv"):
+        assert main(["predict", "run", "videos", "--timeline", "-o", source]) == 2
+
+    for path in list(Path("videos").rename("disk").rglob("*.mp4")):
+        path.rename(path.with_stem(f"{path.stem}y"))
+    fit("run", videos="disk", cores=1)
+    pd.testing.assert_frame_equal(predict("disk/day1/003xy.mp4"), events)
+    pd.testing.assert_frame_equal(predict("--sheet", "sheet.csv"), events)
+
+
+@pytest.mark.slow
+def test_an_export_is_loaded_by_its_folder(project: Project) -> None:
+    project.start("clips")
+    with pytest.raises(UserError, match="does not exist"):
+        load_model(project.folder / "export")
+    with pytest.raises(UserError, match="holds no model"):
+        load_model(project.folder)
+
+    project.export()
+    exported = load_model(project.folder / "export", plugins=[project.folder / "tint.py"])
+    assert exported.digest == project.result.model.digest
+
+
+@pytest.mark.slow
+def test_review_gives_a_restored_model_the_features_of_its_own_encoders(project: Project) -> None:
+    project.start("clips")
+    new = pd.DataFrame({"path": ["videos/100.mp4", "videos/101.mp4"], "subset": "unlabeled"})
+    for path in map(project.folder.joinpath, new["path"]):
+        project.write_video(path, int(path.stem))
+    labels = pd.concat([pd.read_csv(project.folder / "labels.csv").assign(subset="train"), new])
+    labels.to_csv(project.folder / "labels.csv", index=False)
+    first = fit(project.run, cores=1).weights
+
+    # The new features have the same name and size, but red is in another column.
+    (project.folder / "tint.py").write_text(PLUGIN.format(shift=1))
+    assert fit(project.run, cores=1).weights != first
+    history.restore_model(project.run, int(first.parent.name))
+    project.collect_garbage()
+
+    predicted = Session(project.run).results().query("source == 'predicted'")
+    assert list(predicted["label"]) == ["gray", "red"]

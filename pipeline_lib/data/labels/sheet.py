@@ -200,6 +200,14 @@ class _VideoFinder:
                 files.append(_absolute(child))
         return files
 
+    def _among_known(self, name: str) -> list[str]:
+        """Find known videos. A folder or a pattern also gets its other files, since its clock depends on them all."""
+        files = _ending_in(name, self._known_paths)
+        folders = {as_path(file).parent for file in files}
+        if len(folders) != 1 or PurePosixPath(name).name in (Path(files[0]).name, Path(files[0]).stem):
+            return files
+        return _ending_in(name, _parsed_paths(self._on_disk(_absolute(folders.pop())))) or files
+
     def _among_moved(self, name: str) -> list[str]:
         """Find relinked videos. Their former names decide the playing order."""
         if self._moved is None:
@@ -222,7 +230,7 @@ class _VideoFinder:
                 files += [self._known.get(real_path(file), file) for file in relinked]
                 continue
 
-            matches = self._on_disk(name) or _ending_in(name, self._known_paths) or _ending_in(name, self._nearby_paths)
+            matches = self._on_disk(name) or self._among_known(name) or _ending_in(name, self._nearby_paths)
             matches.sort(key=natural_order)
             if not matches:
                 raise row.error(f"{name} matches no video. Paths start at the sheet's folder, {self._folder}.")
