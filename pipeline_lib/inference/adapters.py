@@ -515,7 +515,7 @@ class EventAdapter(ViewAdapter):
         return probabilities, find_unfamiliar(rows["familiarity"] * is_observed).repeat(PAIRS_PER_STEP)
 
     def _score_trial(self, observations: Sequence[Observation], cache: Path) -> list[tuple[Arrays, Timing]]:
-        """Score all windows of each region: from the run's features, or after those that are finished in ``cache``."""
+        """Score all windows of each region, reusing the run's features or resuming from ``cache`` if possible."""
         trial = observations[0]
         regions = [observation.region for observation in observations]
         from_run = list(filter(None, map(self._stored_scores, observations)))

@@ -37,7 +37,7 @@ def _listing(items: Iterable[str]) -> str:
     return f"{', '.join(others)} and {last}" if others else last
 
 
-def source_share(table: pd.DataFrame, source: str) -> float:
+def source_fraction(table: pd.DataFrame, source: str) -> float:
     """Return the fraction of the recorded time in a table of bouts that comes from one source, over all classes."""
     seconds = table["recorded_seconds"]
     return float((table[f"{source}_fraction"] * seconds).sum() / seconds.sum())
@@ -145,7 +145,7 @@ def group_warnings(table: pd.DataFrame, held_out: pd.DataFrame, column: str) -> 
         column: The column that defines the groups.
     """
     table = table[table[column] != ""]
-    shares = pd.Series({group: source_share(rows, "hand") for group, rows in table.groupby(column)})
+    shares = pd.Series({group: source_fraction(rows, "hand") for group, rows in table.groupby(column)})
     messages = []
     if len(shares) > 1 and shares.max() - shares.min() > MAX_SHARE_DIFFERENCE:
         messages.append(
@@ -180,7 +180,7 @@ def describe_data(ethograms: Sequence[Ethogram], table: pd.DataFrame) -> str:
 
     shares = []
     for source in SOURCES:
-        share = round(source_share(table, source), 3)
+        share = round(source_fraction(table, source), 3)
         if share or source == "hand":
             shares.append(f"{share:.1%} was {_SOURCE_PHRASES[source]}")
     return (

@@ -11,7 +11,7 @@ from flask import Blueprint, Response, abort, request
 
 from pipeline_lib.measures.bouts import SOURCES
 from pipeline_lib.measures.export import SUFFIXES, Selection, csv_text, export, select_table
-from pipeline_lib.measures.notes import factor_columns, source_share
+from pipeline_lib.measures.notes import factor_columns, source_fraction
 from pipeline_lib.measures.plot import QUANTITIES
 from pipeline_lib.measures.study import StudyResults
 from pipeline_lib.review.session import Session
@@ -75,7 +75,7 @@ def _describe_study(results: StudyResults, selection: Selection) -> dict[str, An
     return {
         "rows": _records(table.head(MAX_ROWS)),
         "num_rows": len(table),
-        "shares": {source: source_share(table, source) for source in SOURCES},
+        "shares": {source: source_fraction(table, source) for source in SOURCES},
         "warnings": results.warnings(selection.group_by),
         "validation": _records(results.validation()) if results.errors else [],
         "agreement": _records(results.agreement()),

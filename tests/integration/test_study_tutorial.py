@@ -1,6 +1,6 @@
 """Follow docs/study.md in Chromium, and recompute its numbers from the exported events without the library.
 
-The pictures of the tutorial are left in the test's temporary folder.
+The screenshots of the tutorial are left in the test's temporary folder.
 """
 
 import shutil
@@ -159,5 +159,5 @@ def test_the_tutorial_equals_an_independent_calculation(
         assert f"{reported['kappa']:.2f} for {label}" in methods
 
     coded = labels.query("label == 'annotated'").drop_duplicates("path")
-    hand_share = (coded["end"] - coded["start"]).sum() / (expected["observed_seconds"].sum() / len(CLASSES))
-    assert f"{hand_share:.1%} was coded by hand" in methods
+    hand_fraction = (coded["end"] - coded["start"]).sum() / (expected["observed_seconds"].sum() / len(CLASSES))
+    assert f"{hand_fraction:.1%} was coded by hand" in methods

@@ -45,7 +45,7 @@ def _edge_frames(file: str, at_end: bool) -> list[np.ndarray]:
 
 
 def _continues(first: str, second: str) -> bool:
-    """Return whether the picture changes no more from one file to the next than it does within the files."""
+    """Return whether the image changes no more from one file to the next than it does within the files."""
     try:
         before = _edge_frames(first, at_end=True)
         after = _edge_frames(second, at_end=False)
@@ -62,7 +62,7 @@ def likely_pieces(seconds_by_file: Mapping[str, float]) -> list[str]:
 
     The files of such a series share a folder, and their names differ only in digits. A recorder cuts at a fixed
     duration or size, so all files but the last are about equally long. Trials of a fixed length look the same, so the
-    picture must also continue across the cuts.
+    image must also continue across the cuts.
     """
     series = defaultdict(list)
     for file in sorted(seconds_by_file, key=natural_order):

@@ -62,7 +62,7 @@ class VideoReader:
 
     Args:
         path: The file.
-        num_threads: Threads of the decoder.
+        num_threads: The number of cores to use. With more than one, frames are decoded ahead in the background.
         boxes: The regions to crop. None is the whole frame.
 
     Attributes:
@@ -117,7 +117,9 @@ class VideoReader:
                 track = main_stream(container)
                 track.codec_context.thread_type = "AUTO"
                 # A skipped frame occupies a thread without using it, so spare threads keep the cores busy.
-                track.codec_context.thread_count = min(3 * self._num_threads - 2, _MAX_DECODER_THREADS)
+                track.codec_context.thread_count = (
+                    1 if self._num_threads == 1 else min(4 * self._num_threads, _MAX_DECODER_THREADS)
+                )
                 yield container, track
         except VideoError as error:
             raise UserError(f"{self.path}: {error}.") from None
@@ -238,7 +240,7 @@ def aspect_ratio(box: Box | None, size: tuple[int, int]) -> float:
 
 
 def describe_missing(spans: Sequence[tuple[float, float]]) -> str:
-    """Name some missing time in one sentence."""
+    """Describe spans of missing time in one sentence."""
     total = sum(end - start for start, end in spans)
     listed = ", ".join(f"{start:.1f} to {end:.1f} s" for start, end in spans[:3])
     more = f" and {len(spans) - 3} more" if len(spans) > 3 else ""
@@ -280,7 +282,7 @@ def _warn_of_slow_spans(video: VideoReader, spans: Sequence[tuple[float, float]]
     listed = [f"{video.start + start:.0f} to {video.start + end:.0f} s" for start, end in spans if end - start >= 1]
     if listed:
         logger.warning(
-            f"{video.path}: the camera delivered fewer pictures per second than the model needs "
+            f"{video.path}: the camera delivered fewer images per second than the model needs "
             f"({first_few(listed, 3, ', ')}). The frames in between were interpolated, so fast movements may be missed."
         )
 

@@ -1,6 +1,6 @@
-"""Restore smooth motion where a camera delivered fewer pictures than the frame rate at which its video is read.
+"""Restore smooth motion where a camera delivered fewer images than the frame rate at which its video is read.
 
-A slow camera that is exported at 30 fps repeats each picture, and so does a reader when a camera slows down in poor
+A slow camera that is exported at 30 fps repeats each image, and so does a reader when a camera slows down in poor
 light. Pairs of frames then show either no motion or a jump, which a model mistakes for resting and running. This
 module finds such repeats and replaces them by motion-compensated interpolation. All other frames pass unchanged.
 
@@ -42,7 +42,7 @@ def _thumbnail(frame: np.ndarray) -> np.ndarray:
 
 
 def interpolate(first: np.ndarray, second: np.ndarray, count: int) -> Iterator[np.ndarray]:
-    """Yield evenly spaced frames between two pictures, by warping both along their optical flow.
+    """Yield evenly spaced frames between two images, by warping both along their optical flow.
 
     The intermediate flow is approximated as in Super SloMo (Jiang et al., 2018, equation 4).
 
@@ -71,7 +71,7 @@ def interpolate(first: np.ndarray, second: np.ndarray, count: int) -> Iterator[n
 
 
 class _Cadence:
-    """Tracks how many times a camera currently repeats each picture."""
+    """Tracks how many times a camera currently repeats each image."""
 
     def __init__(self, fps: float) -> None:
         self._fps = fps
@@ -83,12 +83,12 @@ class _Cadence:
         self._runs = deque[int](maxlen=_MIN_JUMPS)
 
     @property
-    def repeats_per_picture(self) -> int:
+    def repeats_per_image(self) -> int:
         """The length of the recent runs of repeats, or 0 unless the camera is slow."""
         return max(self._runs) if len(self._runs) == _MIN_JUMPS else 0
 
     def is_repeat(self, frame: np.ndarray) -> bool:
-        """Take the next frame, and return whether it shows the same picture as the previous one."""
+        """Take the next frame, and return whether it shows the same image as the previous one."""
         previous, self._previous = self._previous, _thumbnail(frame)
         if previous is None:
             return False
@@ -106,7 +106,7 @@ class _Cadence:
         if self._num_repeats and is_abrupt and hold_seconds <= (_MAX_HOLD_SECONDS if is_wide else _LONG_HOLD_SECONDS):
             self._runs.append(self._num_repeats)
             self._num_new = 0
-        elif self._num_repeats and self.repeats_per_picture:
+        elif self._num_repeats and self.repeats_per_image:
             # The subject has paused, but the camera is still slow.
             self._num_new = 0
         elif self._num_repeats or self._num_new >= _MAX_NEW_FRAMES:
@@ -119,16 +119,16 @@ class _Cadence:
 
 
 def _classify(frames: Iterable[np.ndarray], fps: float, lookahead: float) -> Iterator[tuple[np.ndarray, bool, int]]:
-    """Yield each frame, whether it is a repeat, and the camera's repeats per picture now or ``lookahead`` s later."""
+    """Yield each frame, whether it is a repeat, and the camera's repeats per image now or ``lookahead`` s later."""
     cadence = _Cadence(fps)
     pending = deque[tuple[np.ndarray, bool, int]]()
 
     def oldest() -> tuple[np.ndarray, bool, int]:
-        frame, is_repeat, repeats_per_picture = pending.popleft()
-        return frame, is_repeat, max(repeats_per_picture, cadence.repeats_per_picture)
+        frame, is_repeat, repeats_per_image = pending.popleft()
+        return frame, is_repeat, max(repeats_per_image, cadence.repeats_per_image)
 
     for frame in frames:
-        pending.append((frame, cadence.is_repeat(frame), cadence.repeats_per_picture))
+        pending.append((frame, cadence.is_repeat(frame), cadence.repeats_per_image))
         if len(pending) > lookahead * fps:
             yield oldest()
     while pending:
@@ -138,13 +138,13 @@ def _classify(frames: Iterable[np.ndarray], fps: float, lookahead: float) -> Ite
 def fill_repeats(
     frames: Iterable[np.ndarray], fps: float, filled: list[tuple[float, float]] | None = None, lookahead: float = 1.5
 ) -> Iterator[np.ndarray]:
-    """Yield one frame for each input frame, with the repeated pictures of a slow camera replaced by interpolation.
+    """Yield one frame for each input frame, with the repeated images of a slow camera replaced by interpolation.
 
     Args:
         frames: Evenly spaced uint8 RGB frames (H, W, 3).
         fps: Their rate.
         filled: Receives the start and end of each interpolated span, in seconds after the first frame.
-        lookahead: Seconds to read ahead. It takes a few pictures to recognize a slow camera, and this lets their
+        lookahead: Seconds to read ahead. It takes a few images to recognize a slow camera, and this lets their
             repeats be replaced too. Pass 0 for a live stream.
     """
     if fps < _MIN_FPS:
@@ -153,10 +153,10 @@ def fill_repeats(
 
     held = deque[np.ndarray]()
     interpolated: list[np.ndarray] = []
-    for position, (frame, is_repeat, repeats_per_picture) in enumerate(_classify(frames, fps, lookahead)):
+    for position, (frame, is_repeat, repeats_per_image) in enumerate(_classify(frames, fps, lookahead)):
         if is_repeat:
             held.append(frame)
-            while len(held) > repeats_per_picture:
+            while len(held) > repeats_per_image:
                 interpolated = []
                 yield held.popleft()
             continue
@@ -171,5 +171,5 @@ def fill_repeats(
             held.clear()
         yield frame
 
-    # The last picture has no successor. Its repeats would look like a sudden stop, so the motion is reflected instead.
+    # The last image has no successor. Its repeats would look like a sudden stop, so the motion is reflected instead.
     yield from [*reversed(interpolated), *held][: len(held)]

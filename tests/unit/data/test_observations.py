@@ -179,7 +179,7 @@ def moving_square(positions: np.ndarray) -> np.ndarray:
 
 
 @pytest.mark.parametrize("num_copies", [2, 3, 5])
-def test_repeated_pictures_are_replaced_by_the_motion_that_they_hide(num_copies: int) -> None:
+def test_repeated_images_are_replaced_by_the_motion_that_they_hide(num_copies: int) -> None:
     positions = 10 + np.arange(41)
     repeated = moving_square(positions)[::num_copies].repeat(num_copies, axis=0)[:41]
 

@@ -198,9 +198,9 @@ def test_groups_that_were_scored_differently_get_a_warning() -> None:
     assert warnings(BOUTS, 2) == []
     [unequal_error] = warnings([Span(10, 14), Span(30, 41)], 2)
     assert "+5.00" in unequal_error
-    [unequal_share] = warnings(BOUTS, 9)
-    assert "90%" in unequal_share
-    assert "67%" in unequal_share
+    [warning] = warnings(BOUTS, 9)
+    assert "90%" in warning
+    assert "67%" in warning
 
 
 @pytest.fixture

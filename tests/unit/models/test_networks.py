@@ -115,7 +115,7 @@ def test_clips_that_do_not_suit_are_refused(clip: torch.Tensor, words: str) -> N
 
 
 def test_r2d_says_how_many_frames_it_wants() -> None:
-    with pytest.raises(UserError, match=r"num_frames.*12"):
+    with pytest.raises(UserError, match=r"12.*num_frames"):
         small("r2d_18")(torch.zeros(1, 3, 12, 32, 32))
     assert small("r2d_18", num_frames=12)(torch.zeros(2, 3, 12, 32, 32)).shape == (2, 5)
 
@@ -220,7 +220,7 @@ def test_an_early_hook_ends_the_pass(name: str) -> None:
 def test_a_network_of_fixed_size_says_which() -> None:
     with pytest.raises(UserError, match=r"32×32.*48×48"):
         small("torchvision/mvit_v2_s")(torch.zeros(1, 3, 4, 48, 48))
-    with pytest.raises(UserError, match=r"num_frames.*8"):
+    with pytest.raises(UserError, match=r"8.*num_frames"):
         small("torchvision/mvit_v2_s")(torch.zeros(1, 3, 8, 32, 32))
 
 
