@@ -1,16 +1,13 @@
 """Average precision in four variants: known cases, and a plain evaluator that goes through the boxes one by one."""
 
-import importlib
 import math
-from collections.abc import Iterator
-from pathlib import Path
-from types import ModuleType
 from typing import NamedTuple
 
 import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from reference_evaluator import plain_average_precisions
 from scipy import special
 
 from pipeline_lib.tasks.detection.average_precision import (
@@ -121,24 +118,15 @@ def random_boxes(generator: np.random.Generator, count: int, scored: bool) -> Bo
     return Boxes(keyframe, corners, np.minimum(label, 2), scores)
 
 
-@pytest.fixture(scope="module")
-def benchmark(repository: Path) -> Iterator[ModuleType]:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.syspath_prepend(str(repository / "benchmarks"))
-        yield importlib.import_module("average_precision")
-
-
 @settings(max_examples=25, deadline=None)
 @given(seed=st.integers(0, 1 << 32), variant=st.sampled_from(["ava", "pascal", "pyslowfast", "act"]))
-def test_every_variant_equals_an_evaluator_that_goes_box_by_box(benchmark: ModuleType, seed: int, variant: str) -> None:
+def test_every_variant_equals_an_evaluator_that_goes_box_by_box(seed: int, variant: str) -> None:
     generator = np.random.default_rng(seed)
     truth, detections = random_boxes(generator, 30, False), random_boxes(generator, 300, True)
     status = generator.choice([LABELED, "empty", "unnamed", "excluded"], 5)
     status[truth.keyframe] = LABELED
     actual = match_detections(truth, detections, 3, status, variant).average_precisions()
-    np.testing.assert_allclose(
-        actual, benchmark.plain_average_precisions(truth, detections, 3, status, variant), atol=1e-12
-    )
+    np.testing.assert_allclose(actual, plain_average_precisions(truth, detections, 3, status, variant), atol=1e-12)
 
 
 def test_the_order_of_the_rows_says_nothing_where_scores_differ() -> None:
