@@ -180,8 +180,6 @@ class Project(RuleBasedStateMachine):
         if self.has_sheet:
             trials = pd.DataFrame(self.trials(), columns=["file", "start", "end"])
             trials["file"] = ["|".join(f"videos/{name}" for name in names) for names in trials["file"]]
-            # Recordings are sorted by name, and their default names depend on where the videos are.
-            trials["observation"] = [f"trial {index}" for index in trials.index]
             trials.to_csv(folder / "sheet.csv", index=False)
         (folder / f"{plugin}.py").write_text(PLUGIN.format(shift=self.shift))
         (folder / f"{plugin}.json").write_text(json.dumps([self.gain, 1, 1]))

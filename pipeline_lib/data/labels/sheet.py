@@ -320,12 +320,14 @@ def _parse_entries(rows: Sequence[CsvRow], finder: _VideoFinder, regions: Region
     if start < 0 or (end is not None and end <= start):
         raise row.error("the trial must start at 0 s or later, and end after its start.")
 
-    name = row["file"].replace("\\", "/").partition("|")[0].strip().rstrip("/")
-    if root and len(files) == 1 and files[0].startswith(f"{root}/"):
+    written = row["file"].replace("\\", "/").partition("|")[0].strip().rstrip("/")
+    # Names determine the order and the folds of recordings, so they must not depend on how the sheet spells a path.
+    name = written
+    if root and files[0].startswith(f"{root}/"):
         name = files[0].removeprefix(f"{root}/")
     columns = {column: cell for column, cell in row.items() if column not in _SPELLINGS}
     observation = Observation(tuple(files), None, start, end, row["subject"], columns, row["observation"] or name)
-    aliases = (name, observation.name) if len(files) > 1 else ()
+    aliases = (written, observation.name) if len(files) > 1 else ()
     chosen = _regions_of_row(row, regions_for(regions, files[0]))
     return [Entry(replace(observation, region=region), row.origin, aliases) for region in chosen]
 
