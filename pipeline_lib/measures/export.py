@@ -45,7 +45,10 @@ def csv_text(table: pd.DataFrame) -> str:
             table[name] = column.map({True: "TRUE", False: "FALSE"})
         elif not pd.api.types.is_numeric_dtype(column):
             table[name] = column.map(_defuse_formula)
-    return table.rename(columns=_defuse_formula).to_csv(index=False, lineterminator="\n")
+    text = table.rename(columns=_defuse_formula).to_csv(index=False, lineterminator="\n")
+
+    # Without a byte order mark, Excel would garble a treatment such as "5 µg".
+    return text if text.isascii() else f"\N{BYTE ORDER MARK}{text}"
 
 
 def select_table(results: StudyResults, part: str, selection: Selection) -> pd.DataFrame:

@@ -1,5 +1,6 @@
 """Tables of bouts, held-out errors and agreement, checked against frame counts, simulations and other libraries."""
 
+import codecs
 import io
 from dataclasses import replace
 
@@ -16,7 +17,7 @@ from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.inference.timeline import Timeline
 from pipeline_lib.measures.bouts import measure_bouts
 from pipeline_lib.measures.ethogram import Ethogram, RaterPair, Track
-from pipeline_lib.measures.export import Selection, export
+from pipeline_lib.measures.export import Selection, csv_text, export
 from pipeline_lib.measures.study import StudyResults, combine_results
 from pipeline_lib.measures.validation import estimate_errors
 from pipeline_lib.metrics.segmentation import segments
@@ -247,3 +248,10 @@ def test_a_small_bias_is_not_enough_if_a_new_group_could_be_far_off() -> None:
     # The duration is 10% too long on average, but all of that error comes from one subject in ten.
     predictions = [BOUTS] * 36 + [[Span(10, 14), Span(30, 46)]] * 4
     assert verdicts(held_out(predictions))[1] == "not validated"
+
+
+def test_excel_and_pandas_recognize_the_encoding_of_a_table() -> None:
+    table = pd.DataFrame({"dose": ["5 µg"]})
+    content = csv_text(table).encode()
+    assert content.startswith(codecs.BOM_UTF8)
+    pd.testing.assert_frame_equal(pd.read_csv(io.BytesIO(content)), table)
