@@ -90,8 +90,11 @@ class ObservationReader(VideoReader):
         observation = self._observation
         first, _ = observation.locate(self.start)
         next_offsets = [*observation.offsets[1:], math.inf]
-        for index in range(first, len(observation.files)):
-            video = VideoReader(as_path(observation.files[index]), self._num_threads)
+        last, _ = observation.locate(self._end)
+
+        # Probing forks, which is unsafe later, when this generator runs in a background thread.
+        videos = [VideoReader(as_path(file), self._num_threads) for file in observation.files[first : last + 1]]
+        for index, video in enumerate(videos, first):
             origin = observation.offsets[index] + video.start
             # The needed frames are chosen for the first file's rate. A slower file shows each frame for longer.
             is_slower = video.fps < 0.95 * (self._timing.fps or self.fps)
