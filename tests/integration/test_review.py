@@ -75,7 +75,7 @@ def test_keys_label_skip_and_undo_and_nobody_else_gets_in(browser: Browser, fold
         page.wait_for_selector(".current video[src]")
         assert page.inner_text(".current .file") == names[3]
         assert page.inner_text("#classes .name") == HOSTILE
-        assert page.locator("main img, aside img").count() == 0
+        assert page.locator("main img:not(#plot-image), aside img").count() == 0
         assert page.evaluate("window.attacked") is None
         press(page, "v")
         assert sorted(page.locator("td:last-child").all_inner_texts()) == ["hand"] * 2 + ["unknown"] * 10

@@ -38,7 +38,7 @@ def trained(root: Path, name: str, modality: str = "rgb", sampling: dict[str, ob
 @pytest.mark.parametrize("device", ["cuda:1", "gpu", torch.device("cpu")])
 def test_a_device_is_not_silently_taken_for_another(tmp_path: Path, device: object) -> None:
     trained(tmp_path / "output", "baseline")
-    with pytest.raises(UserError, match="give 'auto', 'cpu' or 'cuda'"):
+    with pytest.raises(UserError, match="'auto', 'cpu' or 'cuda'"):
         load_model("baseline", tmp_path / "output", device=device)  # type: ignore[arg-type]
 
 

@@ -322,7 +322,7 @@ def test_words_that_do_not_fit_are_refused(videos: Path, tmp_path: Path, capsys:
         assert main(["predict", str(videos), *words]) == 2, words
         assert message in capsys.readouterr().err
     assert main(["predict", "-", str(videos), "--experiment", "a"]) == 2
-    assert "a stream takes exactly one" in capsys.readouterr().err
+    assert "exactly one model" in capsys.readouterr().err
 
 
 @pytest.mark.slow

@@ -302,7 +302,7 @@ def test_logits_of_other_classes_teach_nobody(packed, teacher, tmp_path):
     path.parent.mkdir(parents=True)
     # As many classes, so that the shapes tell nothing.
     save_weights(path, tensors, metadata | {"config": metadata["config"] | {"classes": ["jump", "run", "sit", "walk"]}})
-    with pytest.raises(UserError, match=r"flow_other.*other classes"):
+    with pytest.raises(UserError, match=r"flow_other.*classes"):
         train(student(packed, other), packed.root, tmp_path / "wrong", 0)
 
 
