@@ -530,6 +530,7 @@ def test_an_edited_plugin_is_loaded_again_and_leaves_loaded_models_alone(project
         assert [model.predict(video_bytes("clips", seed)).topk(1)[0][0] for seed in (100, 101)] == ["gray", "red"]
 
 
+@pytest.mark.slow
 def test_the_features_command_gives_the_windows_that_the_model_was_trained_on(project: Project) -> None:
     project.start("recordings")
     stored = RunFeatures(project.run)

@@ -123,6 +123,7 @@ def test_updates_docstrings_and_runtime_options_rerun_nothing(project: Project) 
     assert not outcome.jobs, outcome.text
 
 
+@pytest.mark.slow
 def test_a_killed_training_resumes_after_updates_and_after_another_configuration(project: Project) -> None:
     steps = "  baseline_demo: {overrides: {steps: 20}, "
     project.edit("small.yaml", "  baseline_demo: {", steps)
@@ -190,6 +191,7 @@ def test_gc_removes_an_experiment_that_the_configuration_no_longer_has(project: 
     assert removed == {"experiments/d3d_demo/1-0", "evaluations/d3d_demo/1-0"}
 
 
+@pytest.mark.slow
 def test_a_description_reruns_the_report_and_an_ensemble_follows_its_members(project: Project) -> None:
     project.edit(DEMO, "Temporal stream (TV-L1 flow), the teacher", "The teacher")
     assert project.plan("demo").folders == {"report"}
@@ -224,6 +226,7 @@ def test_the_version_of_an_option_recomputes_only_the_jobs_that_set_it(project: 
     assert computed(project, STUDENT) == {STUDENT}
 
 
+@pytest.mark.slow
 def test_a_code_edit_reruns_its_stage_and_equal_content_stops_there(project: Project) -> None:
     append(project, "pipeline_lib/motion/quantize.py", "\nEDITED = 1\n")
     outcome = project.plan("demo")
@@ -243,6 +246,7 @@ def test_a_new_video_redoes_one_shard_per_stage(project: Project, options: tuple
     assert jobs == {"manifest": 1, "extract_frames": 1, "extract_motion": 1, "train_teacher": 1}
 
 
+@pytest.mark.slow
 def test_a_new_validation_video_trains_nothing(project: Project) -> None:
     add_video(project, "validation")
     assert {path.split("/")[1] for path in computed(project, BASELINE)} == {"manifests", "frames"}
@@ -312,6 +316,7 @@ def test_a_folder_dataset_notices_a_new_class_and_forgets_it_again(
 # Lost and forced results
 
 
+@pytest.mark.slow
 def test_a_lost_or_corrupt_shard_recomputes_only_itself(project: Project) -> None:
     frames, flow = project.folder / FRAMES / "000.h5", project.folder / FLOW / "001.h5"
     original = frames.read_bytes(), flow.read_bytes()
@@ -322,6 +327,7 @@ def test_a_lost_or_corrupt_shard_recomputes_only_itself(project: Project) -> Non
     assert (frames.read_bytes(), flow.read_bytes()) == original
 
 
+@pytest.mark.slow
 def test_deleting_frames_and_flow_keeps_results_finished(project: Project) -> None:
     command(project, "gc", "--configfile", "small.yaml", "--intermediates")
     assert list(project.output.glob("frames/*/*/*.h5"))
@@ -334,6 +340,7 @@ def test_deleting_frames_and_flow_keeps_results_finished(project: Project) -> No
     assert jobs == {"extract_frames": 2, "evaluate_run": 1, "write_report": 1, "demo": 1}
 
 
+@pytest.mark.slow
 def test_forcerun_trains_again_and_a_failure_loses_nothing(project: Project) -> None:
     original = (project.folder / STUDENT).read_bytes()
     assert computed(project, "demo", options=("--forcerun", "distill")) == {STUDENT}

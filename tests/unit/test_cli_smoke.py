@@ -263,7 +263,9 @@ def test_every_command_has_a_case():
     assert sorted(CASES) == sorted(names)
 
 
-@pytest.mark.parametrize("command", slow_except(CASES, CASES.keys() - {"doctor"}))
+@pytest.mark.parametrize(
+    "command", slow_except(CASES, CASES.keys() - {"doctor", "weights import", "job import-weights"})
+)
 def test_command_runs_in_a_fresh_process(command, project):
     case = CASES[command]
     assert case.prints.format() in project.run(command)

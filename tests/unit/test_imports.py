@@ -18,6 +18,7 @@ import pytest
         ("pipeline_lib.evaluation.evaluate", {"torchvision", "torch._dynamo"}),
     ],
 )
+@pytest.mark.slow
 def test_a_start_imports_no_more_than_it_needs(module: str, unneeded: set[str]) -> None:
     code = f"import sys, {module}; print(*sorted({unneeded} & set(sys.modules)))"
     actual = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

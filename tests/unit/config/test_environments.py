@@ -167,6 +167,7 @@ def test_an_environment_holds_what_its_stages_import_as_pinned(name: str) -> Non
     assert set(expected(name)) <= set(listed), "see this file's head"
 
 
+@pytest.mark.slow
 def test_the_package_requires_what_it_imports() -> None:
     project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     extras = project["optional-dependencies"]

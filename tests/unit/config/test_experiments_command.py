@@ -18,6 +18,7 @@ def listed(repository: Path, capsys: pytest.CaptureFixture[str], *arguments: str
     return rows
 
 
+@pytest.mark.slow
 def test_every_experiment_of_the_files_is_listed(repository: Path, capsys: pytest.CaptureFixture[str]) -> None:
     written = {
         name

@@ -139,6 +139,7 @@ def test_the_list_of_another_folder_is_not_taken(tmp_path: Path) -> None:
     assert len(scan_dataset(tmp_path / "link" / "gestures").videos) == 8
 
 
+@pytest.mark.slow
 def test_a_folder_without_labels_reaches_the_manifest(folder: Path, tmp_path: Path) -> None:
     (folder / "long.mp4").unlink()
     scan = scan_dataset(folder)

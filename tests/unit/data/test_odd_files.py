@@ -259,6 +259,7 @@ def test_a_finite_limit_of_the_address_space_changes_nothing(tmp_path: Path) -> 
         assert done.stdout.strip() == "[(25, ''), (25, '')]", done.stderr
 
 
+@pytest.mark.slow
 def test_damage_of_every_kind_gives_one_digest_wherever_the_files_lie(tmp_path: Path) -> None:
     one = tmp_path / "one/run"
     good = _clip(one / "good.mp4").read_bytes()

@@ -39,6 +39,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return output
 
 
+@pytest.mark.slow
 def test_lists_name_every_video_and_balance_the_classes(folder: Path) -> None:
     for subset, size in (("train", 24), ("validation", 8)):
         rows = _rows(folder / f"{subset}.csv")

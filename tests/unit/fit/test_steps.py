@@ -172,6 +172,7 @@ def test_each_auxiliary_encoder_is_kept_only_if_it_finds_more_events(motion, act
     assert [key.feature.encoder for key in decoder.fusion.weights] == [used]
 
 
+@pytest.mark.slow
 def test_a_backbone_that_adds_nothing_is_left_out_of_the_model(tmp_path):
     encoder = AppearanceEncoder(EncoderOptions(backbone=str(tiny_backbone("vit", tmp_path / "vit")), window=2))
     feature = APPEARANCE.model_copy(update={"head": encoder.outputs["global"]})

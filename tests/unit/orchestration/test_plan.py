@@ -283,6 +283,7 @@ def test_the_intermediates_of_a_target_reach_back_to_the_teachers_shards(
     assert {plan.layout.key(plan.run("baseline_demo", 1, seed).weights) for seed in (0, 1)} <= members
 
 
+@pytest.mark.slow
 def test_rewording_a_recipes_source_trains_nothing_again(planned: Any) -> None:
     first, second = planned(), planned()
     recipe = second.configuration.recipes["demo_rgb"]
@@ -290,6 +291,7 @@ def test_rewording_a_recipes_source_trains_nothing_again(planned: Any) -> None:
     assert trainings(first) == trainings(second)
 
 
+@pytest.mark.slow
 def test_how_a_training_is_looked_after_is_no_part_of_it(planned: Any) -> None:
     runtime_options = {
         "save_every_minutes": 3.0,

@@ -97,6 +97,7 @@ def test_a_trial_takes_settings_of_the_configuration_too(repository: Path) -> No
     assert (training.objective.distill_weight, training.recipe.steps, training.hardware.num_threads) == (7.0, 20, 3)
 
 
+@pytest.mark.slow
 def test_a_trial_leaves_the_runs_own_folder_alone(repository: Path, tmp_path: Path) -> None:
     root = tmp_path / "output"
     packed = make_packed_set(root)
