@@ -53,6 +53,7 @@ def test_a_network_of_pairs_gets_interleaved_clips_and_gives_the_input_of_its_cl
     torch.testing.assert_close(student.head.fc(features[0]), expected, rtol=1e-3, atol=1e-3)
 
 
+@pytest.mark.slow
 def test_a_moved_project_still_works_and_new_weights_give_the_model_of_a_fresh_fit(tmp_path, monkeypatch):
     write_clips(tmp_path / "project/clips", range(6))
     save_student(tmp_path / "project/output")

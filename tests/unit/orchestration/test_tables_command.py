@@ -34,7 +34,7 @@ def test_every_table_has_a_line_with_what_it_lacks(repository: Path, capsys: pyt
 def test_one_table_is_shown_row_by_row(repository: Path, capsys: pytest.CaptureFixture[str]) -> None:
     text = printed(repository, capsys, "r2plus1d_table3")
     assert "r2plus1d_18_8f_to_32f_k400" in text and "59.8" in text and "20.5" in text
-    assert "datasets.kinetics400.annotations.train is not set" in text
+    assert "datasets.kinetics400.annotations.validation is not set" in text
     assert "googlenet" not in text
     (entry,) = json.loads(printed(repository, capsys, "r2plus1d_table3", "--json"))
     assert entry["number"] == "Table 3"
