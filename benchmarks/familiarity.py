@@ -14,7 +14,7 @@ import pandas as pd
 from common import emit
 
 from pipeline_lib.encoders.store import FeatureStore
-from pipeline_lib.fit.heads import Neighbors, fit_neighbors
+from pipeline_lib.fit.familiarity import Neighbors, fit_neighbors
 from pipeline_lib.fit.run import open_run
 
 FEATURES = ("appearance.global", "motion.mirrored")

@@ -381,7 +381,7 @@ def test_report(packed, evaluated, tmp_path):
     pair = (experiments[0].name, experiments[1].name)
     spec = ReportSpec(name="golden", title="Golden", experiments=experiments, compare=[pair])
     write_report(spec, packed.root, tmp_path / "report.html")
-    results, differences, *_ = re.findall(r"<table\b.*?</table>", (tmp_path / "report.html").read_text(), re.DOTALL)
+    results, _, differences, *_ = re.findall(r"<table\b.*?</table>", (tmp_path / "report.html").read_text(), re.DOTALL)
     text = re.sub(r"<[^>]+>", " ", results + differences)
     percentages = sorted({float(number) for number in re.findall(r"\b\d+\.\d\b", text)})
     assert percentages
