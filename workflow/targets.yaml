@@ -8,7 +8,7 @@ demo:
   notes:
     - The videos are synthetic and show 8 motions. The background color gives away the class in training, but not in validation.
     - This task is designed to favor the student, which also sees five times as many videos as the baseline.
-    - Two-phase distillation is neither D3D nor MoDist. See docs/results.md for a controlled comparison on real video.
+    - Two-phase distillation is neither D3D nor MoDist. See docs/results.md for experiments on real video.
 demo_d3d:
   description: D3D's own recipe with a small S3D-G on synthetic videos
   experiments: [teacher_demo, baseline_demo, d3d_demo, d3d_demo_transfer, rgb_flow_demo, rgb_rgb_demo]
