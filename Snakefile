@@ -67,7 +67,9 @@ onsuccess:
 
 onerror:
     end_run()
-    log_message("Some jobs did not finish. Completed work has been kept, so you can run the same command again to resume.")
+    log_message(
+        "Some jobs did not finish. Completed work has been kept, so you can run the same command again to resume."
+    )
     # The kernel's OOM killer leaves nothing in the job's log.
     if any("died with <Signals.SIGKILL" in Path(name).read_text(errors="replace") for name in log):
         log_message(
