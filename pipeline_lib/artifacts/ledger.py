@@ -153,10 +153,10 @@ def describe(job: Job, code: Mapping[str, Any], state: State, parts: Callable[[s
         state: Its state. A file that is gone counts as unchanged, so deleting pretrained weights reruns nothing.
         parts: Returns the content digests of an input artifact, given its name.
     """
-    inputs = {
-        f"{source.name} ({source.part})": digest([parts(name).get(source.part) for name in source.names])
-        for source in job.inputs
-    }
+    inputs = {}
+    for source in job.inputs:
+        digests = [parts(name).get(source.part) for name in source.names]
+        inputs[f"{source.name} ({source.part})"] = digest(digests)
     for label, name in job.files.items():
         path = as_path(name)
         recorded = state.description.get("inputs", {}).get(label)

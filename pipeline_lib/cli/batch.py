@@ -66,7 +66,8 @@ def expand_videos(patterns: Iterable[str]) -> dict[str, str]:
         if path.is_dir():
             matches = [str(video) for video in sorted(map(as_path, FileIndex([pattern]).files()))]
             problem = f"the folder has no video files ({', '.join(sorted(VIDEO_SUFFIXES))})"
-            if skipped := unknown_files(pattern):
+            skipped = unknown_files(pattern)
+            if skipped:
                 logger.warning(UNKNOWN_FILES.format(first_few(skipped)))
         elif path.suffix == ".txt" and path.is_file():
             matches = _read_video_list(path)

@@ -96,7 +96,11 @@ def _experiment_row(entry: dict[str, Any]) -> tuple[str, ...]:
 def _print_fitted(rows: Sequence[tuple[str, ...]], width: int) -> None:
     """Fit the table to a terminal: drop columns from the right until the description has space, then truncate it."""
     # A header is padded by two characters, and columns are two apart.
-    widths = [max([len(name) + 2, *(len(row[i]) for row in rows)]) + 2 for i, name in enumerate(_COLUMNS[:-1])]
+    widths = []
+    for column, name in enumerate(_COLUMNS[:-1]):
+        longest_cell = max((len(row[column]) for row in rows), default=0)
+        widths.append(max(len(name) + 2, longest_cell) + 2)
+
     while len(widths) > 2 and sum(widths) + _MIN_DESCRIPTION_WIDTH > width:
         widths.pop()
     count = len(widths)

@@ -120,12 +120,17 @@ def estimate(
         common.print_json(rows)
         return
 
-    totals = {key: [sum(row[key][bound] or 0 for row in rows) for bound in (0, 1)] for key in keys}
+    totals = {}
+    for key in keys:
+        low = sum(row[key][0] or 0 for row in rows)
+        high = sum(row[key][1] or 0 for row in rows)
+        totals[key] = [low, high]
     rows.append({"stage": "total", "what": "", "basis": "", "jobs": sum(row["jobs"] for row in rows), **totals})
-    cells = [
-        [row["stage"], row["what"], str(row["jobs"]), *(_format_range(row[key]) for key in keys), row["basis"]]
-        for row in rows
-    ]
+
+    cells = []
+    for row in rows:
+        ranges = [_format_range(row[key]) for key in keys]
+        cells.append([row["stage"], row["what"], str(row["jobs"]), *ranges, row["basis"]])
     print(text_table(("stage", "name", "jobs", "GB", "CPU hours", "GPU hours", "days", "basis"), cells, left=(0, 1, 7)))
 
     print(f"\nDays assume {limits.about}. Rows run in sequence, and the jobs of a row in parallel.")

@@ -102,7 +102,8 @@ class FeatureStore:
         self.rejected = spec.rejected
         self._rows: dict[str, dict[str, StoredRows]] = {}
         for id in sorted(spec.footage.keys() - spec.rejected.keys()):
-            if stored := find_features(spec.layout, spec.footage[id], spec.encoders):
+            stored = find_features(spec.layout, spec.footage[id], spec.encoders)
+            if stored:
                 self._rows[id] = stored
             elif not allow_missing:
                 raise UserError(f"{spec.run} has no features of {id} yet. Run `flowdistill fit` on it, which resumes.")

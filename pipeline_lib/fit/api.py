@@ -229,7 +229,8 @@ def _show_checks(spec: FitSpec, options: FitOptions, show: Callable[[str], None]
     else:
         shown = shown_file.read_text("utf-8")
         show(_new_paragraphs(labels, shown, ("Not used", "Classes", "Multi-label", "Warning")))
-        if new_problems := [finding for finding in problems if findings_text([finding], "") not in shown]:
+        new_problems = [finding for finding in problems if findings_text([finding], "") not in shown]
+        if new_problems:
             show(findings_text(new_problems))
     write_bytes(shown_file, text.encode("utf-8", "backslashreplace"))
 
@@ -278,6 +279,7 @@ def _train_and_publish(
     show(f"Wrote {name / FUSION}, {name / FUSION_REPORT} and {name / HELD_OUT}")
     if previous is None:
         show(f"Next: {next_commands(results, shell_command([str(name)]))[0]}")
-    if warning := stale_export_warning(name):
+    warning = stale_export_warning(name)
+    if warning:
         logger.warning(warning)
     return FitResult.load(run)

@@ -110,7 +110,8 @@ class _Tracker:
             return
         self._refreshed = time.monotonic()
         bar = self.bar
-        if advance := self._done() - bar.count:
+        advance = self._done() - bar.count
+        if advance:
             bar.advance(advance)
         write_status(self._spec.run, FitStatus("features", bar.count, bar.total, bar.unit, bar.seconds_left))
 

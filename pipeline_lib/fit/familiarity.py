@@ -89,7 +89,8 @@ def fit_detectors(
     detectors: dict[FeatureSpec, Neighbors] = {}
     for name, feature in source.specs.items():
         has_detector = any(other.encoder == feature.encoder for other in detectors)
-        if tolerance := feature.head.tolerance:
+        tolerance = feature.head.tolerance
+        if tolerance:
             detectors[feature] = fit_radius(source.features(name, model.targets.ids, rows), groups, tolerance)
         elif feature.head.familiarity and feature.view in used_views and not has_detector:
             detectors[feature] = fit_neighbors(source.features(name, model.targets.ids, rows), groups)

@@ -108,7 +108,8 @@ def _view_title(view: str) -> str:
 def _used_views(results: FitEvaluation) -> str:
     """Describe the inputs that have a weight in a model."""
     inputs = [f"the {_view_title(view)}" for view, weight in sorted(results.weights.items()) if weight]
-    if classes := [name for name, share in results.threshold_shares.items() if share]:
+    classes = [name for name, share in results.threshold_shares.items() if share]
+    if classes:
         inputs.append(f"a threshold on changed pixels for {', '.join(classes)}")
     return ", and ".join(inputs)
 
@@ -128,7 +129,8 @@ def measures_verdict(errors: Sequence[HeldOutError]) -> Tile:
     """Summarize which predicted bout counts, durations and latencies are reliable."""
     parts = []
     for verdict in ("reliable", "unreliable", "not validated"):
-        if matching := [error for error in errors if error.verdict == verdict]:
+        matching = [error for error in errors if error.verdict == verdict]
+        if matching:
             parts.append(f"{verdict.capitalize()}: {list_measures(matching)}.")
 
     question = "Can I report predicted measures?"

@@ -141,8 +141,10 @@ def train(spec: FitSpec, reuse: bool = True) -> Path:
     Raises:
         TooFewLabels: If no model can be both trained and evaluated.
     """
-    if reuse and (weights := _previous_model(spec)):
-        return weights
+    if reuse:
+        weights = _previous_model(spec)
+        if weights:
+            return weights
 
     classes = read_summary(spec.manifest / SUMMARY).classes
     if len(classes) < 2 and spec.window:

@@ -18,7 +18,7 @@ CITATION = (
     "Software: The flowdistill maintainers. flowdistill: motion-distilled action recognition from raw video, "
     f"version {__version__}."
 )
-MAX_SHARE_DIFFERENCE = 0.2
+MAX_FRACTION_DIFFERENCE = 0.2
 """Groups get a warning if their hand-coded shares of the time differ by more than this."""
 MIN_COMPARED_BOUTS = 5
 """With fewer coded or predicted bouts than this, a single mistake would trigger the warning about unequal errors."""
@@ -147,7 +147,7 @@ def group_warnings(table: pd.DataFrame, held_out: pd.DataFrame, column: str) -> 
     table = table[table[column] != ""]
     shares = pd.Series({group: source_fraction(rows, "hand") for group, rows in table.groupby(column)})
     messages = []
-    if len(shares) > 1 and shares.max() - shares.min() > MAX_SHARE_DIFFERENCE:
+    if len(shares) > 1 and shares.max() - shares.min() > MAX_FRACTION_DIFFERENCE:
         messages.append(
             f"The hand-coded share differs by {column}: {shares.max():.0%} for {shares.idxmax()}, but "
             f"{shares.min():.0%} for {shares.idxmin()}. Code a similar share of each group."
@@ -156,13 +156,15 @@ def group_warnings(table: pd.DataFrame, held_out: pd.DataFrame, column: str) -> 
         return messages
 
     predicted = table[table["predicted_fraction"] > 0]
-    if unchecked := sorted(set(predicted[column]) - set(held_out[column])):
+    unchecked = sorted(set(predicted[column]) - set(held_out[column]))
+    if unchecked:
         messages.append(
             f"The model has not been compared with hand coding for {column} {first_few(unchecked, 3, ', ')}. "
             "Hand-code recordings of every group."
         )
     is_relevant = held_out["label"].isin(predicted["label"]) & (held_out[column] != "")
-    if differences := _error_differences(held_out[is_relevant], column):
+    differences = _error_differences(held_out[is_relevant], column)
+    if differences:
         messages.append(
             f"The model's held-out error differs by {column}, which can create or hide an effect: "
             f"{first_few(differences, 3)}. Check these predictions by hand."
@@ -203,7 +205,8 @@ def _describe_agreement(agreement: pd.DataFrame) -> str:
 def describe_validation(validation: pd.DataFrame, agreement: pd.DataFrame) -> str:
     """State the model's agreement with hand coding, and the error and the verdict of each measure."""
     sentences = []
-    if text := _describe_agreement(agreement):
+    text = _describe_agreement(agreement)
+    if text:
         sentences.append(f"Between held-out predictions and hand coding, excluding accepted suggestions, {text}.")
     if validation["loa_low"].isna().all():
         sentences.append("There was too little hand coding to validate predicted bout counts, durations or latencies.")
@@ -234,7 +237,8 @@ def describe_coders(coders: Iterable[Raters]) -> str:
     sentences = []
     for raters in coders:
         agreement = agreement_table([raters])
-        if text := _describe_agreement(agreement):
+        text = _describe_agreement(agreement)
+        if text:
             observations = counted(agreement["observations"].max(), "observation")
             minutes = agreement["compared_seconds"].max() / 60
             blinding = ", at least one of them blind to the groups and to the other's coding" if raters.is_blind else ""

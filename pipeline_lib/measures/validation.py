@@ -176,7 +176,7 @@ def _missing_evidence(error: HeldOutError, num_subjects_with_bouts: int) -> str:
 
 
 def _estimate_error(label: str, measure: Measure, rows: pd.DataFrame, is_split_by_time: bool) -> HeldOutError:
-    """Estimate the error of one measure from the rows of its class in ``compare_measures``, and judge it."""
+    """Estimate the error of one measure from the rows of its class in ``compare_measures``, with a verdict."""
     coded = rows[MEASURES[measure]].to_numpy(float)
     predicted = rows[f"other_{MEASURES[measure]}"].to_numpy(float)
     seconds = rows["observed_seconds"].to_numpy(float)
@@ -199,7 +199,8 @@ def _estimate_error(label: str, measure: Measure, rows: pd.DataFrame, is_split_b
     num_subjects_with_bouts = len(set(subjects[has_bout]))
     if is_split_by_time:
         num_subjects_with_bouts = min(num_subjects_with_bouts, 1)
-    if advice := _missing_evidence(error, num_subjects_with_bouts):
+    advice = _missing_evidence(error, num_subjects_with_bouts)
+    if advice:
         return replace(error, advice=advice)
 
     errors = predicted - coded
@@ -213,10 +214,10 @@ def _estimate_error(label: str, measure: Measure, rows: pd.DataFrame, is_split_b
         min_within = 0.5 if measure == "bouts" else 0.0
         variance = _variance_components(errors, _exposure(error, seconds, predicted), subjects, min_within)
         error = replace(error, variance=variance)
-    return _judge(error, np.bincount(subjects, errors), variance)
+    return _with_verdict(error, np.bincount(subjects, errors), variance)
 
 
-def _judge(error: HeldOutError, subject_errors: np.ndarray, variance: ErrorVariance) -> HeldOutError:
+def _with_verdict(error: HeldOutError, subject_errors: np.ndarray, variance: ErrorVariance) -> HeldOutError:
     """Add the verdict and the advice, given the total error (num_subjects,) of each held-out subject."""
     tolerance = TOLERANCE * error.coded_total
     # Absolute values keep one subject's false alarms from canceling another subject's misses.

@@ -76,7 +76,8 @@ def match_segments(predicted: np.ndarray, truth: np.ndarray, overlap: float) -> 
         claims = order[np.unique(rows[order], return_index=True)[1]]
         claims = claims[ious[claims] >= overlap]
         winners = claims[np.unique(partners[claims], return_index=True)[1]]
-        rows, partners = rows[winners], partners[winners]
+        rows = rows[winners]
+        partners = partners[winners]
 
     is_correct[rows] = True
     is_found[partners] = True

@@ -68,7 +68,8 @@ class PairEncoder(nn.Module):
         scales = []
         for _ in range(3):
             scales.append(_structure_tensor(mean, change))
-            mean, change = half_size(mean), half_size(change)
+            mean = half_size(mean)
+            change = half_size(change)
         x = self.down(self.fine(scales[0]) + self.medium(scales[1]))
         x = self.merge(x + self.coarse(scales[2]))
         context = self.context(x.mean(dim=(2, 3)))

@@ -49,7 +49,8 @@ class StemDistillationObjective(TrainingObjective):
             # The stem of an RGB teacher was copied too, which would leave nothing to learn.
             for module in network.modules():
                 is_trainable = any(parameter.requires_grad for parameter in module.parameters(recurse=False))
-                if is_trainable and (reset_parameters := getattr(module, "reset_parameters", None)):
+                reset_parameters = getattr(module, "reset_parameters", None)
+                if is_trainable and reset_parameters:
                     reset_parameters()
         return TrainStem(network)
 

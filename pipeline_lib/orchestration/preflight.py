@@ -246,10 +246,14 @@ class Preflight:
     def _class_problems(self, run: Run, classes: Sequence[str]) -> Iterator[str]:
         """Check that a teacher, or a model that is evaluated without training, predicts the dataset's classes."""
         if run.recipe.steps == 0:
-            key, name, known = "init_from", run.start_in_words, self._predicted_classes(run)
+            key = "init_from"
+            name = run.start_in_words
+            known = self._predicted_classes(run)
             remedy = "fine-tune the model with a recipe that has steps"
         elif run.teacher is not None and run.objective.distills_logits:
-            key, name, known = "teacher", run.teacher.experiment, self._predicted_classes(run.teacher)
+            key = "teacher"
+            name = run.teacher.experiment
+            known = self._predicted_classes(run.teacher)
             remedy = f"train a teacher on {run.dataset}"
         else:
             return

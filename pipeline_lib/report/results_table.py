@@ -300,10 +300,12 @@ def cost_cells(report: Report, experiment: ReportedExperiment) -> dict[str, str]
     cells["on"] = ", ".join(dict.fromkeys(training["machine"] for training in trainings))
 
     teachers = [teacher_phases(layout, phases) for phases in measured]
-    if teacher_seconds := fmean(map(_training_seconds, teachers)):
+    teacher_seconds = fmean(map(_training_seconds, teachers))
+    if teacher_seconds:
         cells["teacher"] = _duration(teacher_seconds)
     shards = motion_shards(layout, measured[0] + teachers[0])
-    if flow_seconds := sum(read_sidecar(shard).get("seconds", 0) for shard in shards):
+    flow_seconds = sum(read_sidecar(shard).get("seconds", 0) for shard in shards)
+    if flow_seconds:
         cells["flow"] = _duration(flow_seconds)
     return cells | _resource_cells(trainings)
 

@@ -79,7 +79,8 @@ def teacher_phases(layout: Layout, phases: list[Phase]) -> list[Phase]:
     """Return the trainings behind all teachers of ``phases``, without duplicates and without ``phases`` themselves."""
     by_path: dict[Path, Phase] = {}
     for phase in phases:
-        if teacher := phase.spec.get("teacher"):
+        teacher = phase.spec.get("teacher")
+        if teacher:
             direct = read_phases(layout, layout.weights(teacher["experiment"], teacher["split"], teacher["seed"]))
             by_path |= {source.weights: source for source in [*teacher_phases(layout, direct), *direct]}
     return [phase for phase in by_path.values() if phase not in phases]
@@ -112,7 +113,8 @@ def count_videos(report: Report, phase: Phase) -> VideoCounts | None:
     rejected = [id for id, *_ in report.datasets[dataset].rejects] if dataset in report.datasets else []
     videos = videos[(videos["status"] == "accepted") & videos[subset].isin(subsets) & ~videos["id"].isin(rejected)]
     kept = videos
-    if (fraction := phase.spec.get("train_fraction", 1.0)) < 1:
+    fraction = phase.spec.get("train_fraction", 1.0)
+    if fraction < 1:
         kept = videos[videos["id"].isin(kept_fraction(videos["id"].tolist(), videos["labels"].tolist(), fraction))]
 
     uses_labels = objective["name"] not in _SELF_SUPERVISED and objective.get("ce_weight") != 0

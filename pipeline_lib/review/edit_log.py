@@ -69,7 +69,8 @@ class EditLog:
         text = io.StringIO()
         writer = csv.writer(text, lineterminator="\n")
         writer.writerows([header, *rows])
-        writer.writerows([vars(edit).get(name.lower()) for name in header] for edit in edits)
+        for edit in edits:
+            writer.writerow([vars(edit).get(name.lower()) for name in header])
 
         # Excel recognizes UTF-8 only by its byte order mark.
         content = text.getvalue()

@@ -197,7 +197,10 @@ class Recordings:
         self.anchors = EditAnchors(recordings)
         # The sheet may have gained files since the last fit.
         for key, recording in self._originals:
-            if recording.file not in self._sizes and (probe := probe_duration(recording.file)).usable:
+            if recording.file in self._sizes:
+                continue
+            probe = probe_duration(recording.file)
+            if probe.usable:
                 self._sizes[recording.file] = (probe.width, probe.height)
                 decoding = decoding_options(recording.file)
                 usable[recording.file] = ReviewVideo(recording.name, recording.name, recording.file, key, decoding)

@@ -92,7 +92,8 @@ class ReviewVideo(NamedTuple):
         """Return the files that play during the ``seconds`` after ``offset``."""
         if self.trial is None:
             return [Piece(self.file, self.decoding)]
-        files, starts = self.trial.observation.files, self.trial.observation.offsets
+        files = self.trial.observation.files
+        starts = self.trial.observation.offsets
         pieces = []
         for file, start, end in zip(files, starts, [*starts[1:], math.inf], strict=True):
             if start < offset + seconds and offset < end:

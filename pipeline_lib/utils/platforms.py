@@ -177,7 +177,10 @@ def change_time_ns(path: Path, status: os.stat_result) -> int:
         status: The result of ``path.stat()``. On Windows its ``st_ctime`` is the creation time, which is of no use.
     """
     if sys.platform == "win32":
-        read_attributes, share_all, open_existing, allow_folders = 0x80, 7, 3, 0x02000000
+        read_attributes = 0x80
+        share_all = 7
+        open_existing = 3
+        allow_folders = 0x02000000
         handle = _kernel32.CreateFileW(str(path), read_attributes, share_all, None, open_existing, allow_folders, None)
         # FILE_BASIC_INFO holds the times of creation, access, writing and change, in units of 100 ns since 1601.
         info = (ctypes.c_int64 * 5)()
@@ -287,7 +290,10 @@ class PipeReader:
     def _fill(self, buffer: memoryview) -> int:
         """Fill the whole buffer, because a Windows pipe yields too few bytes per read to switch threads for each."""
         total = 0
-        while total < len(buffer) and (count := self._file.readinto(buffer[total:])):
+        while total < len(buffer):
+            count = self._file.readinto(buffer[total:])
+            if not count:
+                break
             total += count
         return total
 

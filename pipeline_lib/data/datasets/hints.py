@@ -80,7 +80,8 @@ def likely_pieces(seconds_by_file: Mapping[str, float]) -> list[str]:
     descriptions = []
     for files, cuts in candidates[:_MAX_SERIES]:
         if sum(itertools.starmap(_continues, cuts)) > len(cuts) / 2:
-            first, last = Path(files[0]), Path(files[-1])
+            first = Path(files[0])
+            last = Path(files[-1])
             descriptions.append(f"{Path(first.parent.name, first.name).as_posix()} to {last.name}")
     return descriptions
 
@@ -93,7 +94,8 @@ def length_hints(seconds_by_file: Mapping[str, float], window: float) -> list[st
         window: The seconds per window of the model.
     """
     hints = []
-    if pieces := likely_pieces(seconds_by_file):
+    pieces = likely_pieces(seconds_by_file)
+    if pieces:
         hints.append(PIECES_HINT.format(first_few(pieces, 3)))
 
     context = CONTEXT_BEFORE * window / STEPS_PER_WINDOW

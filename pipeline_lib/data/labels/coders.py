@@ -75,7 +75,10 @@ def rows_by_coder(rows: Sequence[Row]) -> dict[str, list[Row]]:
     annotated time, they apply to all coders instead.
     """
     coders = sorted({row.rater for row in rows})
-    grouped = {coder: [row for row in rows if row.rater == coder] for coder in coders}
+    grouped: dict[str, list[Row]] = {coder: [] for coder in coders}
+    for row in rows:
+        grouped[row.rater].append(row)
+
     if len(grouped) == 1 or any(row.is_event for row in grouped.get("", [])):
         return grouped
 

@@ -34,7 +34,8 @@ def _with_span(edit: Edit, start: float, end: float, content: str = "") -> Edit:
 
 def _overlap(edit: Edit, span: Span) -> Span | None:
     """Return the part of an edit's time within a span. A point on the border belongs to the span that starts there."""
-    start, end = max(edit.span.start, span.start), min(edit.span.end, span.end)
+    start = max(edit.span.start, span.start)
+    end = min(edit.span.end, span.end)
     is_inside = span.start <= edit.span.start and edit.span.end < span.end
     return Span(start, end) if is_inside or end - start >= _ROUNDING_SECONDS else None
 
@@ -47,7 +48,9 @@ def crop_edits(edits: Iterable[Edit], recording: Recording) -> list[Edit]:
     for edit in edits:
         if not _is_timed(edit):
             cropped.append(edit)
-        elif part := _overlap(edit, recording.span):
+            continue
+        part = _overlap(edit, recording.span)
+        if part:
             cropped.append(edit if part == edit.span else _with_span(edit, *part))
     return cropped
 
@@ -77,7 +80,10 @@ class EditAnchors:
                 rows.append(edit)
                 continue
             for content, first_content, span in self._anchors.values():
-                if first_content == edit.content and (part := _overlap(edit, span)):
+                if first_content != edit.content:
+                    continue
+                part = _overlap(edit, span)
+                if part:
                     rows.append(_with_span(edit, part.start - span.start, part.end - span.start, content))
         return rows
 

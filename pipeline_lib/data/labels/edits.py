@@ -173,7 +173,9 @@ def edits_by_video(edits: Iterable[Edit], keys: Iterable[VideoKey]) -> dict[Vide
         if edit.action in STUDY_ACTIONS:
             for history in histories.values():
                 history.append(edit)
-        elif (key := edit.key) in histories:
+            continue
+        key = edit.key
+        if key in histories:
             histories[key].append(edit)
     return histories
 
@@ -397,7 +399,8 @@ def edit_clips(
         findings.append(
             Finding("unused_edits", "warning", problem, len(unused), "They are not applied.", advice, first_few(unused))
         )
-    if missing := missing_classes(classes, edits):
+    missing = missing_classes(classes, edits)
+    if missing:
         problem = MISSING_CLASS_WARNING.format(first_few(missing))
         num_clips = sum(not set(missing).isdisjoint(video.labels) for video in edited)
         findings.append(Finding("missing_classes", "warning", problem, num_clips, "The clips keep the old class."))

@@ -136,7 +136,8 @@ class Coding:
                 cropped.events.append(part)
         for prefix, spans_by_class in self.markers.items():
             for label, spans in spans_by_class.items():
-                if parts := intersect_spans(spans, [span]):
+                parts = intersect_spans(spans, [span])
+                if parts:
                     cropped.markers[prefix][label] = parts
         return cropped
 

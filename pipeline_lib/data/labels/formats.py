@@ -60,7 +60,10 @@ def _tiers_by_coder(
         annotator = (attributes[tier].get("ANNOTATOR") or "").strip()
         grouped[annotator][tier] = annotations
         for event in _tier_rows(row, {tier: annotations}, LabelNotes(), classes):
-            if event.is_event and (label := classes.rename(event.label)):
+            if not event.is_event:
+                continue
+            label = classes.rename(event.label)
+            if label:
                 annotators[attributes[tier].get("PARTICIPANT") or "", label].add(annotator)
 
     is_repeated = any(len(names) > 1 for names in annotators.values())

@@ -41,7 +41,8 @@ def join_rows(rows_by_piece: Sequence[Sequence[Row]], pieces: Sequence[Span], cl
     joined: list[Row] = []
     reaching_cut: dict[Row, tuple[int, float]] = {}
     for rows, piece in zip(rows_by_piece, pieces, strict=True):
-        continuing, reaching_cut = reaching_cut, {}
+        continuing = reaching_cut
+        reaching_cut = {}
         for row in _with_explicit_coverage(rows, piece, classes) if is_per_file else rows:
             if row.span is None:
                 joined.append(row)

@@ -59,8 +59,11 @@ def find_file(row: Row, index: FileIndex) -> tuple[str, bool]:
 
     A path from another computer is matched by as many of its last components as possible.
     """
-    if index.moved and len(moved := index.moved.find(row.path)) == 1:
-        return moved[0], False
+    if index.moved:
+        moved = index.moved.find(row.path)
+        if len(moved) == 1:
+            return moved[0], False
+
     file = index.find(row.path)
     if file and any(os.path.normpath(as_path(root) / row.path) == os.path.normpath(file) for root in index.roots):
         return file, True

@@ -226,7 +226,8 @@ class _VideoFinder:
         for name in map(str.strip, row["file"].replace("\\", "/").split("|")):
             if not name:
                 raise row.error("the column `file` is empty.")
-            if relinked := self._among_moved(name):
+            relinked = self._among_moved(name)
+            if relinked:
                 files += [self._known.get(real_path(file), file) for file in relinked]
                 continue
 
@@ -414,7 +415,8 @@ def entry_warnings(entries: Sequence[Entry]) -> list[str]:
     """Return warnings about rows of a sheet that are valid but probably not what the user meant."""
     warnings = []
     rows = Counter(origin for observation, origin, _ in entries if observation.subject)
-    if shared := [origin for origin, num_regions in rows.items() if num_regions > 1]:
+    shared = [origin for origin, num_regions in rows.items() if num_regions > 1]
+    if shared:
         warnings.append(
             f"Some rows assign one subject to all regions of a video: {first_few(shared, 3)}. If each region holds a "
             "different subject, add one row per region."

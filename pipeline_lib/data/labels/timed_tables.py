@@ -64,7 +64,8 @@ def _unused_columns(table: LabelTable, notes: LabelNotes) -> list[str]:
 
 def _choose_time_columns(table: LabelTable, mapping: Mapping[str, str], notes: LabelNotes) -> None:
     """Reduce the table's time columns to the roles ``start``, ``end``, ``duration`` and ``time``, each with a unit."""
-    columns, units = table.columns, table.units
+    columns = table.columns
+    units = table.units
     for frame_role, role in _FRAME_ROLES.items():
         column = columns.pop(frame_role, None)
         # If a table has both, events keep their seconds, and per-frame rows keep their frames.
@@ -83,7 +84,8 @@ def _choose_time_columns(table: LabelTable, mapping: Mapping[str, str], notes: L
             notes.columns[column] = role
 
     if "start" not in columns and "time" in columns and columns.keys() & {"end", "duration"}:
-        columns["start"], units["start"] = columns.pop("time"), units["time"]
+        columns["start"] = columns.pop("time")
+        units["start"] = units["time"]
 
 
 def _refuse_start_stop_log(table: LabelTable) -> None:
@@ -93,7 +95,8 @@ def _refuse_start_stop_log(table: LabelTable) -> None:
     rows = list(csv_rows(table.path))
     for row in rows:
         for column, cell in row.items():
-            if toggle := _TOGGLE.fullmatch(cell):
+            toggle = _TOGGLE.fullmatch(cell)
+            if toggle:
                 kinds[column].add(toggle.lastindex)
                 num_toggles[column] += 1
     for column, found in kinds.items():
@@ -277,7 +280,8 @@ def _read_samples(table: LabelTable, notes: LabelNotes, classes: ClassMap) -> li
     is_assumed = "time" not in table.columns
     if is_assumed and read_header(table.path)[0] == "":
         # pandas and R write their row numbers in a column without a name.
-        table.columns["time"], table.units["time"] = "", "frames"
+        table.columns["time"] = ""
+        table.units["time"] = "frames"
     has_positions = "time" in table.columns
     unit = table.units["time"] if has_positions else "frames"
     notes.format = "labels per frame" if unit == "frames" else "labels per time step"

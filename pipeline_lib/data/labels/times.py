@@ -87,7 +87,8 @@ def parse_time(row: CsvRow, role: str, unit: Unit = "seconds") -> float:
             )
         return frame
 
-    if clock := _CLOCK.fullmatch(text):
+    clock = _CLOCK.fullmatch(text)
+    if clock:
         return 3600 * int(clock[1] or 0) + 60 * int(clock[2]) + float(clock[3].replace(",", "."))
     if _MAY_BE_THOUSANDS.fullmatch(text):
         raise row.error(f"the comma in {text} is ambiguous. Use a decimal point and no thousands separator.")

@@ -187,7 +187,12 @@ def name_classes(videos: Sequence[ListedVideo], dataset: DatasetConfig) -> list[
         folders = {folder for _, folder in pairs} - SUBSET_ALIASES.keys()
         if len(pairs) == len(dict(pairs)) == len(folders) > 1:
             names = dict(pairs)
-    return [video._replace(labels=tuple(names.get(label, label) for label in video.labels)) for video in videos]
+
+    renamed = []
+    for video in videos:
+        class_names = tuple(names.get(label, label) for label in video.labels)
+        renamed.append(video._replace(labels=class_names))
+    return renamed
 
 
 def read_cells(path: Path, num_skipped: int = 0) -> Iterator[tuple[int, list[str]]]:

@@ -219,7 +219,8 @@ class FileIndex:
         same name, prefer one in a directory named after one of ``labels``, then one with the given suffix, then root
         order.
         """
-        if self.moved and len(files := self.moved.find(name)) == 1:
+        files = self.moved.find(name) if self.moved else []
+        if len(files) == 1:
             return files[0]
         if is_remote(name):
             return self._paths.get(str(as_path(name)))

@@ -48,7 +48,8 @@ def measure(observation: Observation, probes: Sequence[Probe] | None = None) -> 
         UserError: If a file is unreadable, the files differ in size, or the trial or region lies outside them.
     """
     probes = probes or [probe_duration(file) for file in observation.files]
-    width, height = probes[0].width or 0, probes[0].height or 0
+    width = probes[0].width or 0
+    height = probes[0].height or 0
     edges = [0.0]
     for file, probe in zip(observation.files, probes, strict=True):
         if not probe.usable or not probe.seconds:

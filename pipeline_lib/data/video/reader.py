@@ -300,7 +300,8 @@ def _tone_map(frame: av.VideoFrame) -> av.VideoFrame:
 def _to_planes(frame: av.VideoFrame) -> Planes:
     """Copy the planes of a YUV 4:2:0 frame, and expand limited range (ITU-R BT.601) faster than FFmpeg would."""
     # They share a buffer because libjpeg-turbo reads past a luma plane of odd size.
-    height, width = frame.height, frame.width
+    height = frame.height
+    width = frame.width
     data = np.empty(height * width + 2 * ((height + 1) // 2) * ((width + 1) // 2), np.uint8)
     buffers = [data[: height * width], *data[height * width :].reshape(2, -1)]
     # The last term breaks a tie that CPUs round differently.
@@ -586,7 +587,8 @@ class Reader:
         start, frame = next(self.frames)
         for end, next_frame in self.frames:
             yield frame, start, end
-            start, frame = end, next_frame
+            start = end
+            frame = next_frame
         end = start + self._period
         yield frame, start, self._duration if self._duration > end + MIN_GAP_SECONDS else end
 

@@ -162,10 +162,11 @@ class VideoReader:
         is_needed = partial(is_sampled, source_fps=source_fps, fps=fps or source_fps)
         with self._open_reader(is_needed) as reader:
             yield reader
-        self.missing_by_region = [
-            [(round(self.start + start, 3), round(self.start + end, 3)) for start, end in spans]
-            for spans in reader.missing
-        ]
+
+        self.missing_by_region = []
+        for spans in reader.missing:
+            shifted = [(round(self.start + start, 3), round(self.start + end, 3)) for start, end in spans]
+            self.missing_by_region.append(shifted)
 
     def _options(self, frame_format: FrameFormat) -> DecodingOptions:
         return DecodingOptions.of(self._probe.to_json(), frame_format, num_threads=self._num_threads)

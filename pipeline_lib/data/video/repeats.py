@@ -89,7 +89,8 @@ class _Cadence:
 
     def is_repeat(self, frame: np.ndarray) -> bool:
         """Take the next frame, and return whether it shows the same image as the previous one."""
-        previous, self._previous = self._previous, _thumbnail(frame)
+        previous = self._previous
+        self._previous = _thumbnail(frame)
         if previous is None:
             return False
         change = frame_change(previous, self._previous)

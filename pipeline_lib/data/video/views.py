@@ -260,7 +260,7 @@ def frame_gap(fps: float) -> int:
 def sampling_fps(video_fps: float, model_fps: float | None = None) -> float:
     """Return the rate at which a video is read, so that each frame and the next form a pair.
 
-    A model judges speed by the displacement within a pair. So if pairs would be much longer or shorter than in the
+    A model infers speed from the displacement within a pair. So if pairs would be much longer or shorter than in the
     training videos, whose rate is ``model_fps``, the video is read at the rate that was used for those.
 
     Examples:

@@ -27,7 +27,8 @@ OpenCV 5 samples float images at exact coordinates. OpenCV 4 rounded them to 1/3
 0.02 px.
 """
 
-MIN_ITERATIONS, MAX_ITERATIONS = 30, 60
+MIN_ITERATIONS = 30
+MAX_ITERATIONS = 60
 """Iterations per warp with ``iterations: auto``, for pairs with small and large motion."""
 
 # A pair has large motion if more than this fraction of its pixels moves farther than _FAR full-resolution pixels.

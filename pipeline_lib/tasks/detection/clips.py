@@ -186,7 +186,8 @@ class TrainingKeyframes(TrainingClips):
             people = People(
                 np.concatenate([people.corners, proposals.corners]), np.concatenate([people.targets, targets])
             )
-        height, width = int(index.heights[request.video]), int(index.widths[request.video])
+        height = int(index.heights[request.video])
+        width = int(index.widths[request.video])
         boxes, keep = boxes_in_clip(people.corners, request, height, width)
         return People(boxes[keep], people.targets[keep])
 
