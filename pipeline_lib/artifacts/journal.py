@@ -81,7 +81,7 @@ SYNC_SECONDS = 10.0
 """Interval between fsync calls, and so the most work that a power failure can lose."""
 
 
-class Entry(NamedTuple):
+class JournalEntry(NamedTuple):
     """A finished item as plain data, with the offset, size and SHA-256 of its bytes in the blob."""
 
     offset: int
@@ -131,7 +131,7 @@ class Journal:
         self.blob.touch()
         self._lines.touch()
         self.num_bytes = 0
-        self.entries: list[Entry] = []
+        self.entries: list[JournalEntry] = []
         self._origin = self._last = origin.encode()
         self._resume()
         self.resumed = len(self.entries)
@@ -148,7 +148,7 @@ class Journal:
                 text = line.partition(b" ")[2][:-1]
                 if line != _line(self._last, text):
                     break
-                entry = Entry(blob.tell(), *json.loads(text))
+                entry = JournalEntry(blob.tell(), *json.loads(text))
                 if hashlib.sha256(blob.read(entry.num_bytes)).hexdigest() != entry.sha256:
                     break
                 num_valid_bytes += len(line)
@@ -170,7 +170,7 @@ class Journal:
                 size += self._bytes.write(piece)
             self._bytes.flush()
 
-        entry = Entry(offset, dict(item), size, hasher.hexdigest())
+        entry = JournalEntry(offset, dict(item), size, hasher.hexdigest())
         self._last = entry.line(self._last)
         with named_faults(self._lines):
             self._journal.write(self._last)
@@ -184,7 +184,7 @@ class Journal:
         self.num_bytes += size
         self.entries.append(entry)
 
-    def read_bytes(self, entry: Entry) -> bytes:
+    def read_bytes(self, entry: JournalEntry) -> bytes:
         """Read an entry's bytes from the blob."""
         self._bytes.seek(entry.offset)
         return self._bytes.read(entry.num_bytes)
@@ -194,7 +194,7 @@ class Journal:
         """The ``id`` of each finished item, in a journal whose items have one."""
         return {entry.item["id"] for entry in self.entries}
 
-    def forget(self, unwanted: Callable[[Entry], bool]) -> None:
+    def forget(self, unwanted: Callable[[JournalEntry], bool]) -> None:
         """Remove entries, except those that have bytes in the blob."""
         self.entries = [entry for entry in self.entries if entry.num_bytes or not unwanted(entry)]
         self._journal.close()

@@ -28,7 +28,7 @@ from pipeline_lib.data.listing.matching import UNKNOWN_FILES, VIDEO_SUFFIXES, Fi
 from pipeline_lib.data.video.content import printable
 from pipeline_lib.inference.prediction import Prediction, average_predictions
 from pipeline_lib.inference.video import without_secrets
-from pipeline_lib.orchestration.batch import WRITERS, Batch, RankedClass, Result, Worker
+from pipeline_lib.orchestration.batch import WRITERS, Batch, BatchRecord, RankedClass, Worker
 from pipeline_lib.orchestration.stream_log import append_results
 from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError, first_few
@@ -84,7 +84,7 @@ def expand_videos(patterns: Iterable[str]) -> dict[str, str]:
     return videos
 
 
-def to_result(video: str, prediction: Prediction, top: int | None) -> Result:
+def to_result(video: str, prediction: Prediction, top: int | None) -> BatchRecord:
     """Convert a prediction to a row of the output.
 
     Args:
@@ -93,7 +93,7 @@ def to_result(video: str, prediction: Prediction, top: int | None) -> Result:
         top: The number of classes to keep. None keeps 5 or, if the model is multi-label, those above their threshold.
     """
     ranked = prediction.labels if top is None and prediction.thresholds else prediction.topk(top or 5)
-    return Result(
+    return BatchRecord(
         video=video,
         second=prediction.second and round(prediction.second, 3),
         time=prediction.time.isoformat(timespec="milliseconds") if prediction.time else None,
@@ -125,7 +125,7 @@ class Classify(BaseModel):
             if predictor.classes != predictors[0].classes:
                 raise UserError(f"{name} and {self.models[0]} have different classes, so they cannot be averaged.")
 
-        def run(video: str) -> Result:
+        def run(video: str) -> BatchRecord:
             predictions = [
                 predictor.predict(video, num_clips=self.num_clips, num_crops=self.num_crops) for predictor in predictors
             ]
@@ -150,8 +150,8 @@ class Embed(BaseModel):
             )
         predictor = options.load(self.model)
 
-        def run(video: str) -> Result:
-            return Result(video=video, features=predictor.features(video).numpy().tobytes())
+        def run(video: str) -> BatchRecord:
+            return BatchRecord(video=video, features=predictor.features(video).numpy().tobytes())
 
         return Worker(run, predictor.digest)
 
@@ -181,11 +181,11 @@ class Extract(BaseModel):
         extractor = Extractor(models, self.stride, self.window, self.transpose, options.device, num_threads)
         extractor.claim(self.folder)
 
-        def run(video: str) -> Result:
+        def run(video: str) -> BatchRecord:
             path = as_path(video)
             file = self.folder / f"{path.stem}.npy"
             print(extractor.write(path, file), flush=True)
-            return Result(video=video, file=file.name)
+            return BatchRecord(video=video, file=file.name)
 
         return Worker(run, digest(extractor.digests))
 
@@ -194,7 +194,7 @@ Task = Classify | Embed | Extract
 """Pydantic tells them apart by their fields."""
 
 
-class Job(BaseModel):
+class ShardJob(BaseModel):
     """All that a process on another node needs to run a shard."""
 
     task: Task
@@ -211,7 +211,7 @@ class Tally:
     num_failed: int = 0
     num_unfamiliar: int = 0
 
-    def count(self, results: Iterable[Result]) -> Iterator[Result]:
+    def count(self, results: Iterable[BatchRecord]) -> Iterator[BatchRecord]:
         """Yield the results."""
         for result in results:
             if result.problem:
@@ -232,7 +232,7 @@ class Tally:
         return 0 if self.num_done and not self.num_failed else 1
 
 
-def iterate_results(task: Task, options: ModelOptions, videos: Mapping[str, str]) -> Iterator[Result]:
+def iterate_results(task: Task, options: ModelOptions, videos: Mapping[str, str]) -> Iterator[BatchRecord]:
     """Process videos one by one, and yield their results without storing them.
 
     Args:
@@ -242,7 +242,7 @@ def iterate_results(task: Task, options: ModelOptions, videos: Mapping[str, str]
     """
     worker = task.start(options)
     for video, problem in videos.items():
-        yield Result(video=printable(video), problem=problem) if problem else worker.try_video(video)
+        yield BatchRecord(video=printable(video), problem=problem) if problem else worker.try_video(video)
 
 
 def write_results(
@@ -271,7 +271,7 @@ def write_results(
     with artifact_lock(work_folder / "batch", wait_seconds=0):
         shards = batch.add_shards(video for video, problem in videos.items() if not problem)
         if profile and shards:
-            job = Job(task=task, options=options, directory=Path.cwd(), model_digest=worker.digest)
+            job = ShardJob(task=task, options=options, directory=Path.cwd(), model_digest=worker.digest)
             write_bytes(batch.folder / _JOB_FILE, job.model_dump_json().encode())
             batch.submit(shards, profile)
         else:
@@ -280,7 +280,7 @@ def write_results(
         stored = batch.stored()
         first = next((stored[video].read() for video in videos if video in stored and stored[video].identity), None)
         results = tally.count(
-            Result(video=printable(video), problem=problem) if problem else stored[video].read()
+            BatchRecord(video=printable(video), problem=problem) if problem else stored[video].read()
             for video, problem in videos.items()
         )
 
@@ -328,7 +328,7 @@ def predict_stream(
     return 0
 
 
-def print_results(results: Iterable[Result], as_json: bool) -> int:
+def print_results(results: Iterable[BatchRecord], as_json: bool) -> int:
     """Print results as they arrive, and return the exit status."""
     tally = Tally()
     for result in tally.count(results):
@@ -341,7 +341,7 @@ def print_results(results: Iterable[Result], as_json: bool) -> int:
     return tally.status
 
 
-def _format_result(result: Result) -> str:
+def _format_result(result: BatchRecord) -> str:
     """Format a prediction as a table for a video, or as one line for a window of a stream."""
     rows = [[ranked.label, f"{100 * ranked.probability:.1f} %"] for ranked in result.classes or ()]
     rows = rows or [[result.problem or "none", ""]]
@@ -361,7 +361,7 @@ def run_shard(shard: str, log: Path, threads: int) -> None:
         threads: The number of CPU threads.
     """
     batch = Batch(Path.cwd())
-    job = Job.model_validate_json((batch.folder / _JOB_FILE).read_bytes())
+    job = ShardJob.model_validate_json((batch.folder / _JOB_FILE).read_bytes())
     publish(job=f"shard {int(shard)}", log=str(log.absolute()))
     os.chdir(job.directory)
 

@@ -8,7 +8,7 @@ from typer import Argument, Option
 
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.cli import common
-from pipeline_lib.cli.results import ResultOptions, show_results
+from pipeline_lib.cli.results import StudyOptions, show_results
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
@@ -166,7 +166,7 @@ def review(
         Option("--results", help="Print the bouts per recording, or the label of each clip. --output writes them."),
     ] = False,
     *,
-    result_options: ResultOptions,
+    result_options: StudyOptions,
 ) -> None:
     """Label the videos that help the model most, correct wrong labels, and retrain, on a local web page.
 

@@ -21,7 +21,7 @@ _option = partial(Option, rich_help_panel="Results of recordings (with --results
 
 
 @dataclass(kw_only=True)
-class ResultOptions:
+class StudyOptions:
     """The options that select a table or a plot."""
 
     show: Annotated[
@@ -84,7 +84,7 @@ def _compact(table: "pd.DataFrame", is_binned: bool) -> "pd.DataFrame":
     return compact
 
 
-def show_results(results: "StudyResults | pd.DataFrame", output: Path | None, options: ResultOptions) -> None:
+def show_results(results: "StudyResults | pd.DataFrame", output: Path | None, options: StudyOptions) -> None:
     """Write the selected part of the results to ``output``, or print it. The results of clips are a plain table."""
     from pipeline_lib.measures.export import SUFFIXES, Selection, csv_text, export, select_table
     from pipeline_lib.measures.study import StudyResults

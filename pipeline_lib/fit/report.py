@@ -21,7 +21,7 @@ from pipeline_lib.data.manifest.data_checks import findings_html, read_findings
 from pipeline_lib.fit.evaluation import FitEvaluation, read_results
 from pipeline_lib.measures.notes import list_measures
 from pipeline_lib.metrics.intervals import Interval
-from pipeline_lib.report.parts import Tile, split_tile, verdict_tile
+from pipeline_lib.report.parts import SummaryTile, split_tile, verdict_tile
 from pipeline_lib.utils.errors import counted
 from pipeline_lib.utils.platforms import relative_path
 from pipeline_lib.utils.storage import is_remote
@@ -55,7 +55,7 @@ MAX_PREVIEWS = 300
 NUM_EXAMPLES = 6
 
 
-class Mistake(NamedTuple):
+class MistakePreview(NamedTuple):
     """A wrong held-out prediction. ``preview`` is a data URL of its frames side by side, or empty."""
 
     video: str
@@ -125,7 +125,7 @@ def _views_sentence(results: FitEvaluation) -> str:
     return sentence
 
 
-def measures_verdict(errors: Sequence[HeldOutError]) -> Tile:
+def measures_verdict(errors: Sequence[HeldOutError]) -> SummaryTile:
     """Summarize which predicted bout counts, durations and latencies are reliable."""
     parts = []
     for verdict in ("reliable", "unreliable", "not validated"):
@@ -137,12 +137,12 @@ def measures_verdict(errors: Sequence[HeldOutError]) -> Tile:
     detail = " ".join(parts)
     verdicts = {error.verdict for error in errors}
     if verdicts == {"reliable"}:
-        return Tile(question, "Yes", detail, "good")
+        return SummaryTile(question, "Yes", detail, "good")
     if "reliable" in verdicts:
-        return Tile(question, "Some of them", detail)
+        return SummaryTile(question, "Some of them", detail)
     if "unreliable" in verdicts:
-        return Tile(question, "No", detail, "bad")
-    return Tile(question, "Not validated", detail)
+        return SummaryTile(question, "No", detail, "bad")
+    return SummaryTile(question, "Not validated", detail)
 
 
 def describe_model(results: FitEvaluation) -> str:
@@ -252,7 +252,7 @@ def page_context(results: FitEvaluation, manifest: Path) -> dict[str, Any]:
     findings = read_findings(manifest)
     text = sentences(results)
     score = f"{100 * results.score:.1f}% {METRICS[results.metric]}"
-    tiles = [Tile("How good is my model?", score, f"95% CI {Interval(0, *results.interval).format()}")]
+    tiles = [SummaryTile("How good is my model?", score, f"95% CI {Interval(0, *results.interval).format()}")]
     if results.gain:
         low, high = results.gain["interval"]
         tiles.append(verdict_tile("Did motion help?", low, high, text["motion"]))
@@ -282,7 +282,7 @@ def _reported(predictions: pd.DataFrame, results: FitEvaluation) -> pd.DataFrame
     return predictions[predictions["subset"] == subset].reset_index(drop=True)
 
 
-def _mistakes(predictions: pd.DataFrame, classes: Sequence[str], store: "FeatureStore") -> list[Mistake]:
+def _mistakes(predictions: pd.DataFrame, classes: Sequence[str], store: "FeatureStore") -> list[MistakePreview]:
     """List all wrong predictions, the most confident first."""
     wrong = predictions[predictions["label"] != predictions["prediction"]]
     mistakes = []
@@ -292,7 +292,7 @@ def _mistakes(predictions: pd.DataFrame, classes: Sequence[str], store: "Feature
         confidences = [probabilities[classes.index(name)] for name in predicted - labeled if name]
         # A multi-label prediction may be wrong only in what it misses.
         confidences = confidences or [1 - probabilities[classes.index(name)] for name in labeled - predicted if name]
-        mistakes.append(Mistake(id, label or "nothing", prediction or "nothing", float(max(confidences)), ""))
+        mistakes.append(MistakePreview(id, label or "nothing", prediction or "nothing", float(max(confidences)), ""))
 
     mistakes.sort(key=lambda mistake: -mistake.confidence)
     for position, mistake in enumerate(mistakes[:MAX_PREVIEWS]):

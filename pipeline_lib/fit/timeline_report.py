@@ -38,7 +38,7 @@ POINT_TOLERANCE_SECONDS = 1.0
 
 
 @dataclass(frozen=True)
-class Comparison:
+class HeldOutSpan:
     """The held-out prediction and the labels of one annotated span, with one row per frame.
 
     Attributes:
@@ -72,7 +72,7 @@ class Comparison:
     def _segments(self) -> list[np.ndarray]:
         return [segments(labels) for labels in self.labels]
 
-    def at_threshold(self, threshold: float) -> "Comparison":
+    def at_threshold(self, threshold: float) -> "HeldOutSpan":
         """Return the comparison for another threshold of the prediction."""
         return replace(self, predicted=replace(self.predicted, threshold=threshold))
 
@@ -89,7 +89,7 @@ class Comparison:
         return Matches.concatenate(matches)
 
 
-def _alarms(comparisons: Sequence[Comparison], columns: slice = slice(None)) -> dict[str, float]:
+def _alarms(comparisons: Sequence[HeldOutSpan], columns: slice = slice(None)) -> dict[str, float]:
     """Count the events that are found, the false alarms, and the time that is predicted with a wrong class."""
     touched = Matches.concatenate(one.match(0, columns) for one in comparisons)
     hours = sum(one.is_scored[:, columns].any(axis=1).sum() / one.truth.fps for one in comparisons) / 3600
@@ -108,7 +108,7 @@ def _alarms(comparisons: Sequence[Comparison], columns: slice = slice(None)) -> 
     }
 
 
-def _interval(comparisons: Sequence[Comparison]) -> list[float]:
+def _interval(comparisons: Sequence[HeldOutSpan]) -> list[float]:
     """Bootstrap the 95% confidence interval of F1@0.5 over groups or, if there is only one, over events."""
     has_match = [np.concatenate(one.match(0.5)) for one in comparisons]
     groups = np.repeat([one.group for one in comparisons], list(map(len, has_match)))
@@ -125,7 +125,7 @@ def _interval(comparisons: Sequence[Comparison]) -> list[float]:
     return [interval.low, interval.high]
 
 
-def _metrics(comparisons: Sequence[Comparison]) -> dict[str, Any]:
+def _metrics(comparisons: Sequence[HeldOutSpan]) -> dict[str, Any]:
     """Compute MS-TCN's metrics and the alarm rates on what is scored."""
     edit_scores = []
     is_right = []
@@ -141,7 +141,7 @@ def _metrics(comparisons: Sequence[Comparison]) -> dict[str, Any]:
     return metrics | {name: alarms[name] for name in ("recall", "false_alarms_per_hour", "false_seconds_per_hour")}
 
 
-def _majority_baseline(comparisons: Sequence[Comparison]) -> tuple[str, list[Comparison]]:
+def _majority_baseline(comparisons: Sequence[HeldOutSpan]) -> tuple[str, list[HeldOutSpan]]:
     """Return the class with the most held-out frames, and the comparisons of a model that always answers it."""
     truth = np.concatenate([one.labels[1][one.is_scored.any(axis=1)] for one in comparisons])
     names = [BACKGROUND, *comparisons[0].truth.event_classes]
@@ -154,7 +154,7 @@ def _majority_baseline(comparisons: Sequence[Comparison]) -> tuple[str, list[Com
     return majority, constant
 
 
-def summarize(comparisons: Sequence[Comparison], changed_pixels: Sequence[Comparison] = ()) -> FitEvaluation:
+def summarize(comparisons: Sequence[HeldOutSpan], changed_pixels: Sequence[HeldOutSpan] = ()) -> FitEvaluation:
     """Score held-out timelines against their labels. The caller adds how the model was trained.
 
     Args:
@@ -221,7 +221,7 @@ def _agreement_plot(study: StudyResults) -> Markup:
 
 
 def timelines_report(
-    results: FitEvaluation, comparisons: Sequence[Comparison], study: StudyResults, manifest: Path
+    results: FitEvaluation, comparisons: Sequence[HeldOutSpan], study: StudyResults, manifest: Path
 ) -> str:
     """Render the report as a self-contained HTML page.
 

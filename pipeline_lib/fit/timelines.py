@@ -31,7 +31,7 @@ from pipeline_lib.fit.decoding import Decoder, choose_decoder
 from pipeline_lib.fit.familiarity import fit_detectors
 from pipeline_lib.fit.steps import Steps, split_steps
 from pipeline_lib.fit.targets import Split, Splits
-from pipeline_lib.fit.timeline_report import Comparison, summarize, timelines_report
+from pipeline_lib.fit.timeline_report import HeldOutSpan, summarize, timelines_report
 from pipeline_lib.inference.timeline import Timeline, find_unfamiliar, timelines_table
 from pipeline_lib.measures.ethogram import Ethogram
 from pipeline_lib.measures.study import StudyResults, combine_results
@@ -115,7 +115,7 @@ def _timelines(steps: Steps, probabilities: np.ndarray, familiarity: np.ndarray)
     return timelines
 
 
-def _comparisons(steps: Steps, splits: Splits, timelines: Mapping[str, Timeline]) -> list[Comparison]:
+def _comparisons(steps: Steps, splits: Splits, timelines: Mapping[str, Timeline]) -> list[HeldOutSpan]:
     """Put the held-out predictions beside the labels, frame by frame, for each hand-coded span."""
     is_evaluated = np.any([split.held_out for split in splits.evaluated], axis=0) & steps.targets.is_labeled
     comparisons = []
@@ -133,7 +133,7 @@ def _comparisons(steps: Steps, splits: Splits, timelines: Mapping[str, Timeline]
             if len(cropped.probabilities):
                 is_known = known(recording, steps.classes, cropped.times)[:, 1:]
                 comparisons.append(
-                    Comparison(id, recording.group, cropped, truth.crop(span), is_known, steps.point_classes)
+                    HeldOutSpan(id, recording.group, cropped, truth.crop(span), is_known, steps.point_classes)
                 )
 
     if not comparisons:

@@ -52,7 +52,7 @@ _CENTER_CLIP = EvalConfig(num_clips=1)
 _DEFAULT_WINDOW = 1.0
 
 
-class Track(NamedTuple):
+class WindowedModel(NamedTuple):
     """A model that is applied to the sliding windows of a recording.
 
     Attributes:
@@ -69,7 +69,7 @@ class Track(NamedTuple):
     reads_file: bool = False
 
 
-def _shared_format(tracks: Sequence[Track]) -> FrameFormat:
+def _shared_format(tracks: Sequence[WindowedModel]) -> FrameFormat:
     """Choose the format in which a recording is decoded once for all tracks."""
     formats = [track.frame_format for track in tracks]
     if len({frame_format.normalize_contrast for frame_format in formats}) > 1:
@@ -93,7 +93,7 @@ def _converted(video: JpegVideo, source: FrameFormat, target: FrameFormat) -> Jp
     return JpegVideo(lambda k: jpeg(min(round(k * ratio), last)), int(last / ratio) + 1, fps, target.fps)
 
 
-def scan(reader: VideoReader, tracks: Sequence[Track], stride: int, path: Path) -> StoredRows:
+def scan(reader: VideoReader, tracks: Sequence[WindowedModel], stride: int, path: Path) -> StoredRows:
     """Apply models to the sliding windows of a recording. An interrupted call resumes and gives the same results.
 
     Args:
@@ -116,7 +116,7 @@ def scan(reader: VideoReader, tracks: Sequence[Track], stride: int, path: Path) 
     return rows
 
 
-def _append_missing(reader: VideoReader, tracks: Sequence[Track], stride: int, writer: RowWriter) -> None:
+def _append_missing(reader: VideoReader, tracks: Sequence[WindowedModel], stride: int, writer: RowWriter) -> None:
     """Compute the remaining windows block by block, so that overlapping windows share decoded frames and flow."""
     fps = reader.fps
     frame_format = _shared_format(tracks)
@@ -173,7 +173,7 @@ def is_backbone(name: str) -> bool:
     return "/" in name and not name.endswith(".safetensors") and not name.startswith((*PUBLISHERS, IMPORTED))
 
 
-def _clip_track(adapter: ClipAdapter, fps: float, span: float) -> Track:
+def _clip_track(adapter: ClipAdapter, fps: float, span: float) -> WindowedModel:
     """Pool the last layer of a network. Its windows share their frames and flow."""
     sampling = adapter.trained.sampling
     frame_format = adapter.config.frame_format_for(fps)
@@ -194,10 +194,10 @@ def _clip_track(adapter: ClipAdapter, fps: float, span: float) -> Track:
         for window in video_outputs(clips, forward, adapter.device):
             yield window.outputs[0].float().numpy()
 
-    return Track(span, frame_format, embed)
+    return WindowedModel(span, frame_format, embed)
 
 
-def _window_track(features: Callable[[JpegVideo], Tensor], frame_format: FrameFormat, span: float) -> Track:
+def _window_track(features: Callable[[JpegVideo], Tensor], frame_format: FrameFormat, span: float) -> WindowedModel:
     """Treat each window as a video of its own, which ``features`` maps to (D,)."""
 
     def embed(video: JpegVideo, starts: np.ndarray) -> Iterator[np.ndarray]:
@@ -207,10 +207,10 @@ def _window_track(features: Callable[[JpegVideo], Tensor], frame_format: FrameFo
             jpegs = [video.jpeg(position) for position in range(first, end)]
             yield features(JpegVideo.from_jpegs(jpegs, video.fps)).numpy()
 
-    return Track(span, frame_format, embed)
+    return WindowedModel(span, frame_format, embed)
 
 
-def _step_track(adapter: EventAdapter, path: Path) -> Track:
+def _step_track(adapter: EventAdapter, path: Path) -> WindowedModel:
     """Look up the nearest of the sliding windows on which a model of events was trained.
 
     A window cannot be treated as a separate video, because its features depend on the context before and after it.
@@ -229,7 +229,7 @@ def _step_track(adapter: EventAdapter, path: Path) -> Track:
                 num_read += 1
             yield features
 
-    return Track(window, adapter.config.frame_format, embed, reads_file=True)
+    return WindowedModel(window, adapter.config.frame_format, embed, reads_file=True)
 
 
 def _backbone_features(backbone: FrozenBackbone, device: torch.device, video: JpegVideo) -> Tensor:
@@ -299,7 +299,7 @@ class Extractor:
             raise UserError(f"{folder} holds features of other models or settings ({path.name}). Choose another one.")
         write_json(path, settings)
 
-    def _tracks(self, video: Path, fps: float) -> list[Track]:
+    def _tracks(self, video: Path, fps: float) -> list[WindowedModel]:
         tracks = []
         for model in self.models:
             if isinstance(model, ClipAdapter):

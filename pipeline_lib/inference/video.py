@@ -263,7 +263,7 @@ def _timed_frames(frames: Iterable[Frames], fps: float) -> Iterator[TimedFrame]:
         yield position / fps, av.VideoFrame.from_numpy_buffer(frame.copy(), format="rgb24")
 
 
-class _Pipe:
+class _StreamInput:
     """Gives FFmpeg the bytes of a file object as they arrive, and keeps the exception that FFmpeg would swallow."""
 
     def __init__(self, source: Any) -> None:
@@ -283,7 +283,7 @@ class _Pipe:
 @contextmanager
 def _open_pipe(source: Any) -> Iterator[_Connection]:
     """Open a file object that cannot seek."""
-    pipe = _Pipe(source)
+    pipe = _StreamInput(source)
     options = {"protocol_whitelist": PROTOCOLS, "format_whitelist": FORMATS}
     try:
         connection = _Connection(av.open(pipe, "r", options=options, metadata_errors="replace"), MAX_MPEG_GAP_SECONDS)

@@ -40,7 +40,7 @@ MAX_UNFAMILIAR_FRACTION = 0.5
 """The held-out error does not apply to a row in which more of the video than this is unlike the training data."""
 
 
-class Limits(NamedTuple):
+class AgreementLimits(NamedTuple):
     """The expected error (predicted minus true) and its 90% limits of agreement, as float (N,). NaN if unknown."""
 
     bias: np.ndarray
@@ -130,7 +130,7 @@ def _t_quantile(degrees_of_freedom: int) -> float:
     return float(stdtrit(degrees_of_freedom, (1 + COVERAGE) / 2))
 
 
-def limits_of_agreement(error: HeldOutError, seconds: np.ndarray, predicted: np.ndarray) -> Limits:
+def limits_of_agreement(error: HeldOutError, seconds: np.ndarray, predicted: np.ndarray) -> AgreementLimits:
     """Predict the error of a measure for subjects that the model was not trained on.
 
     Args:
@@ -140,17 +140,17 @@ def limits_of_agreement(error: HeldOutError, seconds: np.ndarray, predicted: np.
     """
     unknown = np.full(len(seconds), np.nan)
     if not error.num_observations:
-        return Limits(unknown, unknown, unknown)
+        return AgreementLimits(unknown, unknown, unknown)
 
     total_error = error.predicted_total - error.coded_total
     if error.measure == "latency":
         margin = unknown if error.latency_margin is None else np.full(len(seconds), error.latency_margin)
-        return Limits(np.full(len(seconds), total_error / error.num_observations), -margin, margin)
+        return AgreementLimits(np.full(len(seconds), total_error / error.num_observations), -margin, margin)
 
     exposure = _exposure(error, seconds, predicted)
     bias = total_error * exposure
     if error.variance is None:
-        return Limits(bias, unknown, unknown)
+        return AgreementLimits(bias, unknown, unknown)
 
     noise = error.variance.within_subjects * exposure
     systematic = (error.variance.between_subjects + error.variance.of_bias) * exposure**2
@@ -158,7 +158,7 @@ def limits_of_agreement(error: HeldOutError, seconds: np.ndarray, predicted: np.
     noise_margin = _t_quantile(error.variance.num_blocks - 1) * np.sqrt(noise)
     systematic_margin = _t_quantile(error.num_subjects - 1) * np.sqrt(systematic)
     margin = np.hypot(noise_margin, systematic_margin)
-    return Limits(bias, bias - margin, bias + margin)
+    return AgreementLimits(bias, bias - margin, bias + margin)
 
 
 def _missing_evidence(error: HeldOutError, num_subjects_with_bouts: int) -> str:

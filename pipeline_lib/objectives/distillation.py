@@ -74,7 +74,7 @@ def resampling(size: int, target: int) -> Tensor:
     return matrix.contiguous()
 
 
-class Adapter(nn.Module):
+class FeatureAdapter(nn.Module):
     """Adapter from the student's feature ``shape`` (C, T, H, W) to the teacher's: a 1×1×1 convolution and resampling.
 
     Resampling uses one matmul per axis, because trilinear interpolation's backward pass is nondeterministic on GPU.
@@ -100,7 +100,7 @@ class Adapter(nn.Module):
 class AdaptedModule(TrainModule):
     """Training wrapper with a trainable adapter on one endpoint. The adapter is not exported."""
 
-    def __init__(self, network: VideoNetwork, endpoint: str, adapter: Adapter) -> None:
+    def __init__(self, network: VideoNetwork, endpoint: str, adapter: FeatureAdapter) -> None:
         super().__init__(network)
         self.endpoint = endpoint
         self.adapter = adapter
@@ -148,7 +148,7 @@ class DistillationObjective(TrainingObjective):
         target = (self.target[0], *shape[1:]) if settings.pooled else self.target
         if shape == target:
             return TrainModule(network)
-        return AdaptedModule(network, settings.endpoint, Adapter(shape, target))
+        return AdaptedModule(network, settings.endpoint, FeatureAdapter(shape, target))
 
     def training_clips(self, reader: ClipReader, flip: bool, no_flip_labels: frozenset[int]) -> Dataset[Batch]:
         """Build the training dataset, and record which fraction of the videos is labeled."""

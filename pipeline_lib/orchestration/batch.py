@@ -57,7 +57,7 @@ class RankedClass(BaseModel):
     probability: float
 
 
-class Result(BaseModel):
+class BatchRecord(BaseModel):
     """The result for one video or one window of a stream. Each command fills in only the fields that it needs.
 
     Attributes:
@@ -103,7 +103,7 @@ class Result(BaseModel):
             yield row | {"rank": rank, "label": ranked.label, "probability": ranked.probability}
 
 
-def _write_csv(path: Path, results: Iterable[Result], columns: Sequence[str], num_features: int) -> None:
+def _write_csv(path: Path, results: Iterable[BatchRecord], columns: Sequence[str], num_features: int) -> None:
     scalars = [name for name in columns if name != "features"]
     with open(path, "w", encoding="utf-8", newline="") as file:
         writer = csv.writer(file)
@@ -114,7 +114,7 @@ def _write_csv(path: Path, results: Iterable[Result], columns: Sequence[str], nu
                 writer.writerow([*map(row.get, scalars), *features])
 
 
-def _write_parquet(path: Path, results: Iterable[Result], columns: Sequence[str], num_features: int) -> None:
+def _write_parquet(path: Path, results: Iterable[BatchRecord], columns: Sequence[str], num_features: int) -> None:
     schema = pa.schema({name: COLUMN_TYPES[name] for name in columns})
     rows_per_group = _ROW_GROUP_BYTES // (_BYTES_PER_ROW + 4 * num_features)
     rows: list[dict[str, Any]] = []
@@ -127,7 +127,7 @@ def _write_parquet(path: Path, results: Iterable[Result], columns: Sequence[str]
         writer.write_table(pa.Table.from_pylist(rows, schema))
 
 
-def _write_json(path: Path, results: Iterable[Result], *_: object) -> None:
+def _write_json(path: Path, results: Iterable[BatchRecord], *_: object) -> None:
     with open(path, "w", encoding="utf-8") as file:
         file.write("[")
         for number, result in enumerate(results):
@@ -136,7 +136,7 @@ def _write_json(path: Path, results: Iterable[Result], *_: object) -> None:
         file.write("\n]\n")
 
 
-WRITERS: dict[str, Callable[[Path, Iterable[Result], Sequence[str], int], None]] = {
+WRITERS: dict[str, Callable[[Path, Iterable[BatchRecord], Sequence[str], int], None]] = {
     ".csv": _write_csv,
     ".parquet": _write_parquet,
     ".json": _write_json,
@@ -147,10 +147,10 @@ WRITERS: dict[str, Callable[[Path, Iterable[Result], Sequence[str], int], None]]
 class Worker(NamedTuple):
     """A loaded model. ``run`` processes one video, and ``digest`` is a hash of the model and its settings."""
 
-    run: Callable[[str], Result]
+    run: Callable[[str], BatchRecord]
     digest: str
 
-    def try_video(self, video: str) -> Result:
+    def try_video(self, video: str) -> BatchRecord:
         """Process a video. If it cannot be read, return a result whose ``problem`` gives the reason."""
         name = printable(video)
         try:
@@ -158,7 +158,7 @@ class Worker(NamedTuple):
         except StorageError:
             raise
         except (UserError, OSError) as error:
-            return Result(video=name, problem=printable(str(error)).removeprefix(f"{name}: ").rstrip("."))
+            return BatchRecord(video=name, problem=printable(str(error)).removeprefix(f"{name}: ").rstrip("."))
 
 
 class StoredResult(NamedTuple):
@@ -169,11 +169,11 @@ class StoredResult(NamedTuple):
     size: int
     identity: list[int] | None
 
-    def read(self) -> Result:
+    def read(self) -> BatchRecord:
         """Read the result."""
         with open(self.blob, "rb") as file:
             file.seek(self.offset)
-            return Result.model_validate_json(file.read(self.size))
+            return BatchRecord.model_validate_json(file.read(self.size))
 
 
 def _identity(video: str) -> list[int] | None:

@@ -12,7 +12,7 @@ from typing import BinaryIO
 
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.locks import artifact_lock
-from pipeline_lib.orchestration.batch import Result
+from pipeline_lib.orchestration.batch import BatchRecord
 from pipeline_lib.utils.errors import UserError
 
 COLUMNS = ("video", "rank", "label", "probability", "unfamiliar", "problem", "second", "time", "region")
@@ -26,7 +26,7 @@ def _seek_past_last_row(file: BinaryIO) -> None:
     file.seek(start + file.read().rfind(b"\n") + 1)
 
 
-def append_results(path: Path, results: Iterable[Result]) -> None:
+def append_results(path: Path, results: Iterable[BatchRecord]) -> None:
     """Append results to the CSV log at ``path`` as they arrive, creating the file if necessary.
 
     Raises:

@@ -32,7 +32,7 @@ from pipeline_lib.report import classes
 from pipeline_lib.report.collect import Comparison, Report, collect, primary_column
 from pipeline_lib.report.galleries import Gallery, MistakeGallery, galleries, mistake_galleries
 from pipeline_lib.report.paper_tables.build import paper_views
-from pipeline_lib.report.parts import Tile, split_tile, verdict_tile
+from pipeline_lib.report.parts import SummaryTile, split_tile, verdict_tile
 from pipeline_lib.report.plots import flow_probe as flow_plots
 from pipeline_lib.report.plots import representations, tradeoffs, training
 from pipeline_lib.report.plotting import image_url, svg
@@ -61,7 +61,7 @@ def _render_plots(report: Report) -> dict[str, list[tuple[Markup, str]]]:
     return by_section
 
 
-def _comparison_tile(entry: Comparison, inputs: Mapping[str, TrainingInputs], names_protocol: bool) -> Tile:
+def _comparison_tile(entry: Comparison, inputs: Mapping[str, TrainingInputs], names_protocol: bool) -> SummaryTile:
     """Summarize a comparison. It gets a plain yes or no only if its interval includes the variance between seeds."""
     assert entry.difference is not None
     label = f"{entry.label}, {entry.first.protocol}" if names_protocol else entry.label
@@ -82,13 +82,13 @@ def _comparison_tile(entry: Comparison, inputs: Mapping[str, TrainingInputs], na
     sign = {"better": 1, "worse": -1}.get(direction, 0)
     num_seeds = min(entry.difference.num_first, entry.difference.num_second)
     if sign and num_seeds < MIN_RUNS:
-        return Tile(
+        return SummaryTile(
             question, f"{direction.capitalize()} with {'this seed' if num_seeds == 1 else 'these seeds'}", detail
         )
     return verdict_tile(question, sign, sign, detail)
 
 
-def _tiles(report: Report, inputs: Mapping[str, TrainingInputs]) -> list[Tile]:
+def _tiles(report: Report, inputs: Mapping[str, TrainingInputs]) -> list[SummaryTile]:
     """Build the summary tiles: the main model's score, its gain over the baseline, and the checks of the split."""
     tiles = []
     has_protocols = len({result.protocol for result in report.results}) > 1
@@ -102,7 +102,7 @@ def _tiles(report: Report, inputs: Mapping[str, TrainingInputs]) -> list[Tile]:
         elif result.interval(column.name):
             detail += "; 95% CI " + " to ".join(map(column.format, result.interval(column.name)))
         score = f"{column.format(result.mean(column.name))} {column.unit}".replace(" %", "%")
-        tiles.append(Tile("How good is the model?", f"{score} {column.label}", f"{detail}."))
+        tiles.append(SummaryTile("How good is the model?", f"{score} {column.label}", f"{detail}."))
 
     for entry in report.comparisons[:1]:
         if entry.difference is not None:

@@ -23,8 +23,8 @@ from pipeline_lib.data.manifest.data_checks import read_findings
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.metrics.intervals import MIN_RUNS, Difference
 from pipeline_lib.report.results import (
-    Column,
     EvaluatedRun,
+    MetricColumn,
     Result,
     group_by,
     load_presentation,
@@ -57,7 +57,7 @@ class DatasetSummary:
     findings: list[Finding]
 
 
-def primary_column(result: Result) -> Column:
+def primary_column(result: Result) -> MetricColumn:
     """Return the metric by which a result is ranked and compared."""
     return load_presentation(result.task).columns[0]
 
@@ -77,7 +77,7 @@ class Comparison:
         return f"{self.first.name} − {self.second.name}"
 
     @property
-    def column(self) -> Column:
+    def column(self) -> MetricColumn:
         """The compared metric."""
         return primary_column(self.first)
 

@@ -8,7 +8,7 @@ from pipeline_lib.data.manifest.data_checks import SPLIT, SPLIT_CHECKS
 from pipeline_lib.utils.errors import counted
 
 
-class Tile(NamedTuple):
+class SummaryTile(NamedTuple):
     """A question and its answer. ``tone`` is ``good``, ``bad`` or empty."""
 
     question: str
@@ -17,7 +17,7 @@ class Tile(NamedTuple):
     tone: str = ""
 
 
-def verdict_tile(question: str, low: float, high: float, detail: str) -> Tile:
+def verdict_tile(question: str, low: float, high: float, detail: str) -> SummaryTile:
     """Build a tile that says whether a gain is significant.
 
     Args:
@@ -27,13 +27,13 @@ def verdict_tile(question: str, low: float, high: float, detail: str) -> Tile:
         detail: The sentence below the answer.
     """
     if low > 0:
-        return Tile(question, "Yes", detail, "good")
+        return SummaryTile(question, "Yes", detail, "good")
     if high < 0:
-        return Tile(question, "No", detail, "bad")
-    return Tile(question, "Not significantly", detail, "")
+        return SummaryTile(question, "No", detail, "bad")
+    return SummaryTile(question, "Not significantly", detail, "")
 
 
-def split_tile(findings: Sequence[Finding]) -> Tile:
+def split_tile(findings: Sequence[Finding]) -> SummaryTile:
     """Answer whether the split can be trusted, from the data checks of one or more datasets."""
     question = "Can I trust the split?"
     warnings = [finding for finding in findings if finding.level == "warning"]
@@ -41,9 +41,9 @@ def split_tile(findings: Sequence[Finding]) -> Tile:
     others = len(warnings) - len(doubts)
     note = f" The data checks below have {counted(others, 'other warning')}." if others else ""
     if doubts:
-        return Tile(question, "With care", " ".join(dict.fromkeys(doubts)) + note, "bad")
+        return SummaryTile(question, "With care", " ".join(dict.fromkeys(doubts)) + note, "bad")
     for finding in findings:
         if finding.check == SPLIT and finding.level == "skipped":
-            return Tile(question, "Not checked", f"{finding.found}{note}")
+            return SummaryTile(question, "Not checked", f"{finding.found}{note}")
     split = next(finding for finding in findings if finding.check == SPLIT)
-    return Tile(question, "No leakage found", f"{split.found} {split.done}{note}", "" if others else "good")
+    return SummaryTile(question, "No leakage found", f"{split.found} {split.done}{note}", "" if others else "good")

@@ -160,7 +160,7 @@ def runs_by_split(first: Result, second: Result) -> list[SplitRuns]:
 
 
 @dataclass(frozen=True)
-class Column:
+class MetricColumn:
     """A metric as a column of the results table.
 
     Attributes:
@@ -254,7 +254,7 @@ class Mistake(NamedTuple):
     confidence: float
 
 
-class Section(NamedTuple):
+class ReportSection(NamedTuple):
     """A report section with its anchor, title and HTML."""
 
     anchor: str
@@ -274,7 +274,7 @@ class Presentation(ABC):
         pools_splits: Whether a split counts by its number of examples of a class, instead of all splits equally.
     """
 
-    columns: tuple[Column, ...]
+    columns: tuple[MetricColumn, ...]
     class_metric = ""
     examples = "videos"
     pools_splits = True
@@ -293,7 +293,7 @@ class Presentation(ABC):
         """Return whether the ``metrics.json`` of one evaluation is no better than guessing, if the task can tell."""
         return False
 
-    def sections(self, results: Sequence[Result]) -> list[Section]:  # noqa: ARG002
+    def sections(self, results: Sequence[Result]) -> list[ReportSection]:  # noqa: ARG002
         """Render the task's own report sections."""
         return []
 

@@ -20,7 +20,7 @@ from pipeline_lib.artifacts.manifest_summary import shard_owner
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.config.job_specs import PrintedNumbers, ReportedExperiment
 from pipeline_lib.report.collect import Comparison, Report
-from pipeline_lib.report.results import Column, Result, load_presentation, signed
+from pipeline_lib.report.results import MetricColumn, Result, load_presentation, signed
 from pipeline_lib.report.training_inputs import Phase, read_phases, teacher_phases
 from pipeline_lib.utils.text import text_table
 
@@ -77,11 +77,11 @@ def with_marks(text: str, marks: Iterable[int]) -> str:
 
 
 @dataclass
-class Row:
+class ResultRow:
     """A result as a table row. Its methods return formatted cells, which are empty if they do not apply."""
 
     result: Result
-    columns: list[Column]
+    columns: list[MetricColumn]
     papers: list[PrintedNumbers]
     """The papers' tables that report one of the columns. Ours is compared with the first."""
     marks: list[int] = field(default_factory=list)
@@ -97,16 +97,16 @@ class Row:
         """The model's input."""
         return modality_label(self.result.experiment.modality)
 
-    def mean(self, column: Column) -> str:
+    def mean(self, column: MetricColumn) -> str:
         """Format a metric's mean over runs."""
         return column.format(self.result.mean(column.name))
 
-    def spread(self, column: Column) -> str:
+    def spread(self, column: MetricColumn) -> str:
         """Format a metric's standard deviation over runs."""
         std = self.result.spread(column.name)
         return "" if std is None else f"± {column.format(std)}"
 
-    def interval(self, column: Column) -> str:
+    def interval(self, column: MetricColumn) -> str:
         """Format a metric's CI in the first run."""
         return "–".join(map(column.format, self.result.interval(column.name)))
 
@@ -145,9 +145,9 @@ class Table:
 
     dataset: str
     protocol: str
-    columns: list[Column]
+    columns: list[MetricColumn]
     manifests: list[str]
-    rows: list[Row]
+    rows: list[ResultRow]
     footnotes: Footnotes
 
     @property
@@ -176,7 +176,7 @@ def _table(results: Sequence[Result]) -> Table:
     footnotes = Footnotes()
     rows = []
     for result, entries in zip(results, papers, strict=True):
-        row = Row(result, columns, [entry for entry in entries if column_names & entry.figures.keys()])
+        row = ResultRow(result, columns, [entry for entry in entries if column_names & entry.figures.keys()])
         for manifest in sorted({run.metrics["manifest"] for run in result.runs} - {first.manifest}):
             text = f"another manifest ({manifest[:12]}) than the first row ({first.manifest[:12]})"
             row.marks.append(footnotes.mark(f"Evaluated on {text}, so the videos differ."))

@@ -30,7 +30,7 @@ class _Result(NamedTuple):
     gradients: dict[nn.Parameter, Tensor]
 
 
-class _Graph(NamedTuple):
+class _CapturedGraph(NamedTuple):
     graph: torch.cuda.CUDAGraph
     inputs: Outputs
     result: _Result
@@ -69,7 +69,7 @@ class GraphedPass:
         self._module = module
         self._forward = forward
         self._weights = [weight for weight in module.parameters() if weight.requires_grad]
-        self._graphs: dict[frozenset, _Graph] = {}
+        self._graphs: dict[frozenset, _CapturedGraph] = {}
         # The graphs can share memory, because each result is used before the next replay.
         self._pool = torch.cuda.graph_pool_handle()
         self._stream = torch.cuda.Stream()  # type: ignore[no-untyped-call]
@@ -121,7 +121,7 @@ class GraphedPass:
         gradients = {weight: weight.grad for weight in self._weights if weight.grad is not None}
         return _Result({name: loss.detach() for name, loss in losses.items()}, gradients)
 
-    def _capture(self, batch: Outputs, seed: int) -> _Graph:
+    def _capture(self, batch: Outputs, seed: int) -> _CapturedGraph:
         graph = torch.cuda.CUDAGraph()
         inputs = {name: tensor.clone() for name, tensor in batch.items()}
         with trial_pass(self._module):
@@ -133,11 +133,11 @@ class GraphedPass:
                     self._run(inputs)
                     # `thread_local` lets the loader's and NCCL's threads keep calling CUDA.
                     with torch.cuda.graph(graph, self._pool, self._stream, "thread_local"), _no_host_sync():
-                        return _Graph(graph, inputs, self._run(inputs), set())
+                        return _CapturedGraph(graph, inputs, self._run(inputs), set())
             finally:
                 torch.cuda.current_stream().wait_stream(self._stream)
 
-    def _compare(self, graph: _Graph, batch: Outputs, seed: int) -> None:
+    def _compare(self, graph: _CapturedGraph, batch: Outputs, seed: int) -> None:
         results = []
         for run in (self._run, graph.replay):
             with trial_pass(self._module):

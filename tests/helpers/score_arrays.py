@@ -11,7 +11,7 @@ import h5py
 import numpy as np
 from scipy import special
 
-from pipeline_lib.tasks.classification.scores import Clips, LabeledVideo, ScoreFile, write_scores
+from pipeline_lib.tasks.classification.scores import ClipScores, LabeledVideo, ScoreFile, write_scores
 
 _FOLDER = tempfile.TemporaryDirectory(prefix="scores-")
 
@@ -33,7 +33,7 @@ def score_file(
     """Write a temporary score file. The videos have equally many consecutive rows of ``logits``, 8 frames apart."""
     path = Path(_FOLDER.name, f"{uuid.uuid4().hex}.h5")
     num_clips = len(logits) // len(videos)
-    clips = [Clips(8 * np.arange(num_clips), np.zeros(num_clips), rows) for rows in np.split(logits, len(videos))]
+    clips = [ClipScores(8 * np.arange(num_clips), np.zeros(num_clips), rows) for rows in np.split(logits, len(videos))]
     write_scores(path, videos, classes, np.full(len(videos), num_clips), clips, record)
     return ScoreFile(path)
 

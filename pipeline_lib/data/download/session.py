@@ -52,7 +52,7 @@ class StoppedError(OutcomeError):
     status = "stopped"
 
 
-class Session:
+class DownloadSession:
     """State shared by the workers of one download. ``ended`` is why it stopped, ``refusals`` counts those in a row."""
 
     def __init__(self, settings: Download, stop: threading.Event) -> None:

@@ -14,10 +14,10 @@ from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.config.download import Download
 from pipeline_lib.data.download.session import (
+    DownloadSession,
     FailedError,
     Item,
     OutcomeError,
-    Session,
     UnreachableError,
     read_items,
 )
@@ -35,7 +35,7 @@ MAX_SERVERS = 8
 """Maximum number of servers to probe when checking for a network outage."""
 
 
-def _fetch(item: Item, session: Session) -> dict[str, Any]:
+def _fetch(item: Item, session: DownloadSession) -> dict[str, Any]:
     settings = session.settings
     target = session.target_path(item.path)
     if settings.kind == "youtube":
@@ -69,7 +69,7 @@ def _offline_status(item: Item, servers: Mapping[str, str]) -> str:
     return "stopped" if all(connection_error(url, CONNECT_TIMEOUT) for url in others[:MAX_SERVERS]) else "failed"
 
 
-def _process_item(item: Item, session: Session, servers: Mapping[str, str]) -> dict[str, Any]:
+def _process_item(item: Item, session: DownloadSession, servers: Mapping[str, str]) -> dict[str, Any]:
     """Download an item and return its outcome. Only ``done`` and ``failed`` outcomes go into the ledger."""
     status = "done"
     details = {}
@@ -104,7 +104,7 @@ def _process_item(item: Item, session: Session, servers: Mapping[str, str]) -> d
     return {"key": str(item.path), "url": item.url, "status": status, **details}
 
 
-def _text_of(source: str, session: Session, scratch: Path) -> str:
+def _text_of(source: str, session: DownloadSession, scratch: Path) -> str:
     try:
         if not source.startswith(("http://", "https://")):
             return Path(source).read_text(encoding="utf-8-sig")
@@ -134,7 +134,7 @@ def run_download(
         UserError: If a URL list is malformed, disk space runs out, the site blocks the client or the download is
             interrupted. No summary is written, and rerunning the command resumes.
     """
-    session = Session(download, stop or threading.Event())
+    session = DownloadSession(download, stop or threading.Event())
     # The ledger tracks what the files alone do not show: extracted archives and failure causes. It lies in the
     # destination, like the second lock, because jobs with different outputs may share that.
     ledger = session.root / f".{name}.outcomes.jsonl"

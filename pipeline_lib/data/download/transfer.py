@@ -20,11 +20,11 @@ from urllib3 import exceptions
 
 from pipeline_lib.artifacts.atomic import publish, write_bytes
 from pipeline_lib.data.download.session import (
+    DownloadSession,
     FailedError,
     Item,
     OutcomeError,
     RefusedError,
-    Session,
     StoppedError,
     UnreachableError,
     relative_path,
@@ -49,7 +49,7 @@ class _Member(tarfile.TarInfo):
         return member
 
 
-def _read_to_end(tar: tarfile.TarFile, session: Session) -> list[tuple[PurePosixPath, tarfile.TarInfo]]:
+def _read_to_end(tar: tarfile.TarFile, session: DownloadSession) -> list[tuple[PurePosixPath, tarfile.TarInfo]]:
     """Validate and list an archive's files, reading to the end so that the gzip, bzip2 or xz checksum is verified."""
     files = []
     for member in tar:
@@ -70,7 +70,7 @@ def _read_to_end(tar: tarfile.TarFile, session: Session) -> list[tuple[PurePosix
     return files
 
 
-def extract(archive: Path, session: Session) -> list[str]:
+def extract(archive: Path, session: DownloadSession) -> list[str]:
     """Extract a plain, gzip, bzip2 or xz tar archive and return the file paths relative to the destination.
 
     A first pass validates the archive before anything is written. Files are written atomically, without their ownership
@@ -157,7 +157,7 @@ class _Part:
         self.note.unlink(missing_ok=True)
 
 
-def fetch(item: Item, target: Path, session: Session) -> None:
+def fetch(item: Item, target: Path, session: DownloadSession) -> None:
     """Download a file over HTTP, retrying with exponential backoff. An interrupted download resumes.
 
     Args:
@@ -186,7 +186,7 @@ def fetch(item: Item, target: Path, session: Session) -> None:
             session.wait(min(seconds, MAX_BACKOFF_SECONDS))
 
 
-def _attempt(item: Item, part: _Part, session: Session) -> None:
+def _attempt(item: Item, part: _Part, session: DownloadSession) -> None:
     offset, version = part.resumable(item.url)
     headers = {"Range": f"bytes={offset}-", "If-Range": version} if offset else {}
     headers["Accept-Encoding"] = "identity"
@@ -207,7 +207,9 @@ def _attempt(item: Item, part: _Part, session: Session) -> None:
         raise _TransientError(reason, UnreachableError if isinstance(cause, no_connection) else FailedError) from error
 
 
-def _receive(response: urllib3.BaseHTTPResponse, item: Item, part: _Part, offset: int, session: Session) -> None:
+def _receive(
+    response: urllib3.BaseHTTPResponse, item: Item, part: _Part, offset: int, session: DownloadSession
+) -> None:
     """Check an HTTP response, and write its body to the partial file, from byte ``offset`` if the server resumes."""
     status = response.status
     headers = response.headers
@@ -313,7 +315,7 @@ def trim(source: Path, target: Path, start: float, end: float) -> None:
         raise FailedError(f"the video ends before {start} s")
 
 
-def arguments(folder: Path, session: Session) -> list[str]:
+def arguments(folder: Path, session: DownloadSession) -> list[str]:
     """Build the yt-dlp arguments, dividing the rate limits evenly among the workers.
 
     `--download-archive` is not used because it tracks source videos, and several items may come from one source.
@@ -342,7 +344,7 @@ def arguments(folder: Path, session: Session) -> list[str]:
     return options
 
 
-def fetch_clip(item: Item, target: Path, session: Session) -> None:
+def fetch_clip(item: Item, target: Path, session: DownloadSession) -> None:
     """Download a video with yt-dlp, and trim it to the annotated segment.
 
     Args:

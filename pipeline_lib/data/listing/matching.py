@@ -210,7 +210,7 @@ class FileIndex:
         noun = "folder" if self.folders else "video"
         if not self.num_files:
             return f"no {noun} lies there"
-        return f"{self.num_files:,} {noun}(s) lie there, e.g. {next(iter(self._paths))}"
+        return f"{self.num_files:,} {noun}(s) found, e.g. {next(iter(self._paths))}"
 
     def find(self, name: str, labels: Sequence[str] = ()) -> str | None:
         """Find a video by relative path or bare name, with or without suffix. Return None if there is no match.

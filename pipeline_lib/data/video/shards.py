@@ -38,7 +38,15 @@ from pipeline_lib.artifacts.checksums import (
     with_checksum,
     without_checksum,
 )
-from pipeline_lib.artifacts.journal import FIRST_BLOCK_BYTES, TEXT, Entry, Journal, new_hdf5, open_hdf5, stored_size
+from pipeline_lib.artifacts.journal import (
+    FIRST_BLOCK_BYTES,
+    TEXT,
+    Journal,
+    JournalEntry,
+    new_hdf5,
+    open_hdf5,
+    stored_size,
+)
 from pipeline_lib.artifacts.provenance import Record
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import read_at
@@ -221,7 +229,7 @@ class ShardPart(Journal):
             publish(self._write_metadata(tables, frames), self.final)
         self.remove()
 
-    def _reorder_frames(self, entries: list[Entry]) -> Path:
+    def _reorder_frames(self, entries: list[JournalEntry]) -> Path:
         """Return a file with the frames in the given order: the blob itself, or a reordered copy."""
         stored = [entry for entry in self.entries if entry.num_bytes]
         if stored == entries:

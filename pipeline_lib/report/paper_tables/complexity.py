@@ -21,7 +21,7 @@ class Count(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Row:
+class ComplexityRow:
     """The arguments of ``count`` for a model, and what ``source`` reports for it."""
 
     name: str
@@ -59,33 +59,37 @@ _S3DG: dict[str, float] = {"parameters_m": 11.56, "gmacs": 71.38}
 _XIE = "S3D-G, Table 2"
 _BRANCH_2 = "the paper counted a 1×1×1 second convolution in branch 2 and no normalization"
 _FOOTNOTE_5 = f"before footnote 5; {_NOT_REPRODUCED}"
-_COMPARED: tuple[Row, ...] = (
-    Row("torchvision/s3d", 16, 224, paper={"parameters": 8_320_048, "gmacs": 17.979}, source=_VISION),
-    Row("torchvision/r3d_18", 16, 112, paper={"parameters": 33_371_472, "gmacs": 40.697}, source=_VISION),
-    Row("torchvision/mc3_18", 16, 112, paper={"parameters": 11_695_440, "gmacs": 43.343}, source=_VISION),
-    Row("torchvision/r2plus1d_18", 16, 112, paper={"parameters": 31_505_325, "gmacs": 40.519}, source=_VISION),
-    Row("torchvision/mvit_v2_s", 16, 224, paper={"parameters": 34_537_744, "gmacs": 64.224}, source=_VISION),
-    Row("torchvision/swin3d_t", 16, 224, paper={"parameters": 28_158_070, "gmacs": 43.882}, source=_VISION),
-    Row("i3d", 64, 224, {"branch_2_kernel": 1}, counting="weights", paper=_I3D, source=_XIE, note=_BRANCH_2),
-    Row("i3d", 64, 224, paper=_I3D, source=_XIE, note="the network as DeepMind published it, which is trained here"),
-    Row("i2d", 64, 224),
-    Row("s3d_paper", 64, 224, paper=_S3D, source=_XIE, note=_NOT_REPRODUCED),
-    Row("s3d_paper", 64, 224, {"temporal_branches": 2}, paper=_S3D, source=_XIE, note=_FOOTNOTE_5),
-    Row("s3d_slim", 64, 224, paper=_S3D, source=_XIE, note=f"{_RELEASED} s3d_paper; {_NOT_REPRODUCED}"),
-    Row("s3dg_paper", 64, 224, paper=_S3DG, source=_XIE, note=_NOT_REPRODUCED),
-    Row("s3dg_slim", 64, 224, paper=_S3DG, source=_XIE, note=f"{_RELEASED} s3dg_paper; {_NOT_REPRODUCED}"),
-    Row("nl_s3dg", 64, 224),
-    Row("fast_s3d", 64, 224, paper={"gmacs": 43.47}, source="S3D-G, section 4.4", note=_NOT_REPRODUCED),
+_COMPARED: tuple[ComplexityRow, ...] = (
+    ComplexityRow("torchvision/s3d", 16, 224, paper={"parameters": 8_320_048, "gmacs": 17.979}, source=_VISION),
+    ComplexityRow("torchvision/r3d_18", 16, 112, paper={"parameters": 33_371_472, "gmacs": 40.697}, source=_VISION),
+    ComplexityRow("torchvision/mc3_18", 16, 112, paper={"parameters": 11_695_440, "gmacs": 43.343}, source=_VISION),
+    ComplexityRow(
+        "torchvision/r2plus1d_18", 16, 112, paper={"parameters": 31_505_325, "gmacs": 40.519}, source=_VISION
+    ),
+    ComplexityRow("torchvision/mvit_v2_s", 16, 224, paper={"parameters": 34_537_744, "gmacs": 64.224}, source=_VISION),
+    ComplexityRow("torchvision/swin3d_t", 16, 224, paper={"parameters": 28_158_070, "gmacs": 43.882}, source=_VISION),
+    ComplexityRow("i3d", 64, 224, {"branch_2_kernel": 1}, counting="weights", paper=_I3D, source=_XIE, note=_BRANCH_2),
+    ComplexityRow(
+        "i3d", 64, 224, paper=_I3D, source=_XIE, note="the network as DeepMind published it, which is trained here"
+    ),
+    ComplexityRow("i2d", 64, 224),
+    ComplexityRow("s3d_paper", 64, 224, paper=_S3D, source=_XIE, note=_NOT_REPRODUCED),
+    ComplexityRow("s3d_paper", 64, 224, {"temporal_branches": 2}, paper=_S3D, source=_XIE, note=_FOOTNOTE_5),
+    ComplexityRow("s3d_slim", 64, 224, paper=_S3D, source=_XIE, note=f"{_RELEASED} s3d_paper; {_NOT_REPRODUCED}"),
+    ComplexityRow("s3dg_paper", 64, 224, paper=_S3DG, source=_XIE, note=_NOT_REPRODUCED),
+    ComplexityRow("s3dg_slim", 64, 224, paper=_S3DG, source=_XIE, note=f"{_RELEASED} s3dg_paper; {_NOT_REPRODUCED}"),
+    ComplexityRow("nl_s3dg", 64, 224),
+    ComplexityRow("fast_s3d", 64, 224, paper={"gmacs": 43.47}, source="S3D-G, section 4.4", note=_NOT_REPRODUCED),
 )
 
 
-def rows() -> list[Row]:
+def rows() -> list[ComplexityRow]:
     """Return the rows with published numbers, then all other models at their family's usual input size."""
     table = list(_COMPARED)
     for name, millions in _TABLE_2.items():
         paper = {"parameters_m": millions}
         note = "the nearest count known to us, 0.05 M below" if name == "mc5_18" else ""
-        table.append(Row(name, 8, 112, counting="weights", paper=paper, source="R(2+1)D, Table 2", note=note))
+        table.append(ComplexityRow(name, 8, 112, counting="weights", paper=paper, source="R(2+1)D, Table 2", note=note))
     listed = {row.name for row in table}
     for name, entry in model_registry.NETWORKS.items():
         # The size of `hub` depends on a download.
@@ -98,7 +102,7 @@ def rows() -> list[Row]:
             }
             input_sizes[model_registry.MOTION_ENCODER] = (32, 96)
             num_frames, side = input_sizes.get(entry.module, (16 if "motion" in name else 8, 224))
-            table.append(Row(name, options.clip_frames or num_frames, options.clip_side or side))
+            table.append(ComplexityRow(name, options.clip_frames or num_frames, options.clip_side or side))
     return table
 
 
@@ -135,7 +139,7 @@ def count(
     return Count(parameters, counter.get_total_flops() / 2e9)
 
 
-def describe(row: Row) -> dict[str, Any]:
+def describe(row: ComplexityRow) -> dict[str, Any]:
     """Measure a row's model and return its counts, the published values and their differences as a dict."""
     counts = count(row.name, row.num_frames, row.side, counting=row.counting, options=row.options)
     measured = {"parameters": counts.parameters, "parameters_m": counts.parameters / 1e6, "gmacs": counts.gmacs}

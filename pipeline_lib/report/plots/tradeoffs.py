@@ -11,7 +11,7 @@ from pipeline_lib.report.collect import Report, primary_column
 from pipeline_lib.report.paper_tables.build import model_cost
 from pipeline_lib.report.plots import Plot
 from pipeline_lib.report.plotting import MIN_POINTS, RenderedPlot, add_legend, panel_figure, series_style, styled
-from pipeline_lib.report.results import Column, Result, group_by, load_presentation
+from pipeline_lib.report.results import MetricColumn, Result, group_by, load_presentation
 from pipeline_lib.report.results_table import input_suffix
 
 NUMBER = re.compile(r"(?<=_k)\d+$|(?<=mc)\d(?=_)")
@@ -35,7 +35,7 @@ def _network(result: Result) -> ModelConfig:
 
 
 def _plot_line(
-    axes: Axes, x: Sequence[float], results: Sequence[Result], column: Column, style: int, dash: str, label: str
+    axes: Axes, x: Sequence[float], results: Sequence[Result], column: MetricColumn, style: int, dash: str, label: str
 ) -> None:
     """Plot a metric's mean over runs, with its standard deviation as error bars."""
     means = [column.factor * result.mean(column.name) for result in results]
@@ -43,7 +43,7 @@ def _plot_line(
     axes.errorbar(x, means, stds if any(stds) else None, linestyle=dash, label=label, **series_style(style))
 
 
-def _label(axes: Axes, column: Column) -> None:
+def _label(axes: Axes, column: MetricColumn) -> None:
     """Name the y axis, and keep percentages within 0 to 100."""
     axes.set_ylabel(column.with_unit)
     if column.unit == "%":

@@ -12,13 +12,13 @@ from scipy.special import log_softmax
 from pipeline_lib.metrics.intervals import Difference, ResampledGroups, difference_of_videos, unseen_fraction
 from pipeline_lib.report.results import (
     ClassDifference,
-    Column,
     Groups,
+    MetricColumn,
     Mistake,
     PredictionComparison,
     Presentation,
+    ReportSection,
     Result,
-    Section,
     SplitRuns,
     per_class,
 )
@@ -71,11 +71,13 @@ class ClassificationPresentation(Presentation):
     """``Presentation`` for classification."""
 
     columns = (
-        Column("video_top1", "Video@1", "Video@1 averages the softmax over a video's clips. Its CI is Wilson's."),
-        Column("video_top5", "Video@5", top_k=5),
-        Column("clip_top1", "Clip@1"),
-        Column("mean_class_accuracy", "Mean class"),
-        Column("calibration_error", "Calib. error", "The calibration error is the ECE with 15 bins.", reported=False),
+        MetricColumn("video_top1", "Video@1", "Video@1 averages the softmax over a video's clips. Its CI is Wilson's."),
+        MetricColumn("video_top5", "Video@5", top_k=5),
+        MetricColumn("clip_top1", "Clip@1"),
+        MetricColumn("mean_class_accuracy", "Mean class"),
+        MetricColumn(
+            "calibration_error", "Calib. error", "The calibration error is the ECE with 15 bins.", reported=False
+        ),
     )
     class_metric = "accuracy"
 
@@ -149,10 +151,10 @@ class ClassificationPresentation(Presentation):
         ]
         return sorted(mistakes, key=lambda mistake: -mistake.confidence)
 
-    def sections(self, results: Sequence[Result]) -> list[Section]:
+    def sections(self, results: Sequence[Result]) -> list[ReportSection]:
         """Render the confusion section."""
         template = load_template(__package__, DATA_FILES)
-        return [Section("confusion", "Confusion", template.render(confusions=list(map(_confusion, results))))]
+        return [ReportSection("confusion", "Confusion", template.render(confusions=list(map(_confusion, results))))]
 
 
 def _confusion(result: Result) -> dict[str, Any]:

@@ -16,11 +16,11 @@ from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.metrics.intervals import Difference, ResampledGroups, resamples
 from pipeline_lib.report.results import (
     ClassDifference,
-    Column,
     Groups,
+    MetricColumn,
     Presentation,
+    ReportSection,
     Result,
-    Section,
     SplitRuns,
     group_by,
     per_class,
@@ -144,15 +144,17 @@ class DetectionPresentation(Presentation):
     """``Presentation`` for detection."""
 
     columns = (
-        Column("frame_map", "Frame-mAP", "Frame-mAP is the mean average precision at IoU 0.5."),
-        Column("video_map", "Video-mAP", "Video-mAP is the same metric for action tubes (boxes linked across frames)."),
-        Column(
+        MetricColumn("frame_map", "Frame-mAP", "Frame-mAP is the mean average precision at IoU 0.5."),
+        MetricColumn(
+            "video_map", "Video-mAP", "Video-mAP is the same metric for action tubes (boxes linked across frames)."
+        ),
+        MetricColumn(
             "proposal_recall",
             "Recall of boxes",
             "Box recall is the fraction of people covered by a box; the others cannot be detected.",
             reported=False,
         ),
-        Column(
+        MetricColumn(
             "class_fraction",
             "Guess",
             "“Guess” is the mean class frequency, which is the chance level with ground-truth boxes.",
@@ -204,13 +206,15 @@ class DetectionPresentation(Presentation):
         counts = np.bincount(truth.label[videos[0][truth.keyframe] >= 0], minlength=len(names)).tolist()
         return [ClassDifference(*row) for row in zip(names, counts, first_aps, second_aps, strict=True) if row[1]]
 
-    def sections(self, results: Sequence[Result]) -> list[Section]:
+    def sections(self, results: Sequence[Result]) -> list[ReportSection]:
         """Render the best and worst keyframes, and the false positives on empty ones."""
         empties = {
             result.name: result.runs[0].metrics["empty_keyframes"] for result in results if _predicts_boxes(result)
         }
         template = load_template(__package__, DATA_FILES)
-        return [Section("keyframes", "Keyframes", template.render(galleries=_galleries(results), empties=empties))]
+        return [
+            ReportSection("keyframes", "Keyframes", template.render(galleries=_galleries(results), empties=empties))
+        ]
 
 
 def _predicts_boxes(result: Result) -> bool:

@@ -3,10 +3,10 @@
 from functools import partial
 
 from pipeline_lib.metrics.intervals import Difference, ResampledGroups, difference_of_videos
-from pipeline_lib.report.results import Column, Groups, Presentation, SplitRuns
+from pipeline_lib.report.results import Groups, MetricColumn, Presentation, SplitRuns
 from pipeline_lib.tasks.flow_probe.metrics import errors_of_runs
 
-_error = partial(Column, unit="px", higher_is_better=False)
+_error = partial(MetricColumn, unit="px", higher_is_better=False)
 
 
 class FlowPresentation(Presentation):

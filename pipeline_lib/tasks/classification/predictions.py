@@ -16,7 +16,7 @@ from scipy.special import log_softmax, softmax
 
 from pipeline_lib.artifacts.provenance import Record
 from pipeline_lib.config.experiments import Averaged
-from pipeline_lib.tasks.classification.scores import Clips, ScoreFile, same_clips, write_scores
+from pipeline_lib.tasks.classification.scores import ClipScores, ScoreFile, same_clips, write_scores
 from pipeline_lib.tasks.files import ExportOptions, common_ids
 from pipeline_lib.utils.errors import UserError
 
@@ -28,9 +28,9 @@ def _log_mean_exp(values: np.ndarray) -> np.ndarray:
     return mean
 
 
-def _whole_video(clips: Clips) -> Clips:
+def _whole_video(clips: ClipScores) -> ClipScores:
     """Average the clips of a video into one row."""
-    return Clips(
+    return ClipScores(
         np.array([-1]), np.array([0]), _log_mean_exp(log_softmax(clips.logits.astype(np.float64), axis=-1))[None]
     )
 
@@ -62,7 +62,7 @@ def combine(files: Mapping[str, Path], output: Path, record: Record, average: Av
         counts = np.ones_like(counts)
         streams = [map(_whole_video, stream) for stream in streams]
 
-    def average_video(*by_member: Clips) -> Clips:
+    def average_video(*by_member: ClipScores) -> ClipScores:
         log_probs = np.stack(
             [
                 log_softmax(clips.logits.astype(np.float64), axis=-1)[:, order]

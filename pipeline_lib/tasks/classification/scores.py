@@ -40,7 +40,7 @@ class LabeledVideo(NamedTuple):
     labels: tuple[str, ...]
 
 
-class Clips(NamedTuple):
+class ClipScores(NamedTuple):
     """Consecutive clips of a score file.
 
     Attributes:
@@ -53,21 +53,21 @@ class Clips(NamedTuple):
     crops: np.ndarray
     logits: np.ndarray
 
-    def take(self, rows: slice | np.ndarray) -> "Clips":
+    def take(self, rows: slice | np.ndarray) -> "ClipScores":
         """Select clips by position."""
-        return Clips(*(column[rows] for column in self))
+        return ClipScores(*(column[rows] for column in self))
 
     def to_bytes(self) -> list[bytes]:
         """Serialize each column in its on-disk dtype."""
         return [np.asarray(column, dtype).tobytes() for column, dtype in zip(self, _COLUMNS.values(), strict=True)]
 
 
-def _rechunk(chunks: Iterator[Clips], sizes: Iterable[int]) -> Iterator[Clips]:
+def _rechunk(chunks: Iterator[ClipScores], sizes: Iterable[int]) -> Iterator[ClipScores]:
     """Regroup a stream of clips into chunks of the given sizes."""
     pending = next(chunks)
     for size in sizes:
         while len(pending.starts) < size:
-            pending = Clips(*map(np.concatenate, zip(pending, next(chunks), strict=True)))
+            pending = ClipScores(*map(np.concatenate, zip(pending, next(chunks), strict=True)))
         yield pending.take(slice(size))
         pending = pending.take(slice(size, None))
 
@@ -98,10 +98,10 @@ class ScoreFile(PredictionsFile):
         if np.any(np.diff(rows) < 0) or self.record.get("tables") != tables:
             raise CorruptFileError(path, "its tables do not match their digest")
 
-    def blocks(self) -> Iterator[Clips]:
+    def blocks(self) -> Iterator[ClipScores]:
         """Yield all clips in blocks of ``CLIPS_PER_CHECKSUM``. Raise ``CorruptFileError`` on a checksum mismatch."""
         with self.open() as file:
-            columns = Clips(*(file[name] for name in _COLUMNS))
+            columns = ClipScores(*(file[name] for name in _COLUMNS))
             for number, expected in enumerate(self._checksums):
                 first = number * CLIPS_PER_CHECKSUM
                 block = columns.take(slice(first, first + CLIPS_PER_CHECKSUM))
@@ -109,7 +109,7 @@ class ScoreFile(PredictionsFile):
                     raise CorruptFileError(self.path, f"the clips from {first} on do not match their checksum")
                 yield block
 
-    def clips(self, ids: Iterable[str]) -> Iterator[Clips]:
+    def clips(self, ids: Iterable[str]) -> Iterator[ClipScores]:
         """Yield the clips of each of these videos, in file order. Raise ``UserError`` if a logit is not finite."""
         selected = set(ids)
         for id, clips in zip(self.ids, _rechunk(self.blocks(), self.counts), strict=True):
@@ -138,7 +138,7 @@ def write_scores(
     videos: Sequence[LabeledVideo],
     classes: Sequence[str],
     counts: np.ndarray,
-    clips: Iterable[Clips],
+    clips: Iterable[ClipScores],
     record: Record,
 ) -> None:
     """Write a score file atomically.
@@ -166,7 +166,7 @@ def write_scores(
     content.add("videos", canonical_json(videos).encode())
     content.add("classes", canonical_json(classes).encode())
 
-    def hashed_clips() -> Iterator[Clips]:
+    def hashed_clips() -> Iterator[ClipScores]:
         for video_clips in clips:
             for column in video_clips.to_bytes():
                 content.add("", column)
@@ -202,5 +202,7 @@ def finish_scores(
     """
     videos = sorted(videos)
     ids = [video.id for video in videos]
-    clips = (Clips(starts, crops, logits).take(np.lexsort((crops, starts))) for starts, crops, logits in part.read(ids))
+    clips = (
+        ClipScores(starts, crops, logits).take(np.lexsort((crops, starts))) for starts, crops, logits in part.read(ids)
+    )
     write_scores(part.final, videos, classes, part.counts(ids), clips, record)

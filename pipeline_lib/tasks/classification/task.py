@@ -17,7 +17,7 @@ from pipeline_lib.tasks.files import PartialPredictions
 from pipeline_lib.utils.errors import UserError
 
 
-class Classification(Task):
+class ClassificationTask(Task):
     """``Task`` for classification."""
 
     name = "classification"
@@ -69,4 +69,4 @@ class Classification(Task):
         return result.loss, result.top1
 
 
-TASK = Classification()
+TASK = ClassificationTask()

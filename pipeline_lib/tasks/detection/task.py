@@ -53,7 +53,7 @@ def scored_boxes(index: ClipIndex, row: int, protocol: EvalConfig, arrays: Seque
         index: An index with keyframes.
         row: The video's row in it.
         protocol: Chooses the keyframes and the proposals.
-        arrays: The output of ``Detection.arrays``. Empty if the video has no proposals.
+        arrays: The output of ``DetectionTask.arrays``. Empty if the video has no proposals.
     """
     if not arrays:
         return Scored(np.zeros(0, np.int32), np.zeros((0, 4)), np.zeros(0), np.zeros((0, len(index.classes))))
@@ -86,7 +86,7 @@ def person_scores(corners: np.ndarray, rows: np.ndarray, num_classes: int) -> np
     return scores
 
 
-class Detection(Task):
+class DetectionTask(Task):
     """``Task`` for detection."""
 
     name = "detection"
@@ -138,4 +138,4 @@ class Detection(Task):
         return -np.log(likelihoods).mean(), correct.mean().item()
 
 
-TASK = Detection()
+TASK = DetectionTask()

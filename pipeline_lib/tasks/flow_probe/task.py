@@ -184,7 +184,7 @@ class ClipErrors(NamedTuple):
     sample: FlowSample | None
 
 
-class Flow(Task):
+class FlowTask(Task):
     """``Task`` for flow prediction."""
 
     name = "flow"
@@ -234,4 +234,4 @@ class Flow(Task):
         return sums.loss / sums.positions, sums.raw / sums.positions
 
 
-TASK = Flow()
+TASK = FlowTask()

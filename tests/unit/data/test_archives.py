@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pipeline_lib.config.download import Download
-from pipeline_lib.data.download.session import FailedError, Session, StoppedError
+from pipeline_lib.data.download.session import DownloadSession, FailedError, StoppedError
 from pipeline_lib.data.download.transfer import extract
 
 
@@ -31,9 +31,9 @@ def archive(folder: Path, *members: tuple, mode: str = "w") -> Path:
     return path
 
 
-def session(folder: Path, min_free_gigabytes: float = 0.0) -> Session:
+def session(folder: Path, min_free_gigabytes: float = 0.0) -> DownloadSession:
     values = {"kind": "archives", "urls": "list.txt", "min_free_gigabytes": min_free_gigabytes}
-    return Session(Download.model_validate(values | {"destination": str(folder / "out")}), threading.Event())
+    return DownloadSession(Download.model_validate(values | {"destination": str(folder / "out")}), threading.Event())
 
 
 def run(folder: Path, path: Path) -> int:

@@ -10,7 +10,7 @@ import pytest
 from loopback_server import Resource, loopback_server
 from test_download_stage import causes, fetch, settings
 
-from pipeline_lib.data.download.session import FailedError, Session, StoppedError
+from pipeline_lib.data.download.session import DownloadSession, FailedError, StoppedError
 from pipeline_lib.data.download.stage import run_download
 from pipeline_lib.data.download.transfer import arguments, trim
 from pipeline_lib.utils.errors import UserError
@@ -151,7 +151,7 @@ def test_a_server_that_never_answers_is_no_verdict_on_the_videos(tmp_path):
 @pytest.mark.slow
 def test_all_workers_together_keep_the_rate(tmp_path):
     def words(**rates: float) -> str:
-        session = Session(settings(tmp_path, urls="list.txt", workers=4, **rates), threading.Event())
+        session = DownloadSession(settings(tmp_path, urls="list.txt", workers=4, **rates), threading.Event())
         return " ".join(arguments(tmp_path, session))
 
     limited = words(megabytes_per_second=2.0, requests_per_second=0.5)

@@ -13,7 +13,7 @@ from pipeline_lib.artifacts.layout import SUMMARY
 from pipeline_lib.data.labels.events import Span
 from pipeline_lib.fit import timeline_report
 from pipeline_lib.fit.report import table
-from pipeline_lib.fit.timeline_report import Comparison, summarize
+from pipeline_lib.fit.timeline_report import HeldOutSpan, summarize
 from pipeline_lib.inference.timeline import Timeline
 from pipeline_lib.measures.ethogram import Ethogram, RaterPair
 from pipeline_lib.measures.study import StudyResults
@@ -29,11 +29,11 @@ def timeline(frames: str) -> Timeline:
     return Timeline("x.mp4", ("background", "a", "b"), probabilities, np.zeros(len(frames), bool), fps=2.0)
 
 
-def compare(predicted: str, truth: str, **fields: object) -> Comparison:
-    return Comparison("x", "x", timeline(predicted), timeline(truth), **fields)
+def compare(predicted: str, truth: str, **fields: object) -> HeldOutSpan:
+    return HeldOutSpan("x", "x", timeline(predicted), timeline(truth), **fields)
 
 
-def scores(comparison: Comparison) -> dict:
+def scores(comparison: HeldOutSpan) -> dict:
     return summarize([comparison]).models["timeline"]
 
 

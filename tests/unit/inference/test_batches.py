@@ -17,9 +17,9 @@ from many_videos import BAD, NUM_VIDEOS, PREDICT, check_rows, make_videos
 
 from flowdistill import Predictor, load_model
 from pipeline_lib.__main__ import main
-from pipeline_lib.cli.batch import Classify, Embed, Extract, Job, expand_videos
+from pipeline_lib.cli.batch import Classify, Embed, Extract, ShardJob, expand_videos
 from pipeline_lib.cli.common import ModelOptions
-from pipeline_lib.orchestration.batch import WRITERS, Batch, Result, Worker
+from pipeline_lib.orchestration.batch import WRITERS, Batch, BatchRecord, Worker
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import StorageError
 
@@ -102,8 +102,8 @@ def test_a_node_gets_the_task_that_was_submitted(tmp_path: Path) -> None:
         Embed(model="a"),
         Extract(model="a", flow=None, stride=16, window=None, transpose=False, folder=tmp_path),
     ):
-        job = Job(task=task, options=ModelOptions(), directory=tmp_path, model_digest="")
-        assert Job.model_validate_json(job.model_dump_json()).task == task
+        job = ShardJob(task=task, options=ModelOptions(), directory=tmp_path, model_digest="")
+        assert ShardJob.model_validate_json(job.model_dump_json()).task == task
 
 
 def test_a_failure_of_the_storage_ends_the_shard_and_rejects_no_video(tmp_path: Path) -> None:
@@ -111,10 +111,10 @@ def test_a_failure_of_the_storage_ends_the_shard_and_rejects_no_video(tmp_path: 
     for video in videos:
         Path(video).touch()
 
-    def run(video: str) -> Result:
+    def run(video: str) -> BatchRecord:
         if video == videos[1]:
             raise StorageError("no answer")
-        return Result(video=video)
+        return BatchRecord(video=video)
 
     batch = Batch(tmp_path / "digest")
     with pytest.raises(StorageError):
@@ -126,7 +126,7 @@ def test_a_failure_of_the_storage_ends_the_shard_and_rejects_no_video(tmp_path: 
 @pytest.mark.slow
 def test_a_parquet_table_is_not_held_in_memory(tmp_path: Path) -> None:
     count, width = 2000, 20_000
-    results = (Result(video=str(row), features=np.full(width, row, np.float32).tobytes()) for row in range(count))
+    results = (BatchRecord(video=str(row), features=np.full(width, row, np.float32).tobytes()) for row in range(count))
     tracemalloc.start()
     WRITERS[".parquet"](tmp_path / "a.parquet", results, ["video", "features"], width)
     peak = tracemalloc.get_traced_memory()[1]

@@ -18,7 +18,7 @@ from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.data.video.in_memory import JpegVideo
 from pipeline_lib.data.video.recording import VideoReader
-from pipeline_lib.inference.features import Track, scan
+from pipeline_lib.inference.features import WindowedModel, scan
 
 pytestmark = pytest.mark.slow
 
@@ -34,7 +34,7 @@ def test_windows_lie_at_their_times_and_a_killed_scan_resumes(tmp_path: Path, ra
     reader = VideoReader(tmp_path / "a.mp4", 1)
     # With this track beside it, the other's frames have to be scaled down.
     larger_format = FrameFormat(short_side=32, jpeg_quality=100)
-    larger = Track(4.0, larger_format, lambda _, starts: iter(np.zeros((len(starts), 1), np.float32)))
+    larger = WindowedModel(4.0, larger_format, lambda _, starts: iter(np.zeros((len(starts), 1), np.float32)))
     computed = []
 
     def start_times(folder: str, limit: int | None = None) -> np.ndarray:
@@ -46,7 +46,7 @@ def test_windows_lie_at_their_times_and_a_killed_scan_resumes(tmp_path: Path, ra
                 yield np.full(1, video[max(0, round(start * video.fps))].mean() / 2, np.float32)
 
         computed.clear()
-        track = Track(4.0, FrameFormat(short_side=16, fps=fps, jpeg_quality=100), embed)
+        track = WindowedModel(4.0, FrameFormat(short_side=16, fps=fps, jpeg_quality=100), embed)
         rows = scan(reader, [track, larger], round(reader.fps / 2), tmp_path / folder / "key.npz")
         assert rows.attribute("seconds") == pytest.approx(100, abs=0.1)
         return rows.read("features", np.arange(len(rows)))[:, 0]

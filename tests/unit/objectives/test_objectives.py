@@ -6,7 +6,7 @@ from bare_objectives import objective_of
 from pipeline_lib.config.objectives import BUILTIN_DISTANCES, Classification, Distillation
 from pipeline_lib.objectives.base import cross_entropy
 from pipeline_lib.objectives.classification import balanced_weights
-from pipeline_lib.objectives.distillation import Adapter, distance, resampling
+from pipeline_lib.objectives.distillation import FeatureAdapter, distance, resampling
 from pipeline_lib.utils.errors import UserError
 
 STUDENT = torch.tensor([[1.0, 2.0, 3.0], [0.0, -1.0, 1.0], [2.0, 2.0, 2.0]])
@@ -89,7 +89,7 @@ def test_an_axis_is_averaged_where_it_gets_shorter_and_interpolated_where_it_get
 
 
 def test_an_adapter_projects_the_channels_and_resamples_the_grid():
-    adapter = Adapter((3, 4, 7, 7), (5, 2, 14, 7))
+    adapter = FeatureAdapter((3, 4, 7, 7), (5, 2, 14, 7))
     x = torch.randn(2, 3, 4, 7, 7)
     projected = F.conv3d(x, adapter.convolution.weight, adapter.convolution.bias)
     expected = F.interpolate(projected, (4, 14, 7), mode="trilinear").unflatten(2, (2, 2)).mean(3)

@@ -7,14 +7,14 @@ from pathlib import Path
 import pandas as pd
 import pytest
 
-from pipeline_lib.orchestration.batch import RankedClass, Result
+from pipeline_lib.orchestration.batch import BatchRecord, RankedClass
 from pipeline_lib.orchestration.stream_log import append_results
 from pipeline_lib.utils.errors import UserError
 
 
-def result(second: int) -> Result:
+def result(second: int) -> BatchRecord:
     classes = [RankedClass(label="walk", probability=1)]
-    return Result(video="camera:0", second=second, time="2026-01-01T00:00:00.000+00:00", classes=classes)
+    return BatchRecord(video="camera:0", second=second, time="2026-01-01T00:00:00.000+00:00", classes=classes)
 
 
 def seconds(path: Path) -> list[float]:
@@ -22,7 +22,7 @@ def seconds(path: Path) -> list[float]:
 
 
 def test_a_restart_after_a_kill_keeps_every_row_once(tmp_path: Path) -> None:
-    def results() -> Iterator[Result]:
+    def results() -> Iterator[BatchRecord]:
         yield from map(result, range(3))
         # This is what a kill at this moment leaves.
         shutil.copytree(tmp_path / "live", tmp_path / "killed")

@@ -12,7 +12,7 @@ from packed_boxes import make_packed_boxes, tiny_detector
 from pipeline_lib.artifacts.tables import read_table, write_table
 from pipeline_lib.tasks.base import Forward
 from pipeline_lib.tasks.detection.clips import keyframes_of
-from pipeline_lib.tasks.detection.task import Detection
+from pipeline_lib.tasks.detection.task import DetectionTask
 from pipeline_lib.training.inputs import open_val_index
 from pipeline_lib.training.validation import Validation
 from pipeline_lib.utils.distributed import DistContext
@@ -36,7 +36,7 @@ def test_videos_whose_middle_keyframe_is_empty_do_not_count_as_mistakes(tmp_path
     assert index is not None
     people = keyframes_of(index).people
 
-    class Perfect(Detection):
+    class Perfect(DetectionTask):
         def forward(self, network: torch.nn.Module, modality: str) -> Forward:
             return lambda batch: [
                 torch.from_numpy(people(keyframe, 3).targets) * 0.8 + 0.1 for keyframe in batch["samples"].tolist()

@@ -22,7 +22,7 @@ from pipeline_lib.tasks.classification import predictions
 from pipeline_lib.tasks.classification import scores as score_files
 from pipeline_lib.tasks.classification.metrics import ClassificationMetrics, evaluate_video
 from pipeline_lib.tasks.classification.scores import (
-    Clips,
+    ClipScores,
     LabeledVideo,
     ScoreFile,
     same_clips,
@@ -336,7 +336,7 @@ def test_a_single_video_of_a_class_is_no_certainty(tmp_path: Path) -> None:
     videos = [LabeledVideo(f"v{row}", "validation", (names[label],)) for row, label in enumerate(truth)]
     index = np.arange(4)
     for name, predicted in (("first", [0, 1, 1, 0]), ("second", [1, 0, 1, 0])):
-        clips = Clips(0 * index, np.zeros(4, np.int8), np.eye(2, dtype=np.float32)[predicted])
+        clips = ClipScores(0 * index, np.zeros(4, np.int8), np.eye(2, dtype=np.float32)[predicted])
         score_files.write_scores(tmp_path / f"{name}.h5", videos, names, np.ones(4, int), [clips], {})
     shown = PRESENTATION.comparison(tmp_path / "first.h5", tmp_path / "second.h5").text(2).splitlines()
     assert re.fullmatch(r"walk +1 +100\.0 +0\.0 +\+100\.0 +–", shown[-2])
