@@ -1,4 +1,4 @@
-"""The jobs of `flowdistill fit --profile`, which extract the features that a run's store lacks.
+"""Run the jobs of `flowdistill fit --profile`, which extract the features that are not cached yet.
 
 This is a separate workflow. It runs in the folder of job files that `pipeline_lib/fit/extract.py` has prepared.
 """

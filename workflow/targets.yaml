@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=schemas/targets.json
-# Sets of experiments that are trained, evaluated and reported together; the Snakefile has a rule of each name. The tables
-# of the papers lie in workflow/tables and are targets too.
+# A target is a set of experiments that are trained, evaluated and reported together. The Snakefile defines a rule for
+# each target. The papers' tables in workflow/tables are targets too.
 demo:
   description: Two-phase motion distillation with few labels and misleading backgrounds
   experiments: [teacher_shapes, baseline_shapes, student_shapes]
@@ -14,7 +14,7 @@ demo_d3d:
   experiments: [teacher_demo, baseline_demo, d3d_demo, d3d_demo_transfer, rgb_flow_demo, rgb_rgb_demo]
   compare: [[d3d_demo, baseline_demo]]
   notes:
-    - Synthetic videos, quarter-width networks, minutes of training; nothing here compares with a number of the papers.
+    - These quarter-width networks train for minutes on synthetic videos, so the results are not comparable with the papers.
 motion_encoder:
   description: The frozen motion encoder of `flowdistill fit`, from synthetic videos without labels
   experiments: [motion_encoder_dead_leaves]
@@ -33,12 +33,12 @@ d3d_october2018:
   ]
   compare: [[d3d_october2018_rgb, baseline_october2018]]
   notes:
-    - The numbers are those of D3D's Table 2, which are of these videos.
+    - The published results in D3D's Table 2 were measured on these videos.
 public_k400:
   description: Pretrained models on Kinetics-400's validation subset
   experiments: [public_r3d_18, public_mc3_18, public_r2plus1d_18, public_s3d, public_mvit_v2_s, public_swin3d_t]
   notes:
-    - Nothing is trained. The published numbers are of more of the videos than can be had today.
+    - Nothing is trained. The published results were measured on more videos than are still available today.
 finetune_ucf101:
   description: D3D, distilled on Kinetics-400, fine-tuned on UCF101
   experiments: [d3d_ucf101]
@@ -50,14 +50,14 @@ demo_modist:
   experiments: [modist_demo_linear, rgb_only_demo_linear, random_demo_linear, modist_demo, rgb_only_demo]
   compare: [[modist_demo_linear, rgb_only_demo_linear], [modist_demo_linear, random_demo_linear]]
   notes:
-    - Synthetic videos, quarter-width networks, minutes of training; nothing here compares with a number of the papers.
+    - These quarter-width networks train for minutes on synthetic videos, so the results are not comparable with the papers.
 demo_detection:
   description: Action detection on synthetic videos
   experiments: [d3d_demo_boxes, baseline_demo_boxes, random_demo_boxes]
   compare: [[d3d_demo_boxes, baseline_demo_boxes], [baseline_demo_boxes, random_demo_boxes]]
   notes:
-    - Synthetic videos, quarter-width networks, minutes of training; nothing here compares with a number of the papers.
-    - The networks get the annotated boxes and say what the objects in them do.
+    - These quarter-width networks train for minutes on synthetic videos, so the results are not comparable with the papers.
+    - The networks classify the action in each annotated box.
 demo_probe:
   description: Does distillation leave motion in the features? Flow probes of the demo's networks
   experiments:
@@ -76,7 +76,7 @@ demo_probe:
     - [d3d_flow_probe_4c_demo, baseline_flow_probe_4c_demo]
     - [d3d_flow_probe_4f_demo, baseline_flow_probe_4f_demo]
   notes:
-    - Synthetic videos, quarter-width networks, minutes of training; nothing here compares with a number of the papers.
+    - These quarter-width networks train for minutes on synthetic videos, so the results are not comparable with the papers.
 demo_modist_probe:
   description: Do MoDist's features hold more motion than RGB-only ones? Flow probes of demo_modist
   experiments:
@@ -91,9 +91,9 @@ demo_modist_probe:
     - [modist_flow_probe_res3_demo, rgb_only_flow_probe_res3_demo]
     - [modist_flow_probe_res4_demo, rgb_only_flow_probe_res4_demo]
   notes:
-    - Synthetic videos, quarter-width networks, minutes of training; nothing here compares with a number of the papers.
+    - These quarter-width networks train for minutes on synthetic videos, so the results are not comparable with the papers.
 pretrain_modist_k400:
-  description: MoDist on Kinetics-400, and what a linear classifier makes of it (Table 2)
+  description: MoDist pretraining on Kinetics-400, evaluated with linear probes (Table 2)
   experiments: [modist_ucf101_linear, modist_hmdb51_linear]
 modist_ucf101_linear_and_full:
   description: MoDist on UCF101 (Table 2)
@@ -103,7 +103,7 @@ modist_hmdb51_linear_and_full:
   experiments: [modist_hmdb51_linear, modist_hmdb51_full, modist_r18_hmdb51_linear, modist_r18_hmdb51_full, scratch_hmdb51_full]
 
 modist_table3:
-  description: MoDist's ablations (Table 3 a … d)
+  description: MoDist's ablations (Tables 3a to 3d)
   tables: [modist_table3a, modist_table3b, modist_table3c, modist_table3d]
 r2plus1d_figure5:
   description: R(2+1)D, Figure 5, length and number of clips

@@ -8,6 +8,6 @@ show-failed-logs: true
 keep-going: true
 # All GPUs of this machine, in thousandths.
 resources: [gpu_permille=1000]
-# With thousands of ready jobs Snakemake's default scheduler starts 1.6 jobs/s, this one 50.
+# With thousands of ready jobs, this scheduler starts 50 jobs per second, whereas Snakemake's default starts 1.6.
 scheduler: greedy
 scheduler-subsample: 200

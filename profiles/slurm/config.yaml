@@ -59,12 +59,12 @@ set-resources:
   infer: {runtime: "240 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", gpu: 1}   # predict and features with --profile
   embed: {runtime: "240 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   # Training memory does not grow with retries: most of them follow a time limit, and SLURM refuses more than a node has.
-  # M GPUs of one node: torchrun instead of `python`. `gres` counts the GPUs of one node.
+  # `gres` is the number of GPUs per node. With several GPUs, the job must be launched by torchrun.
   train_teacher: &training {gres: "gpu:8", runtime: 1440, mem_mb: 128000, launcher: torchrun.sh}
   train_baseline: *training
   distill: *training
   pretrain: *training
   finetune: {gres: "gpu:1", runtime: 480, mem_mb: 64000, launcher: torchrun.sh}
-  # N nodes × M GPUs: add `nodes: N`, `tasks: N` (one torchrun a node), `mpi: srun` (the rule starts its own tasks) and
-  # `tasks_per_gpu: 0` (otherwise the executor asks for N tasks per GPU). The recipe's global batch stays the same: the
-  # first line of the stage's log says how it is divided.
+  # To train on N nodes, add `nodes: N`, `tasks: N` (one torchrun per node), `mpi: srun` (the rule starts its own tasks)
+  # and `tasks_per_gpu: 0` (otherwise the executor requests N tasks per GPU). The global batch size stays the same, and
+  # the first line of the job's log shows how it is divided among the GPUs.

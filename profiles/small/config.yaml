@@ -2,7 +2,8 @@
 # This file holds all site-specific settings. Edit it, or a copy of its folder, as described in docs/cluster.md.
 executor: slurm
 jobs: 4                                       # jobs in the queue at a time; those that need the GPU wait for it
-# A training may take this many time limits and one more: short limits are served sooner, and a retry continues.
+# Jobs with short time limits are scheduled sooner. Each retry resumes from a checkpoint, so a training job can run for
+# up to (retries + 1) times its time limit.
 retries: 20
 slurm-status-command: squeue                  # works without accounting; use sacct if there is slurmdbd
 slurm-init-seconds-before-status-checks: 5
@@ -37,7 +38,7 @@ set-threads:
   features: 4
   infer: 4
   embed: 4
-  train_teacher: 8                            # they decode for the GPU
+  train_teacher: 8                            # cores for the data loader
   train_baseline: 8
   distill: 8
   pretrain: 8

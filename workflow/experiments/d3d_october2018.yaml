@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/experiments.json
-# D3D's Table 2 on the videos that D3D's authors had (section 5.1): the list of October 2018, which docs/manifests.md says how to
-# give. All else as in kinetics.yaml.
+# D3D's Table 2, restricted to the videos that were available to its authors in October 2018 (section 5.1).
+# docs/manifests.md shows how to configure that list. All other settings match kinetics.yaml.
 _s3dg: &s3dg
   frame_format: square256_25fps
   model: {name: s3dg_slim}

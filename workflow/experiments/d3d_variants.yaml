@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/experiments.json
-# D3D's ablations (its Table 6: percent, top-1 on its reduced Kinetics-400 validation list) and variants that users ask for, on
-# Kinetics-400, Kinetics-600 and Mini-Kinetics-200; the papers print no number for the last two. Recipe, network and start are
-# those of kinetics.yaml. Of two mappings that are merged, [*variant, *data], the first counts.
+# D3D's ablations (Table 6) and further variants, on Kinetics-400, Kinetics-600 and Mini-Kinetics-200. The paper reports
+# them only on its subset of Kinetics-400. The recipe, model and initial weights match kinetics.yaml. In a YAML merge
+# such as [*variant, *data], the first mapping takes precedence.
 _k400: &k400
   dataset: kinetics400
   frame_format: square256_25fps
@@ -86,7 +86,8 @@ d3d_cosine_k400: {<<: [*cosine, *student_k400], description: D3D with a cosine s
 d3d_cosine_k600: {<<: [*cosine, *student_k600], description: "D3D with a cosine schedule, on Kinetics-600"}
 d3d_cosine_mini: {<<: [*cosine, *student_mini], description: "D3D with a cosine schedule, on Mini-Kinetics-200"}
 
-# From no paper: AdamW's usual decay and betas, a rate of 1e-3 at 384 clips, 2.5 % of warm-up.
+# This variant is not from a paper. It uses AdamW's usual weight decay and betas, a learning rate of 1e-3 at a batch
+# size of 384, and warm-up for 2.5% of the steps.
 _adamw: &adamw
   optimizer: {name: adamw, weight_decay: 0.05, weight_decay_norm: 0.0, max_grad_norm: 1.0}
   schedule: &warm {name: cosine, lr: 0.001, milestones: [], warmup_steps: 3500}
@@ -128,8 +129,9 @@ _flow_k400: &flow_k400 {<<: *k400, stage: pretrain, motion: tvl1}
 _flow_k600: &flow_k600 {<<: *k600, stage: pretrain, motion: tvl1}
 _flow_mini: &flow_mini {<<: *mini, stage: pretrain, motion: tvl1}
 
-# The paper prints no weight. At S3D-G's rate of 0.1 a flow loss of weight 1 is infinite after three steps. With 0.01 a decoder learns
-# on fixed features; clipped gradients let it follow a network that changes.
+# The paper gives no weight for the flow loss. At S3D-G's learning rate of 0.1, a weight of 1 diverges within three
+# steps. With 0.01, the decoder learns on frozen features, and gradient clipping keeps it stable while the network
+# trains.
 _finite: &finite {overrides: {optimizer: {max_grad_norm: 5.0}}}
 baseline_clipped_k400:
   {<<: [*finite, *k400], stage: train_baseline, description: "S3D-G with clipped gradients, the flow loss's baseline"}
@@ -151,9 +153,10 @@ s3dg_flow_loss_simple_k600:
 s3dg_flow_loss_simple_mini:
   {<<: [*loss_simple, *flow_mini], description: "S3D-G with a flow loss at layer 3A (Simple decoder), on Mini-Kinetics-200"}
 
-# The layers up to 3A learn TV-L1 with the PWC decoder, under a temporal stream that is trained already (teacher_k400's);
-# then both are trained end to end on the labels alone (sections 4.1 and 5.6). The first part is trained as all that predicts flow
-# is (section 5.2). Its loss is in the unit of the flow that it predicts, that of flow clips; in pixels it would be infinite at once.
+# First, the layers up to 3A and a PWC decoder learn to predict TV-L1 flow, using the flow probes' recipe (section 5.2).
+# Their output feeds a trained temporal stream (teacher_k400), and both parts are then fine-tuned end to end on the
+# labels (sections 4.1 and 5.6). The flow loss uses normalized flow, because it diverges immediately if measured in
+# pixels.
 _predictor: &predictor
   model: &predicted_flow {name: s3dg_predicted_flow}
   recipe: d3d_flow_probe
@@ -191,7 +194,7 @@ s3dg_predicted_flow_mini:
   model: *predicted_flow
   init_from: flow_predictor_mini
 
-# D3D's section 4.1 names the Simple decoder, section 5.6 the PWC one.
+# The paper is ambiguous here: section 4.1 names the Simple decoder, but section 5.6 names the PWC decoder.
 _simple: &simple {<<: *predictor, model: &simple_flow {name: s3dg_predicted_flow, options: {decoder: simple}}}
 
 flow_predictor_simple_k400:
@@ -231,7 +234,7 @@ nl_s3dg_k400: {<<: [*non_local, *k400], description: "S3D-G with two non-local b
 nl_s3dg_k600: {<<: [*non_local, *k600], description: "S3D-G with two non-local blocks, spatial stream, on Kinetics-600"}
 nl_s3dg_mini: {<<: [*non_local, *mini], description: "S3D-G with two non-local blocks, spatial stream, on Mini-Kinetics-200"}
 
-# I3D on Kinetics-400 is S3D-G's (s3dg.yaml), and its spatial stream on Mini-Kinetics-200 too (s3dg_figure4.yaml).
+# I3D on Kinetics-400 is defined in s3dg.yaml, and its RGB stream on Mini-Kinetics-200 in s3dg_figure4.yaml.
 _i3d_flow: &i3d_flow {stage: train_teacher, modality: flow, motion: tvl1, model: &i3d {name: i3d}}
 i3d_rgb_k600: {<<: *k600, description: "I3D, spatial stream, on Kinetics-600", stage: train_baseline, model: *i3d, recipe: s3dg}
 i3d_flow_k600: {<<: [*i3d_flow, *k600], description: "I3D, temporal stream, on Kinetics-600", recipe: s3dg}
@@ -241,7 +244,7 @@ i3d_flow_mini: {<<: [*i3d_flow, *mini], description: "I3D, temporal stream, on M
 i3d_two_stream_mini:
   {description: "I3D, two-stream, on Mini-Kinetics-200", members: [i3d_mini, i3d_flow_mini], average: logits, protocols: [all_frames_250]}
 
-# How much motion features hold at 3A; on Kinetics-400 and at every layer: flow_probes.yaml.
+# Flow probes at layer 3A. For Kinetics-400, flow_probes.yaml has probes at every layer.
 _probe_k600: &probe_k600 {<<: *flow_k600, recipe: d3d_flow_probe, protocols: [one_clip]}
 _probe_mini: &probe_mini {<<: *flow_mini, recipe: d3d_flow_probe, protocols: [one_clip]}
 _read_simple: &read_simple {name: flow_regression, endpoint: MaxPool_3a_3x3, decoder: simple, ce_weight: 0.0, freeze_backbone: true}

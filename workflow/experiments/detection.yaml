@@ -1,8 +1,8 @@
 # yaml-language-server: $schema=../schemas/experiments.json
-# Action detection: who does what, and where (docs/detection.md).
+# Spatiotemporal action detection (docs/detection.md).
 
-# The demo: synthetic videos with several objects, in the annotated boxes. Objects are as large as in the demo's other videos, so that its networks
-# recognize them.
+# The demo classifies the annotated boxes in synthetic videos with several objects. The objects have the same size as in
+# demo_d3d, so that the pretrained features transfer.
 _demo: &demo
   stage: finetune
   dataset: synthetic_boxes
@@ -33,7 +33,7 @@ _ava: &ava
   frame_format: short320_30fps
   model: &slow {name: modist_r50, options: {dilated_res5: true}}
   recipe: ava
-  # The boxes of PySlowFast's configuration, whose schedule this is.
+  # These box settings come from the same PySlowFast config as the schedule.
   objective: {name: detection, endpoint: res5, training_boxes: {proposals: persons, min_score: 0.9}}
   protocols: [ava_boxes_slowfast]
 
@@ -123,7 +123,7 @@ i3d_own_boxes_ucf101_24:
   init_from: i3d_rgb_k400
   flow_init_from: i3d_flow_k400
 
-# The same networks in the boxes of a person detector, each alone, and the mean of their scores.
+# These variants train each stream separately on the boxes of a person detector, and then average the scores.
 _jhmdb: &jhmdb
   stage: finetune
   dataset: jhmdb

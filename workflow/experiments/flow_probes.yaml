@@ -1,6 +1,7 @@
 # yaml-language-server: $schema=../schemas/experiments.json
-# Flow probes: how much motion do the features of a network hold? A decoder without any temporal kernel learns to predict TV-L1
-# from one layer (D3D, sections 3.1, 3.2 and 5.2). "Fine-tuned" trains the network up to that layer along.
+# A flow probe measures how much motion information a layer contains, by training a decoder without temporal
+# convolutions to predict TV-L1 flow from it (D3D, sections 3.1, 3.2 and 5.2). The fine-tuned variants also train the
+# network up to that layer.
 _probe: &probe
   stage: finetune
   dataset: kinetics400
@@ -8,10 +9,11 @@ _probe: &probe
   model: {name: s3dg_slim}
   motion: tvl1
   recipe: d3d_flow_probe
-  protocols: [one_clip]   # 64 frames, as in training; the paper does not say on which clips it measures
+  protocols: [one_clip]   # 64 frames, as in training; the paper does not specify its evaluation clips
 _at_3a: &at_3a {name: flow_regression, endpoint: MaxPool_3a_3x3, ce_weight: 0.0, freeze_backbone: true}
 
-# Table 1: three decoders at 3A, and PWC on the flow stream, which sees the flow that it decodes.
+# Table 1 compares three decoders at layer 3A. As a reference, it also probes the flow stream, whose input is the
+# target.
 baseline_flow_probe_simple_k400:
   <<: *probe
   description: "S3D-G's features at 3A, Simple decoder"

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/experiments.json
-# Flow probes of the demo's networks: does distillation from flow leave motion in the features, and in which layers?
-# The decoder is as narrow as the networks.
+# These flow probes test in which layers distillation adds motion information to the networks of demo_d3d. The decoder's
+# width is reduced to match the networks.
 _probe: &probe
   stage: finetune
   dataset: synthetic
@@ -8,7 +8,7 @@ _probe: &probe
   model: {name: s3dg_slim, options: {depth_multiplier: 0.25, temporal_init: random}}
   motion: tvl1_small
   recipe: demo_probe
-  seeds: [0, 1, 2]   # 0 and 1 read the networks of these seeds; 2 reads the first with another decoder
+  seeds: [0, 1, 2]   # seeds 0 and 1 probe the matching networks; seed 2 probes the first again
   protocols: [two_clips]
 _read: &read {name: flow_regression, decoder: pwc, decoder_width: 0.25, ce_weight: 0.0, freeze_backbone: true}
 
@@ -60,7 +60,7 @@ d3d_flow_probe_4f_demo:
   init_from: d3d_demo
   objective: {<<: *read, endpoint: Mixed_4f}
 
-# What the decoder finds where all of the motion is: the flow stream sees the flow that is decoded (D3D, Table 1).
+# The flow stream serves as a reference, because its input is the flow that the probe predicts (D3D, Table 1).
 teacher_flow_probe_3a_demo:
   <<: *probe
   description: "The flow stream's features at 3A, frozen"
@@ -68,7 +68,7 @@ teacher_flow_probe_3a_demo:
   init_from: teacher_demo
   objective: {<<: *read, endpoint: MaxPool_3a_3x3}
 
-# The same of MoDist's demo. Its networks see 8 frames, every second one.
+# Flow probes for demo_modist, whose networks take 8 frames with a stride of 2.
 _modist: &modist
   <<: *probe
   model: {name: modist_r18, options: {width: 16, zero_init_final_norm: false}}

@@ -1,6 +1,7 @@
 # yaml-language-server: $schema=../schemas/experiments.json
-# D3D, its teacher and its baseline on Kinetics (D3D, Tables 2 and 3). All share one recipe ("the same S3D-G
-# hyperparameters", section 5.3), TF-slim's S3D-G, whose released weights D3D's authors used, and the start of S3D-G.
+# D3D, its teacher and its baseline on Kinetics (D3D, Tables 2 and 3). All three use S3D-G's initialization and one
+# recipe ("the same S3D-G hyperparameters", section 5.3). The model is TF-slim's version of S3D-G, which D3D's authors
+# used.
 _s3dg: &s3dg
   frame_format: square256_25fps
   model: {name: s3dg_slim}
@@ -72,7 +73,7 @@ d3d_s3dg_k600:
   members: [d3d_k600, baseline_k600]
   protocols: [all_frames_250]
 
-# The papers print no numbers of D3D on Mini-Kinetics-200.
+# The papers report no results for D3D on Mini-Kinetics-200.
 _mini: &mini
   <<: *s3dg
   dataset: mini_kinetics200

@@ -1,8 +1,9 @@
 # yaml-language-server: $schema=../schemas/experiments.json
-# MoDist (Xiao et al. 2021): pre-training without labels, and tests of its features. Percent, top-1, split 1.
+# Self-supervised pretraining with MoDist (Xiao et al. 2021), and its downstream evaluations (top-1 accuracy on split
+# 1).
 
-# The demo: minutes on two cores, synthetic videos, flow edges from TV-L1. So small a network leaves the start of zero γ and of wide
-# heads, which the release has, too late for so short a training: it has neither.
+# The demo uses synthetic videos and TV-L1 flow edges, and runs in minutes on two cores. It omits the zero-initialized γ
+# and the wide projection heads of the released code, which slow down early learning too much for such a short run.
 _demo: &demo
   dataset: synthetic_long
   frame_format: short64_native
@@ -232,7 +233,7 @@ modist_ucf101_linear:
   dataset: ucf101
   init_from: modist_k400
 
-# Figure 3 looks at it beside modist_ucf101_linear.
+# Figure 3 compares this model with modist_ucf101_linear.
 rgb_only_ucf101_linear:
   <<: *linear
   description: Linear classifier on rgb_only_k400 for UCF101
@@ -306,8 +307,8 @@ scratch_hmdb51_full:
   dataset: hmdb51
   overrides: {steps: 11160, schedule: {warmup_steps: 1897}}
 
-# Table 4: Something-Something V2. The paper follows PySlowFast for what it does not print (section 4.3): segments of the whole
-# video, one view.
+# Table 4: Something-Something V2. As in PySlowFast, which the paper follows (section 4.3), frames are sampled from
+# segments of the whole video, and evaluation uses a single view.
 _ssv2: &ssv2
   stage: finetune
   dataset: something_v2
@@ -344,8 +345,8 @@ scratch_ssv2_full:
   <<: *ssv2
   description: Fine-tuned on Something-Something V2, from random weights
 
-# The supervised rows of Tables 3 … 6: the R50 of Table 1, trained on Kinetics-400 with labels. The paper does not print how;
-# PySlowFast's recipe for its Slow-R50 is taken, whose own network is slow_r50_k400.
+# The supervised baseline of Tables 3 to 6 is the R50 of Table 1, trained on Kinetics-400. The paper gives no recipe, so
+# we use the one for PySlowFast's Slow-R50. The experiment slow_r50_k400 trains PySlowFast's own network.
 supervised_k400:
   description: MoDist's R50, trained on Kinetics-400 with labels
   stage: train_baseline
@@ -376,7 +377,8 @@ supervised_ssv2_linear:
   init_from: supervised_k400
   objective: {name: classification, freeze_backbone: true}
 
-# Table 6: the full protocol on a share of UCF101's training videos; the steps shrink with the share, to 3,000 at least.
+# Table 6: full fine-tuning on a fraction of UCF101. The number of steps is scaled by that fraction, with a minimum of
+# 3,000.
 _ucf101: &ucf101 {<<: *full, dataset: ucf101}
 _1: &percent_1 {<<: *ucf101, train_fraction: 0.01, overrides: {steps: 3000, schedule: {warmup_steps: 510}}}
 _5: &percent_5 {<<: *ucf101, train_fraction: 0.05, overrides: {steps: 3000, schedule: {warmup_steps: 510}}}

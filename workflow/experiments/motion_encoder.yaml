@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/experiments.json
-# Its weights.safetensors is shipped as pipeline_lib/models/motion_encoder.safetensors.
+# The weights that this experiment produces ship with the package as pipeline_lib/models/motion_encoder.safetensors.
 motion_encoder_dead_leaves:
   description: An encoder of frame pairs learns the histograms of DIS flow, without labels
   stage: pretrain

@@ -1,6 +1,7 @@
 # yaml-language-server: $schema=../schemas/experiments.json
-# torchvision's video networks as they are published, evaluated as its documentation describes. The numbers in the descriptions are
-# theirs (`meta` of each weights' entry): reproducing them validates your frames and lists. They can also be teachers.
+# torchvision's pretrained video models, evaluated as its documentation describes. The descriptions quote the accuracies
+# from the weights' `meta`, so you can check your frames and annotations by reproducing them. These models can also be
+# teachers.
 _public: &public
   stage: train_baseline
   dataset: kinetics400_validation

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/experiments.json
-# R(2+1)D (Tran et al. 2018): Sports-1M (Table 4), Kinetics from Sports-1M (Table 5), UCF101 and HMDB51 (Table 6, average over
-# three splits). The networks trained on Kinetics from scratch lie in resnets.yaml.
+# R(2+1)D (Tran et al. 2018) on Sports-1M (Table 4), and its transfer to Kinetics (Table 5) and to UCF101 and HMDB51
+# (Table 6, averaged over three splits). The networks that are trained on Kinetics from scratch are in resnets.yaml.
 _sports1m: &sports1m
   dataset: sports1m
   frame_format: short128_native

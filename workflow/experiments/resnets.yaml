@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/experiments.json
-# R(2+1)D (Tran et al. 2018): Table 2 (twelve networks of 18 layers, 8 and 16 frames; percent on Kinetics-400), longer clips,
-# a long-clip network from a short-clip one, two streams with Farneback flow.
+# R(2+1)D (Tran et al. 2018) on Kinetics-400. This file has the twelve 18-layer networks of Table 2 with 8 and 16
+# frames, training and fine-tuning on longer clips, and two-stream models with Farneback flow.
 _resnet: &resnet
   stage: train_baseline
   dataset: kinetics400
@@ -69,7 +69,8 @@ r2plus1d_18_8f_to_32f_k400:
   recipe: r2plus1d_long
   init_from: r2plus1d_18_8f_k400
 
-# Figure 3: training and testing error of 18 and 34 layers; the paper does not print the clips' length for it, Table 2's 16.
+# Figure 3 shows the training and test error with 18 and 34 layers. It gives no clip length, so we use 16 frames as in
+# Table 2.
 r3d_34_16f_k400: {<<: *frames_16, description: "R3D, 34 layers, 16 frames (Fig. 3)", model: {name: r3d_34}}
 r2plus1d_34_16f_k400: {<<: *frames_16, description: "R(2+1)D, 34 layers, 16 frames (Fig. 3)", model: {name: r2plus1d_34}}
 

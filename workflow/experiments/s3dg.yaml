@@ -16,7 +16,7 @@ _flow: &flow
   modality: flow
   motion: tvl1
 
-# Table 1, the arrow of time: trained on clips that run forward, evaluated on both.
+# Table 1 (the arrow of time) trains on normal clips, and evaluates on both normal and reversed clips.
 i3d_rgb_k400:
   <<: *kinetics
   description: "I3D, spatial stream"
@@ -50,7 +50,7 @@ s3dg_flow_k400:
   description: "S3D-G as printed, temporal stream"
   model: {name: s3dg_paper}
 
-# I3D as in its own paper (Carreira and Zisserman 2017): other lengths, and a flow stream that trains on from the first rate.
+# I3D with the schedules of its own paper (Carreira and Zisserman 2017), in which the flow stream has one warm restart.
 i3d_rgb_own_recipe_k400:
   <<: *kinetics
   description: "I3D, spatial stream, by its own recipe"
@@ -68,7 +68,7 @@ i3d_flow_own_recipe_k400:
 i3d_two_stream_k400:
   description: "I3D, two-stream"
   members: [i3d_rgb_k400, i3d_flow_k400]
-  average: logits       # as I3D's authors add them (evaluate_sample.py of github.com/deepmind/kinetics-i3d)
+  average: logits       # as in evaluate_sample.py of github.com/deepmind/kinetics-i3d
   protocols: [all_frames_250]
 
 s3dg_two_stream_k400:
@@ -76,7 +76,7 @@ s3dg_two_stream_k400:
   members: [s3dg_k400, s3dg_flow_k400]
   protocols: [all_frames_250]
 
-# Section 4.6 tried other places of the gates and other poolings, and prints no numbers for them.
+# Section 4.6 mentions different gate positions and pooling methods, but reports no results for them.
 s3dg_gates_in_branches_k400:
   <<: *kinetics
   description: "S3D-G with its gates at the end of each branch, as released"

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/experiments.json
-# D3D fine-tuned on UCF101 and HMDB51 (D3D, Table 4; percent, top-1 of test split 1; fine-tuning uses the labels alone).
+# D3D fine-tuned on UCF101 and HMDB51 without a teacher (D3D, Table 4, which reports top-1 accuracy on split 1).
 _finetune: &finetune
   stage: finetune
   frame_format: square256_25fps
@@ -41,7 +41,7 @@ d3d_d3d_hmdb51:
   members: [d3d_hmdb51, d3d_k600_hmdb51]
   protocols: [all_frames]
 
-# The same on all three splits, whose average S3D-G reports (its Table 5).
+# These variants use all three splits, because Table 5 of S3D-G reports their average.
 
 d3d_ucf101_splits:
   <<: *finetune

@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/experiments.json
-# D3D's objective on other networks: torchvision's video transformers learn from S3D-G temporal streams. No paper prints these.
-# A teacher sees the student's frames, so there is one teacher for 16 frames of 64, and one for 32; their
-# clips keep the aspect, as those of the students' pretrained weights do.
+# These experiments, which are not from a paper, distill S3D-G flow teachers into torchvision's video transformers with
+# D3D's loss. A teacher sees the same frames as its student, so there is one teacher for 16-frame clips and one for
+# 32-frame clips. Clips keep their aspect ratio, as they did when the students were pretrained.
 _transformer: &transformer
   dataset: kinetics400
   frame_format: short256_25fps
@@ -17,7 +17,7 @@ _swin: &swin
   <<: *transformer
   model: {name: torchvision/swin3d_t}
   init_from: torchvision/swin3d_t
-  overrides: {sampling: {num_frames: 32, stride: 2}}   # as its pretrained weights were trained
+  overrides: {sampling: {num_frames: 32, stride: 2}}   # matches the pretrained weights
 
 _teacher: &teacher
   <<: *transformer

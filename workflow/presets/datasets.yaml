@@ -1,25 +1,25 @@
 # yaml-language-server: $schema=../schemas/config.json
 datasets:
-  # The demo: the background's color tells the class in the training videos, and not in the validation videos.
+  # The dataset of `demo`. The background color gives away the class in training, but not in validation.
   shapes:
     format: synthetic
     synthetic: {family: motions, num_train: 200, num_validation: 120, num_frames: 12, short_side: 48, misleading_fraction: 1.0, seed: 1}
     horizontal_flip: forbidden
     num_shards: 2
-  # Classes that only motion tells apart, made by `generate`. A mirrored clip belongs to another class.
+  # These classes differ only in their motion. Flipping a clip horizontally changes its class.
   synthetic:
     format: synthetic
     synthetic: {family: directions, num_train: 480, num_validation: 160, num_frames: 16, short_side: 64, seed: 1}
     horizontal_flip: forbidden
     num_shards: 2
-  # The same, 40 frames long, for pre-training without labels: two clips of 15 frames from the same video share how the
-  # object moves, and little else.
+  # Longer videos (40 frames) for self-supervised pretraining. Two 15-frame clips from the same video have little in
+  # common except for the object's motion.
   synthetic_long:
     format: synthetic
     synthetic: {family: motions, num_train: 480, num_validation: 160, num_frames: 40, short_side: 64, seed: 1}
     horizontal_flip: forbidden
     num_shards: 2
-  # Other classes and textures: the demo fine-tunes on it, as the papers do on UCF101.
+  # A transfer task with different classes and textures. It plays the role that UCF101 has in the papers.
   synthetic_transfer:
     format: synthetic
     synthetic: {family: trajectories, num_train: 60, num_validation: 40, num_frames: 16, short_side: 64, seed: 2}
@@ -34,28 +34,29 @@ datasets:
     probe: headers
     num_shards: 2
 
-  # Videos with two or three objects, each with a motion and a box of its own: for action detection.
+  # For action detection. Each video has two or three objects, and each object has its own motion and bounding box.
   synthetic_boxes:
     format: synthetic
     synthetic: {family: motions, num_objects: 3, num_train: 240, num_validation: 60, num_frames: 24, short_side: 96, seed: 3}
     horizontal_flip: forbidden
     num_shards: 2
 
-  # Standard datasets, whose paths are in config.yaml.
-  # Without `num_shards` the number of jobs follows the number of listed videos.
+  # The paths of the standard datasets are set in config.yaml. Unless you set `num_shards`, the number of jobs depends
+  # on the number of listed videos.
   kinetics400:
     format: kinetics
-    # The frames stage decodes every video anyway, and damage that only decoding finds is rejected and counted there. With
-    # `decode` the manifest knows it beforehand, for 42 % more work on the videos. All published datasets have this.
+    # For published datasets, the manifest reads only the headers. The frames stage decodes every video anyway, and
+    # rejects any that turn out to be corrupt. `probe: decode` finds those videos earlier, but adds 42% to the
+    # processing time.
     probe: headers
     max_failed_fraction: 0.1
-  # Parts of Kinetics-400. They take its lists, its videos, and the frames and motion that are extracted from the whole;
-  # `own_shards: true` extracts those of the part alone.
-  # MoDist's ablations: 60,000 of the training videos.
+  # The following subsets reuse the annotations, videos, frames and flow of Kinetics-400. Set `own_shards: true` to
+  # extract frames and flow for a subset only.
+  # MoDist's ablations use 60,000 of the training videos.
   kinetics400_mini:
     subset_of: kinetics400
     filter: {total: {train: 60000}}
-  # The validation list alone, to evaluate networks that others have trained.
+  # Only the validation set, for evaluating pretrained models.
   kinetics400_validation:
     subset_of: kinetics400
     own_shards: true
@@ -64,13 +65,13 @@ datasets:
     format: kinetics
     probe: headers
     max_failed_fraction: 0.1
-  # The videos of Kinetics-400 that were available in October 2018, on which D3D's authors trained and evaluated (section
-  # 5.1). Their list is at jonathancstroud.com/d3d (footnote 1); docs/manifests.md says how to give it.
+  # D3D was trained and evaluated on the Kinetics-400 videos that were available in October 2018 (section 5.1). The list
+  # is at jonathancstroud.com/d3d (footnote 1), and docs/manifests.md shows how to configure it.
   kinetics400_october2018:
     subset_of: kinetics400
     filter: {ids: kinetics400_october2018.txt}
-  # S3D-G's reduced set (section 3.1): the 200 classes with most training videos of Kinetics-400's lists, of each 400
-  # training and 25 validation videos, drawn at random. With the authors' own draw: filter.ids (docs/manifests.md).
+  # Mini-Kinetics (S3D-G, section 3.1) has the 200 largest classes of Kinetics-400, with 400 training and 25 validation
+  # videos sampled from each. To use the authors' own sample, set filter.ids (docs/manifests.md).
   mini_kinetics200:
     subset_of: kinetics400
     filter: {largest_classes: 200, per_class: {train: 400, validation: 25}}
@@ -78,8 +79,8 @@ datasets:
     format: something_v1
     probe: headers
     horizontal_flip: by_label
-    # The ten action groups of Goyal et al. 2017, as S3D-G names them (section 4.5, footnote 6). Neither S3D-G nor the data
-    # set's files say which classes they hold; here a class belongs to the group whose verb its name begins with.
+    # These are the ten action groups of Goyal et al. 2017, as named in S3D-G (section 4.5, footnote 6). Neither the
+    # paper nor the dataset lists their members, so we assign each class by the verb that its name starts with.
     class_groups: &action_groups
       Dropping: [Dropping *]
       From right to left: [Moving * from right to left, Pulling * from right to left, Pushing * from right to left]
@@ -112,7 +113,7 @@ datasets:
     horizontal_flip: by_label
     class_groups: *action_groups
 
-  # For action detection (docs/detection.md). The papers evaluate on AVA v2.1; a job is a part of the 299 movies.
+  # These datasets are for action detection (docs/detection.md). The papers evaluate on AVA v2.1, which has 299 movies.
   ava:
     format: ava
     probe: headers
@@ -125,8 +126,8 @@ datasets:
     format: ucf101_24
     probe: headers
 
-  # Real clips on which docs/results.md tests the papers' claim: ten gestures that a finger draws. The list says who recorded
-  # which, as far as one sees it; a recorder is never in two folds.
+  # Real clips of ten finger gestures, used in docs/results.md. The list groups the clips by the person who appears to
+  # have recorded them, so that nobody is in two folds.
   egogestar:
     format: table
     annotations: {all: workflow/lists/egogestar.csv}

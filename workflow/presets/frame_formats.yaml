@@ -2,12 +2,13 @@
 frame_formats:
   # 25 fps and a short side of 256: the preprocessing of the I3D authors' released graph.
   short256_25fps: {short_side: 256, fps: 25.0, jpeg_quality: 75}
-  # S3D-G and D3D resize every frame to 256 × 256 (S3D-G, section 3.2). Stored so, the loader only decodes and crops.
+  # S3D-G and D3D resize every frame to 256 × 256 (S3D-G, section 3.2). Storing frames at that size saves the data
+  # loader from resizing them.
   square256_25fps: {short_side: 256, square: true, fps: 25.0, jpeg_quality: 75}
   short256_native: {short_side: 256, jpeg_quality: 75}
-  # AVA: clips are drawn from short sides of 256 to 320 pixels.
+  # For AVA, training rescales the short side to between 256 and 320 pixels.
   short320_30fps: {short_side: 320, fps: 30.0, jpeg_quality: 75}
-  # R(2+1)D on Kinetics: its authors bring the videos to this rate (facebookresearch/VMZ, c2/tutorials/kinetics_train.md).
+  # The authors of R(2+1)D resample Kinetics to this frame rate (facebookresearch/VMZ, c2/tutorials/kinetics_train.md).
   short128_30fps: {short_side: 128, fps: 30.0, jpeg_quality: 75}
   short128_native: {short_side: 128, jpeg_quality: 75}
   short96_native: {short_side: 96, jpeg_quality: 90}

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/config.json
-# Where a detector looks for actions, if not in the annotated boxes; a protocol names one of them.
+# Sources of person boxes for action detection. A protocol can select one to use instead of the annotated boxes.
 proposals:
   persons: {source: torchvision}          # Faster R-CNN, trained on COCO
   jittered: {source: jittered, shift: 0.1}

@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/config.json
 protocols:
   ten_clips: {num_clips: 10, num_crops: 1}
-  # R(2+1)D, Figure 5 b): the same network, evaluated on more and more clips of each video. Sports-1M takes 100.
+  # Figure 5b of R(2+1)D evaluates one network with an increasing number of clips per video. Sports-1M uses 100 clips.
   one_clip: {num_clips: 1, num_crops: 1}
   five_clips: {num_clips: 5, num_crops: 1}
   twelve_clips: {num_clips: 12, num_crops: 1}
@@ -14,27 +14,28 @@ protocols:
   all_frames: {num_clips: all_frames, num_crops: 1}
   # Arrow of time (S3D-G, Table 1).
   all_frames_reversed: {num_clips: all_frames, num_crops: 1, reverse: true}
-  # S3D-G, section 3.3: evaluation pads a video to 250 frames (Mini-Kinetics) or to 64 (Something-something). With what is
-  # not printed: here with the video again; `pad_mode: clamp` (the last frame) and `pad` (zeros) are the alternatives.
+  # S3D-G (section 3.3) pads each video to 250 frames for Mini-Kinetics, and to 64 for Something-Something. The paper
+  # does not say how, so we loop the video. The alternatives are `pad_mode: clamp` (repeat the last frame) and `pad`
+  # (zeros).
   all_frames_250: {num_clips: all_frames, min_frames: 250}
   all_frames_250_reversed: {num_clips: all_frames, min_frames: 250, reverse: true}
   all_frames_64: {num_clips: all_frames, min_frames: 64, max_frames: 64}
   all_frames_64_reversed: {num_clips: all_frames, min_frames: 64, max_frames: 64, reverse: true}
-  # Something-something's test list, whose labels are not public (S3D-G, Table 3): predicted, not evaluated.
+  # The test labels of Something-Something are not public, so this protocol only writes predictions (S3D-G, Table 3).
   all_frames_64_unlabeled: {num_clips: all_frames, min_frames: 64, max_frames: 64, subset: unlabeled, export: something}
   # PySlowFast, MoDist: 10 clips × 3 crops of 256.
   thirty_views: {num_clips: 10, num_crops: 3, crop: 256}
   # PySlowFast's Something-Something v2 (configs/SSv2/SLOWFAST_16x8_R50.yaml, TEST): one view, one center crop of 256.
   one_view_256: {num_clips: 1, num_crops: 1, crop: 256}
-  # The same for networks trained on 128².
+  # For networks that were trained on 128 × 128 crops.
   thirty_views_128: {num_clips: 10, num_crops: 3, crop: 128}
   two_clips: {num_clips: 2, num_crops: 1}
-  # Action detection: all keyframes, in the annotated boxes, or in those that the network finds itself.
+  # Action detection on all keyframes, using either the annotated boxes or the network's own proposals.
   keyframes: {num_clips: all_frames}
   # The boxes of a person detector (docs/detection.md).
   person_boxes: {num_clips: all_frames, proposals: persons, min_score: 0.8}
-  # AVA evaluates 60 of its 80 actions: those of the 2018 challenge's label map. By its own rules, and by those of PySlowFast,
-  # by which SlowFast and MoDist are evaluated.
+  # AVA is evaluated on the 60 of its 80 actions that are in the label map of the 2018 challenge. There are protocols
+  # for the official evaluator and for PySlowFast's evaluator, which SlowFast and MoDist use.
   ava_boxes: &ava_boxes
     num_clips: all_frames
     proposals: persons
@@ -54,12 +55,12 @@ protocols:
       "sing to (e.g., self, a person, a group)", "take (an object) from (a person)",
       "talk to (e.g., self, a person, a group)", "watch (a person)"
     ]
-  # A network that finds its own boxes.
+  # For networks that propose their own boxes.
   ava_own_boxes:
     <<: *ava_boxes
     proposals: null
     min_score: 0.0
   ava_boxes_slowfast:
     <<: *ava_boxes
-    min_score: 0.9   # DETECTION_SCORE_THRESH of its Slow network, whose schedule MoDist has
+    min_score: 0.9   # DETECTION_SCORE_THRESH of PySlowFast's Slow network, whose schedule MoDist follows
     evaluator: pyslowfast

@@ -1,9 +1,10 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-# MoDist's detector on AVA. It has 193,301 training keyframes with boxes, annotated or proposed (v2.1): 3,020 steps an epoch.
+# MoDist's detector on AVA v2.1. There are 193,301 training keyframes with annotated or proposed boxes, so an epoch has
+# 3,020 steps.
 source: >-
   MoDist (Xiao et al. 2021), section 4.4: 20 epochs, batch 64, rate 0.1, 8 frames, every eighth. What it does not print is that of
   facebookresearch/SlowFast, configs/AVA/SLOW_8x8_R50_SHORT.yaml and SLOWFAST_32x2_R50_SHORT.yaml
-# Nesterov and no decay of normalizations are PySlowFast's defaults (slowfast/config/defaults.py).
+# PySlowFast defaults to Nesterov momentum and no weight decay on normalization layers (slowfast/config/defaults.py).
 optimizer: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 1.0e-7, weight_decay_norm: 0.0}
 schedule:
   name: step

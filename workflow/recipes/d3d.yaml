@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-# D3D, its baseline and its teacher on Kinetics: "the same S3D-G hyperparameters", 140k steps on 64 GPUs × 6. One recipe for the
-# three, so that they see equally many clips.
+# D3D on Kinetics uses "the same S3D-G hyperparameters", for 140k steps on 64 GPUs with 6 clips each. The teacher, the
+# student and the baseline share this recipe, so they see the same number of clips.
 source: "D3D (Stroud et al. 2020), section 5.3; S3D-G (Xie et al. 2018), section 3.2"
 optimizer:
   name: sgd
@@ -9,7 +9,7 @@ optimizer:
 schedule:
   name: step
   lr: 0.1         # S3D-G section 3.2
-  # The papers print none for 140k steps; these are S3D-G's 60k and 70k of 80k, in proportion.
+  # The papers give no milestones for 140k steps, so we rescale those of S3D-G (60k and 70k of 80k steps).
   milestones: [105000, 122500]
   gamma: 0.1
 steps: 140000            # D3D section 5.3

@@ -4,7 +4,7 @@ source: "D3D (Stroud et al. 2020), section 5.4: 10k steps on 10 GPUs × 6; rates
 optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7}
 schedule:
   name: step
-  lr: 0.01        # S3D-G: 0.01 for 6k steps, then 0.001 for 2k; here in proportion to 10k
+  lr: 0.01        # S3D-G uses 0.01 for 6k steps and 0.001 for 2k, which we rescale to 10k steps
   milestones: [7500]
   gamma: 0.1
 steps: 10000             # D3D section 5.4

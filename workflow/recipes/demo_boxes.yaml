@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 source: "Chosen for the synthetic set on two CPU cores; the shape is D3D's (SGD, momentum 0.9, rate divided by 10)."
 optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7}
-# The loss is a mean over the eight classes too, which makes gradients eight times smaller than those of the demo's other recipes.
+# The loss is also averaged over the eight classes, so the gradients are eight times smaller than in the other demos.
 schedule: {name: step, lr: 0.2, milestones: [320], gamma: 0.1}
 steps: 400
 global_batch_size: 12

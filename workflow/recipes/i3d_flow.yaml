@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-# I3D's flow stream, as in I3D's own paper: after a first run it trained on, from the first rate again. S3D-G's and D3D's flow
-# streams follow their RGB streams: recipes s3dg and d3d.
+# The flow stream of the I3D paper, whose schedule restarts once from the initial learning rate. The flow streams of
+# S3D-G and D3D use the same recipes as their RGB streams (s3dg and d3d).
 source: "I3D (Carreira and Zisserman 2017); every number from its release: google-deepmind/kinetics-i3d, README.md"
 optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7}
 schedule:

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-# I3D's RGB stream, as in I3D's own paper. S3D-G's tables train I3D as they train S3D-G: recipe s3dg.
+# The RGB stream of the I3D paper. The I3D models in S3D-G's tables use the recipe s3dg instead.
 source: "I3D (Carreira and Zisserman 2017); every number from its release: google-deepmind/kinetics-i3d, README.md"
 optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7}
 schedule:

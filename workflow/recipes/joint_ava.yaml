@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-# D3D's detector on AVA, which proposes its own boxes. D3D prints steps, GPUs and frames, and "a higher learning rate"; it does not say which,
-# nor the clips of a GPU, the schedule or the size of the frames.
+# D3D's detector on AVA, which proposes its own boxes. The paper gives the number of steps, GPUs and frames, and
+# mentions "a higher learning rate". It does not specify that rate, the batch size, the schedule or the frame size.
 source: >-
   D3D (Stroud et al. 2020), section 5.5: 500k synchronous steps on 11 GPUs, 50 frames, crops and flips. Size of the frames: S3D-G (Xie et
   al. 2018), section 5.3. Chosen here: 3 clips a GPU; the rate of TensorFlow's Object Detection API for one clip (0.0003) times 33; cosine

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-# The whole network fine-tuned on UCF101 (HMDB51: as many epochs). The paper prints the inputs, the authors' release the rest:
-# 10 × 20 epochs of 9,537 training videos, 149 steps each, the first 1.7 × 20 of them warm-up.
+# Full fine-tuning on UCF101. HMDB51 uses the same number of epochs. The input size comes from the paper, and all other
+# settings from the released code: 10 × 20 epochs of 149 steps (9,537 videos), including 1.7 × 20 epochs of warm-up.
 source: "MoDist, section 4.2 (protocol and 32×8 inputs); all else of its release, MaCLR: configs/UCF101/SLOW_32x8_R50.yaml and slowfast/config/defaults.py"
 optimizer:
   name: sgd
@@ -22,7 +22,7 @@ sampling:
   short_side: [256, 256]
   area: [0.3, 1.0]       # TRAIN_JITTER_AREAS
   aspect: [0.5, 2.0]     # TRAIN_JITTER_ASPECT_RATIOS
-  # COLOR_JITTER.PROB and GRAYSCALE.PROB; the ratios are those of defaults.py, which also leave the blur out.
+  # The probabilities are COLOR_JITTER.PROB and GRAYSCALE.PROB. The strengths come from defaults.py, which has no blur.
   color_jitter: {brightness: 0.4, contrast: 0.4, saturation: 0.4, jitter: 0.6, grayscale_prob: 0.5}
 dropout: 0.5
 precision: bfloat16

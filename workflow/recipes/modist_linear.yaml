@@ -1,12 +1,12 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-# A linear classifier on frozen features in eval mode, for UCF101 (HMDB51: as many epochs). The paper prints the inputs, the
-# authors' release the rest: 4 × 50 epochs of 9,537 training videos, 37.25 steps each.
+# A linear probe on UCF101, with the backbone in eval mode. HMDB51 uses the same number of epochs. The input size comes
+# from the paper, and all other settings from the released code: 4 × 50 epochs of 37.25 steps (9,537 videos).
 source: "MoDist, section 4.2 (protocol and 32×8 inputs); all else of its release, MaCLR: configs/UCF101/SLOW_32x8_R50_CLSONLY.yaml and slowfast/config/defaults.py"
 optimizer: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 0.0}   # Nesterov: defaults.py, SOLVER.NESTEROV
 schedule: {name: cosine, lr: 32.0}
 steps: 7450
 global_batch_size: 256
-micro_batch_size: 16     # decides only the memory, because the backbone's statistics are fixed
+micro_batch_size: 16     # affects only memory use, because the BatchNorm statistics are frozen
 sampling:
   num_frames: 32
   stride: 8

@@ -1,5 +1,6 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-# MoDist's ablations: 100 epochs of 60,000 videos ("K400-mini", section 4.1): 59 steps an epoch. All else as in modist.yaml.
+# MoDist's ablations train for 100 epochs on 60,000 videos ("K400-mini", section 4.1), with 59 steps per epoch. All
+# other settings match modist.yaml.
 source: "MoDist, sections 4.1 and 4.2 (Table 3); rate, batch, warm-up and decay of CVRL (Qian et al. 2021)"
 optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-6}
 schedule:

@@ -1,7 +1,8 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-# Something-Something V2, full. 168,913 / 16 = 10,557 steps an epoch. The recipe "mostly follows the official implementation" of
-# SlowFast (section 4.3): what the paper does not print is from facebookresearch/SlowFast, configs/SSv2/SLOWFAST_16x8_R50.yaml.
-# The linear protocol changes one key, because a frozen backbone keeps its statistics: precise_bn_batches: 0.
+# Full fine-tuning on Something-Something V2, with 168,913 / 16 = 10,557 steps per epoch. The paper "mostly follows the
+# official implementation" of SlowFast (section 4.3), so unspecified settings come from
+# configs/SSv2/SLOWFAST_16x8_R50.yaml in facebookresearch/SlowFast. Linear probes set precise_bn_batches to 0, because
+# their BatchNorm statistics are frozen.
 source: "MoDist, section 4.3: 16×8, batch 16 over 8 GPUs, 22 epochs, 0.03, ÷ 10 at 14 and 18, warm-up 0.19 epochs from 1e-4; all else: SlowFast's SSv2 configuration"
 optimizer:
   name: sgd
@@ -19,9 +20,9 @@ schedule:
 steps: 232254                    # 22 epochs
 global_batch_size: 16
 micro_batch_size: 8              # BN.NORM_TYPE sync_batchnorm over NUM_SYNC_DEVICES 4, of 2 clips each
-sync_bn: true     # so that 8 processes share its 8 clips
+sync_bn: true     # lets 8 processes share one micro-batch
 precise_bn_batches: 200       # BN.USE_PRECISE_STATS, NUM_BATCHES_PRECISE
-# slowfast/datasets/ssv2.py: one frame of each of 16 equal segments of the whole video. DATA.RANDOM_FLIP: False.
+# One frame is sampled from each of 16 equal segments (slowfast/datasets/ssv2.py), without flips (DATA.RANDOM_FLIP).
 sampling: {num_frames: 16, spacing: segments, flip: false, crop: 224, short_side: [256, 320]}
 dropout: 0.5
 precision: bfloat16

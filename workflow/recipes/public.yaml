@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-# A pretrained model, unchanged. Its experiment sets the publisher's clip sampling.
+# Evaluate a pretrained model without training it. Each experiment sets the clip sampling that the publisher used.
 source: "Nothing is trained."
 optimizer: {name: sgd}
 schedule: {name: cosine, lr: 1.0}

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-# R(2+1)D and the networks it is compared with, on Kinetics and Sports-1M, 16-frame clips (8-frame ones: sampling.num_frames 8).
-# An epoch is 1M clips: 1,000,000 / 2,048 = 488 steps (VMZ rounds down).
+# R(2+1)D and its baselines on Kinetics and Sports-1M, with 16-frame clips. For 8-frame clips, set sampling.num_frames.
+# An epoch is 1M clips, or 1,000,000 / 2,048 = 488 steps (VMZ rounds down).
 source: "R(2+1)D (Tran et al. 2018), section 4.1; what it does not print: facebookresearch/VMZ"
 optimizer:
   name: sgd
@@ -9,9 +9,9 @@ optimizer:
   weight_decay: 1.0e-4   # VMZ, c2/scripts/train_r2plus1d_kinetics.sh
 schedule:
   name: step
-  # 0.01, divided by 10 every 10 epochs; the first 10 warm up. The paper does not say whether the steps count from the end of
-  # the warm-up: as in VMZ (pt/vmz/func/opts.py: epochs 20, 30, 40 of 45), they do, which leaves 5 epochs for the last rate.
-  lr: 0.01        # of a GPU's 32 clips: VMZ multiplies it by the number of GPUs (train_net.py: base_lr, num_gpus)
+  # The learning rate warms up for 10 epochs, and is divided by 10 every 10 epochs. The paper does not say whether this
+  # count includes the warm-up. We follow VMZ, which decays at epochs 20, 30 and 40 of 45 (pt/vmz/func/opts.py).
+  lr: 0.01        # per 32 clips; VMZ multiplies it by the number of GPUs (train_net.py: base_lr, num_gpus)
   base_batch_size: 32
   milestones: [9760, 14640, 19520]   # epochs 20, 30, 40
   gamma: 0.1

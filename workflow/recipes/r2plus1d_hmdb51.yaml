@@ -1,11 +1,11 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-# R(2+1)D on HMDB51 (Table 6). The paper prints no schedule for it; VMZ's script does, for 34 layers and 32 frames. An epoch is
-# 40,000 clips: 40,000 / 32 = 1,250 steps.
+# R(2+1)D on HMDB51 (Table 6). The paper gives no schedule, so we follow VMZ's script for 34 layers and 32 frames. An
+# epoch is 40,000 clips, or 40,000 / 32 = 1,250 steps.
 source: "R(2+1)D (Tran et al. 2018), section 4.4; every number from facebookresearch/VMZ, scripts/finetune_hmdb51.sh"
 optimizer: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 0.005}   # Nesterov: tools/train_net.py
 schedule:
   name: step
-  lr: 0.0002      # of a GPU's 4 clips: train_net.py multiplies it by the 8 GPUs
+  lr: 0.0002      # per 4 clips; train_net.py multiplies it by the number of GPUs (8)
   base_batch_size: 4
   milestones: [2500, 5000, 7500]   # epochs 2, 4, 6 (step_epoch 2)
   gamma: 0.1

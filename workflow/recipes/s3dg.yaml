@@ -1,6 +1,7 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-# S3D-G and all networks that its Tables 1, 2 and 4 compare on full Kinetics: I3D, I2D, S3D, both modalities ("other settings are
-# the same as the RGB experiments", section 5.1). No step counts are printed for the full set; these are I3D's.
+# S3D-G, S3D, I3D and I2D on full Kinetics (Tables 1, 2 and 4). Flow models use the same recipe ("other settings are the
+# same as the RGB experiments", section 5.1). The paper gives no step counts for the full dataset, so we use those of
+# I3D.
 source: "S3D-G (Xie et al. 2018), section 3.2; step counts taken from I3D's RGB stream (google-deepmind/kinetics-i3d, README.md)"
 optimizer:
   name: sgd

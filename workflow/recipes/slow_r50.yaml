@@ -11,7 +11,8 @@ steps: 735000            # 196 epochs
 global_batch_size: 64
 micro_batch_size: 8      # 8 GPUs × 8 clips
 precise_bn_batches: 200   # BN.USE_PRECISE_STATS, NUM_BATCHES_PRECISE
-# TARGET_FPS: slowfast/config/defaults.py; the last frame again past the end: slowfast/datasets/decoder.py.
+# The frame rate is TARGET_FPS (slowfast/config/defaults.py). Short videos repeat their last frame
+# (slowfast/datasets/decoder.py).
 sampling: {num_frames: 8, stride: 8, fps: 30, pad_mode: clamp, crop: 224, short_side: [256, 320]}
 dropout: 0.5
 precision: bfloat16

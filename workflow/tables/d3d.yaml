@@ -20,15 +20,15 @@ d3d_table1:
     - [baseline_flow_probe_spatial_k400, baseline_flow_probe_simple_k400]
   notes:
     - >-
-      The paper does not say in this table whether S3D-G is trained with the decoder. Here it is fixed: the text speaks
-      of the features of a network that was trained for action recognition.
+      The table does not say whether S3D-G is trained together with the decoder. We freeze it, because the text refers
+      to the features of a network that was trained for action recognition.
     - >-
-      The paper prints neither the unit of its errors nor the resolution nor the clips. Ours are in pixels of the stored
-      frames, on the decoder's grid of 28 × 28 (its Figure 5), over the middle clip of each validation video. The
-      reference is TV-L1's flow, not a true one.
+      The paper does not specify the unit, the resolution or the clips behind its errors. We measure them in pixels of
+      the stored frames, on the decoder's 28 × 28 grid (Figure 5), for the center clip of each validation video. The
+      reference is TV-L1 flow rather than ground truth.
     - >-
-      The probes train at a learning rate of 0.00357, S3D-G's 0.1 scaled from its batch of 336 to their 12. The paper
-      implies 0.1, at which our decoders diverge.
+      We scale S3D-G's learning rate of 0.1 from a batch size of 336 to 12, which gives 0.00357. The paper implies 0.1,
+      at which our decoders diverge.
 
 d3d_figure4:
   paper: D3D
@@ -107,8 +107,8 @@ d3d_figure4:
     - [d3d_flow_probe_pwc_5c_k400, baseline_flow_probe_pwc_5c_k400]
   notes:
     - >-
-      The figure prints no numbers. "ft" trains the network up to the layer along with the decoder; nothing computes the
-      layers behind it.
+      The figure gives no exact values. "ft" fine-tunes the network up to the probed layer together with the decoder.
+      Later layers are not computed.
 
 d3d_figure5:
   paper: D3D
@@ -164,9 +164,9 @@ d3d_table2:
     - [baseline_k400, i3d_rgb_k400]
   notes:
     - >-
-      The numbers of the first column are of the part of Kinetics that was available in October 2018 (226,000 of the
-      247,000 training videos of Kinetics-400). You have another part, which the report counts.
-    - "The second column is quoted: I3D and S3D-G from S3D-G's Table 4, where our numbers stand beside them."
+      The first column was measured on the videos that were available in October 2018 (226,000 of the 247,000 training
+      videos of Kinetics-400). Your copy will contain a different subset, whose size is shown in the report.
+    - The second column quotes earlier papers. Our results for its I3D and S3D-G rows are in S3D-G's Table 4.
 
 released_k400:
   paper: D3D
@@ -191,9 +191,9 @@ released_k400:
       The I3D rows use DeepMind's checkpoints, which were trained on the full list and keep the aspect ratio. DeepMind
       reports 71.1, 63.4 and 74.2 for them on the test set.
     - >-
-      Our TV-L1 is not the authors' implementation, and ours for S3D-G is in pixels of the 256 × 256 frames. The papers do
-      not say whether theirs was rescaled with the frames. If it was not, our horizontal flow is smaller by the aspect
-      ratio. The flow rows show what that costs.
+      Our TV-L1 implementation differs from the authors', and our flow for S3D-G is in pixels of the 256 × 256 frames.
+      The papers do not say whether their flow was rescaled with the frames. If it was not, our horizontal flow is too
+      small by the aspect ratio. The flow rows show the effect on accuracy.
 
 d3d_table3:
   paper: D3D
@@ -219,9 +219,9 @@ d3d_table3:
     - [two_stream_k600, baseline_k600]
   notes:
     - >-
-      The numbers of the first column are of the part of Kinetics that was available in October 2018 (369,000 of the
-      393,000 training videos of Kinetics-600). You have another part, which the report counts.
-    - The caption calls the starred list that of Kinetics-400; in a table of Kinetics-600 that of Kinetics-600 is meant.
+      The first column was measured on the videos that were available in October 2018 (369,000 of the 393,000 training
+      videos of Kinetics-600). Your copy will contain a different subset, whose size is shown in the report.
+    - The caption attributes the starred list to Kinetics-400, which we assume is a typo for Kinetics-600.
 
 d3d_table4:
   paper: D3D
@@ -261,11 +261,12 @@ d3d_table4:
     - [d3d_d3d_hmdb51, d3d_hmdb51]
   notes:
     - >-
-      D3D's own numbers are of test split 1. Some that it quotes are averages over three splits: S3D-G's and R(2+1)D's
-      are. Ours over three splits are d3d_ucf101_splits, d3d_hmdb51_splits and the others of transfer.yaml.
+      D3D reports its own results on test split 1, but the quoted results of S3D-G and R(2+1)D are averages over three
+      splits. To get such averages, run d3d_ucf101_splits, d3d_hmdb51_splits or the related experiments in
+      transfer.yaml.
     - >-
-      The paper does not say which two networks are in D3D + D3D. The one from Kinetics-400 and the one from
-      Kinetics-600 are taken, the two rows above it.
+      The paper does not say which two networks form the ensemble D3D + D3D. We use those of the two preceding rows,
+      which were pretrained on Kinetics-400 and Kinetics-600.
 
 d3d_table5:
   paper: D3D
@@ -284,9 +285,10 @@ d3d_table5:
     - [d3d_ava, s3dg_ava]
   notes:
     - >-
-      D3D's and S3D-G's detector is that of the AVA paper (Gu et al. 2018), a Faster R-CNN whose proposals come from a
-      ResNet of its own, with three changes of Girdhar et al. 2018; its input is 50 RGB frames (section 5.5). So is ours.
-      The paper gives no lr, schedule, batch size per GPU or frame size; the recipes in workflow/recipes say what we chose.
+      Like D3D and S3D-G, we use the detector of the AVA paper (Gu et al. 2018) with three changes from Girdhar et al.
+      2018. It is a Faster R-CNN that takes 50 RGB frames and gets its proposals from a separate ResNet (section 5.5).
+      The paper gives no learning rate, schedule, batch size per GPU or frame size. Our choices are documented in
+      workflow/recipes.
 
 d3d_table6:
   paper: D3D
@@ -317,37 +319,37 @@ d3d_table6:
     - [d3d_from_spatial_k400, baseline_k400]
   notes:
     - >-
-      The numbers are of the part of Kinetics that was available in October 2018. You have another part, which the
-      report counts.
+      The published results were measured on the videos that were available in October 2018. Your copy will contain a
+      different subset, whose size is shown in the report.
     - >-
-      Section 4.1 names the Simple decoder for both rows with flow, section 5.6 the PWC one. PWC is taken;
-      s3dg_predicted_flow_simple_k400 and s3dg_flow_loss_simple_k400 take the other.
+      For the two rows that predict flow, section 4.1 names the Simple decoder, but section 5.6 names the PWC decoder.
+      We use PWC. The experiments s3dg_predicted_flow_simple_k400 and s3dg_flow_loss_simple_k400 use the Simple decoder.
     - >-
-      λ is 1, and 100 at layer 4F (section 5.6). The paper prints no weight and no unit for the flow loss. Here
-      it has a weight of 0.01, and gradients are clipped, because at S3D-G's rate it would be infinite otherwise.
-      So it starts at a hundredth of the action loss. With a weight of 1 the two would be comparable, but the decoder's
-      loss then stays near that of predicting no motion, or grows, even with clipping.
+      λ is 1, except at layer 4F, where it is 100 (section 5.6). The paper gives no weight or unit for the flow loss. We
+      use a weight of 0.01 and clip the gradients, because training otherwise diverges at S3D-G's learning rate. The
+      flow loss therefore starts at about 1% of the action loss. With a weight of 1, the decoder does no better than
+      predicting zero flow, even with clipping.
     - >-
-      The layers that predict the flow of "3D CNN flow" are trained as section 5.2 trains what predicts flow. They start from
-      random weights; the paper does not say from which.
+      For "3D CNN flow", the layers that predict flow are trained with the recipe of section 5.2. The paper does not
+      specify their initialization, so we use random weights.
 
 d3d_figure7:
   paper: D3D
   number: "Figure 7; Supplement, Figure 2"
-  description: D3D's accuracy on single classes of Kinetics-400
+  description: Per-class accuracy of D3D on Kinetics-400
   columns:
     kinetics400: {label: Kinetics-400}
   rows:
     - {label: D3D, experiment: d3d_k400}
   notes:
     - >-
-      The figure shows the 25 best and the 25 worst classes, without numbers. Ours are under "Classes", and of every
-      class in the evaluation's metrics.json.
+      The figure shows the 25 best and the 25 worst classes, without exact values. Our report shows them under
+      "Classes", and the evaluation's metrics.json has the accuracy of every class.
 
 d3d_figure8:
   paper: D3D
   number: "Figure 8; Supplement, Figure 3"
-  description: What distillation changes on single classes of Kinetics-400
+  description: The effect of distillation on per-class accuracy on Kinetics-400
   columns:
     kinetics400: {label: Kinetics-400}
     gained: {label: Classes that gain, metric: classes_gained}
@@ -362,8 +364,8 @@ d3d_figure8:
     - [d3d_k400, baseline_k400]
   notes:
     - >-
-      The figure shows the 25 classes that gain and the 25 that lose most. Ours are under "Classes", with the numbers of
-      classes that gain and lose.
+      The figure shows the 25 largest gains and the 25 largest losses. Our report shows them under "Classes", and counts
+      how many classes get better or worse.
     - >-
-      The caption gives 203 of 400 classes as 50.8 % and 103 of 400 as 27.3 %; 103 are 25.8 %, and 27.3 % are 109.
-      Differences of less than 0.1 points count as none.
+      The caption equates 203 of 400 classes with 50.8%, and 103 with 27.3%. The latter is inconsistent, since 103
+      classes are 25.8%, and 27.3% would be 109 classes. Differences below 0.1 points count as ties.

@@ -5,7 +5,7 @@
 modist_figure2:
   paper: MoDist
   number: Figure 2
-  description: A frame and the three motion inputs that MoDist is tried with
+  description: A frame and the three motion representations that MoDist compares
   columns: {}
   rows:
     - label: "Frame Difference, Optical Flow, Flow Edges"
@@ -121,14 +121,12 @@ modist_table2:
     - [modist_hmdb51_full, scratch_hmdb51_full]
   notes:
     - >-
-      All is of split 1 (section 4.2), on 30 views of 32 frames; the paper's "Frozen" rows are the linear ones. Some
-      quoted numbers, as those of S3D-G, are averages over three splits.
+      Results are on split 1, with 30 views of 32 frames (section 4.2). The paper's "Frozen" rows are linear probes.
+      Some quoted results, such as those of S3D-G, are averages over three splits.
     - >-
-      The paper prints no rates and no lengths for both protocols; those of the authors' release are taken
+      The paper gives no learning rate or schedule for either protocol, so we follow the authors' release
       (amazon-science/self-supervised-maclr).
-    - >-
-      The text gives the gain over CoCLR on UCF101 as 16.7 points in section 4.2 and as 17 in section 1; the table's
-      numbers make it 17.0.
+    - The gain over CoCLR on UCF101 is 16.7 points in section 4.2 and 17 points in section 1. The table implies 17.0.
 
 modist_table3a:
   paper: MoDist
@@ -157,11 +155,11 @@ modist_table3a:
     - [modist_100_epochs_k400_hmdb51_linear_8, rgb_only_100_epochs_k400_hmdb51_linear_8]
   notes:
     - >-
-      The rows on the whole of Kinetics-400 do not say for how long; 100 epochs are taken, since Table 3d prints
-      MoDist's numbers for them.
+      The paper does not state the number of epochs for the rows on full Kinetics-400. We use 100, because Table 3d
+      reports the same MoDist results for 100 epochs.
     - >-
-      Section 4.2 names 32×8 inputs for UCF101 and HMDB51, Table 3's caption 8×8; here 8×8 are taken. Which 60,000
-      videos are K400-mini is not said.
+      Section 4.2 specifies 32×8 inputs for UCF101 and HMDB51, but we follow the caption of Table 3, which says 8×8. The
+      paper does not list the 60,000 videos of K400-mini.
 
 modist_table3b:
   paper: MoDist
@@ -193,7 +191,7 @@ modist_table3b:
     - [modist_mini_ucf101_linear_8, modist_flow_mini_ucf101_linear_8]
     - [modist_mini_hmdb51_linear_8, modist_flow_mini_hmdb51_linear_8]
   notes:
-    - "The paper prints a motion threshold for flow edges alone (0.02), and no range for the other two inputs."
+    - The paper gives a motion threshold only for flow edges (0.02), and no value range for the other two inputs.
 
 modist_table3c:
   paper: MoDist
@@ -226,8 +224,9 @@ modist_table3c:
     - [modist_no_motion_loss_mini_hmdb51_linear_8, modist_mini_hmdb51_linear_8]
   notes:
     - >-
-      The paper does not print how its Sobel filter is scaled. With the usual kernel γ = 0.02 hardly drops a clip of real video, so
-      that "− motion thresh" may train as the first row does; a training's log says what γ allows.
+      The paper does not say how its Sobel filter is scaled. With the standard kernel, γ = 0.02 rejects almost no clips
+      of real video, so "− motion thresh" may give the same result as the first row. The training log shows the effect
+      of γ.
 
 modist_table3d:
   paper: MoDist
@@ -283,7 +282,7 @@ modist_table4:
     - [modist_ssv2_linear, supervised_ssv2_linear]
   notes:
     - >-
-      The paper refers to SlowFast's implementation for what it does not print, as the views of a test video (section
+      For unspecified settings, such as the number of test views, the paper refers to SlowFast's implementation (section
       4.3).
 
 modist_table5:
@@ -310,7 +309,7 @@ modist_table5:
 modist_table6:
   paper: MoDist
   number: Table 6
-  description: "Shares of UCF101's training videos, full fine-tuning"
+  description: Full fine-tuning on fractions of UCF101's training set
   columns:
     percent_1: {label: 1%}
     percent_5: {label: 5%}
@@ -382,13 +381,13 @@ modist_table6:
   notes:
     - "The paper's last row is the difference of MoDist and RGB-only: 9.9, 9.1, 6.9, 4.8, 5.1, 3.9 and 5.0 points."
     - >-
-      Which videos are in a share, and for how long it is trained on, is not said. Here the steps shrink with the share,
-      to 3,000 at least.
+      The paper specifies neither the videos nor the schedule for each fraction. We scale the number of steps by the
+      fraction, with a minimum of 3,000.
 
 modist_figure3:
   paper: MoDist
   number: Figure 3
-  description: "Where linear classifiers on MoDist's and on RGB-only features look (Grad-CAM), on UCF101"
+  description: Grad-CAM of linear probes on MoDist and RGB-only features, on UCF101
   columns: {}
   rows:
     - label: MoDist

@@ -71,11 +71,11 @@ r2plus1d_table2:
     - [r2plus1d_18_16f_k400, mc3_18_16f_k400]
   notes:
     - >-
-      The accuracy of a video is the mean over ten clips with a center crop (section 4.1). The paper prints one count of
-      parameters for both lengths; ours is of the network on 8 frames.
+      Video accuracy averages the predictions of ten center-cropped clips (section 4.1). The paper gives one parameter
+      count for both clip lengths. We count the parameters of the 8-frame network.
     - >-
-      The text gives R(2+1)D's gain over 2D networks on 16 frames as 6.3 to 9.8 points; the table's numbers make it 6.5
-      to 9.8.
+      According to the text, R(2+1)D gains 6.3 to 9.8 points over 2D networks on 16 frames. The table implies 6.5 to
+      9.8.
 
 r2plus1d_figure3:
   paper: R(2+1)D
@@ -93,9 +93,9 @@ r2plus1d_figure3:
     - [r2plus1d_34_16f_k400, r3d_34_16f_k400]
   notes:
     - >-
-      The figure shows curves, without numbers. Ours are under "Training" (`visualize plot errors r2plus1d_figure3`); the testing
-      error is 100 − Clip@1 at the end.
-      The paper does not say how long the clips are, or whether the errors are of clips; 16 frames and clips are taken.
+      The figure gives no exact values. Our curves are under "Training" (`visualize plot errors r2plus1d_figure3`), and
+      the testing error is 100 minus the final Clip@1. The paper specifies neither the clip length nor the kind of
+      error, so we use the clip-level error on 16 frames.
 
 r2plus1d_figure4:
   paper: R(2+1)D
@@ -160,8 +160,8 @@ r2plus1d_figure4:
     - [r2plus1d_18_16f_k400, r3d_18_16f_k400]
   notes:
     - >-
-      The figure prints no numbers; the accuracies are those of Table 2. On MACs, the text says that R2D is
-      about 7 times faster than f-R2D, and that R(2+1)D costs roughly what R3D costs.
+      The figure gives no exact values, so the accuracies come from Table 2. The text says that R2D is about 7 times
+      faster than f-R2D, and that R(2+1)D costs about as much as R3D.
 
 r2plus1d_figure5a:
   paper: R(2+1)D
@@ -183,8 +183,8 @@ r2plus1d_figure5a:
     - [r2plus1d_18_32f_k400, r2plus1d_18_48f_k400]
   notes:
     - >-
-      The figure prints no numbers; those here are of Tables 2 and 3, the same networks. The text says that the accuracy
-      over clips grows with their length, and over videos is highest at 32 frames.
+      The figure gives no exact values, so these come from Tables 2 and 3. The text says that clip accuracy increases
+      with the clip length, while video accuracy peaks at 32 frames.
 
 r2plus1d_figure5b:
   paper: R(2+1)D
@@ -201,8 +201,8 @@ r2plus1d_figure5b:
     - {label: "R(2+1)D, 18 layers, 32 frames", reported: {ten: 69.4}, experiment: r2plus1d_18_32f_k400}
   notes:
     - >-
-      The figure prints no numbers; that of ten clips is Table 3's. The text says that 20 clips are about 0.5 points
-      below 100, and five times as fast.
+      The figure gives no exact values, so the result for ten clips comes from Table 3. The text says that 20 clips are
+      about 0.5 points less accurate than 100 clips, and five times as fast.
 
 r2plus1d_table3:
   paper: R(2+1)D
@@ -231,8 +231,8 @@ r2plus1d_table3:
     - [r2plus1d_18_32f_k400, r2plus1d_18_8f_to_32f_k400]
   notes:
     - >-
-      The paper's hours are of 64 GPUs, and those of its last row hold the training on 8 frames too. It does not say how
-      long the fine-tuning is; its 8.7 hours are about 6.5 epochs of the training on 32 frames.
+      The published times were measured on 64 GPUs, and the last row includes the training on 8 frames. The paper does
+      not give the number of fine-tuning epochs, but its 8.7 hours correspond to about 6.5 epochs on 32 frames.
 
 r2plus1d_table4:
   paper: R(2+1)D
@@ -303,8 +303,9 @@ r2plus1d_table5:
     - [r2plus1d_34_two_stream_sports1m_k400, r2plus1d_34_rgb_sports1m_k400]
   notes:
     - >-
-      The clips have 32 frames, as facebookresearch/VMZ says of these networks. The flow is Farneback's. A video is evaluated
-      on ten clips, as section 4.4 has it for Kinetics; VMZ writes of dense prediction, which `hundred_clips` comes near.
+      Following facebookresearch/VMZ, these networks use 32-frame clips. The flow is Farneback's. We evaluate on ten
+      clips per video, as in section 4.4. VMZ mentions dense prediction instead, which the protocol `hundred_clips`
+      approximates.
 
 r2plus1d_table6:
   paper: R(2+1)D
@@ -360,5 +361,5 @@ r2plus1d_table6:
     - [r2plus1d_34_two_stream_k400_hmdb51, r2plus1d_34_rgb_k400_hmdb51]
   notes:
     - >-
-      The paper prints no recipe for this fine-tuning; the authors' later release (facebookresearch/VMZ) gives one.
-      Kinetics stands for the networks trained on it from scratch.
+      The paper gives no fine-tuning recipe, so we follow the authors' later release (facebookresearch/VMZ). The rows
+      labeled Kinetics start from networks that were trained on Kinetics from scratch.

@@ -26,8 +26,8 @@ s3dg_table1:
     - [i3d_something, i2d_something]
   notes:
     - >-
-      Section 3.3 prints 250 frames for Mini-Kinetics-200 and 64 for Something-something; for the whole of Kinetics it
-      prints none, and 250 are taken.
+      Section 3.3 evaluates on 250 frames for Mini-Kinetics-200 and on 64 for Something-Something. It gives no number
+      for full Kinetics, where we use 250.
 
 s3dg_table2:
   paper: S3D-G
@@ -47,8 +47,9 @@ s3dg_table2:
     - [s3dg_k400, s3d_k400]
   notes:
     - >-
-      S3D has temporal convolutions in all four branches of a block (footnote 5), and S3D-G a gate with a bias after
-      each of them (section 4.6). No reading of the text gives their printed parameters and MACs exactly.
+      S3D has temporal convolutions in all four branches of a block (footnote 5), and S3D-G adds a gate with a bias
+      after each of these convolutions (section 4.6). We found no interpretation of the text that exactly matches the
+      published parameter counts and MACs.
 
 s3dg_table3:
   paper: S3D-G
@@ -81,8 +82,8 @@ s3dg_table3:
     - [s3dg_something, s3d_something]
   notes:
     - >-
-      The test list has no public labels; its accuracy comes from the dataset's own server, to which
-      evaluations/s3dg_something/1-0/all_frames_64_unlabeled/predictions.csv is sent.
+      The test labels are not public. To get the test accuracy, submit
+      evaluations/s3dg_something/1-0/all_frames_64_unlabeled/predictions.csv to the dataset's evaluation server.
 
 s3dg_table4:
   paper: S3D-G
@@ -117,9 +118,9 @@ s3dg_table4:
     - [i3d_two_stream_k400, i3d_rgb_k400]
   notes:
     - >-
-      I3D is the authors' own, on the validation subset; Carreira and Zisserman report 74.2 for both streams on the test
-      list.
-    - S3D-G's top-5 accuracy is printed lower with both streams (93.0) than with RGB alone (93.4).
+      The I3D rows are the S3D-G authors' reproduction on the validation set. Carreira and Zisserman report 74.2 for two
+      streams on the test set.
+    - The paper does report a lower top-5 accuracy for two-stream S3D-G (93.0) than for RGB alone (93.4).
 
 s3dg_table5:
   paper: S3D-G
@@ -168,9 +169,10 @@ s3dg_table6:
     - [s3dg_own_boxes_ucf101_24, i3d_own_boxes_ucf101_24]
   notes:
     - >-
-      The detector is a Faster R-CNN (TensorFlow's Object Detection API): proposals of a ResNet-50 on the key frame,
-      features of Mixed_4e from 20 frames of 320 × 400 pixels (section 5.3). Each action has its own
-      correction of a box, the default there. Where the two streams meet is not said; ours average their features there.
+      The detector is a Faster R-CNN from TensorFlow's Object Detection API. A ResNet-50 proposes boxes on the keyframe,
+      and the features come from Mixed_4e for 20 frames of 320 × 400 pixels (section 5.3). Box regression is
+      class-specific, which is the API's default. The paper does not say how the two streams are fused, so we average
+      their features.
 
 s3dg_figure4:
   paper: S3D-G
@@ -243,32 +245,30 @@ s3dg_figure4:
     - [fast_s3d_mini, i3d_mini]
     - [fast_s3d_something, i3d_something]
   notes:
-    - >-
-      The figure's points are not printed. The numbers here stand in section 4.4, footnote 5 and Table 3 for the same
-      network and dataset.
+    - The figure gives no exact values. Those shown here come from section 4.4, footnote 5 and Table 3.
     - >-
       Our plot shows our own count of MACs for one clip of 64 × 224², not the paper's. For S3D as the text
       describes it we count 75.92 G (paper: 66.38), for Fast-S3D 37.51 G (43.47). The variant closest to the paper's count is
       TF-slim's S3D (s3d_slim, a 3 × 7 × 7 stem) with temporal_branches: 4, at 68.18 G.
     - >-
-      Top-heavy networks are 3D in layer K and above, bottom-heavy ones in layer K and below. With K = 0 the first and
-      with K = 10 the second are I3D or S3D itself.
+      Top-heavy networks are 3D in layer K and above, and bottom-heavy networks in layer K and below. Top-heavy with K =
+      0 and bottom-heavy with K = 10 are identical to I3D or S3D.
     - >-
-      Footnote 5 says that temporal convolutions in all four branches bring 78.4 to 78.9. The first is read as S3D with
-      such convolutions in two branches; section 4.4 prints the same number for I3D.
+      According to footnote 5, temporal convolutions in all four branches raise the accuracy from 78.4 to 78.9. We
+      assume that 78.4 refers to S3D with two temporal branches, although section 4.4 reports the same value for I3D.
     - >-
-      Section 3.1 draws Mini-Kinetics-200 at random, 400 training and 25 validation videos of each of 200 classes. Its
-      lists are public; with another draw the numbers are of other videos.
+      Mini-Kinetics-200 is a random sample of 400 training and 25 validation videos from each of 200 classes (section
+      3.1). Unless you use the authors' public lists, your results are measured on different videos.
 
 s3dg_figure5:
   paper: S3D-G
   number: Figure 5
-  description: "How I3D's weights spread at each offset in time, in four layers"
+  description: The distribution of I3D's weights at each temporal offset, in four layers
   columns: {}
   rows:
     - {label: I3D, experiment: i3d_rgb_k400, command: visualize weights i3d_rgb_k400}
   notes:
-    - The paper does not name the four layers; four are taken, evenly spread from the pixels up.
+    - The paper does not name the four layers, so we choose four that are evenly spaced in depth.
 
 s3dg_figure7:
   paper: S3D-G
@@ -282,10 +282,10 @@ s3dg_figure7:
     - {label: "Top-Heavy-S3D, Max5a", experiment: top_heavy_s3d_k4_something}
   notes:
     - >-
-      Both heavy networks change between 2D and 3D at Max4b (section 4.5); the paper does not say on which side this layer
-      itself is. Here it is 3D in both.
+      The top-heavy and bottom-heavy networks switch between 2D and 3D at Max4b (section 4.5). The paper does not say
+      whether that layer itself is 2D or 3D. We make it 3D in both networks.
     - >-
-      The points are 2,200 videos of the validation subset, in the ten groups of Goyal et al. 2017. The paper names the
-      groups, not their classes; ours are the classes whose names begin with the group's verb, and for motion to the left
-      and to the right those with these words.
-    - The network has no layer Max5c; its last one, Mixed_5c, is taken.
+      The plot shows 2,200 validation videos from the ten action groups of Goyal et al. 2017. The paper does not list
+      the classes of each group. We assign a class by the verb that its name starts with, or by the direction in its
+      name for leftward and rightward motion.
+    - The network has no layer called Max5c, so we use its last layer, Mixed_5c.
