@@ -1,6 +1,7 @@
 """Train video models with motion distillation, and run them. See docs/using.md for a tour.
 
-This is the public API. Its code, and all that is internal, is in ``pipeline_lib``.
+Start with ``fit`` to train a model on your own videos, or with ``load_model`` to use a trained one. This package only
+re-exports the public API, which is implemented in ``pipeline_lib``.
 """
 
 from typing import TYPE_CHECKING, Any

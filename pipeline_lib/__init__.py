@@ -1,4 +1,8 @@
-"""The library behind the workflow. Its public names, listed here, are imported as ``flowdistill``."""
+"""Implement the workflow's stages and the ``flowdistill`` command.
+
+This module lists the public API, which users import from ``flowdistill``. Start with docs/architecture.md for an
+overview of the subpackages.
+"""
 
 import importlib
 from typing import TYPE_CHECKING, Any
