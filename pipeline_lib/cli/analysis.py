@@ -13,18 +13,18 @@ from pipeline_lib.cli import common
 from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError, nearest
 
-analyze = common.App(name="analyze", help="Compare or export predictions, extract features, run retrieval.")
+analyze = common.App(name="analyze", help="Compare or export predictions, and evaluate learned features.")
 visualize = common.App(name="visualize", help="Render optical flow, Grad-CAM, weights and report plots.")
 
-Scores = Annotated[Path, Argument(help="scores.h5 of an evaluation or an ensemble.")]
+Scores = Annotated[Path, Argument(help="The scores.h5 file of an evaluation or an ensemble.")]
 Video = Annotated[Path, Argument(help="Video file.")]
 PlotOutput = Annotated[Path, common.output_option("Image to write (.png, .svg).")]
 ClipOutput = Annotated[Path, common.output_option("Image (.png, .svg) or video (.mp4) to write.")]
-NumColumns = Annotated[int | None, Option(min=1, help="Time steps shown in an image.", show_default="6")]
+NumColumns = Annotated[int | None, Option(min=1, help="How many time steps an image shows.", show_default="6")]
 
 
 def _check_scores(path: Path) -> None:
-    """Reject other kinds of files here, because the readers would call them corrupt and advise deleting them."""
+    """Reject a file that is not a scores file, which the reader would otherwise report as corrupt."""
     from pipeline_lib.artifacts.provenance import read_record
 
     provenance = read_record(path) if path.suffix == ".h5" else {}
@@ -38,10 +38,10 @@ def _check_scores(path: Path) -> None:
 def compare(
     first: Scores,
     second: Scores,
-    classes: Annotated[int, Option(min=0, help="Classes to show, by decreasing difference.")] = 10,
+    classes: Annotated[int, Option(min=0, help="How many classes to show, starting with the largest difference.")] = 10,
     as_json: common.AsJson = False,
 ) -> None:
-    """Compare two evaluations on the same videos: paired difference, per-class differences, agreement."""
+    """Compare the predictions of two models on the same videos, overall and per class."""
     from pipeline_lib.report.results import load_presentation
     from pipeline_lib.tasks.files import task_of
 
@@ -50,7 +50,7 @@ def compare(
     task = task_of(first)
     other_task = task_of(second)
     if task != other_task:
-        raise UserError(f"{first} holds predictions of the task {task}, {second} of {other_task}.")
+        raise UserError(f"{first} holds predictions of the task {task}, but the task of {second} is {other_task}.")
     comparison = load_presentation(task).comparison(first, second)
     print(json.dumps(comparison.data, ensure_ascii=False) if as_json else comparison.text(classes))
 
@@ -61,7 +61,7 @@ def export_predictions(
     output: Annotated[Path, common.output_option("File to write.")],
     file_format: Annotated[
         Literal["csv", "something", "ava"],
-        Option("--format", help="CSV, Something-Something's submission format, or that of AVA's evaluation script."),
+        Option("--format", help="Write plain CSV, a Something-Something submission, or input for AVA's evaluator."),
     ] = "csv",
     top: Annotated[int | None, Option(min=1, help="Classes per video or box.", show_default="5; all for ava")] = None,
     actions: Annotated[Path | None, Option(help="AVA's label map (.pbtxt), for --format ava.")] = None,
@@ -84,11 +84,11 @@ def export_predictions(
 def features(
     options: common.RunOptions,
     endpoint: Annotated[
-        list[str] | None, Option(help="Layer to pool. Repeatable.", show_default="the experiment's `features`")
+        list[str] | None, Option(help="Layer to pool. Can be repeated.", show_default="the experiment's `features`")
     ] = None,
     protocol: common.Protocol = None,
 ) -> None:
-    """Store a run's pooled features of every video, with their t-SNE embedding, as Parquet."""
+    """Write an experiment's pooled features and their t-SNE embedding to a Parquet file."""
     from pipeline_lib.cli import stages
 
     spec = options.run.stored_features(options.protocol(protocol, "visualization_protocol"), endpoint)
@@ -120,8 +120,10 @@ class FlowOptions:
 
     frame_offset: Annotated[int, Option(help="Compute motion from frame t to frame t + offset.")] = 1
     short_side: Annotated[int, Option(min=16, help="Downscale frames to this short side.")] = 256
-    max_frames: Annotated[int | None, Option(min=2, help="Frame limit.", show_default="1 GiB of flow")] = None
-    normalize_contrast: Annotated[bool, Option("--normalize-contrast", help="Stretch nearly flat frames.")] = False
+    max_frames: Annotated[int | None, Option(min=2, help="Maximum number of frames.", show_default="1 GiB of flow")] = (
+        None
+    )
+    normalize_contrast: Annotated[bool, Option("--normalize-contrast", help="Enhance low-contrast video.")] = False
     device: common.Device = "auto"
     threads: common.Threads = None
 
@@ -191,10 +193,10 @@ def flow(
 def compare_flow(
     video: Video,
     methods: Annotated[
-        str, Option(help="Comma-separated METHOD or METHOD:MODE (tvl1:opencv). The first is the reference.")
+        str, Option(help="The methods to compare, as in tvl1,tvl1:opencv,raft. The first is the reference.")
     ] = "tvl1,farneback",
     output: Annotated[Path | None, common.output_option("Image to write (.png).")] = None,
-    parameters: Annotated[str, Option(help="Parameters as JSON, by method.")] = "{}",
+    parameters: Annotated[str, Option(help="A JSON object that maps each method to its parameters.")] = "{}",
     *,
     options: FlowOptions,
 ) -> None:
@@ -255,7 +257,7 @@ def _check_clip_output(output: Path, video: Path, num_columns: int | None) -> No
 @visualize.command()
 def predicted_flow(
     video: Video,
-    experiment: Annotated[list[str], Option(help="A trained flow probe. Repeatable.")],
+    experiment: Annotated[list[str], Option(help="A trained flow probe. Can be repeated.")],
     output: ClipOutput,
     clips: Annotated[Literal["1", "all_frames"], Option(help="The center clip, or the whole video.")] = "1",
     num_columns: NumColumns = None,
@@ -282,10 +284,10 @@ def gradcam(
     output: ClipOutput,
     endpoint: Annotated[str | None, Option(help="Target layer.", show_default="the deepest of at least 4×4")] = None,
     compare_to: Annotated[str | None, Option(help="A second experiment to show.")] = None,
-    compare_endpoint: Annotated[str | None, Option(help="Its target layer.", show_default="--endpoint")] = None,
+    compare_endpoint: Annotated[str | None, Option(help="Layer of --compare-to.", show_default="--endpoint")] = None,
     class_name: Annotated[str | None, Option("--class", help="Target class.", show_default="the predicted one")] = None,
     over: Annotated[Literal["space", "space_time"], Option(help="Axes to average the gradients over.")] = "space",
-    clips: Annotated[str, Option(help="Uniformly spaced clips, or all_frames.")] = "1",
+    clips: Annotated[str, Option(help="The number of evenly spaced clips, or `all_frames` for one long clip.")] = "1",
     num_columns: NumColumns = None,
     *,
     options: common.ModelOptions,
@@ -312,7 +314,9 @@ def gradcam(
 def weights(
     model: Annotated[str, Argument(help="A trained experiment, imported/NAME, or a .safetensors file.")],
     output: PlotOutput,
-    layer: Annotated[list[str] | None, Option(help="Layer to plot, or all. Repeatable.", show_default="four")] = None,
+    layer: Annotated[
+        list[str] | None, Option(help="Layer to plot, or all. Can be repeated.", show_default="four")
+    ] = None,
     *,
     options: common.WeightsOptions,
 ) -> None:

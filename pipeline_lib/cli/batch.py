@@ -56,7 +56,7 @@ def expand_videos(patterns: Iterable[str]) -> dict[str, str]:
     """Expand folders, globs and text files with one path per line.
 
     Returns:
-        Each distinct video with the value "", and each pattern that matches nothing with the reason.
+        A mapping from each video to an empty string, and from each pattern without matches to an error message.
     """
     videos: dict[str, str] = {}
     for pattern in patterns:
@@ -72,7 +72,7 @@ def expand_videos(patterns: Iterable[str]) -> dict[str, str]:
         elif path.suffix == ".txt" and path.is_file():
             matches = _read_video_list(path)
             problem = "the list is empty"
-            # This refuses a signed URL before any file holds it.
+            # Reject signed URLs now, so that their secrets are never written to disk.
             for match in matches:
                 as_path(match)
         elif not path.exists() and glob.has_magic(pattern):
@@ -146,7 +146,7 @@ class Embed(BaseModel):
 
         if is_backbone(self.model):
             raise UserError(
-                f"{self.model} is no trained model. A Hub backbone gives features over time: use -o FOLDER."
+                f"{self.model} is a Hub backbone, which produces a sequence of features per video. Use -o FOLDER."
             )
         predictor = options.load(self.model)
 
@@ -168,7 +168,7 @@ class Extract(BaseModel):
     folder: Path
 
     def start(self, options: ModelOptions) -> Worker:
-        """Load the models, and claim the folder for them."""
+        """Load the models, and check that the output folder has no features from different models or settings."""
         from pipeline_lib.inference.features import Extractor, is_backbone
 
         models = [self.model if is_backbone(self.model) else options.load(self.model)]
@@ -191,11 +191,11 @@ class Extract(BaseModel):
 
 
 Task = Classify | Embed | Extract
-"""Pydantic tells them apart by their fields."""
+"""The work to do for each video. When it parses JSON, Pydantic infers the type from the fields."""
 
 
 class ShardJob(BaseModel):
-    """All that a process on another node needs to run a shard."""
+    """The settings that a cluster job needs to process one shard of videos."""
 
     task: Task
     options: ModelOptions
@@ -205,14 +205,14 @@ class ShardJob(BaseModel):
 
 @dataclass
 class Tally:
-    """Counts results as they pass, and prints the problems."""
+    """Running counts of the videos that succeeded, failed or were unfamiliar."""
 
     num_done: int = 0
     num_failed: int = 0
     num_unfamiliar: int = 0
 
     def count(self, results: Iterable[BatchRecord]) -> Iterator[BatchRecord]:
-        """Yield the results."""
+        """Yield each result unchanged, after counting it and printing its error, if any."""
         for result in results:
             if result.problem:
                 print(f"{result.video}: {result.problem}", file=sys.stderr, flush=True)

@@ -1,4 +1,4 @@
-"""Options and helpers that several commands share."""
+"""Define the options and helpers that several commands share."""
 
 import inspect
 import json
@@ -44,11 +44,11 @@ Target = Annotated[str, Argument(help="A target, a paper table such as d3d_table
 Experiment = Annotated[str, Option(help="Name of the experiment.")]
 Protocol = Annotated[str | None, Option(help="Evaluation protocol.", show_default="the experiment's")]
 
-Root = Annotated[Path, Option(help="Output root.")]
-Plugins = Annotated[list[Path] | None, Option("--plugin", help="Plug-in file that defines the model. Repeatable.")]
-Backbone = Annotated[Path | None, Option(help="The new path of the backbone of a model from `fit`, if it has moved.")]
+Root = Annotated[Path, Option(help="The output folder of the workflow.")]
+Plugins = Annotated[list[Path] | None, Option("--plugin", help="A plug-in that defines the model. Can be repeated.")]
+Backbone = Annotated[Path | None, Option(help="Where to find the backbone of a model from `fit`, if you moved it.")]
 Device = Annotated[Literal["auto", "cpu", "cuda"], Option(help="Device to run on.")]
-Threads = Annotated[int | None, Option(min=1, help="CPU threads.", show_default="all")]
+Threads = Annotated[int | None, Option(min=1, help="The number of CPU threads.", show_default="all")]
 AsJson = Annotated[bool, Option("--json", help="Print JSON instead of text.")]
 DEFAULT_ROOT = Path("output")
 STDIN = "-"
@@ -116,7 +116,8 @@ class ResultOptions(ConfigOptions):
     def layout(self) -> Layout:
         """The layout of ``--root``, or else of the configured output root.
 
-        A relative configured root is in the folder where Snakemake ran: the project's, or this one (``--directory``).
+        A relative output path is resolved against the folder where Snakemake ran. That is normally the project folder,
+        but can be the current folder if Snakemake was given ``--directory``.
         """
         from pipeline_lib.config_loader.load import CONFIGURATION_FILE
 
@@ -157,8 +158,8 @@ class WeightsOptions:
     """Options that locate a trained experiment's weights."""
 
     root: Root = DEFAULT_ROOT
-    split: Annotated[int, Option(help="Dataset split of the run.")] = 1
-    seed: Annotated[int, Option(help="Seed of the run.")] = 0
+    split: Annotated[int, Option(help="Which dataset split of the experiment to load.")] = 1
+    seed: Annotated[int, Option(help="Which seed of the experiment to load.")] = 0
 
 
 @dataclass(kw_only=True)
@@ -201,7 +202,7 @@ def parse_clips(text: str) -> int | Literal["all_frames"]:
 
 
 def reject_options(mode: str, **options: object) -> None:
-    """Raise if any of these options was given, because it would have no effect."""
+    """Raise ``UserError`` if any of ``options`` was given, because they have no effect in ``mode``."""
     for name, value in options.items():
         if value:
             raise UserError(f"--{name.replace('_', '-')} does not apply to {mode}.")
@@ -217,9 +218,9 @@ def check_output(output: Path, suffixes: Sequence[str] = (), inputs: Iterable[Pa
     """
     folder = next(parent for parent in output.absolute().parents if parent.exists())
     if not folder.is_dir() or not os.access(folder, os.W_OK):
-        raise UserError(f"Cannot write {output}: {folder} is not a writable folder. Choose another --output.")
+        raise UserError(f"Cannot write {output}: {folder} is not a writable folder. Choose a different --output.")
     if output.exists() and any(path.exists() and output.samefile(path) for path in inputs):
-        raise UserError(f"{output} is an input and would be overwritten. Choose another --output.")
+        raise UserError(f"{output} is an input and would be overwritten. Choose a different --output.")
     if suffixes and (output.suffix not in suffixes or output.is_dir()):
         raise UserError(f"--output {output}: expected a file, and its name must end in {' or '.join(suffixes)}.")
     # Partial results are kept in a hidden folder next to the output.
@@ -230,9 +231,10 @@ def check_output(output: Path, suffixes: Sequence[str] = (), inputs: Iterable[Pa
 def plan_experiment(
     name: str, project: Path | None, configfiles: Sequence[Path], settings: Sequence[str]
 ) -> tuple["Plan", str]:
-    """Apply settings that may include the experiment's own keys. Return the plan and the experiment to run.
+    """Load the plan with the values of ``--set``, and return it with the name of the experiment to train.
 
-    Such keys are applied to a copy of the experiment, because others may be initialized from the original.
+    Settings such as ``recipe.steps`` are relative to the experiment. They are applied to a copy of it, so that they do
+    not affect experiments that are initialized from the original.
 
     Args:
         name: The experiment.

@@ -1,4 +1,4 @@
-"""Turn the errors that users and machines cause into messages and exit statuses."""
+"""Turn invalid input and system errors into short messages and exit statuses."""
 
 import errno
 import sys
@@ -17,7 +17,10 @@ _PATH_ERRORS = {
 
 
 def report_errors(command: Callable[[list[str]], int], words: list[str]) -> int:
-    """Run a command and return its exit status. Print a user's mistake (2) or a fault of the machine (1) in a line."""
+    """Run a command and return its exit status.
+
+    Invalid input (status 2) and system errors such as a full disk (status 1) are printed without a traceback.
+    """
     try:
         return command(words)
     except BrokenPipeError:
@@ -32,7 +35,7 @@ def report_errors(command: Callable[[list[str]], int], words: list[str]) -> int:
 
 
 def _user_mistake(error: Exception) -> str | None:
-    """Describe an error that bad input has caused; return None for any other."""
+    """Return a message for an error that was caused by invalid input, or None for any other error."""
     if isinstance(error, UserError):
         return str(error)
     if isinstance(error, OSError) and error.errno in _PATH_ERRORS and error.filename is not None:

@@ -140,7 +140,7 @@ def review(
     run: Annotated[Path, Argument(help="An output folder of `fit`.")],
     coder: Annotated[
         str | None,
-        Option(metavar="NAME", help="Who is coding. Each coder sees and edits a separate set of bouts."),
+        Option(metavar="NAME", help="The name of the coder. Each coder sees and edits a separate set of bouts."),
     ] = None,
     blind: Annotated[
         bool,
@@ -153,22 +153,22 @@ def review(
     port: Annotated[int, Option(min=0, max=65535, help="Port on 127.0.0.1.", show_default="a free one")] = 0,
     browser: Annotated[bool, Option(help="Open the page in a browser.")] = True,
     output: Annotated[
-        Path | None, common.output_option("Write the merged labels as a CSV, and do not start the page.")
+        Path | None, common.output_option("Write the labels, or the --results, to this file and exit.")
     ] = None,
     select: Annotated[
         int | None, Option(min=1, metavar="N", help="With --output: write the N clips or spans to label next.")
     ] = None,
     check: Annotated[
-        int | None, Option(min=1, metavar="N", help="With --output: write the N clips whose labels are most doubtful.")
+        int | None, Option(min=1, metavar="N", help="With --output: write the N clips most likely to be mislabeled.")
     ] = None,
     results: Annotated[
         bool,
-        Option("--results", help="Print the bouts per recording, or the label of each clip. --output writes them."),
+        Option("--results", help="Print a summary of the bouts in each recording, or the label of each clip."),
     ] = False,
     *,
-    result_options: StudyOptions,
+    study_options: StudyOptions,
 ) -> None:
-    """Label the videos that help the model most, correct wrong labels, and retrain, on a local web page.
+    """Label videos, correct the model's suggestions and retrain in your browser.
 
     flowdistill review run                          open the page
     flowdistill review run --results -o bouts.csv   write the results
@@ -180,12 +180,12 @@ def review(
     common.reject_options("--select", check=select and check)
     common.reject_options("--results", select=results and select, check=results and check)
     if not results:
-        result_options.reject("`review` without --results")
+        study_options.reject("`review` without --results")
     if (select or check) and not output:
         raise UserError("--select and --check write a CSV. Name it with --output.")
     if output and output.exists():
-        # It may well hold labels.
-        raise UserError(f"{output} exists. Choose another --output, or delete it.")
+        # The file could contain the user's labels, so it is never overwritten.
+        raise UserError(f"{output} exists. Choose a different --output, or delete it.")
 
     for name, is_given in {"--output": output, "--results": results, "--train-on": train_on is not None}.items():
         if is_given:
@@ -201,7 +201,7 @@ def review(
     for warning in session.warnings():
         logger.warning(warning)
     if results:
-        show_results(session.results(), output, result_options)
+        show_results(session.results(), output, study_options)
     elif output:
         write_bytes(output, session.selection(select, check) if select or check else session.merged_labels())
         print(f"Wrote {output}")

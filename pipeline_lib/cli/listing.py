@@ -1,4 +1,4 @@
-"""List the experiments, paper tables, models and plots that exist."""
+"""List the available experiments, paper tables, models and plots."""
 
 import logging
 import shutil
@@ -30,8 +30,8 @@ def _print_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
 @app.command()
 def experiments(
     names: Annotated[list[str] | None, Argument(help="Experiments, targets, or words to search for.")] = None,
-    stage: Annotated[str | None, Option(help="Only this stage, such as distill or finetune.")] = None,
-    dataset: Annotated[str | None, Option(help="Only this dataset.")] = None,
+    stage: Annotated[str | None, Option(help="Filter by stage, such as distill or finetune.")] = None,
+    dataset: Annotated[str | None, Option(help="Filter by dataset.")] = None,
     as_json: common.AsJson = False,
     *,
     config: common.ConfigOptions,

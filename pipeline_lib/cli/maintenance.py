@@ -170,12 +170,12 @@ def _collect_garbage(config: common.ConfigOptions, keep: list[Path] | None, inte
         in_use = paths_in_use(plan.layout, paths)
         for user in dict.fromkeys(in_use.values()):
             kept = first_few(str(path) for path in in_use if in_use[path] == user)
-            print(f"Keeping what an active run is using: {kept}.\n{user}")
+            print(f"Keeping files that an active run is using: {kept}.\n{user}")
         _remove({path: label for path, label in labels.items() if path not in in_use}, yes)
 
 
 def _remove(paths: dict[Path, Path], yes: bool) -> None:
-    """Print the total size under each label, given the label of each path, and remove the paths if ``yes`` is set."""
+    """Print the disk usage of ``paths``, grouped by the label that each maps to, and delete them if ``yes`` is set."""
     sizes: Counter[Path] = Counter()
     for path, label in paths.items():
         sizes[label] += sum(file.stat().st_size for file in (path, *path.rglob("*")) if file.is_file())

@@ -21,8 +21,8 @@ def train(
     """Train a single model without Snakemake.
 
     The frames, flow and teacher must already exist.
-    --set also takes the experiment's own keys, such as recipe.steps=20 or objective.distill_weight=1.
-    With --set or --overfit the result goes to trials/ in the output root.
+    --set also accepts keys of the experiment, such as recipe.steps=20.
+    With --set or --overfit, the model is saved under trials/ in the output folder.
     """
     from pipeline_lib.cli import stages
     from pipeline_lib.orchestration.active_runs import registered_command
@@ -62,7 +62,7 @@ def export(
         bool | None,
         Option(
             "--pytorch/--no-pytorch",
-            help="Write model.pt2 (torch.export), and torchvision, timm or transformers weights for their models.",
+            help="Write model.pt2 (torch.export), plus the native format of a torchvision, timm or transformers model.",
             show_default="on, except for models from `fit`",
         ),
     ] = None,
@@ -71,7 +71,7 @@ def export(
     plugins: common.Plugins = None,
     backbone: common.Backbone = None,
 ) -> None:
-    """Export a trained model for use without flowdistill, with a model card."""
+    """Export a model and its model card for use without flowdistill."""
     from pipeline_lib.config.fit import find_model
 
     predictor = common.ModelOptions(**vars(options), device="cpu", plugins=plugins, backbone=backbone).load(model)
@@ -102,7 +102,7 @@ def import_weights(
     file: Annotated[Path | None, Argument(help="The checkpoint, or its folder.", show_default="download it")] = None,
     output: Annotated[Path | None, common.output_option("File to write, instead of one in ROOT/imported.")] = None,
     model: Annotated[str | None, Option(help="Video model to load it into.", show_default="the source's")] = None,
-    option: Annotated[list[str] | None, Option(metavar="KEY=VALUE", help="Model option. Repeatable.")] = None,
+    option: Annotated[list[str] | None, Option(metavar="KEY=VALUE", help="Model option. Can be repeated.")] = None,
     modality: Annotated[
         Literal["rgb", "flow"] | None,
         Option(help="`flow` averages an RGB model's stem over its channels.", show_default="the checkpoint's"),

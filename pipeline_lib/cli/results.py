@@ -58,7 +58,7 @@ class StudyOptions:
 
 
 def print_warnings(results: "StudyResults", group_by: str | None = None) -> None:
-    """Print the reasons for caution to standard error."""
+    """Print the warnings about a study's results to standard error."""
     for message in results.warnings(group_by):
         print(f"Warning: {message}", file=sys.stderr)
 

@@ -142,7 +142,7 @@ def import_weights(
     output = output or layout.imported(source)
     file = file or fetched(source, entry, layout, offline)
     if output.exists() and file.exists() and output.samefile(file):
-        raise UserError(f"{output} is the checkpoint and would be overwritten. Choose another --output.")
+        raise UserError(f"{output} is the checkpoint and would be overwritten. Choose a different --output.")
     config = import_checkpoint(source, file, output, model, options, modality)
     head = f"{config.num_classes} classes" if config.num_classes else "no classifier"
     print(f"{output}: {config.model.name}, {head}")
@@ -157,9 +157,10 @@ def train(
     activation_checkpointing: Literal["auto", "always", "never"] | None = None,
     runtime_options: Json[dict[str, Any]] | None = None,
 ) -> int:
-    """Train a model or resume its training. The last two options do not affect the weights, so no spec holds them."""
+    """Train a model, or resume from its latest checkpoint."""
     from pipeline_lib.training.train import train
 
+    # These options do not affect the weights, so they are passed separately to keep them out of the cache key.
     recipe = spec.recipe.model_copy(update=runtime_options)
     hardware = spec.hardware
     if activation_checkpointing is not None:

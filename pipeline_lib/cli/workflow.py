@@ -1,4 +1,4 @@
-"""Configure, run and summarize the workflow."""
+"""Run the workflow, estimate its cost, and print its results."""
 
 import argparse
 import os
