@@ -8,11 +8,13 @@ import psutil
 
 EXCLUDE_FROM_FINGERPRINT = True
 
+GRACE_SECONDS = 10.0
 
-def stop_process_tree(process: "subprocess.Popen[Any]", grace_seconds: float = 10.0) -> None:
+
+def stop_process_tree(process: "subprocess.Popen[Any]") -> None:
     """Stop a child process and all of its descendants, and wait until the child has exited.
 
-    On POSIX the child receives SIGTERM and has ``grace_seconds`` to clean up. Windows has no such signal, so the child
+    On POSIX the child receives SIGTERM and has ``GRACE_SECONDS`` to clean up. Windows has no such signal, so the child
     is killed at once. That loses no finished work, because results are written atomically and locks end with a process.
     """
     if process.poll() is not None:
@@ -23,7 +25,7 @@ def stop_process_tree(process: "subprocess.Popen[Any]", grace_seconds: float = 1
 
     process.terminate()
     with suppress(subprocess.TimeoutExpired):
-        process.wait(grace_seconds)
+        process.wait(GRACE_SECONDS)
     process.kill()
     for descendant in descendants:
         with suppress(psutil.Error):
