@@ -1,4 +1,4 @@
-"""The encoder ``activity``: the size, shape and speed of the subject of a recording, before and after each step."""
+"""Describe the size, shape and speed of the subject around each step of a recording (the ``activity`` encoder)."""
 
 import torch
 from torch import Tensor
@@ -9,11 +9,15 @@ from pipeline_lib.encoders.base import FrozenEncoder
 from pipeline_lib.utils.errors import UserError
 
 TIME_SCALES = (1, 3, 5, 9, 17, CONTEXT_BEFORE)
-"""The numbers of steps that are averaged. After a step, the view ends at ``CONTEXT_AFTER``."""
+"""The lengths of the averaging windows, in steps. Windows that look ahead are truncated at ``CONTEXT_AFTER``."""
 
 
 def _context_filters() -> Tensor:
-    """Build the filters (19, 42) for the step itself and, per time scale, the means before, after, and their change."""
+    """Build the temporal filters (19, 42) that summarize the context of a step.
+
+    The first filter selects the step itself. Each time scale adds three more: the mean before the step, the mean after
+    it, and the difference between the two.
+    """
     offsets = torch.arange(-CONTEXT_BEFORE, CONTEXT_AFTER + 1)
     filters = [(offsets == 0).float()]
     for length in TIME_SCALES:

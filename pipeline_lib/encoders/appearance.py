@@ -1,4 +1,4 @@
-"""The encoder ``appearance``: the pooled features of a pretrained backbone or a trained experiment."""
+"""Extract pooled features with a pretrained backbone or a trained experiment (the ``appearance`` encoder)."""
 
 from pathlib import Path
 from typing import Any
@@ -13,7 +13,7 @@ from pipeline_lib.encoders.experiment import FrozenExperiment
 from pipeline_lib.utils.errors import UserError
 
 STEPS_PER_VIEW = 3
-"""This many windows of a recording share one view, because a backbone costs far more than the other encoders."""
+"""The number of consecutive windows that share one view. A backbone is much slower than the other encoders."""
 
 
 class AppearanceEncoder(FrozenEncoder):
@@ -49,7 +49,7 @@ class AppearanceEncoder(FrozenEncoder):
             if not self.network.backbone.embeds_frames:
                 raise UserError(f"{options.backbone} takes only clips. For recordings, use X-CLIP or an image model.")
             self.views = [whole._replace(num_frames=2, stride=STEPS_PER_VIEW)]
-            # Two neighboring frames show no trend.
+            # Two neighboring frames are too few to estimate a trend.
             outputs.pop("trend", None)
             # A view spans several steps, so it can blur the boundaries of events.
             outputs = {name: head.model_copy(update={"auxiliary": True}) for name, head in outputs.items()}

@@ -1,4 +1,4 @@
-"""The interface of the frozen encoders of ``flowdistill fit``, built in or from a plug-in."""
+"""Define the interface that the built-in and plug-in encoders of ``flowdistill fit`` implement."""
 
 import json
 import pkgutil
@@ -32,11 +32,11 @@ class FrozenEncoder(nn.Module):
         options: The settings of the run. A plug-in receives only ``options.window``, which is None for clips.
 
     Attributes:
-        views: What ``forward`` is applied to: a view of the whole frame, one with ``zoom=True``, or both.
-        outputs: The keys of the result of ``forward``, each with the options of its head.
+        views: The inputs of ``forward``: a view of the whole frame, a view with ``zoom=True``, or both.
+        outputs: The name of each feature that ``forward`` returns, mapped to the options of the head trained on it.
         is_cpu_only: Whether the encoder must stay on the CPU.
-        is_saved_with_model: Whether the model file holds its ``state_dict``. Otherwise the file holds its ``identity``,
-            which is checked on loading.
+        is_saved_with_model: Whether the encoder's ``state_dict`` is saved in the model file. If false, only the
+            encoder's ``identity`` is saved, and it is checked when the model is loaded.
     """
 
     views: Sequence[View]
@@ -50,7 +50,10 @@ class FrozenEncoder(nn.Module):
 
     @classmethod
     def identity(cls, options: EncoderOptions) -> dict[str, Any]:  # noqa: ARG003
-        """Describe the inputs besides code that the features depend on, such as a weights file's digest, as JSON."""
+        """Return a JSON-serializable description of everything other than code that affects the features.
+
+        The result becomes part of the cache key. A typical entry is the hash of a weights file.
+        """
         return {}
 
     def forward(self, view: Tensor) -> dict[str, Tensor]:
@@ -58,16 +61,16 @@ class FrozenEncoder(nn.Module):
         raise NotImplementedError
 
     def encode_batch(self, views: Tensor) -> list[dict[str, Tensor]]:
-        """Return ``forward`` of each of the stacked views (B, …). Override it to make better use of a GPU."""
+        """Apply ``forward`` to each view in a batch (B, …). Override this method to make better use of a GPU."""
         return [self(view) for view in views]
 
     def encode_window(self, view: np.ndarray, cache: dict[Any, Any], device: torch.device) -> dict[str, Tensor]:
-        """Return ``forward`` of the next window of a recording. Override it to reuse work on overlapping frames.
+        """Apply ``forward`` to the next window of a recording. Override this to reuse work on overlapping frames.
 
         Args:
             view: The window's view. Consecutive windows that share a view get the same array.
-            cache: Starts empty, and is passed again with the next window of this view and recording.
-            device: Where the encoder is.
+            cache: State to keep between calls. It starts empty, and each view of each recording has a separate cache.
+            device: The device that the encoder is on.
         """
         if cache.get("view") is not view:
             cache.update(view=view, features=self(torch.from_numpy(view).to(device)))
@@ -75,7 +78,7 @@ class FrozenEncoder(nn.Module):
 
 
 def encoder_class(name: str) -> type[FrozenEncoder]:
-    """Return a built-in or registered encoder. Only its own module is imported."""
+    """Return the class of a built-in or registered encoder, without importing the other encoders."""
     if name in BUILTIN_ENCODERS:
         encoder = pkgutil.resolve_name(BUILTIN_ENCODERS[name])
     elif name in PLUGINS["encoder"]:
@@ -101,7 +104,7 @@ def plugin_source(name: str) -> list[str]:
 
 
 def encoder_identity(name: str, options: EncoderOptions) -> dict[str, Any]:
-    """Return an encoder's ``identity`` as it reads back from JSON. A plug-in's includes the hashes of its files."""
+    """Return an encoder's ``identity`` after a JSON round trip. For a plug-in, add the hashes of its files."""
     identity = encoder_class(name).identity(_options_for(name, options))
     for module in plugin_modules("encoder", name):
         if module == f"{PLUGIN_PREFIX}__main__":
@@ -109,7 +112,7 @@ def encoder_identity(name: str, options: EncoderOptions) -> dict[str, Any]:
                 f"The encoder `{name}` is defined in a script or notebook, from which `predict` could not load it. "
                 "Move it to its own .py file (in a notebook, with %%writefile), and pass that file as `plugins`."
             )
-        # Without the names of the files, a plug-in can be moved or renamed.
+        # File names are left out, so that moving or renaming a plug-in does not invalidate its features.
         hashes = sorted(plugin_hashes(module.removeprefix(PLUGIN_PREFIX)).values())
         identity = {**identity, "code": [identity["code"], *hashes] if "code" in identity else hashes}
         if encoder_class(name).is_saved_with_model:
@@ -122,7 +125,10 @@ def encoder_identity(name: str, options: EncoderOptions) -> dict[str, Any]:
 
 @cache
 def encoder_code(name: str) -> str:
-    """Digest the library code behind an encoder's features. It is cached, since later edits are not loaded either."""
+    """Hash the library code that computes an encoder's features.
+
+    The result is cached because a running process does not pick up later edits to that code.
+    """
     own_module = [BUILTIN_ENCODERS[name].partition(":")[0]] if name in BUILTIN_ENCODERS else []
     return digest(code_identity("embed", ["pipeline_lib.fit.embed", *own_module]))
 
@@ -130,7 +136,7 @@ def encoder_code(name: str) -> str:
 def encoder_record(
     name: str, options: EncoderOptions, frame_format: FrameFormat, on_decode_error: str = "reject"
 ) -> EncoderRecord:
-    """Describe an encoder as it is now, for the cache key of its features.
+    """Describe the current code, weights and settings of an encoder, for use in the feature cache key.
 
     Args:
         name: A built-in or registered encoder.
@@ -150,7 +156,7 @@ def encoder_record(
 
 @contextmanager
 def limited_threads(num_threads: int) -> Iterator[None]:
-    """Fix the number of threads of PyTorch, OpenCV and BLAS in this block, and restore the caller's settings after."""
+    """Temporarily limit PyTorch and BLAS to ``num_threads`` threads, and OpenCV to one thread."""
     torch_threads = torch.get_num_threads()
     opencv_threads = cv2.getNumThreads()
     try:
@@ -187,7 +193,7 @@ class Encoders:
             self.add(name, options)
 
     def add(self, name: str, options: EncoderOptions) -> None:
-        """Build one more encoder."""
+        """Build the encoder ``name``, freeze it, and register its views and features."""
         # Randomly initialized weights have to be the same in every process, and at inference.
         with torch.random.fork_rng(devices=[]):
             torch.default_generator.manual_seed(0)
@@ -215,7 +221,7 @@ class Encoders:
         return torch.device("cpu") if encoder.is_cpu_only else self.device
 
     def _to_arrays(self, view: str, outputs: Mapping[str, Tensor]) -> dict[str, np.ndarray]:
-        """Check an encoder's outputs, and round them to float16, in which they are stored."""
+        """Validate an encoder's outputs and convert them to float16, the dtype of the feature cache."""
         arrays = {}
         for output in self._by_view[view].outputs:
             if not isinstance(outputs, Mapping) or output not in outputs or outputs[output].ndim != 1:
@@ -228,7 +234,7 @@ class Encoders:
 
     @torch.inference_mode()
     def encode_clips(self, clips: Sequence[Mapping[str, np.ndarray]]) -> list[dict[str, np.ndarray]]:
-        """Map the views of each clip to its float16 features (D,) by name."""
+        """Encode a batch of clips, given their views. Return one dict of float16 features (D,) per clip."""
         features: list[dict[str, np.ndarray]] = [{} for _ in clips]
         for name in clips[0]:
             encoder = self._by_view[name]
@@ -239,7 +245,7 @@ class Encoders:
 
     @torch.inference_mode()
     def encode_windows(self, windows: Iterable[Mapping[str, np.ndarray]]) -> Iterator[dict[str, np.ndarray]]:
-        """Yield the float16 features (D,) by name of each of the consecutive windows of ``sliding_views``."""
+        """Encode consecutive windows from ``sliding_views``. Yield one dict of float16 features (D,) per window."""
         caches: dict[str, dict[Any, Any]] = {name: {} for name in self.views}
         for views in windows:
             features: dict[str, np.ndarray] = {}

@@ -1,4 +1,4 @@
-"""The encoder ``change``, which counts the pixels that change between frames of a recording.
+"""Count the pixels that change between the frames of a recording (the ``change`` encoder).
 
 This is the signal that ezTrack (Pennington et al. 2019) thresholds to score freezing. ``fit.thresholds`` does the same.
 """
@@ -13,7 +13,7 @@ from pipeline_lib.encoders.base import FrozenEncoder
 CUTOFFS = (4, 8, 16, 32)
 """A pixel has changed if it differs by more than this many gray levels. The best cutoff depends on the sensor noise."""
 MEDIAN_LENGTHS = (13, 9, 5, 3, 1)
-"""The lengths of the median filters over time, in frame pairs. The longest is the longest that fits in a window."""
+"""The lengths of the temporal median filters, in frame pairs. A filter longer than 13 would not fit in a window."""
 
 
 class ChangeEncoder(FrozenEncoder):

@@ -32,7 +32,7 @@ class FrozenExperiment(nn.Module):
         self._side = config.sampling.crop
         self._num_frames = config.sampling.num_frames
         if is_recording and self.network.input.num_frames is None:
-            # A window provides only this many distinct moments, and repeated frames would hide the motion.
+            # A window contains only NUM_PAIRS distinct time points, and repeating frames would hide the motion.
             self._num_frames = min(self._num_frames, NUM_PAIRS)
 
         takes_pairs = self.network.input.takes_pairs
@@ -44,12 +44,12 @@ class FrozenExperiment(nn.Module):
         self.outputs = tuple(self._endpoints)
 
     def _pair_clips(self, pairs: Tensor) -> Tensor:
-        """Deal gray pairs (B, 16, 2, H, W) into K clips of the training length, (B · K, 3, T, side, side)."""
+        """Split grayscale pairs (B, 16, 2, H, W) into K interleaved clips per sample, (B · K, 3, T, side, side)."""
         # Sampling at twice the size and averaging reduces aliasing, with operators that ONNX reproduces exactly.
         frames = F.avg_pool2d(F.interpolate(pairs.flatten(0, 1), 2 * self._side, mode="bilinear"), 2)
         frames = frames.reshape(-1, NUM_PAIRS, 2, self._side, self._side)
 
-        # Clip k takes every K-th pair from the k-th on, so each clip spans the whole sample.
+        # Clip k takes pairs k, k + K, k + 2K and so on, so each clip spans the whole sample.
         num_clips = max(1, NUM_PAIRS // self._num_frames)
         clips = [frames[:, first::num_clips][:, : NUM_PAIRS // num_clips].flatten(1, 2) for first in range(num_clips)]
         return torch.stack(clips, dim=1).flatten(0, 1)[:, None].expand(-1, 3, -1, -1, -1)

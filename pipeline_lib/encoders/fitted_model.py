@@ -1,7 +1,7 @@
-"""The model of ``flowdistill fit``, for clips and for recordings: a sum of heads on frozen encoders.
+"""Define the model that ``flowdistill fit`` trains: a weighted sum of heads on top of frozen encoders.
 
-The weights file has these tensors, where NAME is a ``FeatureSpec.name``. A sample's scores have the shape (O, G, S)
-that ``fit.targets`` explains.
+The scores of a sample have shape (O, G, S); see ``fit.targets`` for the meaning of the axes. The weights file contains
+the following tensors, where NAME is a ``FeatureSpec.name``:
 
 - ``NAME.weight`` (O · G · S, D), which includes the fusion weights, and one ``bias`` (O, G, S).
 - ``NAME.frequencies`` for a head on random Fourier features.
@@ -43,8 +43,8 @@ class Familiarity(nn.Module):
 
     Args:
         references: The features (M, D) of training samples. For cosine similarity they have unit length.
-        threshold: A scalar, the lowest similarity to the nearest reference that is still familiar.
-        options: If these set a ``tolerance``, the similarity is the negative Euclidean distance instead of the cosine.
+        threshold: A scalar. A sample is unfamiliar if its similarity to the nearest reference is below this value.
+        options: The head's options. If ``tolerance`` is set, negative Euclidean distance replaces cosine similarity.
     """
 
     references: Tensor
@@ -83,7 +83,7 @@ class FusedHeads(nn.Module):
     """Classifies the features of one sample, and measures how similar it is to the training samples.
 
     Attributes:
-        inputs: The features that ``forward`` takes, by name and in its order.
+        inputs: The features that ``forward`` takes, keyed by name and in argument order.
         outputs: The names of the tensors that ``forward`` returns.
     """
 
@@ -115,8 +115,8 @@ class FusedHeads(nn.Module):
         """Classify float32 features (D,).
 
         Returns:
-            The probabilities (num_classes,) of a clip, or the scores (O, G, S) of a window for ``hmm.decode``; and the
-            lowest ``Familiarity``, a scalar. A model of events also returns the threshold logits for ``hmm.refine``.
+            The class probabilities (num_classes,) of a clip or the scores (O, G, S) of a window, followed by the lowest
+            ``Familiarity`` score as a scalar. An event detector also returns the threshold logits for ``hmm.refine``.
         """
         features = dict(zip(self.inputs, inputs, strict=True))
         scores = self.bias
@@ -144,21 +144,21 @@ class FusedHeads(nn.Module):
 
 
 class FusedModel:
-    """A model from ``fit``. Its encoders are built on first use, since stored features need none.
+    """A model from ``fit``. The encoders are built lazily, because classifying cached features does not need them.
 
     Args:
         config: The model's configuration.
-        tensors: The tensors of its weights file.
-        device: Where the encoders run. The heads run on the CPU.
+        tensors: The contents of the weights file.
+        device: The device for the encoders. The heads always run on the CPU.
         backbone: The folder of ``config.backbone``.
 
     Attributes:
-        heads: Its ``FusedHeads``.
-        hmm: The keyword arguments of ``hmm.decode``. Empty for a model of clips.
-        threshold_shares: The ``shares`` of ``hmm.refine``.
+        heads: The classifier and the out-of-distribution detectors.
+        hmm: The keyword arguments of ``hmm.decode``. Empty for a clip classifier.
+        threshold_shares: The weight of each class's changed-pixel threshold, which ``hmm.refine`` takes as ``shares``.
 
     Raises:
-        UserError: If an encoder is not registered, or is not the one that the model was trained with.
+        UserError: If an encoder is not registered or has changed since the model was trained.
     """
 
     def __init__(
@@ -177,7 +177,7 @@ class FusedModel:
             # Building a plug-in now keeps this model working after the plug-in has been edited.
             _ = self.encoders
 
-        # Many updates leave a given model's features as they are, so this is not an error.
+        # This is only a warning, because many code changes do not affect the features of a given model.
         changed = [name for name, record in config.encoders.items() if encoder_code(name) != record.code]
         if changed:
             logger.warning(

@@ -1,4 +1,4 @@
-"""The encoder ``motion``: Fisher vectors of flow histograms that a small network estimates from frame pairs."""
+"""Estimate flow histograms with a small network and pool them into Fisher vectors (the ``motion`` encoder)."""
 
 from typing import Any
 
@@ -14,7 +14,10 @@ from pipeline_lib.models.motion_encoder import load_motion_features
 
 
 class MotionEncoder(FrozenEncoder):
-    """Applies ``MotionFeatures``. A recording has many windows, so these get one vector of a third the size."""
+    """Encodes frame pairs with ``MotionFeatures``.
+
+    A recording has many windows, so each window gets a single vector that is one third the size of a clip's vectors.
+    """
 
     is_saved_with_model = True
 
@@ -22,7 +25,7 @@ class MotionEncoder(FrozenEncoder):
         super().__init__(options)
         self.network = load_motion_features()
         if options.window:
-            # This zoom encloses all motion, so it can stand in for the whole frame.
+            # In a recording, the zoomed view covers all motion, so a view of the whole frame is unnecessary.
             self.views = [View("pairs", zoom=True)]
             self.outputs = {"plain": HeadOptions(standardize=False)}
         else:
@@ -46,7 +49,7 @@ class MotionEncoder(FrozenEncoder):
         return {"plain": vectors.reshape(len(self.network.codebooks), -1).sum(dim=0)}
 
     def forward(self, view: Tensor) -> dict[str, Tensor]:
-        """Map uint8 gray pairs (16, 2, 96, 128) to float32 Fisher vectors: (19584,) of a clip, (6528,) of a window."""
+        """Map uint8 gray pairs (16, 2, 96, 128) to float32 Fisher vectors: (19584,) per clip or (6528,) per window."""
         return self._describe(self.network.cells(view))
 
     def encode_window(self, view: np.ndarray, cache: dict[Any, Any], device: torch.device) -> dict[str, Tensor]:
@@ -55,7 +58,7 @@ class MotionEncoder(FrozenEncoder):
         Args:
             view: uint8 gray pairs (16, 2, 96, 128).
             cache: The flow histograms of the previous window's steps. It is updated in place.
-            device: Where the network is.
+            device: The device that the network is on.
         """
         previous = dict(cache)
         cache.clear()

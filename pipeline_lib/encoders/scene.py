@@ -1,4 +1,4 @@
-"""The encoder ``scene``, which describes a thumbnail of a recording so that unfamiliar footage can be flagged."""
+"""Compute thumbnail descriptors that are used to flag unfamiliar footage (the ``scene`` encoder)."""
 
 import torch
 from torch import Tensor
@@ -23,7 +23,7 @@ class SceneEncoder(FrozenEncoder):
     def __init__(self, options: EncoderOptions) -> None:
         super().__init__(options)
         self.views = [View("frames", num_frames=1, side=_SIDE, stride=2, normalize=False)]
-        # These tolerate a layout with a correlation of about 0.8, and a change in exposure of about 25%.
+        # These tolerances accept a layout correlation down to about 0.8 and an exposure change of about 25%.
         self.outputs = {
             "layout": HeadOptions(ridge=False, tolerance=0.6),
             "light": HeadOptions(ridge=False, tolerance=0.45),

@@ -1,4 +1,4 @@
-"""Name and read the stored features of clips and recordings. This module needs no torch.
+"""Locate and read the cached features of clips and recordings. This module does not import torch.
 
 Each video has one ``StoredRows`` per encoder, with one row for a clip or one row per window of a recording. The file is
 named after its ``FeatureRequest``, so changing a label, a fold or a path never invalidates it.
@@ -24,7 +24,7 @@ from pipeline_lib.utils.storage import as_path, is_remote
 
 
 def content_digest(file: str) -> str:
-    """Return the SHA-256 of a video. In object storage, only its size and its two ends are hashed."""
+    """Return the SHA-256 of a video. In object storage, only the size and the first and last bytes are hashed."""
     return hash_file(as_path(file), whole=False) if is_remote(file) else cached_file_digest(Path(file))
 
 
@@ -53,7 +53,7 @@ def clip_footage(entry: Mapping[str, Any]) -> Footage:
 
 
 def stored_features(layout: RunLayout, request: FeatureRequest) -> StoredRows:
-    """Return the entry of the store for a request. Check its ``is_complete`` to see whether it has been computed."""
+    """Return the cache entry for a request. Its ``is_complete`` is false until the features have been computed."""
     hint = "delete it and run `flowdistill fit` again, which computes only what is missing"
     return StoredRows(layout.video_features(request.key), hint)
 
@@ -62,8 +62,8 @@ def find_features(layout: RunLayout, footage: Footage, encoders: Mapping[str, En
     """Look up the stored features of a video, which may have been moved or renamed.
 
     Args:
-        layout: The run.
-        footage: The video.
+        layout: The layout of the run folder.
+        footage: The content hashes, region and time range of the video.
         encoders: The encoders, by name.
 
     Returns:
@@ -94,8 +94,8 @@ class FeatureStore:
 
     Attributes:
         ids: The manifest ids of the videos that have features.
-        rejected: The reason why each undecodable video has none, by id.
-        specs: The kinds of features by name, such as ``motion_zoom.mirrored`` or ``appearance.global``.
+        rejected: The decoding error of each video that could not be decoded, keyed by id.
+        specs: The available features, keyed by a name such as ``motion_zoom.mirrored`` or ``appearance.global``.
     """
 
     def __init__(self, spec: FitSpec, allow_missing: bool = False) -> None:
@@ -119,19 +119,19 @@ class FeatureStore:
         return next(iter(self._rows[id].values()))
 
     def num_rows(self, id: str) -> int:
-        """Return the number of samples of a video: 1 for a clip, or the windows of a recording."""
+        """Return the number of samples in a video, which is 1 for a clip and the number of windows for a recording."""
         return len(self._any_rows(id))
 
     def features(self, name: str, ids: Sequence[str], rows: np.ndarray | None = None) -> np.ndarray:
-        """Read one kind of features.
+        """Read the feature ``name`` for the samples of one or more videos.
 
         Args:
             name: One of ``specs``.
-            ids: Videos, whose samples are numbered consecutively.
-            rows: The ascending numbers of the samples to read. By default all are read.
+            ids: The videos to read. Samples are indexed as if these videos were concatenated.
+            rows: The indices of the samples to read, in ascending order. By default, all samples are read.
 
         Returns:
-            float16 (len(rows), D).
+            A float16 array of shape (len(rows), D).
         """
         starts = np.cumsum([0, *map(self.num_rows, ids)])
         if rows is None:
@@ -148,7 +148,7 @@ class FeatureStore:
         return features
 
     def timing(self, id: str) -> Timing:
-        """Return a video's timing. The frame rate of a clip is that after resampling."""
+        """Return a video's timing. For a clip, the frame rate is the rate after resampling."""
         return read_timing(self._any_rows(id))
 
     def preview(self, id: str) -> bytes:

@@ -1,4 +1,4 @@
-"""Train a model on the user's own videos: ``flowdistill.fit``, which the command of the same name calls.
+"""Train a model on the user's own videos. This module implements ``flowdistill.fit`` and the ``fit`` command.
 
 Every call takes the same steps, whether the run is new or not. It reads the labels, extracts the features that the
 store lacks, and trains. Earlier calls contribute only their options and cached values, so a refit gives the same model
@@ -81,9 +81,9 @@ def fit(
         videos: The folder that holds the videos, if they are not where the labels say. Videos that the run has seen
             before are recognized by their content, even if they were renamed.
         sheet: A CSV file with the subject, trial and treatment of each recording (docs/sheet.md).
-        backbone: The name or the weights file of a trained experiment, a timm or transformers model on the Hub, a
-            folder with its files, ``"xclip"``, ``"vjepa2"`` or
-            ``"none"``. The default is X-CLIP B/32 for clips and none for recordings.
+        backbone: The name or the weights file of a trained experiment, a timm or transformers model on the Hub or in a
+            local folder, ``"xclip"``, ``"vjepa2"`` or ``"none"``. The default is X-CLIP B/32 for clips, and no backbone
+            for recordings.
         plugins: Python files or modules that register encoders (docs/plugins.md). Edited files are imported again.
         encoders: The registered encoders to use in addition to the built-in ones. The default is all of ``plugins``.
         folds: The number of cross-validation folds. The default is 3, or 2 if there is a validation or test set.
@@ -94,7 +94,8 @@ def fit(
         regions: Parts of the frame to score separately, each as ``"NAME=LEFT,TOP,WIDTH,HEIGHT"`` in pixels, or a CSV
             file of regions.
         columns: The name of your column for each role, such as ``{"start": "tmin", "group": "site"}``.
-        window: The seconds of a recording that the model sees at once. The default is 2, or less for brief events.
+        window: The length of the sliding window over a recording, in seconds. The default is 2, or less if the events
+            are brief.
         reset: The names of stored options to return to their defaults.
         force: Allow an existing run to switch to a different source of labels, and train even if nothing has changed.
         dry_run: Only read the labels and check the videos. An existing run is left unchanged.
@@ -179,14 +180,14 @@ def _as_list(values: str | Path | Sequence[object] | None) -> list[str] | None:
 
 
 def _print(text: str) -> None:
-    # A script's output may be in a legacy code page, which lacks some of our symbols and of the user's names.
+    # Redirected output may use a legacy code page that cannot encode every symbol or file name.
     encoding = getattr(sys.stdout, "encoding", None) or "utf-8"
     print(text.encode(encoding, "backslashreplace").decode(encoding), flush=True)
 
 
 @contextmanager
 def _running(run: Path) -> Iterator[None]:
-    """Lock a run, report a failure in its status, and finally remove the manifests that it no longer refers to."""
+    """Lock a run for the duration of a fit. Record any failure in the status file, and delete unused manifests."""
     with locked(run):
         write_status(run, FitStatus("checking"))
         try:
@@ -254,7 +255,7 @@ def _current_results(run: Path) -> FitEvaluation | None:
 def _train_and_publish(
     spec: FitSpec, sources: PendingSources, name: Path, show: Callable[[str], None], force: bool
 ) -> FitResult:
-    """Train on the stored features, and make the result the current model of the run that the user calls ``name``."""
+    """Train on the cached features and make the result the run's current model. ``name`` is the path for messages."""
     run = spec.run
     previous = _current_results(run)
     write_status(run, FitStatus("training"))

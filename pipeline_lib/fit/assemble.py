@@ -45,7 +45,7 @@ def assemble_model(
         fusion: The weights of the heads.
         store: The features that the heads were fitted on.
         classes: The class names.
-        thresholds: The threshold of each class, if several can be present at once.
+        thresholds: The decision threshold of each class for a multi-label model, or None.
         extra_features: Features that the model uses without a head. The caller adds their tensors.
     """
     tensors = model.tensors(fusion)

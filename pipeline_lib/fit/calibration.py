@@ -1,4 +1,4 @@
-"""Calibrate the held-out scores of heads, and weight the heads in a sum of logits."""
+"""Calibrate each head on held-out scores, and fit the weights for late fusion of the heads' logits."""
 
 from collections.abc import Hashable, Mapping
 from typing import Generic, NamedTuple, TypeVar
@@ -11,11 +11,11 @@ from pipeline_lib.fit.targets import one_hot
 Key = TypeVar("Key", bound=Hashable)
 
 MIN_EVIDENCE = 4.0
-"""A head is used only if it raises the held-out log-likelihood by this many nats over the prior. Noise rarely does."""
+"""The gain in held-out log-likelihood over the prior, in nats, that a head needs. Noise rarely gains this much."""
 SHRINKAGE = 30.0
 """The penalty, in nats, on the squared distance of the weights of calibrated heads from their mean."""
 DEFAULT_WEIGHT = 10.0
-"""The sum of all weights if the labels are too few to hold any out. It turns scores of about 0 to 1 into logits."""
+"""The total weight of the heads if there are too few labels to calibrate. It maps scores in about [0, 1] to logits."""
 
 
 class Calibration(NamedTuple):
@@ -27,12 +27,13 @@ class Calibration(NamedTuple):
 
 
 class Calibrator:
-    """Finds the non-negative weights of scores that minimize the cross-entropy of their sum.
+    """Fits a non-negative weighted sum of scores by minimizing cross-entropy.
 
     Args:
-        states: int (N, G), the labels of held-out samples. Unknown ones do not count.
-        sample_weights: (N,).
-        log_prior: (G, S), the log frequency of each state in training. It is a further term of the sum.
+        states: The integer labels (N, G) of the held-out samples. Unknown labels are ignored.
+        sample_weights: The weight of each sample, of shape (N,).
+        log_prior: The log frequency (G, S) of each state in the training set. It is added to the sum with its own
+            weight.
     """
 
     def __init__(self, states: np.ndarray, sample_weights: np.ndarray, log_prior: np.ndarray) -> None:
@@ -41,7 +42,7 @@ class Calibrator:
         self.log_prior = log_prior
         self._weights = sample_weights[:, None] * targets.sum(axis=2)
 
-        # Smoothed as in Platt scaling, so that a head without mistakes gets a finite weight.
+        # The targets are smoothed as in Platt scaling, so that a head that makes no mistakes gets a finite weight.
         error = 1 / (len(states) + 3)
         smoothed = np.where(targets, 1 - error, error / (num_states - 1))
         # States come first, because NumPy is slow to reduce a short last axis.
@@ -65,7 +66,7 @@ class Calibrator:
         """Fit one weight for each of K scores with L-BFGS-B.
 
         Args:
-            scores: (N, K, G, S).
+            scores: The held-out scores, of shape (N, K, G, S).
             shrinkage: The penalty on the squared distance of the weights from their mean.
             min_weight: The lower bound of the weights.
         """
@@ -90,7 +91,7 @@ class Calibrator:
 
 
 class FusionWeights(NamedTuple, Generic[Key]):
-    """The weights (O,) of the votes of each head that is used, and the bias (G, S) of their sum."""
+    """The parameters of late fusion: per-offset weights (O,) for each selected head, and a shared bias (G, S)."""
 
     weights: dict[Key, np.ndarray]
     bias: np.ndarray
@@ -104,10 +105,12 @@ class FusionWeights(NamedTuple, Generic[Key]):
 
 
 def fuse_heads(votes: Mapping[Key, np.ndarray], calibrator: Calibrator) -> FusionWeights[Key]:
-    """Weight heads by their held-out votes (N, O, G, S).
+    """Fit the late-fusion weights of the heads on their held-out votes (N, O, G, S).
 
-    Each head is calibrated alone, and left out unless it clearly beats the prior. The weights of the others shrink
-    toward equal ones, because free weights or forward selection overfit a few groups. Shrinkage fades as N grows.
+    Each head is first calibrated separately, and is dropped unless it clearly beats the prior. If no head does, the
+    best one is kept. The remaining heads are then weighted jointly, with shrinkage toward equal weights, because
+    unregularized weights and forward selection both overfit when there are few groups. The effect of the shrinkage
+    decreases as N grows.
     """
     num_samples, num_offsets = next(iter(votes.values())).shape[:2]
     if not num_samples:
@@ -127,7 +130,7 @@ def fuse_heads(votes: Mapping[Key, np.ndarray], calibrator: Calibrator) -> Fusio
 
 
 def choose_thresholds(probabilities: np.ndarray, labels: np.ndarray) -> tuple[float, ...]:
-    """Choose for each class the threshold with the highest F1, halfway between two scores.
+    """Choose the decision threshold that maximizes F1 for each class. Thresholds are midpoints of adjacent scores.
 
     Args:
         probabilities: Held-out probabilities (N, num_classes).

@@ -1,4 +1,4 @@
-"""What is particular to clips in ``fit``: their targets and splits, their decisions, and their metrics."""
+"""Train and evaluate a clip classifier: build the targets and splits, predict held-out clips, and compute metrics."""
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -35,27 +35,29 @@ NUM_INNER_FOLDS = 10
 def inner_folds(groups: np.ndarray, present: np.ndarray) -> np.ndarray:
     """Assign training clips to inner folds that keep groups whole, unless that would hold out a whole class.
 
-    A head that has never seen a class scores it lowest, and calibration would conclude that the head is useless. So a
-    class that lies in one fold is spread over all of them, and the only clip of a class is never held out.
+    A head gives the lowest score to a class that it has never seen, so calibration would conclude that the head is
+    useless. A class that falls into a single fold is therefore spread over all folds, and a class with only one clip is
+    never held out.
 
     Args:
-        groups: (N,), the source of each clip.
-        present: bool (N, num_classes), its classes.
+        groups: The group of each clip, of shape (N,).
+        present: A boolean indicator matrix (N, num_classes) of the classes of each clip.
 
     Returns:
-        int (N,): a fold from 0 on, or ``NO_FOLD``.
+        The zero-based fold index (N,) of each clip, or ``NO_FOLD`` for a clip that is never held out.
     """
     folds = group_folds(groups, NUM_INNER_FOLDS)
     num_folds = folds.max() + 1 if folds.any() else NUM_INNER_FOLDS
     for is_member in (*present.T, ~present.any(axis=1)):
         rows = np.flatnonzero(is_member)
         if len(set(folds[rows])) == 1:
-            # Neighbors are the most alike, so they stay together.
+            # Consecutive clips tend to be the most similar, so they are kept in the same fold.
             folds[rows] = np.arange(len(rows)) * num_folds // len(rows)
     folds[present[:, present.sum(axis=0) == 1].any(axis=1)] = NO_FOLD
 
     if len(folds) > heads.MAX_DUAL_SAMPLES:
-        # One held-out fifth suffices. A group that is most of the data lies in the first fold, and stays in training.
+        # With this many clips, a single validation set of about 20% is enough. It is taken from the last folds, because
+        # the first fold contains the largest group, which may be most of the data.
         return np.where(folds >= num_folds - 1 - num_folds // 6, 0, NO_FOLD)
     return folds
 
@@ -65,10 +67,10 @@ class LabeledVideos:
     """The videos that have labels and features.
 
     Attributes:
-        table: Their rows of the manifest.
+        table: The manifest rows of the videos.
         classes: The class names.
         labels: int (N,) class indices or, if any video has several classes or none, bool (N, num_classes).
-        groups: (N,) The source of each video.
+        groups: The group of each video, of shape (N,).
     """
 
     table: pd.DataFrame
@@ -243,7 +245,7 @@ def predict_held_out(videos: LabeledVideos, model: SplitModel, encoders: Collect
 
 @dataclass(frozen=True)
 class ClipModels:
-    """One fitted model for each split of the clips, and the kinds of features that were available to them."""
+    """The fitted model of each split, together with the clips and the features that were available for training."""
 
     videos: LabeledVideos
     splits: Splits
@@ -255,9 +257,9 @@ class ClipModels:
         """Fit the heads of each split of the manifest.
 
         Args:
-            spec: Numbers the splits, and says whether to balance the classes.
+            spec: The run's settings, which define the split numbers and whether classes are balanced.
             videos: The labeled videos.
-            source: Their features.
+            source: The features of the videos.
 
         Raises:
             TooFewLabels: If no model can be both trained and evaluated.
@@ -283,7 +285,7 @@ class ClipModels:
 
 
 def summarize(fitted: ClipModels) -> FitEvaluation:
-    """Evaluate each encoder alone and their fusion on the held-out videos."""
+    """Evaluate each encoder separately, and the late fusion of all encoders, on the held-out videos."""
     videos = fitted.videos
     encoders = sorted({feature.encoder for feature in fitted.specs.values()})
     scored = {encoder: fitted.evaluate(fitted.predict([encoder])) for encoder in encoders}
@@ -293,7 +295,7 @@ def summarize(fitted: ClipModels) -> FitEvaluation:
     predictions = fitted.predict()
     if len(encoders) > 1:
         if final in scored:
-            # Each fold makes its own selection, so these metrics are not those of the encoder alone.
+            # Each fold selects its own encoders, so these metrics can differ from the single-encoder metrics.
             final = f"{final} (selected)"
         scored[final] = fitted.evaluate(predictions)
 
@@ -358,7 +360,7 @@ def predictions_table(fitted: ClipModels) -> pa.Table:
 
 
 def fit_clips(spec: FitSpec) -> Fitted:
-    """Fit and evaluate a model of clips on the stored features.
+    """Train and evaluate a clip classifier on the cached features.
 
     Args:
         spec: The labeled videos and the encoders.

@@ -1,4 +1,4 @@
-"""Fit, fuse and apply the heads of each split, for clips and for recordings alike."""
+"""Run nested cross-validation of the heads. The same code serves both clips and recordings."""
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
@@ -55,8 +55,8 @@ class SplitModel:
     Each head scores the held-out samples, and also produces out-of-fold scores for the inner folds.
 
     Attributes:
-        log_prior: (G, S), the weighted log frequency of each state in training.
-        scored_rows: The samples of the inner folds and the held-out ones, ascending.
+        log_prior: The weighted log frequency (G, S) of each state in the training set.
+        scored_rows: The sorted indices of the samples that are either held out or in an inner fold.
     """
 
     def __init__(self, targets: Targets, split: Split) -> None:
@@ -97,7 +97,7 @@ class SplitModel:
         folds = self.split.inner_folds[rows]
         has_event = (self.targets.states[rows][:, chains] > 0).any(axis=1)
         counts = np.bincount(folds[has_event & (folds != NO_FOLD)], minlength=1)
-        # The median fold is typical, and leaves the largest to train on.
+        # The fold with the median number of event steps is representative, and the largest stays in training.
         fold = int(counts.argsort(kind="stable")[(len(counts) - 1) // 2])
         return fold if counts[fold] >= MIN_SEARCH_STEPS else None
 
@@ -125,7 +125,7 @@ class SplitModel:
         )
 
     def _fit_ridge(self, feature: FeatureSpec, values: np.ndarray, value_rows: np.ndarray) -> heads.Head:
-        """Fit each chain on the samples in which it is known. Chains with the same samples share one solve."""
+        """Fit a ridge head for each chain on its labeled samples. Chains labeled on the same samples share a solve."""
         columns = np.arange(np.prod(self.targets.shape)).reshape(self.targets.shape)
         width = self._inputs(feature, values[:1]).shape[1]
         head = {}
@@ -147,10 +147,10 @@ class SplitModel:
         return head
 
     def fit_heads(self, feature: FeatureSpec, values: np.ndarray, value_rows: np.ndarray) -> None:
-        """Fit the heads on one kind of features. Then pass all samples to ``score``, and call ``finish``.
+        """Fit the heads for one feature. Afterward, pass all samples to ``score`` and then call ``finish``.
 
         Args:
-            feature: The kind of features.
+            feature: The feature that the heads take as input.
             values: The features (len(value_rows), D).
             value_rows: The ascending sample indices of ``values``. They include every sample with a head weight.
         """
@@ -170,7 +170,7 @@ class SplitModel:
         self._scores = {key: np.zeros((len(self.scored_rows), *self.targets.shape), np.float32) for key in fitted}
 
     def score(self, values: np.ndarray, rows: np.ndarray) -> None:
-        """Apply the latest heads to the features (len(rows), D) of a block. Only ``scored_rows`` are scored."""
+        """Score a block of features (len(rows), D) with the newest heads. Rows not in ``scored_rows`` are skipped."""
         is_scored = np.isin(rows, self.scored_rows)
         folds = self.split.inner_folds[rows]
         for fold in np.unique(folds[is_scored]):
@@ -181,7 +181,7 @@ class SplitModel:
                 scores[positions] = self._heads[key][fold].scores(inputs).reshape(-1, *self.targets.shape)
 
     def finish(self) -> None:
-        """Reorder the latest scores by the sample that they vote on, and free the heads of the inner folds."""
+        """Align the newest heads' scores with the samples that they predict, and free the inner-fold models."""
         rows = self.scored_rows
         # Votes stay within a run of consecutive samples of one video and fold.
         keys = np.stack([rows - np.arange(len(rows)), self.targets.videos[rows], self.split.inner_folds[rows]])
@@ -234,7 +234,7 @@ class SplitModel:
 
 
 def cross_validate(targets: Targets, splits: Sequence[Split], source: FeatureSource) -> dict[Split, SplitModel]:
-    """Fit the heads of each split. Only the training samples of one kind of features are in memory at a time.
+    """Fit the heads of each split. To limit memory use, features are loaded and processed one at a time.
 
     Args:
         targets: The labels of all samples.

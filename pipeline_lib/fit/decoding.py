@@ -22,19 +22,19 @@ from pipeline_lib.metrics.segmentation import segmental_f1
 from pipeline_lib.models import hmm
 
 EVIDENCE_SCALES = (0.5, 0.8, 0.3, 1.2, 0.15, 2.0)
-"""Factors on the log-likelihoods, since neighboring steps are not independent. Smaller factors smooth more."""
+"""Candidate scales of the log-likelihoods, which compensate for correlated steps. Smaller scales smooth more."""
 BACKGROUND_BIASES = (0.0, 1.0, 2.0)
 """Candidate offsets for the log-likelihood of background, which is hard to model. Larger offsets give fewer events."""
 MAX_SUBSTATES = 3
-"""If events are of similar length, each phase has a minimum duration of up to this many steps."""
+"""The maximum number of substates per phase. Substates enforce a minimum duration, which helps with regular events."""
 THRESHOLD_SHARES = (1.0, 0.5, 0.0)
 """Candidate weights of the changed-pixels threshold in the logit of a class. The simplest model wins a tie."""
 MIN_THRESHOLD_KAPPA = 0.6
 """A threshold is a candidate only if its agreement with the labels is substantial (Landis and Koch 1977)."""
 MIN_UNTESTED_KAPPA = 0.8
-"""If the labels are too few for inner folds, only an almost perfect threshold for stillness is used."""
+"""The training kappa that a stillness threshold needs in order to be used when there are no inner folds."""
 MIN_MOVEMENT_GAIN = 0.2
-"""A threshold for movement also fires on any other movement, so it has to raise F1@0.5 plus kappa by this much."""
+"""The gain in F1@0.5 plus kappa that a movement threshold needs, since it also fires on unrelated movement."""
 _NUM_FINALISTS = 6
 _MAX_BATCH_STEPS = 3000
 _MAX_THRESHOLD_STEPS = 50_000
@@ -46,9 +46,9 @@ class Decoder(NamedTuple):
     Attributes:
         fusion: The weights that turn votes into log-likelihoods.
         parameters: The keyword arguments of ``hmm.posterior``.
-        learns_order: Whether the transitions depend on which class follows which.
+        learns_order: Whether the transition matrix models the order of the classes, in addition to their durations.
         thresholds: The threshold on changed pixels for each event class.
-        shares: (C - 1,), the weight of each threshold in ``hmm.refine``.
+        shares: The weight (C - 1,) of each class's threshold in ``hmm.refine``.
     """
 
     fusion: FusionWeights[HeadKey]
@@ -91,7 +91,7 @@ class Decoder(NamedTuple):
 
 
 class _Setting(NamedTuple):
-    """A point of the grid on which the hidden Markov model is tuned."""
+    """One combination of hyperparameters in the grid search for the hidden Markov model."""
 
     background_bias: float
     learns_order: bool
@@ -100,7 +100,7 @@ class _Setting(NamedTuple):
 
 
 class _Candidate(NamedTuple):
-    """The weights of a set of heads, their best setting, and its F1@0.5 on the inner folds."""
+    """The fusion weights of a set of heads, with the best HMM setting and the resulting F1@0.5 on the inner folds."""
 
     fusion: FusionWeights[HeadKey]
     setting: _Setting
@@ -142,7 +142,7 @@ def _decode_inner_folds(
     _, num_chains, num_states = steps.targets.shape
     is_background = np.arange(num_states) == 0
     for fold in range(split.inner_folds.max() + 1):
-        # Chains are independent, so one pass decodes all settings side by side.
+        # Chains are independent, so all settings can be decoded in a single pass as additional chains.
         train = split.train & (split.inner_folds != fold)
         by_order = {learns_order: steps.transitions(train, learns_order) for learns_order in (False, True)}
         transitions = np.concatenate([by_order[setting.learns_order] for setting in settings])
@@ -218,7 +218,7 @@ def _select_encoders(steps: Steps, model: SplitModel, features: Collection[Featu
 
 
 def _choose_shares(steps: Steps, model: SplitModel, candidate: _Candidate, thresholds: Thresholds) -> np.ndarray:
-    """Weight each class's threshold to maximize F1@0.5 plus frame-wise kappa, so that bouts and time both count."""
+    """Choose the weight of each class's threshold. The criterion is segmental F1@0.5 plus frame-wise kappa."""
     shares = np.zeros(len(thresholds.kappas))
     columns = np.flatnonzero(thresholds.kappas >= MIN_THRESHOLD_KAPPA)
     if not len(columns):
@@ -257,7 +257,7 @@ def choose_decoder(steps: Steps, model: SplitModel, features: Collection[Feature
     Args:
         steps: All steps and their labels.
         model: The heads of the split.
-        features: All kinds of stored features.
+        features: The available features.
     """
     train = model.split.train
     candidate = _select_encoders(steps, model, features)

@@ -46,7 +46,7 @@ class Resources(Section):
 
 
 class _UndecodableError(Exception):
-    """A recording cannot be read. Unlike the error of an encoder, this rejects one video and lets the fit continue."""
+    """A recording cannot be decoded. Unlike an encoder error, this only rejects the video, and the fit continues."""
 
 
 class _Clip(NamedTuple):
@@ -63,7 +63,7 @@ def _jpeg(image: np.ndarray) -> np.ndarray:
 
 
 def _preview(video: JpegVideo) -> np.ndarray:
-    """Encode evenly spaced frames side by side, brightened if they are dark, so that no report decodes a video."""
+    """Encode a filmstrip of evenly spaced frames as a JPEG for the report. Dark frames are brightened."""
     scale = _PREVIEW_SIDE / max(video.height, video.width)
     height = max(1, round(scale * video.height))
     width = max(1, round(scale * video.width))
@@ -102,7 +102,7 @@ def _decode_clip(request: FeatureRequest, views: Mapping[str, View]) -> _Clip | 
 
 @contextmanager
 def _decoding(footage: Footage) -> Iterator[None]:
-    """Attribute the errors in this block to the video, unless the storage is at fault."""
+    """Convert a ``UserError`` in this block to an ``_UndecodableError``. Storage errors propagate unchanged."""
     try:
         yield
     except StorageError:
@@ -112,7 +112,7 @@ def _decoding(footage: Footage) -> Iterator[None]:
 
 
 class Embedder:
-    """Computes features, and keeps the encoders that it has built for later requests."""
+    """Extracts features. Encoders are built on first use and reused for later requests."""
 
     def __init__(self, resources: Resources) -> None:
         self.device = choose_device("auto")
@@ -150,7 +150,7 @@ class Embedder:
         return {}
 
     def _build(self, record: EncoderRecord) -> None:
-        """Build an encoder, and check that it is the requested one. Its files may have been edited in the meantime."""
+        """Build an encoder, and check that its files have not been edited since ``record`` was created."""
         int8 = record.identity.get("int8") is not False
         options = EncoderOptions(backbone=self._resources.backbone, int8=int8, window=record.window)
         self._encoders.add(record.name, options)

@@ -1,4 +1,4 @@
-"""The held-out evaluation of a model from ``fit``, as its ``results.json`` holds it."""
+"""Define and read ``results.json``, which contains the held-out evaluation of a model from ``fit``."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -15,7 +15,7 @@ from pipeline_lib.config.measures import HeldOutError
 
 @dataclass(frozen=True, kw_only=True)
 class FitEvaluation:
-    """The metrics of a model of clips or of events, and how they were measured.
+    """The metrics of a clip classifier or an event detector, and the evaluation protocol.
 
     Attributes:
         metric: The main metric.
@@ -23,17 +23,18 @@ class FitEvaluation:
         final: The key in ``models`` of the model that is saved.
         num_evaluated: The number of held-out videos.
         num_train: The number of videos that the saved model was trained on.
-        held_out: What the metrics were computed on.
+        held_out: The data that the metrics were computed on.
         num_folds: The number of cross-validation folds.
         is_split_by_time: Whether the folds are parts of the same recordings.
         classes: The class names.
-        per_class: The metrics of each class. None for clips with one label.
-        thresholds: The events found and the false alarms at several probability thresholds.
+        per_class: The metrics of each class. None for single-label clip classification.
+        thresholds: The event recall and the false alarm rate at several probability thresholds.
         errors: The held-out error of the bout count, the duration and the latency of each class of events.
-        gain: The ``mean`` and the paired ``interval`` of what motion adds to appearance, if both were computed.
+        gain: The improvement from adding motion to appearance, as a ``mean`` and a paired confidence ``interval``. None
+            unless both encoders were evaluated.
         weights: The fusion weight of each view, which is 0 if it is not used.
         backbone: The name of the backbone.
-        learns_order: Whether the HMM uses which class follows which.
+        learns_order: Whether the HMM's transition matrix models the order of the classes.
         threshold_shares: How much each class relies on a threshold on changed pixels, from 0 to 1.
         rejected: The reason why a video could not be decoded, by its id.
         missing: The start and end in seconds of each span without frames, by the recording's id.
@@ -61,7 +62,7 @@ class FitEvaluation:
 
     @property
     def finds_events(self) -> bool:
-        """Whether the model is one of events in recordings."""
+        """Whether the model detects events in recordings, as opposed to classifying clips."""
         return self.metric == "f1_50"
 
     @property

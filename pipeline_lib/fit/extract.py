@@ -1,6 +1,6 @@
-"""Find the features that the store lacks, and compute them in this process, in a process pool or on a cluster.
+"""Extract the features that are not cached yet, either in this process, in a process pool or on a cluster.
 
-All three call ``Embedder.embed`` on the same requests, so the choice affects only the time.
+All three call ``Embedder.embed`` on the same requests, so the choice affects only the speed.
 """
 
 import math
@@ -37,7 +37,7 @@ from pipeline_lib.utils.process_pool import map_unordered
 EXCLUDE_FROM_FINGERPRINT = True
 
 MIN_WORK_PER_PROCESS = {"clips": 20, "seconds": 60}
-"""Starting a worker takes about as long as embedding this much video, so no worker gets less."""
+"""The minimum amount of video per worker. Starting a worker takes about as long as processing this much."""
 _WORK_PER_CLUSTER_JOB = {"clips": 500, "seconds": 3600}
 _GPU_BATCH_SIZE = 16
 _BYTES_PER_WORKER = 1 << 30
@@ -45,7 +45,7 @@ _MAX_THREADS = 4
 _POLL_SECONDS = 0.5
 
 Batch = list[FeatureRequest]
-"""Requests that are computed together: those of one clip, or of all regions of one recording."""
+"""Requests that share a decoding pass: all requests for one clip, or for all regions of one recording."""
 
 
 class EmbedJob(Section):
@@ -76,7 +76,7 @@ def missing_batches(spec: FitSpec) -> list[Batch]:
 
 
 def _work(batch: Batch) -> int:
-    """Measure a batch in the unit of the progress bar: one clip, or the seconds of a recording."""
+    """Return the size of a batch in progress bar units: 1 for a clip, or the duration of a recording in seconds."""
     return max(1, round(batch[0].footage.seconds)) if batch[0].encoder.window else 1
 
 
@@ -206,7 +206,7 @@ def _check_rejections(spec: FitSpec, rejected: Mapping[str, str]) -> None:
 
 
 def extract_features(spec: FitSpec, num_cores: int, profile: Path | None = None) -> dict[str, str]:
-    """Compute the features of a run that are not in its store yet. An interrupted call loses no finished video.
+    """Extract the features of a run that are not cached yet. Finished videos are kept if the call is interrupted.
 
     Args:
         spec: The videos and the encoders.

@@ -30,11 +30,12 @@ class Neighbors(NamedTuple):
 def fit_neighbors(features: np.ndarray, groups: np.ndarray) -> Neighbors:
     """Fit a detector that compares embeddings by cosine similarity.
 
-    The threshold is a little below the similarity that 99% of the samples have to a reference from a different group.
+    Each sample is compared with its nearest reference from a different group. The threshold is set slightly below the
+    first percentile of these similarities.
 
     Args:
         features: The features (N, D) of the training samples.
-        groups: (N,), the source of each sample.
+        groups: The group of each sample, of shape (N,).
     """
     sample = features.astype(np.float32)
     sample /= np.linalg.norm(sample, axis=1, keepdims=True) + 1e-12
@@ -46,7 +47,7 @@ def fit_neighbors(features: np.ndarray, groups: np.ndarray) -> Neighbors:
     nearest = np.where(sources[:, None] == sources[kept], -1, similarities).max(axis=1)
 
     low, median = np.quantile(nearest, [0.01, 0.5])
-    # The margin keeps false alarms rare when a few samples estimate the quantile, and covers half precision.
+    # The margin allows for float16 rounding, and for the noise in a quantile that is estimated from few samples.
     return Neighbors(sample[kept].astype(np.float16), float(low - max(0.25 * (median - low), 1e-3)))
 
 
@@ -55,8 +56,8 @@ def fit_radius(features: np.ndarray, groups: np.ndarray, tolerance: float) -> Ne
 
     Args:
         features: The features (N, D) of the training samples.
-        groups: (N,), the source of each sample.
-        tolerance: The smallest radius. The radius grows up to twice this value if the groups differ from each other.
+        groups: The group of each sample, of shape (N,).
+        tolerance: The minimum radius. The radius can grow to twice this value if the groups differ from each other.
     """
     radius = tolerance
     if len(np.unique(groups)) > 1:

@@ -1,7 +1,7 @@
-"""Linear heads on frozen features.
+"""Fit linear probes (heads) on frozen features.
 
-A head is usually a ridge regression on one-hot states, so that it is one linear solve. It is also fitted without each
-inner fold, which gives held-out scores for choosing its penalty and its fusion weight.
+Most heads are ridge regressions on one-hot targets, which have a closed-form solution. Each head is also refitted with
+each inner fold held out, and the out-of-fold scores are used to choose the penalty and the fusion weight.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,9 +16,9 @@ PENALTIES = (0.3, 0.01, 0.03, 0.1, 1.0, 3.0)
 """The ridge penalties that are tried, for features whose mean squared norm is 1. The first wins a tie."""
 LOGISTIC_PENALTY = 0.01
 MAX_DUAL_SAMPLES = 4000
-"""The dual solve is cubic in the samples. Larger training sets use a solver with linear cost."""
+"""The sample limit of the dual solver, whose cost is cubic in N. Larger training sets use a linear-time solver."""
 MAX_PRIMAL_FEATURES = 2048
-"""The primal solve is cubic in the features. Wider ones are solved approximately, in blocks of samples."""
+"""The dimension limit of the primal solver, whose cost is cubic in D. Above it, an approximate solver is used."""
 BLOCK_PENALTY = 0.1
 NUM_FREQUENCIES = 1024
 _BLOCK_SIZE = 1500
@@ -41,8 +41,8 @@ class Problem(NamedTuple):
 
     Attributes:
         read: Returns a new float32 array (len(positions), D) with the features of the samples at ``positions``.
-        targets: float32 (N, K).
-        sample_weights: Positive (N,).
+        targets: The float32 regression targets, of shape (N, K).
+        sample_weights: The positive weight of each sample, of shape (N,).
         folds: int (N,), the inner fold of each sample, or ``NO_FOLD``.
         num_folds: The number of inner folds. Above ``MAX_DUAL_SAMPLES``, it must be 1.
         search_fold: The only inner fold on which penalties are compared, which saves time. None means all.
@@ -63,7 +63,7 @@ Loss = Callable[[np.ndarray], float]
 
 
 def to_float(features: np.ndarray) -> np.ndarray:
-    """Convert features to float32, which torch does ten times faster than NumPy from float16."""
+    """Convert features to float32 with torch, which is ten times faster than NumPy for float16 input."""
     import torch
 
     return torch.from_numpy(features).float().numpy()
@@ -80,7 +80,7 @@ def normalization(features: np.ndarray, standardize: bool) -> tuple[np.ndarray, 
     ``standardize`` also gives each dimension the same variance.
     """
     variance = features.var(axis=0)
-    # The floor keeps dimensions that are constant but for rounding from being amplified.
+    # The floor avoids amplifying the rounding noise in dimensions that are otherwise constant.
     floor = 1e-4 * variance.mean() + 1e-12
     scale = 1 / np.sqrt(variance + floor) if standardize else np.ones_like(variance)
     mean_square = variance @ scale**2
@@ -90,7 +90,10 @@ def normalization(features: np.ndarray, standardize: bool) -> tuple[np.ndarray, 
 
 
 def random_frequencies(features: np.ndarray, standardize: bool) -> np.ndarray:
-    """Draw the frequencies (D, NUM_FREQUENCIES) of an RBF kernel that is as wide as the spread of features (N, D)."""
+    """Sample random Fourier frequencies (D, NUM_FREQUENCIES) for an RBF kernel.
+
+    The kernel's bandwidth is the root-mean-square distance of ``features`` (N, D) from their mean.
+    """
     _, scale = normalization(features, standardize)
     # Unlike Generator, RandomState keeps its stream across NumPy versions.
     frequencies = np.random.RandomState(0).standard_normal((len(scale), NUM_FREQUENCIES))
@@ -111,7 +114,8 @@ def _solve_dual(problem: Problem, loss: Loss) -> Head:
     inputs = problem.read(np.arange(len(targets)))
     # Adding 1 is equivalent to a constant feature, which provides the intercept.
     kernel = inputs @ inputs.T + 1
-    # Rounding can make the kernel slightly indefinite, which the penalty of a heavy sample would not make up for.
+    # Rounding can make the kernel slightly indefinite, and a heavily weighted sample gets too small a penalty to
+    # compensate.
     jitter = 2e-7 * np.trace(kernel)
     diagonals = {penalty: np.maximum(penalty / problem.sample_weights, jitter) for penalty in PENALTIES}
 
@@ -213,7 +217,8 @@ def _for_raw_features(head: Head, mean: np.ndarray, scale: np.ndarray) -> Head:
 def fit_ridge(problem: Problem, loss: Loss, standardize: bool) -> Head:
     """Fit a ridge regression, with the penalty whose held-out scores have the lowest loss.
 
-    For many samples of wide features the solution is approximate, and its penalty is fixed.
+    If both the number of samples and the feature dimension are large, the solution is approximate and the penalty is
+    fixed at ``BLOCK_PENALTY``.
 
     Args:
         problem: The training samples.
@@ -240,10 +245,10 @@ def fit_ridge(problem: Problem, loss: Loss, standardize: bool) -> Head:
 
 
 def fit_logistic(problem: Problem) -> Head:
-    """Fit a softmax regression on standardized features and one-hot targets.
+    """Fit a multinomial logistic regression on standardized features and one-hot targets.
 
-    With many classes its scores fuse better than those of a ridge regression. It runs a solver for each inner fold, so
-    it is for narrow features and at most ``MAX_DUAL_SAMPLES`` samples.
+    When there are many classes, logistic scores work better in late fusion than ridge scores. An iterative solver runs
+    for each inner fold, so use this only for low-dimensional features and at most ``MAX_DUAL_SAMPLES`` samples.
     """
     from sklearn.linear_model import LogisticRegression
 
@@ -260,7 +265,7 @@ def fit_logistic(problem: Problem) -> Head:
         if len(set(labels[is_train])) > 1:
             model = LogisticRegression(C=1 / LOGISTIC_PENALTY, tol=1e-3, max_iter=1000)
             model.fit(inputs[is_train], labels[is_train], problem.sample_weights[is_train])
-            # For two classes scikit-learn has one row: the difference of their logits.
+            # For two classes, scikit-learn stores a single row of coefficients, which gives the logit difference.
             signs = np.array([[-0.5], [0.5]]) if len(model.classes_) == 2 else np.ones((1, 1))
             weight[model.classes_] = signs * model.coef_
             bias[model.classes_] = signs[:, 0] * model.intercept_

@@ -1,4 +1,4 @@
-"""Keep every model of a run, and make one of them the current one.
+"""Maintain the model history of a run, and select the current model.
 
 Each model is saved with its results in ``RUN/models/NUMBER/`` and is never modified. ``RUN/model.safetensors`` is a
 copy of the current model that is replaced atomically.
@@ -26,13 +26,13 @@ MODELS = "models"
 
 
 def saved_models(run: Path) -> dict[int, Path]:
-    """Return the weights of all models of a run by their number, the oldest first."""
+    """Return the weights file of each model of a run, keyed by model number, oldest first."""
     paths = run.glob(f"{MODELS}/*/{FUSION}")
     return dict(sorted((int(path.parent.name), path) for path in paths if path.parent.name.isdecimal()))
 
 
 def _is_same(first: Path, second: Path) -> bool:
-    # filecmp caches its answers by size and modification time, which two models can share.
+    # filecmp is unsuitable because it caches results by size and modification time, which two models can share.
     return first.stat().st_size == second.stat().st_size and first.read_bytes() == second.read_bytes()
 
 
@@ -45,7 +45,7 @@ def _find_copy(run: Path, weights: Path) -> Path | None:
 
 
 def current_model(run: Path) -> Path | None:
-    """Return the saved copy of ``RUN/model.safetensors``, which has its results beside it; None without a model."""
+    """Return the file in ``RUN/models/`` that matches ``RUN/model.safetensors``, or None if there is no match."""
     return _find_copy(run, run / FUSION)
 
 
@@ -58,7 +58,7 @@ def activate(run: Path, model: Path) -> None:
 
 
 def _next_number(run: Path) -> int:
-    """Reserve a number that no model has had. Users may delete models, but their notes still refer to the numbers."""
+    """Reserve the next model number. Numbers of deleted models are not reused, since notes may still refer to them."""
     counter = run / MODELS / ".last_number"
     last = max(saved_models(run), default=0)
     with suppress(OSError, ValueError):
@@ -68,7 +68,7 @@ def _next_number(run: Path) -> int:
 
 
 def add_model(run: Path, weights: Path) -> Path:
-    """Copy a model and its results into the history of a run, and return the copy. An equal model is saved once."""
+    """Copy a model and its results into a run's history, and return the new path. Identical models share a number."""
     model = _find_copy(run, weights) or run / MODELS / str(_next_number(run)) / FUSION
     # The weights come last, so that an interrupted copy is not listed.
     for name in COMPANIONS[FUSION]:

@@ -29,7 +29,7 @@ def known_videos(spec: FitSpec) -> dict[str, KnownVideo]:
 
 
 def _find_labels(run: Path, options: FitOptions, folder: Path) -> str:
-    """Return where the labels are. They may have been moved with the videos, or be the folder of videos itself."""
+    """Locate the labels, which may have been moved along with the videos or may be the video folder itself."""
     labels = as_path(options.labels)
     if labels.is_file():
         return options.labels

@@ -1,4 +1,4 @@
-"""Present a fusion's results: in the terminal, as an HTML report and as a table of held-out predictions."""
+"""Present the results of ``fit`` in the terminal, as an HTML report and as a table of held-out predictions."""
 
 import html
 import re
@@ -51,12 +51,12 @@ METRICS = {
 }
 MAX_MATRIX_CLASSES = 30
 MAX_PREVIEWS = 300
-"""Further mistakes are listed without a preview, which takes 30 kB."""
+"""The number of misclassified clips that get a preview image. Each preview adds about 30 kB to the report."""
 NUM_EXAMPLES = 6
 
 
 class MistakePreview(NamedTuple):
-    """A wrong held-out prediction. ``preview`` is a data URL of its frames side by side, or empty."""
+    """A misclassified held-out clip. ``preview`` is the data URL of a filmstrip, or an empty string."""
 
     video: str
     label: str
@@ -70,7 +70,7 @@ def _count(results: FitEvaluation, num_videos: int) -> str:
 
 
 def table(results: FitEvaluation, without: tuple[str, ...] = ()) -> tuple[list[str], list[list[str]]]:
-    """Format the header, and one row per model with the final one last. Metrics are percentages."""
+    """Format the results as a header and one row per model, with the final model last. Fractions become percentages."""
     final = results.final
     keys = [key for key in METRICS if key in results.models[final] and key not in without]
 
@@ -106,7 +106,7 @@ def _view_title(view: str) -> str:
 
 
 def _used_views(results: FitEvaluation) -> str:
-    """Describe the inputs that have a weight in a model."""
+    """Describe the inputs that have a nonzero weight in a model."""
     inputs = [f"the {_view_title(view)}" for view, weight in sorted(results.weights.items()) if weight]
     classes = [name for name, share in results.threshold_shares.items() if share]
     if classes:
@@ -146,7 +146,7 @@ def measures_verdict(errors: Sequence[HeldOutError]) -> SummaryTile:
 
 
 def describe_model(results: FitEvaluation) -> str:
-    """Describe a model of events and its evaluation for the methods section of a paper."""
+    """Describe an event detector and its evaluation for the methods section of a paper."""
     evaluated = counted(results.num_evaluated, "observation")
     protocol = f"In {results.num_folds}-fold cross-validation on {evaluated}"
     if results.held_out != "folds":
@@ -173,8 +173,8 @@ def sentences(results: FitEvaluation) -> dict[str, str]:
     """Describe an evaluation in sentences, by topic.
 
     Returns:
-        How it was measured (``evaluation``) and what the saved model uses (``final``). Where they apply, also whether
-        ``motion`` helped, which ``measures`` are reliable, and a ``warning``.
+        The text for each topic. ``evaluation`` describes the protocol, and ``final`` describes the saved model. The
+        optional topics are ``motion`` (whether it helped), ``measures`` (which are reliable) and ``warning``.
     """
     evaluated = _count(results, results.num_evaluated)
     trained = _count(results, results.num_train)
@@ -188,7 +188,7 @@ def sentences(results: FitEvaluation) -> dict[str, str]:
     if results.is_split_by_time:
         text["evaluation"] = (
             f"Evaluated by {results.num_folds}-fold cross-validation within each recording, split by time with a "
-            "gap. That does not show how the model does on another subject, day or camera."
+            "gap. This does not measure how well the model generalizes to a new subject, day or camera."
         )
     elif results.held_out == "folds":
         folds = results.num_folds
@@ -215,7 +215,7 @@ def sentences(results: FitEvaluation) -> dict[str, str]:
 
 
 def evaluations(results: FitEvaluation) -> dict[str, Any]:
-    """Return the final model's metrics as a weights file stores them for its model card."""
+    """Return the final model's metrics in the format that the weights file stores for the model card."""
     low, high = results.interval
     metrics = results.metrics | {f"{results.metric}_low": low, f"{results.metric}_high": high}
     protocol = f"{results.held_out} set"
@@ -225,7 +225,7 @@ def evaluations(results: FitEvaluation) -> dict[str, Any]:
 
 
 def results_text(results: FitEvaluation, previous: FitEvaluation | None = None) -> str:
-    """Format the table and the sentences for a terminal. After a ``previous`` model, only a change is described."""
+    """Format the results for a terminal. If there is a ``previous`` model, inputs are listed only if they changed."""
     text = sentences(results)
     if previous:
         text.pop("motion", None)
@@ -248,7 +248,7 @@ def next_commands(results: FitEvaluation, run: str = "RUN") -> list[str]:
 
 
 def page_context(results: FitEvaluation, manifest: Path) -> dict[str, Any]:
-    """Return what the reports on clips and on recordings share. ``manifest`` is the folder with the data checks."""
+    """Build the template context common to the clip and recording reports. ``manifest`` holds the data checks."""
     findings = read_findings(manifest)
     text = sentences(results)
     score = f"{100 * results.score:.1f}% {METRICS[results.metric]}"
@@ -261,7 +261,7 @@ def page_context(results: FitEvaluation, manifest: Path) -> dict[str, Any]:
     tiles.append(split_tile(findings))
 
     header, rows = table(results)
-    # The first class of a model of events is the background, which users do not think of as a class.
+    # The first class of an event detector is the background, which users do not think of as a class.
     num_classes = len(results.classes[1:] if results.finds_events else results.classes)
     classes = "1 class" if num_classes == 1 else f"{num_classes} classes"
     return {
@@ -290,7 +290,7 @@ def _mistakes(predictions: pd.DataFrame, classes: Sequence[str], store: "Feature
         predicted = {prediction} if prediction in classes else set(prediction.split("|"))
         labeled = {label} if label in classes else set(label.split("|"))
         confidences = [probabilities[classes.index(name)] for name in predicted - labeled if name]
-        # A multi-label prediction may be wrong only in what it misses.
+        # A multi-label prediction may have only false negatives.
         confidences = confidences or [1 - probabilities[classes.index(name)] for name in labeled - predicted if name]
         mistakes.append(MistakePreview(id, label or "nothing", prediction or "nothing", float(max(confidences)), ""))
 
@@ -301,10 +301,10 @@ def _mistakes(predictions: pd.DataFrame, classes: Sequence[str], store: "Feature
 
 
 def clips_report(results: FitEvaluation, predictions: pd.DataFrame, store: "FeatureStore", manifest: Path) -> str:
-    """Render the self-contained HTML report of a model of clips.
+    """Render the self-contained HTML report of a clip classifier.
 
     Args:
-        results: Its evaluation.
+        results: The classifier's evaluation.
         predictions: The rows of ``predictions_table``.
         store: Holds the previews and thumbnails of the clips.
         manifest: The folder with the data checks.
@@ -332,14 +332,14 @@ def clips_report(results: FitEvaluation, predictions: pd.DataFrame, store: "Feat
 
 
 def publish(model: Path, folder: Path, run: str) -> None:
-    """Write ``report.html`` and ``held_out.csv`` of a model into a run's folder. Paths are relative to it.
+    """Write a model's ``report.html`` and ``held_out.csv`` to the run folder, with paths relative to that folder.
 
     Args:
-        model: The weights, with their results beside them.
+        model: The weights file. The results are read from the same folder.
         folder: The run's folder.
-        run: Its shell-quoted name, for the commands that the report suggests.
+        run: The shell-quoted path of the run, for the commands that the report suggests.
     """
-    # The stage's own report names no path, so that the run can be moved.
+    # The saved report has the placeholder RUN instead of a path, so that the run can be moved.
     page = model.with_name(FUSION_REPORT).read_text("utf-8")
     page = re.sub(r"(<code>flowdistill \w+) RUN\b", lambda match: f"{match[1]} {html.escape(run)}", page)
     write_bytes(folder / FUSION_REPORT, page.encode("utf-8", "backslashreplace"))
@@ -351,7 +351,7 @@ def publish(model: Path, folder: Path, run: str) -> None:
 
     results = read_results(model)
     if results.finds_events:
-        # These import matplotlib, which the job of a model of clips does not need.
+        # These modules import matplotlib, which is not needed for a clip classifier.
         from pipeline_lib.inference.timeline import read_timelines
         from pipeline_lib.report.timelines import write as write_timelines
 
@@ -364,7 +364,7 @@ def publish(model: Path, folder: Path, run: str) -> None:
 
 
 def write_held_out(path: Path, predictions: pd.DataFrame, results: FitEvaluation) -> None:
-    """Write the predictions of clips that the metrics are computed from as CSV, with a column per class.
+    """Write the evaluated clip predictions to a CSV file, with one probability column per class.
 
     Args:
         path: The file to write.

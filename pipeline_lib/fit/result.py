@@ -1,4 +1,4 @@
-"""What ``flowdistill.fit`` returns."""
+"""Define the return value of ``flowdistill.fit``, and the warning category for problems with the data."""
 
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -29,10 +29,10 @@ class FitResult:
         run: The output folder.
         needs: The labels that are still needed, if there were too few to fit a model. Otherwise empty.
         weights: The model's file. None after a dry run, or with too few labels.
-        metrics: Held-out metrics, as fractions: ``top1`` for clips, ``map`` for multi-label clips, ``f1_50`` for
-            recordings, and others beside each. Recordings also have ``false_alarms_per_hour`` and
+        metrics: The held-out metrics, as fractions. The main metric is ``top1`` for clips, ``map`` for multi-label
+            clips and ``f1_50`` for recordings. Recordings also have the rates ``false_alarms_per_hour`` and
             ``false_seconds_per_hour``.
-        interval: The 95% confidence interval of that main metric.
+        interval: The 95% confidence interval of the main metric.
         predictions: The held-out predictions, as in ``held_out.csv``: one row per clip or per predicted event.
             Unlike in that file, the paths of the videos are absolute.
         warnings: The problems that ``fit`` found in the labels and videos, such as duplicates across a split.
@@ -54,10 +54,10 @@ class FitResult:
         run = Path(run).absolute()
         weights = current_model(run)
         if weights is None:
-            raise UserError(f"{run} has no results of a model in {MODELS}/. Run `flowdistill fit`.")
+            raise UserError(f"{run} has no saved results for a current model in {MODELS}/. Run `flowdistill fit`.")
 
         results = read_results(weights)
-        # Classes and groups may be called 01 or NA.
+        # These columns are read as strings, because a class or a group may have a name such as 01 or NA.
         names = dict.fromkeys(("label", "prediction", "group", "region", "subject", "observation"), str)
         predictions = pd.read_csv(run / HELD_OUT, converters=names)
         column = "path" if results.finds_events else "video"

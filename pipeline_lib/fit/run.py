@@ -1,9 +1,9 @@
-"""Turn the sources of a run into a ``FitSpec``, and keep that record for ``review`` and other readers.
+"""Build a run's ``FitSpec`` from its options and labels, and cache it for ``review`` and other commands.
 
 A run's folder holds three kinds of files (docs/runs.md):
 
-- Sources are never lost: the options in ``config.yaml``, ``edits.csv``, ``regions.csv`` and ``sheet.csv``.
-- Everything in ``cache/`` can be deleted, which costs only time.
+- The user's inputs cannot be recomputed: ``config.yaml``, ``edits.csv``, ``regions.csv`` and ``sheet.csv``.
+- Everything in ``cache/`` is safe to delete, and is recomputed when needed.
 - The models in ``models/`` are never modified.
 """
 
@@ -99,7 +99,7 @@ def _labels_digest(dataset: DatasetConfig) -> str:
 
 
 def infer_dataset(run: Path, options: FitOptions) -> DatasetConfig:
-    """Infer the format, the video folders, the window and the number of folds from the labels as they are now."""
+    """Infer the format, the video folders, the window and the number of folds from the current labels."""
     for name, path in options.model_dump(include={"regions", "sheet", "videos"}, exclude_none=True).items():
         if not as_path(path).exists():
             option = "region" if name == "regions" else name
@@ -137,8 +137,8 @@ def infer_dataset(run: Path, options: FitOptions) -> DatasetConfig:
 def make_spec(run: Path, options: FitOptions, dataset: DatasetConfig, num_cores: int) -> FitSpec:
     """Check and split the videos, and identify each by its content. The spec has no encoders yet.
 
-    The manifest goes into a new folder. So the folds never depend on an earlier fit, and a fit that fails does not
-    disturb the readers of the previous manifest.
+    The manifest is written to a new folder, so that the folds never depend on an earlier fit and a failed fit does not
+    affect processes that are reading the previous manifest.
 
     Args:
         run: The absolute path of the run.
@@ -154,7 +154,7 @@ def make_spec(run: Path, options: FitOptions, dataset: DatasetConfig, num_cores:
         run=run,
         dataset=dataset,
         manifest=layout.manifests() / secrets.token_hex(4),
-        # Hashed before they are read, so that an edit during the fit marks the model as outdated.
+        # The labels are hashed before they are read, so that an edit during the fit marks the model as outdated.
         labels_digest=_labels_digest(dataset),
         frame_format=FrameFormat(short_side=short_side, fps=30, jpeg_quality=100),
         class_weights=options.class_weights,
@@ -218,7 +218,7 @@ def open_run(folder: str | Path) -> FitSpec:
 
 
 def is_up_to_date(run: Path) -> bool:
-    """Return whether the current model of an opened run was trained on its label files and edits as they are now."""
+    """Return whether a run's current model was trained on the current versions of the label files and edits."""
     state = RunState.read(run)
     if state is None or not (run / FUSION).is_file():
         return False
@@ -226,12 +226,14 @@ def is_up_to_date(run: Path) -> bool:
 
 
 def held_out_timelines(spec: FitSpec, weights: Path | None, recordings: Sequence[Recording]) -> list[Timeline | None]:
-    """Look up a model's held-out predictions by content, so that they follow a renamed video but not a moved region.
+    """Look up a model's held-out predictions by video content and region.
+
+    Predictions are still found after a video has been renamed, but not after a region has been moved.
 
     Args:
         spec: The run.
-        weights: A saved model of recordings, or None.
-        recordings: The recordings as they are now.
+        weights: The weights file of a saved event detector, or None.
+        recordings: The current recordings of the run.
 
     Returns:
         The timeline of each recording, or None if the model has not seen that footage.
@@ -263,7 +265,7 @@ def unused_files(spec: FitSpec) -> list[Path]:
     for encoder in (*spec.encoders.values(), *current_encoders(spec.run).values()):
         keys.update(FeatureRequest(footage=footage, encoder=encoder).key for footage in spec.footage.values())
 
-    # A recording has further files, which are called KEY-0, KEY-1 and so on.
+    # The features of a recording span additional files, named KEY-0, KEY-1 and so on.
     stored = spec.layout.feature_store().glob("[0-9a-f][0-9a-f]/*")
     files = [path for path in stored if path.stem.partition("-")[0] not in keys]
     # Earlier versions kept their cache in this folder.

@@ -24,10 +24,11 @@ class RunFeatures:
         run: The output folder.
 
     Attributes:
-        names: The kinds of features, such as ``motion.plain`` and ``appearance.global``.
-        samples: One row per clip, or per window of a recording: ``id``, ``video``, ``group``, ``is_test`` and
-            ``label``. Several labels are joined by ``|``, and an unknown one is null. Windows also have the ``second``
-            of their center. Keep each ``group`` on one side of a split.
+        names: The names of the available features, such as ``motion.plain`` and ``appearance.global``.
+        samples: A DataFrame with one row per clip or per window of a recording, and the columns ``id``, ``video``,
+            ``group``, ``is_test`` and ``label``. Multiple labels are joined by ``|``, and an unknown label is null. For
+            windows, the column ``second`` gives the center time. To avoid leakage, split the samples by ``group``, for
+            example with ``GroupKFold``.
 
     Raises:
         UserError: If the folder is not a run, or its features are not complete.
@@ -74,7 +75,7 @@ class RunFeatures:
         return pd.DataFrame({"id": id, "second": times, "label": labels.where(is_known)})
 
     def __getitem__(self, name: str) -> np.ndarray:
-        """Read one of ``names`` as float32 (len(samples), D)."""
+        """Read the feature ``name`` as a float32 array of shape (len(samples), D)."""
         if name not in self.names:
             raise UserError(f"There are no features `{name}`. {nearest(str(name), self.names)}")
         return self._store.features(name, self._store.ids).astype(np.float32)

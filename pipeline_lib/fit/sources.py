@@ -75,7 +75,7 @@ def _dataframe_csv(labels: pd.DataFrame, path_column: str, start: Path) -> tuple
 
     paths = [absolute_path(path, start) for path in labels[path_column]]
     folder = None
-    # Paths on different drives have nothing in common.
+    # commonpath raises ValueError for paths on different drives.
     with suppress(ValueError):
         common = Path(os.path.commonpath([Path(path).parent for path in paths]))
         # The folder is searched for videos, which would take too long for a whole disk.
@@ -83,7 +83,7 @@ def _dataframe_csv(labels: pd.DataFrame, path_column: str, start: Path) -> tuple
             folder = common.as_posix()
             paths = [relative_path(path, common) for path in paths]
 
-    # One missing label makes a column of integers float, which would rename the class 1 to 1.0.
+    # A missing label turns an integer column into floats, which would rename the class 1 to 1.0.
     table = labels.map(to_cell).convert_dtypes().assign(**{path_column: paths})
     return table.to_csv(index=False, lineterminator="\n").encode(), folder
 
@@ -208,7 +208,7 @@ class PendingSources:
         write_bytes(regions, content)
 
     def _compare_with_last_fit(self, dataset: DatasetConfig) -> None:
-        """Stop if the videos are now inferred to be of the other kind, and mention a new inferred window."""
+        """Raise ``UserError`` if clips would now be read as recordings or vice versa. Warn if the window changed."""
         last = LastFit.read(self._run)
         if not last.folder:
             return

@@ -15,7 +15,7 @@ EXCLUDE_FROM_FINGERPRINT = True
 
 @dataclass(frozen=True)
 class FitStatus:
-    """The state of the latest ``fit`` of a run. A process that was killed leaves its last stage behind.
+    """The state of the latest ``fit`` of a run. If the process was killed, this is the last stage that it reported.
 
     Attributes:
         stage: What ``fit`` is doing, or how it ended.
@@ -48,5 +48,5 @@ def read_status(run: Path) -> FitStatus | None:
 
 
 def clear_status(run: Path) -> None:
-    """Remove the status of a run, so that it is not mistaken for that of a fit which is about to start."""
+    """Remove a run's status file before starting a fit, so that the old status is not mistaken for the new one."""
     RunLayout(run).status().unlink(missing_ok=True)

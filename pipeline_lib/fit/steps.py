@@ -43,7 +43,7 @@ GAP_STEPS = 2 * max(hmm.OFFSETS) + STEPS_PER_WINDOW
 
 
 def sample_steps(labels: np.ndarray, has_event: np.ndarray, class_weights: bool) -> np.ndarray:
-    """Choose and weight the steps that the heads are fitted on.
+    """Subsample the training steps, and compute their sample weights.
 
     Frequent labels are capped, so that at most ``heads.MAX_DUAL_SAMPLES`` steps remain. Overlapping windows are nearly
     redundant and the solver's cost is cubic, so a large training set is also thinned to every second step of an event
@@ -85,12 +85,12 @@ class Steps:
     Attributes:
         fps: Steps per second.
         recordings: The decodable recordings by id. ``timings`` and ``rows`` have the same keys.
-        originals: All recordings by id, as they were labeled: point events are not widened.
+        originals: All recordings by id, with their original labels, in which point events have not been widened.
         manifest: The manifest row of each decodable recording.
         classes: ``background``, then the classes of events.
         point_classes: The classes without a duration. In ``recordings``, their events last one step per phase.
-        multi_label: Whether each class has a chain of its own.
-        targets: The states of the steps. They are unknown in time that is not annotated, or is missing.
+        multi_label: Whether events can overlap, in which case each class is modeled by a separate Markov chain.
+        targets: The state of each step, which is ``UNKNOWN`` where the video is unannotated or frames are missing.
         is_observed: bool (N,), false where too much of a step's window is missing.
         pair_labels: bool (N, 4, C - 1), the event classes in each of the four frame pairs of a step.
         changed_pixels: float32 (N, 4, K), the output of ``ChangeEncoder`` for each frame pair.
@@ -124,7 +124,8 @@ class Steps:
             timing = self.timings[id]
             times = timing.start + step_times(store.num_rows(id), spec.window)
             states = self._states(recording.events, times)
-            # A single chain is known wherever background is: during an event, or if all classes were scored.
+            # With a single chain, the state is known during an event and wherever all classes were annotated. The
+            # background column has exactly this mask.
             is_known = known(recording, self.classes, times)
             states[~(is_known[:, 1:] if self.multi_label else is_known[:, :1])] = UNKNOWN
             observed.append(missing_fraction(timing.missing, times, spec.window) <= MAX_MISSING_FRACTION)
@@ -162,7 +163,7 @@ class Steps:
         """Return the states (T, G) of the steps of one recording."""
         states = np.zeros((len(times), len(self.classes) - 1 if self.multi_label else 1), int)
         for label, start, end, _ in events:
-            # An event that is shorter than a step could lie between two of them, so it gets the nearest.
+            # An event that is shorter than a step could fall between two steps, so it is assigned to the nearest one.
             middle = (start + end) / 2
             length = max(end - start, 1 / self.fps)
             phases = np.floor(hmm.PHASES * ((times - middle) / length + 0.5)).astype(int)
@@ -183,7 +184,10 @@ class Steps:
         return runs
 
     def folds_by_time(self, mask: np.ndarray, num_folds: int) -> np.ndarray:
-        """Assign each step to a fold (N,) by cutting each recording into parts with equally many steps of ``mask``."""
+        """Assign each step to a fold (N,) by cutting each recording into contiguous parts.
+
+        Within a recording, every part contains about the same number of the steps in ``mask``.
+        """
         folds = np.zeros(len(mask), int)
         for rows in self.rows.values():
             counts = mask[rows].cumsum()
@@ -232,7 +236,7 @@ class Steps:
         return bool(counts[:, is_shared].sum() > counts.sum() / 2)
 
     def transitions(self, train: np.ndarray, learns_order: bool) -> np.ndarray:
-        """Estimate the transitions (G, S, S). Unless ``learns_order``, only how long each class lasts is learned."""
+        """Estimate the transition matrices (G, S, S). Without ``learns_order``, the order of classes is ignored."""
         _, num_chains, num_states = self.targets.shape
         rows = np.flatnonzero(train[:-1] & train[1:] & (np.diff(self.targets.videos) == 0))
         before = self.targets.states[rows]
@@ -241,7 +245,7 @@ class Steps:
         np.add.at(counts, (np.arange(num_chains), before, after), (before != UNKNOWN) & (after != UNKNOWN))
 
         if not learns_order:
-            # Keep how often each state is left, but not where it leads.
+            # Keep each state's exit probability, but choose the next state by how often it is entered overall.
             labels = _labels(np.arange(num_states))
             is_switch = labels[:, None] != labels
             switches = counts * is_switch
@@ -254,7 +258,7 @@ class Steps:
         """Estimate the initial distribution (G, S) from the first steps of the recordings."""
         states = one_hot(self.targets.states[train], self.targets.num_states)
         is_first = np.diff(self.targets.videos, prepend=-1)[train] != 0
-        # The pseudocount, one recording that starts at a random moment, gives every state a positive probability.
+        # Smooth with a pseudocount of one recording that starts at a random time, so that no probability is zero.
         frequencies = states.sum(axis=0) + 1
         counts = states[is_first].sum(axis=0) + frequencies / frequencies.sum(axis=1, keepdims=True)
         return np.asarray(counts / counts.sum(axis=1, keepdims=True))

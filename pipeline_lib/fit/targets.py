@@ -1,4 +1,4 @@
-"""The samples and labels that ``fit`` trains on, in one form for clips and for recordings.
+"""Represent the samples, labels and splits of ``fit`` in a form that is common to clips and recordings.
 
 A sample is a clip, or a step of a recording. Its label is one of S states in each of G independent chains:
 
@@ -6,7 +6,8 @@ A sample is a clip, or a step of a recording. Its label is one of S states in ea
 - several labels per clip: a chain per class, with the states absent and present;
 - recordings: the chains and states of ``models.hmm``.
 
-A sample also votes on its neighbors at O offsets, so its scores have the shape (O, G, S). A clip has only the offset 0.
+A head predicts the states of a sample and of its neighbors, at O temporal offsets in total. These predictions are
+called votes, and have shape (O, G, S). Clips have no neighbors, so their only offset is 0.
 """
 
 from dataclasses import dataclass
@@ -16,7 +17,7 @@ from typing import Literal, NamedTuple
 import numpy as np
 
 UNKNOWN = -1
-"""The state of a chain that nobody scored in a sample. It is neither trained on nor evaluated."""
+"""The state of a chain that was not annotated in a sample. It is ignored in both training and evaluation."""
 NO_FOLD = -1
 """The inner fold of a sample that is never held out."""
 
@@ -28,10 +29,10 @@ class Targets:
     Attributes:
         ids: The manifest ids of the videos.
         videos: int (N,), each sample's index in ``ids``.
-        groups: (N,), the source of each sample.
-        states: int (N, G), each below ``num_states`` or ``UNKNOWN``.
-        num_states: S.
-        offsets: The distances to the samples of the same video that a sample votes on. They include 0.
+        groups: The group of each sample, of shape (N,).
+        states: The integer state (N, G) of each chain, which is in ``range(num_states)`` or is ``UNKNOWN``.
+        num_states: The number of states per chain, S.
+        offsets: The relative positions of the samples that each sample votes on, within one video. They include 0.
     """
 
     ids: list[str]
@@ -43,7 +44,7 @@ class Targets:
 
     @cached_property
     def is_labeled(self) -> np.ndarray:
-        """Which samples (N,) have a known state in any chain."""
+        """A boolean mask (N,) of the samples that have a known state in at least one chain."""
         return np.asarray((self.states != UNKNOWN).any(axis=1))
 
     @property
@@ -61,14 +62,16 @@ class Targets:
 
 @dataclass(frozen=True, eq=False)
 class Split:
-    """What one model is trained on, and what it predicts. All arrays have one entry per sample.
+    """A division of the samples into a training set and a held-out set. All arrays have one entry per sample.
 
     Attributes:
-        train: bool, the labeled samples whose labels the model may use.
-        held_out: bool, the samples that it predicts.
-        inner_folds: int, the fold of each training sample or ``NO_FOLD``. Every setting is chosen on these folds.
-        head_weights: The weight of each sample in the heads. Samples with a weight of 0 are left out.
-        fusion_weights: Its weight in the calibration and the fusion, where an independent sample counts 1 on average.
+        train: A boolean mask of the labeled samples that the model is trained on.
+        held_out: A boolean mask of the samples that the model predicts.
+        inner_folds: The fold index of each training sample, or ``NO_FOLD``. All hyperparameters are tuned on these
+            folds.
+        head_weights: The sample weights for fitting the heads. Samples with a weight of 0 are left out.
+        fusion_weights: The sample weights for calibration and late fusion. Independent samples have a mean weight of 1,
+            and overlapping windows have less.
     """
 
     train: np.ndarray
@@ -83,8 +86,8 @@ class Splits(NamedTuple):
 
     Attributes:
         folds: The cross-validation folds of the training videos.
-        validation: Holds out the validation set, if the user gave one.
-        final: Trains on everything but the test set. Its model is saved.
+        validation: The split that holds out the validation set, if the user provided one.
+        final: The split that trains on everything except the test set, and whose model is saved.
         has_test_set: Whether ``final`` holds out labeled samples.
     """
 
@@ -100,7 +103,7 @@ class Splits(NamedTuple):
 
     @property
     def held_out(self) -> Literal["test", "validation", "folds"]:
-        """What the reported metrics are computed on."""
+        """The data that the reported metrics are computed on."""
         if self.has_test_set:
             return "test"
         return "validation" if self.validation else "folds"

@@ -47,7 +47,10 @@ def binary_kappa(hit_rate: np.ndarray, predicted_rate: np.ndarray, true_rate: fl
 
 
 def _candidate_kappas(bins: np.ndarray, labels: np.ndarray) -> np.ndarray:
-    """Score each cut of the binned signals (N, K). The result (2, K, num_bins) is for classes below and above it."""
+    """Compute Cohen's kappa for every candidate threshold on the binned signals (N, K).
+
+    The result has shape (2, K, num_bins). Index 0 predicts the class below the threshold, and index 1 above it.
+    """
     num_bins = bins.max() + 1
 
     def cumulative(samples: np.ndarray) -> np.ndarray:
@@ -61,7 +64,7 @@ def _candidate_kappas(bins: np.ndarray, labels: np.ndarray) -> np.ndarray:
 
 
 def _fit_slope(margins: np.ndarray, labels: np.ndarray) -> float:
-    """Find the factor that turns signed distances (N,) from a threshold into calibrated logits."""
+    """Fit the logistic slope that converts signed distances (N,) from a threshold into calibrated logits."""
     values, counts = np.unique(np.where(labels, margins, -margins).round(2), return_counts=True)
     return float(minimize_scalar(lambda slope: counts @ np.logaddexp(0, -slope * values), bounds=_SLOPE_BOUNDS).x)
 
@@ -90,7 +93,7 @@ def fit_thresholds(signals: np.ndarray, labels: np.ndarray, is_known: np.ndarray
 
         candidates = _candidate_kappas(bins[rows], truth)
         kappas[column] = candidates.max()
-        # If several cuts are equally good, the middle of the widest gap between the classes is the safest.
+        # Break ties by taking the middle of the widest gap between the classes, which maximizes the margin.
         is_best = candidates == kappas[column]
         is_above, signal = np.unravel_index(is_best.sum(axis=2).argmax(), is_best.shape[:2])
         cuts = np.flatnonzero(is_best[is_above, signal])

@@ -42,9 +42,9 @@ class HeldOutSpan:
     """The held-out prediction and the labels of one annotated span, with one row per frame.
 
     Attributes:
-        id: The recording.
-        group: Its source.
-        predicted: The prediction. Its missing time is not scored.
+        id: The id of the recording.
+        group: The group that the recording belongs to.
+        predicted: The predicted timeline. Its ``missing`` spans are excluded from the metrics.
         truth: The labels.
         known: bool (T, C), where each of the ``event_classes`` was annotated. None means everywhere.
         point_classes: The classes without a duration, whose segments are matched by the distance of their centers.
@@ -59,7 +59,7 @@ class HeldOutSpan:
 
     @cached_property
     def is_scored(self) -> np.ndarray:
-        """Where each class is known and the camera delivered an image, as bool (T, C)."""
+        """A boolean mask (T, C) that is true where the class was annotated and the frame is not missing."""
         known = np.ones_like(self.truth.active) if self.known is None else self.known
         return np.asarray(known & ~self.predicted.is_missing[:, None])
 
@@ -73,11 +73,11 @@ class HeldOutSpan:
         return [segments(labels) for labels in self.labels]
 
     def at_threshold(self, threshold: float) -> "HeldOutSpan":
-        """Return the comparison for another threshold of the prediction."""
+        """Return a copy whose prediction uses a different decision threshold."""
         return replace(self, predicted=replace(self.predicted, threshold=threshold))
 
     def match(self, overlap: float, columns: slice = slice(None)) -> Matches:
-        """Match the events of the classes in ``columns`` at an IoU of ``overlap``, or within the tolerance."""
+        """Match the events of the classes in ``columns`` at an IoU of ``overlap``. Points are matched by distance."""
         matches = []
         for column, name in list(enumerate(self.truth.event_classes))[columns]:
             predicted, truth = (rows[rows[:, 2] == column] for rows in self._segments)
@@ -90,7 +90,7 @@ class HeldOutSpan:
 
 
 def _alarms(comparisons: Sequence[HeldOutSpan], columns: slice = slice(None)) -> dict[str, float]:
-    """Count the events that are found, the false alarms, and the time that is predicted with a wrong class."""
+    """Compute the event recall, the false alarm rate, the falsely predicted time and F1@0.5."""
     touched = Matches.concatenate(one.match(0, columns) for one in comparisons)
     hours = sum(one.is_scored[:, columns].any(axis=1).sum() / one.truth.fps for one in comparisons) / 3600
 
@@ -116,7 +116,7 @@ def _interval(comparisons: Sequence[HeldOutSpan]) -> list[float]:
     if not len(hits):
         return [0.0, 1.0]
 
-    # A hit is two segments, so resampling single ones would give too narrow an interval.
+    # A match consists of a predicted and a true segment. Resampling them separately would narrow the interval.
     units = np.lexsort((hits, groups))[::2]
     interval = bootstrap(
         lambda weights: float(weights @ hits[units] / weights.sum()),
@@ -126,7 +126,7 @@ def _interval(comparisons: Sequence[HeldOutSpan]) -> list[float]:
 
 
 def _metrics(comparisons: Sequence[HeldOutSpan]) -> dict[str, Any]:
-    """Compute MS-TCN's metrics and the alarm rates on what is scored."""
+    """Compute the MS-TCN segmentation metrics and the false alarm rates on the annotated frames."""
     edit_scores = []
     is_right = []
     for one in comparisons:
@@ -142,7 +142,7 @@ def _metrics(comparisons: Sequence[HeldOutSpan]) -> dict[str, Any]:
 
 
 def _majority_baseline(comparisons: Sequence[HeldOutSpan]) -> tuple[str, list[HeldOutSpan]]:
-    """Return the class with the most held-out frames, and the comparisons of a model that always answers it."""
+    """Return the most frequent held-out class, and the spans as predicted by the majority-class baseline."""
     truth = np.concatenate([one.labels[1][one.is_scored.any(axis=1)] for one in comparisons])
     names = [BACKGROUND, *comparisons[0].truth.event_classes]
     majority = names[np.argmax([(~truth.any(axis=1)).sum(), *truth.sum(axis=0)])]
@@ -155,7 +155,7 @@ def _majority_baseline(comparisons: Sequence[HeldOutSpan]) -> tuple[str, list[He
 
 
 def summarize(comparisons: Sequence[HeldOutSpan], changed_pixels: Sequence[HeldOutSpan] = ()) -> FitEvaluation:
-    """Score held-out timelines against their labels. The caller adds how the model was trained.
+    """Evaluate held-out timelines against their labels. The caller fills in the fields that describe the training.
 
     Args:
         comparisons: The held-out predictions of the model.

@@ -116,7 +116,7 @@ def _timelines(steps: Steps, probabilities: np.ndarray, familiarity: np.ndarray)
 
 
 def _comparisons(steps: Steps, splits: Splits, timelines: Mapping[str, Timeline]) -> list[HeldOutSpan]:
-    """Put the held-out predictions beside the labels, frame by frame, for each hand-coded span."""
+    """Align the held-out predictions with the labels, frame by frame, for each hand-coded span."""
     is_evaluated = np.any([split.held_out for split in splits.evaluated], axis=0) & steps.targets.is_labeled
     comparisons = []
     for id in steps.recordings:
@@ -162,7 +162,7 @@ def _study_results(steps: Steps, timelines: Mapping[str, Timeline], is_split_by_
 
 
 def fit_timelines(spec: FitSpec) -> Fitted:
-    """Fit and evaluate a model of events on the stored features.
+    """Train and evaluate an event detector on the cached features.
 
     Args:
         spec: The labeled videos and the encoders.

@@ -87,9 +87,9 @@ def _loaded_code() -> str:
 
 
 def training_key(spec: FitSpec) -> str:
-    """Digest the only argument of ``train``, with the content of the manifest in place of its folder."""
+    """Hash everything that training depends on: the code, the spec and the contents of the manifest."""
     summary = read_summary(spec.manifest / SUMMARY)
-    # The regions enter through `labels_digest`, and their file moves when the options are stored.
+    # The path of the regions file changes when the options are stored. `labels_digest` already covers its contents.
     values = spec.model_dump(mode="json", exclude={"manifest": True, "dataset": {"regions"}})
     return digest([_loaded_code(), values, summary.digest, summary.findings])
 

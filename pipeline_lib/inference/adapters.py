@@ -1,4 +1,4 @@
-"""Connect each kind of model to ``Predictor``: which frames it takes, and how they become probabilities and features.
+"""Adapt each kind of model to ``Predictor``. An adapter selects frames and computes probabilities and features.
 
 An experiment is one network that takes clips. A model from ``fit`` has several branches, each of which takes a view.
 """
@@ -70,11 +70,11 @@ from pipeline_lib.utils.storage import as_path
 logger = logging.getLogger(__name__)
 
 DELAY_STEPS = max(hmm.OFFSETS) + 2
-"""A step of a stream waits for this many later windows: those that vote on it, and two more."""
+"""The number of later windows needed to predict a step of a stream: all windows that score the step, plus two."""
 _HISTORY_STEPS = 64
-# Network streams arrive in bursts, so a live stream skips windows only once this many wait.
+# Network streams arrive in bursts, so windows of a live stream are dropped only when this many are queued.
 _BACKLOG_STEPS = 8
-# 4:3 and 16:9 differ by more than this factor, and regions that are drawn by hand by less.
+# This factor distinguishes 4:3 from 16:9, but tolerates the variation among hand-drawn regions.
 _MAX_ASPECT_FACTOR = 1.25
 
 
@@ -84,9 +84,9 @@ class Adapter(ABC):
     Attributes:
         name: The model's name in messages.
         model: The model.
-        config: Its architecture and preprocessing.
-        classes: Class names in the order of its outputs.
-        device: Where it runs.
+        config: The model's architecture and preprocessing settings.
+        classes: The class names, in the order of the model's outputs.
+        device: The device that the model runs on.
         default_fps: The frame rate to assume for arrays and tensors.
         needs_contrast: Whether low-contrast frames make the model unreliable.
     """
@@ -101,11 +101,11 @@ class Adapter(ABC):
 
     @abstractmethod
     def frame_format(self, fps: float | None, name: str) -> FrameFormat:
-        """Return the format for a video with this frame rate, and warn about ``name`` if that is too low."""
+        """Return the frame format for the video ``name``, and warn if its frame rate ``fps`` is too low."""
 
     @abstractmethod
     def window(self, fps: float, frame_format: FrameFormat) -> int:
-        """Return the number of frames that one prediction of a stream takes by default."""
+        """Return the default length of a stream's sliding window, in frames."""
 
     @abstractmethod
     def protocol(self, num_clips: Any, num_crops: Any, default_clips: int) -> EvalConfig:
@@ -117,7 +117,7 @@ class Adapter(ABC):
             default_clips: The default of the calling method.
 
         Raises:
-            UserError: If a value is invalid, or the model takes no clips.
+            UserError: If a value is invalid, or if the model does not support multi-clip inference.
         """
 
     @abstractmethod
@@ -142,7 +142,7 @@ class Adapter(ABC):
         """Warn if the duration of the video ``name`` does not suit the model."""
 
     def check_shape(self, ratio: float, name: str) -> None:
-        """Warn if the ratio of width to height of the video ``name`` does not suit the model."""
+        """Warn if the aspect ratio (width / height) of the video ``name`` is unsuitable for the model."""
 
     def check_window(self, window: float | None) -> None:
         """Raise ``UserError`` if a stream cannot be cut into windows of this many seconds."""
@@ -157,7 +157,7 @@ class Adapter(ABC):
         Args:
             stream: The open source.
             every: Seconds between predictions.
-            window: Seconds per window, or None for the model's own.
+            window: The window length in seconds, or None for the model's default.
             protocol: The clips to take from each window.
         """
         length = max(1, round(window * stream.fps)) if window else self.window(stream.fps, stream.frame_format)
@@ -175,7 +175,7 @@ class Adapter(ABC):
 
         Args:
             observations: The regions of the trial, which share their files, start and end.
-            cache: A folder for finished windows, which no other model uses.
+            cache: A folder in which to cache the scores of finished windows. It must not be shared with another model.
 
         Raises:
             UserError: If the model does not come from ``fit``, or the video is unreadable.
@@ -183,7 +183,7 @@ class Adapter(ABC):
         raise UserError("A timeline needs a model from `flowdistill fit`.")
 
     def clip_network(self, purpose: str) -> "ClipAdapter":
-        """Return the adapter of a network that takes clips, or raise a ``UserError`` that ``purpose`` needs one."""
+        """Return this adapter if it is a ``ClipAdapter``. Otherwise raise a ``UserError`` that names ``purpose``."""
         raise UserError(f"{purpose} needs an experiment or a pretrained model; {self.name} is from `fit`.")
 
 
@@ -202,7 +202,7 @@ class ClipAdapter(Adapter):
         self.default_fps = trained.config.frame_format.fps or trained.config.fps or trained.sampling.fps or DEFAULT_FPS
 
     def frame_format(self, fps: float | None, name: str) -> FrameFormat:
-        """Return the format for a video with this frame rate, and warn about ``name`` if that is too low."""
+        """Return the frame format for the video ``name``, and warn if its frame rate ``fps`` is too low."""
         frame_format = self.trained.config.frame_format_for(fps)
         sampling = self.trained.sampling
         clip_fps = (sampling.fps or frame_format.fps or 0) / sampling.stride
@@ -214,7 +214,7 @@ class ClipAdapter(Adapter):
         return frame_format
 
     def window(self, fps: float, frame_format: FrameFormat) -> int:
-        """Return the number of frames that one prediction of a stream takes by default."""
+        """Return the default length of a stream's sliding window, in frames."""
         sampling = self.trained.sampling
         if sampling.spacing == "segments":
             raise UserError(
@@ -310,7 +310,7 @@ class ViewAdapter(Adapter):
         model: The model.
         name: The model's name in messages.
         layout: The model's run folder, whose cached features are reused.
-        num_threads: Threads of the video decoder.
+        num_threads: The number of threads for video decoding.
     """
 
     model: FusedModel
@@ -357,7 +357,7 @@ class ViewAdapter(Adapter):
             logger.warning(f"{lengths} The prediction is unreliable.")
 
     def check_shape(self, ratio: float, name: str) -> None:
-        """Warn if a frame is much wider or narrower than all training videos, since views squeeze it to one size."""
+        """Warn if the aspect ratio differs greatly from the training videos, since resizing then distorts the view."""
         trained = self.config.aspect_ratios
         if trained and not min(trained) / _MAX_ASPECT_FACTOR <= ratio <= max(trained) * _MAX_ASPECT_FACTOR:
             nearest = min(trained, key=lambda other: abs(other - ratio))
@@ -429,7 +429,10 @@ class ViewAdapter(Adapter):
     def _timeline(
         self, observation: Observation, timing: Timing, times: np.ndarray, rows: tuple[np.ndarray, np.ndarray]
     ) -> Timeline:
-        """Interpolate ``rows``, the probabilities and unfamiliarity at ``times`` after the start, to every frame."""
+        """Build a timeline with one row per frame by interpolation.
+
+        ``rows`` holds the probabilities and the unfamiliar flags at ``times``, in seconds from the start of the trial.
+        """
         timeline = Timeline(
             observation.files[0],
             self.classes,
@@ -448,7 +451,7 @@ class ViewAdapter(Adapter):
         return replace(timeline, unfamiliar=timeline.unfamiliar & ~timeline.is_missing)
 
     def timelines(self, observations: Sequence[Observation], cache: Path | None) -> list[Timeline]:
-        """Interpolate between overlapping windows, since a model of clips has no temporal model."""
+        """Classify overlapping windows and interpolate between them, since a clip classifier has no temporal model."""
         config = self.config
         path = observations[0].name
         regions = [observation.region for observation in observations]
@@ -507,7 +510,7 @@ class EventAdapter(ViewAdapter):
         self, rows: Arrays, times: np.ndarray, missing: Sequence[tuple[float, float]]
     ) -> tuple[np.ndarray, np.ndarray]:
         """Decode the windows centered at ``times``. Return probabilities and an unfamiliar flag for each frame pair."""
-        # Equal scores are no evidence for any state.
+        # Windows with too many missing frames get all-zero scores, which favor no state.
         is_observed = missing_fraction(missing, times, self.config.window) <= MAX_MISSING_FRACTION
         probabilities = hmm.decode(rows["scores"] * is_observed[:, None, None, None], **self.model.hmm)
         shares = self.model.threshold_shares
@@ -560,7 +563,7 @@ class EventAdapter(ViewAdapter):
         return timelines
 
     def _score_stream(self, stream: Stream) -> Iterator[tuple[Arrays, ...]]:
-        """Yield the scores of each region for every step. A window also stands for the skipped ones before it."""
+        """Yield the scores of each region for every step. Skipped windows get the scores of the next scored window."""
 
         def slide(frames: Iterable[np.ndarray]) -> Iterator[Arrays]:
             return sliding_views(
@@ -580,7 +583,7 @@ class EventAdapter(ViewAdapter):
             previous = index
 
     def stream(self, stream: Stream, every: float, window: float | None, protocol: EvalConfig) -> Iterator[Prediction]:
-        """Yield the prediction of a step for every ``every`` seconds, ``DELAY_STEPS`` after its own window."""
+        """Yield a prediction every ``every`` seconds. Each one lags ``DELAY_STEPS`` steps behind the newest window."""
         config = self.config
         stride = max(1, round(every * STEPS_PER_WINDOW / config.window))
         history: deque[tuple[Arrays, ...]] = deque(maxlen=_HISTORY_STEPS)

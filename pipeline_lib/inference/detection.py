@@ -67,7 +67,8 @@ def read_boxes(path: Path, video: Path, fps: float, source_fps: float, start_off
     """Read the boxes of a video from a CSV, sorted by frame.
 
     Args:
-        path: Has the columns ``time`` (seconds) or ``frame`` (from 0), the corners, and optionally ``score``.
+        path: A CSV file with the columns ``time`` (in seconds) or ``frame`` (zero-based), the box corners, and
+            optionally ``score``.
         video: If the CSV has a ``path`` column, the rows of other videos are skipped.
         fps: The frame rate of the returned frame indices.
         source_fps: The frame rate of the indices in the column ``frame``.
@@ -151,7 +152,7 @@ def draw_boxes(frame: np.ndarray, detections: Detections, classes: Sequence[str]
 
     Args:
         frame: uint8 RGB (H, W, 3).
-        detections: Its boxes, with corners in [0, 1], and their probabilities.
+        detections: The frame's boxes, with corners in [0, 1], and their class probabilities.
         classes: The class names.
         k: Number of classes to show per box.
     """

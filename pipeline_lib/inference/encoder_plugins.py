@@ -25,10 +25,10 @@ EXCLUDE_FROM_FINGERPRINT = True
 
 
 class _Loaded(NamedTuple):
-    """A plug-in as it was when it was imported.
+    """A snapshot of a plug-in at the time it was imported.
 
     Attributes:
-        module: Its main module.
+        module: The plug-in's main module.
         files: The source files of that module and of its local imports, by module name.
         hashes: The hashes of its source files and data files.
         identities: The ``identity`` of each of its encoders, which covers weights that are read during the import.
@@ -43,7 +43,7 @@ class _Loaded(NamedTuple):
 _LOADED: dict[str, _Loaded] = {}
 """The plug-ins that define encoders or models, by the file or module name from which they were loaded."""
 _ADDED_FOLDERS: set[str] = set()
-"""The entries of ``sys.path`` that were added to import them."""
+"""The folders that were added to ``sys.path`` in order to import plug-ins."""
 
 
 def _module_name(source: str) -> str:
@@ -55,14 +55,14 @@ def _registering_modules() -> dict[str, str]:
 
 
 def _inspect(module: str) -> _Loaded:
-    """Describe an imported plug-in from its files as they are now."""
+    """Take a snapshot of an imported plug-in from the files that are currently on disk."""
     files = {}
     for file in source_files(module):
         files[file.removesuffix(".py").removesuffix("/__init__").replace("/", ".")] = plugin_root(module) / file
 
     identities: dict[str, Any] = {name: None for name, owner in _registering_modules().items() if owner in files}
     for name in identities:
-        # The method may need the options of a run. If it is broken, the call with those options reports that.
+        # `identity` may fail without a run's options. A real bug is reported later, when it is called with them.
         with suppress(Exception):
             identities[name] = repr(encoder_class(name).identity(EncoderOptions()))
     return _Loaded(sys.modules[module], files, plugin_hashes(module), identities)
@@ -126,8 +126,8 @@ def load_encoder_plugins(sources: Iterable[str | Path]) -> list[str]:
     """Load plug-ins, and make sure that every registered encoder runs the code that is on disk now.
 
     Args:
-        sources: Paths of ``.py`` files, or names of importable modules. Files replace the files of an earlier call,
-            because a moved, copied or renamed plug-in registers the same names.
+        sources: Paths of ``.py`` files, or names of importable modules. Unless this is empty, other plug-in files from
+            earlier calls are unloaded, because a moved, copied or renamed plug-in registers the same names.
 
     Returns:
         The names of the encoders that these sources register.
@@ -165,5 +165,5 @@ def _source_of(encoder: str) -> str | None:
 
 
 def encoder_sources(encoders: Iterable[str]) -> list[str]:
-    """Return the files or module names from which another process can load the plug-ins among these encoders."""
+    """Return the plug-in files or module names that another process must load in order to use ``encoders``."""
     return list(dict.fromkeys(filter(None, map(_source_of, encoders))))

@@ -50,7 +50,7 @@ DATA_FILES = ("model_card.md.j2",)
 TOLERANCE = 1e-3
 """Largest accepted difference between torch's and onnxruntime's float32 outputs, relative to the largest output."""
 INT8_TOLERANCE = 0.1
-"""The same with int8 layers, where a difference in the last bit can round an activation to the next of 256 levels."""
+"""The tolerance for int8 models, in which a tiny difference can move an activation to the next quantization level."""
 
 _AXES = {0: "batch", 2: "frames", 3: "height", 4: "width"}
 _ONNX_FILES = ("model.onnx", "views.py", "hmm.py", "reader.py", "repeats.py", "timing.py")
@@ -147,7 +147,8 @@ def export_model(adapter: Adapter, weights: LoadedWeights, folder: Path, onnx: b
         weights: The weights that the model was loaded from.
         folder: A new folder, or an earlier export to replace.
         onnx: Whether to write ``model.onnx`` and, for a model from ``fit``, the preprocessing code.
-        pytorch: Whether to write ``model.pt2`` and the native format. None does so unless the model is from ``fit``.
+        pytorch: Whether to write ``model.pt2`` and the native format. If None, they are written for every model that
+            does not come from ``fit``.
 
     Raises:
         UserError: If unrelated files would be replaced, or if a format does not reproduce the model's outputs.
@@ -202,7 +203,7 @@ def _write_files(adapter: Adapter, weights: LoadedWeights, folder: Path, onnx: b
 
 
 def _replace_export(staging: Path, folder: Path) -> list[str]:
-    """Move a finished export into ``folder``, which never holds files of two models, even after an interruption."""
+    """Move a finished export into ``folder``. Old files are deleted first, so an interruption cannot mix two models."""
     # The model card marks the folder as an export, so it is not deleted, and it is the first file to be replaced.
     for path in (folder / name for name in _FILES if name != "README.md"):
         if path.is_dir():
@@ -220,7 +221,7 @@ def _replace_export(staging: Path, folder: Path) -> list[str]:
 
 
 def _clip_shape(adapter: ClipAdapter) -> tuple[int, int, int, int]:
-    """Return the shape (C, T, H, W) of a network's training clips. A model of frame pairs takes both frames of each."""
+    """Return the shape (C, T, H, W) of a network's training clips. Each frame pair counts as two frames."""
     sampling = adapter.trained.sampling
     num_frames = sampling.num_frames * (2 if adapter.model.input.takes_pairs else 1)
     return adapter.model.input.channels, num_frames, sampling.crop, sampling.crop
@@ -233,7 +234,8 @@ def _describe_experiment(adapter: ClipAdapter, weights: LoadedWeights) -> dict[s
     provenance = metadata.get("provenance", {})
     inputs = provenance.get("beside") or {}
 
-    # Evaluations can only be found while the weights are in their output root. They may belong to a later training.
+    # Evaluations can only be found if the weights are still in their output root. They are checked against the weights,
+    # because the experiment may have been retrained since.
     layout = Layout(weights.path.parent.parent.parent.parent)
     evaluations = []
     for path in layout.evaluated(adapter.name, spec.get("split", 1), spec.get("seed", 0)):
@@ -279,7 +281,7 @@ def _check_outputs(actual: np.ndarray, expected: np.ndarray, name: str, toleranc
 @torch.no_grad()
 def _export_pytorch(adapter: ClipAdapter, folder: Path) -> NativeExport | None:
     """Write ``model.pt2`` with ``torch.export`` and, if there is one, the native format. Reload and verify both."""
-    # Only contiguous tensors can be saved, whereas loaded convolutions are stored with their channels last.
+    # Only contiguous tensors can be saved, but loaded convolutions use the channels-last memory format.
     network = copy.deepcopy(adapter.model)
     for parameter in network.parameters():
         parameter.data = parameter.data.contiguous()
@@ -329,7 +331,7 @@ def _save_verified(
         classes: The class names, which go into the file's metadata.
         examples: Inputs by name, each with the expected first output.
         path: The file to write.
-        tolerance: The largest relative error.
+        tolerance: The maximum relative error to accept.
     """
     import onnxruntime
 
@@ -345,7 +347,7 @@ def _save_verified(
 
 
 def _export_fused_model(adapter: ViewAdapter, path: Path) -> dict[str, Any]:
-    """Write a model from ``fit``, and return the ``views`` and ``shapes`` of its inputs for the card."""
+    """Export a model from ``fit`` to ONNX, and return the ``views`` and ``shapes`` of its inputs for the model card."""
     from pipeline_lib.inference.fused_onnx import build_graph, make_example
 
     cache = adapter.layout.traced_encoders() if adapter.layout and can_be_written(adapter.layout.root) else None
@@ -360,7 +362,7 @@ def _export_fused_model(adapter: ViewAdapter, path: Path) -> dict[str, Any]:
 
 
 def _export_clip_network(adapter: ClipAdapter, path: Path) -> dict[str, str]:
-    """Write a network with as many dynamic axes as it allows. Return the static axes, each with the reason."""
+    """Export a network to ONNX with as many dynamic axes as possible. Return why each remaining axis is static."""
     needs = adapter.model.input
     static = {}
     time: tuple[int, ...] = (2,)

@@ -1,6 +1,7 @@
 """Write features over time, one ``.npy`` file per video, for ActionFormer, MS-TCN and similar tools.
 
-Models run over the sliding windows of a recording of any length in one pass, in bounded memory, and resumably.
+Models are applied to sliding windows in a single pass. Memory use does not grow with the length of the recording, and
+an interrupted extraction can be resumed.
 """
 
 import json
@@ -58,9 +59,10 @@ class WindowedModel(NamedTuple):
     Attributes:
         span: Seconds per window.
         frame_format: The format of the frames that the model takes.
-        embed: Takes such frames, and the seconds at which windows start in them, which may be negative. It yields the
-            float32 features (D,) of each window.
-        reads_file: Whether ``embed`` decodes the recording itself. It then takes seconds from the first frame.
+        embed: A function that takes frames in this format and the start time of each window, and yields the float32
+            features (D,) of each window. Start times are in seconds relative to the given frames, and may be negative.
+        reads_file: Whether ``embed`` decodes the recording itself. If so, start times are relative to the first frame
+            of the recording.
     """
 
     span: float
@@ -70,7 +72,7 @@ class WindowedModel(NamedTuple):
 
 
 def _shared_format(tracks: Sequence[WindowedModel]) -> FrameFormat:
-    """Choose the format in which a recording is decoded once for all tracks."""
+    """Choose a frame format that lets all models share a single decoding pass."""
     formats = [track.frame_format for track in tracks]
     if len({frame_format.normalize_contrast for frame_format in formats}) > 1:
         raise UserError(
@@ -82,7 +84,7 @@ def _shared_format(tracks: Sequence[WindowedModel]) -> FrameFormat:
 
 
 def _converted(video: JpegVideo, source: FrameFormat, target: FrameFormat) -> JpegVideo:
-    """Resample and scale frames to another format. Each is converted when it is first read."""
+    """Resample and resize a video to the ``target`` format. Frames are converted lazily."""
     fps = stored_fps(video.fps, target)
     jpeg = video.jpeg
     if (source.short_side, source.square) != (target.short_side, target.square):
@@ -100,14 +102,14 @@ def scan(reader: VideoReader, tracks: Sequence[WindowedModel], stride: int, path
         reader: The recording.
         tracks: The models to apply.
         stride: Frames between two windows. Window i is centered at frame (i + 0.5) · ``stride``.
-        path: Where to store the rows. Its name must identify the other arguments.
+        path: The file in which to store the features. Its name must be unique to the other arguments.
 
     Returns:
-        The array ``features``, float32 (T, D), with the attributes ``widths`` (the part of D of each track) and
-        ``seconds`` (the duration of the decoded frames).
+        The float32 array ``features`` of shape (T, D), with the attributes ``widths`` (the feature dimension of each
+        model) and ``seconds`` (the duration of the decoded frames).
 
     Raises:
-        UserError: If no frame decodes, or the tracks cannot share frames.
+        UserError: If no frame can be decoded, or if the models need incompatible frame formats.
     """
     rows = StoredRows(path)
     with artifact_lock(path):
@@ -157,14 +159,14 @@ def _append_missing(reader: VideoReader, tracks: Sequence[WindowedModel], stride
             start += block_frames
 
     if not widths:
-        raise UserError(f"{reader.path}: no frame decodes after {first_decoded / fps:.0f} s.")
+        raise UserError(f"{reader.path}: no frame could be decoded after {first_decoded / fps:.0f} s.")
     if contrast < FLAT_LEVELS:
         logger.warning(f"{reader.path}: the frames are nearly flat. An experiment needs `normalize_contrast: true`.")
     writer.finish({"widths": widths, "seconds": end / fps})
 
 
 def is_backbone(name: str) -> bool:
-    """Return whether a name is a model on the Hugging Face Hub or its folder, and not one for ``load_model``."""
+    """Return whether ``name`` is a Hugging Face model (on the Hub or in a folder) rather than a ``load_model`` name."""
     if Path(name).exists():
         return (Path(name) / "config.json").is_file()
     # Both Hub models and importable checkpoints can start with `timm/`.
@@ -174,7 +176,7 @@ def is_backbone(name: str) -> bool:
 
 
 def _clip_track(adapter: ClipAdapter, fps: float, span: float) -> WindowedModel:
-    """Pool the last layer of a network. Its windows share their frames and flow."""
+    """Wrap a clip network so that it yields pooled features per window. Overlapping windows share frames and flow."""
     sampling = adapter.trained.sampling
     frame_format = adapter.config.frame_format_for(fps)
     is_fixed = sampling.spacing != "segments"
@@ -198,7 +200,7 @@ def _clip_track(adapter: ClipAdapter, fps: float, span: float) -> WindowedModel:
 
 
 def _window_track(features: Callable[[JpegVideo], Tensor], frame_format: FrameFormat, span: float) -> WindowedModel:
-    """Treat each window as a video of its own, which ``features`` maps to (D,)."""
+    """Wrap a function that maps a video to features (D,), so that it is applied to each window separately."""
 
     def embed(video: JpegVideo, starts: np.ndarray) -> Iterator[np.ndarray]:
         for start in starts:
@@ -211,7 +213,7 @@ def _window_track(features: Callable[[JpegVideo], Tensor], frame_format: FrameFo
 
 
 def _step_track(adapter: EventAdapter, path: Path) -> WindowedModel:
-    """Look up the nearest of the sliding windows on which a model of events was trained.
+    """Wrap an event detector so that each requested window gets the features of the detector's nearest step.
 
     A window cannot be treated as a separate video, because its features depend on the context before and after it.
     """
@@ -236,7 +238,7 @@ def _backbone_features(backbone: FrozenBackbone, device: torch.device, video: Jp
     whole = View("frames", num_frames=backbone.num_frames, side=backbone.side)
     (view,) = sample_views(video, video.fps, {"frames": whole}).values()
     features = backbone(torch.from_numpy(view).to(device))
-    # The sequence of vectors shows the trend.
+    # The trend feature is redundant here, because the output is itself a sequence over time.
     features.pop("trend", None)
     return torch.cat(list(features.values())).cpu()
 
@@ -245,12 +247,12 @@ class Extractor:
     """Computes features over time with one or more models, and concatenates them.
 
     Args:
-        models: Predictors, and names of backbones for ``is_backbone``.
-        stride: Frames of the video between two feature vectors.
+        models: Predictors, or backbone names for which ``is_backbone`` is true.
+        stride: The number of video frames between consecutive feature vectors.
         window: Seconds per window, for models that spread their frames over a whole video. The default is the
             ``window`` of a model from ``fit``, or else 1.
         transpose: Write (D, T) instead of (T, D).
-        device: Where the backbones run.
+        device: The device for the backbones.
         num_threads: CPU threads for decoding.
     """
 
@@ -296,7 +298,10 @@ class Extractor:
         if path.is_file() and json.loads(path.read_text(encoding="utf-8")) == settings:
             return
         if path.is_file() and (any(folder.glob("*.npy")) or any(folder.glob("[!.]*.part"))):
-            raise UserError(f"{folder} holds features of other models or settings ({path.name}). Choose another one.")
+            raise UserError(
+                f"{folder} contains features from different models or settings (see {path.name}). "
+                "Choose a different folder."
+            )
         write_json(path, settings)
 
     def _tracks(self, video: Path, fps: float) -> list[WindowedModel]:
@@ -316,10 +321,10 @@ class Extractor:
         return tracks
 
     def write(self, video: Path, output: Path) -> str:
-        """Write a float32 array unless one is newer than the video, and describe it.
+        """Write a video's features as a float32 array unless ``output`` is up to date, and return a status line.
 
-        Row i describes the window around frames [i · stride, (i + 1) · stride), so T = ⌈frames / stride⌉. A file
-        ``.npy.json`` beside it records the video, its first frame's time, and the decoded frame rate and duration.
+        Row i describes the window around frames [i · stride, (i + 1) · stride), so T = ⌈frames / stride⌉. A
+        ``.npy.json`` sidecar records the video, the time of the first frame, and the decoded frame rate and duration.
         """
         if not video.is_file():
             raise UserError(f"{video}: there is no such file.")

@@ -46,7 +46,7 @@ class _StoredOutputs(nn.Module):
 
 
 class Example(NamedTuple):
-    """The views of one sample and their features by name, on which a model is traced and verified."""
+    """An example input and its features, which are used to trace and verify a model."""
 
     specs: dict[str, View]
     views: Arrays
@@ -54,7 +54,7 @@ class Example(NamedTuple):
 
 
 def make_example(adapter: ViewAdapter, cache: Path | None) -> Example:
-    """Encode a synthetic video with torch, or read the result from ``cache``, so that no backbone is loaded."""
+    """Encode a synthetic video with torch. If the result is already in ``cache``, the backbone is not loaded."""
     model = adapter.model
     encoder_of = {feature.view: feature.encoder for feature in model.heads.inputs.values()}
     example = Example({}, {}, {})
@@ -78,7 +78,7 @@ def make_example(adapter: ViewAdapter, cache: Path | None) -> Example:
 
 
 def _drifting_texture() -> list[np.ndarray]:
-    """Return uint8 frames (192, 256, 3) that move, because still ones would hide a wrong motion encoder."""
+    """Return uint8 frames (192, 256, 3) of a moving texture. Static frames would not exercise the motion encoder."""
     texture = resize(np.random.default_rng(0).integers(0, 256, (24, 32, 3), dtype=np.uint8), 192, 256)
     return [np.roll(texture, step, axis=(0, 1)) for step in range(32)]
 
@@ -106,7 +106,7 @@ def _trace_encoder(model: FusedModel, name: str, view: np.ndarray, cache: Path |
 
     logger.info(f"Tracing the encoder {name}.")
     encoder = _StoredOutputs(model.encoders.modules[name]).eval()
-    # The optimizer would take most of the time, and ONNX Runtime has its own.
+    # Optimizing would dominate the export time, and ONNX Runtime optimizes the graph on loading anyway.
     with _explicit_biases(encoder):
         program = torch.onnx.export(
             encoder, (torch.from_numpy(view),), opset_version=_OPSET, optimize=False, verbose=False
@@ -127,7 +127,10 @@ def _trace_heads(heads: FusedHeads, features: Mapping[str, np.ndarray]) -> onnx.
 
 
 def _move_weights(source: onnx.GraphProto, target: onnx.GraphProto, prefix: str) -> list[str]:
-    """Move the initializers of a graph to another one under a prefix, and make them its last inputs instead."""
+    """Move the initializers of ``source`` to ``target``, and return their new, prefixed names.
+
+    Each initializer is replaced by an additional input of ``source``.
+    """
     names = []
     for tensor in source.initializer:
         source.input.append(helper.make_tensor_value_info(tensor.name, tensor.data_type, tensor.dims))
@@ -163,7 +166,7 @@ def build_graph(model: FusedModel, example: Example, cache: Path | None) -> onnx
     traced = {}
     for name, view in example.views.items():
         encoder = encoder_of[name]
-        # Views of one shape share the trace and the weights of their encoder.
+        # Views with the same encoder and shape share one traced graph and one copy of the weights.
         key = (encoder, view.shape)
         if key not in traced:
             callee = _trace_encoder(model, encoder, view, cache).graph

@@ -130,7 +130,7 @@ def spatial_layers(network: VideoNetwork, num_frames: int, side: int) -> dict[st
     Args:
         network: The model.
         num_frames: Frames per clip.
-        side: Their height and width in pixels.
+        side: The height and width of a frame, in pixels.
     """
     shapes = network.endpoint_shapes(None, num_frames, side)
     return {name: shape[2:] for name, shape in shapes.items() if len(shape) == 4 and max(shape[2:]) > 1}  # type: ignore[misc]
@@ -212,7 +212,7 @@ def grad_cam(
         raise UserError(
             f"the logit of `{trained.classes[label]}` does not depend on {', '.join(candidates)} of "
             f"{trained.name}. A transformer that classifies by its class token does not read the other "
-            "tokens of its last block: take an endpoint before it."
+            "tokens of its last block, so choose an earlier endpoint."
         )
 
     frames = ClipReader(index, ["rgb"]).read(requests)["rgb"].numpy()

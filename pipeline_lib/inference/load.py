@@ -216,7 +216,7 @@ def find_weights(layout: Layout, experiment: str, split: int, seed: int) -> Path
         problem = "holds no model that this command can use" if folder.is_dir() else "does not exist"
         raise UserError(
             f"{experiment} {problem}. Check the path, and that `fit` or `export` has finished. "
-            f"The trained experiments below {layout.root} are: {trained}."
+            f"The trained experiments in {layout.root} are: {trained}."
         )
     raise UserError(
         f"{path} is missing: {experiment} {split}-{seed} has not been trained. Trained below {layout.root}: {trained}."

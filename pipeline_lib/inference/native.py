@@ -38,7 +38,7 @@ class NativeExport(NamedTuple):
 
 
 def export_native(trained: TrainedNetwork, folder: Path) -> NativeExport | None:
-    """Write a network's weights below ``folder`` in its library's format, or return None if it has no such library.
+    """Save a network in ``folder`` in its library's format. Return None if it is not from a supported library.
 
     Raises:
         UserError: If the network was changed in a way that its library cannot represent.

@@ -25,7 +25,8 @@ class Prediction:
         unfamiliar: Whether the video is unlike all training videos, in which case even a high probability is
             unreliable. Only models from ``fit`` detect this; for other models it is None.
         region: The name of the region of the frame, or empty for the whole frame.
-        time: The time of day of ``second`` in the local time zone, for a camera, a network stream or a pipe.
+        time: The local wall-clock time that corresponds to ``second``. Only set for a camera, a network stream or a
+            pipe.
         missing: Whether the stream delivered no new image. The probabilities are then NaN, and there are no labels.
     """
 
@@ -53,7 +54,7 @@ class Prediction:
 
     @property
     def labels(self) -> list[tuple[str, float]]:
-        """The (class name, probability) pairs above their thresholds or, without thresholds, the most probable one."""
+        """The (class name, probability) pairs that reach their threshold, or the top-1 pair without thresholds."""
         if self.thresholds is None:
             return self.topk(1)
         thresholds = dict(zip(self.classes, self.thresholds, strict=True))
@@ -78,7 +79,7 @@ def top_classes(classes: Sequence[str], probabilities: np.ndarray, k: int) -> li
 
     Args:
         classes: The class names.
-        probabilities: (num_classes,).
+        probabilities: The class probabilities, of shape (num_classes,).
         k: The number of (name, probability) pairs, at least 1.
     """
     if k < 1:

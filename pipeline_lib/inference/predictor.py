@@ -62,9 +62,9 @@ class Predictor:
     Attributes:
         model: For an experiment, the frozen ``nn.Module`` in eval mode, which takes float32 clips (B, C, T, H, W) in
             [-1, 1]. A model from ``fit`` has the attributes ``encoders`` and ``heads``.
-        config: Its architecture and preprocessing.
+        config: The model's architecture and preprocessing settings.
         classes: Class names in the order of the probabilities.
-        device: Where the model runs.
+        device: The device that the model runs on.
         path: The weights file that the model was loaded from.
     """
 
@@ -128,7 +128,7 @@ class Predictor:
 
         Args:
             video: The video, or an :class:`Observation` to select a trial or to join consecutive files.
-            cache: A folder for finished windows, from which the same call resumes after an interruption.
+            cache: A folder in which to cache finished windows, so that an interrupted call can be resumed.
 
         Raises:
             UserError: If the video is unreadable, or the model does not come from ``fit``.
@@ -200,8 +200,9 @@ class Predictor:
         The first prediction comes once the window is full. A stream shorter than the window gives one prediction. If
         the model cannot keep up with a camera or a network stream, windows are skipped, so it never falls behind.
 
-        A model of events skips nothing. Its predictions describe the moment ``second``, and come 4.3 windows later
-        (2.5 if it does not use the encoder ``activity``).
+        For an event detector, each prediction describes the time ``second`` and arrives 4.3 window lengths later, or
+        2.5 if the model does not use the ``activity`` encoder. Its predictions stay evenly spaced even if windows are
+        skipped, because a skipped window gets the scores of the next one.
 
         Args:
             source: ``camera:0``, a URL such as ``rtsp://host/path``, a video file, a pipe, or an iterable of uint8 RGB
@@ -210,12 +211,12 @@ class Predictor:
             window: Seconds per prediction. Defaults to the span of a training clip.
             fps: Frame rate of an iterable of frames.
             num_clips: Number of uniformly spaced clips per window, 1 by default.
-            regions: Named rectangles, each of which gets its own predictions. By default the whole frame does.
-            reconnect: For how many seconds to try to reconnect a lost camera. The predictions are ``missing``
-                meanwhile, as they are whenever no new image arrives.
+            regions: Named rectangles to classify separately. By default, the whole frame is classified.
+            reconnect: How long to keep trying to reconnect to a camera, in seconds. Predictions are marked ``missing``
+                during the outage, and whenever else no new frame arrives.
 
         Raises:
-            UserError: If the source cannot be read or stays lost, or if a frame or an argument is invalid.
+            UserError: If the source cannot be read or reconnected, or if a frame or an argument is invalid.
 
         Examples:
             >>> import numpy as np
@@ -284,8 +285,8 @@ class Predictor:
     def export(self, folder: str | Path, *, onnx: bool = True, pytorch: bool | None = None) -> list[str]:
         """Export the loaded model, with a model card (``README.md``) that shows how to run each format.
 
-        The export always contains ``model.safetensors``, and every other format is verified against this model. A refit
-        or a new training after :func:`flowdistill.load_model` has no effect on what is exported.
+        The export always contains ``model.safetensors``, and every other format is verified against this model. The
+        weights in memory are exported, even if the model has been retrained since :func:`flowdistill.load_model`.
 
         Args:
             folder: A new folder, or an earlier export to replace.

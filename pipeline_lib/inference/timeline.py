@@ -1,4 +1,4 @@
-"""Class probabilities over time, and the events that follow from them. This module does not import torch."""
+"""Represent class probabilities over time and convert them to events. This module does not import torch."""
 
 import itertools
 from collections.abc import Callable, Iterable

@@ -53,11 +53,11 @@ VideoFile: TypeAlias = str | os.PathLike[str] | bytes | BinaryIO
 Video: TypeAlias = "VideoFile | Frames"
 Source: TypeAlias = "VideoFile | Iterable[Frames]"
 ChooseFormat: TypeAlias = Callable[[float | None], FrameFormat]
-"""Chooses a model's frame format, given the frame rate of the source."""
+"""A function that chooses a model's frame format, given the frame rate of the source."""
 
 _MAX_BACKOFF_SECONDS = 30.0
 _CAMERA_TIMEOUT_SECONDS = 20.0
-# Some cameras state the rate of their clock, 90 kHz, as their frame rate.
+# Some cameras report their 90 kHz clock rate as their frame rate.
 _MAX_CAMERA_FPS = 240
 
 
@@ -71,7 +71,7 @@ class _Connection:
     Attributes:
         reader: Decodes the frames, and closes the container at the end.
         is_live: Whether the source has no known end.
-        error: Why the frames ended early, or empty.
+        error: The error that ended the stream, or an empty string.
     """
 
     def __init__(self, container: Any, max_jump: float) -> None:
@@ -86,7 +86,7 @@ class _Connection:
         fps = next(rates, DEFAULT_FPS)
         self._starts: deque[float] = deque(maxlen=math.ceil(10 * fps))
         aspect = float(track.sample_aspect_ratio or 1)
-        # Cameras slow down in the dark, so the rate counts as variable.
+        # Cameras lower their frame rate in the dark, so the rate is treated as variable.
         self.reader = Reader(self._frames(container, track, fps, max_jump), FrameRate(fps, min_fps=fps), aspect)
 
     def _frames(self, container: Any, track: Any, fps: float, max_jump: float) -> Iterator[TimedFrame]:
@@ -111,8 +111,8 @@ class Stream:
 
     Attributes:
         crops: Evenly spaced frames, each with one crop per region.
-        fps: Their rate.
-        frame_format: Their format.
+        fps: The frame rate of ``crops``.
+        frame_format: The frame format of ``crops``.
         reader: The decoder, which tracks the frame size and the missing time.
         regions: The name of each crop, which is empty for the whole frame.
         is_live: Whether the source keeps producing frames while it is not being read.
@@ -133,7 +133,7 @@ class Stream:
 
         Args:
             reader: The open source.
-            frame_format: The size and the highest rate of the frames.
+            frame_format: The frame size and the maximum frame rate.
             regions: The parts to crop, where None is the whole frame.
         """
         fps = stored_fps(reader.fps, frame_format)
@@ -146,7 +146,7 @@ class Stream:
         return self.reader.missing[region][-1000:]
 
     def time_of_day(self, second: float) -> datetime | None:
-        """Return when a recent moment arrived. Files and iterables have no time of day."""
+        """Convert a recent stream time to local wall-clock time. Return None for files and iterables."""
         return _local_time(self.connection.start_time + second) if self.connection else None
 
 
@@ -219,16 +219,16 @@ def as_file(video: Any) -> Iterator[Path]:
 def open_stream(
     source: Any, fps: float, choose_format: ChooseFormat, regions: Sequence[Region | None] = (None,)
 ) -> Iterator[Stream]:
-    """Open a source, to decode it once for all its regions.
+    """Open a source as a ``Stream``. Each frame is decoded once and then cropped to every region.
 
     Args:
-        source: A ``Source``.
-        fps: Its frame rate, if it is an iterable of frames.
-        choose_format: Gives the format of the crops.
-        regions: What to crop. None is the whole frame.
+        source: A video file, a camera address, a pipe or an iterable of frames.
+        fps: The frame rate, which is used only for an iterable of frames.
+        choose_format: A function that returns the frame format, given the source's frame rate.
+        regions: The regions to crop. None stands for the whole frame.
 
     Raises:
-        StreamError: If a connection cannot be opened or, when the context exits, if it broke off.
+        StreamError: If the connection cannot be opened. Also raised on exit if the connection was interrupted.
     """
 
     def stream(reader: Reader, connection: _Connection | None = None) -> Stream:
@@ -242,7 +242,7 @@ def open_stream(
             with _open_pipe(source) if is_pipe else nullcontext(_open_camera(source)) as connection:
                 yield stream(connection.reader, connection)
             if connection.error:
-                raise StreamError(f"{name} broke off ({connection.error}).")
+                raise StreamError(f"{name} was interrupted ({connection.error}).")
         elif is_file(source):
             with as_file(source) as path, VideoReader(path, 1).open() as reader:
                 yield stream(reader)
@@ -264,7 +264,7 @@ def _timed_frames(frames: Iterable[Frames], fps: float) -> Iterator[TimedFrame]:
 
 
 class _StreamInput:
-    """Gives FFmpeg the bytes of a file object as they arrive, and keeps the exception that FFmpeg would swallow."""
+    """Passes the bytes of a file object to FFmpeg as they arrive, and saves any exception that FFmpeg would swallow."""
 
     def __init__(self, source: Any) -> None:
         # `read` would wait for a whole chunk.
@@ -296,7 +296,7 @@ def _open_pipe(source: Any) -> Iterator[_Connection]:
     if isinstance(pipe.error, KeyboardInterrupt):
         raise pipe.error
     if pipe.error:
-        raise StreamError(f"the stream broke off: {pipe.error}.")
+        raise StreamError(f"the stream was interrupted: {pipe.error}.")
 
 
 def _list_cameras(input_format: str) -> list[str]:
@@ -311,7 +311,7 @@ def _open_camera(address: str) -> _Connection:
     options = {
         # Over UDP, a lost packet smears the frames until the next keyframe.
         "rtsp_flags": "prefer_tcp",
-        # Without `file`, a server's playlist cannot name the files of this machine.
+        # `file` is left out so that a playlist from the server cannot refer to local files.
         "protocol_whitelist": "crypto,http,https,httpproxy,rtmp,rtmps,rtp,srt,srtp,tcp,tls,udp",
     }
 
@@ -322,7 +322,7 @@ def _open_camera(address: str) -> _Connection:
         # A longer pause would have ended the connection, so a larger jump is a reset of the camera's clock.
         return _Connection(container, max_jump=2 * _CAMERA_TIMEOUT_SECONDS)
     except (av.FFmpegError, FileNotFoundError) as error:
-        # The exception itself quotes the address with its password.
+        # The original exception is suppressed because it contains the address, including the password.
         raise StreamError(f"{name}: cannot open the stream ({error.strerror}).") from None
     except VideoError as error:
         raise StreamError(f"{name}: {error}.") from None
@@ -335,11 +335,11 @@ def watch(
     every: float,
     reconnect: float,
 ) -> Iterator[Prediction]:
-    """Yield the predictions of a stream with their time of day, and reconnect a live one with exponential backoff.
+    """Yield a stream's predictions with wall-clock times. Reconnect to a live stream with exponential backoff.
 
     Args:
         connect: Opens the stream.
-        predict: Yields the predictions of one connection, whose seconds start at 0.
+        predict: Yields the predictions for one connection, with times relative to the start of that connection.
         blanks: The ``missing`` prediction of each region, which is repeated during an outage.
         every: Seconds between predictions during an outage.
         reconnect: The longest outage to wait for, in seconds.
@@ -347,7 +347,8 @@ def watch(
     Raises:
         StreamError: If the first connection fails, or an outage lasts too long.
     """
-    # The latest prediction, in seconds of the whole stream, and the Unix time of second 0.
+    # `latest` is the time of the last prediction, in seconds since the first connection. `origin` is the Unix time at
+    # which that count starts.
     latest = 0.0
     origin = None
     lost_at = None
@@ -398,8 +399,8 @@ def watch(
 def sliding_windows(stream: Stream, length: int, step: int) -> Iterator[Window]:
     """Yield the last ``length`` frames after every ``step`` frames.
 
-    A stream that ends before the window is full yields what it has, once. Of a live stream, windows that the caller is
-    too slow for are skipped, so that it never falls behind.
+    A stream that is shorter than ``length`` yields a single, shorter window. If the caller cannot keep up with a live
+    stream, windows are skipped so that the latency stays bounded.
 
     Args:
         stream: The open source.

@@ -26,7 +26,7 @@ class Raters(NamedTuple):
     Attributes:
         reference: The name of the first rater.
         other: The name of the second rater.
-        pairs: Their ethograms of each observation.
+        pairs: The two raters' ethograms for each observation.
         is_blind: Whether one of the two worked in blind mode in every observation.
     """
 
@@ -73,8 +73,8 @@ def _confusion_seconds(reference: Track, other: Track) -> np.ndarray:
 def agreement_table(all_raters: Iterable[Raters]) -> pd.DataFrame:
     """Compute Cohen's kappa and ICC(2, 1) for each pair of raters and each class, in the time that both have scored.
 
-    Kappa compares the presence of the class moment by moment. The ICCs compare the measures of each observation, and
-    that of the latency only uses observations in which both raters saw a bout. Undefined values are NaN.
+    Kappa compares the presence of the class moment by moment. The ICCs compare the measures of each observation. The
+    latency ICC uses only observations in which both raters saw a bout. Undefined values are NaN.
     """
     records = []
     for raters in all_raters:

@@ -57,7 +57,7 @@ COLUMNS = (
     "missing_seconds",
     "unfamiliar_seconds",
 )
-"""The columns that users see after those of the study sheet. They are defined in docs/measures.md."""
+"""The output columns that follow the study sheet's columns. They are defined in docs/measures.md."""
 EVENT_COLUMNS = ("trial_start", "trial_end", "label", "start", "end", "source")
 
 
@@ -77,7 +77,7 @@ def _bin_edges(span: Span, bin_seconds: float | None) -> np.ndarray:
     if not 0 < bin_seconds < math.inf:
         raise UserError(f"The length of a time bin must be a positive number of seconds, but it is {bin_seconds:g}.")
 
-    # A video often runs a few frames over. As a bin of their own, they would look like a whole bin without behavior.
+    # Videos often run a few frames too long. These frames join the last bin, since an extra bin would appear empty.
     overrun = min(_MAX_OVERRUN_SECONDS, _MAX_OVERRUN_FRACTION * bin_seconds)
     num_bins = max(1, math.ceil(round((span.end - span.start - overrun) / bin_seconds, 6)))
     inner_edges = span.start + bin_seconds * np.arange(1, num_bins)
@@ -148,7 +148,7 @@ def _join_distinct(values: Iterable[str]) -> str:
 
 def _add_ratios(table: pd.DataFrame) -> pd.DataFrame:
     """Add means, rates and fractions to a table of sums, and clear the measures that are unknown."""
-    # Zero bouts would be a wrong answer for time that nobody has looked at.
+    # Unobserved time is reported as NaN, because a count of zero would wrongly claim that nothing happened.
     is_known = (table["observed_seconds"] > 0) | (table["bouts"] > 0)
     has_latency = is_known & table.pop("has_latency")
     table["bouts"] = table["bouts"].where(is_known)

@@ -26,7 +26,7 @@ def _bouts_of(events: Iterable[Event], label: str) -> list[Span]:
 
 
 def _clip_bouts(bouts: Iterable[Span], spans: Sequence[Span]) -> list[Span]:
-    """Return the parts of the bouts that lie in sorted, disjoint spans, including point events."""
+    """Intersect bouts with sorted, disjoint spans. Point events within the spans are kept."""
     starts, ends = np.reshape(spans, (-1, 2)).T
     parts = []
     for bout in bouts:
@@ -41,7 +41,7 @@ def _clip_bouts(bouts: Iterable[Span], spans: Sequence[Span]) -> list[Span]:
 
 @dataclass(frozen=True, kw_only=True)
 class Track:
-    """One class in one observation. Each field holds sorted, disjoint spans.
+    """The labels of one class in one observation. Each field holds sorted, disjoint spans.
 
     The class is present during its bouts, absent during the rest of the ``known`` time, and unknown otherwise.
 
@@ -76,7 +76,7 @@ class Track:
 
 @dataclass(frozen=True)
 class Ethogram:
-    """All classes in one observation. Times are seconds on the observation's clock.
+    """The labels of all classes in one observation. Times are in seconds, as a video player shows them.
 
     Attributes:
         observation: The files, the region and the columns of the study sheet.
@@ -122,12 +122,13 @@ class Ethogram:
 
         Args:
             timeline: The prediction.
-            observation: What was predicted. It is needed for a stored timeline, which does not include it.
+            observation: The observation that the prediction is for. Defaults to the timeline's observation or, if it
+                has none, to the whole video.
         """
         whole_video = Observation((timeline.video,), start=timeline.start, name=timeline.name)
         observation = observation or timeline.observation or whole_video
 
-        # A trial can start and end between two frames. Its own times count, as they do for hand-coded labels.
+        # A trial can start or end between two frames. The exact trial times are used, as for hand-coded labels.
         slack = 2 / timeline.fps
         end = timeline.seconds
         if observation.end is not None and observation.end < end + slack:

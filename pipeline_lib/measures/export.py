@@ -1,4 +1,4 @@
-"""Format the results of a study as files. The review page and the command line write the same bytes."""
+"""Format the results of a study as files, for both the review page and the command line."""
 
 from dataclasses import dataclass
 from typing import Any

@@ -1,4 +1,4 @@
-"""Put the results of a study into words: warnings about the numbers, and the sentences of the methods paragraph."""
+"""Generate the warnings about a study's results, and the sentences of its methods paragraph."""
 
 import math
 from collections import defaultdict
@@ -19,7 +19,7 @@ CITATION = (
     f"version {__version__}."
 )
 MAX_FRACTION_DIFFERENCE = 0.2
-"""Groups get a warning if their hand-coded shares of the time differ by more than this."""
+"""A warning is issued if the fraction of hand-coded time differs between groups by more than this."""
 MIN_COMPARED_BOUTS = 5
 """With fewer coded or predicted bouts than this, a single mistake would trigger the warning about unequal errors."""
 _MEASURE_NAMES = {"bouts": "bout count", "duration": "duration", "latency": "latency"}
@@ -44,7 +44,7 @@ def source_fraction(table: pd.DataFrame, source: str) -> float:
 
 
 def format_error(measure: str, bias: float, loa_low: float, loa_high: float) -> str:
-    """Format a bias with its limits of agreement (LoA), as far as they are known."""
+    """Format a bias and its limits of agreement (LoA), omitting values that are NaN."""
     if math.isnan(bias):
         return ""
     unit = "" if measure == "bouts" else " s"
@@ -173,7 +173,7 @@ def group_warnings(table: pd.DataFrame, held_out: pd.DataFrame, column: str) -> 
 
 
 def describe_data(ethograms: Sequence[Ethogram], table: pd.DataFrame) -> str:
-    """State the software version, the amount of data, and the share of the time from each source."""
+    """Describe the software version, the amount of data, and the fraction of the time from each source."""
     classes = table["label"].unique()
     minutes = sum(ethogram.span.end - ethogram.span.start for ethogram in ethograms) / 60
     data = counted(len(ethograms), "observation")

@@ -71,7 +71,7 @@ QUANTITIES = {
 
 
 def _fill_style(verdict: str) -> FillStyleType:
-    """Return how a dot is filled: fully if it is hand-coded, by half if it is accepted, and otherwise not at all."""
+    """Return the marker fill: full for hand-coded values, half for accepted ones, and hollow otherwise."""
     styles: dict[str, FillStyleType] = {"hand-coded": "full", "accepted": "left"}
     return styles.get(verdict, "none")
 
@@ -127,13 +127,13 @@ def _draw_groups(axes: Axes, cells: pd.DataFrame, groups: Sequence[str], color: 
 
 
 def _group_style(index: int) -> dict:
-    """Tell groups apart by marker and dashes, because the color belongs to the class."""
+    """Return the marker and line style of a group. Color is reserved for the class."""
     marker = _GROUP_MARKERS[index % len(_GROUP_MARKERS)]
     return {"marker": marker, "markersize": 3.5, "linestyle": _GROUP_LINES[index % len(_GROUP_LINES)], "color": INK}
 
 
 def _draw_time_course(axes: Axes, cells: pd.DataFrame, groups: Sequence[str], color: str, bin_seconds: float) -> None:
-    """Draw a line through the means of each group. Within a time bin, the groups stand side by side."""
+    """Draw a line through the means of each group. Groups are offset horizontally within each time bin."""
     width = 0.7 * bin_seconds / len(groups)
     for index, group in enumerate(groups):
         shown = cells[cells["group"] == group].dropna(subset="value")
@@ -151,7 +151,7 @@ def _draw_time_course(axes: Axes, cells: pd.DataFrame, groups: Sequence[str], co
 
 
 def _add_heading(axes: Axes, label: str, cells: pd.DataFrame, errors: pd.DataFrame) -> None:
-    """Write the class above its panel, with the verdict and the held-out error, so that they travel with the image."""
+    """Add a panel title with the class, the verdict and the held-out error, so that a saved figure includes them."""
     verdict = max(cells["verdict"], key=VERDICTS.index)
     lines = [{"accepted": "Hand-coded or accepted", "incomplete": "Partly unscored"}.get(verdict, "Hand-coded"), ""]
     predicted = cells[cells["verdict"].isin(_PREDICTED)]
@@ -168,7 +168,7 @@ def _add_heading(axes: Axes, label: str, cells: pd.DataFrame, errors: pd.DataFra
 
 
 def _legend_entries(cells: pd.DataFrame, time_courses: Sequence[str]) -> dict[str, Line2D]:
-    """Explain the symbols that the figure uses."""
+    """Build a legend entry for each symbol that appears in the figure."""
 
     def symbol(marker: str, verdict: str = "") -> Line2D:
         return Line2D([], [], linestyle="", marker=marker, fillstyle=_fill_style(verdict), color=_GRAY)

@@ -1,4 +1,4 @@
-"""The results of a study, as the review page, the command line, the report and the Python API present them."""
+"""Provide the results of a study to the review page, the command line, the report and the Python API."""
 
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, repr=False)
 class StudyResults:
-    """Bout counts, durations and latencies, together with the evidence for how far they can be trusted.
+    """The bout counts, durations and latencies of a study, together with estimates of their error.
 
     Use :func:`flowdistill.load_results` for the recordings of a run, or :meth:`from_timelines` for new predictions.
     The page "Measures and their errors" defines all columns and verdicts.
@@ -60,7 +60,7 @@ class StudyResults:
 
         Args:
             timelines: Results of :meth:`Predictor.timeline`.
-            model: The model that predicted them. Its weights file contains its held-out errors.
+            model: The model that predicted the timelines. The held-out errors are taken from its weights file.
 
         Examples:
             >>> from flowdistill import StudyResults, load_model
@@ -123,7 +123,7 @@ class StudyResults:
             bin_seconds: The length of a time bin. By default, the whole trial is one bin.
 
         Returns:
-            The sheet's columns, the measures, the share of time from each source, and a verdict with the held-out
+            The sheet's columns, the measures, the fraction of time from each source, and a verdict with the held-out
             error for ``bouts``, ``duration`` and ``latency``. Times are in seconds, rounded to milliseconds.
 
         Raises:
@@ -188,7 +188,7 @@ class StudyResults:
     ) -> Figure:
         """Plot one measure with a panel per class, a dot per subject, and the mean and standard error of each group.
 
-        Dots that depend on predictions are hollow and have a 90% interval. The arguments are those of :meth:`wide`.
+        Dots that depend on predictions are hollow and have a 90% interval. See :meth:`wide` for the arguments.
 
         Returns:
             A Matplotlib figure, which you can restyle and then save with ``savefig``.
@@ -253,7 +253,7 @@ class StudyResults:
         return agreement_table([*self.coders, Raters("hand coding", "model", self.held_out)])
 
     def warnings(self, group_by: str | None = None) -> list[str]:
-        """List the reasons for caution: measures that are not reliable, and groups that were not scored alike.
+        """Return warnings about measures that are not reliable and about groups that were scored differently.
 
         Args:
             group_by: The column whose groups are compared. By default, all of the sheet's own columns are checked.
@@ -270,7 +270,7 @@ class StudyResults:
         return messages
 
     def methods(self) -> str:
-        """Write a methods paragraph with the version, the data, the hand-coded share, the validation and a citation."""
+        """Return a methods paragraph that describes the software, the data, the coding and the validation."""
         if not self.classes:
             raise UserError("There are no results yet. Name a class and code a few bouts first.")
 

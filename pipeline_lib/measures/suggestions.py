@@ -29,7 +29,7 @@ def suggest(recording: Recording, predictions: Sequence[Event], dismissed: Seque
     slightly and bring back both ends as new bouts.
 
     Args:
-        recording: The hand labels. No suggestion reaches into their time.
+        recording: The hand labels. Suggestions never overlap time in which their class has been coded.
         predictions: The model's events.
         dismissed: The events that were rejected or deleted.
     """

@@ -32,7 +32,7 @@ COVERAGE = 0.9
 TOLERANCE = 0.2
 """The largest relative error of a reliable measure."""
 GROUP_SIZE = 5
-"""A reliable measure has to stay within the tolerance for this many new subjects, as in a small treatment group."""
+"""The group size for which a reliable measure must stay within the tolerance. It reflects a small treatment group."""
 MIN_SUBJECTS = 3
 MIN_BOUTS = 10
 BLOCK_SECONDS = 60.0
@@ -78,14 +78,14 @@ def _compare_latencies(pairs: Sequence[RaterPair]) -> pd.DataFrame:
         aligned.append(RaterPair(replace(base, tracks=coded), replace(base, tracks=predicted)))
 
     table = compare_measures(aligned).dropna(subset=["latency_seconds", "other_latency_seconds"])
-    # Agreeing that nothing happened would add long latencies without any error, which flatters a rare class.
+    # Observations in which neither rater saw a bout would add long, error-free latencies and understate the error.
     return table[table["bouts"] + table["other_bouts"] > 0]
 
 
 def _exposure(error: HeldOutError, seconds: np.ndarray, predicted: np.ndarray) -> np.ndarray:
-    """Express the opportunity for error in predicted time as a multiple of that in all held-out time.
+    """Compute the exposure of each row, normalized so that all held-out time has a total exposure of 1.
 
-    Missed bouts grow with the length of the time, and false alarms and misplaced boundaries grow with the predicted
+    Missed bouts are assumed to grow with ``seconds``, and false alarms and boundary errors with the ``predicted``
     amount of the behavior. The exposure gives equal weight to both.
     """
     scale = max(error.coded_total, error.predicted_total) or 1.0
@@ -154,7 +154,7 @@ def limits_of_agreement(error: HeldOutError, seconds: np.ndarray, predicted: np.
 
     noise = error.variance.within_subjects * exposure
     systematic = (error.variance.between_subjects + error.variance.of_bias) * exposure**2
-    # All blocks inform the estimate of the noise, but only whole subjects inform that of the systematic error.
+    # The degrees of freedom come from the blocks for the noise, and from the subjects for the systematic error.
     noise_margin = _t_quantile(error.variance.num_blocks - 1) * np.sqrt(noise)
     systematic_margin = _t_quantile(error.num_subjects - 1) * np.sqrt(systematic)
     margin = np.hypot(noise_margin, systematic_margin)
@@ -162,7 +162,7 @@ def limits_of_agreement(error: HeldOutError, seconds: np.ndarray, predicted: np.
 
 
 def _missing_evidence(error: HeldOutError, num_subjects_with_bouts: int) -> str:
-    """Say what has to be coded before the error can be estimated, or return an empty string if nothing does."""
+    """Return advice on what to code before the error can be estimated, or an empty string if there is enough data."""
     num_subjects = MIN_SUBJECTS - num_subjects_with_bouts
     num_bouts = max(MIN_BOUTS - error.num_bouts, num_subjects)
     if num_bouts <= 0:
@@ -210,7 +210,7 @@ def _estimate_error(label: str, measure: Measure, rows: pd.DataFrame, is_split_b
         rank = math.ceil(COVERAGE * (len(errors) + 1))
         error = replace(error, latency_margin=float(np.sort(abs(errors))[rank - 1]))
     else:
-        # A sample without any miscount does not show that there never is one, so it counts as half a miscount.
+        # Observing no miscount does not prove that the variance is zero, so it is floored at half a miscount.
         min_within = 0.5 if measure == "bouts" else 0.0
         variance = _variance_components(errors, _exposure(error, seconds, predicted), subjects, min_within)
         error = replace(error, variance=variance)

@@ -1,7 +1,7 @@
 """Keep track of the runs that are using an output root, so that other runs and ``gc`` do not interfere with them.
 
 Each run writes a record to ``Layout.active_runs()``, with the artifacts that it uses and the settings that it expects
-them to have. The record is not a lock: it counts only while the run's process or one of its jobs is alive, so there is
+them to have. The record is not a lock. It is ignored unless the run's process or one of its jobs is alive, so there is
 nothing to clean up after a crash.
 """
 
@@ -70,7 +70,7 @@ class ActiveRun:
     orphaned_pids: list[str] = field(default_factory=list)
 
     def describe(self) -> str:
-        """Say who started the run and how to stop it."""
+        """Return a message that says who started the run and how to stop it."""
         record = self.record
         started = time.strftime("%Y-%m-%d %H:%M", time.localtime(record.started))
         origin = (
@@ -173,7 +173,7 @@ def registered(layout: Layout, record: RunRecord) -> Iterator[None]:
 @contextmanager
 def registered_command(layout: Layout, reads: Iterable[Path], output: Path) -> Iterator[None]:
     """Mark a command that runs one stage outside the workflow, such as ``flowdistill train``, as active."""
-    # Under torchrun, the first process stands for all. An output root may also belong to somebody else.
+    # Under torchrun, only rank 0 registers. Registration is also skipped if the output root is read-only.
     if os.environ.get("RANK", "0") != "0" or not os.access(layout.active_runs().parent, os.W_OK):
         yield
         return
@@ -184,7 +184,7 @@ def registered_command(layout: Layout, reads: Iterable[Path], output: Path) -> I
 
 
 def paths_in_use(layout: Layout, paths: Iterable[Path]) -> dict[Path, str]:
-    """Find the result folders and stored versions among ``paths`` that are in use, and describe their users."""
+    """Find the result folders and stored versions among ``paths`` that are in use, and describe what is using each."""
     users: dict[Path, str] = {}
     for run in active_runs(layout):
         users |= dict.fromkeys(((layout.root / name).parent for name in run.record.uses), run.describe())
@@ -261,7 +261,7 @@ def _conflicts(record: RunRecord, active: ActiveRun) -> Iterator[str]:
 def _changed_settings(old: dict[str, Any], new: dict[str, Any]) -> str:
     # The digest of pretrained weights is unknown until one of the runs has downloaded them.
     known = {label: value for label, value in new["inputs"].items() if value and old["inputs"].get(label)}
-    # JSON turns tuples into lists, as it has done in the stored record.
+    # A JSON round trip turns tuples into lists, so that they compare equal to the values in the stored record.
     return describe_changes(old, json.loads(json.dumps(new | {"inputs": old["inputs"] | known})))
 
 

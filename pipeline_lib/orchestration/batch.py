@@ -1,7 +1,8 @@
 """Apply a model to many videos in resumable shards, in this process or as Snakemake jobs.
 
-Each shard appends its finished videos to a journal in a hidden folder beside the output. A new run reads all journals
-and makes new shards of the videos that are left, so a kill loses nothing, even if the list of videos has changed since.
+Each shard appends its results to a journal in a hidden folder next to the output. A new run reads all journals and
+divides the remaining videos into new shards. An interrupted run can therefore be resumed without losing finished
+videos, even if the list of videos has changed.
 
 The results are written as CSV, Parquet or JSON, one video at a time.
 """
@@ -47,7 +48,7 @@ _BYTES_PER_ROW = 1000
 
 MAX_SHARDS = 200
 MIN_SHARD_VIDEOS = 25
-"""A job takes seconds to start, which this many videos make up for."""
+"""The minimum number of videos per shard, which amortizes the few seconds that a job takes to start."""
 
 
 class RankedClass(BaseModel):
@@ -63,9 +64,9 @@ class BatchRecord(BaseModel):
     Attributes:
         video: The name of the video, as the user gave it.
         second: The end of a stream's window.
-        time: Its time of day, in ISO 8601 with the UTC offset.
+        time: The wall-clock time that corresponds to ``second``, in ISO 8601 format with the UTC offset.
         region: As in ``Prediction``.
-        classes: The most probable classes first.
+        classes: The predicted classes, most probable first.
         unfamiliar: As in ``Prediction``.
         num_frames: As in ``Prediction``.
         num_clips: As in ``Prediction``.
@@ -141,7 +142,7 @@ WRITERS: dict[str, Callable[[Path, Iterable[BatchRecord], Sequence[str], int], N
     ".parquet": _write_parquet,
     ".json": _write_json,
 }
-"""By suffix, a function of the path, the results, the names of the columns, and the length of a feature vector."""
+"""The writer for each file suffix. Its arguments are the path, the results, the column names and the feature size."""
 
 
 class Worker(NamedTuple):
@@ -177,7 +178,7 @@ class StoredResult(NamedTuple):
 
 
 def _identity(video: str) -> list[int] | None:
-    """Identify a file's version in a way that all nodes of a cluster agree on."""
+    """Return a file's size and modification time, which identify its version on every node of a cluster."""
     try:
         status = as_path(video).stat()
     except OSError:
@@ -186,7 +187,7 @@ def _identity(video: str) -> list[int] | None:
 
 
 class Batch:
-    """The shards of one model and its settings, in ``folder``."""
+    """Manages the shards in ``folder``, all of which are processed with the same model and settings."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -229,7 +230,7 @@ class Batch:
         return videos
 
     def run(self, shards: Sequence[str], worker: Worker) -> None:
-        """Process shards in this process, each from the video at which an earlier attempt stopped."""
+        """Process shards in the current process, resuming each shard where an earlier attempt stopped."""
         total = sum(len(self.videos(shard)) for shard in shards)
         with Progress("inference", total, "videos") as progress:
             for shard in shards:
@@ -238,7 +239,7 @@ class Batch:
                     for video in self.videos(shard)[journal.resumed :]:
                         identity = _identity(video)
                         result = worker.try_video(video)
-                        # JSON's escapes keep names that are not UTF-8.
+                        # JSON escaping preserves file names that are not valid UTF-8.
                         item = {"video": json.dumps(video), "identity": None if result.problem else identity}
                         journal.store(item, [result.model_dump_json().encode()])
                         progress.advance()
@@ -253,7 +254,7 @@ def submit(snakefile: str, folder: Path, targets: Sequence[str], profile: Path) 
 
     Args:
         snakefile: The workflow, relative to the project.
-        folder: Its working folder.
+        folder: The working directory of the workflow.
         targets: The files to create in that folder.
         profile: The Snakemake profile that sets the executor and the resources.
     """

@@ -10,7 +10,7 @@ from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.distributed import init_distributed
 from pipeline_lib.utils.errors import UserError
 
-# As large as S3D-G's gradients, because small messages take another path.
+# The tensor is as large as S3D-G's gradients, because NCCL uses a different protocol for small messages.
 _NUM_VALUES = 9_000_000
 _TIMEOUT_MINUTES = 3
 
@@ -33,7 +33,7 @@ def check_collectives(device_name: str, result: Path) -> None:
             raise UserError(f"a collective gave rank {ranks.rank} a wrong result")
         if ranks.is_main:
             nodes = size // ranks.local_world_size
-            finding = f"right on {nodes} node(s) × {ranks.local_world_size} rank(s) ({device.type})"
+            finding = f"correct on {nodes} node(s) × {ranks.local_world_size} rank(s) ({device.type})"
             timing = f"an all-reduce of {values.nbytes / 1e6:.0f} MB takes {milliseconds:.0f} ms"
             text = f"{finding}; {timing}" if size > 1 else "not needed: the profile trains with one rank"
             result.write_text(text, encoding="utf-8")

@@ -62,7 +62,7 @@ def calls_per_second(function: Callable[[], object], seconds: float) -> float:
 def _all_reduce(rank: int, world_size: int, folder: str) -> None:
     torch.cuda.set_device(rank)
     dist.init_process_group("nccl", f"file://{folder}/store", rank=rank, world_size=world_size)
-    # As large as S3D-G's gradients, because small messages take another path.
+    # The tensor is as large as S3D-G's gradients, because NCCL uses a different protocol for small messages.
     values = torch.full((9_000_000,), rank + 1.0, device="cuda")
     dist.all_reduce(values)
     assert bool((values == world_size * (world_size + 1) / 2).all()), "NCCL computed a wrong sum"
@@ -73,7 +73,7 @@ class Doctor:
     """Run hardware checks with the settings of ``d3d_k400``. Each check returns a summary or raises an error.
 
     Attributes:
-        rates: Fields of ``Speeds`` that have been measured, each over ``seconds``.
+        rates: The measured fields of ``Speeds``. The argument ``seconds`` controls how long they are timed.
     """
 
     def __init__(self, plan: Plan, seconds: float, profile: Path | None = None) -> None:
@@ -129,7 +129,7 @@ class Doctor:
         return f"{finding}; {rate:,.0f} pairs/s at 340 × 256"
 
     def raft(self) -> str:
-        """Compare RAFT on the GPU with the CPU's, with the settings and weights of MoDist's motion."""
+        """Check that RAFT gives the same flow on the GPU as on the CPU, using MoDist's settings and weights."""
         if self.device.type == "cpu":
             raise SkippedError("it needs a GPU")
         motion = self.config.motions["flow_edges"]
@@ -216,7 +216,7 @@ class Doctor:
         if any(rank.exitcode != 0 for rank in ranks):
             raise UserError(f"an all-reduce failed or took over {NCCL_SECONDS} s. NCCL_DEBUG=INFO shows why.")
         gpus = "1 GPU" if world_size == 1 else f"{world_size} GPUs"
-        return f"an all-reduce over {gpus} gives the right sum"
+        return f"an all-reduce over {gpus} gives the correct sum"
 
     def collectives(self) -> str:
         """Submit a job with the resources of the rule ``distill``, and check that its ranks can communicate."""
@@ -230,7 +230,7 @@ class Doctor:
         values = [f"folder={folder}", f"launchers={project}/profiles/slurm", f"device={self.config.hardware.device}"]
         options = ["--profile", str(self.profile), "--retries", "0", "--nolock", "--config", *values]
         command = snakemake_command(project, ["distill"], options, "rules/doctor.smk")
-        logger.info(f"Waiting for a job of {self.profile}. Its logs are in {folder}.")
+        logger.info(f"Waiting for a test job submitted with {self.profile}. Its logs are in {folder}.")
         with (folder / "snakemake.log").open("w") as log:
             status = subprocess.call(command, stdout=log, stderr=log)
         if status:

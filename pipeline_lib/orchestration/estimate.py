@@ -1,7 +1,8 @@
 """Estimate a target's jobs, disk space, CPU hours and GPU hours per stage.
 
-The amount of work comes from the configuration, the annotations and any existing manifests. Training time follows from
-the model's MACs. GPU speeds are those that ``flowdistill doctor`` has measured, or else a range.
+The amount of work comes from the configuration, the annotations and any existing manifests. Training time is derived
+from the model's MACs. GPU throughput comes from ``flowdistill doctor`` if it has been measured, and from an assumed
+range otherwise.
 """
 
 import math
@@ -63,10 +64,11 @@ class Speeds:
 
 
 GPU_RANGE = (Speeds(80.0, 1400.0, core_frames=3600.0), Speeds(30.0, 360.0, core_frames=1500.0))
-"""An H100 at half and an A100 at a third of D3D's roofline, and 70% and 50% of TV-L1's. Computed, not measured.
+"""An optimistic and a pessimistic throughput. The GPU figures come from a roofline model and were not measured.
 
-S3D-G is bound by memory bandwidth, so these are far below the data sheets' TFLOP/s. The loader takes 35 to 85 ms per
-clip of RGB and flow, depending on the CPU and on whether frames have to be resized.
+The first entry is an H100 that reaches 50% of the roofline for D3D and 70% for TV-L1. The second is an A100 that
+reaches 33% and 50%. S3D-G is limited by memory bandwidth, so both are far below the peak TFLOP/s. The data loader takes
+35 to 85 ms per clip of RGB and flow, depending on the CPU and on whether frames have to be resized.
 """
 
 
@@ -123,7 +125,7 @@ def _listed_size(plan: Plan, dataset: str) -> DatasetSize:
     """Count a dataset's videos from its annotations, before it has a manifest."""
     datasets = plan.configuration.datasets
     config = datasets[dataset]
-    # The lists suffice, so that an estimate can come before the download.
+    # Only the annotations are required, so that costs can be estimated before the videos are downloaded.
     without_videos = config.model_copy(update={"videos": [], "replacements": [], "probe": "none"})
     problems = missing_data(dataset, without_videos if annotation_paths(config) else config)
     if problems:
@@ -160,8 +162,8 @@ def frames_per_video(plan: Plan, dataset: str, frame_format: str) -> float:
     """Estimate the mean number of stored frames per video.
 
     Args:
-        plan: The plan that configures both names.
-        dataset: A key of ``datasets``. Without known durations, its format's typical one is assumed.
+        plan: The plan that defines the dataset and the frame format.
+        dataset: A key of ``datasets``. If the durations are unknown, a typical duration for its format is assumed.
         frame_format: A key of ``frame_formats``, which sets the frame rate.
     """
     config = plan.configuration.datasets[dataset]
@@ -184,7 +186,7 @@ def workload(plan: Plan, target: str, speeds: Speeds | None = None) -> list[Stag
 
     Args:
         plan: The plan that defines the target.
-        target: Its name. The trainings that its experiments depend on are included.
+        target: The name of the target. Training jobs that its experiments depend on are included.
         speeds: The throughput of a GPU, or None to estimate for CPUs.
     """
     names = plan.experiments_of(target)
@@ -411,7 +413,7 @@ class Limits:
             raise UserError(f"--profile {folder}: {path} cannot be read as a profile ({error})") from error
         if isinstance(jobs, int):
             return cls(jobs, None, threads, gpus, 0, f"{path} ({jobs} jobs at a time)")
-        return cls(None, cores_here(), threads, gpus, len(visible_gpus()), f"{path} (no limit of jobs)")
+        return cls(None, cores_here(), threads, gpus, len(visible_gpus()), f"{path} (no job limit)")
 
     def days(self, stage: StageCost) -> float | None:
         """Estimate the wall-clock days of a stage, or return None if its hours are unknown."""

@@ -85,7 +85,7 @@ def settings(run: Run) -> dict[str, Any]:
 
 def _text(key: str, ours: Any, published: Any) -> str:
     if key == "init_from":
-        return "random first weights, the paper starts from ImageNet's" if ours == RANDOM else f"starts from {ours}"
+        return "random initialization instead of ImageNet weights" if ours == RANDOM else f"starts from {ours}"
     return f"{key.removeprefix('recipe.')} {_short(ours)} instead of {_short(published)}"
 
 

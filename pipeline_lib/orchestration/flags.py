@@ -61,7 +61,7 @@ def read_flags(argv: Sequence[str]) -> Flags:
     """Parse the command line of this process.
 
     Raises:
-        UserError: If an option would be ignored, or would report success without doing what it says.
+        UserError: If an option would be silently ignored, or would report success without having its usual effect.
     """
     program = Path(argv[0])
     if (program.parent if program.stem == "__main__" else program).name != "snakemake":
@@ -124,7 +124,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--forceall", "-F", action="store_true")
     for name in " ".join(_UNSUPPORTED).split():
         parser.add_argument(name, nargs="?", const=True)
-    # Otherwise it would abbreviate `--list-changes`.
+    # Without this, argparse would treat `--list` as an abbreviation of `--list-changes`.
     parser.add_argument("--list", action="store_true")
     return parser
 

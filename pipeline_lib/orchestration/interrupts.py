@@ -17,7 +17,7 @@ WATCHER = "FLOWDISTILL_WATCHER"
 PATIENCE_SECONDS = 1.0
 """Grace period for jobs to exit, since a terminal sends Ctrl-C to them too."""
 LIMIT_SECONDS = 20.0
-"""Time for a training to finish its step and save. After that it is killed and resumes from its last checkpoint."""
+"""Time allowed for a training job to finish its step and save a checkpoint before it is killed."""
 
 
 def end_jobs_on_interrupt() -> None:
@@ -74,7 +74,7 @@ def _job_processes() -> list[psutil.Process]:
     processes = []
     for child in psutil.Process().children(recursive=True):
         with suppress(psutil.Error):
-            # A cluster's own commands (scancel) have to finish.
+            # Scheduler commands such as scancel must be allowed to finish.
             if "pipeline_lib" in child.cmdline():
                 processes += [child, *child.children(recursive=True)]
     return processes

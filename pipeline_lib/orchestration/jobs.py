@@ -41,7 +41,7 @@ STAGE_RULES = {
     "evaluation": ("evaluate_run", "ensemble", "retrieve"),
     "features": ("features",),
 }
-"""The rules behind each name that can follow a target, as in ``distill_k400/frames``."""
+"""The rules selected by each stage name that can follow a target, as in ``distill_k400/frames``."""
 
 _RULES = {"generate": "generate_videos", "evaluate": "evaluate_run", "report": "write_report"}
 """The rules that are not named after their stage."""
@@ -94,7 +94,7 @@ class Jobs:
 
     @cached_property
     def motion_rules(self) -> dict[str, str]:
-        """The rule of each motion. If several motions share a flow, the job of the first computes all of them."""
+        """The rule for each motion. If several motions derive from one flow, the first motion's job computes all."""
         rules = {}
         flows = []
         for name, motion in self.config.motions.items():
@@ -119,7 +119,7 @@ class Jobs:
         job, words = self._build(name)
         modules = list(job.modules)
         if name.startswith(("experiments/", "evaluations/", "report/")):
-            # Their specs also name models and objectives that they do not run, such as the teacher's objective.
+            # The specs of these jobs also name plug-ins that the job does not run, such as the teacher's objective.
             modules += [plugin.module for kind in PLUGINS if kind != "dataset" for plugin in PLUGINS[kind].values()]
         return replace(job, plugins=plugin_sources(*modules)), words
 

@@ -44,7 +44,7 @@ def check_training(spec: TrainingSpec, protocols: Mapping[str, EvalConfig], num_
     """Check that an experiment's model and teacher accept its clips, and that its loss can be computed.
 
     Args:
-        spec: The training.
+        spec: The spec of the training job.
         protocols: The experiment's evaluation protocols by name.
         num_classes: The number of classes in the dataset, or None if its manifest has not been built yet.
 
@@ -63,7 +63,7 @@ def check_training(spec: TrainingSpec, protocols: Mapping[str, EvalConfig], num_
     try:
         student.endpoint_shapes(None, sampling.num_frames, sampling.crop)
     except RuntimeError as error:
-        # Operators that need real values are not a fault of the model, and neither is a guessed number of classes.
+        # Do not blame the model if an operator lacks meta device support or the number of classes was guessed.
         if num_classes is None or isinstance(error, NotImplementedError) or "meta" in str(error).lower():
             raise
         shape = (student.input.channels, sampling.num_frames, sampling.crop, sampling.crop)
@@ -197,7 +197,7 @@ def _untracked_files(callers: Mapping[Path, set[str]], specs: Sequence[Any]) -> 
         if untracked:
             names = sorted(os.path.relpath(path, source.parent.resolve()) for path in untracked | tracked)
             yield (
-                f"{source} reads {min(untracked)}, but does not spell out that name, so edits to the file would go "
+                f"{source} reads {min(untracked)}, but its code does not name that file, so edits to the file would go "
                 f"unnoticed. Add `DATA_FILES = {json.dumps(names)}` to the plug-in (docs/plugins.md)."
             )
 

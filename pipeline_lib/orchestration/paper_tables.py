@@ -1,4 +1,4 @@
-"""Summarize what a paper's table holds, and what is still needed to reproduce it."""
+"""Summarize the contents of a table from a paper, and what is still needed to reproduce it."""
 
 from pipeline_lib.config.data import missing_data
 from pipeline_lib.config.paper_tables import METRICS, PaperTable

@@ -45,7 +45,7 @@ from pipeline_lib.utils.storage import as_path
 LONGEST_NAME = 80
 SUBSETS = ("train", "validation")
 
-# A dataset of S shards has at least this times S² videos: 6,400 in 64 shards, so that HMDB51, with 6,766, has 64.
+# A dataset needs at least this many videos times S² to get S shards. The value gives HMDB51 (6,766 videos) 64 shards.
 _VIDEOS_OF_ONE = 6400 / 64**2
 
 
@@ -154,7 +154,7 @@ class Plan:
     def selected(self) -> str:
         """The report name for ``select``, unique to each selection.
 
-        Several names are joined as ``first+second``. Those that do not fit are replaced by a digest.
+        Multiple names are joined as ``first+second``. A result that is too long is truncated and ends in a hash.
         """
         names = self.configuration.select
         full_name = "+".join(names)
@@ -227,8 +227,9 @@ class Plan:
 
         Args:
             experiment: A key of ``experiments``.
-            split: Counted from 1. Defaults to the experiment's first. A wildcard's string is accepted too.
-            seed: Defaults to the experiment's first.
+            split: The one-based split number, as an integer or a wildcard string. Defaults to the experiment's first
+                split.
+            seed: The random seed. Defaults to the experiment's first seed.
 
         Raises:
             UserError: If there is no such run, or if a run that it depends on lacks this split.
@@ -290,7 +291,7 @@ class Plan:
                 "annotations": {subset: str(self.layout.media_list(name, subset)) for subset in SUBSETS},
                 "videos": [str(self.layout.media_folder(name))],
                 "synthetic": None,
-                # Rendered videos are independent, however alike their textures are.
+                # Synthetic videos are independent of each other, even if their textures look similar.
                 "infer_groups": bool(dataset.infer_groups),
             }
         )
@@ -301,7 +302,7 @@ class Plan:
         return ManifestSpec(name=name, dataset=dataset)
 
     def annotation_files(self, name: str) -> list[str]:
-        """List the files that a manifest is read from: annotations, everything in folders of them, and filters."""
+        """List the input files of a manifest: annotations (with folders expanded), filters and the user's edits."""
         dataset = self.dataset(name)
         files: list[str] = []
         for value in (*dataset.annotations.values(), dataset.filter.ids, dataset.filter.classes):
@@ -380,7 +381,7 @@ class Plan:
         rows: dict[tuple[int, str], PrintedNumbers] = {}
         for key in dict.fromkeys([*first, *tables]):
             table = tables[key]
-            # A row with a metric of its own, such as the error of zero flow, comes after the experiment's.
+            # Rows that override the metric, such as the zero-flow baseline, come after the experiment's own row.
             for cell in sorted(table.cells, key=lambda cell: cell.row.metric is not None):
                 if cell.experiment != name or cell.reported is None:
                     continue

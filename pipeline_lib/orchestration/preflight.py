@@ -40,7 +40,7 @@ _USE_CPU = "To run on the CPU anyway, set `device: cpu` under `hardware` in your
 
 
 class _NetworkJob(NamedTuple):
-    """A pending job that runs a network. ``protocol`` is None for a training."""
+    """A pending job that runs a network. ``protocol`` is None for a training job."""
 
     run: Run
     stage: str
@@ -84,7 +84,7 @@ class Preflight:
             raise combine_errors(problems)
 
     def report_unmatched_videos(self) -> None:
-        """Warn about each dataset in which listed videos are missing although other files match no row."""
+        """Warn about datasets that have both missing videos and unlisted files, which suggests a naming mismatch."""
         for name in self.reruns.closure(self.reruns.requested):
             if not name.startswith("manifests/") or self.reruns.decide(name).action != "done":
                 continue
@@ -159,7 +159,7 @@ class Preflight:
             )
 
     def _check_gpus(self, names: Sequence[str], jobs: Sequence[_NetworkJob], trainings: Sequence[Run]) -> None:
-        """Refuse to fall back to the CPU for work of the papers' size."""
+        """Raise ``UserError`` if paper-scale jobs would silently fall back to the CPU."""
         large_jobs = [job.run.experiment for job in jobs if _clip_pixels(job.run) >= _PAPER_CLIP_PIXELS]
         flow_jobs = [name for name in names if self.reruns.rule(name) in ("extract_motion", "extract_motion_later")]
         for name in flow_jobs:
@@ -293,7 +293,7 @@ class Preflight:
     # The models
 
     def _model_requests(self, names: Sequence[str], jobs: Sequence[_NetworkJob]) -> Iterator[dict[str, Any]]:
-        """Yield a request to ``model_checks`` for each model that the configuration checks know too little about."""
+        """Yield a ``model_checks`` request for each model that cannot be validated from the configuration alone."""
         for run in {job.run.experiment: job.run for job in jobs}.values():
             spec = run.training
             models = [spec.model, spec.teacher.model] if spec.teacher else [spec.model]
@@ -307,7 +307,8 @@ class Preflight:
                     "key": f"experiments.{run.experiment}",
                     "spec": spec.model_dump_json(),
                     "protocols": {name: self.config.protocols[name].model_dump_json() for name in protocols},
-                    # Only a plug-in can depend on the number, so nothing else is checked again after the manifest.
+                    # Only plug-ins can depend on the number of classes. For other models, a constant avoids repeating
+                    # the check once the manifest has been built.
                     "num_classes": num_classes if has_plugins else 2,
                 }
 

@@ -1,7 +1,7 @@
 """Check and fetch pretrained weights before any job runs.
 
-Frame extraction can take days before a training loads its initial weights. The checks need only the file's header or,
-if it is not downloaded yet, the table of public sources.
+Frame extraction can take days before a training job loads its initial weights, so problems should be found up front.
+The checks need only the file's header or, if the file has not been downloaded, the table of public sources.
 """
 
 import functools
@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 
 
 def check_starts(runs: Iterable[Run]) -> None:
-    """Raise one ``UserError`` that lists every run whose imported weights do not fit its model."""
+    """Raise one ``UserError`` that lists every run whose imported weights are incompatible with its model."""
     problems = []
     for run in filter(_starts_imported, _one_per_experiment(runs)):
         reasons = _incompatibilities(run)
@@ -51,7 +51,7 @@ def check_fetchable(runs: Iterable[Run], *, is_dry: bool) -> None:
     for name, runs_by_key in readers.items():
         problem = _unfetchable(name, next(iter(runs_by_key.values())))
         if problem:
-            problems.append(f"{first_few(runs_by_key, 3, ', ')}: the weights `{name}` are not there, and {problem}")
+            problems.append(f"{first_few(runs_by_key, 3, ', ')}: the weights `{name}` are missing, and {problem}")
     if problems and not is_dry:
         raise combine_errors(problems)
     for problem in problems:
@@ -83,7 +83,7 @@ def _incompatibilities(run: Run) -> list[str]:
     source = SOURCES.get(run.first_weights.removeprefix(IMPORTED))
     if path.is_file():
         metadata = read_metadata(path)
-        # Without a config, the training compares the tensors themselves.
+        # If the file has no config, the training job checks the tensors when it loads them.
         if "config" not in metadata:
             return []
         config = InferenceConfig.from_metadata(metadata, path)

@@ -35,7 +35,7 @@ def run_and_record(layout: Layout, job: ledger.Job, token: str, run: Callable[[]
         return ledger.describe(job, code, state, lambda name: ledger.read_state(layout, name).parts)
 
     description = describe_job()
-    # The current token exists, so Snakemake asks for it only if it is forced, as through its Python API.
+    # Snakemake requests a token that already exists only if the job was forced, for example through the Python API.
     asks_to_force = token.startswith("force-") or token == state.token
     is_forced = asks_to_force and ledger.begin_forced(layout, job, description)
     context = copy_context()
@@ -48,10 +48,10 @@ def run_and_record(layout: Layout, job: ledger.Job, token: str, run: Callable[[]
     # Two runs with different configurations can share an output root.
     changed = [name for name, value in describe_job()["inputs"].items() if value != description["inputs"][name]]
     if changed:
-        # Its provenance names the inputs at the start, so the next run would otherwise reuse it.
+        # The result's provenance lists the original inputs, so the next run could wrongly reuse it if it stayed.
         with artifact_lock(artifact):
             ledger.set_aside(artifact)
-        raise UserError(f"{changed[0]} changed while {artifact} was computed. Run again when no other run uses it.")
+        raise UserError(f"{changed[0]} changed while {artifact} was being computed. Retry when no other run uses it.")
 
     extra_parts = {}
     if job.stage == "manifest":

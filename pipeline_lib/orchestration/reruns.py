@@ -30,8 +30,8 @@ class Decision:
     """The action that brings one artifact up to date, and the reason for it.
 
     Attributes:
-        action: ``done``; ``restore`` it from the store; ``run`` its job; or ``lazy``, for a deleted shard that is
-            recomputed only if a job that reads it has to run.
+        action: ``done`` if the artifact is up to date, ``restore`` to retrieve it from the store, ``run`` to compute
+            it, or ``lazy`` for a deleted shard that is recomputed only if a job that reads it has to run.
         state: The artifact's entry in the ledger.
         description: The values that are hashed into the job's key, or None if the inputs are not known yet.
         result: The ledger's entry for that key, or None if the job has to run first.
@@ -138,10 +138,10 @@ class Reruns:
         if name not in self._decisions:
             decision = self._decide(self.job(name))
             if self.is_forced(name):
-                # Its result is unknown again, so the jobs that read it start too.
+                # The result of a forced job is unknown, so the downstream jobs are scheduled too.
                 decision = replace(decision, action="run", result=None, reason="forced")
             elif decision.action == "restore" and self.flags.until and self.rule(name) in self.flags.until:
-                # Snakemake would drop the rule `restore`. The job itself also brings a stored result back.
+                # With --until, Snakemake would drop the `restore` rule. The regular job can restore the result too.
                 decision = replace(decision, action="run")
             self._decisions[name] = decision
         return self._decisions[name]
@@ -225,9 +225,9 @@ class Reruns:
         """Return the tokens that bring the given files and all their dependencies up to date."""
         names = [self.jobs.name(path) for path in paths]
         if self.flags.until:
-            # Ask for these by name, since a finished training does not ask for its deleted frames.
+            # Request these artifacts explicitly, because a finished training job does not request its deleted frames.
             last_artifacts = self.of_rules(paths, self.flags.until)
-            # Any other rule may be the user's own, which needs the files.
+            # An unrecognized rule may be user-defined, in which case it needs the originally requested files.
             has_other_rules = self.flags.until != set(map(self.rule, last_artifacts))
             names = names + last_artifacts if has_other_rules else last_artifacts
         self.requested |= dict.fromkeys(names)
@@ -259,7 +259,7 @@ class Reruns:
     def inputs(self, name: str, token: str) -> list[str]:
         """Return the inputs that Snakemake should see for a job."""
         if token.startswith("done-"):
-            # Only finished inputs, so that recomputing a deleted shard for another job does not start this one.
+            # List only finished inputs, so that recomputing a deleted shard for another job does not rerun this job.
             return [self.token(other) for other in self.upstream(name) if self.decide(other).action == "done"]
         job = self.job(name)
         files = []

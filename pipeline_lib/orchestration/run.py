@@ -168,7 +168,7 @@ class Run:
 
     @cached_property
     def members(self) -> list["Run"]:
-        """The runs that an ensemble combines; empty for a training."""
+        """The runs that an ensemble combines. Empty if this run is not an ensemble."""
         if isinstance(self.entry, Experiment):
             return []
         members = map(member_name, self.entry.members)
@@ -205,7 +205,7 @@ class Run:
 
     @property
     def dataset(self) -> str:
-        """The evaluation dataset. For an ensemble it is that of the members."""
+        """The evaluation dataset. An ensemble uses the dataset of its members."""
         entry = self.entry
         return self.members[0].dataset if isinstance(entry, Ensemble) else entry.dataset
 
@@ -257,7 +257,7 @@ class Run:
         return [] if name is None else self._shards(self.layout.proposals, name)
 
     def _clip_shards(self, with_motion: bool) -> list[Path]:
-        # A network that sees only flow needs the frames shards too: they hold the table of videos.
+        # A flow-only network still needs the frame shards, because they contain the table of videos.
         return self._shards(self.layout.frames) + (self._shards(self.layout.motion, self.motion) if with_motion else [])
 
     def _shards(self, path: Callable[..., Path], *variant: str | None) -> list[Path]:
@@ -320,7 +320,7 @@ class Run:
         """Return the spec for evaluation and retrieval."""
         training = self.training
         motion = training.motion_kind
-        # The ground-truth flow of a synthetic video is that from each frame to the next.
+        # Synthetic videos have ground-truth flow only between consecutive frames.
         renders_flow = TASKS[self.task].needs_render_parameters and motion is not None and motion.frame_offset == 1
         return EvaluationSpec(
             task=self.task,

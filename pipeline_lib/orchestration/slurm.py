@@ -4,7 +4,7 @@
   that is named by ``SLURM_CONF``, or their local disk in ``SLURM_TMPDIR``.
 - The executor waits forever for a preempted job, even on a partition that cancels such jobs instead of requeuing them.
 
-The executor has no settings for either, so the scripts in ``slurm_wrappers/`` stand in front of SLURM's commands.
+The executor has no settings for either problem, so the scripts in ``slurm_wrappers/`` wrap SLURM's commands.
 """
 
 import os

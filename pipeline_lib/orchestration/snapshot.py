@@ -40,7 +40,7 @@ def take_snapshot(plan: Plan, project: Path, run_id: str) -> Path:
     Args:
         plan: The run's plan, whose plug-ins are loaded.
         project: The folder of the Snakefile.
-        run_id: A name that no other run has.
+        run_id: A unique name for the run.
     """
     folder = plan.layout.snapshots().absolute() / f"run-{run_id}"
     folder.mkdir(parents=True)
@@ -71,7 +71,7 @@ def _code_files(project: Path) -> Iterator[tuple[str, Path]]:
     parts = [PACKAGE, PACKAGE.with_name("flowdistill"), *(project / name for name in _PROJECT_PARTS)]
     for part in parts:
         for path in (part, *part.rglob("*")):
-            # Editors' swap files and half-written caches come and go.
+            # Skip editor swap files and partially written caches, which may disappear during the copy.
             is_cache = path.parent.name == "__pycache__"
             is_temporary = path.name.startswith(".") or (is_cache and path.suffix not in (".pyc", ".nbi", ".nbc"))
             if path.is_file() and not is_temporary:
@@ -98,7 +98,7 @@ def _copy_code(project: Path, snapshots: Path) -> Path:
     try:
         temporary.rename(folder)
     except OSError:
-        # Another run of the same code may have been faster.
+        # A concurrent run with the same code may have created the folder first.
         shutil.rmtree(temporary)
         if not folder.is_dir():
             raise

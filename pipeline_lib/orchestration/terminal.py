@@ -34,7 +34,7 @@ RUNS_FOLDER = Path(".flowdistill")
 """Holds the locks and status files of runs. It is in the working folder, which the nodes of a cluster share."""
 
 _POLL_SECONDS = 0.25
-# With these Snakemake prints something and runs no job, so its output is passed on as it is.
+# With these options, Snakemake only prints information, so its output is passed through unchanged.
 _NO_JOBS = re.compile(r"-n|-h|--(dry|dag|rulegraph|filegraph|list|unlock|lint|help)")
 
 
@@ -96,9 +96,10 @@ class JobTime:
 
 
 def overall_progress(rules: dict[str, str], times: dict[str, JobTime], num_parallel: int) -> str:
-    """Count the finished jobs and estimate the time left, as in ``3/9 jobs, about 0:02:10 left, then fuse``.
+    """Format the job count and the remaining time, as in ``3/9 jobs, about 0:02:10 left, then distill``.
 
-    A job is assumed to take the mean time of the others of its rule. Rules without any measurement are only named.
+    A job without its own estimate is assumed to take as long as the average job of the same rule. Rules that have no
+    timing yet are listed after "then" and are not included in the estimate.
 
     Args:
         rules: The rule of each artifact in the run, in the order of the stages.
@@ -223,7 +224,7 @@ class JobDisplay:
 def _status_folder(name: str) -> Iterator[Path]:
     """Lock the run ``name`` in the working folder, and yield an empty folder for its status files.
 
-    Snakemake's own lock is a file that survives ``kill -9``. This one ends with the process that holds it.
+    Snakemake's own lock is a file that is left behind after ``kill -9``. This lock is released when the process exits.
     """
     key = digest(name)[:16]
     with ExitStack() as stack:
@@ -257,7 +258,7 @@ def run_workflow(
         name: Only one run of this name can be active in the working folder. It defaults to all arguments.
 
     Raises:
-        UserError: If such a run is active.
+        UserError: If a run with the same name is already active.
     """
     if not runs_jobs(options):
         return subprocess.call(snakemake_command(project, targets, options, snakefile))
@@ -265,7 +266,8 @@ def run_workflow(
     command = snakemake_command(project, targets, ["--quiet", "rules", "progress", "--nolock", *options], snakefile)
     with _status_folder(name or " ".join([*targets, *options])) as folder, catch_signals(_stop_signals()) as signals:
         display = JobDisplay(folder, Console(stderr=True))
-        # The workflow's own messages come on standard output. Snakemake's matter only if it fails before any job does.
+        # The workflow writes its messages to stdout. Snakemake's log goes to stderr, and is shown only if Snakemake
+        # fails although no job has.
         errors = folder / "snakemake.log"
         with errors.open("w") as stderr:
             process = subprocess.Popen(
@@ -287,7 +289,7 @@ def run_workflow(
 
 
 def _stop_signals() -> list[signal.Signals]:
-    # A shell starts its background commands with SIGINT ignored, which Snakemake would inherit. A handler ends that.
+    # A shell starts background commands with SIGINT ignored. Installing a handler keeps Snakemake from inheriting that.
     signals = [signal.SIGINT, signal.SIGTERM]
     # Under nohup the run has to outlive its terminal.
     if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:

@@ -53,7 +53,7 @@ from pipeline_lib.utils.cpu import worker_context
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.safe_load import parse_json
 
-# What a folder's chain begins with.
+# The files that can be the root of a folder's provenance tree, in order of preference.
 HEADS = (METRICS, RETRIEVAL, SCORES, WEIGHTS, SUMMARY, SYNTHETIC)
 
 
@@ -63,9 +63,9 @@ class Link:
 
     Attributes:
         name: Path below the output root. For several files, a glob pattern and their number.
-        facts: Lines that describe it.
+        facts: Lines of text that describe the artifact.
         state: ``""``, or the problem (``changed since``, ``missing``).
-        inputs: The nodes it was made from.
+        inputs: The nodes of the artifact's inputs.
         record: The provenance of the artifact, or of the first file. Only ``provenance --json`` shows it.
     """
 
@@ -186,12 +186,14 @@ class Chain:
             inputs = [self._input({self._name(provenance_file): ""}, {})]
             source_digest = self._record(provenance_file).get("digest")
             is_foreign = "digest" in record and source_digest is not None and record["digest"] != source_digest
-            return Link(name, facts, f"not of this {provenance_file.name}" if is_foreign else "", inputs, record)
+            return Link(
+                name, facts, f"does not belong to this {provenance_file.name}" if is_foreign else "", inputs, record
+            )
 
         facts += _describe_origin(first, record)
         kinds = Counter((code_label(entry), _versions(entry)) for entry in records)
         for (code, versions), count in list(kinds.items())[1:]:
-            facts.append(f"but {count} of the files by code {code} with {versions or 'unknown versions'}")
+            facts.append(f"but {count} of the files were made by code {code} with {versions or 'unknown versions'}")
 
         input_digests = [{**entry.get("inputs", {}), **entry.get("beside", {})} for entry in records]
         outside = {key: file for path in paths for key, file in read_sidecar(path).get("outside", {}).items()}
@@ -214,8 +216,8 @@ class Chain:
         """Build the node for the current state of an input, or of a folder's inputs.
 
         Args:
-            expected: Key → recorded digest, empty if unknown.
-            outside: Key → path of inputs outside the output root, which may be on another machine.
+            expected: The recorded digest of each input by key, or an empty string if it is unknown.
+            outside: The path of each input outside the output root, by key. These files may be on another machine.
         """
         files = {key: _matching(self.layout.root / outside.get(key, key)) for key in expected}
         existing = sorted(path for matches in files.values() for path in matches)
@@ -245,7 +247,7 @@ class Chain:
         return self.link(name, existing, "; ".join(states)) if existing else Link(name, state="missing")
 
     def _digest(self, key: str, paths: Sequence[Path]) -> str:
-        """Return the content digest, or none for a corrupt file, which ``link`` reports."""
+        """Return the content digest, or "unknown" for a corrupt file. ``link`` reports the corruption."""
         try:
             return artifacts_digest(paths) if "*" in key else self._content(paths[0])
         except UserError:
@@ -263,7 +265,7 @@ def chain_of(path: Path) -> Link:
     layout = Layout.above(paths[0]) if paths else None
     if layout is None:
         raise UserError(
-            f"{path} is not one artifact of an output root: give a metrics.json, a scores.h5, a weights.safetensors, a "
+            f"{path} is not an artifact in an output root. Pass a metrics.json, a scores.h5, a weights.safetensors, a "
             "shard, a report or a manifest."
         )
     chain = Chain(layout)
@@ -273,7 +275,7 @@ def chain_of(path: Path) -> Link:
 
 _SIDECAR = ".run.json"
 Status: TypeAlias = Literal["intact", "corrupt", "missing", "unreadable", "unchecked"]
-"""``missing`` files are those that other artifacts refer to. ``unchecked`` ones have no checksum."""
+"""A file is ``missing`` if another artifact lists it but it does not exist, and ``unchecked`` if it has no checksum."""
 
 
 @dataclass
@@ -359,7 +361,7 @@ def check_file(root: Path, path: Path, expected: str | None) -> tuple[Status, st
     Args:
         root: The output root.
         path: The file.
-        expected: Its SHA-256 in hexadecimal, or None if no sidecar lists it.
+        expected: The expected SHA-256 in hexadecimal, or None if no sidecar lists the file.
 
     Returns:
         The status, and the reason if the file is corrupt or unreadable.
@@ -406,27 +408,27 @@ def verify(folder: Path, num_workers: int) -> Verification:
     root = root_of(folder)
     paths = [path for path in _files(folder) if _is_artifact(root, path)]
     if not paths:
-        # Of a wrong folder "0 corrupt, 0 missing" would mislead.
+        # Reporting "0 corrupt, 0 missing" for the wrong folder would be misleading.
         raise UserError(f"{folder}: it contains no artifacts; give the output root, or a folder below it.")
     digests = _recorded_digests(paths)
     files: dict[Path, tuple[Status, str]] = {}
     with Progress("verify", len(paths), "files") as progress:
-        # The largest first, so that the last process does not begin with a file of gigabytes.
+        # Start with the largest files, so that the workers finish at about the same time.
         for path, result in _results(root, sorted(paths, key=os.path.getsize, reverse=True), digests, num_workers):
             files[path] = result
             progress.advance()
     for path in digests:
         if not path.exists():
-            files[path] = ("missing", "a stage has written it")
+            files[path] = ("missing", "a stage wrote this file, but it no longer exists")
     return Verification(files)
 
 
 def _is_artifact(root: Path, path: Path) -> bool:
-    """Return whether a stage could have written this file, judging by its type."""
+    """Return whether a stage could have written this file, based on its folder and suffix."""
     parts = path.absolute().relative_to(root.absolute()).parts
     if parts[0] not in (*TOP_FOLDERS, "exports") or parts[:2] == ("imported", "downloads"):
         return False
-    # The log in the folder of checkpoints is written again from the last of them.
+    # The log in the checkpoint folder is skipped, because it is rebuilt from the latest checkpoint.
     return not (path.parent.name == "checkpoints" and path.suffix != ".pt")
 
 
@@ -445,6 +447,6 @@ def _results(
         if len(paths) == 1:
             yield paths[0], ("corrupt", "the process that read it crashed")
             return
-        # A process for each remaining file shows which one it was.
+        # Check each remaining file in a separate process to find the one that caused the crash.
         for path in sorted(waiting):
             yield from _results(root, [path], digests, 1)

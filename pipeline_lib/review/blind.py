@@ -1,7 +1,7 @@
 """Hide everything from a blind coder that could reveal a recording's treatment or anybody else's labels.
 
-The server applies these filters, so the browser never receives the hidden data. Routes, fields and actions are listed
-by what is allowed, which keeps any new one hidden until it is added here.
+The server applies these filters, so the browser never receives the hidden data. Routes, fields and actions are
+controlled by allowlists, so anything new stays hidden until it is added here.
 """
 
 from collections.abc import Iterable, Mapping
@@ -12,7 +12,7 @@ from pipeline_lib.artifacts.checksums import digest
 ENDPOINTS = frozenset(
     {"static", "page", "state", "recording", "unscored", "save", "undo", "frames", "original", "transcoded", "audio"}
 )
-"""The Flask endpoints that answer in blind mode."""
+"""The Flask endpoints that are available in blind mode."""
 ACTIONS = frozenset({"add", "delete", "reviewed", "define", "key"})
 """The edits that a blind coder may make."""
 

@@ -92,14 +92,17 @@ class Clips:
                 key = VideoKey(video.key.content, original.start, original.end)
                 self._usable[id] = video._replace(name=original.names[0], key=key)
         if len(self._usable) < len(listed):
-            logger.warning(f"{len(listed) - len(self._usable)} videos are not shown: unusable, or added after `fit`.")
+            logger.warning(
+                f"{len(listed) - len(self._usable)} videos are not shown because they are unusable or were added "
+                "after the last `fit`."
+            )
 
-        # Clips that were added since the last fit have no features, which is an error only if that is true of all.
+        # Clips that were added since the last fit have no features. This is an error only if no clip has any.
         store = FeatureStore(spec, allow_missing=True)
         if not store.ids:
             raise UserError(f"{spec.run} has no features yet. Run `flowdistill fit` on it, which resumes.")
         editable = [self._usable[id] for id in store.ids if id in self._usable and self._is_editable(id)]
-        # The order of the digests is random, and does not change when videos are added or moved.
+        # Sorting by content hash gives a random order that stays the same when videos are added or moved.
         self.videos = dict(sorted({video.handle: video for video in editable}.items()))
         self._ids = [video.id for video in self.videos.values()]
 
@@ -123,7 +126,7 @@ class Clips:
             self._is_correct = {row["id"]: row["label"] == row["prediction"] for row in rows}
 
     def _is_editable(self, id: str) -> bool:
-        """Return whether a clip may be labeled. Held-out clips and unlabeled clips of their groups may not."""
+        """Return whether a clip may be labeled. Held-out clips and unlabeled clips in held-out groups are locked."""
         video = self._listed[id]
         if video.subsets[0] == UNLABELED:
             return video.group not in self._held_out_groups and Path(video.names[0]).parent.name.lower() != TEST

@@ -69,10 +69,11 @@ MIN_BACKGROUND_RATIO = 0.25
 
 
 def _priorities(recording: Recording, timeline: Timeline | None, times: np.ndarray) -> np.ndarray:
-    """Score times (T,) by how much reviewing them would help.
+    """Compute the active learning priority (T,) of each of the ``times``.
 
-    Annotated times score from 0 to 1, by the model's disagreement with the labels. Others score from 1 to 2, by its
-    uncertainty and by the probability of an event, since most of a recording is background that teaches little.
+    Annotated times score from 0 to 1, depending on how much the model disagrees with the labels. Unannotated times
+    score from 1 to 2, depending on the model's uncertainty and on the probability of an event. Likely events are
+    favored because most of a recording is uninformative background.
     """
     is_annotated = is_within(recording.annotated, times)
     if timeline is None:
@@ -113,7 +114,7 @@ def rank_spans(
             if is_open[rows].any():
                 scores[index, Span(start, end)] = float(priorities[rows].mean())
 
-    # Without a model all priorities are equal, and the spans should then come from everywhere.
+    # Shuffling breaks ties at random. Without a model, it spreads the chosen spans over all recordings.
     spans = list(scores)
     Random(0).shuffle(spans)
     return sorted(spans, key=lambda span: -scores[span])
@@ -126,7 +127,7 @@ def _done_fraction(recording: Recording) -> float:
 
 
 def _skipped(recording: Recording) -> list[Event]:
-    """Return the finished time in which a class is unknown, usually because the class was added later.
+    """Return the spans marked as done in which a class is still unknown, usually because it was added later.
 
     A class can also be unknown during the bouts of other classes in unfinished time. Those spans are left out.
     """
@@ -160,7 +161,7 @@ def _summary(video: ReviewVideo, recording: Recording, coder: str | None) -> dic
 
 
 def _with_sources(recording: Recording) -> Iterator[dict[str, Any]]:
-    """Yield the events of a recording, each with whether it comes from an accepted suggestion."""
+    """Yield the events of a recording as dicts, with ``is_accepted`` set for accepted suggestions."""
     for label in sorted({event.label for event in recording.events}):
         events = [event for event in recording.events if event.label == label]
         middles = np.array([(event.start + event.end) / 2 for event in events])
@@ -179,7 +180,7 @@ class Recordings:
     Attributes:
         videos: The recordings that may be edited, by handle. Held-out recordings are excluded.
         classes: The classes in the user's label files.
-        anchors: Converts edits between the clocks of observations and those of their files.
+        anchors: Converts the times of edits between observation time and file time.
     """
 
     kind = "recordings"
@@ -262,7 +263,7 @@ class Recordings:
         return current_names(timeline.event_classes if timeline else [], self.classes, edits)
 
     def _suggest(self, index: int, recording: Recording, edits: Sequence[Edit]) -> tuple[list[Event], list[Event]]:
-        """Return the predicted events of a recording under the current class names, and the undecided ones."""
+        """Return a recording's predicted events and its pending suggestions, using the current class names."""
         names = self._model_classes(index, edits)
         predictions = [Event(names[one.label], *one[1:]) for one in self._predictions[index] if one.label in names]
         return predictions, suggest(recording, predictions, self._dismissed(index, recording, edits))
@@ -370,7 +371,7 @@ class Recordings:
         return replace(results, errors=errors, model_description=describe_model(evaluation))
 
     def suspects(self, _: Sequence[Edit]) -> NoReturn:
-        """Raise ``UserError``, because only the labels of clips can be ranked by doubt."""
+        """Raise ``UserError``, because label error ranking is available only for clips."""
         raise UserError("--check applies to clips. For recordings, use --select, which also lists doubtful spans.")
 
     def curve_point(self, edits: Sequence[Edit]) -> dict[str, Any]:

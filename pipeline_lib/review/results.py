@@ -70,7 +70,7 @@ def _records(table: pd.DataFrame) -> Any:
 
 def _describe_study(results: StudyResults, selection: Selection) -> dict[str, Any]:
     """Collect everything that the page shows except for the plot."""
-    # The page's `group_by` always applies to the plot, but to the table only if that lists subjects.
+    # The page's `group_by` always applies to the plot. It applies to the table only if there is one row per subject.
     table = select_table(results, "tidy", selection if selection.by_subject else replace(selection, group_by=None))
     return {
         "rows": _records(table.head(MAX_ROWS)),

@@ -47,7 +47,7 @@ def project(store: FeatureStore, ids: list[str]) -> np.ndarray:
         values, vectors = np.linalg.eigh(sample @ sample.T)
         basis = sample.T @ (vectors / np.sqrt(values.clip(1e-4)))[:, -NUM_COMPONENTS:]
 
-        # In blocks, because the features of 20,000 clips take gigabytes.
+        # Project in blocks, because the features of 20,000 clips take up several gigabytes.
         blocks = [ids[first : first + MAX_SAMPLES] for first in range(0, len(ids), MAX_SAMPLES)]
         parts.append(np.concatenate([(store.features(name, block) - mean) * scale @ basis for block in blocks]))
     return np.asarray(np.hstack(parts) / len(parts) ** 0.5)
@@ -70,7 +70,7 @@ def label_margins(probabilities: np.ndarray, targets: np.ndarray, multi_label: b
     Args:
         probabilities: Held-out scores (N, num_classes).
         targets: The labels, bool (N, num_classes).
-        multi_label: Whether each class is a binary decision of its own.
+        multi_label: Whether each class is an independent binary decision.
     """
     if multi_label:
         return np.asarray(2 * np.where(targets, probabilities, 1 - probabilities).min(axis=1) - 1)
@@ -84,9 +84,9 @@ def _sample_weights(targets: np.ndarray, multi_label: bool) -> np.ndarray:
 
 
 def decisions(scores: np.ndarray, multi_label: bool) -> np.ndarray:
-    """Convert scores (N, num_classes) to predictions in the form of targets."""
+    """Convert scores (N, num_classes) to multi-hot predictions of the same shape."""
     if multi_label:
-        # With few labels hardly any score reaches 0.5, so the best class needs only half of that.
+        # With few labels, scores rarely reach 0.5, so the top class is predicted if it reaches 0.25.
         return np.asarray(scores >= scores.max(axis=1, keepdims=True).clip(0.25, 0.5))
     return np.asarray(np.eye(scores.shape[1], dtype=bool)[scores.argmax(axis=1)])
 
@@ -98,7 +98,7 @@ def leave_one_out(points: np.ndarray, targets: np.ndarray, multi_label: bool) ->
 
     Args:
         points: Features (N, D) from ``project``.
-        targets: Their labels, bool (N, num_classes).
+        targets: The labels, bool (N, num_classes).
         multi_label: Whether a clip may have several classes. If not, the classes are weighted to be balanced.
     """
     inputs = np.column_stack([points, np.ones(len(points))])
@@ -128,17 +128,17 @@ def _medoids(candidates: np.ndarray, labeled: np.ndarray, count: int) -> list[in
 def choose_batch(
     points: np.ndarray, labeled: np.ndarray, targets: np.ndarray, pool: np.ndarray, size: int, multi_label: bool = False
 ) -> list[Choice]:
-    """Choose the next clips to label: cluster medoids first, then varied clips with small margins.
+    """Choose the next clips to label: medoids while labels are few, and diverse low-margin clips afterward.
 
     Args:
-        points: From ``project``, in random order.
+        points: The features (N, D) from ``project``. The rows must be in random order.
         labeled: The rows that have labels.
-        targets: Their labels, for the classes that are known so far.
+        targets: The multi-hot labels of the ``labeled`` rows, for the classes that are known so far.
         pool: The ascending rows to choose from.
         size: The maximum number of clips to choose.
         multi_label: Whether a clip may have several classes.
     """
-    # A random clip is a fair sample only if it could not have been taken earlier for being hard.
+    # Clips are reserved for the random sample, which would be biased if uncertainty sampling took the hard ones.
     is_reserved = pool < RANDOM_FRACTION * len(points)
     num_random = max(round(RANDOM_FRACTION * size), size - np.count_nonzero(~is_reserved))
     random_rows = pool[is_reserved][:num_random]

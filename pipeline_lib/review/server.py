@@ -48,7 +48,7 @@ def _secure(app: Flask, token: str) -> None:
 
     @app.before_request
     def check_request() -> None:
-        # Any port may be named, because `ssh -L` can forward from another one.
+        # The port is not checked, because `ssh -L` can forward from a different one.
         is_local = request.host.partition(":")[0] in (LOOPBACK, "localhost")
         is_own_page = request.origin in (None, f"http://{request.host}")
         has_token = secrets.compare_digest(request.path.split("/")[1].encode(), token.encode())
@@ -63,7 +63,7 @@ def _secure(app: Flask, token: str) -> None:
 
 
 def _explain_errors(app: Flask, is_blind: bool) -> None:
-    """Answer errors in plain text, which the page shows to the user."""
+    """Register error handlers that respond in plain text, which the page shows to the user."""
 
     @app.errorhandler(HTTPException)
     @app.errorhandler(UserError)
@@ -254,7 +254,7 @@ def serve(session: Session, port: int, open_browser: bool) -> None:
     print(f"From another machine, first run: ssh -L {port}:{LOOPBACK}:{port} {socket.gethostname()}")
     print(f"Every edit is saved immediately to {session.log.path}. Press Ctrl-C to stop the server.", flush=True)
 
-    # Other users can read a browser's command line, so it gets a private file that redirects, as in Jupyter.
+    # Other users can read the browser's command line, so the token is passed in a private redirect file, as in Jupyter.
     with tempfile.TemporaryDirectory(dir=session.run / "review") as folder:
         redirect = Path(folder, "open.html")
         redirect.write_text(f'<meta http-equiv="refresh" content="0; url={url}">', encoding="utf-8")

@@ -68,7 +68,7 @@ _FORMULA_PREFIXES = ("=", "+", "-", "@")
 
 
 def check_name(name: str) -> None:
-    """Raise ``UserError`` unless the name of a class or subject reads back from a CSV as it was written."""
+    """Raise ``UserError`` if the name of a class or subject would not survive a round trip through a CSV file."""
     if name.startswith(_FORMULA_PREFIXES):
         raise UserError(f"A name cannot begin with {name[0]}, because spreadsheets would run it as a formula.")
     if split_labels(name) != [name]:
@@ -181,7 +181,7 @@ class Session:
         return self.labels.match_classes(edits)
 
     def revisions(self, edits: Sequence[Edit]) -> dict[VideoKey, int]:
-        """Return the latest step of each video. A tab sends it back with an edit to prove that it is up to date."""
+        """Return the id of each video's latest edit. The page sends this id back so that stale edits are detected."""
         return {edit.key: edit.id for edit in edits if self.coder is None or edit.coder in (self.coder, "")}
 
     def _blinding(self) -> blind.Blinding:
@@ -218,14 +218,14 @@ class Session:
         return self.labels.batch(self.edits, size)
 
     def recording(self, video: ReviewVideo) -> dict[str, Any]:
-        """Describe a recording for the editor, as described by ``Recording`` in ``static/types.d.ts``."""
+        """Return a recording's data for the editor, in the format of ``Recording`` in ``static/types.d.ts``."""
         edits = self.edits
         recording = self.recordings.recording(edits, video, self.coder)
         recording |= {"revision": self.revisions(edits).get(video.key, 0), "regions": self.regions(video)}
         return self._blinding().recording(recording) if self.is_blind else recording
 
     def _parse(self, request: Mapping[str, Any], edits: Sequence[Edit]) -> Edit:
-        """Turn a request into a row of the log. The server, not the page, decides whom the row is attributed to."""
+        """Convert a request to a row of the edit log. The author and coder are set here, never taken from the page."""
         action = request.get("action")
         row = {**request, "author": self.coder or _login_name(), "coder": ""}
         if self.is_blind:
@@ -364,7 +364,7 @@ class Session:
         return regions_for(follow_videos(self._read_regions(), self._index()), video.file)
 
     def _portable_path(self, file: str) -> str:
-        """Name a video by its path below the folder of videos, which stays valid when the project is moved."""
+        """Return a video's path relative to the video folder, so that it stays valid when the project is moved."""
         roots = [root for root in self._dataset.videos if file.startswith(f"{root}/")]
         name = file.removeprefix(f"{roots[0]}/") if roots else file
         return next((former for former, new in (self._dataset.renamed or {}).items() if new == name), name)
@@ -373,9 +373,9 @@ class Session:
         """Replace the regions of a video's file. Each region immediately becomes a recording that can be coded.
 
         Args:
-            video: The recording on which they were drawn.
+            video: The recording on which the regions were drawn.
             boxes: Left, top, width and height in pixels, by name.
-            for_all: Whether they also apply to all videos without regions of their own.
+            for_all: Whether the regions also apply to every video that has none of its own.
         """
         if self._regions is None:
             raise UserError("Regions apply to recordings, but the videos of this run are clips.")
@@ -436,7 +436,7 @@ class Session:
                 self._load()
 
     def training(self) -> dict[str, Any]:
-        """Describe the latest retraining, as described by ``Training`` in ``static/types.d.ts``."""
+        """Return the status of the latest retraining, in the format of ``Training`` in ``static/types.d.ts``."""
         if self._fit is None:
             return {"is_running": False, "stage": "idle", "log": ""}
         is_running = self._fit.poll() is None

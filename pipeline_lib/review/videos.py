@@ -38,7 +38,7 @@ MAX_FPS = 30.0
 MAX_SECONDS = 30.0
 SAMPLE_RATE = 48_000
 MIN_CONTRAST = 64
-"""A preview with fewer gray levels, as from a thermal or 16-bit camera, has its contrast stretched."""
+"""Contrast is stretched in previews that span fewer gray levels than this, such as thermal or 16-bit video."""
 # Fragments let the page append the parts of a recording to one player (Media Source Extensions).
 _CONTAINER_OPTIONS = {"movflags": "frag_keyframe+empty_moov+default_base_moof"}
 _ENCODER_OPTIONS = {"preset": "ultrafast", "tune": "zerolatency", "crf": "24", "g": "30"}
@@ -83,7 +83,7 @@ class ReviewVideo(NamedTuple):
         return digest([self.key, self.trial.contents, self.trial.start] if self.trial else self.key)[:16]
 
     def of_recording(self, recording: Recording, key: VideoKey) -> "ReviewVideo":
-        """Return the video of a recording that begins with this file. Its clock starts with the file, not the trial."""
+        """Return a copy for a recording that begins with this file. Times are relative to the file, not the trial."""
         decoding = replace(self.decoding, start=None, end=None, max_frames=None)
         trial = None if recording.observation.is_whole_file else recording
         return self._replace(name=recording.title, key=key, decoding=decoding, trial=trial)
@@ -123,8 +123,8 @@ def read_or_recall(
 
     Args:
         run: The folder of the run.
-        read: Reads the labels, which needs the videos.
-        schema: The type that it returns.
+        read: A function that reads the labels. It may fail if the videos are missing.
+        schema: The return type of ``read``.
         videos: The run's videos. The copy is used only if reading fails and some of them are missing.
     """
     copy = run / "review" / "labels.json"
@@ -147,8 +147,8 @@ def frame_times(path: str, stream: int, first: float) -> list[float]:
 
     Args:
         path: The video.
-        stream: The index among its video streams.
-        first: The time of its first frame in a player, in seconds.
+        stream: The index of the stream among the file's video streams.
+        first: The time at which a player shows the first frame, in seconds.
     """
     with local_copy(path) as file, av.open(f"file:{file}", options=READING_OPTIONS) as container:
         video = container.streams.video[stream]
@@ -183,7 +183,7 @@ def _piece_images(
 def _joined_images(
     pieces: Sequence[Piece], offset: float, seconds: float, fps: float, stretch: bool
 ) -> Iterator[tuple[np.ndarray, float]]:
-    """Yield the images of consecutive files at the rate of the first, so that every frame keeps its time."""
+    """Yield the frames of consecutive files, resampled to the first file's frame rate to preserve timestamps."""
     count = 0
     rate = 0.0
     for piece in pieces:
@@ -212,7 +212,7 @@ def preview(
 
     Args:
         pieces: The consecutive files that show this part.
-        offset: The start of the part on the player's clock, in seconds. The clock of a trimmed clip starts with it.
+        offset: The start of the part in player time, in seconds. For a trimmed clip, 0 is the start of the clip.
         seconds: The maximum duration.
         fps: The maximum frame rate.
         stretch: Whether to stretch the contrast even if it is above ``MIN_CONTRAST``.
@@ -268,12 +268,12 @@ def _read_samples(container: av.container.InputContainer, start: float, seconds:
 
 
 def audio_preview(pieces: Sequence[Piece], offset: float, seconds: float) -> bytes:
-    """Encode the audio of a part of a recording as FLAC, whose parts join without a gap, unlike those of AAC.
+    """Encode the audio of part of a recording. FLAC is used because, unlike AAC, it allows gapless playback.
 
     Args:
         pieces: The consecutive files that show this part.
         offset: The start of the part, in seconds.
-        seconds: Its duration. It is padded with silence, because a player stalls where a track has no data.
+        seconds: The duration of the part. The audio is padded with silence, because players stall on missing data.
 
     Returns:
         A fragmented MP4, or no bytes if the recording has no audio.

@@ -35,14 +35,15 @@ from pipeline_lib.utils.storage import as_path
 
 
 def in_all_splits(subset: str, dataset: DatasetConfig) -> tuple[str, ...]:
-    """Return the ``subsets`` of a video with this subset in every split. Without one, it is split automatically."""
+    """Repeat ``subset`` for every split. An empty subset gives (), which means that the split is automatic."""
     return (subset,) * dataset.num_splits if subset else ()
 
 
 def subset_for_key(key: str, keys: Collection[str]) -> str:
     """Return the subset for ``key``, one of the ``keys`` of ``annotations``, or "" to split its videos automatically.
 
-    Beside keys that name subsets, any other is an error: splitting it could put held-out videos into training.
+    If any key names a subset, an unrecognized key is an error, because splitting its videos automatically could leak
+    held-out videos into the training set.
     """
     if len(keys) == 1 and key == "train":
         return ""
@@ -74,7 +75,7 @@ def read_table(dataset: DatasetConfig) -> Listing:
         table = LabelTable(path, dataset.columns, notes, roles, classes)
         if "path" not in table.columns:
             raise table.missing("path")
-        # A single column of 0 and 1 holds two classes, or is no label at all.
+        # A single column of 0s and 1s is ambiguous: it could hold two classes, or not be a label at all.
         if len(table.class_columns) == 1 and not classes:
             raise table.missing("label")
         videos += _join_rows(table.parse(partial(parse_row, units=table.units)), notes)
@@ -86,8 +87,8 @@ def read_table(dataset: DatasetConfig) -> Listing:
 
 
 def _label_studio_rows(path: Path, dataset: DatasetConfig, notes: LabelNotes) -> list[CsvRow]:
-    """Read the choices that Label Studio has for whole videos, as one row per task."""
-    # Tables need no video decoder.
+    """Read the video-level choices from a Label Studio export, as one row per task."""
+    # These modules are imported here because they load the video decoder, which plain tables do not need.
     from pipeline_lib.data.labels.formats import read_rows
     from pipeline_lib.data.labels.recordings import find_file
 
@@ -106,7 +107,7 @@ def _label_studio_rows(path: Path, dataset: DatasetConfig, notes: LabelNotes) ->
 
 
 def _with_classes(video: ListedVideo, classes: ClassMap, dataset: DatasetConfig, notes: LabelNotes) -> ListedVideo:
-    """Rename the labels of a clip. It becomes unlabeled if it loses all of them, or if a class was not scored."""
+    """Rename a clip's labels. The clip becomes unlabeled if no label remains or if a class was not scored."""
     labels = tuple(dict.fromkeys(filter(None, map(classes.rename, video.labels))))
     if any(label.startswith(UNSCORED) for label in labels):
         notes.warn("Clips in which a class was not scored (-1) count as unlabeled: {}.", video.names[0])
@@ -117,7 +118,7 @@ def _with_classes(video: ListedVideo, classes: ClassMap, dataset: DatasetConfig,
 
 
 def _join_rows(videos: Sequence[ListedVideo], notes: LabelNotes) -> list[ListedVideo]:
-    """Join the rows of one clip. Those that differ in their group or subset stay, and are rejected as duplicates."""
+    """Merge the rows of each clip. Rows that differ in group or subset are kept, and later rejected as duplicates."""
     joined: dict[tuple[object, ...], ListedVideo] = {}
     for video in videos:
         key = (video.names, video.start, video.end, video.group, video.subsets)
@@ -127,7 +128,7 @@ def _join_rows(videos: Sequence[ListedVideo], notes: LabelNotes) -> list[ListedV
         if set(video.labels) == set(earlier.labels):
             notes.warn("Repeated rows count once: {}.", video.names[0])
         else:
-            message = "Some clips get all labels of their several rows: {}. If raters disagree, keep one row each."
+            message = "The labels of clips with several rows were merged: {}. If raters disagree, keep one row each."
             notes.warn(message, video.names[0])
             joined[key] = earlier._replace(labels=tuple(dict.fromkeys(earlier.labels + video.labels)))
     return list(joined.values())
@@ -137,7 +138,7 @@ def _row_subsets(dataset: DatasetConfig, key: str, row: CsvRow) -> tuple[str, ..
     columns = subset_columns(dataset.num_splits)
     if dataset.num_splits == 1 and columns[0] not in row:
         columns = ["subset"]
-    # Those who mark only the held-out videos leave the cells of the others empty.
+    # Users often fill in the subset only for held-out videos, so an empty cell is treated as no subset.
     if columns == ["subset"] and not row.get("subset"):
         row.pop("subset", None)
     if all(column in row for column in columns):
@@ -205,8 +206,9 @@ def subfolders(parent: Path) -> list[Path]:
 def class_folders(root: Path) -> Iterator[tuple[Path, str]]:
     """Yield each class directory under ``root`` with its subset, or with "" to split its videos automatically.
 
-    The directories ``train``, ``validation`` (or ``val``) and ``test`` contain class directories. Without ``train``,
-    these may also lie in ``root``. Videos directly in ``unlabeled`` or ``test`` have no class.
+    The directories ``train``, ``validation`` (or ``val``) and ``test`` contain class directories. If there is no
+    ``train``, class directories can also be directly in ``root``. Videos directly in ``unlabeled`` or ``test`` have no
+    class.
     """
     subsets = {child: SUBSET_ALIASES.get(child.name.lower(), "") for child in subfolders(root)}
     nested = {subset for child, subset in subsets.items() if subset and subfolders(child)}

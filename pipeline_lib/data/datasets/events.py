@@ -62,7 +62,7 @@ def listed_recordings(folder: Path) -> dict[str, Recording]:
     for row in read_table(folder / MANIFEST, ["id", "status", "group"]).to_pylist():
         if row["status"] == ACCEPTED:
             id = row["id"]
-            # Class names are compared in one Unicode normal form, but paths have to keep theirs.
+            # Class names are Unicode-normalized for comparison, but paths must stay as they are on disk.
             (original,) = _JSON.validate_json(documents[id])
             (normalized,) = _JSON.validate_json(composed(documents[id]))
             recordings[id] = replace(normalized, observation=original.observation, group=row["group"] or id)

@@ -91,7 +91,7 @@ def length_hints(seconds_by_file: Mapping[str, float], window: float) -> list[st
 
     Args:
         seconds_by_file: The duration of each video that is scored on its own.
-        window: The seconds per window of the model.
+        window: The length of the model's window, in seconds.
     """
     hints = []
     pieces = likely_pieces(seconds_by_file)

@@ -73,7 +73,7 @@ def _segment(key: str, youtube_id: str, start: float, end: float, label: str, sp
 
 @cache
 def _single(name: str) -> tuple[str]:
-    """Return a shared tuple: half a million videos have only a few hundred distinct labels."""
+    """Return a cached one-element tuple. This saves memory, since 500,000 videos share a few hundred labels."""
     return (name,)
 
 
@@ -86,7 +86,7 @@ def _csv_segment(key: str, row: CsvRow) -> ListedVideo:
 
 
 def _numbered_segment(key: str, row: CsvRow) -> ListedVideo:
-    """List a row of PySlowFast or MMAction2, whose file is usually called ``ID_START_END`` or ``ID``."""
+    """Parse a row of a PySlowFast or MMAction2 list, whose file is usually named ``ID_START_END`` or ``ID``."""
     stem = video_stem(row["path"].rpartition("/")[2])
     segment = re.fullmatch(r"(.{11})_(\d{6})_(\d{6})", stem)
     if segment:
@@ -118,7 +118,7 @@ def read_kinetics(dataset: DatasetConfig) -> Listing:
     """Read the Kinetics annotation files.
 
     ``annotations`` must have ``validation``, and ``train`` if anything is trained. Each is an official CSV or JSON
-    file, or a list of PySlowFast or MMAction2. ``annotations.labels`` may point to a class list.
+    file, or a PySlowFast or MMAction2 list. ``annotations.labels`` may point to a class list.
     """
     videos: list[ListedVideo] = []
     for key, path in annotation_paths(dataset).items():
@@ -133,7 +133,7 @@ def read_kinetics(dataset: DatasetConfig) -> Listing:
 
 
 def _group_by_youtube_id(videos: list[ListedVideo]) -> list[ListedVideo]:
-    """Give the segments of one YouTube video its ID as their group. An only segment is its own source anyway."""
+    """Group the segments of each YouTube video by its ID. A video with a single segment needs no explicit group."""
     youtube_ids = {video.id: video.names[1] for video in videos}
     num_segments = Counter(youtube_ids.values())
     grouped = []
@@ -183,7 +183,7 @@ def read_something_v2(dataset: DatasetConfig) -> Listing:
                 videos.append(_named_by_id(str(entry["id"]), key, *labels))
         except (KeyError, TypeError, AttributeError) as error:
             raise UserError(
-                f"{path} is not a list of id and template ({type(error).__name__}: {error}); see {DOCUMENT}."
+                f"{path} must list entries with an id and a template ({type(error).__name__}: {error}); see {DOCUMENT}."
             ) from error
     classes = list(_json(annotation(dataset, CLASS_LIST))) if dataset.annotations.get(CLASS_LIST) else None
     return Listing(videos, all_sources(dataset), classes)
@@ -257,7 +257,7 @@ def read_hmdb51(dataset: DatasetConfig) -> Listing:
     lists = [path for path in folder.iterdir() if path.match("*_test_split*.txt")] if folder.is_dir() else []
     classes = sorted({path.name.rsplit("_test_split", 1)[0] for path in lists})
     if not classes:
-        raise UserError(f"{folder} holds no file {{class}}_test_split1.txt; {DOCUMENT} names the archive.")
+        raise UserError(f"{folder} has no {{class}}_test_split1.txt. See {DOCUMENT} for where to get it.")
 
     subsets: dict[tuple[str, str], list[str]] = {}
     for label in classes:

@@ -42,7 +42,7 @@ MIN_RECORDING_SECONDS = 30.0
 """Unlabeled videos of at least this median duration are treated as recordings."""
 EXPORT_COLUMN = "exported_from"
 """The column that marks labels which ``review`` has exported. It holds the name of the run."""
-# Every fit searches for labels again, and must not find the exports, selections, edits or regions of a run.
+# These columns identify a run's own exports, selections, edits and regions, which the search for labels must skip.
 _OWN_TABLES = ({EXPORT_COLUMN}, {"suggestion", "reason"}, {"action", "content", "reason"}, {"region", "left", "top"})
 _NUM_PROBED = 5
 # The duration that a point event counts as when the window is chosen.
@@ -90,7 +90,7 @@ class DatasetScan:
 
     @property
     def multi_label_reason(self) -> str:
-        """The first clip or overlap that a model with one label at a time could not learn, or empty."""
+        """A phrase that explains why the dataset is multi-label, or an empty string if it is not."""
         trained = [recording for recording in self.recordings if recording.subset != TEST]
         if is_partly_scored(trained):
             return "because some classes were not scored everywhere"
@@ -139,8 +139,8 @@ def read_dataset(dataset: DatasetConfig) -> DatasetScan:
 
 
 def with_edits(scan: DatasetScan, manifest_folder: Path) -> DatasetScan:
-    """Give clips the labels and subsets that they have in their manifest, where the edits of ``review`` are applied."""
-    # The split after the folds is the user's own.
+    """Replace the clips' labels and subsets with the manifest's values, which include the edits from ``review``."""
+    # The user's own split is stored after the cross-validation folds.
     subset = f"subset_{(scan.dataset.cross_validation or 0) + 1}"
     rows = {row["id"]: row for row in read_table(manifest_folder / MANIFEST, ["id", "labels", subset]).to_pylist()}
     videos = []
@@ -168,7 +168,7 @@ def label_files(folder: Path) -> Iterator[Path]:
 
 
 def _open_if_labels(path: Path, options: _Options) -> LabelTable | None:
-    """Open a table that the user did not name, unless it holds predictions, measurements or something else."""
+    """Open a table that was found by searching. Return None if it seems to contain something other than labels."""
     if options.sheet and path.absolute() == options.sheet.absolute():
         return None
     notes = LabelNotes()
@@ -227,8 +227,8 @@ def _subset_in_name(path: Path) -> str:
 def _find_lists(folder: Path, index: FileIndex, options: _Options) -> dict[str, Path]:
     """Find the CSVs in or next to ``folder`` that list its videos, keyed by subset.
 
-    If there are class folders, a CSV next to it must be named after it. Others may describe different folders with the
-    same file names.
+    If ``folder`` has class folders, a CSV in the parent folder is used only if it is named after ``folder``. Other CSVs
+    there may describe different folders that contain the same file names.
     """
     # The credentials for a prefix in object storage often do not cover its parent.
     for parent in [folder] if is_remote(folder) else [folder, folder.parent]:
@@ -247,14 +247,14 @@ def _find_lists(folder: Path, index: FileIndex, options: _Options) -> dict[str, 
             if "" in by_subset or len(by_subset) < len(matches):
                 raise UserError(
                     f"{folder}: several CSVs list its videos ({', '.join(map(str, matches))}). Name them train.csv and "
-                    "validation.csv, or give one of them in place of the folder."
+                    "validation.csv, or pass one of them instead of the folder."
                 )
             return by_subset
     return {}
 
 
 def _annotates_one_video(path: Path, index: FileIndex, options: _Options) -> bool:
-    """Return whether a file is from ELAN, an export of BORIS, or a table of labels that is named after a video."""
+    """Return whether a file is an ELAN file, a BORIS export, or a label table that is named after a video."""
     if path.suffix.lower() not in TABLE_SUFFIXES:
         return path.suffix.lower() == ".eaf"
     try:
@@ -296,7 +296,7 @@ def _with_folders_of(recordings: Sequence[Recording], roots: Sequence[str]) -> l
 
 
 def _scan_files(files: Mapping[str, Path], roots: list[str], options: _Options, events: bool) -> DatasetScan:
-    """Read lists of clips, or recordings with ``events``. Their window is 2 s, or less for brief events."""
+    """Read label files as clips or, if ``events`` is set, as recordings. For recordings, also choose the window."""
     annotations: dict[str, str | None] = {key: str(path) for key, path in files.items()}
     first = next(iter(annotations.values()), roots[0])
     dataset = DatasetConfig(
@@ -379,7 +379,7 @@ def _scan_folder(folder: Path, options: _Options) -> DatasetScan:
     roots = [options.videos or str(folder)]
     index = FileIndex(roots, renamed=options.renamed)
     if not index.num_files:
-        raise UserError(f"{roots[0]}: there is no video in it. Looked for {' '.join(sorted(VIDEO_SUFFIXES))}.")
+        raise UserError(f"{roots[0]} contains no videos. Supported suffixes: {' '.join(sorted(VIDEO_SUFFIXES))}.")
     tables = _find_lists(folder, index, options)
     if tables:
         has_events = any(_has_events(table, options) for table in tables.values())
@@ -389,8 +389,8 @@ def _scan_folder(folder: Path, options: _Options) -> DatasetScan:
         return _scan_files({path.relative_to(folder).as_posix(): path for path in files}, roots, options, events=True)
     if options.columns or options.classes:
         raise UserError(
-            f"{'--columns' if options.columns else '--classes'}: no table in {folder} has these columns. Give the file "
-            "of labels in place of the folder."
+            f"{'--columns' if options.columns else '--classes'}: no table in {folder} has these columns. Pass the "
+            "label file instead of the folder."
         )
 
     folder = as_path(roots[0])
@@ -420,14 +420,14 @@ def scan_dataset(
     """Infer the configuration of a dataset, and read its labels. Videos without labels are in the subset ``unlabeled``.
 
     Args:
-        path: A file of labels, or a folder of videos with class folders, with files of labels, or with neither.
-        kind: Overrides the kind of the videos. By default, they are recordings if their labels have times, or
-            if they have no labels and last ``MIN_RECORDING_SECONDS``.
+        path: A label file, or a folder of videos. The folder may contain class folders, label files, or neither.
+        kind: Whether to treat the videos as clips or recordings. By default, they are recordings if their labels have
+            times, or if they have no labels and typically last at least ``MIN_RECORDING_SECONDS``.
         columns: The user's column names by role, such as ``{"start": "tmin"}``.
         classes: The labels, columns or tiers that are classes, as for ``ClassMap``.
         regions: A CSV of regions.
         sheet: The study sheet (docs/sheet.md), which need not exist yet.
-        videos: The folder at which the paths in a label file start. By default, it is the folder of that file.
+        videos: The folder that the paths in a label file are relative to. Defaults to the folder of that file.
         renamed: ``DatasetConfig.renamed``, if the videos were moved to that folder.
 
     Raises:
@@ -446,7 +446,7 @@ def scan_dataset(
     if path.is_dir():
         scan = _scan_folder(path, options)
     elif path.suffix.lower() in VIDEO_SUFFIXES:
-        raise UserError(f"{path} is one video. Give a folder of videos, or a file of labels (docs/labels.md).")
+        raise UserError(f"{path} is a single video. Pass a folder of videos or a label file (docs/labels.md).")
     else:
         scan = _scan_file(path, options)
 

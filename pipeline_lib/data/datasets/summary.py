@@ -17,13 +17,13 @@ from pipeline_lib.data.video.content import printable
 from pipeline_lib.utils.errors import counted, first_few
 
 _MAX_CLASSES = 60
-# A share of background outside this range suggests that the labels were misread.
+# A background fraction outside this range suggests that the labels were misread.
 _MIN_BACKGROUND = 0.05
 _MAX_BACKGROUND = 0.98
 
 
 def _spelling(name: str) -> str | float:
-    """Return what the spellings of one class have in common, such as ``Fall down`` and ``fall_down``, or 1 and 01."""
+    """Normalize a name so that variants compare equal, such as ``Fall down`` and ``fall_down``, or 1 and 01."""
     if re.fullmatch(r"-?\d+(\.\d*)?", name):
         return float(name)
     return re.sub(r"(?<!\d)[\s_.'-]|[\s_.'-](?!\d)", "", name.casefold())
@@ -51,7 +51,7 @@ def _background_seconds(recordings: Sequence[Recording]) -> float:
 
 
 def _warn_of_shares(scan: DatasetScan) -> None:
-    """Warn about an implausible share of background, and about classes that are always present."""
+    """Warn about an implausible fraction of background, and about classes that are almost always present."""
     annotated = sum(total_seconds(recording.annotated) for recording in scan.recordings)
     seconds: dict[str, float] = defaultdict(float)
     for recording in scan.recordings:
@@ -66,14 +66,14 @@ def _warn_of_shares(scan: DatasetScan) -> None:
     share = _background_seconds(scan.recordings) / annotated
     if share < _MIN_BACKGROUND:
         scan.notes.warn(
-            f"Only {share:.1%} of the annotated time is background, so the model will find some class almost "
-            "everywhere. Unless the classes cover all that happens, also annotate time without events. If a "
+            f"Only {share:.1%} of the annotated time is background, so the model will predict an event almost "
+            "everywhere. Unless the classes cover all behavior, also annotate time without events. If a "
             "label such as `none` or `0` means that nothing happens, drop it with --classes 'none=,*'."
         )
     elif share > _MAX_BACKGROUND:
         scan.notes.warn(
-            f"{share:.1%} of the annotated time is background. If only parts were watched, give those in rows with "
-            "the label `annotated`. Check also that the times are in seconds."
+            f"{share:.1%} of the annotated time is background. If you coded only parts, list them in rows with "
+            "the label `annotated`. Also check that the times are in seconds."
         )
 
 
@@ -116,8 +116,8 @@ def label_warnings(scan: DatasetScan, source: Path) -> list[str]:
     for path in label_files(source) if source.is_dir() else ():
         if path.as_posix() not in (*scan.dataset.annotations.values(), scan.dataset.sheet):
             notes.warn(
-                "Some files are not read: {}. If one holds your labels, give it in place of the folder, or name its "
-                "columns of classes with --classes.",
+                "Some files are not read: {}. If one holds your labels, pass it instead of the folder, or name its "
+                "class columns with --classes.",
                 path.name,
             )
     if source.is_dir():
@@ -212,7 +212,7 @@ def describe_labels(scan: DatasetScan, source: Path) -> str:
         ("Multi-label", scan.multi_label_reason),
     ]
     if scan.dataset.edits and not scan.recordings and Path(scan.dataset.edits).exists():
-        lines.append(("Edits", f"those in {scan.dataset.edits} are included"))
+        lines.append(("Edits", f"applied from {scan.dataset.edits}"))
     lines += [("Warning", warning) for warning in label_warnings(scan, source)]
     wrapper = textwrap.TextWrapper(shutil.get_terminal_size().columns, break_on_hyphens=False, break_long_words=False)
     wrapper.subsequent_indent = " " * 13

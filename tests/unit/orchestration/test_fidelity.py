@@ -22,7 +22,7 @@ def test_an_experiment_as_it_is_brought_differs_in_nothing(planned: Any) -> None
     ("overlay", "name", "expected"),
     [
         ({"debug_scale": 0.01}, "d3d_ucf101", ["a trial of 0.01 of the recipe's steps and batch"]),
-        ({"init_from": "random"}, "baseline_k400", ["random first weights, the paper starts from ImageNet's"]),
+        ({"init_from": "random"}, "baseline_k400", ["random initialization instead of ImageNet weights"]),
         ({"recipes": {"d3d": {"sampling": {"crop": 112}}}}, "baseline_k400", ["sampling.crop 112 instead of 224"]),
         ({"recipes": {"d3d": {"global_batch_size": 48}}}, "teacher_k400", ["global_batch_size 48 instead of 384"]),
         (
@@ -75,7 +75,7 @@ def test_differences_are_inherited_from_starts_teachers_and_members(planned: Any
     # What all have in common is said once.
     random = planned({"init_from": "random"})
     (inherited,) = found(random, planned(), "d3d_d3d_ucf101")
-    assert inherited.startswith("random first weights, the paper starts from ImageNet's (in ")
+    assert inherited.startswith("random initialization instead of ImageNet weights (in ")
     assert {"d3d_k400", "d3d_k600", "teacher_k400", "teacher_k600"} == set(
         inherited[:-1].partition("(in ")[2].split(", ")
     )

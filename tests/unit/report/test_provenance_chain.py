@@ -116,7 +116,7 @@ def test_metrics_of_other_scores_are_told(tree: Layout) -> None:
     content = json.loads(path.read_text())
     content["provenance"]["digest"] = "0" * 64
     write_checked_json(path, content)
-    assert chain_of(path).state == "not of this scores.h5"
+    assert chain_of(path).state == "does not belong to this scores.h5"
 
 
 def test_shards_of_several_versions_are_told(tree: Layout) -> None:
@@ -167,7 +167,7 @@ def test_imported_weights_end_a_chain_with_their_source(tree: Layout) -> None:
 def test_other_paths_are_refused(tree: Layout, tmp_path: Path) -> None:
     with pytest.raises(UserError, match="no such file"):
         chain_of(tree.root / "evaluations" / "absent")
-    with pytest.raises(UserError, match="not one artifact"):
+    with pytest.raises(UserError, match="not an artifact"):
         chain_of(tmp_path)
-    with pytest.raises(UserError, match="not one artifact"):
+    with pytest.raises(UserError, match="not an artifact"):
         chain_of(tree.root / "evaluations" / "both")
