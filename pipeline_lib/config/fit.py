@@ -1,4 +1,4 @@
-"""The records that ``flowdistill fit`` passes between its steps, and the configuration of a fitted model."""
+"""Define the records that ``flowdistill fit`` passes between its steps, and the configuration of a fitted model."""
 
 from pathlib import Path
 from typing import Any
@@ -16,7 +16,7 @@ from pipeline_lib.utils.caches import PACKAGE
 from pipeline_lib.utils.errors import UserError
 
 HEADER = "# flowdistill fit "
-"""How the config in its output folder begins."""
+"""The start of a run's ``config.yaml``, which marks a folder as an output of ``fit``."""
 MOTION_WEIGHTS = PACKAGE / "models" / "motion_encoder.safetensors"
 """The shipped motion encoder and its codebooks. The metadata holds the training's spec and provenance."""
 BUILTIN_ENCODERS = {
@@ -80,11 +80,11 @@ class HeadOptions(Section):
     ridge: bool = True
     """Train a ridge regression on this output. Turn it off for an output that only flags unfamiliar video."""
     standardize: bool = True
-    """Give each dimension the same variance. That suits the features of a network, but not Fisher vectors."""
+    """Scale each dimension to the same variance. This works well for network features, but not for Fisher vectors."""
     random_features: bool = False
-    """Approximate an RBF kernel by random Fourier features. That suits a few hand-crafted measurements."""
+    """Approximate an RBF kernel with random Fourier features. Use this for low-dimensional, hand-crafted features."""
     logistic: bool = False
-    """Also fit a softmax regression, if the samples are a few thousand clips or less, with one label each."""
+    """Also fit a multinomial logistic regression. This applies only to single-label data of up to 4,000 clips."""
     familiarity: bool = False
     """Flag a video as unfamiliar if its cosine similarity to all training videos is low. This suits embeddings, and
     applies only if the model uses the encoder to classify."""
@@ -92,7 +92,7 @@ class HeadOptions(Section):
     """Flag a video as unfamiliar if its Euclidean distance from all training videos exceeds this value, or up to twice
     this value if the training videos are diverse. This suits cheap measurements, since the encoder then always runs."""
     auxiliary: bool = False
-    """In recordings, drop the encoder if the others find events as well without it. That suits indirect evidence."""
+    """For recordings, drop the encoder unless it improves event detection. Use this for indirect cues like context."""
 
 
 class FeatureSpec(Section):
@@ -105,7 +105,7 @@ class FeatureSpec(Section):
 
     @property
     def name(self) -> str:
-        """The key of its arrays, such as ``motion_zoom.mirrored``."""
+        """The name under which the feature is stored, such as ``motion_zoom.mirrored``."""
         return f"{self.view}.{self.output}"
 
 
@@ -182,7 +182,7 @@ class FitSpec(Section):
     footage: dict[str, Footage] = {}
     """The videos that passed the data checks, by their id in the manifest."""
     rejected: dict[str, str] = {}
-    """The reason for each of those videos that then could not be decoded."""
+    """The decoding error of each video in ``footage`` that could not be decoded."""
     encoders: dict[str, EncoderRecord] = {}
     frame_format: FrameFormat = FrameFormat()
     backbone: str | None = None
@@ -239,14 +239,14 @@ class FusedConfig(Section):
     features: tuple[FeatureSpec, ...]
     """The features that the model classifies with. Features that did not help are left out."""
     familiarity: tuple[FeatureSpec, ...] = ()
-    """The features that are compared with those of the training videos."""
+    """The features that are used for out-of-distribution detection."""
     backbone: str | None = None
     """Null if no appearance features are used."""
     int8: bool = True
     window: float = 1.0
-    """The median duration of the training clips in seconds, which is the window of a timeline or stream."""
+    """The sliding window length in seconds. For a clip classifier, it is the median duration of the training clips."""
     fps: float = 25.0
-    """Their median frame rate, after resampling."""
+    """The median frame rate of the training videos, after resampling."""
     point_classes: tuple[str, ...] = ()
     """The classes whose events have no duration."""
     errors: tuple[HeldOutError, ...] = ()
@@ -256,9 +256,9 @@ class FusedConfig(Section):
     aspect_ratios: tuple[float, ...] = ()
     """The distinct ratios of width to height among the training videos or regions."""
     finds_events: bool = False
-    """Whether it was trained on recordings with events. It then scores windows of ``window`` seconds."""
+    """Whether the model is an event detector, which was trained on recordings and scores sliding windows."""
     thresholds: tuple[float, ...] | None = None
-    """The probability from which each class is present. None if classes exclude each other."""
+    """The decision threshold of each class. None if the classes are mutually exclusive."""
 
     @property
     def multi_label(self) -> bool:

@@ -2,23 +2,23 @@
 
 This file depends only on NumPy and SciPy, because it is copied into every ONNX export of a timeline model.
 
-The model has G independent chains of S states. If classes exclude each other, there is one chain. Otherwise each class
-of events has its own. State 0 is background, and each class of the chain follows with ``PHASES`` states.
+The model has G independent chains of S states. There is a single chain if the classes are mutually exclusive, and one
+chain per event class otherwise. State 0 is background, followed by ``PHASES`` states for each class in the chain.
 """
 
 import numpy as np
 from scipy.special import expit, logit
 
 OFFSETS = (-6, -4, -2, 0, 2, 4, 6)
-"""Each window votes on the steps at these distances from its own, which gives every step its context."""
+"""Each window predicts (votes on) the steps at these offsets, so that every step is scored with temporal context."""
 PHASES = 3
-"""An event passes through this many states, because its beginning and its end look different, and it takes time."""
+"""The number of states per event class, which model the beginning, the middle and the end of an event."""
 _MIN_LOGIT = -60.0
 _MIN_PROBABILITY = 1e-4
 
 
 def align_votes(scores: np.ndarray) -> np.ndarray:
-    """Reorder the scores (T, len(OFFSETS), G, S) of consecutive windows by the step that they are about."""
+    """Shift the scores (T, len(OFFSETS), G, S) of consecutive windows so that row t holds all votes on step t."""
     sources = np.clip(np.arange(len(scores))[:, None] - OFFSETS, 0, len(scores) - 1)
     return np.asarray(scores[sources, np.arange(len(OFFSETS))])
 
@@ -119,7 +119,7 @@ def decode(
 
 
 def class_probabilities(states: np.ndarray) -> np.ndarray:
-    """Map the probabilities of states (T, G, S) to those of classes (T, C)."""
+    """Convert state probabilities (T, G, S) to class probabilities (T, C)."""
     background = states[:, :, 0].prod(axis=1)
     classes = _sum_last_axis(states[:, :, 1:].reshape(len(states), -1, PHASES))
     return np.column_stack([background, classes]).astype(np.float32)

@@ -1,4 +1,4 @@
-"""Convert edits between the clock of an observation and the clocks of its files.
+"""Convert the times of edits between observation time and file time.
 
 The edit log stores each edit relative to the file that shows it. The labels therefore stay on the right frames when the
 sheet later joins, separates or reorders files, or moves the start of a trial.
@@ -17,7 +17,7 @@ _ROUNDING_SECONDS = 0.001
 
 
 class _Anchor(NamedTuple):
-    """A file of a sequence: its content digest, that of the sequence's first file, and the time that it covers."""
+    """One file in a sequence: its content digest, the digest of the first file, and the time span that it covers."""
 
     content: str
     first_content: str
@@ -56,7 +56,7 @@ def crop_edits(edits: Iterable[Edit], recording: Recording) -> list[Edit]:
 
 
 class EditAnchors:
-    """Knows where each file of a study lies on the clock of its observation. Edits of single files pass unchanged."""
+    """Maps each file to its time span within its observation. Edits of single-file observations are not changed."""
 
     def __init__(self, recordings: Iterable[Recording]) -> None:
         sequences = {recording.contents: recording.observation.offsets for recording in recordings}

@@ -72,7 +72,7 @@ class Edit(BaseModel):
     name: str = Field(default="", pattern=_PRINTABLE)
     """The subject, the training coder, or the new key or name of the class ``label``. An empty new name deletes it."""
     coder: str = Field(default="", pattern=_PRINTABLE)
-    """Whose labels are edited. Empty means those of the first coder in the user's label file, or unnamed ones."""
+    """The coder whose labels are edited. Empty means the first coder in the label file, or the unnamed coder."""
     author: str = ""
     """Who made the edit: the name given with ``--coder``, or else the login name."""
     source: Literal["", "accepted", "blind"] = ""
@@ -93,14 +93,14 @@ class Edit(BaseModel):
 
     @property
     def key(self) -> VideoKey:
-        """The clip or recording that this edit is about."""
+        """The clip or recording that this edit applies to."""
         if self.action in CLIP_ACTIONS:
             return VideoKey(self.content, self.start, self.end)
         return VideoKey(self.content, region=self.region)
 
     @property
     def span(self) -> Span:
-        """The time that this edit of a recording is about."""
+        """The time span that this edit of a recording applies to."""
         return Span(self.start or 0.0, self.end or 0.0)
 
     @property
@@ -294,12 +294,12 @@ def current_names(labels: Iterable[str], classes: Iterable[str], edits: Sequence
 
 
 def unapplied_edits(edits: Iterable[Edit], editable: Collection[VideoKey], actions: Collection[str]) -> list[str]:
-    """Name the videos whose edits have no effect.
+    """Return the names of the videos whose edits have no effect.
 
     Args:
         edits: The edits in effect.
         editable: The videos that are in the dataset and not held out.
-        actions: ``CLIP_ACTIONS`` or ``RECORDING_ACTIONS``, by the kind of the dataset.
+        actions: ``CLIP_ACTIONS`` or ``RECORDING_ACTIONS``, depending on the kind of dataset.
     """
     names = {}
     for edit in edits:
@@ -339,8 +339,8 @@ def edit_clip(video: ListedVideo, edits: Iterable[Edit], held_out: str) -> Liste
 
     Args:
         video: The clip with the user's own labels.
-        edits: Its entry of ``edits_by_video``.
-        held_out: The subset in which only renamings apply.
+        edits: The clip's entry in the result of ``edits_by_video``.
+        held_out: The held-out subset, in which only class renames are applied.
     """
     is_editable = video.subsets[0] != held_out
     labels = video.labels
@@ -365,7 +365,7 @@ def edit_clips(
 
     Args:
         videos: The clips with the user's own labels.
-        probes: Their probes, by file.
+        probes: The probe result of each video file.
         path: The log.
     """
     edits = without_undone(read_log(Path(path)))

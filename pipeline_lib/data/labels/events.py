@@ -1,4 +1,4 @@
-"""Events, and the recordings that they annotate.
+"""Define events and annotated recordings, and provide set operations on time spans.
 
 All times are seconds on the clock of a video player, which starts with the first stream of the file. If the sound
 starts before the video, the first frame is later than 0.
@@ -28,7 +28,7 @@ MARKERS = (UNSCORED, ACCEPTED, ASSISTED)
 """The prefixes of labels that describe how a class was coded, and are not events."""
 # Overlaps up to this length are attributed to imprecise annotation.
 _OVERLAP_SECONDS = 0.1
-# A class that shares no more of its time with others loses little in a model with one label at a time.
+# A class that overlaps other classes for at most this fraction of its time does not need a multi-label model.
 _MAX_OVERLAP_FRACTION = 0.1
 _SLIP_SECONDS = 1.0
 _MAX_UNSCORED_FRACTION = 0.1
@@ -62,7 +62,7 @@ class Row(NamedTuple):
         annotation: The label file, BORIS observation or Label Studio annotation that the row belongs to.
         unit: The unit of ``span``. ``frames`` count from the first frame, and ``ticks`` from 0 s, at the frame rate.
             ``unstated`` is read as seconds, but checked for plausibility.
-        is_foreign: Whether ``path`` may begin with the folders of another computer.
+        is_foreign: Whether ``path`` may be a path from another computer.
         file_seconds: The duration that the file must have for the times to apply.
         file_frames: The number of frames that the file must have, if the rows of a table are assumed to be frames.
         region: The name of a region, or an empty string if the entry applies to the whole video.
@@ -101,9 +101,9 @@ class Coding:
     Attributes:
         events: The bouts, ordered by their start.
         annotated: The time that was coded. All classes are unknown outside it.
-        unscored: By class, the annotated time in which that class is unknown.
-        accepted: By class, the time that is known only because a model's suggestion was accepted.
-        assisted: By class, the accepted time and the stretches that were marked as done around it.
+        unscored: For each class, the annotated time in which that class is unknown.
+        accepted: For each class, the time that is known only because a model's suggestion was accepted.
+        assisted: For each class, the accepted time and the surrounding spans that were marked as done.
         is_blind: Whether all of these labels were made in blind mode.
     """
 
@@ -154,8 +154,8 @@ class Recording:
         events: The events within the trial, except those of ``BACKGROUND``.
         annotated: The sorted, disjoint spans that were annotated. Labels are unknown at all other times.
         unscored: For each class that was skipped somewhere, the sorted, disjoint spans in which it is unknown.
-        accepted: By class, the time that is known only from accepted suggestions (see ``Coding``).
-        assisted: By class, the time that must not be used to validate a model (see ``unassisted``).
+        accepted: For each class, the time that is known only from accepted suggestions (see ``Coding``).
+        assisted: For each class, the time that must not be used to validate a model (see ``unassisted``).
         coder: The coder of the labels above, which are the ones used for training. An unnamed coder is "".
         codings: The labels of every coder of this recording, by name.
         colors: The color of every class in the study, as ``#rrggbb``.
@@ -252,7 +252,7 @@ def total_seconds(spans: Iterable[Span]) -> float:
 
 
 def is_within(spans: Sequence[Span], times: np.ndarray) -> np.ndarray:
-    """Return which of the ``times`` lie in sorted, disjoint spans."""
+    """Return a boolean mask of the ``times`` that fall within the sorted, disjoint ``spans``."""
     return np.asarray(np.searchsorted(np.ravel(spans), times, side="right") % 2 == 1)
 
 
@@ -383,7 +383,7 @@ def active(events: Iterable[Event], classes: Sequence[str], times: np.ndarray) -
     """Convert events to multi-hot targets, bool (T, C).
 
     Args:
-        events: Each includes its start, but not its end.
+        events: The events, each of which covers the half-open interval [start, end).
         classes: The C class names. They include ``BACKGROUND``, which is active where no other class is.
         times: Ascending seconds (T,).
     """
@@ -398,7 +398,7 @@ def known(recording: Recording, classes: Sequence[str], times: np.ndarray) -> np
     """Return where each class is known to be present or absent.
 
     Args:
-        recording: Its events, annotated time and unscored classes.
+        recording: The recording with its events, annotated time and unscored classes.
         classes: The C class names, with ``BACKGROUND``.
         times: Ascending seconds (T,).
 

@@ -40,7 +40,7 @@ from pipeline_lib.data.video.content import hash_file
 from pipeline_lib.utils.storage import as_path
 
 UNNAMED = "(unnamed)"
-"""How messages refer to the coder of labels that name nobody."""
+"""The name that messages use for labels without a named coder."""
 # The page saves times in milliseconds, whereas label files can be more precise.
 _ROUNDING_SECONDS = 0.001
 _CODING_ACTIONS = ("add", "delete", "reviewed")
@@ -53,7 +53,7 @@ KeyedRecordings = Sequence[tuple[VideoKey, Recording]]
 
 
 def recording_key(recording: Recording) -> VideoKey:
-    """Return a recording's identifier in the log. Only the two ends of its file are hashed."""
+    """Return a recording's identifier in the log. Only the first and last bytes of the file are read."""
     content = hash_file(as_path(recording.file), whole=False)
     return VideoKey(content, region=recording.region.name if recording.region else "")
 
@@ -105,7 +105,7 @@ class _Replay:
     Attributes:
         done: The time that is annotated in the label file or was marked as done.
         multi_label_spans: The time of the bouts that were added while classes could overlap.
-        unmatched: The deletions that did not find the bout that they were made for.
+        unmatched: The deletions that did not match an existing bout.
     """
 
     def __init__(self, coding: Coding, classes: Iterable[str]) -> None:
@@ -241,8 +241,8 @@ def edit_recording(
         notes: Receives a warning about deletions that match no event.
 
     Returns:
-        A copy with every coder's labels in ``codings``. The labels for training are those of the ``training_coder`` if
-        that person has coded this recording, and otherwise those of the recording's first coder.
+        A copy with every coder's labels in ``codings``. Training uses the labels of the ``training_coder`` if that
+        person has coded this recording, and the labels of the recording's first coder otherwise.
     """
     edits = crop_edits(edits, recording)
     if recording.subset == held_out:

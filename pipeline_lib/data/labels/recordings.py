@@ -1,4 +1,4 @@
-"""Match time-stamped labels to their recordings, and put them on the clock of a video player."""
+"""Match time-stamped labels to their recordings, and convert their times to the seconds that a video player shows."""
 
 import math
 import os
@@ -160,7 +160,7 @@ def _only_value(rows: Sequence[Row], values: Iterable[str], role: str) -> str:
 def _check_times(rows: Iterable[Row], piece: Span, total: float) -> list[str]:
     """Describe the rows that do not fit into their file, which covers ``piece`` of a recording of ``total`` seconds.
 
-    An event may continue into the following files. Times in the first file are also those of the whole recording.
+    An event may continue into the following files. Rows of the first file may refer to any time in the recording.
     """
     seconds = piece.end - piece.start
     remaining = total - piece.start
@@ -179,7 +179,7 @@ def _check_times(rows: Iterable[Row], piece: Span, total: float) -> list[str]:
         is_point = row.label != ANNOTATED and 0 <= start == end <= last_start
         if not (is_point or 0 <= start < min(end, last_start)) or is_too_long:
             problems.append(
-                f"{row.origin}: {row.label} from {start:g} to {end:g} s is empty or lies outside {row.path}, which "
+                f"{row.origin}: {row.label} from {start:g} to {end:g} s is empty or falls outside {row.path}, which "
                 f"ends at {seconds:.2f} s.{f' {UNITS_HINT}' if row.unit == 'unstated' and not problems else ''}"
             )
     return problems
@@ -232,7 +232,7 @@ def _warn_of_tails(recording: Recording, rows: Sequence[Row], notes: LabelNotes)
     limit = max(_MIN_TAIL_SECONDS, recording.duration / 5, 3 * intervals.max())
     message = (
         "Long stretches count as background: {}. If nobody annotated them, give the annotated span in a row with the "
-        "label `annotated` (in BORIS, as the observation's time interval). Check also that the times are in seconds."
+        "label `annotated` (in BORIS, as the observation's time interval). Also check that the times are in seconds."
     )
     if spans[0].start - recording.start > limit:
         notes.warn(message, f"no event before {spans[0].start:.0f} s of {recording.seconds:.0f} s in {recording.title}")
@@ -400,7 +400,7 @@ def _rows_of_files(
     notes: LabelNotes,
     problems: list[str],
 ) -> list[Row]:
-    """Return the rows of all files of an observation, in seconds on its clock, which ends at ``total``."""
+    """Return the rows of all files of an observation, with times from 0 to ``total`` seconds across the files."""
     observation = entry.observation
     pieces = list(map(Span, observation.offsets, [*observation.offsets[1:], total]))
     rows_by_piece = []
@@ -484,7 +484,7 @@ def _check_unstated_units(rows_by_file: Mapping[str, list[Row]], probes: Mapping
     if not events or np.median(durations) >= 1:
         return []
     return [
-        f"{events[0].origin}: all labels lie within the first 2% of their videos, so their times may not be seconds. "
+        f"{events[0].origin}: all labels fall within the first 2% of their videos, so their times may not be seconds. "
         f"If they are, add _s to the column names, as in start_s. {UNITS_HINT}"
     ]
 
@@ -590,7 +590,7 @@ def read_recordings(dataset: DatasetConfig, notes: LabelNotes | None = None) -> 
     ethogram = {row.label for row in rows if row.is_event}
 
     regions, entries = _read_study(dataset, index, notes)
-    # Labels may name a sequence of files as the sheet does. Its clock is that of its first file.
+    # Labels may refer to a sequence of files by its name in the sheet. Their times are then relative to the first file.
     first_files = {alias: entry.observation.files[0] for entry in entries for alias in entry.aliases}
     rows = [row._replace(path=first_files.get(row.path.rstrip("/"), row.path)) for row in rows]
 

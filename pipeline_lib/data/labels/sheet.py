@@ -72,7 +72,7 @@ class Sheet:
     """The cells of a study sheet, exactly as the user wrote them.
 
     Attributes:
-        path: The CSV file. Relative video paths start at its folder.
+        path: The CSV file. Video paths are relative to its folder.
         columns: The header.
         rows: The cells of each row, by column name.
         lines: The line number of each row, if the sheet was read from a file.
@@ -171,7 +171,7 @@ def natural_order(name: str) -> list[str | int]:
 
 
 def real_path(file: str) -> str:
-    """Return the one spelling that all paths of a file have in common."""
+    """Return the canonical path of a file, with symbolic links resolved and Unicode normalized."""
     return file if is_remote(file) else composed(Path(file).resolve().as_posix())
 
 
@@ -201,7 +201,7 @@ class _VideoFinder:
         return files
 
     def _among_known(self, name: str) -> list[str]:
-        """Find known videos. A folder or a pattern also gets its other files, since its clock depends on them all."""
+        """Find known videos. A folder or pattern matches all of its files, because event times depend on them all."""
         files = _ending_in(name, self._known_paths)
         folders = {as_path(file).parent for file in files}
         if len(folders) != 1 or PurePosixPath(name).name in (Path(files[0]).name, Path(files[0]).stem):
@@ -234,7 +234,7 @@ class _VideoFinder:
             matches = self._on_disk(name) or self._among_known(name) or _ending_in(name, self._nearby_paths)
             matches.sort(key=natural_order)
             if not matches:
-                raise row.error(f"{name} matches no video. Paths start at the sheet's folder, {self._folder}.")
+                raise row.error(f"{name} matches no video. Paths are relative to the sheet's folder, {self._folder}.")
             is_ambiguous = len({Path(file).stem for file in matches}) < len(matches)
             if is_ambiguous or len({Path(file).parent for file in matches}) > 1:
                 raise row.error(f"{name} is ambiguous ({first_few(matches, 3)}). Give its folder and its suffix.")
@@ -254,7 +254,7 @@ def _ending_in(name: str, paths: Mapping[str, PurePosixPath]) -> list[str]:
     """Return the videos whose path, or the path of whose folder, ends in ``name``."""
     written = PureWindowsPath(name)
     parts = tuple(part for part in written.parts if part not in (written.anchor, ".."))
-    # An absolute path may come from another computer, so its longest known end counts.
+    # An absolute path may come from another computer, so it is matched by its longest matching suffix.
     for first in range(len(parts) if written.anchor else min(1, len(parts))):
         tail = parts[first:]
         files = []
@@ -361,7 +361,7 @@ def _contradictions(entries: Sequence[Entry]) -> list[str]:
 
 
 def _with_unique_names(entries: Sequence[Entry]) -> list[Entry]:
-    """Tell several trials in one video apart by adding their start to the name."""
+    """Disambiguate multiple trials in one video by appending the start time to their names."""
     counts = Counter(entry.observation.title for entry in entries)
     renamed = []
     for observation, origin, aliases in entries:
@@ -396,7 +396,7 @@ def sheet_entries(
         moved: The videos of a run, if they were moved after the sheet was written.
 
     Raises:
-        UserError: With the line of every row that matches no video or contradicts another row.
+        UserError: If any row matches no video or contradicts another row. The message gives the line numbers.
     """
     finder = _VideoFinder(sheet.path.absolute().parent, videos if sheet.rows else (), moved)
     entries = []
@@ -466,7 +466,8 @@ def read_observations(
         regions: The rectangles that the column ``region`` refers to, either for all videos or by video path.
 
     Raises:
-        UserError: With the line of every row that matches no video, does not fit it, or contradicts another row.
+        UserError: If any row matches no video, has times outside its video, or contradicts another row. The message
+            gives the line numbers.
 
     Examples:
         >>> from flowdistill import load_model, read_observations

@@ -19,12 +19,12 @@ from pipeline_lib.data.listing.schema import LabelNotes
 from pipeline_lib.utils.errors import UserError
 
 NO_CLASS = "-"
-"""The label of a clip that was seen and shows none of the classes."""
+"""The label of a clip that was reviewed and shows none of the classes."""
 SPLIT_ROLES = ("group", "subset")
 """The roles that every format has."""
 TIME_ROLES = ("start", "end", "time", "first_frame", "last_frame", "frame")
 ROLES = ("path", "label", *TIME_ROLES, "duration", "rater", "region", *SPLIT_ROLES)
-"""What a column of a table can stand for."""
+"""The roles that a column of a table can have."""
 
 _SYNONYMS = {
     "path": "video file filename",
@@ -53,7 +53,7 @@ def select_columns(
 
     Args:
         path: The table, for error messages.
-        header: Its column names, in lowercase.
+        header: The table's column names, in lowercase.
         roles: The roles that its format can use, such as ``path`` and ``group``.
         mapping: The columns given with ``--columns``. Other roles are found by their name or a synonym.
         notes: Receives the role of each column, and the roles without one.
@@ -170,7 +170,7 @@ class LabelTable:
             raise UserError(f"{self.path} has no header. Add a first line that names the columns, with their units.")
         units = {role: stated_unit(column) for role, column in names.items()}
         if "max" in columns.get("end", ""):
-            # The `min` of `t_min` is then a minimum.
+            # In a pair such as `t_min` and `t_max`, `min` means minimum, not minutes.
             units["start"] = units["end"]
         return units
 

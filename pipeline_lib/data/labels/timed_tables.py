@@ -34,7 +34,8 @@ EMPTY_FILE = (
 )
 _FRAME_ROLES = {"first_frame": "start", "last_frame": "end", "frame": "time"}
 _TOGGLE = re.compile(r"(?i)(?:.*[ _-])?(?:(start|begin|on|onset)|(stop|end|off|offset))")
-# Evenly spaced rows that are this many and this close together sample a state, rather than list point events.
+# At least this many evenly spaced rows, at most this far apart, are read as samples of a state instead of as point
+# events.
 _MIN_SAMPLES = 10
 _MAX_SAMPLE_SECONDS = 1.0
 # A table with this many unexplained columns holds measurements, some of which may happen to be 0 or 1.
@@ -49,7 +50,7 @@ def video_beside(path: Path) -> str:
 def listing_row(origin: str, cells: Mapping[str, str], video: str) -> Row:
     """Return the row that lists a recording with its group, subset and rater.
 
-    Without a cell ``path``, the recording is ``video``, which may begin with the folders of another computer.
+    If ``cells`` has no ``path``, the recording is ``video``, which may be a path from another computer.
     """
     group, subset, rater = (cells.get(role, "") for role in ("group", "subset", "rater"))
     path = cells.get("path", video)
@@ -252,7 +253,7 @@ def _join_samples(labels: Mapping[float, Sequence[str]], path: Path) -> dict[str
 
 
 def _check_sample_columns(table: LabelTable, notes: LabelNotes, classes: ClassMap) -> None:
-    """Refuse a per-frame table whose unused columns leave its classes or its times in doubt."""
+    """Raise ``UserError`` if unused columns make the classes or the times of a per-frame table ambiguous."""
     unused = _unused_columns(table, notes)
     if table.class_columns and not classes and len(unused) >= _MIN_MEASUREMENTS:
         raise UserError(
