@@ -335,6 +335,10 @@ def _save_verified(
     """
     import onnxruntime
 
+    # The exporter attaches a stack trace to every node, which reveals local paths and can add tens of megabytes.
+    for node in graph.graph.node:
+        node.ClearField("metadata_props")
+
     graph.metadata_props.add(key="classes", value=json.dumps(classes, ensure_ascii=False))
     content = graph.SerializeToString()
     options = onnxruntime.SessionOptions()

@@ -81,6 +81,7 @@ def test_the_model_card_alone_gives_the_labels_of_predict(
     predictor.export(tmp_path / "export")
     graph = onnx.load(tmp_path / "export/model.onnx").graph
     assert any(tensor.data_type == onnx.TensorProto.INT8 for tensor in graph.initializer)
+    assert graph.SerializeToString().count(b"site-packages") == 0, "the export reveals local paths"
     videos = sorted(Path("clips/test").rglob("*.mp4"))
     changes = {
         "large": "-vf scale=640:480",
