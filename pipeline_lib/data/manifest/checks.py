@@ -199,12 +199,12 @@ def _split_finding(columns: Columns, num_splits: int, origin: SplitOrigin) -> Fi
         return Finding(SPLIT, "warning" if origin.doubt else "info", message, num_videos, origin.details)
     groups = sorted(set(leaked.values()))
     message = (
-        f"{origin.summary} The metrics are inflated: the held-out side has {counted(len(leaked), 'video')} of "
-        f"{counted(len(groups), 'group')} that the other side has too."
+        f"{origin.summary} The metrics are inflated: the split divides {counted(len(groups), 'group')}, which affects "
+        f"{counted(len(leaked), 'held-out video')}."
     )
-    advice = "Move each group to one side, or give no subsets."
+    advice = "Move each group into a single subset, or remove the subsets to get an automatic split."
     if origin.is_official:
-        advice = "The official split is kept, so that results stay comparable. Check that its lists are of one release."
+        advice = "The official split is kept for comparability. Check that its lists come from the same release."
     elif origin.is_automatic:
         advice += " If new videos have joined earlier groups, delete split.json beside the manifest to split anew."
     return Finding(SPLIT, "warning", message, len(leaked), origin.details, advice, first_few(groups, 10))
@@ -236,8 +236,8 @@ def footage_findings(videos: Mapping[str, Probe]) -> list[Finding]:
     add(
         "frame_rates",
         lambda probe: probe.fps and not 0.9 < probe.fps / median < 1.1 and f"{probe.fps:.4g} fps",
-        f"The frame rates differ from {rates[0]:.4g} to {rates[-1]:.4g} fps.",
-        "`fit` puts all videos on one time scale, and so does a frame format with `fps`.",
+        f"The frame rates range from {rates[0]:.4g} to {rates[-1]:.4g} fps.",
+        "`fit` compensates for the difference, and so does a frame format with `fps`.",
         "Check for time-lapse or slow-motion videos." if is_extreme else "Set `fps` in the frame format.",
         option="" if is_extreme else "fps",
         level="warning" if is_extreme else "info",
@@ -259,7 +259,7 @@ def footage_findings(videos: Mapping[str, Probe]) -> list[Finding]:
     add(
         "duplicate_frames",
         lambda probe: probe.num_repeats and f"{probe.num_repeats} of {probe.num_frames}",
-        f"{num_repeats / max(num_frames, 1):.1%} of the frames repeat the one before.",
+        f"{num_repeats / max(num_frames, 1):.1%} of the frames are duplicates of the previous frame.",
         "Where optical flow is computed, it skips them and spreads the motion over their time.",
         "If you have the original recordings, use those instead of exports at a higher frame rate.",
     )
@@ -334,7 +334,7 @@ def manifest_findings(
             f"{len(rows)} × {with_setting(code)}, such as {columns['id'][rows[0]]}" for code, rows in unusable.items()
         )
         message = "Some videos are missing or unusable."
-        advice = "`flowdistill data check` tells more, given the manifest's folder."
+        advice = "For details, run `flowdistill data check` on the manifest's folder."
         num_videos = sum(map(len, unusable.values()))
         findings.append(Finding("unusable", "warning", message, num_videos, "They are left out.", advice, examples))
 

@@ -216,7 +216,7 @@ def _duplicate_findings(videos: Sequence[ListedVideo], plain: np.ndarray, copies
         yield Finding(
             "duplicates",
             "info",
-            "Copies of one video stay on one side of the split.",
+            "Copies of the same video are kept together in the split.",
             sum(map(len, duplicates)),
             "They may be re-encoded, resized or mirrored. Each counts in training and in the metrics.",
             examples=first_few(" = ".join(ids[:3]) for ids in duplicates),
@@ -327,7 +327,7 @@ def _scene_findings(
         yield Finding(
             "scenes",
             "info",
-            "Videos of one scene stay on one side of the split.",
+            "Videos of the same scene are kept together in the split.",
             sum(map(len, scenes)),
             "They probably come from one recording.",
             "If they are unrelated, set `infer_groups: false`.",
