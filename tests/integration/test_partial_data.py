@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 import torch
 import torchvision
+from PIL import Image
+from small_tree import frames_of
 from table_overlay import overlay
 
 from pipeline_lib.__main__ import main
@@ -25,12 +27,47 @@ KINDS = {
     "pretraining, a linear probe and retrieval": ["modist_r18_ucf101_linear"],
     "a flow probe": ["baseline_flow_probe_simple_k400"],
     "detection": ["s3dg_jhmdb"],
+    "joint detection on two streams": ["s3dg_own_boxes_ucf101_24"],
+    "both kinds of detector on AVA": ["scratch_ava", "s3dg_ava"],
+    "Something-Something with its test list": ["s3dg_something", "fast_s3d_something", "scratch_ssv2_full"],
 }
 
 
 @pytest.fixture(scope="module")
 def output(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("partial") / "output"
+
+
+def partial_ava(clips: list[Path], media: Path, folder: Path) -> dict[str, Any]:
+    """List four movies, of which two exist. The validation movie shows an action that the training movie lacks."""
+    folder.mkdir()
+    annotations = {"actions": str(media / "annotations/ava_action_list_v2.1_for_activitynet_2018.pbtxt.txt")}
+    detections = []
+    for subset, action, clip in zip(("train", "validation"), (11, 12), clips, strict=False):
+        shutil.copy(clip, folder / f"{subset}0.mp4")
+        boxes = [f"{subset}{movie},{second},0.1,0.1,0.6,0.9" for movie in (0, 1) for second in (901, 1500)]
+        (folder / f"{subset}.csv").write_text("".join(f"{box},{action},0\n" for box in boxes))
+        annotations[subset] = str(folder / f"{subset}.csv")
+        detections += [f"{box},,0.95\n" for box in boxes]
+    (folder / "persons.csv").write_text("".join(detections))
+    return {"format": "ava", "annotations": annotations, "videos": [str(folder)]}
+
+
+def partial_something(folder: Path) -> dict[str, Any]:
+    """List two videos in each subset of Something-Something v1, of which one exists."""
+    lists = {
+        "train": "1;Holding something\n2;Pushing something from left to right",
+        "validation": "3;Tearing something into two pieces\n4;Holding something",
+        "unlabeled": "5\n6",
+    }
+    for video in (1, 3, 5):
+        (folder / str(video)).mkdir(parents=True)
+        for number, frame in enumerate(frames_of(video, 24, 64, 80), 1):
+            Image.fromarray(frame).save(folder / f"{video}/{number:05d}.jpg")
+    for subset, text in lists.items():
+        (folder / f"{subset}.csv").write_text(text)
+    annotations = {subset: str(folder / f"{subset}.csv") for subset in lists}
+    return {"format": "something_v1", "annotations": annotations, "videos": [str(folder)]}
 
 
 def partial_config(experiments: list[str], media: Path, output: Path) -> dict[str, Any]:
@@ -53,8 +90,17 @@ def partial_config(experiments: list[str], media: Path, output: Path) -> dict[st
     datasets = {
         "kinetics400": few | {"videos": [str(data / "kinetics")]},
         "ucf101": few | {"videos": [str(data / "ucf")], "annotations": {"splits": str(media / "annotations/ucf101")}},
-        "jhmdb": few | {"filter": {"total": {"train": 1, "validation": 1}}},
+        "ava": few | partial_ava(sorted(data.glob("kinetics/*")), media, data / "movies"),
+        "something_v1": few | partial_something(data / "something"),
     }
+    for name in ("jhmdb", "ucf101_24", "something_v2"):
+        datasets[name] = few | {"filter": {"total": {"train": 1, "validation": 1}}}
+
+    # AVA keeps its 60 evaluated classes, and takes its proposals from a file.
+    del config["protocols"]["ava_boxes_slowfast"]
+    config["proposals"] = {"persons": {"source": "file", "path": str(data / "movies/persons.csv")}}
+    for name in {"s3dg_ava", "s3dg_own_boxes_ucf101_24"}.intersection(experiments):
+        config["experiments"][name]["objective"] = {"image_depth": 18, "image_width": 4, "image_init": "random"}
     return merged(config, {"output": str(output), "datasets": datasets, "select": experiments})
 
 

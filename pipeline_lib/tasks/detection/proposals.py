@@ -2,7 +2,7 @@
 
 import importlib
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -104,7 +104,12 @@ def _detected(detector: Detector, shard: Shard, keyframes: pd.DataFrame) -> pd.D
                 for time, (corners, scores) in zip(batch["time"], detector.boxes(frames), strict=True):
                     rows += [(id, time, *box, score) for box, score in zip(corners, scores, strict=True)]
                 progress.advance(len(batch))
-    return pd.DataFrame(rows, columns=_COLUMNS)
+    return _box_table(rows)
+
+
+def _box_table(rows: Iterable[tuple[Any, ...]]) -> pd.DataFrame:
+    """Build a table of proposals with explicit types, which pandas cannot infer for a shard without boxes."""
+    return pd.DataFrame(list(rows), columns=_COLUMNS).astype(dict.fromkeys(_COLUMNS[1:], np.float64))
 
 
 def _frame(shard: Shard, position: int, frame: int) -> np.ndarray:
@@ -154,7 +159,7 @@ def propose(spec: ProposalsSpec, frames: Path, manifest: Path, output: Path) -> 
         if detector is not None:
             proposals = _detected(detector, shard, keyframes)
         elif isinstance(settings, BoxFile):
-            proposals = pd.DataFrame(read_boxes(path, ids), columns=_COLUMNS)
+            proposals = _box_table(read_boxes(path, ids))
             # Box files have one row per action of a person, and may cover frames that are not keyframes.
             proposals = proposals[proposals["score"] >= settings.min_score].drop_duplicates()
             proposals = proposals.merge(keyframes[["id", "time"]], on=["id", "time"])
