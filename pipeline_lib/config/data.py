@@ -65,8 +65,11 @@ class Filter(Section):
     uses the 200 largest classes of Kinetics-400 (S3D-G, section 3.1)."""
     per_class: dict[Literal["train", "validation"], int] = {}
     """Maximum number of videos per class in each subset, sampled with ``seed``."""
-    total: dict[Literal["train", "validation"], int] = {}
+    total: dict[Literal["train", "validation", "test", "unlabeled"], int] = {}
     """Maximum number of videos in each subset, sampled with ``seed``."""
+    each_split: bool = Field(default=False, exclude_if=lambda value: not value)
+    """Sample ``total`` videos from each split, and keep the union. By default, only the subsets of split 1 count, and
+    all videos that split 1 does not use are kept."""
     prefer_usable: bool = Field(default=False, exclude_if=lambda value: not value)
     """Sample missing and rejected videos last. The sample then depends on the files, which are all probed."""
     prefer_present: bool = Field(default=False, exclude_if=lambda value: not value)

@@ -30,7 +30,7 @@ from pipeline_lib.config.training import Recipe
 SELECTED = "selected"
 """Reserved name for whatever ``select`` names."""
 
-_TRIAL_VIDEOS = {"train": 8, "validation": 4}
+_TRIAL_VIDEOS = {"train": 8, "validation": 4, "test": 4, "unlabeled": 4}
 _TRIAL_SCALE = 2e-5
 
 
@@ -122,7 +122,7 @@ class Config(Section):
     def as_trial(self) -> Self:
         """Return a copy with few videos and steps, for ``trial``. Models, frame formats and protocols are unchanged."""
         datasets = {}
-        few_videos = {"total": _TRIAL_VIDEOS, "prefer_present": True}
+        few_videos = {"total": _TRIAL_VIDEOS, "each_split": True, "prefer_present": True}
         for name, dataset in self.datasets.items():
             # A subset takes all of its parent's few videos, of which its own filter might leave none.
             sample = Filter() if dataset.subset_of else dataset.filter.model_copy(update=few_videos)

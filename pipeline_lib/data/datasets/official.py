@@ -91,7 +91,7 @@ def _numbered_segment(key: str, row: CsvRow) -> ListedVideo:
     segment = re.fullmatch(r"(.{11})_(\d{6})_(\d{6})", stem)
     if segment:
         video = _segment(key, segment[1], float(segment[2]), float(segment[3]), row["label"], "")
-        return video._replace(names=(row["path"], segment[1], stem))
+        return video._replace(names=(row["path"], *video.names))
     # Any other name may be repeated in several class folders.
     id = stem if len(stem) == YOUTUBE_ID_LENGTH else video_stem(row["path"])
     labels = _single(row["label"]) if row["label"] else ()
@@ -134,7 +134,7 @@ def read_kinetics(dataset: DatasetConfig) -> Listing:
 
 def _group_by_youtube_id(videos: list[ListedVideo]) -> list[ListedVideo]:
     """Group the segments of each YouTube video by its ID. A video with a single segment needs no explicit group."""
-    youtube_ids = {video.id: video.names[1] for video in videos}
+    youtube_ids = {video.id: video.names[-1] for video in videos}
     num_segments = Counter(youtube_ids.values())
     grouped = []
     for video in videos:

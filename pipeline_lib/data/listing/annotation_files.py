@@ -20,6 +20,7 @@ from pipeline_lib.data.listing.schema import TEST, UNLABELED, ListedVideo, Listi
 from pipeline_lib.data.listing.split import assign_folds, fold_subsets
 from pipeline_lib.data.video.content import printable
 from pipeline_lib.utils.errors import UserError, first_few
+from pipeline_lib.utils.safe_load import parse_json
 from pipeline_lib.utils.storage import as_path
 
 Parsed = TypeVar("Parsed")
@@ -323,14 +324,42 @@ def all_sources(dataset: DatasetConfig) -> dict[str, Path]:
 
 
 def class_list(dataset: DatasetConfig) -> list[str] | None:
-    """Read the class names from ``annotations.labels`` in file order, or return None if it is not set."""
+    """Read the class names from ``annotations.labels``, starting with class 0, or return None if it is not set.
+
+    The file has one name per line, or is a label map in JSON, or a CSV with the columns ``id,name``.
+    """
     if not dataset.annotations.get(CLASS_LIST):
         return None
     path = annotation(dataset, CLASS_LIST)
     classes = read_lines(path)
     if not classes:
         raise UserError(f"{path} lists no class; it must have one class name a line.")
-    return classes
+    if classes[0] == "id,name":
+        return _sorted_by_number([(row["id"], row["name"]) for row in csv_rows(path, ("id", "name"))], path)
+
+    try:
+        label_map = parse_json("\n".join(classes))
+    except ValueError:
+        return classes
+    if isinstance(label_map, list):
+        label_map = dict(enumerate(label_map))
+    if not isinstance(label_map, dict):
+        return classes
+
+    # PySlowFast maps names to numbers, and puts a second pair of quotes around names that contain spaces.
+    pairs = [(str(key).strip('"'), str(value)) for key, value in label_map.items()]
+    if not all(key.isdecimal() for key, _ in pairs):
+        pairs = [(number, name) for name, number in pairs]
+    return _sorted_by_number(pairs, path)
+
+
+def _sorted_by_number(pairs: Sequence[tuple[str, str]], path: Path) -> list[str]:
+    """Return the class names of the label map at ``path`` in order, given its ``(number, name)`` pairs."""
+    names = dict(pairs)
+    numbers = [str(number) for number in range(len(pairs))]
+    if not names or names.keys() != set(numbers):
+        raise UserError(f"{path} must number its classes from 0 without gaps, or list one class name per line.")
+    return [composed(names[number]) for number in numbers]
 
 
 def finite(value: Any) -> float:

@@ -285,18 +285,20 @@ def match(videos: Sequence[ListedVideo], files: FileIndex, replacements: FileInd
     Args:
         videos: The videos, whose ``names`` are tried in order.
         files: The dataset's video files.
-        replacements: Files that take precedence. They match a video's first name, or its first 11 characters (a
-            YouTube ID) if those are unique among both replacements and videos.
+        replacements: Files that take precedence. They match a video's first name, its ID, or the first 11
+            characters of its ID (a YouTube ID) if those are unique among both replacements and videos.
 
     Returns:
         One path per video, or "" if it is not found.
     """
-    prefix_counts = Counter(video.names[0][:YOUTUBE_ID_LENGTH] for video in videos)
+    prefix_counts = Counter(video.id[:YOUTUBE_ID_LENGTH] for video in videos)
     replacements_by_id = replacements.by_youtube_id() if replacements else {}
     paths = []
     for video in videos:
-        path = replacements.find(video.names[0], video.labels) if replacements else None
-        prefix = video.names[0][:YOUTUBE_ID_LENGTH]
+        path = None
+        if replacements:
+            path = replacements.find(video.names[0], video.labels) or replacements.find(video.id, video.labels)
+        prefix = video.id[:YOUTUBE_ID_LENGTH]
         if not path and prefix_counts[prefix] == 1 == len(replacements_by_id.get(prefix, ())):
             path = replacements_by_id[prefix][0]
         for name in video.names:
@@ -322,6 +324,22 @@ def _draw(
     kept: set[str] = set()
     for (subset, _), members in buckets.items():
         kept.update(video.id for video in sorted(members, key=rank)[: counts.get(subset)])
+    return [video for video in videos if video.id in kept]
+
+
+def _draw_from_each_split(
+    videos: Sequence[ListedVideo], counts: dict[Any, int], rank: Callable[[ListedVideo], Any]
+) -> list[ListedVideo]:
+    """Keep every video that is among the ``counts[subset]`` with the smallest ``rank`` in a subset of any split."""
+    buckets: dict[tuple[int, str], list[str]] = defaultdict(list)
+    for video in sorted(videos, key=rank):
+        for split, subset in enumerate(video.subsets):
+            if subset:
+                buckets[split, subset].append(video.id)
+
+    kept: set[str] = set()
+    for (_, subset), ids in buckets.items():
+        kept.update(ids[: counts.get(subset)])
     return [video for video in videos if video.id in kept]
 
 
@@ -372,7 +390,9 @@ def apply_filter(
 
     if settings.per_class:
         kept = _draw(kept, settings.per_class, rank, lambda video: video.labels)
-    if settings.total:
+    if settings.total and settings.each_split:
+        kept = _draw_from_each_split(kept, settings.total, rank)
+    elif settings.total:
         kept = _draw(kept, settings.total, rank, lambda _: None)
     if videos and not kept:
         raise UserError(f"the filter leaves no video: {settings}.")

@@ -195,7 +195,7 @@ def _part_of_source(video: ListedVideo, probe: Probe) -> ListedVideo:
     """Resolve a file named after its source video, which may be the trimmed segment or the whole source."""
     if video.trim or probe.seconds is None or video.start is None or video.end is None:
         return video
-    is_named_by_source = video.names[1:] == (video_stem(video.path.rsplit("/", 1)[-1]),)
+    is_named_by_source = len(video.names) > 1 and video.names[-1] == video_stem(video.path.rsplit("/", 1)[-1])
     return video._replace(trim=is_named_by_source and probe.seconds >= video.end - video.start + 2)
 
 
@@ -584,7 +584,8 @@ def build_manifest(
         usable = {video.id: probes[video.path] for video in videos if not _reason(video, probes[video.path], dataset)}
         videos, origin, findings = _group_and_split(listing, videos, usable, dataset, output)
         if listing.drawn and not dataset.cross_validation:
-            videos = apply_filter(videos, Filter(**dataset.filter.model_dump(include={"per_class", "total", "seed"})))
+            sampling = dataset.filter.model_dump(include={"per_class", "total", "each_split", "prefer_present", "seed"})
+            videos = apply_filter(videos, Filter(**sampling), {video.id for video in videos if not video.path})
 
         # `fit` neither flips clips nor has a frame format.
         is_for_fit = dataset.cross_validation is not None

@@ -418,7 +418,7 @@ def test_a_training_takes_the_gpus_that_make_it_faster(
 def test_a_trial_shrinks_data_and_steps_but_not_the_model(planned) -> None:
     full, trial = planned(), planned(changes={"trial": True})
     assert not trial.layout.root.is_relative_to(full.layout.root)
-    assert sum(trial.configuration.datasets["kinetics400"].filter.total.values()) == 12
+    assert trial.configuration.datasets["kinetics400"].filter.total["train"] == 8
 
     expected, actual = full.run("d3d_k400").training, trial.run("d3d_k400").training
     assert actual.recipe.steps == actual.teacher.recipe.steps == 3 and actual.num_shards == 2
