@@ -1,6 +1,7 @@
 """Train, evaluate, export and import models, outside the workflow."""
 
 import logging
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -113,6 +114,7 @@ def import_weights(
     """Convert a pretrained checkpoint into weights that experiments can be initialized from."""
     from pipeline_lib.cli import stages
     from pipeline_lib.config_loader.load import value_of
+    from pipeline_lib.orchestration.active_runs import registered_command
 
     options = {}
     for pair in option or ():
@@ -120,4 +122,8 @@ def import_weights(
         if not equals:
             raise UserError(f"--option {pair}: expected KEY=VALUE.")
         options[key] = value_of(text)
-    stages.import_weights(source, root, output, file, model, options, modality, offline)
+
+    # An active run may be waiting for a new file, so only replacing a file can conflict with it.
+    output = output or Layout(root).imported(source)
+    with registered_command(Layout.above(output) or Layout(root), [], output) if output.exists() else nullcontext():
+        stages.import_weights(source, root, output, file, model, options, modality, offline)

@@ -25,6 +25,7 @@ from pipeline_lib.artifacts.atomic import write_json
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import WEIGHTS, Layout
 from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
+from pipeline_lib.config.experiments import IMPORTED
 from pipeline_lib.orchestration.reruns import Reruns, describe_changes, new_run_id
 from pipeline_lib.orchestration.slurm import JOB_NAME_FILE, queued_jobs
 from pipeline_lib.utils.errors import UserError, first_few
@@ -96,6 +97,10 @@ def workflow_record(reruns: Reruns) -> RunRecord:
         values = reruns.settings(name)
         uses[name] = digest(values)[:16]
         settings[uses[name]] = values
+        for label in reruns.job(name).files:
+            if label.startswith(IMPORTED):
+                uses[str(reruns.layout.key(reruns.layout.start(label)))] = ""
+
     writes = list(reruns.planned_jobs())
     return RunRecord(reruns.run_id, uses, settings, writes, list(filter(reruns.is_forced, writes)))
 
@@ -110,7 +115,7 @@ def active_runs(layout: Layout) -> list[ActiveRun]:
         except (FileNotFoundError, ValueError, TypeError):
             continue
         if _is_alive(record, heartbeat_age):
-            runs.append(ActiveRun(record))
+            runs.append(ActiveRun(_without_finished_jobs(layout, record)))
             continue
 
         slurm_jobs = []
@@ -204,6 +209,17 @@ def paths_in_use(layout: Layout, paths: Iterable[Path]) -> dict[Path, str]:
     return in_use
 
 
+def _without_finished_jobs(layout: Layout, record: RunRecord) -> RunRecord:
+    """Treat the results that a workflow has finished as read-only, so that other runs may read them too."""
+    pending = []
+    for name in record.writes:
+        # The token of a successful job exists until the run ends.
+        tokens = layout.token(name, f"*-{record.run_id}*")
+        if not any(tokens.parent.glob(tokens.name)):
+            pending.append(name)
+    return replace(record, writes=pending, overwrites=sorted(set(record.overwrites).intersection(pending)))
+
+
 def _is_inspectable(record: RunRecord) -> bool:
     # Many login nodes hide the processes of other users.
     return (record.host, record.user) == (socket.gethostname(), user_name())
@@ -247,7 +263,7 @@ def _conflicts(record: RunRecord, active: ActiveRun) -> Iterator[str]:
     for name in record.uses:
         if name not in other.uses or (name not in writes and name not in other_writes):
             continue
-        label = name if name.startswith("report/") else name.rpartition("/")[0]
+        label = name if name.startswith(("report/", IMPORTED)) else name.rpartition("/")[0]
         old = other.settings.get(other.uses[name])
         new = record.settings.get(record.uses[name])
         if old is None or new is None or name in overwrites:

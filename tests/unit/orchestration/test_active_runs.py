@@ -13,7 +13,13 @@ import pytest
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.orchestration.active_runs import RunRecord, active_runs, registered, workflow_record
+from pipeline_lib.orchestration.active_runs import (
+    RunRecord,
+    active_runs,
+    registered,
+    registered_command,
+    workflow_record,
+)
 from pipeline_lib.orchestration.flags import Flags
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.reruns import Reruns
@@ -81,3 +87,37 @@ def test_gc_keeps_what_an_active_run_uses(planned: Planner, repository: Path, tm
     with registered(Layout(tmp_path), planned("renamed", "experiments.renamed={extends: baseline_demo}")):
         assert main(command) == main([*command, "--intermediates"]) == 0
     assert all(map(Path.exists, used)) and not any(map(Path.exists, unused))
+
+
+def test_a_command_may_read_what_an_active_run_has_finished(tmp_path: Path) -> None:
+    plan = load_plan(None, changes={"output": str(tmp_path)}, requested=["d3d_demo"])
+    layout = plan.layout
+    teacher = plan.run("teacher_demo").weights
+    scores = tmp_path / "elsewhere/scores.h5"
+    reruns = Reruns(plan)
+    reruns.request([plan.run("d3d_demo").weights])
+
+    with registered(layout, workflow_record(reruns)):
+        with pytest.raises(UserError, match="teacher_demo"), registered_command(layout, [teacher], scores):
+            pass
+
+        # This is the output that Snakemake creates when the job has succeeded.
+        token = Path(reruns.token(reruns.jobs.name(teacher)))
+        token.parent.mkdir(parents=True)
+        token.touch()
+        with registered_command(layout, [teacher], scores):
+            assert len(active_runs(layout)) == 2
+        with pytest.raises(UserError, match="teacher_demo"), registered_command(layout, [], teacher):
+            pass
+
+
+def test_imported_weights_are_not_replaced_while_a_run_uses_them(
+    planned: Planner, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    record = planned("baseline_demo", "experiments.baseline_demo.init_from=imported/mine")
+    weights = Layout(tmp_path).imported("mine")
+    weights.parent.mkdir()
+    weights.touch()
+    with registered(Layout(tmp_path), record):
+        assert main(["weights", "import", "torchvision/s3d", "new.pth", "--output", str(weights)]) == 2
+    assert f"kill -INT {os.getpid()}" in capsys.readouterr().err
