@@ -59,6 +59,9 @@ def source_files(module: str) -> dict[str, ast.Module]:
             continue
 
         tree = trees[path.as_posix()] = ast.parse((root / path).read_bytes(), filename=str(root / path))
+        # Importing a module also runs the `__init__.py` of each package above it.
+        if name != module:
+            queue += [".".join(parts[:depth]) for depth in range(1, len(parts))]
         for node in ast.walk(tree):
             if isinstance(node, ast.Import):
                 queue += [alias.name for alias in node.names]

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from pipeline_lib.artifacts.fingerprint import code_identity
+from pipeline_lib.artifacts.plugin_files import source_files
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.snapshot import code_folder, load_snapshot_plan, take_snapshot
@@ -98,3 +99,19 @@ def test_a_data_file_is_part_of_the_key_if_the_plug_in_reads_it(
         (tmp_path / "lab/assets/w.json").write_text(content)
         identities.append(code_identity("train", ["plugin/my_lab"], {"objective": {"option": option}}))
     assert (identities[0] != identities[1]) == is_tracked
+
+
+def test_the_package_of_an_imported_module_is_part_of_the_plug_in(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = {
+        "my_lab.py": "import tools.losses",
+        "tools/__init__.py": "from . import units",
+        "tools/losses.py": "",
+        "tools/units.py": "",
+    }
+    (tmp_path / "tools").mkdir()
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    monkeypatch.setitem(sys.modules, "my_lab", SimpleNamespace(__file__=tmp_path / "my_lab.py"))
+    assert source_files("my_lab").keys() == files.keys()
