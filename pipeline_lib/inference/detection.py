@@ -210,13 +210,13 @@ def detect_actions(
     if head is None or predictor.config.task != TASK.name:
         raise UserError(f"{trained.name} is not an action detector (docs/detection.md). Remove --boxes.")
     if head.proposes_boxes and boxes != PERSONS:
-        raise UserError(f"{trained.name} proposes its own boxes. Pass --boxes without {boxes}.")
+        raise UserError(f"{trained.name} proposes its own boxes. Pass `--boxes {PERSONS}` instead of {boxes}.")
 
     video = predictor.read(path)
     probe = video.source
     assert probe is not None
     step = max(1, round(every * video.fps))
-    keyframes = range(step // 2, video.num_frames, step)
+    keyframes = range(min(step // 2, video.num_frames - 1), video.num_frames, step)
     if head.proposes_boxes:
         proposals = [Detections(frame, np.array([[0.0, 0.0, 1.0, 1.0]]), np.ones(1)) for frame in keyframes]
     elif Path(boxes).suffix == ".csv":

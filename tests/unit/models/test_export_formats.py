@@ -3,6 +3,7 @@
 import re
 import subprocess
 import sys
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -11,13 +12,19 @@ import pytest
 import torch
 from small_tree import HEIGHT, WIDTH, frames_of, make_run, training_spec, write_video
 from tiny_backbones import FAMILIES, tiny_backbone
+from torchvision.models.video import SwinTransformer3d
 
 from pipeline_lib import load_model
+from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import Motion
+from pipeline_lib.config.detection import Detection, JointDetection
+from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.models import ModelConfig
+from pipeline_lib.config.objectives import FlowRegression, Objective
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.inference.predictor import Predictor
+from pipeline_lib.models.build import build_network
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.utils.errors import UserError
 
@@ -142,4 +149,58 @@ def test_timm_and_transformers_load_hub_students(tmp_path, monkeypatch):
 def test_a_two_stream_model_that_torchvision_cannot_build_still_gets_a_program(tmp_path, monkeypatch):
     predictor = trained(tmp_path, "torchvision/r3d_18", {"width": 4}, "rgb+flow")
     assert "torchvision_model" not in predictor.export(tmp_path / "export")
+    check_cards({tmp_path / "export": predictor}, 2, monkeypatch)
+
+
+def with_head(root: Path, objective: Objective) -> Predictor:
+    """Save and load a run that has a detection head or a flow decoder."""
+    changes = {
+        "model": ModelConfig(name="slow_r50", options={"depth": 18, "width": 4}),
+        "motion_kind": Motion(method="dis"),
+    }
+    spec = training_spec("student", objective=objective).model_copy(update=changes)
+    make_run(Layout(root), spec)
+    path = Layout(root).weights("student", 1, 0)
+    _, metadata = load_weights(path)
+
+    network = build_network(spec.model, 3, "rgb")
+    if not objective.has_classifier:
+        network.remove_classifier()
+    import_module(objective.aux_head).complete(network, InferenceConfig.from_metadata(metadata, path))
+    save_weights(path, network.state_dict(), metadata)
+    return load_model(path, device="cpu")
+
+
+@pytest.mark.slow
+def test_the_cards_of_detectors_and_flow_probes_run(tmp_path, monkeypatch):
+    objectives = [
+        Detection(endpoint="res4"),
+        JointDetection(endpoint="res4", image_depth=18, image_width=4, image_init="random"),
+        FlowRegression(endpoint="res2", decoder="simple", ce_weight=0.0),
+    ]
+    exports = {}
+    for objective in objectives:
+        folder = tmp_path / objective.name
+        exports[folder] = with_head(folder, objective)
+        exports[folder].export(folder, onnx=False)
+    check_cards(exports, 1, monkeypatch)
+
+    # The other detector's command would download a person detector.
+    monkeypatch.chdir(tmp_path / "joint_detection")
+    (command,) = re.findall(r"```sh\nflowdistill (.*)", Path("README.md").read_text("utf-8"))
+    assert main(command.replace(".mp4", ".mkv").split()) == 0
+    assert Path("video_boxes.csv").is_file()
+
+
+@pytest.mark.slow
+def test_imported_weights_are_exported_unchanged(tmp_path, monkeypatch):
+    original = SwinTransformer3d([2, 4, 4], 4, [1, 1], [1, 1], [1, 2, 2]).state_dict()
+    torch.save(original, tmp_path / "swin.pth")
+    options = [f"--option={option}" for option in ("width=4", "depths=[1,1]", "num_heads=[1,1]", "window=[1,2,2]")]
+    monkeypatch.chdir(tmp_path)
+    assert main(["weights", "import", "torchvision/swin3d_t", "swin.pth", *options]) == 0
+
+    predictor = load_model("torchvision/swin3d_t", device="cpu")
+    predictor.export("export", onnx=False)
+    torch.testing.assert_close(torch.load("export/torchvision_model/weights.pth"), original, rtol=0, atol=0)
     check_cards({tmp_path / "export": predictor}, 2, monkeypatch)
