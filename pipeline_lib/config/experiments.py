@@ -144,7 +144,7 @@ class EvalConfig(Section):
     max_frames: PositiveInt | None = None
     """With ``all_frames``: truncate longer clips to this many frames."""
     num_crops: Literal[1, 3] = 1
-    num_frames: int | None = None
+    num_frames: PositiveInt | None = None
     """Frames per clip. If null, the recipe's value is used."""
     crop: int | None = None
     """Crop size in pixels. If null, the recipe's value is used."""

@@ -145,11 +145,13 @@ class TaskEntry(NamedTuple):
     """Whether the task requires a dataset with keyframes and boxes."""
     needs_render_parameters: bool = False
     """Whether the task reads a synthetic dataset's rendering parameters to derive ground-truth motion."""
+    exports: tuple[str, ...] = ()
+    """The values that a protocol's ``export`` can have."""
 
 
 TASKS: dict[str, TaskEntry] = {
-    "classification": TaskEntry(),
-    "detection": TaskEntry(needs_keyframes=True),
+    "classification": TaskEntry(exports=("csv", "something")),
+    "detection": TaskEntry(needs_keyframes=True, exports=("csv",)),
     "flow": TaskEntry(compares_with=("flow",), averages=False, needs_render_parameters=True),
 }
 

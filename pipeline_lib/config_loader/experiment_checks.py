@@ -12,7 +12,7 @@ from pipeline_lib.config.model_options import PluginOptions
 from pipeline_lib.config.model_registry import NETWORKS
 from pipeline_lib.config.models import MIN_SIDE, ModelConfig, incompatibilities
 from pipeline_lib.config.motions import METHODS
-from pipeline_lib.config.registry import FORMATS, PLUGINS, eval_modalities, streams
+from pipeline_lib.config.registry import FORMATS, PLUGINS, TASKS, eval_modalities, streams
 from pipeline_lib.config.root import Config
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.utils.errors import nearest
@@ -136,6 +136,20 @@ class _Checks:
         if retrieval is not None and self.config.protocols[retrieval].subset != "validation":
             yield "retrieval", f"retrieval queries with the validation videos; remove `subset` from `{retrieval}`."
 
+    def protocols_fit(self) -> Problems:
+        task = self.objective.task or "classification"
+        retrieval = self.experiment.retrieval
+        for name in filter(None, [*self.protocols, retrieval]):
+            protocol = self.config.protocols[name]
+            unsupported = [] if self.objective.needs_keyframes else ["proposals", "eval_classes"]
+            if protocol.export not in TASKS[task].exports:
+                unsupported.append("export")
+            for setting in unsupported:
+                if getattr(protocol, setting) is not None:
+                    problem = f"the task `{task}` does not support the `{setting}` of `{name}`"
+                    key = "protocols" if name in self.protocols else "retrieval"
+                    yield key, f"{problem}. Remove protocols.{name}.{setting}, or choose another protocol."
+
     def objective_requirements(self) -> Problems:
         experiment = self.experiment
         objective = self.objective
@@ -225,6 +239,8 @@ class _Checks:
                 hint = f"Name an experiment that sees {modality}, or pretrained weights (`flowdistill weights list`)."
                 yield key, f"the recipe trains nothing (`steps: 0`), and `{name}` has no video classifier. {hint}"
             source = self._source(name)
+            if source and self.recipe.steps == 0 and not source.objective.has_classifier:
+                yield key, f"`{name}` has no video classifier. Choose a recipe with more than 0 steps to train one."
             if source:
                 reasons = "; ".join(incompatibilities(self.experiment.model, modality, source.model, source.modality))
                 if reasons:
@@ -297,6 +313,10 @@ class _Checks:
             size = f"{sampling.num_frames} frames, crop size {sampling.crop}"
             yield "teacher", f"{experiment.teacher} gets the student's clips ({size}), but needs another input size."
 
+        if options.takes_pairs and teacher.modality == "rgb" and not sampling.frame_offset:
+            hint = "Choose a student that also takes pairs, or a different teacher."
+            yield "teacher", f"{experiment.teacher} takes frame pairs, but it would get the student's clips. {hint}"
+
         if self.objective.copies_teacher:
             copy = f"with `{self.objective.name}` the model starts as a copy of its teacher"
             if experiment.init_from != RANDOM:
@@ -318,6 +338,8 @@ class _Checks:
         if not objective.needs_keyframes:
             return
 
+        if getattr(objective, "endpoint", None) == "logits":
+            yield "objective.endpoint", "logits have no spatial grid to pool boxes from. Choose an earlier layer."
         if not self.dataset.has_boxes:
             hint = f"Formats with boxes: {', '.join(name for name, format in FORMATS.items() if format.has_boxes)}."
             yield "dataset", f"{self.experiment.dataset} has no boxes, which `{objective.name}` needs. {hint}"
@@ -445,6 +467,7 @@ def experiment_problems(experiment: Experiment, config: Config, compatibility: b
     if compatibility:
         yield from checks.recipe_fits()
         yield from checks.weights_fit()
+        yield from checks.protocols_fit()
         yield from checks.clip_sizes()
         yield from checks.teacher_fits()
         yield from checks.detection()

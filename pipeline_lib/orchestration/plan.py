@@ -393,8 +393,17 @@ class Plan:
 
     def _shared_sources(self, name: str) -> list[str]:
         """List the upstream experiments that lack some of an experiment's seeds, so that those seeds share a run."""
-        runs = self.runs(name)
-        uses = Counter(source for run in runs if run.split == runs[0].split for source in with_sources(run.sources))
+        entry = self.configuration.experiments[name]
+        if isinstance(entry, Ensemble):
+            # A member such as `NAME@3` is shared on purpose.
+            members = [member for member, seed in map(member_name, entry.members) if seed is None]
+        else:
+            members = [name]
+
+        split = self.runs(name)[0].split
+        uses: Counter[Run] = Counter()
+        for seed in self._numbers(name, "seeds"):
+            uses.update(with_sources(self.run(member, split, seed) for member in members))
         # Published weights have no seed.
         shared = [source for source, count in uses.items() if count > 1 and source.recipe.steps != 0]
         return list(dict.fromkeys(source.experiment for source in shared))
@@ -408,6 +417,7 @@ class Plan:
             "dataset": run.dataset,
             "splits": self._numbers(name, "splits"),
             "seeds": self._numbers(name, "seeds"),
+            "shared_sources": self._shared_sources(name),
             **{key: getattr(entry, key) for key in ("description", "stage", "protocols")},
         }
 
@@ -426,7 +436,6 @@ class Plan:
             **fields,
             **{key: getattr(entry, key) for key in training_keys},
             init_from=run.start_in_words,
-            shared_sources=self._shared_sources(name),
             features=entry.visualization_protocol if entry.features else None,
             motion=run.motion,
             model=entry.model.name,

@@ -10,15 +10,17 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
 from pipeline_lib.artifacts.manifest_summary import ManifestSummary, read_summary
 from pipeline_lib.artifacts.provenance import read_metadata
+from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.errors import combine_errors
 from pipeline_lib.config.experiments import IMPORTED, Experiment
-from pipeline_lib.config.proposals import HubDetector, TorchvisionDetector
+from pipeline_lib.config.proposals import BoxFile, HubDetector, TorchvisionDetector
 from pipeline_lib.config.stage_modules import training_modules
 from pipeline_lib.config_loader.validate import check_experiments
 from pipeline_lib.data.manifest.data_checks import UNMATCHED, read_findings
@@ -63,6 +65,7 @@ class Preflight:
         self._log = log
         self._warnings: set[str] = set()
         self._checked_models: list[dict[str, Any]] = []
+        self._check_boxes_once = cache(self._check_boxes)
 
     def check(self) -> None:
         """Raise one ``UserError`` that lists every problem that the pending jobs are known to have."""
@@ -221,6 +224,12 @@ class Preflight:
                     f"videos to the annotations and folders of {dataset_key}{alternative}. `flowdistill data check "
                     f"{self.layout.manifest_folder(run.dataset)}` lists what is missing."
                 )
+                return
+
+        if run.objective.needs_keyframes:
+            boxes = run.objective.learned_boxes if job.protocol is None else self.config.protocols[job.protocol]
+            subset = "train" if job.protocol is None else self.config.protocols[job.protocol].subset
+            self._check_boxes_once(run.dataset, run.split, subset, boxes.proposals, boxes.min_score)
 
         if job.protocol is None:
             yield from self._class_problems(run, summary.classes)
@@ -231,6 +240,32 @@ class Preflight:
                     f"protocols.{job.protocol}.eval_classes: {run.dataset} does not have the classes "
                     f"{first_few(unknown)}. Remove them, or set the key to null to evaluate all classes."
                 )
+
+    def _check_boxes(self, dataset: str, split: int, subset: str, proposals: str | None, min_score: float) -> None:
+        """Raise ``UserError`` if a detector has no annotated box to train on, or if a file has no proposal for it."""
+        videos = read_table(self.layout.manifest(dataset), ["id", f"subset_{split}"]).to_pylist()
+        ids = {video["id"] for video in videos if video[f"subset_{split}"] == subset}
+        scope = f"the {subset} subset of split {split}"
+        if subset == "train" and ids.isdisjoint(read_table(self.layout.boxes(dataset), ["id"])["id"].to_pylist()):
+            raise UserError(f"datasets.{dataset}: no usable video in {scope} has a box. Add videos that have boxes.")
+
+        source = self.config.proposals.get(proposals or "")
+        # A missing file is reported together with the other inputs of its job.
+        if not isinstance(source, BoxFile) or not Path(source.path).expanduser().is_file():
+            return
+        from pipeline_lib.tasks.detection.box_files import read_boxes
+
+        rows = read_table(self.layout.keyframes(dataset), ["id", "time"]).to_pylist()
+        keyframes = {(row["id"], row["time"]) for row in rows if row["id"] in ids}
+        min_score = max(min_score, source.min_score)
+        boxes = read_boxes(Path(source.path).expanduser(), ids)
+        if keyframes and not any(box.score >= min_score and (box.id, box.time) in keyframes for box in boxes):
+            video, time = min(keyframes)
+            raise UserError(
+                f"proposals.{proposals}: {source.path} has no box for {scope} of {dataset} with a score of at least "
+                f"{min_score:g}. Add the boxes of these videos, and name each keyframe as the annotations do, for "
+                f"example `{video},{time:g}`."
+            )
 
     def _needed_subsets(self, job: _NetworkJob) -> Iterator[Sequence[str]]:
         """Yield each group of subsets in which a job needs at least one video."""

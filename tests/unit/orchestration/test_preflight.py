@@ -4,6 +4,7 @@ import json
 import re
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,8 @@ import yaml
 from safetensors.torch import save_file
 
 from pipeline_lib.__main__ import main
+from pipeline_lib.artifacts.plugin_files import frozen_path
+from pipeline_lib.config.training import merged
 from pipeline_lib.orchestration import preflight
 from pipeline_lib.orchestration.flags import Flags, read_flags
 from pipeline_lib.orchestration.plan import load_plan
@@ -20,6 +23,7 @@ from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.utils.errors import UserError
 
 LOCAL = Flags(is_local=True)
+DRY_RUN = Flags(is_local=True, is_dry_run=True)
 
 
 @pytest.fixture(autouse=True)
@@ -76,8 +80,104 @@ def test_missing_subsets_and_classes_are_found_after_the_manifest() -> None:
 def test_seeds_that_share_a_teacher_are_reported() -> None:
     for teacher_seeds, shared in (([0], ["teacher_demo"]), ([0, 1, 2], [])):
         experiments = {"d3d_demo": {"seeds": [0, 1, 2]}, "teacher_demo": {"seeds": teacher_seeds}}
+        experiments["both"] = {"description": "", "members": ["d3d_demo", "baseline_demo@0"], "protocols": ["one_clip"]}
+        for name in ("d3d_demo", "baseline_demo"):
+            experiments.setdefault(name, {})["protocols"] = ["one_clip"]
         plan = load_plan(None, changes={"experiments": experiments}, requested=[])
-        assert plan.reported("d3d_demo").shared_sources == shared
+        assert plan.reported("d3d_demo").shared_sources == plan.reported("both").shared_sources == shared
+
+
+@pytest.mark.parametrize(
+    ("experiment", "protocol", "key"),
+    [
+        ({"extends": "baseline_demo"}, {"proposals": "jittered"}, "protocols.mine.proposals"),
+        ({"extends": "baseline_demo"}, {"eval_classes": ["left"]}, "protocols.mine.eval_classes"),
+        ({"extends": "baseline_demo"}, {"num_frames": -1}, "protocols.mine.num_frames"),
+        ({"extends": "random_demo_boxes"}, {"export": "something"}, "protocols.mine.export"),
+        ({"extends": "random_demo_boxes", "objective": {"endpoint": "logits"}}, {}, "mine.objective.endpoint"),
+        ({"extends": "baseline_demo", "recipe": "public", "init_from": "random_demo_boxes"}, {}, "init_from.*steps"),
+        (
+            {"extends": "d3d_demo", "teacher": "baseline_shapes", "objective": {"endpoint": "logits"}},
+            {},
+            "mine.teacher.*pairs",
+        ),
+    ],
+)
+def test_settings_that_a_job_would_fail_on_or_ignore_are_refused(
+    experiment: dict[str, Any], protocol: dict[str, Any], key: str
+) -> None:
+    with pytest.raises(UserError, match=key):
+        check("mine", experiments={"mine": experiment | {"protocols": ["mine"]}}, protocols={"mine": protocol})
+
+
+def test_a_synchronized_batch_needs_a_clip_for_each_gpu_of_the_profile() -> None:
+    def check_with(num_gpus: int) -> None:
+        profile = {"executor": "slurm", "set-resources": {"train_baseline": {"gpu": num_gpus}}}
+        Path("cluster/config.yaml").write_text(yaml.safe_dump(profile))
+        experiment = {"overrides": {"sync_bn": True, "global_batch_size": 11, "micro_batch_size": 8}}
+        check(
+            "baseline_demo",
+            read_flags(["snakemake", "--profile", "cluster"]),
+            experiments={"baseline_demo": experiment},
+        )
+
+    Path("cluster").mkdir()
+    with pytest.raises(UserError, match="3 GPUs"):
+        check_with(4)
+    check_with(3)
+
+
+def check_detector(
+    protocol: dict[str, Any], flags: Flags = LOCAL, train_box: str = "0,0,1,1,sit", **changes: Any
+) -> None:
+    """Check a detector on the videos `a` (train) and `b` (validation), which each have a keyframe at second 1."""
+    rows = ["path,subset,time,x1,y1,x2,y2,label", f"a.mp4,train,1,{train_box}", "b.mp4,validation,1,0,0,1,1,sit"]
+    Path("boxes.csv").write_text("\n".join(rows))
+    config = {
+        "datasets": {"mine": {"format": "boxes", "annotations": {"train": "boxes.csv"}, "probe": "none"}},
+        "experiments": {"random_demo_boxes": {"dataset": "mine"}},
+        "protocols": {"keyframes": protocol},
+    }
+    check("random_demo_boxes", flags, **merged(config, changes))
+
+
+def test_a_detector_needs_frame_rates_training_boxes_and_its_evaluated_classes() -> None:
+    with pytest.raises(UserError, match=r"datasets\.mine\.probe"):
+        check_detector({})
+    with pytest.raises(UserError, match=r"eval_classes.*swim"):
+        check_detector({"eval_classes": ["sit", "swim"]}, DRY_RUN)
+    with pytest.raises(UserError, match=r"datasets\.mine.*box"):
+        check_detector({}, DRY_RUN, train_box=",,,,")
+    check_detector({"eval_classes": ["sit"]}, DRY_RUN)
+
+
+@pytest.mark.parametrize(
+    ("row", "training_proposals", "message"),
+    [
+        ("b,1,0,0,1,1,,0.95", None, None),
+        ("b,1,0,0,1,1,,0.95", "mine", "train"),
+        ("videos/b.mp4,1,0,0,1,1,,0.95", None, "validation"),
+        ("b,25,0,0,1,1,,0.95", None, "validation"),
+        ("b,1,0,0,1,1,,0.3", None, r"0\.5"),
+        ("b,1,0,0,320,240,,0.95", None, "pixels"),
+    ],
+)
+def test_a_file_of_proposals_must_cover_the_keyframes(
+    row: str, training_proposals: str | None, message: str | None
+) -> None:
+    Path("persons.csv").write_text(row)
+    proposals = {"mine": {"source": "file", "path": "persons.csv"}}
+    experiments = {"random_demo_boxes": {"objective": {"training_boxes": {"proposals": training_proposals}}}}
+    with pytest.raises(UserError, match=f"persons.csv.*{message}") if message else nullcontext():
+        check_detector({"proposals": "mine", "min_score": 0.5}, DRY_RUN, proposals=proposals, experiments=experiments)
+
+
+@pytest.mark.slow
+def test_unusable_weights_of_a_person_detector_are_refused() -> None:
+    Path("persons.pth").write_text("not a checkpoint")
+    detector = {"source": "torchvision", "model": "fasterrcnn_mobilenet_v3_large_fpn", "weights": "persons.pth"}
+    with pytest.raises(UserError, match=r"proposals\.mine: persons\.pth"):
+        check_detector({"proposals": "mine"}, DRY_RUN, proposals={"mine": detector})
 
 
 @pytest.mark.slow
@@ -108,13 +208,23 @@ def test_unusable_raft_weights_are_refused_before_frames_are_extracted() -> None
 
 
 PLUGIN = """
+import sys
 from pathlib import Path
 from flowdistill import register_objective
+
+sys.path.append(str(Path(__file__).parents[1] / "src"))
+from lab_units import SCALE
 
 @register_objective("weighted")
 def weighted(batch, student, layer: str, prior: int = 1):
     weight = float(Path(__file__).with_name(f"prior{prior}.txt").read_text())
-    return weight * student(batch, layer)[layer].mean()
+    weight *= float((Path(__file__).parents[1] / f"data/factor{prior}.txt").read_text())
+    return SCALE * weight * student(batch, layer)[layer].mean()
+"""
+SNAPSHOT = """
+from pipeline_lib.orchestration.plan import find_project, load_plan
+from pipeline_lib.orchestration.snapshot import take_snapshot
+take_snapshot(load_plan(None, ["my.yaml"], requested=[]), find_project(), "first")
 """
 
 
@@ -122,14 +232,25 @@ def weighted(batch, student, layer: str, prior: int = 1):
 def test_a_plug_in_is_tried_before_any_job_runs() -> None:
     def plan(layer: str) -> subprocess.CompletedProcess[str]:
         experiment = {"extends": "baseline_demo", "objective": {"name": "weighted", "layer": layer}}
-        Path("my.yaml").write_text(yaml.safe_dump({"plugins": ["lab.py"], "experiments": {"mine": experiment}}))
+        Path("my.yaml").write_text(yaml.safe_dump({"plugins": ["losses/lab.py"], "experiments": {"mine": experiment}}))
         command = [sys.executable, "-m", "flowdistill", "run", "mine", "--dry-run", "--configfile", "my.yaml"]
         return subprocess.run(command, capture_output=True, text=True, check=False)
 
-    Path("lab.py").write_text(PLUGIN)
-    Path("prior1.txt").write_text("0.5")
+    files = {
+        "losses/lab.py": PLUGIN,
+        "losses/prior1.txt": "0.5",
+        "data/factor1.txt": "2",
+        "src/lab_units.py": "SCALE = 3",
+    }
+    for name, text in files.items():
+        Path(name).parent.mkdir(exist_ok=True)
+        Path(name).write_text(text)
     refused = plan("Mixed_9z")
     assert refused.returncode and "Mixed_9z" in refused.stderr
     (remedy,) = re.findall("`(DATA_FILES = .*?)`", refused.stderr)
-    Path("lab.py").write_text(PLUGIN + remedy)
+    Path("losses/lab.py").write_text(PLUGIN + remedy)
     assert plan("Mixed_3b").returncode == 0
+
+    subprocess.run([sys.executable, "-c", SNAPSHOT], check=True)
+    for name, text in files.items():
+        assert frozen_path(Path(name), "output/.jobs/.snapshots/run-first").read_text().startswith(text)
