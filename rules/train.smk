@@ -45,7 +45,7 @@ rule train_teacher:
         "../envs/training.yaml"
     threads: lambda wildcards: gpu_threads(training_gpus(wildcards), CONFIG.hardware.num_threads * CORES_PER_THREAD)
     resources:
-        # A cluster profile replaces this with torchrun (docs/cluster.md).
+        # A cluster profile replaces this with torchrun (docs/cluster-reference.md).
         launcher=lambda wildcards: launcher(training_gpus(wildcards)),
         gpu_permille=lambda wildcards: gpu_permille(training_gpus(wildcards)),
     params:

@@ -173,7 +173,7 @@ class Preflight:
         if visible_gpus():
             problem = outdated_driver()
             if problem and (large_jobs or requires_gpu):
-                raise UserError(f"{problem} (docs/cluster.md, Software environments). {_USE_CPU}")
+                raise UserError(f"{problem} (docs/cluster-reference.md). {_USE_CPU}")
             if problem:
                 self._warn(f"{problem}. Until then, jobs run on the CPU.")
             elif large_jobs and not self.reruns.flags.is_dry_run:

@@ -54,7 +54,7 @@ def _with_requirements(reason: str) -> str:
     return (
         f"torch cannot use the GPU here ({reason}). NVIDIA driver: {installed_driver() or 'not found'}; torch "
         f"{torch.__version__} is built for {build}. The build for CUDA 13 needs driver 580, and the one for CUDA 12.6 "
-        "needs driver 525 (docs/cluster.md, Software environments). Restart the machine if its driver was just updated"
+        "needs driver 525 (docs/cluster-reference.md). Restart the machine if its driver was just updated"
     )
 
 

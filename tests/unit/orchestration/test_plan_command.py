@@ -287,7 +287,7 @@ def test_gpu_hours_are_a_range_until_they_are_measured(
     monkeypatch.chdir(repository)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     settings = ["--set", "hardware.device=cuda"]
-    # As docs/cluster.md says.
+    # As docs/cluster-reference.md says.
     assert training("gpu_hours") == pytest.approx([160, 430], rel=0.03)
     rates, settings = {"gpu_teraflops": 40.0, "core_frames": 2000.0}, []
     write_checked_json(load_plan(repository, [overlay]).layout.speeds(), {"gpu": "A GPU", "rates": rates})
