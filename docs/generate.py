@@ -13,14 +13,19 @@ from pipeline_lib.cli.app import app
 from pipeline_lib.orchestration.plan import load_plan
 
 ROOT = Path(__file__).parents[1]
+ENTRY_POINTS = ("fit", "load_model", "Predictor")
 RETURNED = ("inference.timeline.Timeline", "data.labels.events.Event")
+
+
+def _cell(text: str) -> str:
+    """Join the lines of a table cell, and escape its vertical bars. Inside code spans, they need no escaping."""
+    parts = re.split(r"(`+[^`]+`+)", " ".join(text.split()))
+    return "".join(part if part.startswith("`") else part.replace("|", "&#124;") for part in parts)
 
 
 def _table(header: list[str], rows: list[list[str]]) -> str:
     lines = [header, ["---"] * len(header), *rows]
-    return "\n".join(
-        "| " + " | ".join(" ".join(cell.split()).replace("|", "&#124;") for cell in row) + " |" for row in lines
-    )
+    return "\n".join("| " + " | ".join(map(_cell, row)) + " |" for row in lines)
 
 
 def readme() -> Iterator[str]:
@@ -72,13 +77,15 @@ def cli(command: Any = None, path: str = "flowdistill") -> Iterator[str]:
     records = filter(None, (parameter.get_help_record(context) for parameter in command.params))
     rows = [[f"`{names}`", meaning] for names, meaning in records]
     yield f"## {path.removeprefix('flowdistill ')}"
-    yield command.help
+    for paragraph in command.help.split("\n\n"):
+        has_aligned_columns = "  " in paragraph
+        yield f"```text\n{paragraph}\n```" if has_aligned_columns else paragraph
     yield _table(["argument", "meaning"], rows) if rows else ""
 
 
 def api() -> Iterator[str]:
     """Yield a mkdocstrings directive for each public name, and for the classes that these return."""
-    for name in flowdistill.__all__:
+    for name in dict.fromkeys([*ENTRY_POINTS, *flowdistill.__all__]):
         yield f"::: {getattr(flowdistill, name).__module__}.{name}"
     yield from (f"::: pipeline_lib.{name}" for name in RETURNED)
 
