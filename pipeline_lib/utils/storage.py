@@ -8,16 +8,16 @@ import os
 import re
 import shutil
 import stat
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, cached_property, lru_cache
 from pathlib import Path, PosixPath
-from typing import IO, Any, Self, TypeVar
+from typing import Any, Self, TypeVar
 
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import check_path_length, require_posix
+from pipeline_lib.utils.temporary import shared_folder
 
 # Where a file is stored does not affect what is computed from it.
 EXCLUDE_FROM_FINGERPRINT = True
@@ -157,22 +157,31 @@ class RemotePath(PosixPath):
         return type(self)(os.path.normpath(self))
 
 
+class _TemporaryCopy:
+    """A local path whose file is deleted along with this object.
+
+    A ``NamedTemporaryFile`` would stay forever if its process skips Python's cleanup, as ``DataLoader`` workers and
+    preempted jobs do. Here, a later download removes what they leave behind.
+    """
+
+    def __init__(self, suffix: str) -> None:
+        self.path = shared_folder(self) / f"download{suffix}"
+
+
 @lru_cache(maxsize=2)
-def _download(path: RemotePath, _version: tuple[int, int]) -> IO[bytes]:
+def _download(path: RemotePath, _version: tuple[int, int]) -> _TemporaryCopy:
     """Copy one version of an object to a temporary file, which is deleted with the last reference to it.
 
     The latest copies are kept, because a video is often probed and then decoded, or decoded in several parts.
     """
     # ffmpeg recognizes raw formats only by their suffix.
-    copy = tempfile.NamedTemporaryFile(prefix="flowdistill-", suffix=path.suffix)
+    copy = _TemporaryCopy(path.suffix)
 
     def transfer(file_system: Any, key: str) -> None:
-        copy.seek(0)
-        with file_system.open_input_file(key) as source:
-            shutil.copyfileobj(source, copy, _BLOCK_BYTES)
-            if copy.tell() != source.size():
+        with file_system.open_input_file(key) as source, copy.path.open("wb") as target:
+            shutil.copyfileobj(source, target, _BLOCK_BYTES)
+            if target.tell() != source.size():
                 raise OSError("the download ended early")
-        copy.truncate()
 
     path._request(transfer)
     return copy
@@ -192,4 +201,4 @@ def local_copy(path: str | os.PathLike[str]) -> Iterator[Path]:
         return
     status = source.stat()
     copy = _download(source, (status.st_size, status.st_mtime_ns))
-    yield Path(copy.name)
+    yield copy.path

@@ -3,6 +3,7 @@
 import tempfile
 import uuid
 from collections.abc import Sequence
+from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -13,7 +14,10 @@ from scipy import special
 
 from pipeline_lib.tasks.classification.scores import ClipScores, LabeledVideo, ScoreFile, write_scores
 
-_FOLDER = tempfile.TemporaryDirectory(prefix="scores-")
+
+@cache
+def _folder() -> tempfile.TemporaryDirectory[str]:
+    return tempfile.TemporaryDirectory(prefix="scores-")
 
 
 def whole(scores: ScoreFile) -> SimpleNamespace:
@@ -31,7 +35,7 @@ def score_file(
     videos: Sequence[LabeledVideo], classes: Sequence[str], logits: np.ndarray, record: dict[str, Any]
 ) -> ScoreFile:
     """Write a temporary score file. The videos have equally many consecutive rows of ``logits``, 8 frames apart."""
-    path = Path(_FOLDER.name, f"{uuid.uuid4().hex}.h5")
+    path = Path(_folder().name, f"{uuid.uuid4().hex}.h5")
     num_clips = len(logits) // len(videos)
     clips = [ClipScores(8 * np.arange(num_clips), np.zeros(num_clips), rows) for rows in np.split(logits, len(videos))]
     write_scores(path, videos, classes, np.full(len(videos), num_clips), clips, record)

@@ -121,9 +121,8 @@ def test_manifest_and_frames_equal_those_of_local_files(url: str, videos: Path, 
     assert len(frames) == NUM_VIDEOS and frames == extract(tmp_path / "local")
 
 
-def test_google_storage_gives_the_frames_of_local_files(
-    videos: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
-) -> None:
+@pytest.fixture
+def google_url(videos: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> str:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     options = ["--host=127.0.0.1", f"--port={port}", "--in-memory", f"--default-bucket={BUCKET}"]
@@ -143,8 +142,27 @@ def test_google_storage_gives_the_frames_of_local_files(
     for path in videos.rglob("*.mp4"):
         name = quote(str(path.relative_to(videos)))
         urllib3.request("POST", upload + name, body=path.read_bytes(), headers=headers, retries=until_it_listens)
+    return f"gs://{BUCKET}/clips"
 
-    build(f"gs://{BUCKET}/clips", tmp_path / "remote")
+
+def test_downloads_of_killed_processes_do_not_accumulate(google_url: str, videos: Path, tmp_path: Path) -> None:
+    temporary = tmp_path / "temporary"
+    temporary.mkdir()
+    environment = os.environ | {"TMPDIR": str(temporary)}
+    read = f"from pipeline_lib.utils.storage import as_path; as_path('{google_url}/rise/l.mp4').read_bytes()"
+
+    subprocess.run([sys.executable, "-c", f"{read}; import os; os._exit(0)"], env=environment, check=True)
+    [leftover] = temporary.rglob("*.mp4")
+    assert leftover.read_bytes() == (videos / "rise/l.mp4").read_bytes()
+
+    # Folders are spared during their first minute.
+    os.utime(leftover.parent, (0, 0))
+    subprocess.run([sys.executable, "-c", read], env=environment, check=True)
+    assert not list(temporary.rglob("*.mp4"))
+
+
+def test_google_storage_gives_the_frames_of_local_files(google_url: str, videos: Path, tmp_path: Path) -> None:
+    build(google_url, tmp_path / "remote")
     build(str(videos), tmp_path / "local")
     frames = extract(tmp_path / "remote")
     assert len(frames) == NUM_VIDEOS and frames == extract(tmp_path / "local")

@@ -32,7 +32,6 @@ from pipeline_lib.data.loading.augmentations import (
     sample_mixup,
 )
 from pipeline_lib.data.loading.batches import as_words
-from pipeline_lib.data.loading.columns import shared_folder
 from pipeline_lib.data.loading.decoding import FrameCache, StoredFrameError, decode_frames, decode_motion, read_encoded
 from pipeline_lib.data.loading.index import FLOW_STORED, ClipIndex, OpenShards
 from pipeline_lib.data.loading.sampling import (
@@ -49,6 +48,7 @@ from pipeline_lib.data.loading.transport import empty_clips, receive_batches, sh
 from pipeline_lib.utils.cpu import worker_context
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import STOP_SIGNALS
+from pipeline_lib.utils.temporary import shared_folder
 
 Batch: TypeAlias = dict[str, Tensor]
 
