@@ -3,8 +3,8 @@ SHELL := /bin/bash
 PYTHON ?= python3
 CONDA ?= micromamba
 CORES ?= all
-# Of the tests: one more than CI has cores, because tests often wait for a pause, a poll or a file.
-PROCESSES ?= 3
+# The number of pytest workers. Each one spends half a minute on imports, so use no more than there are cores.
+PROCESSES ?= 2
 WINE_FOLDER ?= .wine
 BIN := .venv/bin
 STAMP := .venv/.installed
@@ -90,9 +90,10 @@ lint: $(STAMP) ## check the format, lint and types of Python and JavaScript, the
 check: lint ## lint, and the documents' code blocks
 	$(BIN)/python -m pytest --quiet tests/unit/config/test_document_blocks.py
 
+# On tiny tensors, more threads only add overhead. `make test-all` runs the same tests with the default number.
 .PHONY: pytest
-pytest: $(STAMP) ## the fast tests, in PROCESSES processes (3)
-	@$(PYTEST) -m "not slow and not soak"
+pytest: $(STAMP) ## the fast tests, in PROCESSES processes (2)
+	@OMP_NUM_THREADS=1 $(PYTEST) -m "not slow and not soak"
 
 # Lint runs beside the tests, because mypy alone would leave a core idle. Libraries and killed processes leave temporary
 # files behind, so the run gets a temporary folder of its own.

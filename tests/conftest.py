@@ -2,6 +2,7 @@
 
 import gc
 import os
+from collections.abc import Generator
 from pathlib import Path
 
 import pytest
@@ -9,9 +10,10 @@ from hypothesis import Phase, settings
 
 from pipeline_lib.artifacts.progress import log_to_stderr
 
-# As the command line does, and before torch is loaded: threads that wait must not spin, because the tests' processes
-# share the cores. The tests of networks take 40 % of the time with it.
+# Idle threads must sleep instead of spinning, because the test processes share the cores. OpenMP and OpenBLAS read
+# these variables when they are loaded.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
 
 # Importing torch and loading a configuration create millions of objects, which the default threshold scans many times.
 gc.set_threshold(50_000)
@@ -41,18 +43,26 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.slow)
         if "soak" in item.keywords and not config.getoption("--soak"):
             item.add_marker(pytest.mark.skip(reason="runs in make soak"))
-        if "media" in item.keywords and not MEDIA.is_dir():
+        if "media" in item.fixturenames:
+            item.add_marker(pytest.mark.media)
+        if item.get_closest_marker("media") and not MEDIA.is_dir():
             item.add_marker(pytest.mark.skip(reason=f"no real media at {MEDIA}; set PIPELINE_MEDIA"))
 
 
-def pytest_collection_finish() -> None:
-    """Hide the imported modules from the garbage collector."""
-    gc.freeze()
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector from scanning the imported modules, both during collection and afterward."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.fixture(scope="session")
 def media() -> Path:
-    """The folder of real clips and annotations; tests that use it carry the marker ``media``."""
+    """Return the folder of real clips and annotations. Tests that use it are skipped if it does not exist."""
     return MEDIA
 
 

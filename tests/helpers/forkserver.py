@@ -74,37 +74,54 @@ def ask(path: str, arguments: list[str]) -> int:
 
 @functools.cache
 def warm_process() -> str:
-    """Start the process that has the imports done; it ends with this one. Returns its socket."""
+    """Start the server unless it is running, and return its socket. It ends with the pytest session."""
     import subprocess
     import tempfile
     import time
+    import uuid
 
-    # A short path, because a socket's has at most 107 bytes.
-    path = Path(tempfile.mkdtemp(prefix="warm")) / "socket"
-    environment = os.environ | {"PYTHONPATH": str(REPOSITORY), "OMP_WAIT_POLICY": "PASSIVE"}
-    process = subprocess.Popen([sys.executable, __file__, "serve", str(path)], cwd=REPOSITORY, env=environment)
-    while not path.exists():
-        assert process.poll() is None, "the warm process ended"
-        time.sleep(0.01)
+    from filelock import FileLock
+
+    # The workers of pytest-xdist share one server, which lives as long as their controller.
+    session = os.environ.get("PYTEST_XDIST_TESTRUNUID")
+    owner = os.getppid() if session else os.getpid()
+    # The name is short, because the path of a socket is limited to 107 bytes.
+    folder = Path(tempfile.gettempdir(), f"warm{session or uuid.uuid4().hex:.8}")
+    folder.mkdir(mode=0o700, exist_ok=True)
+
+    path = folder / "socket"
+    with FileLock(folder / "lock"):
+        if not path.exists():
+            program = folder / "python"
+            program.write_text(SCRIPT.format(python=sys.executable, file=__file__, socket=path))
+            program.chmod(0o755)
+
+            environment = os.environ | {"PYTHONPATH": str(REPOSITORY), "OMP_WAIT_POLICY": "PASSIVE"}
+            command = [sys.executable, __file__, "serve", str(path), str(owner)]
+            process = subprocess.Popen(command, cwd=REPOSITORY, env=environment)
+            while not path.exists():
+                assert process.poll() is None, "the warm process ended"
+                time.sleep(0.01)
     return str(path)
 
 
-@functools.cache
 def python() -> str:
     """Path of the program that stands for ``python``. Only on Linux is it safe to fork after importing torch."""
     if sys.platform != "linux":
         return sys.executable
-    program = Path(warm_process()).with_name("python")
-    program.write_text(SCRIPT.format(python=sys.executable, file=__file__, socket=warm_process()))
-    program.chmod(0o755)
-    return str(program)
+    return str(Path(warm_process()).with_name("python"))
 
 
-def serve(path: str) -> None:
+def serve(path: str, owner: int) -> None:
+    """Fork a program for each request on a socket, until the process with the ID ``owner`` ends."""
     import importlib
     import signal
 
-    parent = os.getppid()
+    import psutil
+
+    from pipeline_lib.artifacts.fingerprint import package_hashes
+    from pipeline_lib.config.merge import read_yaml
+
     gc.set_threshold(50_000)
     for name in IMPORTS:
         importlib.import_module(name)
@@ -113,6 +130,12 @@ def serve(path: str) -> None:
     # A copy of the project is no clone. With this one's commit, its artifacts would differ from those of a cold start.
     vars(sys.modules["pipeline_lib.artifacts.provenance"])["project_commit"] = lambda: None
     sources = state(REPOSITORY)
+
+    # Parsed sources and YAML files are cached by content, so every program can reuse them.
+    package_hashes()
+    for file in (REPOSITORY / "workflow").rglob("*.yaml"):
+        read_yaml(file)
+
     # Otherwise each child's garbage collector visits, and so copies, all objects of these imports.
     gc.freeze()
     sys.path[:] = [entry for entry in sys.path if Path(entry) not in (REPOSITORY, Path(__file__).parent)]
@@ -121,7 +144,7 @@ def serve(path: str) -> None:
         server.bind(path)
         server.listen(16)
         server.settimeout(2)
-        while os.getppid() == parent:
+        while psutil.pid_exists(owner):
             with contextlib.suppress(TimeoutError):
                 connection, _ = server.accept()
                 if os.fork() == 0:
@@ -208,6 +231,6 @@ def run(arguments: list[str], sources: Sources) -> int:
 
 if __name__ == "__main__":
     if sys.argv[1] == "serve":
-        serve(sys.argv[2])
+        serve(sys.argv[2], int(sys.argv[3]))
     else:
         sys.exit(ask(sys.argv[2], sys.argv[3:]))

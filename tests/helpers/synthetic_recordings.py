@@ -1,6 +1,8 @@
 """Annotated recordings whose stored features are random numbers with a known signal, for the timelines of `fit`."""
 
+import tempfile
 from collections.abc import Sequence
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +35,13 @@ def events(path: str, subset: str = "train") -> pd.DataFrame:
     return pd.DataFrame({"path": path, "label": ["a", "b"] * 3, "start": starts, "end": starts + 3, "subset": subset})
 
 
+@cache
+def _gray_video(level: int, suffix: str) -> bytes:
+    frames = np.full((15 * SECONDS, 32, 32, 3), level, np.uint8)
+    with tempfile.TemporaryDirectory() as folder:
+        return write_video(Path(folder, f"gray{suffix}"), frames).read_bytes()
+
+
 def write_run(
     folder: Path,
     labels: pd.DataFrame,
@@ -54,7 +63,9 @@ def write_run(
     signals = (signals or {FEATURE: 2}) | {CHANGE: 0}
     paths = labels["path"].unique()
     for number, path in enumerate(paths):
-        write_video(folder / path, np.full((15 * SECONDS, 32, 32, 3), 2 * number, np.uint8))
+        video = folder / path
+        video.parent.mkdir(parents=True, exist_ok=True)
+        video.write_bytes(_gray_video(2 * number, video.suffix))
     labels.to_csv(folder / "events.csv", index=False)
 
     options = FitOptions(labels=str(folder / "events.csv"), window=2, folds=3)

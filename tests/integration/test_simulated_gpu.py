@@ -489,7 +489,8 @@ def flowdistill(tmp_path, tmp_path_factory):
         assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
         return done.stdout
 
-    with subprocess.Popen([sys.executable, forkserver.__file__, "serve", socket], env=variables) as process:
+    command = [sys.executable, forkserver.__file__, "serve", socket, str(os.getpid())]
+    with subprocess.Popen(command, env=variables) as process:
         while not socket.exists() and process.poll() is None:
             time.sleep(0.1)
         yield run

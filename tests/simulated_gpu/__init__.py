@@ -6,6 +6,7 @@ says nothing about the speed or rounding of real kernels, or about races between
 """
 
 import ctypes
+import gc
 import hashlib
 import importlib
 import multiprocessing
@@ -85,7 +86,10 @@ def server() -> ProcessPoolExecutor:
     """Start the process from which all ranks are forked, so that torch is imported only once."""
     pool = ProcessPoolExecutor(1, multiprocessing.get_context("spawn"))
     with patch.dict(os.environ, environment(values=False), TRITON_INTERPRET="1"):
+        pool.submit(gc.set_threshold, 50_000).result()
         pool.submit(exec, "import torch._dynamo, torch.utils.tensorboard").result()
+        # Otherwise the garbage collector of each rank would visit, and thereby copy, all objects of these imports.
+        pool.submit(gc.freeze).result()
     return pool
 
 

@@ -1,15 +1,18 @@
-"""Run every command on tiny inputs, each in a process that imports the library anew.
+"""Run every command on tiny inputs.
 
-In-process tests share their imports, which hides a command that forgets one. Here the commands form one small
-pipeline: a case first runs the cases whose outputs it reads, and each runs only once.
+The commands form one small pipeline: a case first runs the cases whose outputs it reads, and each runs only once.
+
+In-process tests share their imports, which hides a command that forgets one. The commands in the README therefore
+always run in a process that imports the library anew, and a slow variant of the test runs all commands that way.
 """
 
 import contextlib
+import io
 import json
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,7 +21,6 @@ import pytest
 import torchvision
 import typer
 from loopback_server import Resource, loopback_server
-from markers import slow_except
 from safetensors.torch import save_file
 
 from pipeline_lib.__main__ import main
@@ -161,6 +163,14 @@ CASES = {
     "provenance": Case("{scores}", EVALUATED, prints="extract_frames"),
     "schema": Case("", prints="schemas"),
 }
+# Besides the README's commands, these are the downloads, which install signal handlers, and `job embed`, which exits.
+ISOLATED_COMMANDS = {"fit", "review", "predict", "export", "run", "job download", "data download", "job embed"}
+SLOW_COMMANDS = {
+    *("doctor", "weights import", "job import-weights"),
+    *("visualize predicted-flow", "visualize plot", "visualize weights"),
+    # Other fast tests run these stages, in test_reruns.py and test_golden_outputs.py.
+    *("job report", "job features", "job retrieve", "job propose", "analyze features"),
+}
 
 
 class Project:
@@ -213,28 +223,42 @@ class Project:
     def words(self, line: str) -> list[str]:
         return [word.format(**self.values) for word in line.split()]
 
-    def run(self, command: str) -> str:
-        """Run a command's case unless it has run already, and return its standard output."""
+    def run(self, command: str, isolated: Collection[str]) -> str:
+        """Run a command's case unless it has run already, and return its standard output.
+
+        Args:
+            command: A key of ``CASES``.
+            isolated: The commands that run in a process of their own.
+        """
         case = CASES[command]
         if command not in self.results:
             for needed in case.needs:
-                self.run(needed)
+                self.run(needed, isolated)
             with contextlib.chdir(self.folder):
                 for line in case.prepare:
                     assert main(self.words(line)) == 0, line
-            # huggingface_hub reads HF_HUB_CACHE when it is imported.
-            python = sys.executable if "--offline" in case.arguments else forkserver.python()
-            self.results[command] = subprocess.run(
-                [python, "-m", "pipeline_lib", *self.words(f"{command} {case.arguments}")],
-                cwd=self.folder,
-                env=self.environment,
-                capture_output=True,
-                text=True,
-                check=False,
-            )
+                execute = self.in_new_process if command in isolated else self.in_this_process
+                self.results[command] = execute(self.words(f"{command} {case.arguments}"))
         result = self.results[command]
         assert result.returncode == 0 and "Traceback" not in result.stderr, f"{command}: {result.stdout}{result.stderr}"
         return result.stdout
+
+    def in_new_process(self, words: list[str]) -> subprocess.CompletedProcess[str]:
+        # huggingface_hub reads HF_HUB_CACHE when it is imported.
+        python = sys.executable if "--offline" in words else forkserver.python()
+        command = [python, "-m", "pipeline_lib", *words]
+        return subprocess.run(command, env=self.environment, capture_output=True, text=True, check=False)
+
+    def in_this_process(self, words: list[str]) -> subprocess.CompletedProcess[str]:
+        with contextlib.redirect_stdout(io.StringIO()) as stdout, contextlib.redirect_stderr(io.StringIO()) as stderr:
+            status = main(words)
+        return subprocess.CompletedProcess(words, status, stdout.getvalue(), stderr.getvalue())
+
+    def check(self, command: str, isolated: Collection[str]) -> None:
+        """Run a command's case, and check what it prints and writes."""
+        case = CASES[command]
+        assert case.prints.format() in self.run(command, isolated)
+        assert not case.writes or list(self.folder.glob(case.writes.format(**self.values)))
 
 
 def cache_resnet18(cache: Path) -> None:
@@ -249,11 +273,21 @@ def cache_resnet18(cache: Path) -> None:
 
 
 @pytest.fixture(scope="module")
-def project(repository: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Project]:
+def url() -> Iterator[str]:
+    with loopback_server({"/clip.mp4": Resource(b"video" * 100)}) as server:
+        yield f"{server.url}/clip.mp4"
+
+
+@pytest.fixture(scope="module")
+def project(repository: Path, url: str, tmp_path_factory: pytest.TempPathFactory) -> Project:
+    return Project(tmp_path_factory.mktemp("smoke"), repository, url)
+
+
+@pytest.fixture(scope="module")
+def project_with_hub(repository: Path, url: str, tmp_path_factory: pytest.TempPathFactory) -> Project:
     folder = tmp_path_factory.mktemp("smoke")
     cache_resnet18(folder / "hub")
-    with loopback_server({"/clip.mp4": Resource(b"video" * 100)}) as server:
-        yield Project(folder, repository, f"{server.url}/clip.mp4")
+    return Project(folder, repository, url)
 
 
 def test_every_command_has_a_case():
@@ -263,10 +297,12 @@ def test_every_command_has_a_case():
     assert sorted(CASES) == sorted(names)
 
 
-@pytest.mark.parametrize(
-    "command", slow_except(CASES, CASES.keys() - {"doctor", "weights import", "job import-weights"})
-)
-def test_command_runs_in_a_fresh_process(command, project):
-    case = CASES[command]
-    assert case.prints.format() in project.run(command)
-    assert not case.writes or list(project.folder.glob(case.writes.format(**project.values)))
+@pytest.mark.parametrize("command", [command for command in CASES if command not in SLOW_COMMANDS])
+def test_command_runs(command, project):
+    project.check(command, isolated=ISOLATED_COMMANDS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", CASES)
+def test_command_runs_in_a_fresh_process(command, project_with_hub):
+    project_with_hub.check(command, isolated=CASES)

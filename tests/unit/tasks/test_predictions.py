@@ -36,7 +36,7 @@ def scores(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = layout.evaluation("baseline", "1", "0", "asked")
     protocol = EvalConfig(num_clips=2, subset="unlabeled", export="something")
     spec = EvaluationSpec(training=training, protocol_name="asked", protocol=protocol)
-    record = evaluate(spec, layout.root, folder, 1)
+    record = evaluate(spec, layout.root, folder, 0)
     assert record["metrics"] == {}
     assert record["counts"]["evaluated"] == record["num_videos"] > 1
     assert len((folder / "predictions.csv").read_text().splitlines()) == record["num_videos"]
