@@ -13,6 +13,7 @@ import pytest
 import real_processes
 import torch
 from packed_set import FRAME_FORMAT, PackedSet, make_packed_set, tiny_teacher, tiny_training
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.checksums import CHECKSUM, read_checked_json, write_checked_json
@@ -57,7 +58,6 @@ def student(packed: PackedSet, teacher: TrainingSpec, **changes: object) -> Trai
     return tiny_training(packed, **{**defaults, "objective": {"name": "distillation"}, **changes})
 
 
-@pytest.mark.slow
 def test_a_network_learns_and_its_file_says_all(packed, teacher):
     folder = packed.layout.experiment("flow_tiny", "1", "0")
     log = lines(folder)
@@ -195,6 +195,25 @@ def test_a_run_that_is_asked_to_stop_saves_and_ends_with_the_same_bytes(packed, 
     assert process.exitcode == 0, error
     assert f"resuming after step {step}\n" in error
     assert contents(stopped) == contents(whole)
+
+
+def test_an_interrupted_run_repeats_no_step_and_ends_with_the_same_bytes(packed, tmp_path):
+    model = {"name": "r2plus1d_18", "options": {"width": 8}}
+    spec = tiny_training(packed, model=model, recipe={"steps": 5, "ema_decay": 0.9})
+    assert train(spec, packed.root, tmp_path / "whole", 0) == 0
+    num_updates = 0
+
+    def interrupt_the_second_update(*_):
+        nonlocal num_updates
+        num_updates += 1
+        if num_updates == 2:
+            signal.raise_signal(signal.SIGUSR1)
+
+    with register_optimizer_step_post_hook(interrupt_the_second_update):
+        assert train(spec, packed.root, tmp_path / "resumed", 0) == EXIT_INTERRUPTED
+        assert train(spec, packed.root, tmp_path / "resumed", 0) == 0
+    assert num_updates == 5
+    assert contents(tmp_path / "resumed") == contents(tmp_path / "whole")
 
 
 @pytest.mark.slow
