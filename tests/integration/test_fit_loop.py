@@ -76,6 +76,14 @@ def test_predict_and_the_export_agree_on_new_videos(fitted: Path, monkeypatch: p
     assert [result["labels"] for result in results] == [[label] for label in predictions["label"]]
     assert [max(result["probabilities"]) for result in results] == pytest.approx(predictions["probability"], abs=0.05)
 
+
+@pytest.mark.slow
+def test_a_second_export_gives_the_same_files_without_loading_the_encoders(
+    copied: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(copied)
+    assert main(["export", "my run"]) == 0
+
     again = load_model("my run")
     again.export("again")
     assert "encoders" not in vars(again.model)

@@ -514,6 +514,7 @@ def test_each_region_and_each_box_has_its_own_features(project: Project) -> None
     assert red_range(features["tint.mean"][is_left]) > 80 > 20 > red_range(features["tint.mean"][~is_left])
 
 
+@pytest.mark.slow
 def test_an_edited_plugin_is_loaded_again_and_leaves_loaded_models_alone(project: Project) -> None:
     project.start("clips", uses_dataframe=True)
     first = load_model(project.run)

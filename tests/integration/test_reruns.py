@@ -85,6 +85,7 @@ def test_another_clone_with_any_file_times_has_nothing_to_do(finished: Project, 
     )
 
 
+@pytest.mark.slow
 def test_planning_writes_nothing(project: Project) -> None:
     project.edit(DEMO, "weight: 100.0", "weight: 50.0")
     add_video(project, "train")
@@ -199,6 +200,7 @@ def test_a_description_reruns_the_report_and_an_ensemble_follows_its_members(pro
     assert project.plan("demo").folders == {"evaluations/rgb_flow_demo/1-0/two_clips", "report"}
 
 
+@pytest.mark.slow
 def test_configuration_code_that_runs_in_a_job_reruns_trainings_and_no_data_stage(project: Project) -> None:
     project.edit(
         "pipeline_lib/config/objectives.py",
@@ -210,6 +212,7 @@ def test_configuration_code_that_runs_in_a_job_reruns_trainings_and_no_data_stag
     assert not {"generate_videos", "manifest", "extract_frames", "extract_motion"} & set(outcome.jobs)
 
 
+@pytest.mark.slow
 def test_a_new_stage_version_reruns_that_stage(project: Project) -> None:
     lock = json.loads((project.folder / "pipeline_lib/stages.lock").read_text())
     lock["versions"]["pipeline_lib.objectives.distillation"] = 100
@@ -239,7 +242,8 @@ def test_a_code_edit_reruns_its_stage_and_equal_content_stops_there(project: Pro
 # Videos
 
 
-@pytest.mark.parametrize("options", [(), pytest.param(("--persistence-backend", "db"), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("options", [(), ("--persistence-backend", "db")])
+@pytest.mark.slow
 def test_a_new_video_redoes_one_shard_per_stage(project: Project, options: tuple[str, ...]) -> None:
     add_video(project, "train")
     jobs = project.succeed(TEACHER, options=options).jobs
@@ -340,11 +344,16 @@ def test_deleting_frames_and_flow_keeps_results_finished(project: Project) -> No
     assert jobs == {"extract_frames": 2, "evaluate_run": 1, "write_report": 1, "demo": 1}
 
 
-def test_forcerun_trains_again_and_a_failure_loses_nothing(project: Project) -> None:
+def test_forcerun_trains_again_with_the_same_result(project: Project) -> None:
     original = (project.folder / STUDENT).read_bytes()
     assert computed(project, "demo", options=("--forcerun", "distill")) == {STUDENT}
     assert (project.folder / STUDENT).read_bytes() == original
     assert not project.plan("demo").jobs
+
+
+@pytest.mark.slow
+def test_a_failed_forcerun_loses_nothing(project: Project) -> None:
+    original = (project.folder / STUDENT).read_bytes()
     failing = ("--forcerun", "distill", "--set-resources", "distill:launcher=false", "--keep-going")
     assert project.run("demo", options=failing).status != 0
     assert (project.folder / STUDENT).read_bytes() == original

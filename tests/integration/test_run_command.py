@@ -43,6 +43,7 @@ def test_no_repeated_setting_is_dropped(project: Project) -> None:
         assert done.returncode == 2 and "nonsense" in done.stdout
 
 
+@pytest.mark.slow
 def test_a_failed_job_shows_its_error(project: Project) -> None:
     (project.folder / STUDENT).unlink()
     project.edit("small.yaml", "  d3d_demo: {", "  d3d_demo: {objective: {distill_weight: 1.0e+38}, ")

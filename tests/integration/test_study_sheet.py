@@ -20,6 +20,8 @@ from pipeline_lib.data.datasets.scan import scan_dataset
 from pipeline_lib.review.server import create_app
 from pipeline_lib.review.session import Session
 
+pytestmark = pytest.mark.slow
+
 BOUTS = np.array([[2.4, 4.8], [8.0, 10.4]])
 PADDING_SECONDS = 2.4
 
@@ -76,7 +78,6 @@ def test_predict_uses_the_sheet_of_the_run(study: Path, tmp_path: Path) -> None:
     assert events["treatment"].tolist() == ["saline", "saline"]
 
 
-@pytest.mark.slow
 def test_cutting_padding_and_repeating_frames_leave_the_prediction_the_same(study: Path, tmp_path: Path) -> None:
     model = flowdistill.load_model(study / "run")
     expected = model.timeline(write_video(tmp_path / "whole.mp4", trial_frames(1))).events

@@ -24,6 +24,7 @@ import pytest
 import simplejpeg
 import synthetic_recordings
 import torch
+from markers import slow_except
 from packed_boxes import make_packed_boxes, tiny_detector
 from packed_set import (
     MODIST_COLORS,
@@ -168,6 +169,7 @@ OBJECTIVES: dict[str, dict[str, Any]] = {
     "modist": {"name": "modist"},
     "detection": {"name": "detection"},
 }
+DISTILLATION_VARIANTS = {"distillation_kl", "distillation_pooled", "without_action_loss"}
 UPDATES: dict[str, dict[str, Any]] = {
     "sgd": {"optimizer": {"weight_decay": 0.1}, "schedule": {"lr": 0.1, "milestones": [2]}},
     "nesterov_ema": {"optimizer": {"nesterov": True, "weight_decay": 0.1, "weight_decay_norm": 0.0}, "ema_decay": 0.5},
@@ -248,7 +250,8 @@ def teacher(packed: PackedSet) -> TrainingSpec:
     return spec
 
 
-@pytest.mark.parametrize("case", OBJECTIVES)
+# `make lock` also runs the slow cases.
+@pytest.mark.parametrize("case", slow_except(OBJECTIVES, OBJECTIVES.keys() - DISTILLATION_VARIANTS))
 def test_losses_and_gradients_at_fixed_weights(case, packed, boxes, teacher, tmp_path):
     objective = OBJECTIVES[case]
     # MoDist's first loss is zero, because its memory bank is empty.

@@ -147,6 +147,7 @@ def test_the_version_says_what_computes(capsys: pytest.CaptureFixture[str]) -> N
 @pytest.mark.parametrize(
     ("words", "heavy"), [(["--help"], {"torch", "pydantic"}), (["job", "--help"], {"torch", "typer", "rich"})]
 )
+@pytest.mark.slow
 def test_startup_avoids_heavy_imports(words: list[str], heavy: set[str], repository: Path) -> None:
     command = [sys.executable, "-X", "importtime", "-m", "pipeline_lib", *words]
     log = subprocess.run(command, cwd=repository, capture_output=True, text=True, check=True).stderr

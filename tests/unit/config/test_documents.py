@@ -68,6 +68,7 @@ def test_code_and_settings_refer_to_documents_that_exist() -> None:
 
 
 @pytest.mark.parametrize("path", sorted((REPOSITORY / "benchmarks").glob("*.py")), ids=lambda path: path.stem)
+@pytest.mark.slow
 def test_a_benchmark_imports_what_exists(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(path.parent))
     nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))

@@ -297,6 +297,7 @@ def _with_ffmpeg(folder: Path, script: str, variable: str) -> tuple[str, str]:
     return done.stdout.partition(" ")[0], done.stderr
 
 
+@pytest.mark.slow
 def test_the_pinned_ffmpeg_decodes_unless_a_good_one_is_named(tmp_path: Path) -> None:
     real = ffmpeg_executable()
     assert _with_ffmpeg(tmp_path, f'exec "{real}" "$@"', "PATH") == (real, "")

@@ -112,6 +112,7 @@ def test_same_content_gives_same_bytes_and_probes_nothing_again(
     assert {path: path.read_bytes() for path in before} == before
 
 
+@pytest.mark.slow
 def test_moved_tree_has_the_same_digest_and_a_changed_file_is_probed_again(
     sample: Path, built: Path, tmp_path: Path
 ) -> None:
@@ -141,6 +142,7 @@ def test_keep_takes_a_damaged_video_with_what_decodes(sample: Path, tmp_path: Pa
     assert rows["tRuNcAtEd07_000010_000020"]["status"] == "rejected"
 
 
+@pytest.mark.slow
 def test_a_small_sample_can_prefer_usable_videos(sample: Path, tmp_path: Path, built: Path) -> None:
     settings = {"per_class": {"train": 1, "validation": 1}, "prefer_usable": True}
     build_manifest(_spec(sample, filter=settings), tmp_path, 1)
@@ -163,6 +165,7 @@ def test_headers_only_finds_what_needs_no_decoding(sample: Path, tmp_path: Path)
     }
 
 
+@pytest.mark.slow
 def test_a_list_without_any_video_is_no_small_fraction(sample: Path, tmp_path: Path) -> None:
     only_train = [str(sample / "videos" / "train")]
     with pytest.raises(UserError, match="`validation`"):

@@ -63,6 +63,7 @@ def test_freezing_is_timed_more_finely_than_a_step_and_runs_no_network(freezing)
     assert read_results(freezing.weights).models["changed pixels"]["accuracy"] > 0.95
 
 
+@pytest.mark.slow
 def test_a_change_of_direction_is_found_by_the_heads_but_not_by_the_baseline(reversing):
     np.testing.assert_allclose(predicted_bouts(reversing), NEW_BOUTS, atol=0.5)
     assert "change" not in reversing.model.config.encoders

@@ -30,8 +30,11 @@ from pipeline_lib.utils.errors import UserError
 
 PAIRS = {"spacing": "segments", "frame_offset": 2}
 OUTSIDER = """
-import os, re, sys
+import atexit, gc, os, re, sys
 sys.modules["pipeline_lib"] = sys.modules["flowdistill"] = None
+# Scanning torch's objects for cycles, while importing it and again at exit, would take seconds.
+gc.set_threshold(50_000)
+atexit.register(gc.freeze)
 import numpy, torch
 
 torch.set_num_threads(1)
@@ -105,6 +108,7 @@ def test_an_export_holds_the_loaded_model_of_frame_pairs_even_after_a_new_traini
     assert np.load("clips.npy").shape == (3, 3, 8, 32, 32)
 
 
+@pytest.mark.slow
 def test_a_failed_export_leaves_the_earlier_one_unchanged(tmp_path):
     folder = tmp_path / "export"
     trained(tmp_path, "motion_net_small", {"width": 2}, **PAIRS).export(folder, onnx=False, pytorch=False)

@@ -69,6 +69,7 @@ def test_trained_weights_give_a_trained_networks_error(media: Path, small: RAFT,
 
 
 @pytest.mark.media
+@pytest.mark.slow
 def test_equals_torchvisions_forward(media: Path, small: RAFT) -> None:
     """Features shared along the video, only the last iteration upsampled: the same flow, forwards and backwards."""
     frames, _ = chairs(media, 0)

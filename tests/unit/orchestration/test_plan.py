@@ -99,6 +99,7 @@ def test_the_specification_of_a_distillation_holds_all_that_shapes_it(planned: A
     assert spec.recipe.steps == planned().configuration.recipes["demo_rgb"].steps
 
 
+@pytest.mark.slow
 def test_one_weight_changes_its_own_distillation_alone(planned: Any) -> None:
     before = planned()
     after = planned({"experiments": {"d3d_k400": {"objective": {"distill_weight": 10.0}}}})
@@ -152,6 +153,7 @@ def test_a_stages_value_changes_that_stage_alone(planned: Any, overlay: dict[str
     assert all(key.split()[-1] == expected.split()[-1] for key in changed)
 
 
+@pytest.mark.slow
 def test_the_trial_factor_shrinks_every_recipe_in_proportion(planned: Any) -> None:
     full, trial = planned(), planned(changes={"debug_scale": 0.01})
     for name in trained_names(full):

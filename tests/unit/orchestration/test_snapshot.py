@@ -49,6 +49,7 @@ JOB = "from pipeline_lib.plugins import load_plugins; load_plugins(['a/lab_a.py'
 IDENTITY = "\nfrom pipeline_lib.artifacts.fingerprint import plugin_hashes; print(plugin_hashes('lab_b'))"
 
 
+@pytest.mark.slow
 def test_a_job_sees_the_plug_in_files_that_its_run_started_with(tmp_path: Path) -> None:
     (tmp_path / "shared.txt").write_text("shared")
     for name in "ab":

@@ -48,7 +48,7 @@ def group_by_network() -> dict[str, list[Experiment]]:
 GROUPS = group_by_network()
 
 
-@pytest.mark.parametrize("name", slow_except(GROUPS, list(GROUPS)[::20]))
+@pytest.mark.parametrize("name", slow_except(GROUPS, list(GROUPS)[::60]))
 def test_the_network_takes_the_recipes_clips(name):
     experiment = EXPERIMENTS[name]
     num_frames, crop = clip_size(experiment)
