@@ -191,7 +191,7 @@ def _record_reads() -> set[_Read]:
         if event != "open" or isinstance(arguments[0], int) or arguments[2] & (os.O_WRONLY | os.O_RDWR):
             return
         path = _normalized(os.fsdecode(arguments[0]))
-        if any(map(path.is_relative_to, (sys.prefix, PACKAGE))):
+        if any(map(path.is_relative_to, (Path(sys.prefix), PACKAGE))):
             return
         with suppress(ValueError):
             path = Path(source_from_cache(path))
