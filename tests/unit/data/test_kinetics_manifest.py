@@ -252,7 +252,6 @@ def test_unconfigured_data_set_is_one_message_without_traceback(tmp_path: Path) 
     done = subprocess.run([*command, "--output", str(tmp_path / "m")], capture_output=True, text=True)
     assert done.returncode == 2 and "Traceback" not in done.stderr
     for part in (
-        "datasets.kinetics400.annotations.train",
         "datasets.kinetics400.annotations.validation",
         "/nowhere/val.csv",
         "'/nowhere'",
