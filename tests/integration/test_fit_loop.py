@@ -236,3 +236,16 @@ def test_stored_features_are_in_the_order_of_their_labels(fitted: Path) -> None:
     assert labels == [Path(video).parent.name for video in features.samples["video"]]
     inputs = features["motion.plain"]
     assert RidgeClassifier().fit(inputs[::2], labels[::2]).score(inputs[1::2], labels[1::2]) == 1
+
+
+def test_features_over_time_match_the_clip_that_each_window_shows(fitted: Path, tmp_path: Path) -> None:
+    clips = [square_frames(label, 0) for label in CLASSES]
+    video = write_video(tmp_path / "joined.mp4", np.concatenate(clips))
+    command = ["features", str(fitted / "my run"), str(video), "--stride", "12", "-o", str(tmp_path / "out")]
+    assert main(command) == 0
+
+    model = load_model(fitted / "my run")
+    expected = [model.features(write_video(tmp_path / "clip.mp4", clip)).numpy() for clip in clips]
+    np.testing.assert_allclose(np.load(tmp_path / "out/joined.npy"), expected, atol=1e-3)
+    # Features of another window length must not be mixed with these.
+    assert main([*command, "--window", "0.4"]) == 2

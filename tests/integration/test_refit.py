@@ -631,3 +631,14 @@ def test_review_gives_a_restored_model_the_features_of_its_own_encoders(project:
 
     predicted = Session(project.run).results().query("source == 'predicted'")
     assert list(predicted["label"]) == ["gray", "red"]
+
+
+def test_a_plugin_that_was_removed_from_the_imported_modules_is_loaded_again(project: Project) -> None:
+    plugin = project.root / "forgotten.py"
+    plugin.write_text(PLUGIN.format(shift=0))
+    plugin.with_suffix(".json").write_text("[1, 1, 1]")
+    load_encoder_plugins([plugin])
+
+    del sys.modules[plugin.stem]
+    assert load_encoder_plugins([plugin]) == ["tint"]
+    assert plugin.stem in sys.modules

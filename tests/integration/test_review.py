@@ -570,3 +570,59 @@ def test_consecutive_files_are_coded_as_one_recording(browser: Browser, tmp_path
     (tmp_path / "sheet.csv").write_text("file\n")
     events = pd.read_csv(io.BytesIO(Session(tmp_path / "run").merged_labels())).query("label == 'walk'")
     np.testing.assert_allclose(15 * events[["start", "end"]], [(15, 20), (0, 21), (0, 4)], atol=0.02)
+
+
+def test_the_audio_of_consecutive_files_is_joined_at_their_border(tmp_path: Path) -> None:
+    write_beeping_video(tmp_path / "a.avi")
+    pieces = [Piece(str(tmp_path / "a.avi"), DecodingOptions(64), start, start + 9) for start in (0, 9)]
+    with av.open(io.BytesIO(audio_preview(pieces, offset=6, seconds=12))) as audio:
+        samples = np.hstack([frame.to_ndarray()[0] for frame in audio.decode(audio=0)])
+
+    loudness = samples.reshape(-1, SAMPLE_RATE // 2).std(axis=1)
+    assert list(6 + np.flatnonzero(loudness > 8000) / 2) == [7, 16]
+
+
+def test_the_server_sends_the_sheet_and_the_videos(uncoded: Path) -> None:
+    session = Session(uncoded / "run")
+    client = create_app(session, "token").test_client()
+    assert [Path(row[0]).name for row in client.get("/token/sheet").json["rows"]] == ["=a.mp4", "b.avi"]
+    for handle, video in session.labels.videos.items():
+        with client.get(f"/token/videos/{handle}", headers={"Range": "bytes=10-99"}) as response:
+            assert response.data == Path(video.file).read_bytes()[10:100]
+
+
+def test_progress_is_given_in_minutes(uncoded: Path) -> None:
+    source = ["-f", "lavfi", "-i", "testsrc=s=32x32:r=2:d=352"]
+    subprocess.run([ffmpeg_executable(), "-nostdin", "-v", "error", *source, uncoded / "videos/c.avi"], check=True)
+    fit(uncoded / "run", dry_run=True, cores=1)
+    state = Session(uncoded / "run").state()
+    assert re.findall(r"[\d.]+", state["progress"]) == ["0.0", "6.0"]
+
+
+@pytest.mark.parametrize("is_blind", [False, True])
+def test_errors_give_their_reason_unless_it_could_unblind_the_coder(uncoded: Path, is_blind: bool) -> None:
+    session = Session(uncoded / "run", "Ann", is_blind)
+    client = create_app(session, "token").test_client()
+    assert "123" in client.post("/token/undo/123").text
+
+    handle, video = next(iter(session.labels.videos.items()))
+    Path(video.file).unlink()
+    response = client.get(f"/token/videos/{handle}")
+    assert response.status_code == 400
+    assert (Path(video.file).name in response.text) != is_blind
+
+
+def test_labels_are_suggested_for_all_clips_but_the_random_sample(folder: Path) -> None:
+    session = Session(folder / "run")
+    clips = session.batch(12)
+    assert not any(clip["prediction"] for clip in clips)
+
+    typical = [clip for clip in clips if clip["reason"] != "random"][:8]
+    session.save(
+        [{"action": "label", "video": clip["video"], "label": Path(clip["path"]).name[:4]} for clip in typical]
+    )
+    clips = session.batch(12)
+    assert {clip["reason"] for clip in clips} == {"typical", "random"}
+    for clip in clips:
+        expected = [] if clip["reason"] == "random" else [Path(clip["path"]).name[:4]]
+        assert list(clip["prediction"] or []) == expected

@@ -14,6 +14,7 @@ from small_fit import write_video
 import flowdistill
 from pipeline_lib.__main__ import main
 from pipeline_lib.data.labels.edits import Edit
+from pipeline_lib.fit.history import restore_model
 from pipeline_lib.review.server import create_app
 from pipeline_lib.review.session import Session
 
@@ -94,3 +95,18 @@ def test_the_error_follows_a_renamed_class_but_not_a_different_threshold() -> No
     Session(Path("run")).log.append([Edit(action="rename", label="run", name="walk")])
     wide = written("review run --results --show wide --measure bouts --group-by dose -o wide.csv")
     assert list(wide.loc[3, ["label", "subject", "high", "verdict"]]) == ["walk", "dan", 2, "reliable"]
+
+
+def test_an_open_page_shows_the_validation_of_a_model_that_arrives_later() -> None:
+    Path("run/model.safetensors").unlink()
+    client = create_app(Session(Path("run")), "token").test_client()
+    assert not client.get("/token/results").json["validation"]
+
+    restore_model(Path("run"), 1)
+    assert len(client.get("/token/state").json["curve"]) == 1
+    assert client.get("/token/results").json["validation"]
+
+
+def test_a_model_that_saw_none_of_the_trials_does_not_validate_them() -> None:
+    Path("sheet.csv").write_text(SHEET.replace(",,", ",1,").replace(",2,", ",1,"))
+    assert not flowdistill.load_results("run").errors

@@ -740,3 +740,58 @@ def test_an_empty_file_of_one_rater_does_not_cancel_the_labels_of_another(folder
 
     (recording,) = [recording for recording in scan_dataset(folder).recordings if recording.annotated]
     assert (recording.annotated, recording.events) == ([(0, 10)], [Event("walk", 1, 2)])
+
+
+def test_an_event_may_end_slightly_after_its_video(folder: Path) -> None:
+    [recording] = scan_dataset(events_csv(folder, "short.mp4,walk,8,10.5"), "recordings").recordings
+    assert recording.events == [Event("walk", 8, 10)]
+    with pytest.raises(UserError, match=r"11\.5"):
+        scan_dataset(events_csv(folder, "short.mp4,walk,8,11.5"), "recordings")
+
+
+@pytest.mark.parametrize("last_end", [25, 120])
+def test_only_the_time_after_the_last_event_counts_as_a_long_stretch(last_end: int, folder: Path) -> None:
+    rows = [f"long.mp4,walk,{end - 2},{end}" for end in range(5, last_end + 1, 5)]
+    warning = summary(events_csv(folder, *rows)).get("Warning", "")
+    assert (f"after {last_end} s" in warning) == (last_end == 25)
+
+
+def test_elan_times_follow_the_first_of_several_videos(folder: Path) -> None:
+    document = Eaf()
+    for video, origin in (("short", 500), ("long", 3000)):
+        document.add_linked_file(f"file:///C:/{video}.mp4", mimetype="video/mp4", time_origin=origin)
+    document.add_tier("color")
+    document.add_annotation("color", 1500, 3500, "white")
+    document.to_file(folder / "a.eaf")
+
+    [recording] = scan_dataset(folder / "a.eaf").recordings
+    assert (Path(recording.file).stem, recording.events) == ("short", [Event("white", 2, 4)])
+
+
+def test_unscored_time_is_renamed_and_dropped_with_its_class(folder: Path) -> None:
+    rows = ["walk,1,2", "run,3,4", "unscored:walk,5,6", "unscored:run,7,8"]
+    path = events_csv(folder, *(f"short.mp4,{row}" for row in rows))
+    [recording] = scan_dataset(path, classes=["run=sprint", "walk="]).recordings
+    assert (recording.events, recording.unscored) == ([Event("sprint", 3, 4)], {"sprint": [(7, 8)]})
+
+
+def test_starts_and_stops_are_refused_but_other_columns_may_say_on_and_off(folder: Path) -> None:
+    def read(notes: list[str]) -> list[Event]:
+        rows = [f"long.mp4,peck,{number**2},{note}" for number, note in enumerate(notes, 1)]
+        return scan_dataset(write(folder / "events.csv", "path,label,time,lamp", *rows)).recordings[0].events
+
+    pecks = [Event("peck", number**2, number**2) for number in range(1, 11)]
+    assert read(["on"] * 5 + ["off"] * 5) == pecks
+    assert read(["on", "dim"] * 5) == pecks
+    with pytest.raises(UserError, match="lamp"):
+        read(["start", "stop"] * 5)
+
+
+def test_a_table_of_frames_without_background_must_not_skip_a_frame(folder: Path) -> None:
+    rows = [f"short.mp4,{frame},{'walk' if frame < 50 else 'run'}" for frame in range(100)]
+    [recording] = scan_dataset(write(folder / "frames.csv", "path,frame,label", *rows)).recordings
+    assert recording.events == [Event("walk", 0, 5), Event("run", 5, 10)]
+
+    del rows[30]
+    with pytest.raises(UserError, match=r"frames\.csv"):
+        scan_dataset(write(folder / "frames.csv", "path,frame,label", *rows))

@@ -224,3 +224,12 @@ def test_other_columns_are_copied_and_a_missing_value_of_r_is_no_subject(study: 
     sheet = write_lines(study / "sheet.csv", "file,subject,observation,start_weight,drug", "whole.mp4,NA,NA,31,NA")
     (trial,) = read_observations(sheet)
     assert (trial.subject, trial.name, trial.columns) == ("", "whole.mp4", {"start_weight": "31", "drug": "NA"})
+
+
+def test_paths_are_relative_to_the_sheet_and_not_to_the_working_directory(
+    study: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    video = write_video(tmp_path / "whole.mp4", numbered_frames())
+    monkeypatch.chdir(study)
+    (trial,) = read_observations(write_lines(tmp_path / "sheet.csv", "file,subject", "whole.mp4,r1"))
+    assert video.samefile(trial.files[0])

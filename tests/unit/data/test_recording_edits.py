@@ -3,9 +3,10 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from pipeline_lib.data.labels.edit_anchors import EditAnchors
 from pipeline_lib.data.labels.edits import Edit, VideoKey, class_styles, missing_classes
 from pipeline_lib.data.labels.events import Event, Recording, Span, scored_spans, unassisted
-from pipeline_lib.data.labels.recording_edits import apply_edits, match_classes
+from pipeline_lib.data.labels.recording_edits import apply_edits, match_classes, training_coder
 from pipeline_lib.data.listing.schema import LabelNotes
 from pipeline_lib.data.video.observation import Observation
 
@@ -124,3 +125,22 @@ def test_classes_keep_their_color_and_key() -> None:
 
     swapped = class_styles("abc", [Edit(action="key", label="a", name="3")])
     assert [style.key for style in swapped.values()] == ["3", "2", "1"]
+
+
+def test_the_latest_choice_of_a_training_coder_applies() -> None:
+    choices = [Edit(action="train", name=name) for name in ("Ann", "Bob", "Eve")]
+    assert [training_coder(choices[:count]) for count in range(4)] == [None, "Ann", "Bob", "Eve"]
+
+
+def test_no_point_within_or_on_the_border_of_assisted_time_validates_a_model() -> None:
+    pecks = [Event("peck", second, second) for second in range(1, 6)]
+    recording = Recording(Observation(("r",)), "", "train", 60, pecks, [Span(0, 20)], assisted={"peck": [Span(2, 4)]})
+    assert [event.start for event in unassisted(recording).events] == [1, 5]
+
+
+def test_a_bout_across_two_files_stays_whole_if_their_durations_are_rounded_differently() -> None:
+    def anchors(border: float) -> EditAnchors:
+        return EditAnchors([Recording(Observation(("r", "s"), offsets=(0, border)), "", "", 20, contents=("r", "s"))])
+
+    logged = anchors(10).to_files([edit("add", "walk", 8, 12)])
+    assert anchors(10.0004).to_observations(logged) == [edit("add", "walk", 8, 12.0004)]

@@ -11,7 +11,10 @@ from small_tree import make_run, training_spec
 
 from flowdistill import UserError, fit, load_model
 from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.config.fit import EncoderOptions
 from pipeline_lib.config.models import ModelConfig
+from pipeline_lib.encoders.appearance import AppearanceEncoder
+from pipeline_lib.encoders.backbones import pin_backbone
 from pipeline_lib.encoders.experiment import FrozenExperiment
 from pipeline_lib.models.io import load_weights, save_weights
 
@@ -93,3 +96,16 @@ def test_the_onnx_export_includes_the_experiment(name, tmp_path):
     video = tmp_path / "clips/rise/rise00x.mp4"
     (answer,) = follow_card(tmp_path / "export", [video])
     np.testing.assert_allclose(answer["probabilities"], model.predict(video).probabilities, atol=0.01)
+
+
+@pytest.mark.parametrize("metadata", [{}, {"config": {"modality": "rgb"}}])
+def test_weights_that_no_experiment_trained_are_refused(metadata, tmp_path):
+    save_weights(tmp_path / "foreign.safetensors", {"weight": torch.zeros(1)}, metadata)
+    with pytest.raises(UserError, match=r"foreign\.safetensors"):
+        pin_backbone(str(tmp_path / "foreign.safetensors"))
+
+
+def test_only_the_pooled_features_get_a_logistic_head_and_detect_unfamiliar_clips(tmp_path):
+    heads = AppearanceEncoder(EncoderOptions(backbone=str(save_student(tmp_path)))).outputs
+    assert [name for name, head in heads.items() if head.logistic] == ["global"]
+    assert [name for name, head in heads.items() if head.familiarity] == ["global"]

@@ -14,13 +14,23 @@ from synthetic_features import motion_spec
 
 from flowdistill import FitResult, fit, load_model
 from pipeline_lib.artifacts.provenance import artifact_digest, read_metadata
+from pipeline_lib.config.fit import FeatureRequest
+from pipeline_lib.config.fit_options import FitOptions
 from pipeline_lib.encoders.store import FeatureStore
 from pipeline_lib.fit import history
 from pipeline_lib.fit.embed import PREVIEW_FRAMES
 from pipeline_lib.fit.evaluation import FitEvaluation, read_results
 from pipeline_lib.fit.extract import extract_features
-from pipeline_lib.fit.report import clips_report, evaluations, next_commands, results_text, sentences, table
-from pipeline_lib.fit.run import open_run
+from pipeline_lib.fit.report import (
+    clips_report,
+    describe_model,
+    evaluations,
+    next_commands,
+    results_text,
+    sentences,
+    table,
+)
+from pipeline_lib.fit.run import infer_dataset, open_run
 from pipeline_lib.utils.errors import UserError
 
 
@@ -177,3 +187,27 @@ def test_a_timeline_suggests_dropping_a_backbone_without_weight(weight):
     results = replace(RESULTS, metric="f1_50", models={"both": {"f1_50": 0.9}})
     text = sentences(replace(results, weights={"motion": 1.0, "appearance": weight}))["final"]
     assert ("--backbone none" in text) == (weight == 0)
+
+
+def test_truncated_features_are_extracted_again(tmp_path):
+    spec = motion_spec(tmp_path, [write_video(tmp_path / "a.mp4", square_frames("fall", 0))], None)
+    extract_features(spec, 1)
+    expected = FeatureStore(spec).features("motion.plain", ["a"])
+
+    path = spec.layout.video_features(FeatureRequest(footage=spec.footage["a"], encoder=spec.encoders["motion"]).key)
+    path.write_bytes(path.read_bytes()[:100])
+    extract_features(spec, 1)
+    np.testing.assert_array_equal(FeatureStore(spec).features("motion.plain", ["a"]), expected)
+
+
+def test_the_methods_text_names_only_the_classes_that_use_a_threshold():
+    text = describe_model(replace(RESULTS, threshold_shares={"freeze": 0.25, "groom": 0}))
+    assert re.search("freeze.*25%", text)
+    assert "groom" not in text
+
+
+@pytest.mark.parametrize(("name", "flag"), [("regions", "--region"), ("sheet", "--sheet"), ("videos", "--videos")])
+def test_a_missing_input_is_reported_with_the_flag_that_sets_it(name, flag, tmp_path):
+    options = FitOptions(labels=str(tmp_path), **{name: str(tmp_path / "gone")})
+    with pytest.raises(UserError, match=rf"gone.*{flag}\b"):
+        infer_dataset(tmp_path / "run", options)

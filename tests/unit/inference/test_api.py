@@ -5,6 +5,7 @@ import importlib
 import subprocess
 import sys
 import tempfile
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,7 @@ from pipeline_lib.data.video.content import write_shard_list
 from pipeline_lib.data.video.extract_frames import extract_frames
 from pipeline_lib.data.video.in_memory import decode_file, encode_frames
 from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.inference.video import newest
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.extract import extract_motion
 from pipeline_lib.motion.in_memory import JpegFlow
@@ -194,3 +196,25 @@ def test_clip_dataset_asks_which_of_several_frame_formats(tmp_path: Path) -> Non
     with pytest.raises(UserError, match="frame_format"):
         ClipDataset("tiny", root=tmp_path)
     assert len(ClipDataset("tiny", root=tmp_path, frame_format="small")) == 4
+
+
+def test_a_new_model_takes_rgb_and_has_the_classes_of_kinetics() -> None:
+    model = create_model("motion_net_small").eval()
+    assert model(torch.zeros(1, 3, 8, 32, 32)).shape == (1, 400)
+
+
+@pytest.mark.parametrize("backlog", [1, 3])
+def test_a_slow_consumer_of_a_stream_gets_only_the_newest_windows(backlog: int) -> None:
+    is_busy, has_ended = threading.Event(), threading.Event()
+
+    def camera():
+        yield 0
+        is_busy.wait()
+        yield from range(1, 10)
+        has_ended.set()
+
+    windows = newest(camera(), backlog)
+    assert next(windows) == 0
+    is_busy.set()
+    has_ended.wait()
+    assert list(windows) == list(range(10 - backlog, 10))

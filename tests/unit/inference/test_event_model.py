@@ -12,7 +12,9 @@ import pytest
 from small_fit import write_video
 
 import flowdistill
+from pipeline_lib.__main__ import main
 from pipeline_lib.fit.evaluation import read_results
+from pipeline_lib.fit.run import current_encoders
 
 FPS = 15
 BOUTS = [(2.2, 4.8), (7.4, 9.6), (12.0, 15.2), (17.6, 19.8), (22.2, 24.6), (27.0, 29.4)]
@@ -130,3 +132,27 @@ def test_the_onnx_export_of_a_threshold_model_agrees_with_predict(freezing, tmp_
     interpolated = np.interp(expected.times, times, probabilities[:, 1])
     np.testing.assert_allclose(interpolated, expected.probabilities[:, 1], atol=0.01)
     np.testing.assert_array_equal(unfamiliar, times > 14)
+
+
+def test_unfamiliar_time_is_reported_in_seconds(freezing, tmp_path, caplog):
+    caplog.set_level("WARNING")
+    freezing.model.timeline(write_video(tmp_path / "same.mp4", render([], 3)))
+    assert "same.mp4" not in caplog.text
+    freezing.model.timeline(write_video(tmp_path / "dark.mp4", render([], 3) // 16))
+    assert re.search(r"dark\.mp4\D+3\D+3 s", caplog.text)
+
+
+def test_features_over_time_are_those_that_the_model_was_trained_on(freezing, tmp_path):
+    video = write_video(tmp_path / "start.mp4", render(BOUTS, 32)[: 10 * FPS])
+    assert main(["features", str(freezing.run), str(video), "--stride", "5", "-o", str(tmp_path / "out")]) == 0
+
+    stored = flowdistill.RunFeatures(freezing.run)
+    expected = np.hstack([stored[feature.name] for feature in freezing.model.config.features])
+    # Rows last 1/3 s and steps 1/2 s, so the first and the last row of each second lie within its two steps.
+    written = np.delete(np.load(tmp_path / "out/start.npy"), np.s_[1::3], axis=0)
+    np.testing.assert_array_equal(written[:12], expected[:12])
+
+
+def test_a_run_knows_the_encoders_of_its_current_model(freezing, tmp_path):
+    assert current_encoders(freezing.run) == freezing.model.config.encoders
+    assert current_encoders(tmp_path) == {}

@@ -1,6 +1,7 @@
 """The export command: safetensors, the model card, and ONNX that onnxruntime computes as torch does."""
 
 import json
+import math
 import re
 import subprocess
 import sys
@@ -20,7 +21,7 @@ from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objectives import MotionDistillation
-from pipeline_lib.inference.export import window_weights
+from pipeline_lib.inference.export import same_pads, window_weights
 from pipeline_lib.inference.load import find_weights
 from pipeline_lib.models.build import build_network
 from pipeline_lib.models.io import load_weights, save_weights
@@ -90,7 +91,6 @@ def _run_the_model_cards_code(out: Path) -> None:
     assert all(name in done.stdout for name in CLASSES) and "(1, 3)" in done.stdout
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 6, 7, 8, 13])
 def test_what_a_traced_head_weighs_is_the_mean_over_its_windows(size: int) -> None:
     values = torch.rand(1, 1, size, generator=torch.Generator().manual_seed(size))
@@ -243,3 +243,10 @@ def test_the_model_card_says_which_frames_were_taken_and_how_they_were_resized(t
     described = read_metadata(Layout(tmp_path / "r").weights("d3d", "1", "0"))["config"]["sampling"]
     taken = {"stride": 8, "fps": 30.0, "pad_mode": "clamp", "spacing": "stride", "resize": [36, 44]}
     assert {key: described[key] for key in taken} == taken and described["short_side"] is None
+
+
+@pytest.mark.parametrize(("kernel", "stride"), [(1, 1), (1, 2), (2, 2), (3, 1), (3, 2), (7, 2)])
+def test_traced_padding_follows_tensorflows_same_rule(kernel: int, stride: int) -> None:
+    for size in range(1, 12):
+        total = max((math.ceil(size / stride) - 1) * stride + kernel - size, 0)
+        assert same_pads([size, 5], [kernel, 1], [stride, 1]) == [0, 0, total // 2, math.ceil(total / 2)]

@@ -23,6 +23,7 @@ from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objectives import FlowRegression, Objective
 from pipeline_lib.config.training import SamplingConfig
+from pipeline_lib.inference.native import export_native, run_script
 from pipeline_lib.inference.predictor import Predictor
 from pipeline_lib.models.build import build_network
 from pipeline_lib.models.io import load_weights, save_weights
@@ -208,3 +209,14 @@ def test_imported_weights_are_exported_unchanged(tmp_path, monkeypatch):
     predictor.export("export", onnx=False)
     torch.testing.assert_close(torch.load("export/torchvision_model/weights.pth"), original, rtol=0, atol=0)
     check_cards({tmp_path / "export": predictor}, 2, monkeypatch)
+
+
+@pytest.mark.slow
+def test_torchvisions_s3d_pools_a_long_clip_as_the_trained_model_does(tmp_path):
+    predictor = trained(tmp_path, "torchvision/s3d", {}, num_frames=24)
+    script = run_script(export_native(predictor.adapter.trained, tmp_path).script)
+
+    clip = torch.rand(1, 3, 24, 32, 32) * torch.linspace(0, 1, 24).view(24, 1, 1)
+    with torch.no_grad():
+        logits = script["classify"](script["load"](tmp_path), clip)
+        torch.testing.assert_close(logits, predictor.model(2 * clip - 1))

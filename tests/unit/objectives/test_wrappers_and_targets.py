@@ -10,12 +10,18 @@ from packed_set import make_packed_set, tiny_teacher, tiny_training
 from torch import nn
 
 from pipeline_lib.config.detection import Detection
-from pipeline_lib.config.objectives import Classification, Distillation, FlowHistograms, StemDistillation
+from pipeline_lib.config.objectives import (
+    Classification,
+    Distillation,
+    FlowHistograms,
+    FlowRegression,
+    StemDistillation,
+)
 from pipeline_lib.models.base import ClipInput, PooledHead, StagedNetwork
 from pipeline_lib.objectives.base import batch_top1, cross_entropy
 from pipeline_lib.objectives.detection import DetectionObjective, box_losses
 from pipeline_lib.objectives.flow_histograms import flow_histograms
-from pipeline_lib.training.inputs import open_train_index, training_clips
+from pipeline_lib.training.inputs import clip_bytes, open_train_index, training_clips
 from pipeline_lib.training.train import build_objective
 
 LOGITS = torch.tensor([[2.0, 0.0, -1.0], [0.5, 1.5, 1.0]])
@@ -163,3 +169,36 @@ def test_the_encoder_regresses_histograms_of_the_uncompressed_flow_from_a_degrad
     assert [contrasts.min().item(), contrasts.max().item()] == pytest.approx([math.exp(-2), 1], abs=0.02)
     assert frames.std(dim=2).mean().item() == pytest.approx(0.75 / 127.5, rel=0.1)
     assert frames.mean(dim=2).std(dim=1).mean().item() == pytest.approx(0.375 / 127.5, rel=0.2)
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_a_flow_decoder_returns_to_training_mode_after_validation(is_frozen, network):
+    module = objective_of(FlowRegression(endpoint="block", freeze_backbone=is_frozen, ce_weight=0)).attach(network)
+    module.eval().train()
+    assert module.readout.training
+    assert network.stages["stem"].training != is_frozen
+
+
+def test_a_narrower_student_is_adapted_to_the_features_of_its_teacher():
+    objective = objective_of(Distillation(endpoint="Conv2d_1a_7x7", adapter="auto"))
+    stages = {"Conv2d_1a_7x7": nn.Conv3d(3, 3, 1)}
+    student = objective.attach(StagedNetwork(stages, PooledHead(3, 2, 0.0), ClipInput(3), 2))
+
+    num_frames, side = objective.clip
+    features = student(torch.randn(1, 3, num_frames, side, side), tuple(stages))["Conv2d_1a_7x7"]
+    # The teacher's stem has a stride of 2, and S3D's minimum of 16 channels.
+    assert features.shape == (1, 16, num_frames // 2, side // 2, side // 2)
+
+
+def test_flow_histograms_grow_linearly_with_noise_and_as_the_square_root_of_motion():
+    speeds = torch.tensor([0.002, 0.008, 1, 4])
+    totals = flow_histograms(speeds.view(4, 1, 1, 1).expand(4, 2, 8, 8)).sum(dim=(1, 2, 3))
+    assert (totals[1::2] / totals[::2]).tolist() == pytest.approx([4, 2], rel=0.02)
+
+
+def test_the_estimated_size_of_a_sample_is_that_of_its_pixels(tmp_path):
+    packed = make_packed_set(tmp_path, num_train=4, num_validation=4, lengths=(8,))
+    spec = tiny_training(packed)
+    objective = build_objective(spec)
+    clips = training_clips(open_train_index(spec, packed.layout, objective), objective, spec)
+    assert clip_bytes(spec, objective) == clips.__getitems__([0])["rgb"].nbytes

@@ -19,7 +19,7 @@ from pipeline_lib.models.io import load_weights
 from pipeline_lib.objectives.modist import loss as modist
 from pipeline_lib.objectives.modist.loss import MoDistModule
 from pipeline_lib.training.checkpoints import Checkpoints
-from pipeline_lib.training.inputs import training_clips
+from pipeline_lib.training.inputs import open_train_index, training_clips
 from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer
 from pipeline_lib.utils.distributed import DistContext
@@ -311,3 +311,11 @@ def test_a_compiled_pass_is_compiled_once_for_all_accumulated_passes(packed: Pac
         objective.losses(student, batch)
         counts.append(len(compiled))
     assert len(module._pending) == 2 and counts[1] == counts[0] > 0
+
+
+@pytest.mark.parametrize("mode", ["allowed", "by_label", "forbidden"])
+def test_views_are_flipped_only_if_that_is_safe_for_every_class(packed: PackedSet, mode: str) -> None:
+    spec = tiny_modist(packed).model_copy(update={"horizontal_flip": mode})
+    objective = modist.build(spec)
+    clips = training_clips(open_train_index(spec, packed.layout, objective), objective, spec)
+    assert clips.__getitems__(range(8))["flip"].any() == (mode == "allowed")
