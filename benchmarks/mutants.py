@@ -255,6 +255,10 @@ def try_mutant(mutant: Mutant, tests: list[str]) -> dict:
     mutated = mutate_code(original, get_operator(mutant.operator)(), mutant.occurrence)
     diff = list(difflib.unified_diff(original.splitlines(), mutated.splitlines(), n=0))[3:]
     record = {"diff": diff, "passed": [], "failed": {}}
+    try:
+        ast.parse(mutated)
+    except SyntaxError:
+        return record | {"outcome": "invalid"}
     if not tests:
         return record | {"outcome": "untested"}
 

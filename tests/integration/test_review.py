@@ -18,6 +18,7 @@ import psutil
 import pytest
 from playwright.sync_api import Browser, Page
 from review_page import answer, fill_dialog, name_class, open_page, press, retrain, served
+from scipy.io import wavfile
 from small_fit import CLASSES, flowdistill, square_frames, write_video
 
 from flowdistill import fit
@@ -30,7 +31,7 @@ from pipeline_lib.fit.evaluation import read_results
 from pipeline_lib.fit.run import open_run
 from pipeline_lib.review.server import create_app
 from pipeline_lib.review.session import Session
-from pipeline_lib.review.videos import SAMPLE_RATE, Piece, audio_preview, preview
+from pipeline_lib.review.videos import SAMPLE_RATE, Piece, _read_samples, audio_preview, preview
 
 HOSTILE = '<img src=x onerror="window.attacked=1">'
 FIT = ("-o", "run", "--backbone", "none")
@@ -626,3 +627,18 @@ def test_labels_are_suggested_for_all_clips_but_the_random_sample(folder: Path) 
     for clip in clips:
         expected = [] if clip["reason"] == "random" else [Path(clip["path"]).name[:4]]
         assert list(clip["prediction"] or []) == expected
+
+
+def test_late_audio_is_reached_without_reading_what_precedes_it(tmp_path: Path) -> None:
+    class CountingFile(io.FileIO):
+        num_bytes = 0
+
+        def read(self, size: int = -1) -> bytes:
+            self.num_bytes += size
+            return super().read(size)
+
+    samples = np.arange(100, dtype=np.int16).repeat(SAMPLE_RATE)
+    wavfile.write(tmp_path / "a.wav", SAMPLE_RATE, samples)
+    with CountingFile(str(tmp_path / "a.wav")) as file, av.open(file) as container:
+        assert set(_read_samples(container, start=90, seconds=1)) == {90}
+    assert file.num_bytes < samples.nbytes / 2
