@@ -3,7 +3,7 @@
 # Learning rates, color augmentation and the distilled layer were chosen on the training videos of split 1 (docs/results.md).
 _common: &common
   dataset: jhmdb
-  frame_format: short48_native
+  frame_format: short64_native
   model: {name: motion_net_small}
   recipe: claim_jhmdb
   objective: {name: classification, label_smoothing: 0.1}
@@ -22,12 +22,13 @@ jhmdb_baseline:
   <<: *common
   description: Baseline, equal steps
   stage: train_baseline
+  overrides: {sampling: {color_mixing: true}}
 
 # These steps take about as much CPU time as the flow of the training videos, the teacher and a D3D student together.
 jhmdb_baseline_long:
   extends: jhmdb_baseline
   description: Baseline, equal compute
-  overrides: {steps: 1700, schedule: {lr: 0.006}}
+  overrides: {steps: 2600}
 
 jhmdb_d3d_logits:
   <<: *common
@@ -48,7 +49,7 @@ jhmdb_stem:
   stage: distill
   teacher: jhmdb_teacher
   objective: {name: stem_distillation, endpoints: [stem, block1]}
-  overrides: {steps: 300, schedule: {lr: 0.01}, optimizer: {weight_decay: 0.01}, sampling: {color_mixing: true}}
+  overrides: {steps: 600, schedule: {lr: 0.01}, optimizer: {weight_decay: 0.01}, sampling: {color_mixing: true}}
   protocols: []
 
 jhmdb_two_phase:
@@ -56,31 +57,31 @@ jhmdb_two_phase:
   description: Two-phase
   stage: finetune
   init_from: jhmdb_stem
-  overrides: {steps: 200, schedule: {lr: 0.002}, sampling: {color_mixing: true}}
+  overrides: {steps: 400, schedule: {lr: 0.002}, sampling: {color_mixing: true}}
 
-# The control repeats the method that did best in tuning, with the long baseline as its teacher and that teacher's augmentation.
+# The control repeats the method that did best in tuning, with the long baseline as its teacher.
 jhmdb_control_stem:
   extends: jhmdb_stem
   description: Phase 1 with an RGB teacher
   teacher: jhmdb_baseline_long
-  overrides: {sampling: {color_mixing: false}}
 
 jhmdb_control:
   extends: jhmdb_two_phase
   description: "Control: two-phase, RGB teacher"
   init_from: jhmdb_control_stem
-  overrides: {sampling: {color_mixing: false}}
 
 # With a quarter of the labels, the students and the control also see the other training videos, but not their labels.
-jhmdb_quarter_teacher: {extends: jhmdb_teacher, train_fraction: 0.25}
-jhmdb_quarter_baseline: {extends: jhmdb_baseline, train_fraction: 0.25}
-jhmdb_quarter_baseline_long: {extends: jhmdb_baseline_long, train_fraction: 0.25}
+# Every model takes half the steps, except for the long baseline, because the flow that it has to match costs the same as before.
+jhmdb_quarter_teacher: {extends: jhmdb_teacher, train_fraction: 0.25, overrides: {steps: 500}}
+jhmdb_quarter_baseline: {extends: jhmdb_baseline, train_fraction: 0.25, overrides: {steps: 500}}
+jhmdb_quarter_baseline_long: {extends: jhmdb_baseline_long, train_fraction: 0.25, overrides: {steps: 1800}}
 jhmdb_quarter_d3d_features:
   extends: jhmdb_d3d_features
   train_fraction: 0.25
   teacher: jhmdb_quarter_teacher
   objective: {unlabeled: true}
-jhmdb_quarter_stem: {extends: jhmdb_stem, teacher: jhmdb_quarter_teacher}
-jhmdb_quarter_two_phase: {extends: jhmdb_two_phase, train_fraction: 0.25, init_from: jhmdb_quarter_stem}
-jhmdb_quarter_control_stem: {extends: jhmdb_control_stem, teacher: jhmdb_quarter_baseline_long}
-jhmdb_quarter_control: {extends: jhmdb_control, train_fraction: 0.25, init_from: jhmdb_quarter_control_stem}
+  overrides: {steps: 500}
+jhmdb_quarter_stem: {extends: jhmdb_stem, teacher: jhmdb_quarter_teacher, overrides: {steps: 300}}
+jhmdb_quarter_two_phase: {extends: jhmdb_two_phase, train_fraction: 0.25, init_from: jhmdb_quarter_stem, overrides: {steps: 200}}
+jhmdb_quarter_control_stem: {extends: jhmdb_control_stem, teacher: jhmdb_quarter_baseline_long, overrides: {steps: 300}}
+jhmdb_quarter_control: {extends: jhmdb_control, train_fraction: 0.25, init_from: jhmdb_quarter_control_stem, overrides: {steps: 200}}
