@@ -12,7 +12,8 @@ STAMP := .venv/.installed
 PYTEST = PATH="$(CURDIR)/$(BIN):$$PATH" pytest --numprocesses $(PROCESSES) --dist loadscope --max-worker-restart 0
 
 DENO := DENO_NO_UPDATE_CHECK=1 $(BIN)/deno
-PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
+# If .venv has been partly deleted, its Python is the system's, and pip must not install anything there.
+PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --require-virtualenv
 
 # pip is the last file of a new environment, so an attempt that failed (Debian without python3-venv) is repeated.
 $(BIN)/pip:
