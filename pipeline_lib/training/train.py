@@ -7,6 +7,7 @@ are unchanged: the RNG state is replayed and BatchNorm statistics are updated on
 Whether checkpointing is needed is decided by a dry run, because cuDNN's workspace size depends on the GPU and version.
 """
 
+import gc
 import importlib
 import logging
 import shutil
@@ -126,6 +127,10 @@ def fits_in_memory(module: nn.Module, total_loss: Callable[[], torch.Tensor], de
         return True
     _, total_bytes = torch.cuda.mem_get_info(device)
     does_fit = fits(module, total_loss, int(_SPARE_FRACTION * total_bytes), device)
+
+    # A lazy import or an error during the pass can leave its stack frames in a reference cycle. They hold gigabytes of
+    # GPU memory, which would otherwise stay allocated until the garbage collector happens to run.
+    gc.collect()
     # The headroom must not count as the training's peak memory.
     torch.cuda.empty_cache()
     torch.cuda.reset_peak_memory_stats(device)
