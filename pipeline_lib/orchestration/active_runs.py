@@ -64,11 +64,15 @@ class RunRecord:
 
 @dataclass(frozen=True)
 class ActiveRun:
-    """A run whose main process is alive, or whose jobs have outlived that process."""
+    """A run whose main process is alive, or whose jobs have outlived that process.
+
+    ``unchecked_jobs_file`` is the file with the name of the run's SLURM jobs, if their state could not be queried.
+    """
 
     record: RunRecord
     orphaned_slurm_jobs: list[str] = field(default_factory=list)
     orphaned_pids: list[str] = field(default_factory=list)
+    unchecked_jobs_file: Path | None = None
 
     def describe(self) -> str:
         """Return a message that says who started the run and how to stop it."""
@@ -83,6 +87,11 @@ class ActiveRun:
             return f"{origin}{orphaned} `scancel {' '.join(self.orphaned_slurm_jobs)}`."
         if self.orphaned_pids:
             return f"{origin}{orphaned} `kill {' '.join(self.orphaned_pids)}`."
+        if self.unchecked_jobs_file:
+            return (
+                f"{origin}Its main process has died, and its SLURM jobs may still be running, but `squeue` failed. "
+                f"If you are sure that they have ended, delete {self.unchecked_jobs_file}."
+            )
         remedy = f"To stop it, press Ctrl-C in its terminal or run `kill -INT {record.pid}` on {record.host}."
         if not _is_inspectable(record):
             remedy += f" If it has just crashed, try again in {_TIMEOUT_SECONDS // 60} minutes."
@@ -118,13 +127,17 @@ def active_runs(layout: Layout) -> list[ActiveRun]:
             runs.append(ActiveRun(_without_finished_jobs(layout, record)))
             continue
 
-        slurm_jobs = []
+        jobs_file = path.with_suffix(".slurm")
+        slurm_jobs: list[str] | None = []
         with suppress(FileNotFoundError):
-            job_name = path.with_suffix(".slurm").read_text(encoding="utf-8").strip()
+            job_name = jobs_file.read_text(encoding="utf-8").strip()
             slurm_jobs = queued_jobs(job_name) if job_name else []
         pids = _job_pids(record)
-        if slurm_jobs or pids:
-            runs.append(ActiveRun(record, slurm_jobs, pids))
+        # A busy SLURM controller often times out. Only a run that ended normally has canceled its remaining jobs.
+        if slurm_jobs is None and not record.has_ended:
+            runs.append(ActiveRun(record, unchecked_jobs_file=jobs_file))
+        elif slurm_jobs or pids:
+            runs.append(ActiveRun(record, slurm_jobs or [], pids))
     return runs
 
 

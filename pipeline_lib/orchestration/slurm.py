@@ -40,11 +40,11 @@ def prepare_slurm(local_disk: str | None = None) -> None:
             os.environ[name] = os.environ[backup] = value
 
 
-def queued_jobs(job_name: str) -> list[str]:
-    """Return the IDs of the pending and running jobs with this name, or an empty list if SLURM cannot be reached."""
+def queued_jobs(job_name: str) -> list[str] | None:
+    """Return the IDs of the pending and running jobs with this name, or None if SLURM cannot be reached."""
     states = "PENDING,CONFIGURING,RUNNING,SUSPENDED"
     command = ["squeue", "--noheader", f"--name={job_name}", f"--states={states}", "--format=%i"]
     try:
         return subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout.split()
     except (OSError, subprocess.SubprocessError):
-        return []
+        return None

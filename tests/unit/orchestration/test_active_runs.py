@@ -121,3 +121,21 @@ def test_imported_weights_are_not_replaced_while_a_run_uses_them(
     with registered(Layout(tmp_path), record):
         assert main(["weights", "import", "torchvision/s3d", "new.pth", "--output", str(weights)]) == 2
     assert f"kill -INT {os.getpid()}" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_jobs_of_a_crashed_run_count_as_alive_while_slurm_is_unreachable(has_ended, tmp_path, monkeypatch) -> None:
+    layout = Layout(tmp_path)
+    layout.active_runs().mkdir(parents=True)
+    record = RunRecord("crashed", {}, {}, [], [], started=0.0, has_ended=has_ended)
+    (layout.active_runs() / "crashed.json").write_text(json.dumps(asdict(record)))
+    jobs_file = layout.active_runs() / "crashed.slurm"
+    jobs_file.write_text("job-name")
+    monkeypatch.setenv("PATH", str(tmp_path))
+
+    runs = active_runs(layout)
+    assert len(runs) == (0 if has_ended else 1)
+    assert all(str(jobs_file) in run.describe() for run in runs)
+
+    jobs_file.unlink()
+    assert not active_runs(layout)
