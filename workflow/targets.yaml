@@ -155,7 +155,7 @@ claim_jhmdb:
     - [jhmdb_quarter_baseline, jhmdb_quarter_baseline_long]
     - [jhmdb_quarter_control, jhmdb_quarter_baseline_long]
   notes:
-    - The networks are tiny and train for a few hundred steps, so the accuracies are not comparable with published results.
+    - The networks are tiny and are not trained to convergence, so the accuracies are not comparable with published results.
 claim_egogestar_modist:
   description: Linear probes of MoDist and of RGB-only pretraining on egocentric gestures
   experiments: [egogestar_modist_linear, egogestar_rgb_only_linear, egogestar_random_linear, egogestar_modist, egogestar_rgb_only]
