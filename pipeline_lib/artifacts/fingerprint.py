@@ -1,13 +1,13 @@
 """Identify the code that a stage runs, so that a local edit reruns the stage and an upstream refactoring does not.
 
 ``stages.lock`` holds a version for each stage and the hash of each source as it was shipped. A stage's code identity is
-its version plus the hashes of those of its sources that differ from the lock. ``make lock`` refreshes the hashes.
+its version plus the hashes of the source files that differ from the lock. ``make lock`` refreshes the hashes.
 
-Further versions reach only some jobs of a stage, so that a fix to one objective or option keeps all other results:
+Scoped versions apply to a subset of a stage's jobs, so a fix to one objective or option keeps all other results:
 
 - ``pipeline_lib.objectives.distillation``: the jobs with this entry module;
-- ``train:class_weights``: the trainings that turn this option on;
-- ``train:optimizer.name=adamw``: the trainings that set this option to this value, which is not its default.
+- ``train:class_weights``: the training jobs that enable this option;
+- ``train:optimizer.name=adamw``: the training jobs that set this option to this value, which is not its default.
 
 A stage's sources are its entry modules, everything they import inside the package, and the files that a module lists in
 ``DATA_FILES``. Hashes cover syntax trees without docstrings, and are the same under every Python version.

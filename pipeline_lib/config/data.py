@@ -418,7 +418,7 @@ class MissingDataError(UserError):
 
 
 def check_data(target: str, names: Iterable[str], datasets: Mapping[str, DatasetConfig]) -> None:
-    """Raise ``MissingDataError`` if any annotations or video folders of some datasets are missing.
+    """Raise ``MissingDataError`` if any annotations or video folders of the given datasets are missing.
 
     Args:
         target: What needs the data, for the message.

@@ -160,7 +160,7 @@ def read_sources(
 ) -> Sources:
     """Read and merge the built-in files, ``base``, ``overlays`` and ``changes``. Later ones take precedence.
 
-    The built-in files lie in ``workflow/`` next to ``base``: ``presets/*.yaml`` (sections of the configuration),
+    The built-in files are in ``workflow/`` next to ``base``: ``presets/*.yaml`` (sections of the configuration),
     ``recipes/*.yaml`` (one recipe per file, named after it), ``experiments/*.yaml``, ``targets.yaml`` and
     ``tables/*.yaml``. Entries whose names begin with ``_`` only hold YAML anchors.
 

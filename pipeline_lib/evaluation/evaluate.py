@@ -175,7 +175,7 @@ class Evaluator:
                 progress.advance()
 
     def describe(self, **indices: ClipIndex) -> tuple[dict[str, Any], Inputs, dict[str, str]]:
-        """Return the parameters, inputs and library versions that determine the predictions on some indices."""
+        """Return the parameters, inputs and library versions that determine the predictions on the given indices."""
         training = self.spec.training
         parameters: dict[str, Any] = {
             "task": self.spec.task,

@@ -128,7 +128,7 @@ def edit_score(predicted: np.ndarray, truth: np.ndarray) -> float:
 
 
 def segmentation_metrics(predicted: Sequence[np.ndarray], truth: Sequence[np.ndarray]) -> dict[str, float]:
-    """Compute all metrics of some recordings, in [0, 1].
+    """Compute the segmentation metrics of a set of recordings, each in [0, 1].
 
     Returns:
         ``f1_10``, ``f1_25`` and ``f1_50``: segmental F1 at these IoUs, over all segments. ``edit``: the mean over

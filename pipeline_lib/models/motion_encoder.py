@@ -101,7 +101,7 @@ class MotionFeatures(nn.Module):
     def describe(self, cells: Tensor, mirrored: bool = True) -> dict[str, Tensor]:
         """Map the cells of 16 pairs, or of another even number from 8, to float32 vectors (19584,).
 
-        ``plain`` tells left from right. ``mirrored`` adds the vector of the mirrored cells to it, so it does not.
+        ``plain`` distinguishes left from right. ``mirrored`` adds the mirrored cells, so it is flip-invariant.
         Leaving it out halves the time.
         """
         plain = self._fisher_vectors(cells)

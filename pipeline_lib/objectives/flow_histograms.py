@@ -1,6 +1,6 @@
 """Train the motion encoder to regress histograms of optical flow, then fit its codebooks. No labels are used.
 
-The flow is that of the clean video, while the encoder sees a darker and noisier copy.
+The flow is computed from the clean video, while the encoder sees a darker and noisier copy.
 """
 
 import math

@@ -1,7 +1,7 @@
 """Describe how each model of a report was trained: by which method, on which videos and for how many steps.
 
 A student is often trained in several experiments and depends on a teacher, which a comparison with a baseline has to
-disclose. The descriptions come from the metadata of the weights, so they reflect the trainings that actually ran.
+disclose. The descriptions come from the metadata of the weights, so they reflect what actually ran.
 """
 
 from collections.abc import Iterator, Mapping
@@ -64,7 +64,7 @@ class Phase:
 
 
 def read_phases(layout: Layout, weights: Path) -> list[Phase]:
-    """Return the trainings that produced a weights file, oldest first, by following ``init_from``."""
+    """Return the training phases that produced a weights file, oldest first, by following ``init_from``."""
     spec = read_metadata(weights).get("specification") if weights.is_file() else None
     if not spec:
         return []
@@ -76,7 +76,7 @@ def read_phases(layout: Layout, weights: Path) -> list[Phase]:
 
 
 def teacher_phases(layout: Layout, phases: list[Phase]) -> list[Phase]:
-    """Return the trainings behind all teachers of ``phases``, without duplicates and without ``phases`` themselves."""
+    """Return the distinct training phases of all teachers of ``phases``, excluding ``phases`` themselves."""
     by_path: dict[Path, Phase] = {}
     for phase in phases:
         teacher = phase.spec.get("teacher")

@@ -1,4 +1,4 @@
-"""Detect trainings that learn nothing: a collapsed model, or a teacher that ignores its input."""
+"""Detect training runs that learn nothing: a collapsed model, or a teacher that ignores its input."""
 
 import logging
 from collections import Counter

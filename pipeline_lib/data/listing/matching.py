@@ -125,7 +125,7 @@ def unknown_files(root: str) -> list[str]:
 
 
 def videos_fingerprint(roots: Sequence[str], folders: bool = False) -> str:
-    """Digest the videos below some folders, fast enough for every plan.
+    """Fingerprint the videos in the given folders, quickly enough to run whenever the workflow is planned.
 
     Up to 2,000 local files count by their content (above 256 MiB in total, by size, head and tail). Larger datasets,
     object storage and folders of frames count by size and modification time; a false alarm there only builds the

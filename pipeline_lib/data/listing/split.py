@@ -59,7 +59,7 @@ def assign_folds(
         num_folds: Number of folds. With 1, fold 0 is held out, and the training videos get fold 1.
         fraction: Fraction of each class to hold out if there is one fold, in [0, 1).
         previous: Video id → fold, for the videos that must not move. A new video follows its group, and is
-            ``LEFT_OUT`` if that group lies in several folds.
+            ``LEFT_OUT`` if that group spans several folds.
     """
     previous = previous or {}
     counts: dict[str, Counts] = defaultdict(Counter)

@@ -33,7 +33,7 @@ class Column(Sequence[Item]):
 
 
 class SharedPickle:
-    """A pickled object whose arrays lie in a node-local file, which every process memory-maps instead of copying.
+    """A pickled object whose arrays are stored in a node-local file, which every process memory-maps.
 
     The process that wrote the file deletes it (see :func:`shared_folder`). Existing mappings stay valid.
     """

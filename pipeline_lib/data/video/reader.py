@@ -369,7 +369,7 @@ class MissingTime:
     identical frames too, so repeats count only with one of two further signs:
 
     - The sensor's noise stops. A live image shows it in every frame or, if compressed, in every keyframe.
-    - The image stops in mid-motion, and goes on with a jump.
+    - The image freezes in mid-motion, and resumes with a jump.
 
     Args:
         fps: The rate at which frames usually arrive.
