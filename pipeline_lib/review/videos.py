@@ -244,14 +244,20 @@ def preview(
     return output.getvalue()
 
 
+def _start_seconds(stream: av.VideoStream) -> float:
+    return float((stream.start_time or 0) * (stream.time_base or 0))
+
+
 def _read_samples(container: av.container.InputContainer, start: float, seconds: float) -> np.ndarray:
     """Decode mono int16 samples (N,) from the timestamp ``start``. Missing or corrupt audio gives silence."""
     resampler = av.AudioResampler("s16", "mono", SAMPLE_RATE)
     chunks = [np.zeros(0, np.int16)]
     first_time = None
+    # Seeking lands on a video keyframe, so it would skip any audio that precedes the first frame.
+    video_start = max(map(_start_seconds, container.streams.video), default=0.0)
     with suppress(av.FFmpegError, ValueError):
         # Audio decoders need a few packets to settle.
-        if start > 1:
+        if start - 1 > video_start:
             container.seek(round((start - 1) * av.time_base))
         for frame in container.decode(audio=0):
             if (frame.time or 0) > start + seconds + 1:
@@ -286,7 +292,7 @@ def audio_preview(pieces: Sequence[Piece], offset: float, seconds: float) -> byt
                 return b""
             if source.streams.audio:
                 video = source.streams.video[piece.decoding.stream]
-                origin = float((video.start_time or 0) * (video.time_base or 0)) - piece.decoding.start_offset
+                origin = _start_seconds(video) - piece.decoding.start_offset
                 first = max(0, round((piece.start - offset) * SAMPLE_RATE))
                 position = origin + max(0.0, offset - piece.start)
                 samples[first:] = _read_samples(source, position, seconds)[: len(samples) - first]
