@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import torch
 import yaml
+from packed_set import PackedSet, tiny_training
 
 from pipeline_lib import create_model, list_models, load_model, plugins
 from pipeline_lib.artifacts.fingerprint import code_identity
@@ -28,6 +29,13 @@ from pipeline_lib.training.train import build_objective
 from pipeline_lib.utils.errors import UserError
 
 Example = Callable[..., Plan]
+ECHO = """
+from flowdistill import register_objective
+
+@register_objective("echo")
+def echo(batch, student):
+    return batch["result"]
+"""
 DISTANCE = """
 from flowdistill import register_distance
 from lab_helpers import SCALE
@@ -93,6 +101,20 @@ def test_losses_reach_every_parameter_of_the_student(example: Example, name: str
     batch = {"rgb": torch.rand(2, 3, 4, 24, 24), "flow": torch.rand(2, 2, 4, 24, 24), "labels": torch.tensor([0, 3])}
     objective.losses(student, batch, teacher)["total"].backward()
     assert all(parameter.grad is not None for parameter in student.parameters())
+
+
+def test_an_objective_must_return_scalars_and_only_the_total_keeps_its_gradient(folder: Path) -> None:
+    (folder / "lab_echo.py").write_text(ECHO)
+    plugins.load_plugins([folder / "lab_echo.py"])
+    objective = build_objective(tiny_training(PackedSet(folder, "squares", 1), objective={"name": "echo"}))
+    loss = torch.tensor(2.5, requires_grad=True)
+
+    assert objective.losses(None, {"result": loss}) == {"total": loss}
+    losses = objective.losses(None, {"result": dict.fromkeys(["action", "total", "variance"], loss)})
+    assert [name for name, value in losses.items() if value.requires_grad] == ["total"]
+    for result in (2.5, loss[None], {"action": loss}, {"total": loss, "action": loss[None]}):
+        with pytest.raises(UserError, match="echo"):
+            objective.losses(None, {"result": result})
 
 
 def test_an_objectives_options_are_part_of_the_training(example: Example) -> None:

@@ -205,6 +205,21 @@ def test_a_batch_holds_queries_before_keys_and_depends_on_seed_and_sample_alone(
     assert min(moved) > -1e-3 and np.mean(moved) > 0.03
 
 
+def test_motion_views_cover_all_pairs_of_starts_at_the_smallest_scale(index: ClipIndex) -> None:
+    clips = paired(with_burst(index, 4, 10), threshold=0.1)
+    pairs = [clips.motion_requests(0, sample) for sample in range(300)]
+    _, counts = np.unique([(query.start, key.start) for query, key in pairs], axis=0, return_counts=True)
+    assert counts == pytest.approx([50] * 6, abs=15)
+    assert {request.short_side for request in pairs[0]} == {36}
+
+
+def test_without_a_motion_pathway_the_views_are_rgb_clips_with_independent_colors(index: ClipIndex) -> None:
+    clips = PairedClips(ClipReader(index, ["rgb"]), SAMPLING, 0, True, settings=MotionDistillation(losses=["visual"]))
+    batch = clips.__getitems__([3, 8, 21])
+    assert "flow" not in batch
+    assert not torch.equal(*batch["colors"].chunk(2))
+
+
 def test_visual_and_motion_clips_are_padded_each_by_its_own_length(index: ClipIndex) -> None:
     # Videos of 12 and 20 frames: visual clips of 4 frames fit at a stride of 2, motion clips of 8 at 2 only into 20.
     sampling = SamplingConfig(num_frames=4, stride=2, crop=32, short_side=(36, 40), pad_mode="pad")

@@ -5,7 +5,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-from pipeline_lib.objectives.modist.loss import EMPTY, MemoryBank, embed, info_nce, update_momentum, vote
+from pipeline_lib.config.objectives import MotionDistillation
+from pipeline_lib.models.base import ClipInput, PooledHead, StagedNetwork
+from pipeline_lib.objectives.modist.loss import EMPTY, MemoryBank, MoDistModule, embed, info_nce, update_momentum, vote
+from pipeline_lib.utils.distributed import DistContext
 
 
 def numpy_info_nce(q: np.ndarray, k: np.ndarray, n: np.ndarray, allowed: np.ndarray, tau: float) -> float:
@@ -102,3 +105,48 @@ def test_the_monitor_votes_as_the_nearest_rows_of_other_videos_do(size: int, fil
         }
         expected.append(max(votes, key=lambda label: votes[label]) if votes else EMPTY)
     assert vote(bank, queries, video_ids).tolist() == expected
+
+
+@pytest.mark.parametrize("terms", [["visual"], ["visual", "cross"], ["visual", "motion", "cross"]])
+def test_losses_and_monitors_compare_queries_with_the_keys_of_earlier_steps(terms: list[str]) -> None:
+    torch.manual_seed(0)
+    visual, motion = (
+        StagedNetwork({"stem": nn.Conv3d(3, 6, 1)}, PooledHead(6, 2, 0.0), ClipInput(3), 2) for _ in range(2)
+    )
+    options = MotionDistillation(losses=terms, dimension=4, hidden_width=8, bank_size=7, temperature=0.3)
+    module = MoDistModule(visual, options, motion if "cross" in terms else None, global_batch_size=5).eval()
+    rgb, flow = 9 * torch.randn(2, 10, 3, 1, 1, 1).expand(-1, -1, -1, 2, 16, 16)
+    batch = {"rgb": rgb, "flow": flow, "videos": torch.arange(5), "samples": torch.arange(10, 15)}
+
+    module(batch | {"labels": torch.zeros(5, dtype=torch.int64)})
+    module.end_step(DistContext())
+    with torch.no_grad():
+        losses = module(batch | {"labels": torch.tensor([0, 0, 1, -1, 0])})
+        vq, vk = embed(module.projections["visual"](visual(rgb))).view(2, 5, 4).numpy()
+    # A pass without gradients, as in validation, must not fill the bank.
+    module.end_step(DistContext())
+    assert module.banks["visual"].video_index.tolist() == [0, 1, 2, 3, 4, EMPTY, EMPTY]
+
+    others = ~np.eye(5, dtype=bool)
+    expected = {"visual": numpy_info_nce(vq, vk, vk, others, 0.3)}
+    if "cross" in terms:
+        mq, mk = embed(module.projections["motion"](motion(flow))).view(2, 5, 4).detach().numpy()
+        expected["cross"] = numpy_info_nce(vq, mk, vk, others, 0.3) + numpy_info_nce(mq, vk, mk, others, 0.3)
+    if "motion" in terms:
+        expected["motion"] = numpy_info_nce(mq, mk, mk, others, 0.3)
+    expected["total"] = sum(expected.values())
+    cosines = vq @ vk.T
+    expected |= {"positive": cosines.diagonal().mean(), "negative": cosines.mean()}
+    expected |= {"spread": np.sqrt(vk.var(axis=0).sum()), "knn_top1": 3 / 5}
+    assert {name: loss.item() for name, loss in losses.items()} == pytest.approx(expected, rel=1e-3)
+
+    for label, accuracy in [(2, 2 / 5), (-1, 0)]:
+        module.banks["visual"].labels.fill_(label)
+        assert module(batch | {"labels": torch.tensor([2, 0, 3, -1, 2])})["knn_top1"].item() == pytest.approx(accuracy)
+
+
+def test_the_centroid_of_an_empty_bank_is_zero_and_that_of_one_key_is_the_key() -> None:
+    bank = MemoryBank(3, 2)
+    assert bank.centroid().tolist() == [0, 0]
+    bank.enqueue(torch.tensor([[0.6, 0.8]]), torch.tensor([0]), torch.tensor([0]))
+    assert bank.centroid().tolist() == pytest.approx([0.6, 0.8])

@@ -24,7 +24,7 @@ def test_equation_2_by_hand():
     assert distance("mse_literal", STUDENT[:1], TEACHER[:1]).item() == pytest.approx(4.0)
 
 
-@pytest.mark.parametrize("temperature", [1.0, 4.0])
+@pytest.mark.parametrize("temperature", [1.0, 2.5])
 def test_kl_is_torchs(temperature):
     expected = F.kl_div(
         F.log_softmax(STUDENT / temperature, 1), F.softmax(TEACHER / temperature, 1), reduction="batchmean"
@@ -40,7 +40,7 @@ def test_every_distance_that_can_be_asked_for_is_one_of_its_own():
     assert len({round(distance(name, STUDENT, TEACHER).item(), 4) for name in names}) == len(names)
 
 
-@pytest.mark.parametrize(("weight", "ce_weight"), [(1.0, 1.0), (100.0, 1.0), (1.0, 0.0)])
+@pytest.mark.parametrize(("weight", "ce_weight"), [(1.0, 1.0), (100.0, 1.0), (1.0, 0.0), (0.3, 2.5)])
 def test_equation_1_weighs_the_parts_and_only_the_student_learns(weight, ce_weight):
     student, teacher = STUDENT.clone().requires_grad_(), TEACHER.clone().requires_grad_()
     labels = torch.tensor([2, 0, 1])
@@ -136,3 +136,18 @@ def test_a_rare_class_gets_half_of_the_gradient(micro_batch_size: int) -> None:
 
     assert logits.grad[labels == 1].abs().sum() / logits.grad.abs().sum() == pytest.approx(0.5, rel=1e-5)
     torch.testing.assert_close(loss, torch.nn.functional.cross_entropy(logits, labels, weights))
+
+
+def test_class_weights_are_inverse_frequencies_even_for_a_single_video():
+    assert balanced_weights([[0], [0, 2], [0], [0]], num_classes=4)[[0, 2]].tolist() == [5 / 8, 5 / 2]
+
+
+def test_equation_2_is_the_same_for_micro_batches():
+    parts = [distance("mse_literal", STUDENT[[row]], TEACHER[[row]], global_batch_size=3) for row in range(3)]
+    assert torch.stack(parts).mean().item() == pytest.approx(18 / 2)
+    assert distance("mse_literal", STUDENT[:2] / 2, TEACHER[:2] / 2).item() == pytest.approx(9 / 4)
+
+
+def test_the_teacher_computes_only_the_distilled_layer():
+    assert objective_of(Distillation(endpoint="a", teacher_endpoint="b", adapter="none")).teacher_endpoints == ("b",)
+    assert objective_of(Classification()).teacher_endpoints == ("logits",)

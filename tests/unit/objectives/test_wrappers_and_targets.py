@@ -34,6 +34,11 @@ def network() -> StagedNetwork:
     return StagedNetwork(stages, PooledHead(3, 2, 0.0), ClipInput(3), 2)
 
 
+@pytest.fixture(scope="module")
+def packed(tmp_path_factory):
+    return make_packed_set(tmp_path_factory.mktemp("objectives"), num_train=16, num_validation=4, lengths=(8,))
+
+
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
@@ -51,6 +56,7 @@ def test_a_step_changes_neither_weights_nor_statistics_of_frozen_layers(settings
     changed = [name for name, value in network.state_dict().items() if not value.equal(before[name])]
     assert {name.split(".")[1] for name in changed} == expected
     assert network.stages["stem"].training == ("stem" in expected)
+    assert network.head.training == ("fc" in expected)
     assert not any(child.training for child in module.eval().modules())
 
 
@@ -66,7 +72,7 @@ def test_a_probe_folds_its_feature_normalization_into_the_classifier(network):
     assert set(network.state_dict()) == keys
 
 
-@pytest.mark.parametrize(("pooled", "channels"), [(False, 5), (True, 5), (True, 3)])
+@pytest.mark.parametrize(("pooled", "channels"), [(False, 5), (True, 5), (True, 3), (True, 2)])
 def test_only_the_distilled_endpoint_is_adapted_and_only_if_it_must_be(pooled, channels, network):
     objective = objective_of(Distillation(endpoint="stem", pooled=pooled, adapter="none"))
     objective.clip = (2, 16)
@@ -78,8 +84,7 @@ def test_only_the_distilled_endpoint_is_adapted_and_only_if_it_must_be(pooled, c
     assert hasattr(module, "adapter") == (channels != 3)
 
 
-def test_unlabeled_videos_are_distilled_but_do_not_dilute_the_cross_entropy(tmp_path):
-    packed = make_packed_set(tmp_path, num_train=16, num_validation=4, lengths=(8,))
+def test_unlabeled_videos_are_distilled_but_do_not_dilute_the_cross_entropy(packed):
     settings = {"name": "distillation", "unlabeled": True, "label_smoothing": 0.1}
     teacher = tiny_teacher(packed, train_fraction=0.25)
     spec = tiny_training(packed, teacher=teacher, motion="exact", objective=settings, train_fraction=0.25)
@@ -97,6 +102,10 @@ def test_unlabeled_videos_are_distilled_but_do_not_dilute_the_cross_entropy(tmp_
     losses = objective.losses(lambda *_: {"logits": logits}, batch, lambda *_: {"logits": targets})
     expected = F.cross_entropy(logits[is_labeled], batch["labels"][is_labeled], label_smoothing=0.1)
     torch.testing.assert_close(losses["total"], expected + F.mse_loss(logits, targets))
+
+    logits = torch.eye(4)[batch["labels"].clamp(max=2)]
+    losses = objective.losses(lambda *_: {"logits": logits}, batch, lambda *_: {"logits": targets})
+    assert losses["top1"].item() == pytest.approx(3 / 4)
 
 
 def test_the_copy_of_an_rgb_teacher_gets_a_new_stem(network):
@@ -196,9 +205,55 @@ def test_flow_histograms_grow_linearly_with_noise_and_as_the_square_root_of_moti
     assert (totals[1::2] / totals[::2]).tolist() == pytest.approx([4, 2], rel=0.02)
 
 
-def test_the_estimated_size_of_a_sample_is_that_of_its_pixels(tmp_path):
-    packed = make_packed_set(tmp_path, num_train=4, num_validation=4, lengths=(8,))
+def test_the_estimated_size_of_a_sample_is_that_of_its_pixels(packed):
     spec = tiny_training(packed)
     objective = build_objective(spec)
     clips = training_clips(open_train_index(spec, packed.layout, objective), objective, spec)
     assert clip_bytes(spec, objective) == clips.__getitems__([0])["rgb"].nbytes
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({"ce_weight": 0, "freeze_backbone": True}, set()),
+        ({"ce_weight": 0}, {"stem"}),
+        ({"ce_weight": 0.5}, {"stem", "block"}),
+    ],
+)
+def test_flow_regression_trains_the_layers_that_run_and_discards_an_auxiliary_decoder(settings, expected, network):
+    objective = objective_of(FlowRegression(endpoint="stem", decoder="simple", **settings))
+    module = objective.attach(network)
+    batch = {"rgb": torch.randn(2, 3, 2, 16, 20), "flow": torch.randn(2, 2, 2, 16, 20), "labels": torch.tensor([1, 0])}
+    objective.losses(module, batch)["total"].backward()
+
+    assert all(parameter.requires_grad == (parameter.grad is not None) for parameter in module.parameters())
+    assert {name for name, stage in network.stages.items() if stage[0].weight.requires_grad} == expected
+    has_decoder = any(name.startswith("aux_head.") for name in module.finished().state_dict())
+    assert has_decoder == (settings["ce_weight"] == 0)
+
+
+def test_a_detector_classifies_each_box_from_its_own_clip(network):
+    settings = Detection(endpoint="stem", activation="sigmoid")
+    spec = objective_of(Classification()).spec.model_copy(update={"objective": settings})
+    module = DetectionObjective(spec).attach(network).eval()
+    clips = torch.randn(2, 3, 2, 16, 20, requires_grad=True)
+    logits = module(clips, (), torch.tensor([[0.0, 1, 2, 9, 12], [0, 3, 1, 8, 7], [1, 1, 2, 9, 12]]))["logits"]
+    logits[2].sum().backward()
+
+    assert logits.shape == (3, 2)
+    assert clips.grad.flatten(1).any(dim=1).tolist() == [False, True]
+    assert all(parameter.requires_grad == (parameter.grad is not None) for parameter in module.parameters())
+
+
+@pytest.mark.parametrize("class_weights", [False, True])
+def test_batches_have_class_weights_only_on_request(packed, class_weights):
+    spec = tiny_training(packed, objective={"name": "classification", "class_weights": class_weights})
+    objective = build_objective(spec)
+    clips = training_clips(open_train_index(spec, packed.layout, objective), objective, spec)
+    assert ("class_weights" in clips.__getitems__([0])) == class_weights
+
+
+def test_a_flow_teacher_leaves_the_initial_stem_unchanged(network):
+    before = network.stages["stem"][0].weight.clone()
+    objective_of(StemDistillation(endpoints=["stem"])).attach(network)
+    assert network.stages["stem"][0].weight.equal(before)

@@ -2,6 +2,7 @@
 
 import math
 import signal
+from copy import deepcopy
 from typing import Any
 
 import numpy as np
@@ -139,8 +140,18 @@ def test_it_learns_two_keyframes_and_finds_who_does_what(packed: PackedSet, clas
     assert len(recognized) == 4 and sum(recognized) >= 3
 
 
-def test_the_losses_of_a_step_do_not_depend_on_how_it_is_divided(packed: PackedSet) -> None:
-    objective, clips, module = prepared(packed)
+@pytest.fixture(scope="module")
+def detectors(packed: PackedSet) -> dict[str, tuple[Any, Any, Any]]:
+    """The results of ``prepared`` by activation. Tests must copy a module before they change it."""
+    return {
+        "sigmoid": prepared(packed, activation="sigmoid", class_agnostic_boxes=True),
+        "softmax": prepared(packed, activation="softmax", class_agnostic_boxes=False),
+    }
+
+
+def test_the_losses_of_a_step_do_not_depend_on_how_it_is_divided(detectors: dict) -> None:
+    objective, clips, module = detectors["sigmoid"]
+    module = deepcopy(module)
     freeze(module)
     module.train()
 
@@ -201,8 +212,9 @@ def test_a_resumed_training_ends_with_the_same_bytes_and_its_file_has_boxes_of_i
 
 
 @pytest.mark.parametrize(("activation", "expected"), [("sigmoid", 3 * math.log(2)), ("softmax", math.log(4))])
-def test_the_action_loss_sums_sigmoids_over_the_classes(packed: PackedSet, activation: str, expected: float) -> None:
-    objective, clips, module = prepared(packed, activation=activation)
+def test_the_action_loss_sums_sigmoids_over_the_classes(detectors: dict, activation: str, expected: float) -> None:
+    objective, clips, module = detectors[activation]
+    module = deepcopy(module)
     for parameter in module.head.fc.parameters():
         torch.nn.init.zeros_(parameter)
 
@@ -211,9 +223,10 @@ def test_the_action_loss_sums_sigmoids_over_the_classes(packed: PackedSet, activ
 
 
 def test_a_quarter_of_the_proposals_are_people_and_only_those_regress_a_box(
-    packed: PackedSet, monkeypatch: pytest.MonkeyPatch
+    detectors: dict, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    objective, clips, module = prepared(packed)
+    objective, clips, module = detectors["sigmoid"]
+    module = deepcopy(module)
     for parameter in module.head.parameters():
         torch.nn.init.zeros_(parameter)
     batch = to_model_input(clips.__getitems__([0]), torch.device("cpu"))
@@ -226,3 +239,35 @@ def test_a_quarter_of_the_proposals_are_people_and_only_those_regress_a_box(
     # The box is off by a fifth of its width, which the box coder scales by 10. Smooth L1 of 2 is 1.5.
     assert losses["boxes"].item() == pytest.approx(1.5 / 4)
     assert losses["total"].item() == pytest.approx(0.3 + losses["actions"].item() + 2 * (0.7 + 1.5 / 4))
+
+
+def test_a_proposal_matches_the_person_with_the_highest_iou_of_at_least_one_half() -> None:
+    people = torch.tensor([[2.0, 3, 12, 23], [30, 3, 40, 23]])
+    proposals = torch.tensor([[30.0, 3, 40, 13], [30, 3, 40, 12], [3, 3, 12, 23]])
+    assert joint_detection.match_proposals(proposals, people).tolist() == [1, -1, 0]
+    assert joint_detection.match_proposals(proposals, people[:0]).tolist() == [-1, -1, -1]
+    assert joint_detection.match_proposals(proposals[:0], people).tolist() == []
+
+
+@pytest.mark.parametrize("num_proposals", [1, 3])
+def test_class_specific_boxes_are_regressed_only_for_the_first_action_of_a_person(
+    detectors: dict, monkeypatch: pytest.MonkeyPatch, num_proposals: int
+) -> None:
+    objective, clips, module = detectors["softmax"]
+    module = deepcopy(module).requires_grad_(False)
+    for parameter in module.head.parameters():
+        parameter.zero_()
+    module.head.fc.bias[1] = 5
+    module.head.correction.bias.view(3, 4)[:, 0] = torch.tensor([2, 3, 7])
+
+    # The second person has no action, and the third proposal is background.
+    boxes = torch.tensor([[0.0, 30, 2, 40, 14], [0, 2, 20, 12, 30], [0, 50, 20, 60, 30]])
+    batch = to_model_input(clips.__getitems__([0]), torch.device("cpu"))
+    batch |= {"boxes": boxes[:2], "targets": torch.tensor([[0.0, 1, 1], [0, 0, 0]])}
+    rpn_losses = dict.fromkeys(["loss_objectness", "loss_rpn_box_reg"], torch.tensor(0.0))
+    monkeypatch.setattr(module.head, "propose", lambda *_: ([boxes[:num_proposals, 1:]], rpn_losses))
+
+    losses = objective.losses(module.train(), batch)
+    # Smooth L1 of 3 is 2.5.
+    assert losses["boxes"].item() == pytest.approx(2.5 / num_proposals)
+    assert losses["top1"].item() == pytest.approx(1 / num_proposals)

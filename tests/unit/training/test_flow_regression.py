@@ -9,6 +9,7 @@ from packed_set import PackedSet, tiny_training
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objectives import FlowRegression
 from pipeline_lib.config.root import Config
+from pipeline_lib.models.base import ClipInput, PooledHead, StagedNetwork
 from pipeline_lib.models.build import build_network
 from pipeline_lib.objectives.flow_regression import build, flow_loss
 from pipeline_lib.orchestration.plan import load_plan
@@ -112,6 +113,8 @@ def test_pixels_are_the_default_and_need_the_motion_kinds_bound(tmp_path):
     assert built(None, unit="bound").pixels == 1.0
     with pytest.raises(UserError, match=r"objective\.unit"):
         built(None)
+    with pytest.raises(UserError, match=r"objective\.unit"):
+        built(None, unit="bound", ce_weight=0.0)
 
 
 @pytest.mark.slow
@@ -140,9 +143,10 @@ def test_what_learns(decoder, freeze):
 
 def test_a_network_decodes_the_flow_that_it_sees():
     torch.manual_seed(0)
-    objective = objective_of(FlowRegression(decoder="simple", ce_weight=0.0), "flow")
+    objective = objective_of(FlowRegression(endpoint="stem", decoder="simple", ce_weight=0.0), "flow")
     assert objective.modalities == ("flow",)
-    module = objective.attach(build_network(NETWORK, 4, "flow")).train()
+    network = StagedNetwork({"stem": torch.nn.Conv3d(2, 3, 2, stride=2)}, PooledHead(3, 4, 0.0), ClipInput(2), 4)
+    module = objective.attach(network).train()
     batch = {"flow": torch.rand(2, 2, 8, 32, 32), "labels": torch.tensor([0, 1])}
     losses = objective.losses(module, batch)
     assert losses["total"].item() == pytest.approx(losses["flow"].item())
@@ -161,3 +165,13 @@ def test_the_total_is_the_weighted_sum_of_the_action_and_flow_losses():
     losses = objective_of(settings, bound=2.5).losses(lambda *_: outputs, batch)
     # Without motion, only the magnitude counts: one of three channels.
     assert losses["total"].item() == pytest.approx(3 * math.log(4) + 0.5 * 2.5**2 / 3)
+
+
+@pytest.mark.parametrize(("unit", "expected"), [("pixels", 0.75), ("bound", 0.3)])
+def test_the_endpoint_error_is_in_the_requested_unit(unit, expected):
+    settings = FlowRegression(decoder="none", endpoint="predicted_flow", ce_weight=0.0, unit=unit)
+    outputs = {"predicted_flow": torch.tensor([0.8, 0, 1]).view(1, 3, 1, 1, 1)}
+    batch = {"rgb": None, "flow": torch.tensor([0.5, 0]).view(1, 2, 1, 1, 1)}
+
+    losses = objective_of(settings, bound=2.5).losses(lambda *_: outputs, batch)
+    assert losses["endpoint_error"].item() == pytest.approx(expected)

@@ -319,3 +319,18 @@ def test_views_are_flipped_only_if_that_is_safe_for_every_class(packed: PackedSe
     objective = modist.build(spec)
     clips = training_clips(open_train_index(spec, packed.layout, objective), objective, spec)
     assert clips.__getitems__(range(8))["flip"].any() == (mode == "allowed")
+
+
+@pytest.mark.parametrize(("threshold", "expected"), [(0.0, None), (0.05, 0), (0.5, 24)])
+def test_the_summary_counts_the_videos_below_the_motion_threshold(packed, threshold, expected):
+    spec = tiny_modist(packed, objective={"threshold": threshold})
+    objective = modist.build(spec)
+    clips = training_clips(open_train_index(spec, packed.layout, objective), objective, spec)
+    assert objective.summarize_clips(clips).get("motion_starts", {}).get("none_allowed") == expected
+
+
+@pytest.mark.parametrize("projection_norm", [False, True])
+def test_normalization_is_suggested_against_a_collapse_only_if_it_is_off(projection_norm):
+    objective = objective_of(MotionDistillation(projection_norm=projection_norm))
+    symptom = objective.collapse_symptom({"positive": 0.9, "negative": 0.89, "spread": 0.1})
+    assert ("objective.projection_norm" in symptom) != projection_norm
