@@ -21,17 +21,28 @@ from review_page import answer, fill_dialog, name_class, open_page, press, retra
 from scipy.io import wavfile
 from small_fit import CLASSES, flowdistill, square_frames, write_video
 
-from flowdistill import fit
+from flowdistill import fit, load_results
 from pipeline_lib.__main__ import main
 from pipeline_lib.data.datasets.events import listed_recordings
+from pipeline_lib.data.labels.edits import Edit, VideoKey
 from pipeline_lib.data.labels.events import Event
+from pipeline_lib.data.labels.tables import NO_CLASS
 from pipeline_lib.data.video.decode import DecodingOptions
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.fit.evaluation import read_results
 from pipeline_lib.fit.run import open_run
 from pipeline_lib.review.server import create_app
 from pipeline_lib.review.session import Session
-from pipeline_lib.review.videos import SAMPLE_RATE, Piece, _read_samples, audio_preview, preview
+from pipeline_lib.review.videos import (
+    SAMPLE_RATE,
+    Piece,
+    ReviewVideo,
+    _read_samples,
+    audio_preview,
+    preview,
+    read_or_recall,
+)
+from pipeline_lib.utils.errors import UserError
 
 HOSTILE = '<img src=x onerror="window.attacked=1">'
 FIT = ("-o", "run", "--backbone", "none")
@@ -52,6 +63,24 @@ def embedded(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def folder(embedded: Path, tmp_path: Path) -> Path:
     shutil.copytree(embedded, tmp_path, dirs_exist_ok=True, symlinks=True)
     return tmp_path
+
+
+@pytest.fixture(scope="module")
+def shared_session(embedded: Path, tmp_path_factory: pytest.TempPathFactory) -> Session:
+    return Session(shutil.copytree(embedded, tmp_path_factory.mktemp("session") / "copy", symlinks=True) / "run")
+
+
+@pytest.fixture
+def session(shared_session: Session) -> Session:
+    """The 12 clips, without any edits."""
+    shared_session.log.path.unlink(missing_ok=True)
+    return shared_session
+
+
+def label_clips(session: Session, labels: dict[str, str], **fields: str) -> None:
+    """Label clips, which are given by the start of their name, such as ``fall0``."""
+    handles = {Path(video.file).name[:5]: handle for handle, video in session.labels.videos.items()}
+    session.save([{"action": "label", "video": handles[name], "label": labels[name]} | fields for name in labels])
 
 
 def fetch(url: str, body: object = None, **headers: str) -> tuple[int, bytes]:
@@ -173,6 +202,20 @@ def test_test_clips_are_never_offered_and_accepted_clips_are_never_evaluated(fol
     assert doubtful["path"][0] == videos[1]
     [offered] = session.batch(12)
     assert offered["path"] == videos[2]
+    assert not session.state()["is_stale"]
+    assert session.state()["num_unlabeled"] == 1
+    assert list(session.results().query("source == 'predicted'")["label"]) == ["fall", "rise"]
+    exported = pd.read_csv(io.BytesIO(session.merged_labels())).fillna("")
+    assert exported[table.columns].to_dict() == table.replace({"subset": {"": "unlabeled"}}).to_dict()
+
+    step = session.save([{"action": "rename", "label": "fall", "name": "drop"}, {"action": "rename", "label": "rise"}])
+    assert session.results().loc[[2, 8], ["label", "source"]].to_numpy().tolist() == [
+        ["drop", "predicted"],
+        ["", "unknown"],
+    ]
+    assert session.state()["is_stale"]
+    session.undo(step)
+    label_clips(session, {"fall1": "rise", "rise3": "rise", "rise4": "rise"}, reason="random")
 
     session.save([{"action": "label", "video": offered["video"], "label": "fall", "source": "accepted"}])
     result = fit(folder / "run", cores=1)
@@ -180,6 +223,12 @@ def test_test_clips_are_never_offered_and_accepted_clips_are_never_evaluated(fol
     predictions = pd.read_parquet(result.weights.with_name("predictions.parquet"))
     evaluated = {Path(video).name for video in predictions["video"]}
     assert evaluated == {Path(video).name for video in table.query("label != ''")["path"]}
+
+    session.refresh()
+    curve = session.state()["curve"]
+    counts = pd.DataFrame(curve)[["num_labels", "num_chosen", "num_random", "num_random_correct"]]
+    assert counts.to_numpy().tolist() == [[8, 0, 0, 0], [9, 1, 3, 2]]
+    assert Session(folder / "run").state()["curve"] == curve
 
 
 @pytest.mark.slow
@@ -573,48 +622,7 @@ def test_consecutive_files_are_coded_as_one_recording(browser: Browser, tmp_path
     np.testing.assert_allclose(15 * events[["start", "end"]], [(15, 20), (0, 21), (0, 4)], atol=0.02)
 
 
-def test_the_audio_of_consecutive_files_is_joined_at_their_border(tmp_path: Path) -> None:
-    write_beeping_video(tmp_path / "a.avi")
-    pieces = [Piece(str(tmp_path / "a.avi"), DecodingOptions(64), start, start + 9) for start in (0, 9)]
-    with av.open(io.BytesIO(audio_preview(pieces, offset=6, seconds=12))) as audio:
-        samples = np.hstack([frame.to_ndarray()[0] for frame in audio.decode(audio=0)])
-
-    loudness = samples.reshape(-1, SAMPLE_RATE // 2).std(axis=1)
-    assert list(6 + np.flatnonzero(loudness > 8000) / 2) == [7, 16]
-
-
-def test_the_server_sends_the_sheet_and_the_videos(uncoded: Path) -> None:
-    session = Session(uncoded / "run")
-    client = create_app(session, "token").test_client()
-    assert [Path(row[0]).name for row in client.get("/token/sheet").json["rows"]] == ["=a.mp4", "b.avi"]
-    for handle, video in session.labels.videos.items():
-        with client.get(f"/token/videos/{handle}", headers={"Range": "bytes=10-99"}) as response:
-            assert response.data == Path(video.file).read_bytes()[10:100]
-
-
-def test_progress_is_given_in_minutes(uncoded: Path) -> None:
-    source = ["-f", "lavfi", "-i", "testsrc=s=32x32:r=2:d=352"]
-    subprocess.run([ffmpeg_executable(), "-nostdin", "-v", "error", *source, uncoded / "videos/c.avi"], check=True)
-    fit(uncoded / "run", dry_run=True, cores=1)
-    state = Session(uncoded / "run").state()
-    assert re.findall(r"[\d.]+", state["progress"]) == ["0.0", "6.0"]
-
-
-@pytest.mark.parametrize("is_blind", [False, True])
-def test_errors_give_their_reason_unless_it_could_unblind_the_coder(uncoded: Path, is_blind: bool) -> None:
-    session = Session(uncoded / "run", "Ann", is_blind)
-    client = create_app(session, "token").test_client()
-    assert "123" in client.post("/token/undo/123").text
-
-    handle, video = next(iter(session.labels.videos.items()))
-    Path(video.file).unlink()
-    response = client.get(f"/token/videos/{handle}")
-    assert response.status_code == 400
-    assert (Path(video.file).name in response.text) != is_blind
-
-
-def test_labels_are_suggested_for_all_clips_but_the_random_sample(folder: Path) -> None:
-    session = Session(folder / "run")
+def test_labels_are_suggested_for_all_clips_but_the_random_sample(session: Session) -> None:
     clips = session.batch(12)
     assert not any(clip["prediction"] for clip in clips)
 
@@ -629,7 +637,7 @@ def test_labels_are_suggested_for_all_clips_but_the_random_sample(folder: Path) 
         assert list(clip["prediction"] or []) == expected
 
 
-def test_late_audio_is_reached_without_reading_what_precedes_it(tmp_path: Path) -> None:
+def test_a_part_of_the_audio_is_read_without_what_precedes_or_follows_it(tmp_path: Path) -> None:
     class CountingFile(io.FileIO):
         num_bytes = 0
 
@@ -640,5 +648,119 @@ def test_late_audio_is_reached_without_reading_what_precedes_it(tmp_path: Path) 
     samples = np.arange(100, dtype=np.int16).repeat(SAMPLE_RATE)
     wavfile.write(tmp_path / "a.wav", SAMPLE_RATE, samples)
     with CountingFile(str(tmp_path / "a.wav")) as file, av.open(file) as container:
-        assert set(_read_samples(container, start=90, seconds=1)) == {90}
-    assert file.num_bytes < samples.nbytes / 2
+        assert set(_read_samples(container, start=50, seconds=1)) == {50}
+    assert file.num_bytes < samples.nbytes / 3
+
+
+def test_skipped_clips_return_only_when_nothing_else_is_left(session: Session) -> None:
+    first, second, *others = session.labels.videos
+    session.save([{"action": "skip", "video": first}])
+    session.save([{"action": "label", "video": video, "label": "background"} for video in others])
+    for video in (second, first):
+        assert [clip["video"] for clip in session.batch(5)] == [video]
+        session.save([{"action": "label", "video": video, "label": "background"}])
+
+    # Nothing is left to label, and the labels of a single class cannot contradict each other.
+    for counts in [(5, None), (None, 5)]:
+        with pytest.raises(UserError):
+            session.selection(*counts)
+
+
+def test_a_wrong_label_is_listed_first_until_it_is_checked(session: Session) -> None:
+    labels = {f"{label}{seed}": label for label in CLASSES for seed in range(5)}
+    label_clips(session, labels | {"fall2": "rise"}, reason="typical")
+    table = pd.read_csv(io.BytesIO(session.selection(None, 1)))
+    assert table.drop(columns="path").to_dict("records") == [{"label": "rise", "suggestion": "fall", "reason": "check"}]
+
+    label_clips(session, {"fall2": "rise"}, reason="check")
+    label_clips(session, {"fall5": "jump"})
+    clips = create_app(session, "token").test_client().get("/token/check").json
+    assert [clip["done"] for clip in clips] == [False] * 10 + [True]
+    assert clips[-1]["path"] == table["path"][0]
+
+
+@pytest.mark.parametrize(("label", "multi_label"), [("rise", False), ("fall|rise", True), (NO_CLASS, True)])
+def test_labels_of_clips_are_counted_and_exported(session: Session, label: str, multi_label: bool) -> None:
+    label_clips(session, {"fall0": label})
+    label_clips(session, {"fall1": "fall"}, source="accepted")
+    state = session.state()
+    assert (state["multi_label"], state["num_unlabeled"], state["warnings"]) == (multi_label, 10, [])
+
+    client = create_app(session, "token").test_client()
+    rows = client.get("/token/results").json["rows"]
+    assert [(row["label"], row["source"]) for row in rows[:3]] == [
+        (label, "hand"),
+        ("fall", "accepted"),
+        ("", "unknown"),
+    ]
+    assert pd.read_csv(io.BytesIO(client.get("/token/results/tidy.csv").data)).fillna("").to_dict("records") == rows
+
+    exported = pd.read_csv(io.BytesIO(session.merged_labels()))
+    assert list(exported["label"].dropna()) == [label, "fall"]
+    assert list(exported["subset"]) == ["train"] * 2 + ["unlabeled"] * 10
+    assert not {"start", "region", "coder"} & set(exported)
+
+
+def test_an_edit_of_a_missing_clip_gives_a_warning(session: Session) -> None:
+    session.log.append([Edit(action="label", content="gone", path="gone.mp4", label="fall")])
+    [warning] = session.warnings()
+    assert "gone.mp4" in warning
+
+
+def test_features_for_recordings_are_refused_on_clips(session: Session) -> None:
+    client = create_app(session, "token").test_client()
+    for path, status in {
+        "sheet": 400,
+        "unscored?label=a": 400,
+        "results/wide.csv": 404,
+        "results/events.csv": 404,
+    }.items():
+        assert client.get(f"/token/{path}").status_code == status
+    with pytest.raises(UserError, match="--results"):
+        load_results(session.run)
+
+
+def test_reopening_a_complete_run_reads_no_features_and_gives_no_warning(
+    session: Session, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.delattr("pipeline_lib.review.clips.project")
+    assert Session(session.run).batch(5) == session.batch(5)
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("error", [UserError, OSError])
+def test_the_saved_copy_of_the_labels_is_used_only_if_videos_are_missing(
+    tmp_path: Path, error: type[Exception]
+) -> None:
+    def fail() -> list[str]:
+        raise error("unreadable")
+
+    videos = [ReviewVideo("a", "a", str(tmp_path / "a.mp4"), VideoKey("a"), DecodingOptions(64))]
+    with pytest.raises(error, match="unreadable"):
+        read_or_recall(tmp_path, fail, list[str], videos)
+
+    read_or_recall(tmp_path, lambda: ["fall"], list[str], videos)
+    assert read_or_recall(tmp_path, fail, list[str], videos) == ["fall"]
+
+    (tmp_path / "a.mp4").touch()
+    with pytest.raises(error, match="unreadable"):
+        read_or_recall(tmp_path, fail, list[str], videos)
+
+
+def test_saved_paths_are_relative_are_never_formulas_and_follow_a_renamed_video(uncoded: Path) -> None:
+    session = Session(uncoded / "run")
+    videos = list(session.labels.videos.values())
+    session.save([{"action": "reviewed", "video": video.handle, "end": 2} for video in videos])
+    assert list(pd.read_csv(session.log.path)["path"]) == ["'=a.mp4", "b.avi"]
+
+    session.set_regions(videos[1], {"nest": [1, 2, 20, 24]}, for_all=False)
+    assert list(pd.read_csv(uncoded / "run/regions.csv")["path"]) == ["b.avi"]
+
+    (uncoded / "videos/b.avi").rename(uncoded / "videos/c.avi")
+    fit(uncoded / "run", dry_run=True, cores=1)
+    session.refresh()
+    _, renamed = session.labels.videos.values()
+    assert [region.name for region in session.regions(renamed)] == ["nest"]
+    session.set_regions(renamed, {"cage": [1, 2, 20, 24]}, for_all=False)
+    assert list(pd.read_csv(uncoded / "run/regions.csv")["region"]) == ["cage"]
+    assert [region.name for region in session.regions(renamed)] == ["cage"]

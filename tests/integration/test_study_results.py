@@ -110,3 +110,25 @@ def test_an_open_page_shows_the_validation_of_a_model_that_arrives_later() -> No
 def test_a_model_that_saw_none_of_the_trials_does_not_validate_them() -> None:
     Path("sheet.csv").write_text(SHEET.replace(",,", ",1,").replace(",2,", ",1,"))
     assert not flowdistill.load_results("run").errors
+
+
+def test_a_rejected_suggestion_is_hidden_only_from_its_coder_even_after_a_rename() -> None:
+    session = Session(Path("run"), "Ann")
+    *others, video = session.labels.videos.values()
+
+    def suggestions(coder: str) -> list[tuple[str, int]]:
+        events = session.recordings.recording(session.edits, video, coder)["suggestions"]
+        return [(event["label"], round(event["start"])) for event in events]
+
+    first, second = session.recording(video)["suggestions"]
+    assert 15 * first["start"] == pytest.approx(round(15 * first["start"]), abs=0.02)
+    session.save([first | {"action": "reject", "video": video.handle}])
+    session.save([second | {"action": "reject", "video": other.handle} for other in others])
+    session.save([{"action": "rename", "label": label, "name": "other"} for label in ("amble", "trot")])
+    session.save([{"action": "rename", "label": "run", "name": "walk"}])
+    assert suggestions("Ann") == [("walk", 17)]
+    assert suggestions("Bob") == [("walk", 7), ("walk", 17)]
+
+    session.save([{"action": "rename", "label": "walk", "name": ""}])
+    assert suggestions("Bob") == []
+    assert not session.results().errors

@@ -175,6 +175,17 @@ def test_saving_keeps_the_columns_of_the_user(tmp_path: Path) -> None:
     assert [(edit.id, edit.label) for edit in EditLog(path).rows()] == [(1, "a"), (2, "b")]
 
 
+def test_the_log_has_a_byte_order_mark_only_if_excel_needs_one(tmp_path: Path) -> None:
+    log = EditLog(tmp_path / "edits.csv")
+    for label, start in [("walk", "id,"), ("5 µg", "\N{BYTE ORDER MARK}id,")]:
+        log.append([Edit(action="define", label=label)])
+        assert log.path.read_text("utf-8").startswith(start)
+    assert EditLog(log.path).rows() == log.rows()
+
+    log.path.unlink()
+    assert log.rows() == []
+
+
 def additions(added: list[Event]) -> list[Edit]:
     return [Edit(action="add", content="r", label=label, start=start, end=end) for label, start, end, _ in added]
 
