@@ -39,7 +39,7 @@ SOURCES = ("fit", "inference", "encoders", "review", "data/labels", "metrics", "
 TESTS = {
     "integration": "fit_loop refit review* study_results study_sheet",
     "unit": "plugins",
-    "unit/data": "activity edit* events following_zoom footage label_cells labels observations recording_edits views",
+    "unit/data": "activity edit* events following_zoom footage label* observations recording_edits views",
     "unit/fit": "*",
     "unit/inference": "*",
     "unit/measures": "*",

@@ -2,7 +2,20 @@
 
 import pytest
 
-from pipeline_lib.data.labels.edits import Edit, current_names, edit_classes, parse_edit, read_log, to_csv
+from pipeline_lib.data.labels.edits import (
+    Edit,
+    accepted_clips,
+    class_styles,
+    current_names,
+    edit_classes,
+    follow_renames,
+    logged_renames,
+    missing_classes,
+    parse_edit,
+    read_log,
+    to_csv,
+    without_undone,
+)
 from pipeline_lib.utils.errors import UserError
 
 ROW = {"action": "add", "content": "digest", "label": "walk", "start": "0", "end": "2"}
@@ -35,3 +48,48 @@ def test_classes_keep_their_order_through_renaming_merging_and_deleting():
     assert edit_classes("abcd", edits) == ["y", "c", "e", "f"]
     assert current_names("abcdz", "abcd", edits) == {"a": "y", "b": "c", "c": "c"}
     assert current_names("a", "abcd", [*edits, Edit(action="define", label="a")]) == {"a": "a"}
+
+
+def rename(label: str, name: str) -> Edit:
+    return Edit(action="rename", label=label, name=name)
+
+
+def test_redo_restores_only_its_own_step():
+    steps = [Edit(id=id, action="define", label=label) for id, label in enumerate("abc", 1)]
+    log = [*steps, Edit(id=3, action="undo"), Edit(id=2, action="undo"), Edit(id=2, action="redo")]
+    assert without_undone(log) == steps[:2]
+
+
+def test_a_label_stays_an_accepted_suggestion_until_it_is_changed():
+    accepted = Edit(action="label", content="clip", label="b", source="accepted")
+    for action, label, stays in [
+        ("label", "b", 1),
+        ("skip", "", 1),
+        ("label", "a", 0),
+        ("label", "c", 0),
+        ("unlabel", "", 0),
+    ]:
+        assert len(accepted_clips([accepted, Edit(action=action, content="clip", label=label)])) == stays
+    assert not accepted_clips([parse_edit(ROW | {"source": "accepted"}, "")])
+    assert not accepted_clips([accepted.model_copy(update={"source": "blind"})])
+
+
+def test_edits_follow_a_chain_of_renames_to_a_class_of_the_label_file():
+    edits = [
+        Edit(action="label", content="clip", label="old|new|lost"),
+        rename("old", "interim"),
+        rename("interim", "new"),
+    ]
+    assert missing_classes([], edits) == []
+    assert missing_classes(["new"], edits) == ["old", "lost"]
+    assert logged_renames(["new"], edits) == {"old": "new"}
+
+    subject = Edit(action="subject", content="clip", name="old")
+    followed = follow_renames([edits[0], rename("other", "old"), subject], {"old": "new"})
+    assert [(edit.label, edit.name) for edit in followed] == [("new|lost", ""), ("other", "new"), ("", "old")]
+
+
+def test_removing_a_key_gives_it_to_no_other_class():
+    styles = class_styles("abc", [Edit(action="key", label=label) for label in ("a", "b", "gone")])
+    assert [style.key for style in styles.values()] == ["", "", "3"]
+    assert len({style.color for style in styles.values()}) == 3

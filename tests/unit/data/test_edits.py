@@ -226,3 +226,21 @@ def test_results_take_hand_labels_first_and_never_count_unknown_time_as_zero() -
     assert table.loc[1, "bouts":"latency_seconds"].isna().all()
     assert list(results.table(by_subject=True).loc[0, columns]) == [3, 18, 0.2, 0.25, 0.55]
     assert combine_results([unseen], [], [None]).table().empty
+
+
+def test_the_findings_count_the_clips_whose_edits_apply_and_those_whose_edits_do_not(tmp_path: Path) -> None:
+    clips = {name: ListedVideo(name, ("a",), ("train",), (), path=name) for name in ("changed", "same", "skipped")}
+    clips["renamed"] = ListedVideo("renamed", ("b",), ("train",), (), path="renamed")
+    for subset in ("validation", "test"):
+        clips[subset] = ListedVideo(subset, ("a",), (subset,), (), path=subset)
+    clips["broken"] = ListedVideo("broken", ("a",), ("train",), (), path="broken", reason="truncated")
+
+    new_labels = {"changed": "lost", "same": "a", "validation": "b", "test": "b", "broken": "b", "gone": "b"}
+    log = EditLog(tmp_path / "edits.csv")
+    edits = [Edit(action="label", content=name, label=label) for name, label in new_labels.items()]
+    log.append([*edits, Edit(action="skip", content="skipped"), Edit(action="rename", label="b", name="c")])
+
+    probes = {name: Probe(content_digest=name) for name in clips}
+    edited, findings = edit_clips(list(clips.values()), probes, str(log.path))
+    assert [clip.labels[0] for clip in edited[:6]] == ["lost", "a", "a", "c", "c", "a"]
+    assert {one.check: one.num_videos for one in findings} == {"edits": 2, "unused_edits": 3, "missing_classes": 1}

@@ -4,9 +4,12 @@ from pathlib import Path
 
 import pytest
 
+from pipeline_lib.data.labels.classes import ClassMap
 from pipeline_lib.data.labels.events import Event, Recording, widen_points
-from pipeline_lib.data.labels.tables import parse_span
+from pipeline_lib.data.labels.tables import LabelTable, parse_span, parse_subset, split_labels
+from pipeline_lib.data.labels.times import parse_time, stated_unit, time_role
 from pipeline_lib.data.listing.annotation_files import CsvRow
+from pipeline_lib.data.listing.schema import LabelNotes
 from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.utils.errors import UserError
 
@@ -29,3 +32,76 @@ def test_points_are_widened_by_at_most_a_third_of_the_gap_to_a_neighbor():
     events = [Event("peck", time, time) for time in (1, 10, 11.5, 30)]
     widened = widen_points(Recording(Observation(("a",)), "", "train", 60, events), seconds=2)
     assert [event[1:3] for event in widened.events] == [(0, 2), (9.5, 10.5), (11, 12), (29, 31)]
+
+
+def test_the_name_of_a_column_gives_its_role_and_unit():
+    expected = {
+        "startFrame": ("start", "frames"),
+        "End Time - ss.msec": ("end", "seconds"),
+        "onset (mm:ss)": ("start", "clock"),
+        "bout length in min": ("duration", "minutes"),
+        "frame_time": ("time", "unstated"),
+        "time (frames)": ("time", "frames"),
+        "frame no": ("time", "frames"),
+        "ms": ("time", "milliseconds"),
+        "t": ("time", "unstated"),
+        "h": ("", "hours"),
+        "event number": ("", "unstated"),
+        "start_weight": ("", "unstated"),
+    }
+    assert {name: (time_role(name), stated_unit(name)) for name in expected} == expected
+
+
+def test_a_time_is_the_same_in_every_unit():
+    cells = {"seconds": "4504,5", "milliseconds": "4504500", "minutes": "75.075", "hours": "1.25125"}
+    for unit, text in (cells | {"clock": "1:15:04,5", "unstated": "4504.5"}).items():
+        assert parse_time(row(time=text), "time", unit) == 4504.5
+    assert parse_time(row(time="7"), "time", "frames") == 7
+
+
+@pytest.mark.parametrize(("text", "unit"), [("2.5", "frames"), ("1.30", "clock"), ("1:75", "seconds")])
+def test_a_time_must_suit_its_unit(text, unit):
+    with pytest.raises(UserError, match=text):
+        parse_time(row(time=text), "time", unit)
+
+
+def test_a_clip_is_given_in_units_of_time():
+    assert parse_span(row(start="0", end="1.5"), {"start": "minutes", "end": "minutes"}) == (0, 90)
+    for units in ({"start": "frames", "end": "frames"}, {"duration": "seconds"}):
+        with pytest.raises(UserError, match=r"a\.csv"):
+            parse_span(row(start="2", end="5"), units)
+
+
+def test_an_unknown_subset_is_refused():
+    assert parse_subset("Val", "line 7") == "validation"
+    with pytest.raises(UserError, match=r"line 7.*holiday"):
+        parse_subset("holiday", "line 7")
+
+
+def test_an_empty_list_means_no_class_and_an_empty_cell_no_label():
+    assert (split_labels("[]"), split_labels("")) == (["-"], [])
+
+
+@pytest.mark.parametrize(
+    ("lines", "classes", "expected"),
+    [
+        ("a,b 1, 0,0 , 1,NA 0,? -1,-1", [], ["a", "-", "", "a|unscored:b", "-|unscored:b", ""]),
+        ("background,a,b -1,1,0 -1,-1,-1 0,0,-1", [], ["a", "", "-|unscored:b"]),
+        ("0,Walk 0,walk 1,no", [], ["Walk", "0"]),
+        ("label,a,b walk,1,1", [], ["walk"]),
+        ("label,a,b walk,1,1", ["b"], ["b"]),
+        ("label,a,b walk,1,1", ["b", "*"], ["a|b"]),
+    ],
+)
+def test_the_columns_of_a_table_become_labels(lines, classes, expected, tmp_path):
+    path = tmp_path / "a.csv"
+    header, *rows = lines.split()
+    path.write_text("\n".join([f"path,{header}", *(f"a.mp4,{cells}" for cells in rows)]))
+    table = LabelTable(path, {}, LabelNotes(), classes=ClassMap(classes))
+    assert table.parse(lambda cells: cells["label"]) == expected
+
+
+def test_only_labels_that_are_dropped_unasked_get_a_warning():
+    notes = LabelNotes()
+    ClassMap(["Walk", "junk="]).check(["walk", "junk", "unscored:rear", "annotated", "background", ""], notes)
+    assert [list(examples) for examples in notes.warnings.values()] == [["rear"]]

@@ -14,6 +14,8 @@ from hypothesis import strategies as st
 from pympi.Elan import Eaf
 
 from pipeline_lib.data.datasets.scan import scan_dataset
+from pipeline_lib.data.labels.formats import read_rows
+from pipeline_lib.data.listing.schema import LabelNotes
 from pipeline_lib.utils.errors import UserError
 
 FPS = 8
@@ -285,3 +287,107 @@ def test_elan_annotators_are_kept_apart_if_they_code_the_same_thing(
     (recording,) = scan_dataset(path).recordings
     for coder, seconds in expected.items():
         assert sum(event.end - event.start for event in recording.coded_by(coder).events) == seconds
+
+
+def read_table(video: Path, lines: str, **columns: str) -> list[tuple]:
+    """Read a CSV whose lines are separated by spaces, and return the label, start, end and unit of each span."""
+    path = video.with_suffix(".csv")
+    path.write_text(lines.replace(" ", "\n") + "\n")
+    return [(row.label, *row.span, row.unit) for row in read_rows(path, columns, LabelNotes()) if row.span]
+
+
+@pytest.mark.parametrize(
+    ("lines", "columns", "expected"),
+    [
+        ("label,time_ms,duration_s a,1500,2.25", {}, (1.5, 3.75, "seconds")),
+        ("label,start,end_s a,2,5", {}, (2, 5, "seconds")),
+        ("label,start,end a,2,0:05", {}, (2, 5, "unstated")),
+        ("label,start,end a,0:02,5", {}, (2, 5, "seconds")),
+        ("label,start,length a,2,5", {"end": "length"}, (2, 7, "unstated")),
+        ("label,t_min,t_max a,2,5", {"start": "t_min", "end": "t_max"}, (2, 5, "unstated")),
+        ("label,start_frame,duration_frames a,16,24", {}, (16, 40, "frames")),
+        ("label,start_frame,end_frame,start_s,end_s a,16,39,2,5", {}, (2, 5, "seconds")),
+        ("label,first_frame,last_frame,start,end a,16,39,2,5", {}, (2, 5, "unstated")),
+        ("label,i,j,start,end a,16,39,2,5", {"first_frame": "i", "last_frame": "j"}, (16, 40, "frames")),
+        ("frame,time,a 0,0,0 4,0.5,1", {}, (4, 8, "frames")),
+        ("frame,time,a 0,0,0 4,0.5,1", {"time": "time"}, (0.5, 1, "unstated")),
+        ("time,a 0,0 0.5,1", {"frame": "time"}, (0.5, 1, "unstated")),
+        ("frame,a 1,0 2,0 3,1", {}, (2, 3, "frames")),
+        ("frame,a 2,0 3,0 4,1", {}, (4, 5, "frames")),
+        ("time_s,a 1,0 3,1 5,0", {}, (3, 5, "seconds")),
+        ("time_s,a 2,0 3,1 4,0", {}, (3, 4, "seconds")),
+        ("a   x x ", {}, (2, 4, "frames")),
+        ("a,b 0,0  1,0", {}, (1, 2, "frames")),
+        ("frame,a,x,y 0,0,0,2.5 1,1,3.5,4.5", {}, (1, 2, "frames")),
+    ],
+)
+def test_the_right_columns_give_the_times(lines: str, columns: dict, expected: tuple, video: Path) -> None:
+    assert [row[1:] for row in read_table(video, lines, **columns) if row[0] == "a"] == [expected]
+
+
+@pytest.mark.parametrize(
+    ("lines", "named"),
+    [
+        ("label,start a,2", "end=NAME"),
+        ("label,end a,2", "start=NAME"),
+        ("start,end 2,5", "label=NAME"),
+        ("movie,label,start,end rat.mp4,a,2,5", "path=NAME"),
+        ("a,moment 0,2.5 1,3.5", "moment"),
+        ("label,start_frame,end_s a,2,5", "start_frame and end_s"),
+        ("label,start_ms,end a,2,5", "start_ms and end"),
+        ("label,start,end a,-0.5,5", "csv:2"),
+        ("label,start,end a,,5", "csv:2"),
+        ("label,start,end ,2,5", "csv:2"),
+        ("path,label,start,end ,a,2,5", "csv:2"),
+        ("frame,a,x,y,z 0,0,2,3,4 1,1,2,3,4", "--classes"),
+        ("frame,a 0,0 10,1 20,0 24,0", "rat.csv"),
+        ("frame,label 0,a 1,a 2,b", "rat.csv"),
+        ("frame,label " + " ".join(f"{frame},a" for frame in range(2, 20)), "rat.csv"),
+    ],
+)
+def test_an_incomplete_table_is_refused_with_what_it_lacks(lines: str, named: str, video: Path) -> None:
+    with pytest.raises(UserError, match=named):
+        read_table(video, lines)
+
+
+def test_a_sample_bridges_a_rounded_step_but_not_a_skipped_one(video: Path) -> None:
+    rows = read_table(video, "frame,a 0,0 4,1 9,1 12,0 16,1 24,1 28,0 32,0")
+    assert [row[:3] for row in rows] == [
+        ("annotated", 0, 20),
+        ("annotated", 24, 36),
+        ("a", 4, 12),
+        ("a", 16, 20),
+        ("a", 24, 28),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("times", "first_label", "are_samples"),
+    [
+        (np.arange(10), "a", True),
+        (np.arange(9), "a", False),
+        (np.arange(10).repeat(3), "a", True),
+        (np.round(np.arange(12) / 30, 2), "a", True),
+        (1.5 * np.arange(12), "a", False),
+        (5 * np.arange(12) + [0, 0.04] * 6, "background", True),
+        (np.cumsum([0, *[0.4, 0.6, 0.6, 0.6, 0.8] * 3]), "a", False),
+    ],
+)
+def test_only_many_regular_times_are_samples_of_a_state(
+    times: np.ndarray, first_label: str, are_samples: bool, video: Path
+) -> None:
+    rows = read_table(video, " ".join(["time,label", f"0,{first_label}", *(f"{time},a" for time in times[1:])]))
+    assert {start < end for _, start, end, _ in rows} == {are_samples}
+
+
+def test_only_the_cells_next_to_a_bout_tell_what_an_empty_cell_means(video: Path) -> None:
+    assert read_table(video, "frame,a,b 0,1,1 1,0,1 2,,1 3,0,0")[-1] == ("unscored:a", 2, 3, "frames")
+    assert read_table(video, "frame,a 0,0 1,1 2,")[0] == ("annotated", 0, 2, "frames")
+    assert read_table(video, "frame,a 0, 1,1 2,0")[0] == ("annotated", 1, 3, "frames")
+
+
+def test_a_table_in_which_no_frame_was_scored_annotates_nothing(video: Path) -> None:
+    table = pd.DataFrame({"frame": range(3), "walk": -1})
+    scan = scan_dataset(save(Export(table), video.parent, {}))
+    assert scan.recordings[0].annotated == []
+    assert "rat.csv" in str(scan.notes.warnings)

@@ -1,9 +1,11 @@
 """How a user's labels are found, read and described."""
 
+import gzip
 import itertools
 import json
 import re
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 
 import av
@@ -20,6 +22,9 @@ from pipeline_lib.data.datasets.events import listed_recordings
 from pipeline_lib.data.datasets.scan import read_dataset, scan_dataset
 from pipeline_lib.data.datasets.summary import describe_labels
 from pipeline_lib.data.labels.events import Event, Recording, known
+from pipeline_lib.data.labels.formats import read_rows
+from pipeline_lib.data.labels.recordings import read_recordings
+from pipeline_lib.data.listing.schema import LabelNotes
 from pipeline_lib.data.manifest.build import build_manifest
 from pipeline_lib.data.manifest.data_checks import read_findings
 from pipeline_lib.data.video.reader import packet_timing
@@ -547,7 +552,7 @@ def test_groups_and_subsets_count_in_boris(folder: Path) -> None:
 
 
 def test_exports_of_boris_7(folder: Path) -> None:
-    preamble = ("Observation id,a,,,", ",,,,", "Time offset (s),5.0,,,", "variable,value,,,", "group,cow,,,")
+    preamble = ("Observation id,a,,,", ",,,,", "", "Time offset (s),5.0", "variable,value,,,", "group,cow,,,", "Note")
     rows = ("7.000,short.mp4,10.0,white,START", "9.000,short.mp4,10.0,white,STOP")
     tabular = write(folder / "a.csv", *preamble, "Time,Media file path,Total length,Behavior,Status", *rows)
     (recording,) = scan_dataset(tabular).recordings
@@ -795,3 +800,261 @@ def test_a_table_of_frames_without_background_must_not_skip_a_frame(folder: Path
     del rows[30]
     with pytest.raises(UserError, match=r"frames\.csv"):
         scan_dataset(write(folder / "frames.csv", "path,frame,label", *rows))
+
+
+# Limits of times, trials and warnings
+
+
+Read = Callable[..., tuple[list[Recording], list[str]]]
+
+
+def warned_about(notes: LabelNotes) -> list[str]:
+    return [example for examples in notes.warnings.values() for example in examples]
+
+
+@pytest.fixture
+def read(originals: Path, tmp_path: Path) -> Read:
+    """Read labels and a sheet, whose lines are separated by spaces, to recordings and the subjects of the warnings."""
+
+    def read(
+        labels: str | Path, sheet: str = "file", header: str = "path,label,start,end", **settings: object
+    ) -> tuple:
+        path = labels if isinstance(labels, Path) else write(tmp_path / "a.csv", header, *labels.split())
+        files = {"annotations": {"train": str(path)}, "sheet": str(write(tmp_path / "sheet.csv", *sheet.split()))}
+        dataset = DatasetConfig(format="events", window=2, videos=[str(originals), str(tmp_path)], **files, **settings)
+        notes = LabelNotes()
+        return read_recordings(dataset, notes), warned_about(notes)
+
+    return read
+
+
+def test_events_must_start_within_their_own_file(read: Read) -> None:
+    sheet = "file long.mp4|short.mp4"
+    [recording], _ = read("long,a,126,127 short,b,9,11 short,c,10,10", sheet)
+    assert recording.events == [Event("a", 126, 127), Event("b", 134, 135), Event("c", 135, 135)]
+    for row in (
+        "short,a,9,11.5",
+        "short,a,10,10.5",
+        "short,a,10.5,10.5",
+        "short,annotated,3,3",
+        "short,annotated,3,12",
+    ):
+        with pytest.raises(UserError, match=r"a\.csv:2"):
+            read(row, sheet)
+    with pytest.raises(UserError, match=r"a\.csv:2"):
+        read("short,a,11,12", "file late.mp4|short.mp4|long.mp4")
+
+
+def test_brief_events_at_the_very_start_may_be_minutes(read: Read) -> None:
+    for rows in ("long,a,0.5,0.75 long,a,1.5,2.19", "long,annotated,0,2 long,a,1,1.5 short,,,"):
+        with pytest.raises(UserError, match="start_s"):
+            read(rows)
+        assert read(rows, header="path,label,start_s,end_s")[0][0].events
+    for rows in ("long,a,0.5,1.5", "long,a,0.5,2", "long,a,2,2.22", "long,a,1,1.5 short,a,1,1.5"):
+        assert read(rows)[0][0].events
+
+
+@pytest.mark.parametrize(("video", "num_frames", "slack"), [("short", 100, 2), ("long", 1250, 6)])
+def test_unnumbered_rows_must_be_about_as_many_as_the_frames(
+    read: Read, video: str, num_frames: int, slack: int
+) -> None:
+    def read_frames(count: int) -> list[Event]:
+        return read(f"{video},1 " * 5 + f"{video},0 " * (count - 5), header="path,a")[0][0].events
+
+    assert read_frames(num_frames + slack) == [Event("a", 0, 0.5)]
+    with pytest.raises(UserError, match=f"{num_frames} frames"):
+        read_frames(num_frames - slack - 1)
+
+
+def test_frame_numbers_follow_a_variable_frame_rate(read: Read) -> None:
+    [recording], _ = read("variable,a,0,4 variable,a,20,98", header="path,label,first_frame,last_frame")
+    assert recording.events == [Event("a", 0, 0.5), Event("a", 3, 18.8)]
+
+
+def test_only_repeated_overlapping_and_unwatched_events_get_a_warning(read: Read) -> None:
+    rows = [
+        "annotated,1,8",
+        "adjacent,1,2",
+        "adjacent,2,3",
+        "twice,3,4",
+        "twice,3,4",
+        "overlap,4,6",
+        "overlap,5,7",
+        "outside,8,9",
+    ]
+    [recording], warnings = read(" ".join(f"short,{row}" for row in rows))
+    assert [event[1:3] for event in recording.events] == [(1, 2), (2, 3), (3, 4), (4, 7)]
+    assert [warning.split()[0] for warning in warnings] == ["twice", "overlap", "outside"]
+
+
+@pytest.mark.parametrize(
+    ("trial", "rows", "num_warnings"),
+    [
+        ("20,42", "long,a,30,32", 0),
+        ("20,43", "long,a,30.5,32.5", 2),
+        ("20,90", "long,a,50,60", 0),
+        ("20,90", "long,a,51,59", 2),
+        ("20,120", " ".join(f"long,a,{start},{start + 4}" for start in range(40, 100, 8)), 0),
+        ("21,119", " ".join(f"long,a,{start},{start + 4}" for start in range(42, 96, 8)), 2),
+        ("20,120", "long,a,21,22 long,background,22,119", 0),
+        ("20,120", "long,a,21,22 long,annotated,20,120", 0),
+        ("20,50", "long,,,", 0),
+        ("20,51", "long,,,", 1),
+    ],
+)
+def test_a_stretch_without_events_is_judged_by_the_trial_and_its_bouts(
+    read: Read, trial: str, rows: str, num_warnings: int
+) -> None:
+    assert len(read(rows, f"file,start,end long,{trial}")[1]) == num_warnings
+
+
+def test_each_trial_gets_its_own_events_annotated_time_and_subset(read: Read) -> None:
+    sheet = (
+        "file,start,end,Subset,dose,weight short,2,4,train,5,30 short,4,6,test,5,30 short,7,9,,5,30 long,,,test,5,30"
+    )
+    recordings, warnings = read("short,annotated,0,6 short,early,1,2 short,a,4,4 short,late,6,7", sheet)
+    assert [one.events for one in recordings] == [[], [Event("a", 4, 4)], [], []]
+    assert [one.annotated for one in recordings] == [[(2, 4)], [(4, 6)], [], []]
+    assert [one.subset for one in recordings] == ["train", "test", "", "unlabeled"]
+    assert [warning.split()[0] for warning in warnings] == ["early", "late"]
+
+
+def test_a_trial_without_events_is_background_and_a_video_without_a_row_is_named(read: Read) -> None:
+    (_, quiet, unlisted), warnings = read("short,a,1,3 late,a,4,6", "file,start,end,dose short,,4,5 short,4,,5")
+    assert (quiet.events, quiet.annotated) == ([], [(4, 10)])
+    assert (unlisted.observation.columns, warnings) == ({"dose": ""}, ["late.mp4"])
+
+
+def test_groups_must_not_divide_a_recording_and_should_not_divide_a_subject(read: Read) -> None:
+    header = "path,label,start,end,group"
+    sheet = "file,subject short,rat late,rat long,rat"
+    for group, warnings in [("x", ["rat"]), ("y", []), ("z", ["rat"])]:
+        assert read(f"short,a,1,3,y late,a,4,6,{group}", sheet, header)[1] == warnings
+    with pytest.raises(UserError, match="x, y"):
+        read("short,a,1,3,x short,a,4,6,y", header=header)
+
+
+def test_the_sheet_says_in_which_region_a_boris_subject_is_at_each_time(read: Read, tmp_path: Path) -> None:
+    events = [[101, "ant", "peck", ""], [102, "bee", "peck", ""], [107, "ant", "peck", ""]]
+    path = project(tmp_path, observation(["short.mp4"], events=events))
+    regions = regions_csv(path, "left=0,0,16,32", "right=16,0,16,32")
+    sheet = "file,region,subject,start,end short,left,ant,,5 short,right,bee,,5 short,right,ant,5,"
+    recordings, warnings = read(path, sheet, regions=str(regions))
+    assert [[event.start for event in one.events] for one in recordings] == [[1], [2], [7]]
+    assert not warnings
+
+    # A single region takes the events of one subject, but not those of two.
+    regions = regions_csv(path, "left=0,0,16,32")
+    with pytest.raises(UserError, match="ant"):
+        read(path, regions=str(regions))
+    path = project(tmp_path, observation(["short.mp4"], events=events[:1]))
+    assert read(path, regions=str(regions))[0][0].events == [Event("peck", 1, 1)]
+    assert not read(path)[1]
+
+
+def test_a_broken_video_is_an_error_only_if_it_has_labels(read: Read, tmp_path: Path) -> None:
+    write(tmp_path / "broken.mp4")
+    [_], [warning] = read("broken,,,,unlabeled short,a,1,3,", header="path,label,start,end,subset")
+    assert "broken.mp4" in warning
+    with pytest.raises(UserError, match=r"a\.csv:2.*broken\.mp4"):
+        read("broken,a,1,3")
+
+
+def test_boris_events_on_a_cut_belong_to_one_file(tmp_path: Path) -> None:
+    entry = observation(["short1", "short2", "short3"], -1, 2, 8, 10, 20, 23, observation_time_interval=[10, 20])
+    entry["events"] = [[110, "No focal subject", "peck", ""], *entry["events"][::-1]]
+    path = tmp_path / "a.boris.gz"
+    path.write_bytes(gzip.compress(project(tmp_path, entry).read_bytes()))
+
+    rows = read_rows(path, {"label": "subject+behavior"}, LabelNotes())
+    assert [row.span for row in rows if not row.is_event] == [None, (0, 10), None]
+    assert [(row.path, row.label, *row.span) for row in rows if row.is_event] == [
+        ("short1", "white", -1, 2),
+        ("short1", "white", 8, 10),
+        ("short2", "peck", 0, 0),
+        ("short3", "white", 0, 3),
+    ]
+
+
+def test_boris_playlists_that_share_a_file_share_a_group(tmp_path: Path) -> None:
+    path = project(tmp_path, *(observation(list(files), 2, 4) for files in ("ab", "bc", "a", "de", "f")))
+    groups = {(row.path, row.group) for row in read_rows(path, {}, LabelNotes())}
+    assert sorted(groups) == [("a", "1"), ("b", "1"), ("c", "1"), ("d", "3"), ("e", "3"), ("f", "")]
+
+
+def test_boris_names_what_it_leaves_out_or_cannot_read(tmp_path: Path) -> None:
+    plain = {"type": "MEDIA", "file": {"1": ["a"]}, "events": [[2, "", "typo", ""], [3, "ant", "peck", ""]]}
+    path = project(tmp_path, observation(["a"], 2, 4, type="LIVE"), observation(["a"]), plain)
+    notes = LabelNotes()
+    rows = read_rows(path, {"region": "Subject", "label": "modifiers"}, notes)
+    assert [(row.label, *row.span, row.subject) for row in rows] == [
+        ("annotated", 0, np.inf, ""),
+        ("peck", 3, 3, "ant"),
+    ]
+    assert warned_about(notes) == ["typo", "0", "1"]
+
+    assert read_rows(path, {"label": "subject+behavior+modifier"}, notes)[1].label == "ant_peck"
+    with pytest.raises(UserError, match="--columns"):
+        read_rows(path, {"label": "comment"}, notes)
+    with pytest.raises(UserError, match="offset"):
+        read_rows(project(tmp_path, plain | {"media_info": {"offset": {"1": 2}}}), {}, notes)
+
+
+def test_a_boris_export_needs_its_files_and_their_durations(tmp_path: Path) -> None:
+    header = "Observation id,Source,Media duration (s),Behavior,Modifier #1,Behavior type,Start (s),Stop (s)"
+    path = write(tmp_path / "a.csv", header, "live,LIVE,,peck,,POINT,3,NA", "x,a;b;c,4;7;9,peck,hard,POINT,13,NA")
+    rows = read_rows(path, {"label": "behavior+modifier"}, LabelNotes())
+    assert [(row.path, row.label, row.span) for row in rows if row.is_event] == [("c", "peck_hard", (2, 2))]
+    for lines in [
+        (header, "x,a;b,11,peck,,POINT,3,3"),
+        ("Observation id,Behavior,Time", "x,peck,3"),
+        ("Observation id,x",),
+    ]:
+        with pytest.raises(UserError, match=r"\.boris"):
+            read_rows(write(path, *lines), {}, LabelNotes())
+
+
+def test_label_studio_gives_coders_and_the_leaves_of_a_taxonomy(tmp_path: Path) -> None:
+    def read_task(data: dict, *annotations: dict) -> list[tuple[str, str]]:
+        path = write(tmp_path / "a.json", json.dumps([{"data": data, "annotations": annotations}]))
+        return [(row.label, row.rater) for row in read_rows(path, {}, LabelNotes()) if row.label]
+
+    video = {"video": "a.mp4"}
+    coded = {"result": [{"type": "taxonomy", "value": {"taxonomy": [["active", "moving", "walk"]]}}]}
+    annotations = [coded | {"completed_by": user} for user in (7, {"email": "ann@lab"}, None)]
+    rows = read_task(video, *annotations, coded | {"was_cancelled": True})
+    assert rows == [("walk", "user 7"), ("walk", "ann@lab"), ("walk", "")]
+    assert read_task(video) == []
+    with pytest.raises(UserError, match="path=NAME"):
+        read_task({"movie": "a.mp4"}, coded)
+    with pytest.raises(UserError, match="TimelineLabels"):
+        read_task(video, {"result": [{"type": "videorectangle"}]})
+
+
+def test_elan_reads_the_independent_tiers_or_the_chosen_one(tmp_path: Path) -> None:
+    path = tmp_path / "a.eaf"
+    document = Eaf()
+    document.add_linked_file("file:///C:/sound.wav")
+    document.add_annotation("default", 1500, 3500, "walk")
+    document.add_tier("comment", parent="default")
+    document.add_annotation("comment", 1500, 2500, "limps")
+    document.to_file(path)
+    with pytest.raises(UserError, match="Linked Files"):
+        read_rows(path, {}, LabelNotes())
+
+    for name in ("top", "side"):
+        document.add_linked_file(f"file:///C:/{name}.mp4", f"./my%20videos/{name}.mp4", "video/mp4")
+    document.to_file(path)
+    for columns, expected in [({}, ("walk", (1.5, 3.5))), ({"label": "comment"}, ("limps", (1.5, 2.5)))]:
+        notes = LabelNotes()
+        [row] = read_rows(path, columns, notes)
+        assert (row.label, row.span) == expected
+        assert (Path(row.path), row.ethogram, notes.warnings) == (tmp_path / "my videos/top.mp4", None, {})
+
+
+def test_label_studio_keeps_fractions_of_a_second(read: Read, tmp_path: Path) -> None:
+    result = [{"type": "timelinelabels", "value": {"ranges": [{"start": 12, "end": 27}], "timelinelabels": ["a"]}}]
+    for data, span in [({"fps": 20}, (0.55, 1.35)), ({}, (1.1, 2.7))]:
+        task = {"data": {"video": "short.mp4", **data}, "annotations": [{"result": result}]}
+        [recording], _ = read(write(tmp_path / "a.json", json.dumps([task])))
+        assert recording.events == [Event("a", *span)]

@@ -19,7 +19,18 @@ from pipeline_lib.data.datasets.scan import scan_dataset
 from pipeline_lib.data.labels.edit_anchors import EditAnchors
 from pipeline_lib.data.labels.edits import Edit
 from pipeline_lib.data.labels.events import Event, Recording
-from pipeline_lib.data.labels.sheet import read_observations
+from pipeline_lib.data.labels.sheet import (
+    Entry,
+    complete_sheet,
+    entry_warnings,
+    read_observations,
+    read_sheet,
+    rows_about,
+    set_subject,
+    sheet_entries,
+    write_sheet,
+)
+from pipeline_lib.data.listing.matching import FileIndex
 from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.data.video.playlist import ObservationReader
 from pipeline_lib.data.video.regions import Region
@@ -233,3 +244,123 @@ def test_paths_are_relative_to_the_sheet_and_not_to_the_working_directory(
     monkeypatch.chdir(study)
     (trial,) = read_observations(write_lines(tmp_path / "sheet.csv", "file,subject", "whole.mp4,r1"))
     assert video.samefile(trial.files[0])
+
+
+ARENAS = [Region("left", 0, 0, 32, 32), Region("right", 32, 0, 32, 32)]
+
+
+@pytest.fixture(scope="module")
+def disk(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder of empty files, which is enough to resolve the paths in a sheet."""
+    folder = tmp_path_factory.mktemp("disk")
+    for name in (
+        "a/cam/1.mp4",
+        "a/cam/2.mp4",
+        "a/cam/.3.mp4",
+        "a/cam/4.txt",
+        "b/cam/1.mp4",
+        "c/5.mp4",
+        "c/5.avi",
+        "d/6.mp4",
+    ):
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).touch()
+    return folder
+
+
+def entries(folder: Path, lines: str, regions: dict | None = None, **options: object) -> list[Entry]:
+    return sheet_entries(read_sheet(write_lines(folder / "sheet.csv", *lines.split())), regions or {}, **options)
+
+
+def test_a_sheet_elsewhere_finds_known_videos_by_the_end_of_their_paths(disk: Path, tmp_path: Path) -> None:
+    known = [(disk / name).as_posix() for name in ("a/cam/1.mp4", "b/cam/1.mp4", "c/5.mp4")]
+    cells = {
+        "a/cam": ["a/cam/1.mp4", "a/cam/2.mp4"],
+        "a/cam/*.mp4": ["a/cam/1.mp4", "a/cam/2.mp4"],
+        "D:/old/b/cam/1.mp4": ["b/cam/1.mp4"],
+        "5|../a/cam/1": ["c/5.mp4", "a/cam/1.mp4"],
+    }
+    for cell, names in cells.items():
+        [entry] = entries(tmp_path, f"file {cell}", videos=known, root=disk.as_posix())
+        assert list(map(Path, entry.observation.files)) == [disk / name for name in names]
+        assert (entry.observation.name, entry.observation.start) == (names[0], 0)
+        assert entry.aliases == ((cell.split("|")[0], names[0]) if len(names) > 1 else ())
+
+
+@pytest.mark.parametrize(
+    ("lines", "line"),
+    [
+        ("movie 6", 1),
+        ("file,video 6,6", 1),
+        ("file,Bouts 6,2", 1),
+        ("file,subject ,rat", 2),
+        ("file 5", 2),
+        ("file [26].mp4", 2),
+        ("file wrong/6.mp4", 2),
+        ("file 6|d/6.mp4", 2),
+        ("file,start 6,-0.5", 2),
+        ("file,start,end 6,3,3", 2),
+        ("file,start,end 6,3,2", 2),
+        ("file,start 6,8 6,3", 2),
+        ("file,observation,end 2,x, 6,x,9", 3),
+        ("file,observation,dose 2,x,1 6,x,5", 3),
+        ("file 2|6 2", 3),
+    ],
+)
+def test_an_ambiguous_sheet_is_refused_at_its_line(disk: Path, lines: str, line: int) -> None:
+    with pytest.raises(UserError, match=rf"^\S*sheet\.csv:{line}: "):
+        entries(disk, lines)
+
+
+def test_only_the_trials_of_one_video_are_named_after_their_start(disk: Path) -> None:
+    found = entries(disk, "file,start,end,start_time 6,0.5,3,noon 6,3,,noon 2,4,,noon")
+    assert [entry.observation.name for entry in found] == ["6 from 0.5 s", "6 from 3 s", "2"]
+
+
+def test_a_subject_in_two_regions_and_two_spellings_of_a_value_get_warnings(disk: Path) -> None:
+    def warnings(rows: str) -> list[str]:
+        return entry_warnings(entries(disk, f"file,region,subject,dose {rows}", {"": ARENAS}))
+
+    assert not warnings("6,left,rat1,low 6,right,rat2,low 2,,,high")
+    shared, spelling = warnings("6,left,rat1,low 2,,rat2,Low")
+    assert "sheet.csv:3" in shared
+    assert "'Low' and 'low'" in spelling
+
+
+def test_a_completed_sheet_has_a_row_for_the_subject_of_each_observation(disk: Path) -> None:
+    lines = "Video;region;start;end;observation 5.mp4;;;; a/cam;left;;4; a/cam;left;4;; 6;left;;;x 5.avi;left;;;x"
+    shared, _, early, late, joined = (entry.observation for entry in entries(disk, lines, {"": ARENAS}))
+    new = [Observation(joined.files, ARENAS[1]), Observation(((disk / "b/cam/1.mp4").as_posix(),))]
+    observations = [shared, early, late, joined, *new]
+
+    sheet = complete_sheet(disk / "sheet.csv", observations)
+    for observation, subject in zip(observations[1:], "äbcde", strict=True):
+        set_subject(sheet, observation, subject, observations)
+    assert [row["subject"] for row in sheet.rows] == ["", *"äbccde"]
+    assert [(row["Video"], row["region"]) for row in sheet.rows[5:]] == [("6|5.avi", "right"), ("b/cam/1.mp4", "")]
+    with pytest.raises(UserError, match=r"5\.mp4"):
+        set_subject(sheet, shared, "f", observations)
+
+    write_sheet(sheet)
+    assert read_sheet(sheet.path) == sheet
+    assert sheet.path.read_bytes().startswith("Video;region;".encode("utf-8-sig"))
+
+
+def test_the_rows_about_a_video_include_its_other_pieces_but_no_missing_video(disk: Path) -> None:
+    sheet = read_sheet(write_lines(disk / "sheet.csv", "file,observation", "gone,", "2,x", "5.mp4,", "6,x"))
+    kept = rows_about(sheet, [str(disk / "d/6.mp4")], FileIndex([str(disk)]))
+    assert ([row["file"] for row in kept.rows], kept.lines) == (["2", "6"], [3, 5])
+
+
+def test_a_requested_video_without_a_row_is_observed_as_a_whole(study: Path, caplog: pytest.LogCaptureFixture) -> None:
+    sheet = write_lines(study / "sheet.csv", "file,start,dose", "part9,1,low", "part10,0.5,high")
+    videos = [study / "cam/part10.mp4", study / "whole.mp4"]
+    assert len(read_observations(sheet, videos[:1])) == 1
+    assert not caplog.records
+
+    found = read_observations(sheet, videos)
+    assert [(one.start, one.columns) for one in found] == [(0.5, {"dose": "high"}), (0, {"dose": ""})]
+    assert "whole.mp4" in caplog.text
+    assert [one.region for one in read_observations(sheet, videos[1:], ARENAS)] == ARENAS
+    with pytest.raises(UserError, match=r"gone\.csv"):
+        read_observations(study / "gone.csv")

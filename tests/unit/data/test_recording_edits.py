@@ -3,10 +3,10 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pipeline_lib.data.labels.edit_anchors import EditAnchors
+from pipeline_lib.data.labels.edit_anchors import EditAnchors, crop_edits
 from pipeline_lib.data.labels.edits import Edit, VideoKey, class_styles, missing_classes
 from pipeline_lib.data.labels.events import Event, Recording, Span, scored_spans, unassisted
-from pipeline_lib.data.labels.recording_edits import apply_edits, match_classes, training_coder
+from pipeline_lib.data.labels.recording_edits import apply_edits, edit_recording, match_classes, training_coder
 from pipeline_lib.data.listing.schema import LabelNotes
 from pipeline_lib.data.video.observation import Observation
 
@@ -144,3 +144,102 @@ def test_a_bout_across_two_files_stays_whole_if_their_durations_are_rounded_diff
 
     logged = anchors(10).to_files([edit("add", "walk", 8, 12)])
     assert anchors(10.0004).to_observations(logged) == [edit("add", "walk", 8, 12.0004)]
+
+
+def test_edits_are_cut_to_their_trial_and_a_point_on_the_border_belongs_to_the_later_one() -> None:
+    trial = Recording(Observation(("r",), start=5, end=12), "", "", 12)
+    define = Edit(action="define", label="a")
+    spans = [(1, 5.0004), (2, 5.5), (4, 4), (5, 5), (7, 8), (11, 15), (12, 12), (13, 14)]
+    cropped = crop_edits([define, *(edit("add", "a", *span) for span in spans)], trial)
+    assert cropped == [define, *(edit("add", "a", *span) for span in [(5, 5.5), (5, 5), (7, 8), (11, 12)])]
+
+
+def test_edits_are_logged_in_the_files_of_their_own_observation() -> None:
+    # The file x occurs twice, so it cannot identify a time.
+    offsets = {"z": (0,), "ax": (0, 3), "rxs": (0, 4, 10), "tu": (0, 6)}
+    anchors = EditAnchors(
+        Recording(Observation(tuple(files), offsets=starts), "", "", 20, contents=tuple(files))
+        for files, starts in offsets.items()
+    )
+    edits = [
+        Edit(action="subject", content="r", name="rat"),
+        edit("add", "a", 2, 3).model_copy(update={"content": "z"}),
+    ]
+    edits += [edit("add", "a", 5, 12), edit("add", "a", 12, 13), edit("add", "a", 8, 10), edit("add", "a", 10, 10)]
+    edits += [edit("add", "b", 10, 11), edit("add", "b", 8, 9.5)]
+
+    logged = anchors.to_files(edits)
+    assert [(row.content, *row.span) for row in logged[1:5]] == [("z", 2, 3), ("r", 5, 10), ("s", 0, 2), ("s", 2, 3)]
+    assert anchors.to_observations(logged) == edits
+
+
+def test_a_deletion_across_several_bouts_keeps_their_outer_ends() -> None:
+    bouts = [Event("walk", start, start + 2) for start in (1, 4, 7)]
+    assert replay([edit("delete", "walk", 1.5, 8.5)], bouts)[0].events == [Event("walk", 1, 1.5), Event("walk", 8.5, 9)]
+    for span in [(4.5, 5), (3.5, 6.5)]:
+        assert not replay([edit("delete", "walk", *span)], bouts)[1]
+
+
+def test_an_accepted_point_is_tracked_until_it_is_deleted() -> None:
+    edits = [edit("add", "walk", 15, 15, source="accepted"), edit("add", "walk", 15.1, 15.1)]
+    assert unassisted(replay(edits)[0]).events == [*EVENTS, Event("walk", 15.1, 15.1)]
+
+    recording, _ = replay([*edits, edit("delete", "walk", 15, 15), edit("add", "walk", 30, 30)])
+    assert (recording.accepted, recording.annotated) == ({}, [(0, 20)])
+
+
+def test_only_the_stretch_with_an_accepted_bout_counts_as_assisted() -> None:
+    edits = [edit("add", "walk", 30, 35, source="accepted")]
+    edits += [edit("reviewed", "", *span) for span in [(20, 25), (25, 30), (35, 40), (40, 45)]]
+    assert replay(edits)[0].assisted == {"walk": [(30, 35)], "run": [(30, 35)]}
+
+    # The coder has seen the suggestion, even if it is deleted afterward.
+    edits = [edits[0], edit("reviewed", "walk", 10, 40), edit("delete", "walk", 30, 35)]
+    assert replay(edits)[0].assisted == {"walk": [(20, 40)]}
+
+
+def test_a_coding_is_blind_only_if_all_of_it_was_made_in_blind_mode() -> None:
+    edits = [edit("add", "walk", 30, 35, source="blind", coder=coder) for coder in ("", "Ann", "Bob")]
+    recording, _ = replay([edit("add", "run", 2, 3, coder="Bob"), *edits, Edit(action="define", label="rear")])
+    assert {name: coding.is_blind for name, coding in recording.codings.items()} == {
+        "": False,
+        "Ann": True,
+        "Bob": False,
+    }
+
+
+def test_training_falls_back_on_the_first_coder_where_the_chosen_one_has_no_labels() -> None:
+    for chosen, events in [("Bob", [Event("run", 2, 3)]), ("Eve", EVENTS)]:
+        assert replay([edit("add", "run", 2, 3, coder="Bob"), Edit(action="train", name=chosen)])[0].events == events
+
+
+def test_merged_classes_keep_adjacent_bouts_apart_and_background_is_no_event() -> None:
+    edits = [
+        Edit(action="define", label="walk"),
+        Edit(action="rename", label="run", name="walk"),
+        edit("add", "background", 30, 35),
+    ]
+    recording, _ = replay(edits, [Event("walk", 1, 3), Event("run", 3, 6)])
+    assert recording.events == [Event("walk", 1, 3), Event("walk", 3, 6)]
+    assert (recording.annotated, recording.unscored) == ([(0, 20), (30, 35)], {})
+
+
+def test_the_latest_subject_in_the_log_applies_unless_the_sheet_names_one() -> None:
+    edits = [edit("subject", name="first"), edit("subject", name="second"), Edit(action="train", name="Ann")]
+    for subject, group in [("", "second"), ("rat", "rat")]:
+        recording = Recording(Observation(("r",), subject=subject), subject, "train", 60)
+        assert edit_recording(recording, edits, "test").group == group
+
+
+def test_a_new_name_is_inferred_only_if_a_single_unused_class_matches() -> None:
+    events = [Event("amble", 1, 3), Event("sniff", 1, 3), Event("rear", 1, 4)]
+    deletion = edit("delete", "walk", 1, 3)
+    assert replay([deletion], events)[0].events == events
+
+    for edits in (
+        [edit("reject", "sniff"), deletion, edit("reject", "amble")],
+        [deletion, edit("reviewed", "sniff|walk", 1, 2)],
+    ):
+        recording, [warning] = replay(edits, events)
+        assert recording.events == events[1:]
+        assert "amble" in warning
