@@ -49,6 +49,7 @@ def write_run(
     undecodable: str = "",
     signals: dict[FeatureSpec, float] | None = None,
     missing: Sequence[tuple[float, float]] = (),
+    start: float = 0,
 ) -> FitSpec:
     """Write the manifest and the features of labeled recordings.
 
@@ -59,6 +60,7 @@ def write_run(
         undecodable: The stem of one that is rejected.
         signals: How much each kind of features changes in an event.
         missing: The missing time of every recording.
+        start: The time of the first frame of every recording.
     """
     signals = (signals or {FEATURE: 2}) | {CHANGE: 0}
     paths = labels["path"].unique()
@@ -87,7 +89,7 @@ def write_run(
             writer = RowWriter(spec.layout.video_features(request.key))
             for row in features.astype(np.float16):
                 writer.append({feature.name: row})
-            writer.finish(feature_attributes([feature], Timing(15, 0, SECONDS, missing)))
+            writer.finish(feature_attributes([feature], Timing(15, start, SECONDS, missing)))
     return spec
 
 

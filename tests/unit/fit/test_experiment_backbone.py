@@ -8,14 +8,17 @@ import torch
 from model_card import follow_card
 from small_fit import square_frames, write_video
 from small_tree import make_run, training_spec
+from synthetic_features import SPEC
 
 from flowdistill import UserError, fit, load_model
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.fit import EncoderOptions
+from pipeline_lib.config.fit_options import FitOptions
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.encoders.appearance import AppearanceEncoder
 from pipeline_lib.encoders.backbones import pin_backbone
 from pipeline_lib.encoders.experiment import FrozenExperiment
+from pipeline_lib.fit.train import with_encoders
 from pipeline_lib.models.io import load_weights, save_weights
 
 
@@ -109,3 +112,11 @@ def test_only_the_pooled_features_get_a_logistic_head_and_detect_unfamiliar_clip
     heads = AppearanceEncoder(EncoderOptions(backbone=str(save_student(tmp_path)))).outputs
     assert [name for name, head in heads.items() if head.logistic] == ["global"]
     assert [name for name, head in heads.items() if head.familiarity] == ["global"]
+
+
+def test_an_experiment_never_runs_in_int8(tmp_path):
+    options = FitOptions(labels="clips", backbone=str(save_student(tmp_path)))
+    spec = with_encoders(SPEC, options)
+    assert (sorted(spec.encoders), spec.int8) == (["appearance", "motion"], False)
+    with pytest.raises(UserError, match="int8"):
+        with_encoders(SPEC, options.model_copy(update={"int8": True}))

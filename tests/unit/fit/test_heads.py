@@ -62,6 +62,15 @@ def test_a_logistic_head_equals_scikit_learns_on_standardized_features(classes):
     expected = model.fit(features[rows], labels[rows]).predict_proba(features)
     logits = head[NO_FOLD].scores(features)[:, classes]
     np.testing.assert_allclose(softmax(logits, axis=1), expected, atol=0.1)
+    assert set(head[NO_FOLD].scores(features).argmax(axis=1)) == set(classes)
+
+
+def test_a_logistic_head_predicts_only_classes_from_outside_its_fold():
+    labels = np.repeat([3, 1], 5)
+    features = np.random.default_rng(0).normal(size=(10, 3)) + labels[:, None]
+    head = heads.fit_logistic(problem(features, labels, np.repeat([0, 1], 5)))
+    for fold, label in enumerate([1, 3]):
+        assert (softmax(head[fold].scores(features), axis=1)[:, label] > 0.8).all()
 
 
 @pytest.mark.parametrize("width", [100, 1000])
@@ -125,6 +134,8 @@ def test_the_saved_heads_equal_the_evaluated_ones(multi_label):
     videos = labeled_videos(present)
     split = videos.split(np.arange(80), np.arange(80, 90), class_weights=False)
     model = cross_validation.cross_validate(videos.targets, [split], source)[split]
+
+    assert any(key.is_logistic for key in model.fusion(["appearance"]).weights) != multi_label
 
     features = tuple(source.specs.values())
     thresholds = (0.5,) * 3 if multi_label else None
@@ -202,7 +213,9 @@ def test_an_informative_branch_is_credited_and_a_useless_one_left_out():
     source = SyntheticFeatures(present, {"motion.plain": (30, 4), "appearance.global": (30, 0)})
     results = summarize(cross_validate(present, source))
     assert results.gain["interval"][0] > 0.3
+    assert results.gain["mean"] == pytest.approx(results.score - results.models["appearance"]["top1"])
     assert [name for name, weight in results.weights.items() if weight] == ["motion"]
+    assert results.interval[0] < results.score <= results.interval[1]
     assert "appearance" not in results.final
     assert results.models.keys() - {"appearance", "motion"} == {results.final}
 

@@ -1,6 +1,7 @@
 """How `fit` stores options, labels and regions, and what it infers again each time."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -11,20 +12,31 @@ import yaml
 from small_fit import write_clips, write_video
 
 from flowdistill import DataWarning, UserError, fit
+from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.layout import RunLayout
 from pipeline_lib.config.fit import HEADER, FitSpec
-from pipeline_lib.config.fit_options import read_options
+from pipeline_lib.config.fit_options import FitOptions, KnownVideo, LastFit, read_options, write_options
 from pipeline_lib.data.datasets.events import listed_recordings
 from pipeline_lib.data.video.regions import parse_regions, read_regions, write_regions
-from pipeline_lib.fit.run import RunState, open_run
+from pipeline_lib.encoders.store import content_digest
+from pipeline_lib.fit.relink import relink
+from pipeline_lib.fit.run import RunState, infer_dataset, is_up_to_date, open_run
 from pipeline_lib.fit.sources import PendingSources
 from pipeline_lib.fit.status import read_status
 from pipeline_lib.review.session import Session
 
 
+@pytest.fixture(scope="module")
+def clips(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("clips")
+    write_clips(folder, range(2))
+    return folder
+
+
 @pytest.fixture(autouse=True)
-def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def project(clips: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    write_clips(Path("clips"), range(2))
+    shutil.copytree(clips, "clips")
 
 
 def configure(labels: str = "run", reset: tuple[str, ...] = (), force: bool = False, **options: object) -> FitSpec:
@@ -33,14 +45,15 @@ def configure(labels: str = "run", reset: tuple[str, ...] = (), force: bool = Fa
         return sources.commit(RunState(spec=sources.check(1)))
 
 
-def test_the_window_follows_the_labels_unless_it_was_chosen() -> None:
+def test_the_window_follows_the_labels_unless_it_was_chosen(caplog: pytest.LogCaptureFixture) -> None:
     assert configure("clips", kind="recordings").window == 2
     Path("events.csv").write_text("path,label,start,end\nclips/fall/fall00x.mp4,fall,0.1,0.4\n")
     with pytest.raises(UserError, match="--force"):
         configure("events.csv")
     assert configure("events.csv", force=True).window == 0.5
     assert configure(window=1).window == configure().window == 1
-    assert configure(reset=("window",)).window == 0.5
+    assert configure(reset=("window",)).window == configure().window == 0.5
+    assert re.findall(r"--window ([\d.]+)", caplog.text) == ["2", "1"]
 
 
 def test_no_option_is_forgotten_when_the_labels_move() -> None:
@@ -120,7 +133,7 @@ def test_drawn_regions_stay_until_others_are_given_and_are_then_kept_as_a_backup
     with pytest.raises(UserError):
         boxes(regions=["outside=90,0,48,72"])
     assert boxes() == {(0, 0, 48, 72)}
-    assert boxes(regions=["left=48,0,48,72"]) == boxes() == {(48, 0, 48, 72)}
+    assert boxes(regions=["left=48,0,48,72"]) == boxes(reset=("folds", "window")) == {(48, 0, 48, 72)}
     assert read_regions(Path("run/regions.1.csv")) == drawn
     assert boxes(reset=("region",)) == {None}
 
@@ -198,3 +211,82 @@ def test_a_moved_run_of_an_earlier_version_keeps_its_labels_and_options() -> Non
     for spec in (open_run("run"), configure(), configure()):
         assert (len(spec.footage), spec.window, spec.num_folds, spec.frame_format.short_side) == (4, 1, 4, 720)
         assert not spec.class_weights
+
+
+def test_a_run_that_was_copied_without_its_videos_opens_from_its_cache() -> None:
+    spec = configure("clips")
+    assert not is_up_to_date(spec.run)
+    shutil.rmtree("clips")
+    moved = Path("run").rename("moved").absolute()
+    opened = open_run(moved)
+    assert (opened.footage, opened.run, Path(opened.dataset.edits)) == (spec.footage, moved, moved / "edits.csv")
+
+    for folder in (opened.manifest, moved / "cache"):
+        shutil.rmtree(folder)
+        with pytest.raises(UserError, match="clips"):
+            open_run(moved)
+
+
+def test_a_held_out_set_lowers_the_default_number_of_folds(tmp_path: Path) -> None:
+    for subset, num_folds in [("train", 3), ("validation", 2), ("test", 2)]:
+        Path("a.csv").write_text(f"path,label,subset\nfall00x.mp4,a,train\nrise00x.mp4,b,{subset}\n")
+        assert infer_dataset(tmp_path / "run", FitOptions(labels=str(tmp_path / "a.csv"))).cross_validation == num_folds
+
+
+def test_every_row_of_a_dataframe_needs_a_video() -> None:
+    for columns in ({"path": []}, {"movie": ["a.mp4"]}, {"path": ["a.mp4", None]}):
+        with pytest.raises(UserError, match="DataFrame"):
+            fit(pd.DataFrame(columns), "run")
+
+
+def test_new_labels_keep_the_folder_of_videos_unless_they_bring_their_own(tmp_path: Path) -> None:
+    def pending(labels: object, reset: tuple[str, ...] = (), force: bool = True) -> tuple:
+        with PendingSources(tmp_path / "run", labels, {}, reset, force) as sources:
+            return sources.options.videos, sources.options.renamed
+
+    clips = (tmp_path / "clips").as_posix()
+    renamed = {"old.mp4": "fall/fall00x.mp4"}
+    write_options(tmp_path / "run", FitOptions(labels=str(tmp_path / "gone.csv"), videos=clips, renamed=renamed))
+    assert pending("run", reset=("folds", "window")) == pending("new.csv", force=False) == (clips, renamed)
+    assert pending("clips") == pending("run", reset=("videos",)) == (None, None)
+
+    table = pd.DataFrame({"path": ["clips/fall/fall00x.mp4"], "label": "a"})
+    assert pending(table) == (f"{clips}/fall", None)
+    assert not list(Path("run").glob("*.csv"))
+
+    write_options(tmp_path / "run", FitOptions(labels=clips, videos=clips, renamed=renamed))
+    assert pending("new.csv") == (None, None)
+    with pytest.raises(UserError, match="--force"):
+        pending(table, force=False)
+
+
+def relinked(labels: str, **last_fit: object) -> FitOptions:
+    run = Path("run").absolute()
+    write_bytes(RunLayout(run).last_fit(), LastFit(folder=run.as_posix(), **last_fit).model_dump_json().encode())
+    return relink(run, FitOptions(labels=str(Path(labels).absolute()), videos=str(Path("clips").absolute())))
+
+
+def test_labels_are_found_whether_or_not_they_moved_with_the_videos() -> None:
+    for name in ("clips/moved.csv", "notes/a.csv", "notes/b.csv"):
+        write_bytes(Path(name), b"")
+    for labels, files, expected in [
+        ("old/moved.csv", ["old/moved.csv"], "clips/moved.csv"),
+        ("old/lost.csv", ["old/lost.csv"], "old/lost.csv"),
+        ("old", [], "clips"),
+        ("old", ["old/moved.csv"], "clips"),
+        ("old", ["notes/a.csv"], "notes/a.csv"),
+        ("old", ["notes/a.csv", "notes/b.csv"], "notes"),
+        ("notes", ["notes/a.csv"], "notes"),
+    ]:
+        assert Path(relinked(labels, label_files=[f"../{file}" for file in files]).labels) == Path(expected).absolute()
+
+
+def test_identical_videos_are_relinked_to_different_copies_and_a_lost_one_is_named(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    for name in "abc":
+        Path(f"clips/{name}.mp4").write_text("same")
+    videos = dict.fromkeys(["x.mp4", "a.mp4", "y.mp4"], KnownVideo(size=4, digest=content_digest("clips/a.mp4")))
+    renamed = relinked("old", videos=videos | {"lost.mp4": KnownVideo(size=4, digest="other")}).renamed
+    assert (list(renamed), sorted(renamed.values())) == (["x.mp4", "y.mp4"], ["b.mp4", "c.mp4"])
+    assert "lost.mp4" in caplog.text and "x.mp4" not in caplog.text

@@ -12,11 +12,12 @@ from sklearn.metrics.pairwise import cosine_similarity, rbf_kernel
 from sklearn.model_selection import GroupKFold
 from synthetic_features import SPEC, SyntheticFeatures, labeled_videos
 
+from pipeline_lib.config.fit import Footage, HeadOptions
 from pipeline_lib.fit import heads
-from pipeline_lib.fit.calibration import DEFAULT_WEIGHT, Calibrator, choose_thresholds, fuse_heads
+from pipeline_lib.fit.calibration import DEFAULT_WEIGHT, Calibrator, FusionWeights, choose_thresholds, fuse_heads
 from pipeline_lib.fit.clips import inner_folds, split_videos
-from pipeline_lib.fit.cross_validation import cross_validate, group_folds, view_weights
-from pipeline_lib.fit.familiarity import fit_neighbors
+from pipeline_lib.fit.cross_validation import HeadKey, SplitModel, cross_validate, group_folds, view_weights
+from pipeline_lib.fit.familiarity import fit_detectors, fit_neighbors
 from pipeline_lib.fit.targets import NO_FOLD, UNKNOWN, Split, Targets, evenly_spaced
 from pipeline_lib.utils.errors import TooFewLabels
 
@@ -220,3 +221,94 @@ def test_heavy_duplicates_do_not_break_the_cholesky_factorization():
 def test_a_fold_with_a_single_training_clip_is_left_out():
     videos = labeled_videos(classes([0, 1, 0]), groups=np.array([0, 0, 1]))
     assert [fold.train.sum() for fold in split_videos(SPEC, videos).folds] == [2]
+
+
+def test_out_of_fold_votes_are_ridge_regressions_on_centered_labels_and_stay_in_their_fold(monkeypatch):
+    monkeypatch.setattr(heads, "PENALTIES", (0.3,))
+    rng = np.random.default_rng(0)
+    labels = rng.integers(3, size=24)
+    weights = rng.uniform(0.5, 2, 24)
+    folds = np.arange(24) // 8
+    targets = Targets([""] * 24, np.zeros(24, int), folds, labels[:, None], 3, offsets=(0, 2))
+    split = Split(np.ones(24, bool), np.zeros(24, bool), folds, weights, weights)
+    source = SyntheticFeatures(classes(labels), {"motion.plain": (5, 6)})
+    model = cross_validate(targets, [split], source)[split]
+
+    fusion = FusionWeights({HeadKey(source.specs["motion.plain"]): np.array([3, 0.5])}, np.array([[2, 4, 7]]))
+    rows = np.arange(8, 16)
+    votes = model.votes(rows, fusion)
+    np.testing.assert_allclose(votes.sum(axis=1), model.logits(rows, fusion))
+
+    features = source.features("motion.plain", targets.ids).astype(float)
+    inputs = np.column_stack([(features - features.mean(axis=0)) / features.var(axis=0).sum() ** 0.5, np.ones(24)])
+    ahead = np.eye(3)[labels[2:]]
+    centered = np.vstack([ahead - np.average(ahead, axis=0, weights=weights[:-2]), np.zeros((2, 3))])
+    ridge = Ridge(0.3, fit_intercept=False).fit(inputs, centered, weights * (folds != 1))
+    expected = 0.5 * ridge.predict(inputs[np.maximum(rows - 2, 8)]) + [1, 2, 3.5]
+    np.testing.assert_allclose(votes[:, 1, 0], expected, atol=1e-4)
+
+
+@pytest.mark.parametrize("fold_size", [20, 120], ids=["all_folds", "one_fold"])
+def test_the_penalty_is_chosen_on_folds_that_have_events(fold_size, monkeypatch):
+    monkeypatch.setattr(heads, "PENALTIES", (1e6, 0.1))
+    folds = np.arange(3).repeat(fold_size)
+    labels = np.arange(len(folds)) % 2 * (folds > 0)
+    targets = Targets([""] * len(folds), folds, folds, labels[:, None], 2, offsets=(-1, 0))
+    train = np.ones(len(folds), bool)
+    split = Split(train, ~train, folds, train * 1.0, train * 1.0)
+    source = SyntheticFeatures(classes(labels), {"motion.plain": (5, 9)})
+    model = cross_validate(targets, [split], source)[split]
+
+    own_vote = FusionWeights({HeadKey(source.specs["motion.plain"]): np.array([0, 1])}, np.zeros((1, 2)))
+    scores = model.logits(np.flatnonzero(train), own_vote)[:, 0, 1]
+    assert np.abs(scores + labels.mean() - labels).mean() < 0.15
+
+
+def test_clips_without_a_class_are_spread_over_the_folds_like_a_class():
+    present = np.arange(9)[:, None] < [3, 3]
+    assert list(inner_folds(np.array([0, 1, 2, *[0] * 6]), present)[3:]) == [0, 0, 1, 1, 2, 2]
+
+
+def test_an_accepted_clip_is_trained_on_but_evaluated_only_in_the_test_set(tmp_path):
+    log = tmp_path / "edits.csv"
+    log.write_text("id,action,label,source,content,start,end\n1,label,a,accepted,x,,\n2,label,a,accepted,y,2,5\n")
+    parts = [("x", 0, None), ("y", 2, 5), ("y", 3, 5)]
+    footage = {
+        str(id): Footage(contents=(name,), files=(name,), start=start, end=end)
+        for id, (name, start, end) in enumerate(parts)
+    }
+    spec = SPEC.model_copy(update={"footage": footage, "dataset": SPEC.dataset.model_copy(update={"edits": str(log)})})
+    videos = labeled_videos(classes([0, 1] * 6))
+    videos.table.loc[0, f"subset_{SPEC.final_split}"] = "validation"
+
+    splits = split_videos(spec, videos)
+    assert list(sum(fold.held_out for fold in splits.folds)) == [0, 0, *[1] * 10]
+    assert splits.final.held_out[0] and splits.final.train[1]
+
+
+@pytest.mark.parametrize("group_size", [3, 20])
+def test_each_used_encoder_gets_one_cosine_detector_and_each_measurement_a_radius(group_size):
+    present = classes([0, 1] * 10)
+    names = ["motion_zoom.plain", "motion.plain", "motion.mirrored", "appearance.global", "other.few", "scene.layout"]
+    source = SyntheticFeatures(present, dict.fromkeys(names, (4, 2)))
+    for name, feature in source.specs.items():
+        head = HeadOptions(tolerance=50) if name == "scene.layout" else HeadOptions(familiarity=True)
+        source.specs[name] = feature.model_copy(update={"head": head})
+    videos = labeled_videos(present, group_size)
+    split = videos.split(np.arange(18), np.arange(18, 20), class_weights=False)
+    fusion = FusionWeights({HeadKey(source.specs[name]): np.ones(1) for name in names[2:5]}, np.zeros((1, 2)))
+
+    detectors = {
+        feature.name: one for feature, one in fit_detectors(SplitModel(videos.targets, split), fusion, source).items()
+    }
+    assert list(detectors) == ["motion.plain", *names[3:]]
+    assert detectors["scene.layout"].threshold == -50
+
+    # Without several groups, the inner folds take their place.
+    groups = videos.groups if group_size == 3 else split.inner_folds
+    expected = fit_neighbors(source.features("motion.plain", [""] * 20)[:18], groups[:18])
+    assert detectors["motion.plain"].threshold == expected.threshold
+
+
+def test_identical_training_samples_stay_familiar_despite_rounding():
+    assert 0.99 < fit_neighbors(np.ones((4, 3)), np.arange(4)).threshold < 1 - np.finfo(np.float16).eps / 2

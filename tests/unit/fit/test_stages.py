@@ -1,5 +1,6 @@
 """The stages of `fit` in one process: stored features, the saved model, its report and its history."""
 
+import json
 import re
 import shutil
 from dataclasses import replace
@@ -7,30 +8,39 @@ from pathlib import Path
 
 import numpy as np
 import pandas as pd
+import psutil
 import pytest
 import simplejpeg
+import torch
 from small_fit import square_frames, write_clips, write_video
 from synthetic_features import motion_spec
 
-from flowdistill import FitResult, fit, load_model
+from flowdistill import FitResult, RunFeatures, fit, load_model
+from pipeline_lib.artifacts.checksums import write_checked_json
+from pipeline_lib.artifacts.layout import SUMMARY
 from pipeline_lib.artifacts.provenance import artifact_digest, read_metadata
+from pipeline_lib.artifacts.rows import BLOCK_ROWS, RowWriter
 from pipeline_lib.config.fit import FeatureRequest
 from pipeline_lib.config.fit_options import FitOptions
+from pipeline_lib.config.measures import HeldOutError
 from pipeline_lib.encoders.store import FeatureStore
-from pipeline_lib.fit import history
+from pipeline_lib.fit import extract, history
 from pipeline_lib.fit.embed import PREVIEW_FRAMES
 from pipeline_lib.fit.evaluation import FitEvaluation, read_results
-from pipeline_lib.fit.extract import extract_features
+from pipeline_lib.fit.extract import extract_features, missing_batches, run_cluster_job
 from pipeline_lib.fit.report import (
     clips_report,
     describe_model,
     evaluations,
+    measures_verdict,
     next_commands,
     results_text,
     sentences,
     table,
+    write_held_out,
 )
-from pipeline_lib.fit.run import infer_dataset, open_run
+from pipeline_lib.fit.run import infer_dataset, is_up_to_date, open_run
+from pipeline_lib.fit.status import clear_status, read_status
 from pipeline_lib.utils.errors import UserError
 
 
@@ -38,7 +48,7 @@ def run_stages(folder: Path, labels: pd.DataFrame) -> FitResult:
     return fit(labels, folder / "run", backbone="none", cores=1)
 
 
-def test_clips_become_a_model_whose_evaluation_report_and_history_agree(tmp_path):
+def test_clips_become_a_model_whose_evaluation_report_and_history_agree(tmp_path, capsys, caplog):
     write_clips(tmp_path, range(5))
     paths = sorted(tmp_path.glob("*/*.mp4"))
     labels = pd.DataFrame({"path": paths, "label": ["fall"] * 5 + ["rise"] * 5, "group": [*"abcde"] * 2})
@@ -65,6 +75,8 @@ def test_clips_become_a_model_whose_evaluation_report_and_history_agree(tmp_path
     assert (model.config.window, model.config.fps, model.config.aspect_ratios) == (0.8, 15, (1.33,))
     assert [feature.output for feature in model.config.familiarity] == ["mirrored"]
     assert "start" not in second.predictions
+    samples = RunFeatures(run).samples
+    assert (list(samples["group"]), list(samples["is_test"])) == ([*"abcde"] * 2, list(labels["subset"] == "test"))
 
     page = (run / "report.html").read_text()
     assert page.count('class="strip-player"') == 1
@@ -83,12 +95,31 @@ def test_clips_become_a_model_whose_evaluation_report_and_history_agree(tmp_path
     assert history.saved_models(run) == {1: first.weights, 2: second.weights}
     model.export(run / "export", onnx=False)
     assert not history.stale_export_warning(run)
+    assert is_up_to_date(run)
     history.restore_model(run, 1)
+    assert not is_up_to_date(run)
     assert FitResult.load(run) == first
     assert history.stale_export_warning(run)
     assert re.search(r"1 \(current\).* 10 +100\.0 .*\n *2 +\d.* 6 +75\.0 ", history.history_text(run))
     with pytest.raises(UserError, match="1, 2"):
         history.restore_model(run, 3)
+
+    # A refit without changes brings back the latest model. It does not train, or repeat what it has shown.
+    assert "Training" in caplog.text and "Classes" in caplog.text
+    caplog.clear()
+    assert fit(run, verbose=True).weights == second.weights
+    assert "Training" not in caplog.text
+    printed = capsys.readouterr().out
+    assert "75.0" in printed and "Classes" not in printed and "Next" not in printed
+    history.restore_model(run, 1)
+    spec = open_run(run)
+
+    # Too few new labels replace neither the stored ones nor the model.
+    too_few = run_stages(tmp_path, labels.assign(label="fall"))
+    with pytest.raises(UserError, match="fall"):
+        _ = too_few.model
+    assert open_run(run) == spec
+    assert list(spec.manifest.parent.glob("[0-9a-f]" * 8)) == [spec.manifest]
 
     # A damaged model must not hide those that could replace it.
     second.weights.with_name("results.json").write_text("{}")
@@ -211,3 +242,154 @@ def test_a_missing_input_is_reported_with_the_flag_that_sets_it(name, flag, tmp_
     options = FitOptions(labels=str(tmp_path), **{name: str(tmp_path / "gone")})
     with pytest.raises(UserError, match=rf"gone.*{flag}\b"):
         infer_dataset(tmp_path / "run", options)
+
+
+@pytest.mark.parametrize(
+    ("verdicts", "answer"),
+    [(["reliable"], "Yes"), (["reliable", "unreliable"], "Some"), (["unreliable", "not validated"], "No"), ([], "Not")],
+)
+def test_measures_can_be_reported_only_as_far_as_they_are_reliable(verdicts, answer):
+    tile = measures_verdict([HeldOutError(f"class{index}", "bouts", one) for index, one in enumerate(verdicts)])
+    assert tile.answer.split()[0] == answer
+    assert re.findall(r"(\w[\w ]+):", tile.detail.lower()) == verdicts
+    assert re.findall(r"class(\d)", tile.detail) == list("01"[: len(verdicts)])
+
+
+def test_the_methods_text_states_what_was_held_out():
+    assert re.search(r"52.*3-fold.*41.*subject.*0\.75.*0\.60.*0\.90", describe_model(RESULTS))
+    assert "subject" not in describe_model(replace(RESULTS, is_split_by_time=True))
+    assert "fold" not in describe_model(replace(RESULTS, held_out="test"))
+
+
+def test_the_summary_names_thresholds_and_measures():
+    results = replace(RESULTS, threshold_shares={"freeze": 0.5, "groom": 0}, errors=(HeldOutError("rear", "bouts"),))
+    assert [name in results_text(results) for name in ("freeze", "groom", "rear")] == [True, False, True]
+
+
+@pytest.fixture(scope="module")
+def trimmed(tmp_path_factory):
+    """The features of frames 3 to 11 of a video whose frame i has a white bar in the ith stripe of 8 columns."""
+    folder = tmp_path_factory.mktemp("trimmed")
+    frames = np.tile(255 * np.eye(12, dtype=np.uint8).repeat(8, axis=1)[:, None, :, None], (1, 72, 1, 3))
+    spec = motion_spec(folder, [write_video(folder / "a.mp4", frames)], None)
+    spec.footage["a"] = spec.footage["a"].model_copy(update={"start": 0.2, "end": 0.8})
+    extract_features(spec, 1)
+    return spec
+
+
+def test_the_preview_of_a_trimmed_clip_runs_from_its_first_frame_to_its_last(trimmed):
+    store = FeatureStore(trimmed)
+    assert store.timing("a").duration == pytest.approx(0.6)
+    strip = simplejpeg.decode_jpeg(store.preview("a")).mean(axis=(0, 2))
+    shown = strip.reshape(PREVIEW_FRAMES, 12, -1).mean(axis=2).argmax(axis=1)
+    assert (shown[0], shown[-1]) == (3, 11)
+
+    thumbnail = simplejpeg.decode_jpeg(store.thumbnail("a", store.specs["motion.plain"])).mean(axis=(0, 2))
+    assert 12 * thumbnail.argmax() // len(thumbnail) == 7
+
+
+def test_mistakes_with_several_labels_are_ranked_by_the_class_that_is_wrong(trimmed, tmp_path):
+    rows = [("x|y", "x", [0.99, 0.3]), ("x", "x|y", [0.99, 0.8]), ("", "y", [0.1, 0.6]), ("x", "", [0.1, 0.2])]
+    rows += [("y", "x", [0.55, 0.01]), ("x", "x", [0.9, 0.1])]
+    predictions = pd.DataFrame(rows, columns=["label", "prediction", "probabilities"])
+    predictions = predictions.assign(id="a", video="a.mp4", start=0.2, end=0.8, group="a", subset="train")
+    results = replace(RESULTS, classes=["x", "y"], per_class={}, gain={"mean": 0.2, "interval": [0.1, 0.3]})
+    split = {"check": "split", "level": "info", "found": "", "num_videos": 6, "done": ""}
+    write_checked_json(tmp_path / SUMMARY, {"digest": "", "classes": ["x", "y"], "findings": [split]})
+
+    page = clips_report(results, predictions, FeatureStore(trimmed), tmp_path)
+    assert re.findall(r"<b>(\S+)</b>.*>(\S+)</b>, (\d+)%", page) == [
+        ("x", "nothing", "90"),
+        ("x", "x|y", "80"),
+        ("x|y", "x", "70"),
+        ("nothing", "y", "60"),
+        ("y", "x", "55"),
+    ]
+    assert "+20.0" in page and "2 classes" in page
+
+    write_held_out(tmp_path / "held_out.csv", predictions, results)
+    assert list(pd.read_csv(tmp_path / "held_out.csv").iloc[0]) == ["a.mp4", 0.2, 0.8, "a", "x|y", "x", 0.99, 0.3]
+
+
+def broken_recordings(folder, *durations):
+    """Describe recordings that are rejected at once, which is enough to follow how the work is divided."""
+    videos = [folder / f"{seconds}.mp4" for seconds in durations]
+    for video in videos:
+        video.write_text(video.name)
+    spec = motion_spec(folder, videos, 2.0, max_failed_fraction=1)
+    footage = {id: one.model_copy(update={"seconds": float(id)}) for id, one in spec.footage.items()}
+    return spec.model_copy(update={"footage": footage})
+
+
+def test_the_longest_recording_comes_first_and_the_status_counts_seconds(tmp_path):
+    spec = broken_recordings(tmp_path, 7, 30, 12)
+    assert [batch[0].footage.seconds for batch in missing_batches(spec)] == [30, 12, 7]
+    extract_features(spec, 1)
+    status = read_status(tmp_path)
+    assert (status.done, status.total, status.unit) == (49, 49, "seconds")
+    for _ in range(2):
+        clear_status(tmp_path)
+    assert read_status(tmp_path) is None
+
+
+def test_cluster_jobs_cover_each_recording_once(tmp_path, monkeypatch):
+    outcomes = []
+
+    def submit(rules, folder, outputs, profile):
+        for output in outputs:
+            run_cluster_job(folder / output.replace("rejected", "job"), folder / output, 1)
+            outcomes.append(json.loads((folder / output).read_text()))
+
+    monkeypatch.setattr("pipeline_lib.orchestration.batch.submit", submit)
+    spec = broken_recordings(tmp_path, 1000, 1500, 2000)
+    assert extract_features(spec, 1, Path("slurm")).keys() == spec.footage.keys()
+    assert list(map(len, outcomes)) == [2, 1]
+
+
+@pytest.mark.parametrize(
+    ("cores", "seconds", "gigabytes", "expected"), [(3, 600, 64, 3), (9, 600, 64, 5), (9, 30, 64, 2), (9, 600, 4.5, 4)]
+)
+def test_workers_are_limited_by_cores_videos_work_and_memory(
+    cores, seconds, gigabytes, expected, tmp_path, monkeypatch
+):
+    pools = []
+
+    def reject_all(function, batches, num_workers, on_wait):
+        pools.append(num_workers)
+        return ((batch, {batch[0].footage.key: "broken"}) for batch in batches)
+
+    memory = psutil.virtual_memory()._replace(available=int(gigabytes * 2**30))
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: memory)
+    monkeypatch.setattr(extract, "choose_device", lambda _: torch.device("cpu"))
+    monkeypatch.setattr(extract, "map_unordered", reject_all)
+    assert len(extract_features(broken_recordings(tmp_path, *range(seconds, seconds + 5)), cores)) == 5
+    assert pools == [expected]
+
+
+def test_an_encoder_that_changes_during_a_fit_is_refused(tmp_path):
+    spec = broken_recordings(tmp_path, 7)
+    spec.encoders["motion"] = spec.encoders["motion"].model_copy(update={"code": "earlier"})
+    with pytest.raises(UserError, match="`motion`"):
+        extract_features(spec, 1)
+
+
+def test_a_folder_that_is_no_run_is_refused(tmp_path):
+    for function in (fit, open_run, FitResult.load):
+        with pytest.raises(UserError, match=r"--output|flowdistill fit"):
+            function(tmp_path)
+    assert not is_up_to_date(tmp_path)
+
+
+def test_stored_windows_count_as_done_but_are_deleted_if_their_recording_changes(tmp_path):
+    spec = broken_recordings(tmp_path, 3600)
+    [[request]] = missing_batches(spec)
+    writer = RowWriter(spec.layout.video_features(request.key))
+    for _ in range(BLOCK_ROWS + 1):
+        writer.append({"motion.plain": np.zeros(2)})
+
+    # The changed file stops the extraction before it adds a window.
+    (tmp_path / "3600.mp4").write_text("changed")
+    with pytest.raises(UserError, match=r"3600\.mp4 changed"):
+        extract_features(spec, 1)
+    assert read_status(tmp_path).done == 0.5 * BLOCK_ROWS
+    assert RowWriter(spec.layout.video_features(request.key)).num_rows == 0

@@ -9,13 +9,20 @@ import pytest
 from synthetic_recordings import APPEARANCE, AUXILIARY, FEATURE, events, fit, write_run
 from tiny_backbones import tiny_backbone
 
+from flowdistill import RunFeatures, UserError
 from pipeline_lib.config.fit import EncoderOptions
+from pipeline_lib.config.fit_options import FitOptions, write_options
 from pipeline_lib.encoders.appearance import AppearanceEncoder
 from pipeline_lib.encoders.store import FeatureStore
+from pipeline_lib.fit import decoding
+from pipeline_lib.fit.calibration import FusionWeights
 from pipeline_lib.fit.cross_validation import cross_validate
 from pipeline_lib.fit.decoding import choose_decoder
+from pipeline_lib.fit.heads import Linear
+from pipeline_lib.fit.run import RunState, unused_files
 from pipeline_lib.fit.steps import GAP_STEPS, Steps, split_steps
 from pipeline_lib.fit.targets import NO_FOLD, UNKNOWN, Targets
+from pipeline_lib.fit.thresholds import Thresholds
 from pipeline_lib.models import hmm
 from pipeline_lib.utils.errors import TooFewLabels
 
@@ -64,6 +71,8 @@ def test_overlapping_classes_get_a_chain_each_and_one_recording_is_split_by_time
     steps = Steps(spec, FeatureStore(spec))
     assert steps.targets.shape[1:] == (2, 4)
     assert steps.targets.states[[7, 8, 10, 13, 14, 108]].T.tolist() == [[0, 1, 2, 3, 0, 1], [0, 1, 2, 3, 0, 0]]
+    for probabilities in (steps.initial(steps.targets.is_labeled), steps.transitions(steps.targets.is_labeled, False)):
+        np.testing.assert_allclose(probabilities.sum(axis=-1), 1)
 
     splits, is_split_by_time = split_steps(spec, steps)
     assert is_split_by_time
@@ -179,3 +188,155 @@ def test_a_backbone_that_adds_nothing_is_left_out_of_the_model(tmp_path):
     fitted = fit(tmp_path, pd.concat([events("a.mp4"), events("b.mp4")]), signals={FEATURE: 2, feature: 4})
 
     assert list(fitted.config.encoders) == ["motion"]
+
+
+def test_steps_and_stored_windows_count_from_the_first_frame(tmp_path):
+    rows = [("a", 4, 7), ("b", 10.3, 10.3), ("unscored:b", 12, 13)]
+    labels = pd.DataFrame(rows, columns=["label", "start", "end"]).assign(path="a.mp4")
+    spec = write_run(tmp_path, labels, start=3, missing=[(14.4, 15.3)])
+
+    steps = Steps(spec, FeatureStore(spec))
+    expected = with_states(steps, "001122330000045600??00????").targets.states
+    np.testing.assert_array_equal(steps.targets.states[:26], expected)
+    assert list(np.flatnonzero(steps.pair_labels[..., 0])) == list(range(8, 32))
+    assert list(np.flatnonzero(steps.pair_labels[..., 1])) == list(range(52, 64))
+    assert steps.known_pairs(np.array([17, 18])).tolist() == [[True, True]] * 4 + [[False, False]] * 4
+
+    write_options(spec.run, FitOptions(labels=str(tmp_path / "events.csv")))
+    RunState(spec=spec).write()
+    features = RunFeatures(spec.run)
+    assert list(features.samples["second"][:2]) == [3.25, 3.75]
+    assert (
+        "".join(features.samples["label"][:26].fillna("?").replace("background", ".")) == "..aaaaaa......b...??...??."
+    )
+    with pytest.raises(UserError, match=FEATURE.name):
+        features["motion.plane"]
+
+
+def test_only_the_features_of_removed_videos_are_unused(spec):
+    assert unused_files(spec) == []
+    everything = unused_files(spec.model_copy(update={"footage": {}}))
+    assert (
+        len(everything)
+        == 3 * len(unused_files(spec.model_copy(update={"footage": {id: spec.footage[id] for id in "ab"}})))
+        > 0
+    )
+    with pytest.raises(UserError):
+        unused_files(spec.model_copy(update={"encoders": {}}))
+
+
+def test_training_needs_a_decodable_recording_and_events_outside_the_validation_set(steps, spec):
+    broken = spec.model_copy(update={"rejected": dict.fromkeys("abc", "truncated")})
+    with pytest.raises(UserError, match="truncated"):
+        Steps(broken, FeatureStore(broken))
+
+    few = copy.copy(steps)
+    few.has_event = steps.has_event & (steps.targets.videos > 0)
+    splits, is_split_by_time = split_steps(spec, few)
+    assert is_split_by_time
+    assert (sum(split.held_out.astype(int) for split in splits.all) == 1).all()
+    few.has_event &= steps.targets.videos == 2
+    with pytest.raises(TooFewLabels):
+        split_steps(spec, few)
+
+
+def test_runs_and_folds_by_time_follow_the_known_steps_of_each_recording(steps):
+    small = with_states(steps, "?00??0000", "000", "??")
+    is_known = small.targets.is_labeled
+    assert list(map(list, small.runs(is_known))) == [[1, 2], [5, 6, 7, 8], [9, 10, 11]]
+    assert "".join(map(str, small.folds_by_time(is_known, 3))) == "00000112201200"
+
+
+@pytest.fixture(scope="module")
+def model(steps, spec):
+    """The heads that hold out the validation recording."""
+    split = split_steps(spec, steps)[0].validation
+    return cross_validate(steps.targets, [split], FeatureStore(spec))[split]
+
+
+@pytest.fixture
+def small_grid(monkeypatch):
+    monkeypatch.setattr(decoding, "EVIDENCE_SCALES", (0.3,))
+    monkeypatch.setattr(decoding, "BACKGROUND_BIASES", (1.5,))
+
+
+def test_the_decoder_has_the_best_scale_and_counts_the_prior_once(steps, model, small_grid, monkeypatch):
+    monkeypatch.setattr(decoding, "EVIDENCE_SCALES", (0.001, 0.3, 0.002))
+    decoder = choose_decoder(steps, model, [FEATURE])
+
+    rows = np.flatnonzero(model.split.held_out)
+    likelihoods = model.logits(rows, model.fusion()) - model.log_prior
+    np.testing.assert_allclose(model.logits(rows, decoder.fusion), 0.3 * (likelihoods + 1.5 * np.eye(7)[0]), atol=1e-5)
+    assert (decoder.learns_order, decoder.parameters["substates"].max()) == (False, 1)
+    assert not any(name.startswith("thresholds") for name in decoder.tensors())
+
+
+def test_the_saved_tensors_decode_like_the_decoder_and_missing_windows_do_not_vote(steps, model, spec, small_grid):
+    decoder = choose_decoder(steps, model, [FEATURE])
+    tensors = {name: tensor.numpy() for name, tensor in model.tensors(decoder.fusion).items()}
+    scores = FeatureStore(spec).features(FEATURE.name, ["c"]) @ tensors[f"{FEATURE.name}.weight"].T
+    scores = scores.reshape(120, *steps.targets.shape) + tensors["bias"]
+    scores[99:105] = 0
+
+    expected = hmm.refine(hmm.decode(scores, **decoder.parameters), np.zeros((120, 4, 2)), np.zeros(2), False)
+    np.testing.assert_allclose(decoder.decode(steps, model, np.arange(240, 360)), expected, atol=1e-4)
+
+
+def test_the_batched_search_equals_decoding_each_run_with_the_labels_of_the_other_folds(steps, model):
+    settings = [decoding._Setting(1.5, True, 0.03), decoding._Setting(0.5, False, 0.08)]
+    runs = list(decoding._decode_inner_folds(steps, model, model.fusion(), settings))
+    assert sorted(np.concatenate([rows for rows, _ in runs])) == list(np.flatnonzero(model.split.train))
+
+    for rows, probabilities in runs:
+        others = model.split.train & (steps.targets.videos != steps.targets.videos[rows[0]])
+        for index, (bias, learns_order, scale, _) in enumerate(settings):
+            logits = scale * (model.logits(rows, model.fusion()) + bias * np.eye(7)[0])
+            states = hmm.posterior(logits, steps.transitions(others, learns_order), steps.initial(others))
+            np.testing.assert_allclose(probabilities[:, index], hmm.class_probabilities(states), atol=1e-4)
+
+
+def test_only_long_phases_get_a_minimum_duration():
+    mean_durations = np.array([50, 1.2, 2.5, 3, 3.8, 40])
+    assert decoding._substates(np.diag(1 - 1 / mean_durations)[None], 3).tolist() == [[1, 1, 1, 2, 2, 3]]
+
+
+@pytest.mark.parametrize(("heads", "shares"), [("good", [1, 0]), ("muted", [1, 1]), ("untested", [1, 0])])
+def test_a_threshold_on_movement_must_beat_the_heads_but_one_on_stillness_need_not(
+    heads, shares, steps, model, spec, small_grid, monkeypatch
+):
+    # Few pixels change during the first class, and many during the second.
+    steps = copy.copy(steps)
+    steps.changed_pixels = (4 + steps.pair_labels @ [[-3], [3]]).astype(np.float32)
+    if heads == "muted":
+        monkeypatch.setattr(decoding, "EVIDENCE_SCALES", (0.001,))
+    if heads == "untested":
+        split = replace(model.split, inner_folds=np.full(360, NO_FOLD))
+        model = cross_validate(steps.targets, [split], FeatureStore(spec))[split]
+
+    decoder = choose_decoder(steps, model, [FEATURE])
+    assert decoder.tensors()["thresholds.shares"].tolist() == shares
+    assert bool(decoder.fusion.weights) == (heads != "muted")
+    rows = np.flatnonzero(model.split.held_out)
+    np.testing.assert_array_equal(decoder.decode(steps, model, rows)[:, 1] > 0.5, steps.pair_labels[rows, :, 0].ravel())
+
+
+@pytest.mark.parametrize("multi_label", [False, True])
+def test_the_baseline_keeps_the_strongest_class_unless_classes_overlap(multi_label, steps):
+    steps = copy.copy(steps)
+    steps.multi_label = multi_label
+    steps.changed_pixels = np.array([[[1.5, 1], [2.5, 1], [3, 4], [4, 3]]])
+    above_two = Thresholds(Linear(np.eye(2), np.full(2, -2)), np.ones(2))
+    decoder = decoding.Decoder(FusionWeights({}, np.zeros((1, 7))), {}, False, above_two, np.zeros(2))
+    assert decoder.baseline(steps, np.arange(1)).tolist() == [
+        [1, 0, 0],
+        [0, 1, 0],
+        [0, multi_label, 1],
+        [0, 1, multi_label],
+    ]
+
+
+def test_a_long_recording_keeps_every_second_step_of_an_event_and_every_fourth_of_background(steps):
+    long = with_states(steps, "001230" * 500)
+    train = np.ones(3000, bool)
+    is_kept = long.split(train, ~train, class_weights=False).head_weights > 0
+    assert list(np.bincount(long.targets.states[is_kept, 0] > 0)) == [1500 / 4, 1500 / 2]

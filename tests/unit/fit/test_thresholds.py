@@ -5,6 +5,7 @@ import pytest
 import torch
 from scipy.ndimage import median_filter
 from scipy.special import logit
+from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import cohen_kappa_score
 
 from pipeline_lib.config.fit import EncoderOptions
@@ -54,3 +55,36 @@ def test_a_padded_batch_is_decoded_like_its_sequences():
 def test_the_familiar_radius_follows_the_distance_between_groups_within_limits(distance, radius):
     groups = np.arange(10) % 2
     assert fit_radius(distance * groups[:, None], groups, tolerance=1).threshold == pytest.approx(-radius)
+
+
+def test_a_threshold_lies_in_the_middle_of_the_widest_gap():
+    signals = np.array([[2, 1, 3], [2, 2, 3], [3, 5, 1], [3, 7, 1], [3, 6, 1]], np.float32)
+    is_still = np.arange(5) < 2
+    labels = np.column_stack([np.ones(5, bool), np.zeros(5, bool), is_still, ~is_still])
+    thresholds = fit_thresholds(signals, labels, np.ones_like(labels))
+
+    weight, bias = thresholds.linear
+    # Each signal is the lower edge of its bin, so the gap starts one bin after 2.
+    assert -bias[2:] / weight[1, 2:] == pytest.approx([3.53, 3.53], abs=0.04)
+    assert list(thresholds.detects_stillness) == [False, False, True, False]
+    np.testing.assert_array_equal(thresholds.linear.scores(signals) > 5, labels)
+    np.testing.assert_array_equal(thresholds.linear.scores(signals) < -5, ~labels)
+
+
+@pytest.mark.parametrize("slope", [-0.7, 3])
+def test_the_slope_is_that_of_a_logistic_regression_through_the_threshold(slope):
+    rng = np.random.default_rng(0)
+    signals = rng.uniform(1, 6, (200, 1)).astype(np.float32)
+    labels = slope * (signals - 3) > rng.logistic(size=(200, 1))
+    thresholds = fit_thresholds(signals, labels, np.ones_like(labels))
+
+    recalibrated = LogisticRegression(C=1e6, fit_intercept=False).fit(thresholds.linear.scores(signals), labels[:, 0])
+    assert recalibrated.coef_.item() == pytest.approx(1, abs=0.01)
+    assert thresholds.detects_stillness == (slope < 0)
+
+
+def test_neither_one_group_nor_one_outlier_widens_the_familiar_radius():
+    features = np.append(np.arange(19) / 10, 50)[:, None]
+    for groups in (np.zeros(20), np.arange(20)):
+        assert fit_radius(features, groups, tolerance=0.3).threshold == -0.3
+    assert fit_radius(10 * features, np.arange(20), tolerance=0.3).threshold == -0.6

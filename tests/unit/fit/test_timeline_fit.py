@@ -9,12 +9,20 @@ import torch
 from synthetic_recordings import FEATURE, events, fit, write_run
 
 from pipeline_lib.artifacts import fingerprint
+from pipeline_lib.data.labels.classes import PALETTE
 from pipeline_lib.encoders import fitted_model
 from pipeline_lib.encoders.fitted_model import FusedModel
 from pipeline_lib.encoders.store import FeatureStore
+from pipeline_lib.fit.assemble import Fitted
 from pipeline_lib.fit.steps import sample_steps
 from pipeline_lib.fit.timelines import fit_timelines
 from pipeline_lib.models import hmm
+
+
+@pytest.fixture
+def no_report(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Skip the report, whose plots are a large part of the time of such a small fit."""
+    monkeypatch.setattr("pipeline_lib.fit.timelines.timelines_report", lambda *_: "")
 
 
 @pytest.mark.slow
@@ -31,11 +39,13 @@ def test_a_held_out_set_is_scored_by_a_model_that_never_saw_its_labels(subset: s
     assert (alarms["recall"], alarms["false_alarms_per_hour"]) == (0, pytest.approx(6 * 60))
 
 
+@pytest.mark.usefixtures("no_report")
 def test_accepted_suggestions_are_trained_on_but_not_scored(tmp_path: Path) -> None:
     accepted = events("two.mp4").assign(label=lambda table: "accepted:" + table["label"])
     fitted = fit(tmp_path, pd.concat([events("one.mp4"), events("two.mp4"), accepted]))
     alarms = fitted.results.thresholds["0.5"]
     assert (alarms["events"], alarms["recall"]) == (6, 1)
+    assert (fitted.results.num_train, fitted.results.is_split_by_time) == (2, False)
 
 
 @pytest.mark.slow
@@ -64,14 +74,43 @@ def test_the_initial_distribution_follows_how_recordings_start(first_start: int,
     assert initial[state] > 2 / 3 and initial.min() > 0
 
 
-def test_the_labels_of_a_test_recording_change_no_tensor_of_the_model(tmp_path: Path) -> None:
+def fit_with_test_set(folder: Path, held_out: pd.DataFrame) -> Fitted:
+    """Fit on one recording, next to an unrelated one and an undecodable one, which have no labels."""
+    others = pd.DataFrame({"path": ["other.mp4", "bad.mp4"], "subset": "unlabeled"})
+    labels = pd.concat([events("one.mp4"), held_out, others])
+    return fit(folder, labels, unrelated="other", undecodable="bad", missing=[(59, 60)])
+
+
+@pytest.fixture(scope="module")
+def fitted(tmp_path_factory: pytest.TempPathFactory) -> Fitted:
+    return fit_with_test_set(tmp_path_factory.mktemp("fitted"), events("held.mp4", "test"))
+
+
+def test_every_decodable_recording_is_predicted_and_an_unrelated_one_is_flagged(fitted: Fitted) -> None:
+    unfamiliar = {Path(row["video"]).stem: np.mean(row["unfamiliar"]) for row in fitted.predictions.to_pylist()}
+    assert unfamiliar == pytest.approx({"one": 0, "held": 0, "other": 1}, abs=0.05)
+    assert (list(fitted.results.rejected), fitted.results.missing.keys()) == (["bad"], unfamiliar.keys())
+
+
+def test_the_model_carries_its_classes_and_their_held_out_errors(fitted: Fitted) -> None:
+    assert (fitted.results.score, fitted.results.threshold_shares) == (1, {"a": 0, "b": 0})
+    assert (fitted.config.features, fitted.config.thresholds, fitted.config.aspect_ratios) == ((FEATURE,), None, ())
+    assert fitted.config.colors == PALETTE[:2]
+    bouts = {
+        one.label: (one.coded_total, one.predicted_total) for one in fitted.config.errors if one.measure == "bouts"
+    }
+    assert bouts.keys() == {"a", "b"}
+    assert all(coded == 6 and predicted >= 3 for coded, predicted in bouts.values())
+
+
+@pytest.mark.usefixtures("no_report")
+def test_the_labels_of_a_test_recording_change_no_tensor_of_the_model(fitted: Fitted, tmp_path: Path) -> None:
     held_out = events("held.mp4", "test")
     relabeled = pd.concat([held_out.assign(label="a"), held_out.assign(label="b", end=held_out["end"] + 4)])
-    first = fit(tmp_path / "first", pd.concat([events("one.mp4"), held_out]))
-    second = fit(tmp_path / "second", pd.concat([events("one.mp4"), relabeled]))
-    assert (first.results.num_train, first.results.num_evaluated) == (1, 1)
-    assert first.config.model_dump(exclude={"errors"}) == second.config.model_dump(exclude={"errors"})
-    for name, tensor in first.tensors.items():
+    second = fit_with_test_set(tmp_path, relabeled)
+    assert (fitted.results.num_train, fitted.results.num_evaluated) == (1, 1)
+    assert fitted.config.model_dump(exclude={"errors"}) == second.config.model_dump(exclude={"errors"})
+    for name, tensor in fitted.tensors.items():
         assert tensor.equal(second.tensors[name]), name
 
 
@@ -91,10 +130,8 @@ def test_held_out_probabilities_are_those_of_the_saved_model_without_the_missing
 
 
 def test_a_model_warns_once_the_code_of_its_features_has_changed(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    fitted: Fitted, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fitted = fit(tmp_path, events("one.mp4"))
-    caplog.clear()
     FusedModel(fitted.config, fitted.tensors, torch.device("cpu"))
     assert not caplog.records
 
@@ -113,8 +150,10 @@ def test_a_model_warns_once_the_code_of_its_features_has_changed(
         ([400, 100], [400, 100], [400, 100]),
         ([3000, 800, 60], [750, 400, 60], [3000, 800, 60]),
         ([43_000, 90], [3910, 90], [3910, 90]),
+        ([20_000, 9000, 90], [1955, 1955, 90], [1955, 1955, 90]),
+        ([1600, 200], [800, 200], [1600, 200]),
     ],
-    ids=["small", "thinned", "capped"],
+    ids=["small", "thinned", "capped", "both_capped", "partly_thinned"],
 )
 def test_frequent_labels_are_thinned_without_losing_weight(sizes: list, kept: list, totals: list) -> None:
     labels = np.repeat(np.arange(len(sizes)), sizes)
@@ -124,8 +163,11 @@ def test_frequent_labels_are_thinned_without_losing_weight(sizes: list, kept: li
     assert np.diff(np.flatnonzero(weights)).max() <= np.ceil(sizes[0] / kept[0]) + 1
 
 
+@pytest.mark.usefixtures("no_report")
 def test_overlapping_events_are_all_scored(tmp_path: Path) -> None:
     labels = pd.concat([events("one.mp4"), events("held.mp4", "test")])
     fitted = fit(tmp_path, pd.concat([labels, labels.assign(label="any")]))
     alarms = fitted.results.thresholds["0.5"]
     assert (alarms["events"], alarms["recall"]) == (12, 1)
+    assert fitted.config.thresholds == (0.5,) * 4
+    assert (fitted.results.held_out, fitted.results.is_split_by_time) == ("test", False)

@@ -18,7 +18,9 @@ from pipeline_lib.inference.timeline import Timeline
 from pipeline_lib.measures.ethogram import Ethogram, RaterPair
 from pipeline_lib.measures.study import StudyResults
 from pipeline_lib.measures.validation import estimate_errors
+from pipeline_lib.metrics.intervals import bootstrap
 from pipeline_lib.metrics.segmentation import match_points, segmentation_metrics
+from pipeline_lib.utils.errors import TooFewLabels
 
 TIMES = st.lists(st.integers(0, 20), max_size=8).map(sorted).map(np.array)
 
@@ -116,6 +118,8 @@ def test_the_report_shows_the_error_of_each_measure_and_the_worst_recording(tmp_
     seconds = np.arange(1, num_recordings + 1) / 2
     np.testing.assert_allclose(totals.collections[0].get_offsets().T, [seconds, seconds + 1])
     np.testing.assert_allclose(differences.collections[0].get_offsets().T, [seconds + 0.5, np.ones_like(seconds)])
+    # A class that never occurs has no latencies to compare.
+    assert sum(len(points.get_offsets()) for points in figures[0].axes[2].collections) == num_recordings
 
 
 def test_finding_nothing_where_nothing_happens_is_correct() -> None:
@@ -128,3 +132,32 @@ def test_an_event_is_found_up_to_the_threshold_of_its_probability() -> None:
     unsure = replace(comparison.predicted, probabilities=0.6 * comparison.predicted.probabilities)
     for threshold, alarms in summarize([replace(comparison, predicted=unsure)]).thresholds.items():
         assert alarms["f1_50"] == (float(threshold) < 0.6)
+
+
+def test_each_class_is_scored_over_its_own_annotated_time() -> None:
+    known = np.arange(12)[:, None] < [12, 9]
+    results = summarize([compare("a...a.b.b.a.", "aaa.a.b.....", known=known)])
+    names = ("events", "predicted_events", "recall", "false_alarms_per_hour", "f1_50")
+    assert [results.per_class["a"][name] for name in names] == pytest.approx([2, 3, 1, 3600 / 6, 2 / 5])
+    assert [results.per_class["b"][name] for name in names] == pytest.approx([1, 2, 1, 3600 / 4.5, 2 / 3])
+
+    unscored = summarize([compare("ab", "a.", known=np.tile([True, False], (2, 1)))]).per_class["b"]
+    assert unscored["false_alarms_per_hour"] == unscored["false_seconds_per_hour"] == 0
+    with pytest.raises(TooFewLabels):
+        summarize([compare("ab", "a.", known=np.zeros((2, 2), bool))])
+
+
+def test_points_are_compared_at_their_centers() -> None:
+    comparison = compare("aaaaaaaaa......a....", "....a......aaaaaaaaa", point_classes=["a"])
+    results = summarize([comparison], changed_pixels=[replace(comparison, point_classes=[])])
+    assert (results.score, results.models["changed pixels"]["f1_50"]) == (1, 0)
+
+
+@pytest.mark.parametrize("groups", ["xx", "xy"])
+def test_the_interval_resamples_groups_or_else_whole_matches(groups: str) -> None:
+    wrong = replace(compare("b." * 3, "a." * 3), group=groups[0])
+    right = replace(compare("a." * 9, "a." * 9), group=groups[1])
+    is_hit = np.arange(12) >= 3
+    units = is_hit if groups == "xy" else np.arange(12)
+    expected = bootstrap(lambda weights: np.average(is_hit, weights=weights), units).interval()
+    assert summarize([wrong, right]).interval == pytest.approx((expected.low, expected.high))
