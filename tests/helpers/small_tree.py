@@ -162,6 +162,11 @@ def training_spec(
     )
 
 
+def with_tiny_model(spec: TrainingSpec) -> TrainingSpec:
+    """Replace the model of a spec with one that is much faster to build, for tests that never run it."""
+    return spec.model_copy(update={"model": ModelConfig(name="r3d_18", options={"width": 2})})
+
+
 def make_run(layout: Layout, spec: TrainingSpec, classes: Sequence[str] = CLASSES) -> torch.nn.Module:
     """Random weights under the run's name, with a training log; returns the network in evaluation mode."""
     torch.manual_seed(sum(spec.experiment.encode()) + spec.seed)

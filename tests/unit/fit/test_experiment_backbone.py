@@ -5,6 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from known_models import color_meter
 from model_card import follow_card
 from small_fit import square_frames, write_video
 from small_tree import make_run, training_spec
@@ -16,9 +17,10 @@ from pipeline_lib.config.fit import EncoderOptions
 from pipeline_lib.config.fit_options import FitOptions
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.encoders.appearance import AppearanceEncoder
-from pipeline_lib.encoders.backbones import pin_backbone
+from pipeline_lib.encoders.backbones import backbone_digest, fetch_backbone, pin_backbone
 from pipeline_lib.encoders.experiment import FrozenExperiment
 from pipeline_lib.fit.train import with_encoders
+from pipeline_lib.models.base import ClipInput
 from pipeline_lib.models.io import load_weights, save_weights
 
 
@@ -120,3 +122,65 @@ def test_an_experiment_never_runs_in_int8(tmp_path):
     assert (sorted(spec.encoders), spec.int8) == (["appearance", "motion"], False)
     with pytest.raises(UserError, match="int8"):
         with_encoders(SPEC, options.model_copy(update={"int8": True}))
+
+
+@pytest.mark.parametrize(("window", "fixed_length", "num_frames"), [(None, None, 24), (2.0, None, 16), (2.0, 24, 24)])
+def test_a_network_of_frames_gives_its_pooled_last_and_middle_layers(window, fixed_length, num_frames, monkeypatch):
+    meter = color_meter({"num_frames": 24})
+    meter.model.input = ClipInput(3, fixed_length)
+    for stage in meter.model.stages.values():
+        stage.register_forward_hook(lambda _, __, colors: colors + 1)
+    monkeypatch.setattr("pipeline_lib.encoders.experiment.load_network", lambda _: (meter.model, meter.config))
+    encoder = AppearanceEncoder(EncoderOptions(backbone="meter.safetensors", window=window))
+    assert [view.zoom for view in encoder.views] == ([False] if window else [False, True])
+    assert {(view.kind, view.num_frames, view.side) for view in encoder.views} == {("frames", num_frames, 32)}
+
+    colors = torch.tensor([[255, 0, 51], [0, 204, 255], [51, 51, 0]], dtype=torch.uint8)
+    views = colors.view(3, 1, 1, 1, 3).expand(3, num_frames, 32, 32, 3)
+    expected = [{"global": color + 4, "middle": color + 2} for color in colors / 127.5 - 1]
+    torch.testing.assert_close(encoder.encode_batch(views), expected)
+    torch.testing.assert_close(encoder(views[1]), expected[1])
+
+
+@pytest.mark.parametrize(("num_pairs", "num_clips", "length"), [(5, 3, 5), (16, 1, 16), (24, 1, 16)])
+def test_pairs_are_dealt_to_clips_of_equal_length(num_pairs, num_clips, length, monkeypatch):
+    meter = color_meter({"num_frames": num_pairs})
+    meter.model.input = ClipInput(3, takes_pairs=True)
+    inputs = []
+    meter.model.stages["grid8"].register_forward_pre_hook(lambda _, arguments: inputs.extend(arguments))
+    monkeypatch.setattr("pipeline_lib.encoders.experiment.load_network", lambda _: (meter.model, meter.config))
+    FrozenExperiment(meter.path, is_recording=False).embed(
+        torch.arange(32).view(1, 16, 2, 1, 1).expand(-1, -1, -1, 6, 8)
+    )
+
+    (clips,) = inputs
+    assert clips.shape == (num_clips, 3, 2 * length, 32, 32)
+    frames = (127.5 * (clips[:, 0, :, 0, 0] + 1)).round().view(num_clips, length, 2)
+    assert frames.transpose(0, 1).flatten().tolist() == list(range(2 * length * num_clips))
+
+
+def test_a_backbone_is_found_by_name_or_folder_and_identified_by_its_content(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    weights = save_student(Path("output")).absolute()
+    for name in ("student", weights, weights.parent, weights.parent.parent):
+        assert pin_backbone(str(name)) == str(weights)
+    for name in ("teacher", "teacher.safetensors"):
+        with pytest.raises(UserError, match=name):
+            pin_backbone(name)
+
+    original = backbone_digest(str(weights))
+    load_model(weights).export("export", onnx=False, pytorch=False)
+    assert fetch_backbone("export", original) == Path("export/model.safetensors")
+    set_variances(weights, 0.2)
+    for name, expected in {"student": original, "export": backbone_digest(str(weights))}.items():
+        with pytest.raises(UserError, match="changed"):
+            fetch_backbone(name, expected)
+
+
+def test_the_folder_of_a_hub_model_is_not_taken_for_an_experiment(tmp_path):
+    for name in ("config.json", "preprocessor_config.json"):
+        (tmp_path / name).write_text("{}")
+    save_weights(tmp_path / "model.safetensors", {"weight": torch.zeros(1)}, {})
+    assert (
+        Path(pin_backbone(str(tmp_path))) == fetch_backbone(str(tmp_path), backbone_digest(str(tmp_path))) == tmp_path
+    )

@@ -8,19 +8,24 @@ from typing import Any
 
 import av
 import numpy as np
+import pandas as pd
 import pytest
+import torch
+from known_models import FORMAT, color_meter, record
 from packed_boxes import COLORS, make_packed_boxes, tiny_detector
 from packed_set import PackedSet
 from small_tree import write_video
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.config.job_specs import EvaluationSpec, ProposalsSpec
+from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.proposals import JitteredBoxes
 from pipeline_lib.evaluation.evaluate import evaluate
 from pipeline_lib.inference import detection
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.tasks.detection.boxes import overlap
 from pipeline_lib.tasks.detection.proposals import propose
+from pipeline_lib.tasks.detection.roi_head import RoIHead
 from pipeline_lib.training.train import train
 from pipeline_lib.utils.errors import UserError
 
@@ -183,3 +188,114 @@ def test_a_detector_of_the_hub_looks_for_people(packed: PackedSet, media: Path, 
     actual = [np.array([[float(row[name]) for name in ("x1", "y1", "x2", "y2")]]) for row in rows]
     # The median, because on some frames DETR covers only half of the person.
     assert len(actual) == 3 and np.median([overlap(box, annotated) for box in actual]) > 0.7
+
+
+class ColorHead(RoIHead):
+    """Scores each box with its mean color in [0, 1]. If it proposes boxes, they are the two halves of the frame."""
+
+    def __init__(self, proposes_boxes: bool) -> None:
+        torch.nn.Module.__init__(self)
+        self.endpoint = "grid8"
+        self.proposes_boxes = proposes_boxes
+
+    def detect(self, features: torch.Tensor, clips: torch.Tensor, boxes: torch.Tensor) -> list[torch.Tensor]:
+        halves = torch.tensor([[0, 0, 0.5, 1], [0.5, 0, 1, 1]])
+        outputs = []
+        for row, clip in enumerate((clips + 1) / 2):
+            corners = halves * torch.tensor([64, 32, 64, 32]) if self.proposes_boxes else boxes[boxes[:, 0] == row, 1:]
+            colors = torch.stack([clip[..., y1:y2, x1:x2].mean((1, 2, 3)) for x1, y1, x2, y2 in corners.int()])
+            outputs.append(torch.cat([halves, colors], dim=1) if self.proposes_boxes else colors)
+        return outputs
+
+
+@pytest.fixture
+def detect(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., pd.DataFrame]:
+    """Return a function that detects colors in a video that lasts from 1.5 to 3.1 s.
+
+    The left half turns from red to green at 2.3 s, and the right half is dark blue.
+    """
+    monkeypatch.setattr(detection, "_MIN_SHORT_SIDE", 32)
+    frames = np.zeros((16, 32, 64, 3), np.uint8)
+    frames[:8, :, :32, 0] = frames[8:, :, :32, 1] = 204
+    frames[:, :, 32:, 2] = 102
+    video = record(tmp_path / "colors.mkv", frames, delay=15)
+
+    def run(head: str, boxes: str, fps: float | None = None, **options: Any) -> pd.DataFrame:
+        frame_format = FORMAT.model_copy(update={"fps": fps})
+        meter = color_meter({"num_frames": 1}, task="detection", head=ModelConfig(name=head), frame_format=frame_format)
+        meter.model.aux_head = ColorHead(proposes_boxes=head == "joint_detection")
+        detection.detect_actions(meter, video, boxes, tmp_path / "out.mp4", **options)
+        return pd.read_csv(tmp_path / "out.csv")
+
+    return run
+
+
+def test_listed_boxes_are_classified_at_their_frames_and_reported_on_the_clock_of_a_player(detect, tmp_path) -> None:
+    rows = ["14,0.1,0.2,0.4,0.9,0.7", "4,,,,,", "0,0.1,0.2,0.4,0.9,", "0,0.6,0.1,0.9,0.8,0.3", "16,0,0,1,1,"]
+    (tmp_path / "boxes.csv").write_text("\n".join(["frame,x1,y1,x2,y2,score", *rows]))
+    table = detect("detection", str(tmp_path / "boxes.csv"), fps=5.0)
+    assert list(table["rank"]) == [1, 2, 3] * 3 and list(table["class"][::3]) == ["red", "blue", "green"]
+    expected = [
+        [1.5, 0.1, 0.2, 0.4, 0.9, 1, 0.8],
+        [1.5, 0.6, 0.1, 0.9, 0.8, 0.3, 0.4],
+        [2.9, 0.1, 0.2, 0.4, 0.9, 0.7, 0.8],
+    ]
+    np.testing.assert_allclose(table.drop(columns=["rank", "class"])[::3], expected, atol=0.02)
+
+
+@pytest.mark.parametrize(("every", "seconds"), [(0.7, [1.8, 2.5]), (9, [3.0]), (0.01, np.arange(15, 31) / 10)])
+def test_a_joint_detector_keeps_its_confident_boxes_at_evenly_spaced_keyframes(detect, every, seconds) -> None:
+    table = detect("joint_detection", "persons", every=every, k=1)
+    assert list(table["class"]) == ["red" if second < 2.3 else "green" for second in seconds]
+    np.testing.assert_allclose(table[["second", "x2", "score"]], [[second, 0.5, 0.8] for second in seconds], atol=0.03)
+
+
+def test_boxes_are_refused_for_models_that_cannot_use_them(detect, tmp_path: Path) -> None:
+    for boxes in ("a.csv", "z.csv"):
+        with pytest.raises(UserError, match="--boxes persons"):
+            detect("joint_detection", boxes)
+    for meter in (color_meter(), color_meter(task="flow", head=ModelConfig(name="flow_regression"))):
+        with pytest.raises(UserError, match="--boxes"):
+            detection.detect_actions(meter, tmp_path / "colors.mkv", "persons", tmp_path / "out.mp4")
+
+
+def test_listed_times_are_on_the_clock_of_a_player_and_duplicates_count_once(tmp_path: Path) -> None:
+    rows = ["z.mp4,2,0,0,1,1", "a.mp4,3.5,0.1,0.2,0.4,0.9", "a.mp4,3.5,0.1,0.2,0.4,0.9"]
+    (tmp_path / "boxes.csv").write_text("\n".join(["path,time,x1,y1,x2,y2", *rows]))
+    (boxes,) = detection.read_boxes(tmp_path / "boxes.csv", Path("a.mkv"), fps=6, source_fps=30, start_offset=1.5)
+    assert (boxes.frame, boxes.scores.tolist()) == (12, [1])
+
+
+def test_the_name_of_a_person_detector_selects_its_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("saved").mkdir()
+    Path("saved/weights").touch()
+    for name in ("saved", "facebook/detr-resnet-50"):
+        assert detection._person_detector(name).model == name
+    for name in ("saved/weights", "absent/weights.pth"):
+        assert detection._person_detector(name).weights == name
+    assert detection._person_detector("persons").weights_file is None
+
+
+@pytest.mark.parametrize(("size", "shown"), [((36, 54), (480, 720)), ((720, 500), (720, 500))])
+def test_a_box_is_outlined_in_place_and_its_label_stays_inside_the_frame(size, shown) -> None:
+    def draw(*boxes: list[float]) -> np.ndarray:
+        detections = detection.Detections(0, np.array(boxes), np.ones(len(boxes)), np.ones((len(boxes), 1)))
+        return detection.draw_boxes(np.full((*size, 3), 255, np.uint8), detections, ["run"], 1)
+
+    box = [0.1, 0.25, 0.6, 0.75]
+    image = draw(box)
+    rows, columns = np.nonzero(image[..., 2] != 255)
+    assert image.shape[:2] == shown
+    np.testing.assert_allclose(
+        [columns.min(), rows.min(), columns.max() + 1, rows.max() + 1], np.multiply(box, shown[::-1] * 2)
+    )
+    outline = image[rows.max(), columns.max()]
+    assert (image[rows.min() + 3, columns.min() + 3] == outline).all()
+
+    # Only the text is dark, and none of it may be cut off in a corner.
+    corners = draw([0, 0, 0.01, 0.01]), draw([0.99, 0.99, 1, 1])
+    assert all((other[..., 0] < 100).sum() == (image[..., 0] < 100).sum() > 0 for other in corners)
+    second = draw([0.7, 0.1, 0.9, 0.2], box)
+    assert (second[rows.max(), columns.max()] != outline).any()
+    assert (second[rows.max(), columns.max()] == second[rows.min(), columns.min()]).all()

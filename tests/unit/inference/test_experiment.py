@@ -2,17 +2,23 @@
 
 import dataclasses
 import io
+import math
 import weakref
 from collections.abc import Iterator
+from importlib import import_module
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
-from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, training_spec, write_video
+from known_models import FORMAT, clock_frames, color_meter
+from scipy.special import expit, softmax
+from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, training_spec, write_video
 
 from pipeline_lib import Predictor, load_model
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import FrameFormat, Motion
+from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.inference.adapters import ClipAdapter
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.utils.errors import UserError
@@ -21,7 +27,7 @@ FRAMES = frames_of(3, 20, HEIGHT, WIDTH)
 
 
 def trained(root: Path, name: str, modality: str = "rgb", sampling: dict[str, object] | None = None):
-    layout = make_tree(root)
+    layout = Layout(root)
     spec = training_spec(name, modality)
     if sampling is not None:
         recipe = spec.recipe
@@ -34,6 +40,11 @@ def trained(root: Path, name: str, modality: str = "rgb", sampling: dict[str, ob
     return load_model(name, root, device="cpu"), network
 
 
+@pytest.fixture(scope="module")
+def experiment(tmp_path_factory: pytest.TempPathFactory) -> Predictor:
+    return trained(tmp_path_factory.mktemp("output"), "baseline")[0]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("device", ["cuda:1", "gpu", torch.device("cpu")])
 def test_a_device_is_not_silently_taken_for_another(tmp_path: Path, device: object) -> None:
@@ -42,8 +53,7 @@ def test_a_device_is_not_silently_taken_for_another(tmp_path: Path, device: obje
         load_model("baseline", tmp_path / "output", device=device)  # type: ignore[arg-type]
 
 
-def test_frames_and_a_file_of_them_are_seen_alike(tmp_path: Path) -> None:
-    experiment, _ = trained(tmp_path / "output", "baseline")
+def test_frames_and_a_file_of_them_are_seen_alike(experiment: Predictor, tmp_path: Path) -> None:
     assert "baseline" in repr(experiment) and isinstance(experiment.model, torch.nn.Module)
     write_video(FRAMES, 25.0, tmp_path / "x.mkv")
     from_frames = experiment.predict(FRAMES, num_clips=2)
@@ -125,8 +135,7 @@ def test_a_stream_is_evaluated_window_by_window_as_its_frames_are(tmp_path: Path
     assert [one.num_frames for one in experiment.stream(FRAMES, window=12 / 25)] == [12]
 
 
-def test_a_stream_keeps_no_frame_that_it_has_left(tmp_path: Path) -> None:
-    experiment, _ = trained(tmp_path / "output", "baseline")
+def test_a_stream_keeps_no_frame_that_it_has_left(experiment: Predictor) -> None:
     alive: list[weakref.ref[np.ndarray]] = []
 
     def camera() -> Iterator[np.ndarray]:
@@ -139,8 +148,7 @@ def test_a_stream_keeps_no_frame_that_it_has_left(tmp_path: Path) -> None:
     assert len(list(experiment.stream(camera(), every=4))) == 2
 
 
-def test_a_stream_is_taken_at_the_rate_of_the_trainings_frames(tmp_path: Path) -> None:
-    experiment, _ = trained(tmp_path / "output", "baseline")
+def test_a_stream_is_taken_at_the_rate_of_the_trainings_frames(experiment: Predictor) -> None:
     config = experiment.config.model_copy(update={"frame_format": FrameFormat(short_side=HEIGHT, fps=5.0)})
     slow = Predictor(ClipAdapter(dataclasses.replace(experiment.adapter.trained, config=config)))
     # Eight frames at 5 a second are the first sixteen at 10, every second of them.
@@ -150,8 +158,7 @@ def test_a_stream_is_taken_at_the_rate_of_the_trainings_frames(tmp_path: Path) -
     np.testing.assert_allclose(first.probabilities, expected.probabilities, atol=0.05)
 
 
-def test_a_stream_that_cannot_be_evaluated_is_refused(tmp_path: Path) -> None:
-    experiment, _ = trained(tmp_path / "output", "baseline")
+def test_a_stream_that_cannot_be_evaluated_is_refused(experiment: Predictor) -> None:
     for words, message in (
         ({"every": 0}, "every"),
         ({"window": 0}, "window"),
@@ -166,11 +173,9 @@ def test_a_stream_that_cannot_be_evaluated_is_refused(tmp_path: Path) -> None:
         next(experiment.stream([FRAMES[0], FRAMES[1][:20]]))
 
 
-def test_a_file_of_weights_is_enough(tmp_path: Path) -> None:
-    experiment, _ = trained(tmp_path / "output", "baseline")
-    (weights,) = (tmp_path / "output").rglob("weights.safetensors")
-    alone = weights.rename(tmp_path / "mine.safetensors")
-    again = load_model(alone)
+def test_a_file_of_weights_is_enough(experiment: Predictor, tmp_path: Path) -> None:
+    (tmp_path / "model.safetensors").write_bytes(experiment.path.read_bytes())
+    again = load_model(tmp_path)
     assert again.classes == experiment.classes
     with pytest.raises(UserError, match=r"absent\.safetensors is missing"):
         load_model(tmp_path / "absent.safetensors")
@@ -192,8 +197,7 @@ def test_weights_alone_see_a_video_at_the_rate_of_their_training(tmp_path: Path)
         assert predictor.predict(tmp_path / "x.mkv", num_clips=1).num_frames == num_frames
 
 
-def test_what_is_no_video_is_refused(tmp_path: Path) -> None:
-    experiment, _ = trained(tmp_path / "output", "baseline")
+def test_what_is_no_video_is_refused(experiment: Predictor) -> None:
     for words in ({"num_clips": 0}, {"num_clips": "all"}, {"num_crops": 2}):
         with pytest.raises(UserError, match="num_clips"):
             experiment.predict(FRAMES, **words)
@@ -209,3 +213,89 @@ def test_what_is_no_video_is_refused(tmp_path: Path) -> None:
         experiment.predict("absent.mp4")
     with pytest.raises(UserError, match="Mixed_9z"):
         experiment.features(FRAMES, layer="Mixed_9z")
+
+
+def test_features_and_probabilities_are_averaged_over_the_clips() -> None:
+    colors = np.uint8([[200, 60, 120], [40, 90, 220]])
+    frames = np.tile(colors[:, None, None], (1, 32, 48, 1)).repeat(4, axis=0)
+    logits = colors / 127.5 - 1
+    meter = color_meter()
+    np.testing.assert_allclose(meter.features(frames, layer="logits", num_clips=2), logits, atol=0.02)
+    np.testing.assert_allclose(meter.features(frames, num_clips=2), logits.mean(axis=0), atol=0.02)
+    for multi_label, expected in {False: softmax(logits, axis=1), True: expit(logits)}.items():
+        prediction = color_meter(multi_label=multi_label).predict(frames, num_clips=2)
+        np.testing.assert_allclose(prediction.probabilities, expected.mean(axis=0), atol=0.005)
+
+
+def test_only_predict_takes_several_clips_by_default() -> None:
+    meter, frames = color_meter(), clock_frames(20)
+    assert meter.predict(frames).num_clips == 10
+    assert len(meter.features(frames, layer="logits")) == len(meter.gradcam(frames).maps) == 1
+    assert next(meter.stream(frames, window=0.6)).num_clips == 1
+
+
+@pytest.mark.parametrize(
+    ("training", "fps"),
+    [({}, 25), ({"fps": 12.0}, 12), ({"sampling": {"fps": 8.0}}, 8), ({"frame_format": FrameFormat(fps=6.0)}, 6)],
+)
+def test_frames_are_assumed_to_have_the_rate_of_the_training(training: dict, fps: float) -> None:
+    meter = color_meter(**training)
+    assert meter.read(FRAMES).fps == fps
+    # Windows and intervals are never shorter than one frame.
+    predictions = meter.stream(FRAMES[:3], every=0.001, window=0.001)
+    assert [fps * prediction.second for prediction in predictions] == pytest.approx([1, 2, 3])
+
+
+@pytest.mark.parametrize(("fps", "warns"), [(3.7, True), (3.75, False), (60, False)])
+def test_a_video_with_less_than_half_the_rate_of_the_clips_gets_a_warning(fps: float, warns: bool, caplog) -> None:
+    resampled = FORMAT.model_copy(update={"fps": 30.0})
+    color_meter().read(FRAMES, 0.4)
+    color_meter({"spacing": "segments"}, frame_format=resampled).read(FRAMES, fps)
+    assert not caplog.records
+    color_meter({"stride": 4}, frame_format=resampled).read(FRAMES, fps)
+    color_meter({"stride": 4, "fps": 30.0}).read(FRAMES, fps)
+    assert len(caplog.records) == 2 * warns
+
+
+def test_a_flow_probe_returns_the_times_of_the_middle_clip() -> None:
+    head = ModelConfig(name="flow_regression", options={"endpoint": "grid8", "decoder": "simple"})
+    probe = color_meter(task="flow", head=head, motion=Motion(method="farneback"))
+    with pytest.raises(UserError, match="decoder"):
+        probe.flow(FRAMES)
+
+    import_module(probe.config.head_settings.aux_head).complete(probe.model, probe.config)
+    flow = probe.flow(FRAMES, fps=8)
+    assert flow.predicted.shape == flow.reference.shape == (4, 2, 8, 8)
+    np.testing.assert_allclose(8 * flow.seconds, [8, 9, 10, 11])
+
+
+def test_calls_that_do_not_suit_the_model_are_refused() -> None:
+    for topic, call in {
+        "classifier": lambda: color_meter(task=None).predict(FRAMES),
+        "layer": lambda: color_meter().features(FRAMES, branch="motion"),
+        "num_clips": lambda: color_meter().flow(FRAMES, num_clips=2),
+        "flow": lambda: color_meter(modality="flow").predict(FRAMES),
+        "window": lambda: next(color_meter({"spacing": "segments"}).stream(FRAMES)),
+        "frame 1": lambda: next(color_meter().stream([FRAMES[0, :32], FRAMES[1]])),
+    }.items():
+        with pytest.raises(UserError, match=topic):
+            call()
+
+
+@pytest.mark.parametrize("value", [-2, math.inf, math.nan])
+def test_rates_and_durations_must_be_positive_and_finite(value: float) -> None:
+    for name in ("fps", "every", "window"):
+        with pytest.raises(UserError, match=name):
+            color_meter().stream(FRAMES, **{name: value})
+
+
+def test_a_wrong_path_is_told_apart_from_an_untrained_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for folder in (Path("empty"), Path("started"), Layout(Path("output")).experiment("started", 1, 0)):
+        folder.mkdir(parents=True)
+    problems = {"runs/a": "not exist", "runs/z": "not exist", "empty": "no model", "started": "1-0", "new": "1-0"}
+    for name, problem in problems.items():
+        with pytest.raises(UserError, match=problem):
+            load_model(name)
+    with pytest.raises(UserError, match="seed"):
+        load_model("a.safetensors", seed=1)

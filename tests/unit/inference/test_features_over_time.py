@@ -1,5 +1,6 @@
 """Features over time: where their windows lie, resuming, and the files of `flowdistill features`."""
 
+import json
 import os
 import subprocess
 from collections.abc import Iterator
@@ -8,23 +9,23 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
+from known_models import FORMAT, clock_frames, color_meter, read_clock, record
 from small_tree import HEIGHT, WIDTH, frames_of, make_run, training_spec, write_video
 from tiny_backbones import tiny_backbone
 
-from flowdistill import load_model
+from flowdistill import UserError, load_model
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.data.video.in_memory import JpegVideo
 from pipeline_lib.data.video.recording import VideoReader
-from pipeline_lib.inference.features import WindowedModel, scan
-
-pytestmark = pytest.mark.slow
+from pipeline_lib.inference.features import Extractor, WindowedModel, is_backbone, scan
 
 FRAMES = frames_of(1, 30, HEIGHT, WIDTH)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rate", "fps"), [("10", None), ("30000/1001", 12.0)])
 def test_windows_lie_at_their_times_and_a_killed_scan_resumes(tmp_path: Path, rate: str, fps: float | None) -> None:
     # The gray level is twice the time in seconds.
@@ -61,6 +62,7 @@ def test_windows_lie_at_their_times_and_a_killed_scan_resumes(tmp_path: Path, ra
     assert np.array_equal(start_times("killed"), whole) and not computed
 
 
+@pytest.mark.slow
 def test_files_are_finished_once_and_never_mixed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     make_run(Layout(Path("output")), training_spec("b"))
@@ -86,6 +88,7 @@ def test_files_are_finished_once_and_never_mixed(tmp_path: Path, monkeypatch: py
     assert main(["features", "b", "other/long.mkv", "--stride", "8", "-o", "features"]) == 1
 
 
+@pytest.mark.slow
 def test_a_backbone_gives_features(tmp_path: Path) -> None:
     write_video(FRAMES, 25.0, tmp_path / "long.mkv")
     backbone = tiny_backbone("vit", tmp_path / "vit")
@@ -93,3 +96,109 @@ def test_a_backbone_gives_features(tmp_path: Path) -> None:
     features = np.load(tmp_path / "features/long.npy")
     # The class token, the mean token, and the tokens that move.
     assert features.shape == (2, 3 * 24) and not np.allclose(*features)
+
+
+@pytest.fixture
+def clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return a video of 6.1 s that shows its own time, and make blocks so short that it has several."""
+    monkeypatch.setattr("pipeline_lib.inference.features.BLOCK_SECONDS", 1.3)
+    monkeypatch.setattr("pipeline_lib.artifacts.rows.BLOCK_ROWS", 4)
+    return record(tmp_path / "clock.mkv", clock_frames(61))
+
+
+def test_each_model_gets_whole_windows_in_its_own_format_and_a_scan_resumes(clock: Path, tmp_path: Path) -> None:
+    computed = []
+
+    def scan_until(name: str, limit: int | None = None) -> np.ndarray:
+        def embed(video: JpegVideo, starts: np.ndarray) -> Iterator[np.ndarray]:
+            shown = read_clock(np.mean(list(video), axis=(1, 2, 3)))
+            times = np.arange(len(video)) / video.fps + 0.05
+            for start in starts:
+                if len(computed) == limit:
+                    raise KeyboardInterrupt
+                computed.append(start)
+                yield np.float32([*np.interp([start, start + 1.2], times, shown), video.height, video.fps])
+
+        computed.clear()
+        formats = FrameFormat(short_side=16, fps=5.0, jpeg_quality=100), FORMAT
+        models = [WindowedModel(1.2, frame_format, embed) for frame_format in formats]
+        rows = scan(VideoReader(clock, 1), models, 3, tmp_path / name)
+        return rows.read("features", np.arange(len(rows)))
+
+    whole = scan_until("whole.npz")
+    edges = (0.15 + 0.3 * np.arange(21)[:, None] + [-0.6, 0.6]).clip(0.05, 6.05)
+    np.testing.assert_allclose(whole[:, 4:6], edges, atol=0.04)
+    np.testing.assert_allclose(whole[:18, :2], edges[:18], atol=0.04)
+    np.testing.assert_allclose(whole[18:, :2], edges[18:], atol=0.14)
+    assert (whole[:, [2, 3, 6, 7]] == [16, 5, 32, 10]).all()
+
+    with pytest.raises(KeyboardInterrupt):
+        scan_until("resumed.npz", limit=2 * 18)
+    # Three blocks of five windows were finished, which leaves six windows for each of the two models.
+    for num_computed in (12, 0):
+        np.testing.assert_array_equal(scan_until("resumed.npz"), whole)
+        assert len(computed) == num_computed
+
+
+@pytest.mark.parametrize(("window", "transpose"), [(None, False), (2.0, True)])
+def test_at_the_ends_fixed_clips_move_inward_and_segments_shrink(clock, window, transpose, tmp_path) -> None:
+    models = [color_meter({"stride": 3}), color_meter({"spacing": "segments", "num_frames": 20})]
+    Extractor(models, 4, window, transpose, "cpu", 1).write(clock, tmp_path / "a.npy")
+    features = np.load(tmp_path / "a.npy")
+    seconds = read_clock(127.5 * ((features if transpose else features.T) + 1))
+    assert seconds.shape == (6, 16)
+
+    centers = 0.2 + 0.4 * np.arange(16)
+    edges = centers + (window or 1) * np.array([[-0.5], [0.5]])
+    np.testing.assert_allclose(seconds[0], centers.clip(0.5, 5.6), atol=0.04)
+    np.testing.assert_allclose(seconds[3], edges.clip(0, 6.1).mean(axis=0), atol=0.04)
+    sidecar = json.loads((tmp_path / "a.npy.json").read_text())
+    assert (sidecar["start"], sidecar["fps"], sidecar["seconds"]) == pytest.approx((0, 10, 6.1))
+
+
+def test_features_are_recomputed_only_for_a_changed_video(tmp_path: Path, caplog) -> None:
+    extractor = Extractor([color_meter()], 4, None, False, "cpu", 1)
+    output = tmp_path / "a.npy"
+    video = record(tmp_path / "b.mkv", clock_frames(4))
+    extractor.write(video, output)
+    assert "normalize_contrast" in caplog.text
+    written = output.stat().st_mtime_ns
+    extractor.write(video.rename(tmp_path / "moved.mkv"), output)
+    assert output.stat().st_mtime_ns == written
+
+    for name in ("a.mkv", "c.mkv"):
+        with pytest.raises(UserError, match=r"b\.mkv"):
+            extractor.write(record(tmp_path / name, clock_frames(3)), output)
+    caplog.clear()
+    os.utime(record(video, FRAMES[:8]), (0, 0))
+    extractor.write(video, output)
+    assert len(np.load(output)) == 2 and not list(tmp_path.glob("*.part"))
+    assert "normalize_contrast" not in caplog.text
+
+
+@pytest.mark.parametrize("name", ["a.npy", "a.part"])
+def test_a_folder_changes_its_settings_only_while_it_has_no_features(name: str, tmp_path: Path) -> None:
+    plain, transposed = (Extractor([color_meter()], 4, None, transpose, "cpu", 1) for transpose in (False, True))
+    transposed.claim(tmp_path)
+    plain.claim(tmp_path)
+    (tmp_path / name).touch()
+    plain.claim(tmp_path)
+    with pytest.raises(UserError, match=r"features\.json"):
+        transposed.claim(tmp_path)
+    assert json.loads((tmp_path / "features.json").read_text())["layout"] == "(T, D)"
+
+
+def test_incompatible_settings_are_refused_and_leave_no_files(clock: Path, tmp_path: Path) -> None:
+    models = [color_meter(), color_meter(frame_format=FrameFormat(normalize_contrast=True))]
+    with pytest.raises(UserError, match="--window"):
+        Extractor(models, 4, 2.0, False, "cpu", 1)
+    with pytest.raises(UserError, match="normalize_contrast"):
+        Extractor(models, 4, None, False, "cpu", 1).write(clock, tmp_path / "a.npy")
+    assert list(tmp_path.iterdir()) == [clock]
+
+
+def test_hub_models_are_told_apart_from_other_models(tmp_path: Path) -> None:
+    others = ["student", "runs/a.safetensors", "torchvision/s3d", "imported/mine", str(tmp_path)]
+    assert not any(map(is_backbone, others))
+    (tmp_path / "config.json").touch()
+    assert all(map(is_backbone, ["facebook/dinov2-small", "timm/resnet18.a1_in1k", str(tmp_path)]))

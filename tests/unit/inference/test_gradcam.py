@@ -10,6 +10,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from captum.attr import LayerGradCam
+from known_models import color_meter
 from small_networks import noise, small
 from small_tree import CLASSES, CROP, HEIGHT, make_run, make_tree, training_spec, write_video
 
@@ -232,3 +233,53 @@ def test_a_wrong_option_is_refused_before_anything_is_loaded(capsys: pytest.Capt
         out = [] if "--output" in options else ["--output", "x.png"]
         assert main(["visualize", "gradcam", "absent.mp4", "--experiment", "student", *out, *options]) == 2
         assert sentence in capsys.readouterr().err
+
+
+def colored_patches() -> np.ndarray:
+    """Render 12 dark frames with a large green patch at the top left and a small blue one at the bottom right."""
+    frames = np.full((12, 32, 32, 3), 100, np.uint8)
+    frames[:, :16, :24, 1] = 255
+    frames[:, 16:, 16:, 2] = 255
+    return frames
+
+
+@pytest.mark.parametrize(
+    ("class_name", "endpoint", "label", "corners"),
+    [(None, None, 1, [[1, 0], [0, 0]]), ("blue", "grid2", 2, [[0, 0], [0, 1]])],
+)
+def test_the_map_highlights_the_color_of_its_class(class_name, endpoint, label, corners) -> None:
+    meter = color_meter()
+    frames = colored_patches()
+    frames[6:] = 100
+    cam = meter.gradcam(frames, class_name, endpoint, num_clips=2, fps=8)
+    assert (cam.class_name, cam.endpoint) == (meter.classes[label], endpoint or "grid4")
+    assert cam.probability == pytest.approx(meter.predict(frames, num_clips=2).probabilities[label])
+    np.testing.assert_allclose(8 * cam.seconds, [range(4), range(8, 12)])
+
+    assert cam.maps.shape == cam.frames.shape[:-1] == (2, 4, 32, 32)
+    np.testing.assert_allclose(cam.shares[0, :, ::31, ::31], [corners] * 4, atol=0.05)
+    assert not cam.shares[1].any()
+
+
+def test_an_absent_class_has_an_empty_map_and_padding_has_no_time() -> None:
+    cam = color_meter({"pad_mode": "pad"}).gradcam(np.zeros((3, 32, 32, 3), np.uint8), "red", fps=8)
+    assert not cam.shares[:, :3].any()
+    np.testing.assert_array_equal(8 * cam.seconds, [[0, 1, 2, np.nan]])
+
+
+def test_a_clip_without_gradients_has_an_empty_map_unless_no_clip_has_any() -> None:
+    meter = color_meter()
+    meter.model.stages["grid1"].register_forward_hook(lambda _, __, colors: colors.relu())
+    frames = colored_patches()
+    frames[6:] = 100
+    assert meter.gradcam(frames, "green", num_clips=2).maps.any(axis=(1, 2, 3)).tolist() == [True, False]
+    with pytest.raises(UserError, match="grid4, grid8"):
+        meter.gradcam(frames, "red")
+
+
+def test_an_unsuitable_class_layer_or_task_is_refused() -> None:
+    for options, topic in (({"class_name": "gren"}, "green"), ({"endpoint": "grid1"}, "position.*grid8, grid4, grid2")):
+        with pytest.raises(UserError, match=topic):
+            color_meter().gradcam(colored_patches(), **options)
+    with pytest.raises(UserError, match="classifier"):
+        color_meter(task=None).gradcam(colored_patches())

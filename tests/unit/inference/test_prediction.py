@@ -18,7 +18,16 @@ import pytest
 import simplejpeg
 import torch
 from scipy.special import softmax
-from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, training_spec, write_video
+from small_tree import (
+    CLASSES,
+    HEIGHT,
+    WIDTH,
+    frames_of,
+    make_run,
+    training_spec,
+    with_tiny_model,
+    write_video,
+)
 
 from pipeline_lib import Predictor
 from pipeline_lib.__main__ import main
@@ -210,8 +219,8 @@ def test_of_a_damaged_file_the_frames_that_decode_are_used_and_the_damage_is_sai
 
 
 def test_an_unknown_experiment_and_bad_clips_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    layout = make_tree(tmp_path / "output")
-    make_run(layout, training_spec("baseline"))
+    layout = Layout(tmp_path / "output")
+    make_run(layout, with_tiny_model(training_spec("baseline")))
     video = tmp_path / "x.mp4"
     video.write_bytes(b"")
     common = ["predict", str(video), "--root", str(layout.root)]
@@ -355,3 +364,24 @@ def test_an_evaluation_decodes_each_frame_of_a_video_once(num_crops: int) -> Non
     assert [place for indices, _ in passes for place in indices] == reads[1]
     assert torch.cat([batch["rgb"] for _, batch in passes]).tolist() == list(range(10 * num_crops))
     assert all(batch["flow_stored"].tolist() == [0, 255] for _, batch in passes)
+
+
+def test_the_labels_are_the_top_class_or_all_classes_that_reach_their_threshold() -> None:
+    prediction = Prediction(tuple("abcdef"), np.array([0.2, 0.7, 0.4, 0.1, 0.4, 0.3]), 1, 8)
+    assert [name for name, _ in prediction.topk()] == list("bcefa")
+    assert prediction.labels == [("b", 0.7)]
+    assert replace(prediction, thresholds=(0.2, 0.8, 0.3, 0.5, 0.5, 0.5)).labels == [("c", 0.4), ("a", 0.2)]
+    with pytest.raises(UserError):
+        prediction.topk(0)
+
+    blank = Prediction.blank(prediction.classes, "left")
+    assert (blank.labels, blank.num_clips, blank.num_frames) == ([], 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"), [([None] * 3, None), ([False, None, None], False), ([None, True, False], True)]
+)
+def test_a_video_is_unfamiliar_to_an_ensemble_if_it_is_to_any_member(flags: list, expected: bool | None) -> None:
+    members = [Prediction(("a",), np.ones(1), 1, length, unfamiliar=flag) for length, flag in enumerate(flags, 8)]
+    average = average_predictions(members)
+    assert (average.unfamiliar, average.num_frames) == (expected, 10)

@@ -1,28 +1,33 @@
-"""Network streams from a real server: their clock, a slow consumer, and their passwords."""
+"""Network streams and pipes: their clock, outages, a slow consumer, and their passwords."""
 
+import io
+import math
 import shutil
 import socket
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pandas as pd
 import pytest
+from known_models import FORMAT, FPS, clock_frames, color_meter, record
 from small_tree import HEIGHT, WIDTH, make_run, training_spec
 
-from flowdistill import UserError, load_model
+from flowdistill import Region, UserError, load_model
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
-from pipeline_lib.inference.video import Stream, open_stream, sliding_windows
-
-pytestmark = pytest.mark.slow
+from pipeline_lib.inference import video
+from pipeline_lib.inference.prediction import Prediction
+from pipeline_lib.inference.video import Stream, StreamError, open_stream, sliding_windows, watch
 
 
 def free_address() -> str:
@@ -62,6 +67,7 @@ def camera(filters: str = "null") -> Iterator[Stream]:
         yield stream
 
 
+@pytest.mark.slow
 def test_the_time_of_a_window_survives_dropped_frames() -> None:
     with camera(r"select=not(between(n\,30\,49))") as stream:
         windows = list(sliding_windows(replace(stream, is_live=False), round(stream.fps / 2), round(stream.fps)))
@@ -72,6 +78,7 @@ def test_the_time_of_a_window_survives_dropped_frames() -> None:
     np.testing.assert_allclose(stream.reader.missing, [[(1.2, 2)]], atol=0.05)
 
 
+@pytest.mark.slow
 def test_a_slow_consumer_gets_the_newest_window_of_a_live_stream() -> None:
     seconds = []
     with camera() as stream:
@@ -82,6 +89,7 @@ def test_a_slow_consumer_gets_the_newest_window_of_a_live_stream() -> None:
     assert seconds[-1] == pytest.approx(4, abs=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("mediamtx"), reason="needs the RTSP server mediamtx, e.g. from conda-forge")
 def test_the_log_of_an_rtsp_camera_survives_an_outage_a_kill_and_a_restart(tmp_path: Path) -> None:
     make_run(Layout(tmp_path), training_spec("baseline"))
@@ -132,6 +140,7 @@ def test_the_log_of_an_rtsp_camera_survives_an_outage_a_kill_and_a_restart(tmp_p
     assert pd.to_datetime(rows["time"], utc=True).between(began, pd.Timestamp.now("UTC")).all()
 
 
+@pytest.mark.slow
 def test_the_password_of_a_camera_is_never_shown(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     make_run(Layout(tmp_path), training_spec("baseline"))
     address = free_address()
@@ -142,3 +151,164 @@ def test_the_password_of_a_camera_is_never_shown(tmp_path: Path, capfd: pytest.C
     with pytest.raises(UserError, match="stream") as caught:
         load_model("baseline", tmp_path).predict(url)
     assert "hunter2" not in str(caught.value)
+
+
+class Clock:
+    """A replacement for the ``time`` module in which time passes only during ``sleep``."""
+
+    EPOCH = 1_700_000_000.0
+
+    def __init__(self) -> None:
+        self.elapsed = 0.0
+
+    def time(self) -> float:
+        return self.EPOCH + self.elapsed
+
+    def monotonic(self) -> float:
+        return 500 + self.elapsed
+
+    def sleep(self, seconds: float) -> None:
+        assert seconds > 0 and self.elapsed < 1000
+        self.elapsed += seconds
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    monkeypatch.setattr(video, "time", Clock())
+    return video.time
+
+
+def watch_camera(clock: Clock, script: list[float | None], reconnect: float) -> tuple[list[Prediction], list[float]]:
+    """Watch a camera until ``watch`` gives up, and return the predictions and the times of the connection attempts.
+
+    Each entry of ``script`` is an attempt. None fails. A number gives two predictions that are 3 s apart, from a
+    connection whose clock is ahead by that many seconds.
+    """
+    attempts = []
+    predictions = []
+
+    @contextmanager
+    def connect() -> Iterator[Stream]:
+        attempts.append(clock.elapsed)
+        skew = script.pop(0) if script else None
+        if skew is None:
+            raise StreamError("refused")
+        connection = SimpleNamespace(start_time=clock.time() + skew)
+        yield Stream(iter(()), FPS, FORMAT, None, [""], is_live=True, connection=connection)
+
+    def predict(_: Stream) -> Iterator[Prediction]:
+        for second in (3, 6):
+            clock.sleep(3)
+            yield Prediction(("a",), np.ones(1), 1, 8, second)
+
+    with pytest.raises(StreamError, match="refused"):
+        predictions.extend(watch(connect, predict, [Prediction.blank(("a",), "")], 3, reconnect))
+    return predictions, attempts
+
+
+def test_outages_are_filled_with_missing_predictions_on_one_continuous_clock(clock: Clock) -> None:
+    predictions, attempts = watch_camera(clock, [0, None, None, 0], reconnect=7.5)
+    assert attempts == [0, 7, 9, 13, 20, 22, 26, 26.5]
+    assert [prediction.second for prediction in predictions] == [3, 6, 9, 12, 16, 19, 22, 25]
+    assert [prediction.second for prediction in predictions if prediction.missing] == [9, 12, 22, 25]
+    assert all(prediction.time.timestamp() == clock.EPOCH + prediction.second for prediction in predictions)
+
+
+def test_the_time_of_a_stream_advances_even_if_the_system_clock_is_set_back(clock: Clock) -> None:
+    predictions, _ = watch_camera(clock, [0, -60], reconnect=2)
+    assert [prediction.second for prediction in predictions if not prediction.missing] == [3, 6, 7.5, 10.5]
+
+
+def test_the_backoff_is_bounded_and_the_first_connection_is_not_retried(clock: Clock) -> None:
+    assert watch_camera(clock, [], math.inf) == ([], [0])
+    _, attempts = watch_camera(clock, [0], reconnect=300)
+    assert attempts[-1] == 306 and 10 < np.diff(attempts).max() < 60
+
+
+@pytest.fixture
+def encoded(tmp_path: Path) -> bytes:
+    """Return three seconds of video in a streamable container, with a gap from 1.2 to 2.6 s."""
+    return record(tmp_path / "a.nut", clock_frames(30), dropped=range(12, 26)).read_bytes()
+
+
+@contextmanager
+def serving(content: bytes) -> Iterator[str]:
+    """Yield the address of a TCP server that sends ``content`` to one client and then shuts down."""
+
+    def send() -> None:
+        with server, server.accept()[0] as client:
+            server.close()
+            client.sendall(content)
+
+    server = socket.create_server(("127.0.0.1", 0))
+    server.settimeout(10)
+    thread = threading.Thread(target=send)
+    thread.start()
+    yield f"tcp://127.0.0.1:{server.getsockname()[1]}"
+    thread.join()
+
+
+def test_a_network_stream_is_live_and_keeps_its_rate_size_and_gaps(encoded: bytes, clock: Clock) -> None:
+    with serving(encoded) as address, open_stream(address, 0, lambda _: FORMAT) as stream:
+        assert (stream.is_live, stream.fps, stream.reader.size) == (True, FPS, (48, 32))
+        assert list(sliding_windows(stream, 6, 4))[-1].second == 3
+    np.testing.assert_allclose(stream.missing(0), [(1.2, 2.6)])
+    # All frames arrived at once, so the last one had the shortest delay.
+    assert stream.time_of_day(2.9).timestamp() == pytest.approx(clock.EPOCH, abs=0.01)
+
+
+@pytest.mark.usefixtures("clock")
+def test_the_predictions_during_an_outage_name_their_region(encoded: bytes) -> None:
+    predictions = []
+    with serving(encoded) as address, pytest.raises(StreamError):
+        predictions.extend(color_meter().stream(address, regions=[Region("left", 0, 0, 32, 32)], reconnect=4))
+    assert (predictions[-1].region, predictions[-1].missing) == ("left", True)
+    assert predictions[-1].second - predictions[-2].second == pytest.approx(1)
+
+
+class Pipe(io.BytesIO):
+    """A file object that cannot seek, and that raises ``error`` at its end if that is set."""
+
+    error: type[BaseException] | None = None
+
+    def seekable(self) -> bool:
+        return False
+
+    def read1(self, size: int) -> bytes:
+        chunk = super().read1(size)
+        if self.error and not chunk:
+            raise self.error
+        return chunk
+
+
+@pytest.mark.parametrize("source", [Pipe, io.BytesIO])
+def test_a_pipe_or_a_file_object_loses_no_window(encoded: bytes, source: type) -> None:
+    predictions = list(color_meter().stream(source(encoded), every=0.5, reconnect=0))
+    assert [prediction.second for prediction in predictions] == pytest.approx(np.arange(0.4, 3, 0.5))
+    assert (predictions[0].time is not None) == (source is Pipe)
+
+
+@pytest.mark.parametrize(("error", "expected"), [(OSError, StreamError), (KeyboardInterrupt, KeyboardInterrupt)])
+def test_a_broken_pipe_is_not_mistaken_for_the_end_of_the_video(encoded: bytes, error: type, expected: type) -> None:
+    pipe = Pipe(encoded)
+    pipe.error = error
+    with pytest.raises(expected):
+        list(color_meter().stream(pipe))
+
+
+def test_unreadable_sources_are_refused_without_revealing_secrets() -> None:
+    address = free_address()
+    for source, topic in (
+        (Pipe(b"no video"), "ffmpeg"),
+        (io.StringIO(), "rb"),
+        ([], "no frame"),
+        ("camera:99", "camera:99"),
+        (f"rtsp://admin:hunter2@{address}/live?token=hunter2", f"^rtsp://{address}/live: "),
+    ):
+        with pytest.raises(UserError, match=topic):
+            list(color_meter().stream(source))
+
+
+def test_an_error_in_the_reading_thread_reaches_the_consumer() -> None:
+    with pytest.raises(ZeroDivisionError):
+        list(video.newest(1 / number for number in (1, 0)))

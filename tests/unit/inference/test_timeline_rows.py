@@ -7,6 +7,7 @@ import pytest
 
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.data.labels.events import Span
+from pipeline_lib.data.video.observation import Observation
 from pipeline_lib.inference.timeline import Timeline, find_unfamiliar, read_timelines, timelines_table
 from pipeline_lib.measures.bouts import measure_bouts
 from pipeline_lib.measures.ethogram import Ethogram
@@ -59,3 +60,18 @@ def test_only_a_lasting_unfamiliarity_counts(length, expected):
 
 def test_times_are_given_in_milliseconds():
     assert replace(TIMELINE, fps=7.0).events[0][1:3] == (10.143, 10.429)
+
+
+def test_exclusive_classes_pool_their_probability_against_the_background():
+    probabilities = np.array([[0.35, 0.4, 0.25], [0.1, 0.4, 0.5], [0.3, 0.6, 0.1]])
+    timeline = Timeline("a.mp4", ("attack", "background", "rest"), probabilities, np.zeros(3, bool), fps=4.0)
+    assert timeline.events == [("attack", 0, 0.25, 0.35), ("rest", 0.25, 0.5, 0.5)]
+    assert replace(timeline, fps=8.0, start=0.0004, point_classes=("rest",)).events[1].start == 0.188
+    assert len(timeline.resample(fps=4, duration=0.01).times) == 1
+
+
+def test_the_files_of_an_observation_are_moved_and_stored_with_the_timeline(tmp_path):
+    timeline = replace(TIMELINE, observation=Observation(("a.mp4", "b.mp4"), name="trial 3"))
+    write_table(tmp_path / "timelines.parquet", timelines_table([timeline.map_paths("new/{}".format)]))
+    (stored,) = read_timelines(tmp_path / "timelines.parquet")
+    assert (stored.name, stored.video, stored.observation.files) == ("trial 3", "new/a.mp4", ("new/a.mp4", "new/b.mp4"))

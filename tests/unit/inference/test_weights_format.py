@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 import torch
-from small_tree import CLASSES, make_run, training_spec
+from small_tree import CLASSES, make_run, training_spec, with_tiny_model
 
 from pipeline_lib import load_model
 from pipeline_lib.__main__ import main
@@ -23,7 +23,7 @@ from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.training.initialize import initialize
 from pipeline_lib.utils.errors import UserError
 
-SPEC = training_spec("baseline")
+SPEC = with_tiny_model(training_spec("baseline"))
 
 
 def config_of(**changes: Any) -> dict[str, Any]:

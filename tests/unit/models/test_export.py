@@ -11,7 +11,18 @@ import numpy as np
 import onnxruntime
 import pytest
 import torch
-from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, training_spec, write_video
+from known_models import color_meter
+from small_tree import (
+    CLASSES,
+    HEIGHT,
+    WIDTH,
+    frames_of,
+    make_run,
+    make_tree,
+    training_spec,
+    with_tiny_model,
+    write_video,
+)
 
 from pipeline_lib import load_model
 from pipeline_lib.__main__ import main
@@ -21,10 +32,14 @@ from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objectives import MotionDistillation
-from pipeline_lib.inference.export import same_pads, window_weights
+from pipeline_lib.inference import export
+from pipeline_lib.inference.export import same_pads, traceable, window_weights
 from pipeline_lib.inference.load import find_weights
+from pipeline_lib.models.base import ClipInput
 from pipeline_lib.models.build import build_network
+from pipeline_lib.models.inception3d import InceptionHead
 from pipeline_lib.models.io import load_weights, save_weights
+from pipeline_lib.models.layers import PaddedConv3d, PaddedMaxPool3d
 from pipeline_lib.utils.errors import UserError
 
 
@@ -118,7 +133,7 @@ def test_an_axis_that_the_network_fixes_is_named_with_the_reason(
 def test_the_model_card_names_data_and_teacher(tmp_path: Path) -> None:
     layout = make_tree(tmp_path)
     teacher = training_spec("temporal", "flow")
-    spec = training_spec("student", stage="distill", teacher=teacher)
+    spec = with_tiny_model(training_spec("student", stage="distill", teacher=teacher))
     make_run(layout, spec)
     weights = layout.weights("student", "1", "0")
     assert main(["export", "student", "--root", str(tmp_path), "--no-onnx", "--no-pytorch"]) == 0
@@ -166,7 +181,7 @@ def test_a_file_that_says_how_frames_were_scaled_needs_no_frames_shards_for_its_
 
 
 def test_a_network_that_is_not_trained_cannot_be_exported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    trained(tmp_path)
+    make_run(Layout(tmp_path), with_tiny_model(training_spec("d3d")))
     assert main(["export", "s3dg_flow", "--root", str(tmp_path)]) == 2
     assert f"Trained below {tmp_path}: d3d/1-0." in capsys.readouterr().err
 
@@ -188,13 +203,14 @@ def test_an_export_without_onnx_needs_no_onnx(tmp_path: Path) -> None:
         == 0
     )
     assert sorted(path.name for path in (tmp_path / "there").iterdir()) == ["README.md", "model.safetensors"]
-    assert "40–40 px" in (tmp_path / "there" / "README.md").read_text()
+    model_card = (tmp_path / "there" / "README.md").read_text()
+    assert all(fact in model_card for fact in ("40–40 px", "video_top1 0.75", "0.1.0", "(B, 3, 8, 32, 32)"))
 
 
 def test_an_export_leaves_the_readme_of_another_folder_alone(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    trained(tmp_path)
+    make_run(Layout(tmp_path), with_tiny_model(training_spec("d3d")))
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine" / "README.md").write_text("my project")
     command = [
@@ -250,3 +266,66 @@ def test_traced_padding_follows_tensorflows_same_rule(kernel: int, stride: int) 
     for size in range(1, 12):
         total = max((math.ceil(size / stride) - 1) * stride + kernel - size, 0)
         assert same_pads([size, 5], [kernel, 1], [stride, 1]) == [0, 0, total // 2, math.ceil(total / 2)]
+
+
+@pytest.mark.parametrize("padding", ["same", "symmetric"])
+def test_the_traceable_layers_compute_what_the_originals_do(padding: str) -> None:
+    torch.manual_seed(0)
+    clips = torch.randn(2, 3, 6, 10, 17) - 2
+    for layer in (
+        PaddedConv3d(3, 4, (3, 5, 3), (2, 2, 1), bias=True, padding=padding),
+        PaddedMaxPool3d((3, 3, 2), (1, 2, 2), padding),
+        InceptionHead(3, 4, dropout=0, temporal_kernel=2),
+    ):
+        torch.testing.assert_close(traceable(layer)(clips), layer(clips))
+
+
+@pytest.mark.parametrize(
+    ("needs", "baked_axis", "expected"),
+    [
+        (ClipInput(3), None, ["frames", "height", "width"]),
+        (ClipInput(3, num_frames=17), None, [17, "height", "width"]),
+        (ClipInput(3, side=32), None, ["frames", 32, 32]),
+        (ClipInput(3), 2, [17, "height", "width"]),
+        (ClipInput(3), 4, ["frames", 32, 32]),
+    ],
+)
+def test_an_onnx_axis_is_dynamic_only_if_other_sizes_give_correct_results(
+    needs, baked_axis, expected, tmp_path
+) -> None:
+    meter = color_meter({"num_frames": 17})
+    meter.model.input = needs
+    if baked_axis:
+        # Tracing turns a Python integer into a constant.
+        meter.model.register_forward_hook(lambda _, inputs, logits: logits / int(inputs[0].shape[baked_axis]))
+    meter.export(tmp_path, pytorch=False)
+
+    session = onnxruntime.InferenceSession(tmp_path / "model.onnx")
+    assert session.get_inputs()[0].shape == ["batch", 3, *expected]
+    assert session.get_outputs()[0].shape[0] == "batch"
+    assert json.loads(session.get_modelmeta().custom_metadata_map["classes"]) == list(meter.classes)
+    static = " ".join(line for line in (tmp_path / "README.md").read_text("utf-8").splitlines() if "static" in line)
+    assert all((axis in static) != (axis in expected) for axis in ("frames", "height"))
+
+
+@pytest.mark.parametrize("scale", [1e-3, 1e3])
+def test_exported_outputs_are_compared_relative_to_the_largest_one(scale: float) -> None:
+    expected = scale * np.array([0.0, -4.0])
+    export._check_outputs(expected + 1e-3 * scale, expected, "ONNX")
+    for error in (0.1 * scale, np.nan):
+        with pytest.raises(UserError, match="ONNX"):
+            export._check_outputs(expected - [error, 0], expected, "ONNX")
+
+
+def test_a_new_export_removes_the_formats_of_the_old_one_but_no_other_files(tmp_path: Path) -> None:
+    folder = tmp_path / "exports/meter"
+    color_meter().export(folder, onnx=False, pytorch=False)
+    (folder / "timm_model").mkdir()
+    for name in ("timm_model/config.json", "model.onnx", "notes.txt"):
+        (folder / name).touch()
+    names = color_meter().export(folder, onnx=False, pytorch=False)
+    assert {path.name for path in folder.iterdir()} == {*names, "notes.txt"}
+
+    (folder / "README.md").unlink()
+    with pytest.raises(UserError, match=r"model\.safetensors"):
+        color_meter().export(folder)

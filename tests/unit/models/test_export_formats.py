@@ -10,6 +10,8 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from known_models import color_meter
+from small_networks import SMALL, built
 from small_tree import HEIGHT, WIDTH, frames_of, make_run, training_spec, write_video
 from tiny_backbones import FAMILIES, tiny_backbone
 from torchvision.models.video import SwinTransformer3d
@@ -17,6 +19,7 @@ from torchvision.models.video import SwinTransformer3d
 from pipeline_lib import load_model
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.config import model_registry
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.detection import Detection, JointDetection
 from pipeline_lib.config.inference import InferenceConfig
@@ -101,6 +104,15 @@ def check_cards(exports: dict[Path, Predictor], num_formats: int, monkeypatch: p
         assert np.abs(outputs - expected).max() < 1e-4 * np.abs(expected).max(), folder
 
 
+def test_an_export_holds_the_loaded_weights_and_counts_a_pair_as_two_frames(tmp_path):
+    loaded = trained(tmp_path, "motion_net_small", {"width": 2}, **PAIRS)
+    trained(tmp_path, "motion_net_small", {"width": 2}, **PAIRS)
+    loaded.export(tmp_path / "export", pytorch=False)
+    assert load_model(tmp_path / "export").digest == loaded.digest
+    assert "(B, 3, 8, 32, 32)" in (tmp_path / "export/README.md").read_text("utf-8")
+
+
+@pytest.mark.slow
 def test_an_export_holds_the_loaded_model_of_frame_pairs_even_after_a_new_training(tmp_path, monkeypatch):
     loaded = trained(tmp_path, "motion_net_small", {"width": 2}, **PAIRS)
     assert trained(tmp_path, "motion_net_small", {"width": 2}, **PAIRS).digest != loaded.digest
@@ -220,3 +232,45 @@ def test_torchvisions_s3d_pools_a_long_clip_as_the_trained_model_does(tmp_path):
     with torch.no_grad():
         logits = script["classify"](script["load"](tmp_path), clip)
         torch.testing.assert_close(logits, predictor.model(2 * clip - 1))
+
+
+def test_the_default_formats_reproduce_the_model_and_their_examples_run(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert set(color_meter().export(".")) == {"README.md", "model.safetensors", "model.onnx", "model.pt2"}
+    blocks = re.findall(r"```python\n(.*?)```", Path("README.md").read_text("utf-8"), re.DOTALL)
+    names = run_script("\n".join(blocks[1:]))
+
+    clips = torch.rand(5, 3, 4, 32, 32)
+    for logits in (names["model"](clips), names["session"].run(None, {"clip": clips.numpy()})[0]):
+        np.testing.assert_allclose(logits, clips.mean(dim=(2, 3, 4)), atol=1e-5)
+
+
+def test_a_network_that_its_library_cannot_build_is_exported_with_a_warning(tmp_path, caplog):
+    model = ModelConfig(name="torchvision/swin3d_t", options=SMALL[model_registry.SWIN])
+    names = color_meter(model=model).export(tmp_path, onnx=False)
+    assert "model.pt2" in names and "torchvision_model" not in names and "model.pt2" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "channels", "has_classifier"),
+    [
+        ("swin3d_t", SMALL[model_registry.SWIN], 2, True),
+        ("swin3d_t", SMALL[model_registry.SWIN], 3, False),
+        ("mvit_v2_s", SMALL[model_registry.MVIT], 3, True),
+    ],
+)
+def test_the_torchvision_script_reproduces_the_model_and_its_normalization(
+    name, options, channels, has_classifier, tmp_path
+):
+    torch.manual_seed(0)
+    model = ModelConfig(name=f"torchvision/{name}", options=options)
+    network = built(model.name, 3, channels, **options)
+    normalization = {"input_scale": 2 + torch.rand(channels), "input_shift": torch.rand(channels)}
+    network.load_state_dict(network.state_dict() | normalization)
+    if not has_classifier:
+        network.remove_classifier()
+    predictor = color_meter(network=network, model=model, has_classifier=has_classifier)
+    script = run_script(export_native(predictor.adapter.trained, tmp_path).script)
+
+    clips = torch.rand(2, channels, 4, 32, 32)
+    torch.testing.assert_close(script["classify"](script["load"](tmp_path), clips), network(2 * clips - 1))
