@@ -124,12 +124,13 @@ class Classify(BaseModel):
             predictor.adapter.protocol(self.num_clips, self.num_crops, default_clips=1)
             if predictor.classes != predictors[0].classes:
                 raise UserError(f"{name} and {self.models[0]} have different classes, so they cannot be averaged.")
+        multi_label = any(predictor.config.multi_label for predictor in predictors)
 
         def run(video: str) -> BatchRecord:
             predictions = [
                 predictor.predict(video, num_clips=self.num_clips, num_crops=self.num_crops) for predictor in predictors
             ]
-            return to_result(video, average_predictions(predictions, self.average), self.top)
+            return to_result(video, average_predictions(predictions, self.average, multi_label), self.top)
 
         return Worker(run, digest([predictor.digest for predictor in predictors]))
 

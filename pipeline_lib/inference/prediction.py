@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 
 import numpy as np
-from scipy.special import softmax
+from scipy.special import expit, logit, softmax
 
 from pipeline_lib.config.experiments import Averaged
 from pipeline_lib.utils.errors import UserError
@@ -87,14 +87,19 @@ def top_classes(classes: Sequence[str], probabilities: np.ndarray, k: int) -> li
     return [(classes[label], float(probabilities[label])) for label in np.argsort(-probabilities, kind="stable")[:k]]
 
 
-def average_predictions(predictions: Sequence[Prediction], average: Averaged = "scores") -> Prediction:
+def average_predictions(
+    predictions: Sequence[Prediction], average: Averaged = "scores", multi_label: bool = False
+) -> Prediction:
     """Average the predictions of models with the same classes. Clip and frame counts come from the last model.
 
     ``logits`` averages log probabilities per video. An ensemble's evaluation does so per clip, so with several clips
-    its scores differ slightly.
+    its scores differ slightly. With ``multi_label``, classes are independent, and the log odds of each are averaged.
     """
     scores = np.stack([prediction.probabilities for prediction in predictions])
-    if average == "logits":
+    if average == "logits" and multi_label:
+        epsilon = np.finfo(np.float64).eps
+        mean = expit(logit(scores.clip(epsilon, 1 - epsilon)).mean(axis=0))
+    elif average == "logits":
         mean = softmax(np.log(np.maximum(scores, np.finfo(np.float64).tiny)).mean(axis=0), axis=-1)
     else:
         mean = scores.mean(axis=0)

@@ -1,5 +1,6 @@
 """Check the timing of models from ``fit``, using hand-set weights whose logit is the time that a video shows."""
 
+import json
 import math
 import re
 from dataclasses import replace
@@ -12,6 +13,7 @@ from known_models import FORMAT, FPS, clock_frames, record
 from scipy.special import expit, logit
 
 from flowdistill import HeadOptions, Observation, Region, UserError, load_model
+from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts import rows
 from pipeline_lib.artifacts.layout import RunLayout
 from pipeline_lib.config.experiments import EvalConfig
@@ -113,6 +115,14 @@ def test_each_class_of_a_multi_label_model_has_its_own_sigmoid_and_threshold(clo
     assert [name for name, _ in prediction.labels] == ["background"]
     (event,) = model.timeline(record(tmp_path / "a.mkv", FRAMES)).events
     assert event.start == ONSET + 1
+
+
+def test_an_ensemble_of_identical_multi_label_models_predicts_what_each_does(clock_model, tmp_path, capsys):
+    weights = ["--weights", str(clock_model(thresholds=(0.1, 0.1)).path)]
+    video = record(tmp_path / "a.mkv", FRAMES[28:44])
+    assert main(["predict", str(video), *weights, *weights, "--average", "logits", "--json"]) == 0
+    probabilities = [entry["probability"] for entry in json.loads(capsys.readouterr().out)["classes"]]
+    np.testing.assert_allclose(probabilities, expit([0.6, -1.2]), atol=0.02)
 
 
 @both_kinds

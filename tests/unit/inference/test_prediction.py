@@ -82,6 +82,12 @@ def test_networks_are_averaged_as_ensembles_are() -> None:
     np.testing.assert_allclose(average_predictions(ours, "logits").probabilities, product / product.sum())
 
 
+def test_averaging_logits_keeps_the_classes_of_multi_label_models_independent() -> None:
+    members = [Prediction(("a", "b", "c"), np.array(scores), 1, 8) for scores in ([0.9, 0.8, 0], [0.5, 0.8, 1])]
+    np.testing.assert_allclose(average_predictions(members, "logits", multi_label=True).probabilities, [0.75, 0.8, 0.5])
+    np.testing.assert_allclose(average_predictions(members, multi_label=True).probabilities, [0.7, 0.8, 0.5])
+
+
 @pytest.mark.media
 def test_rgb_prediction_equals_an_independent_reading(clip: Path, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "output")
