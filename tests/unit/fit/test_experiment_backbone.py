@@ -10,6 +10,7 @@ from model_card import follow_card
 from small_fit import square_frames, write_video
 from small_tree import make_run, training_spec
 from synthetic_features import SPEC
+from tiny_backbones import tiny_backbone
 
 from flowdistill import UserError, fit, load_model
 from pipeline_lib.artifacts.layout import Layout
@@ -184,3 +185,13 @@ def test_the_folder_of_a_hub_model_is_not_taken_for_an_experiment(tmp_path):
     assert (
         Path(pin_backbone(str(tmp_path))) == fetch_backbone(str(tmp_path), backbone_digest(str(tmp_path))) == tmp_path
     )
+
+
+def test_a_hub_backbone_gets_two_views_of_a_clip_and_one_auxiliary_view_of_a_recording(tmp_path):
+    backbone = tiny_backbone("vit", tmp_path)
+    clips = AppearanceEncoder(EncoderOptions(backbone=backbone, int8=False))
+    recordings = AppearanceEncoder(EncoderOptions(backbone=backbone, int8=False, window=2.0))
+    assert [view.zoom for view in clips.views] == [False, True]
+    assert [name for name, head in clips.outputs.items() if head.logistic and head.familiarity] == ["global"]
+    assert [(view.zoom, view.num_frames) for view in recordings.views] == [(False, 2)]
+    assert {name: head.auxiliary for name, head in recordings.outputs.items()} == {"global": True, "moving": True}

@@ -23,6 +23,7 @@ from pipeline_lib.encoders.base import encoder_record
 from pipeline_lib.encoders.store import feature_attributes, observed_footage, stored_features
 from pipeline_lib.inference import adapters, features
 from pipeline_lib.inference.encoder_plugins import load_encoder_plugins
+from pipeline_lib.inference.fused_onnx import make_example
 from pipeline_lib.inference.video import open_stream
 from pipeline_lib.models import hmm
 from pipeline_lib.models.io import save_weights
@@ -305,6 +306,24 @@ def test_features_over_time_come_from_the_centered_window_or_the_nearest_step(cl
     np.testing.assert_allclose(steps[1:-1], [1.0, 1.4, 2.2, 2.6, 3.4, 3.8, 4.6], atol=0.04)
 
 
+def test_an_export_without_onnx_is_loadable_and_is_logged_in_its_run(clock_model, tmp_path):
+    model = clock_model()
+    model.adapter.layout = RunLayout(tmp_path / "run")
+    model.adapter.layout.root.mkdir(parents=True)
+    assert set(model.export(tmp_path / "shipped", onnx=False)) == {"README.md", "model.safetensors"}
+    assert load_model(tmp_path / "shipped").digest == model.digest
+    assert "shipped" in model.adapter.layout.export_log().read_text()
+
+
+def test_the_example_for_tracing_is_cached_so_that_no_encoder_has_to_be_loaded(clock_model, tmp_path):
+    adapter = clock_model().adapter
+    expected = make_example(adapter, None)
+    make_example(adapter, tmp_path)
+    adapter.model.encoders = None
+    np.testing.assert_equal(make_example(adapter, tmp_path), expected)
+
+
+@pytest.mark.slow
 def test_a_second_export_of_a_detector_reuses_the_traced_encoder(clock_model, tmp_path):
     model = clock_model(finds_events=True)
     model.adapter.layout = RunLayout(tmp_path / "run")

@@ -185,6 +185,7 @@ def test_each_built_in_feature_has_its_documented_role():
     assert recordings["ridge"] == {"activity.context", "motion_zoom.plain"}
     assert recordings["auxiliary"] == recordings["random_features"] == {"activity.context"}
     assert "motion_zoom.plain" not in recordings["standardize"]
+    assert not Encoders(["scene"], RECORDINGS, CPU).views["scene"].normalize
     with pytest.raises(UserError, match="activity"):
         roles(["activity"], CLIPS)
 

@@ -142,7 +142,7 @@ def test_each_model_gets_whole_windows_in_its_own_format_and_a_scan_resumes(cloc
 
 @pytest.mark.parametrize(("window", "transpose"), [(None, False), (2.0, True)])
 def test_at_the_ends_fixed_clips_move_inward_and_segments_shrink(clock, window, transpose, tmp_path) -> None:
-    models = [color_meter({"stride": 3}), color_meter({"spacing": "segments", "num_frames": 20})]
+    models = [color_meter({"stride": 5}), color_meter({"spacing": "segments", "num_frames": 20})]
     Extractor(models, 4, window, transpose, "cpu", 1).write(clock, tmp_path / "a.npy")
     features = np.load(tmp_path / "a.npy")
     seconds = read_clock(127.5 * ((features if transpose else features.T) + 1))
@@ -150,8 +150,9 @@ def test_at_the_ends_fixed_clips_move_inward_and_segments_shrink(clock, window, 
 
     centers = 0.2 + 0.4 * np.arange(16)
     edges = centers + (window or 1) * np.array([[-0.5], [0.5]])
-    np.testing.assert_allclose(seconds[0], centers.clip(0.5, 5.6), atol=0.04)
-    np.testing.assert_allclose(seconds[3], edges.clip(0, 6.1).mean(axis=0), atol=0.04)
+    np.testing.assert_allclose(seconds[0], centers.clip(0.8, 5.3), atol=0.04)
+    # The centers of the segments are rounded to whole frames.
+    np.testing.assert_allclose(seconds[3], edges.clip(0, 6.1).mean(axis=0), atol=0.07)
     sidecar = json.loads((tmp_path / "a.npy.json").read_text())
     assert (sidecar["start"], sidecar["fps"], sidecar["seconds"]) == pytest.approx((0, 10, 6.1))
 

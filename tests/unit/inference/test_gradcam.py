@@ -258,7 +258,7 @@ def test_the_map_highlights_the_color_of_its_class(class_name, endpoint, label, 
 
     assert cam.maps.shape == cam.frames.shape[:-1] == (2, 4, 32, 32)
     np.testing.assert_allclose(cam.shares[0, :, ::31, ::31], [corners] * 4, atol=0.05)
-    assert not cam.shares[1].any()
+    assert not cam.shares[1].any() and cam.shares[0, 0, 15:17].mean(axis=0).max() == pytest.approx(0.5, abs=0.05)
 
 
 def test_an_absent_class_has_an_empty_map_and_padding_has_no_time() -> None:

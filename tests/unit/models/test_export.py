@@ -269,7 +269,7 @@ def test_traced_padding_follows_tensorflows_same_rule(kernel: int, stride: int) 
 
 
 @pytest.mark.parametrize("padding", ["same", "symmetric"])
-def test_the_traceable_layers_compute_what_the_originals_do(padding: str) -> None:
+def test_traced_layers_are_correct_for_other_input_sizes(padding: str) -> None:
     torch.manual_seed(0)
     clips = torch.randn(2, 3, 6, 10, 17) - 2
     for layer in (
@@ -277,7 +277,8 @@ def test_the_traceable_layers_compute_what_the_originals_do(padding: str) -> Non
         PaddedMaxPool3d((3, 3, 2), (1, 2, 2), padding),
         InceptionHead(3, 4, dropout=0, temporal_kernel=2),
     ):
-        torch.testing.assert_close(traceable(layer)(clips), layer(clips))
+        traced = torch.jit.trace(traceable(layer), torch.zeros(1, 3, 5, 5, 6), check_trace=False)
+        torch.testing.assert_close(traced(clips), layer(clips))
 
 
 @pytest.mark.parametrize(

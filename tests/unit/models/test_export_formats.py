@@ -274,3 +274,14 @@ def test_the_torchvision_script_reproduces_the_model_and_its_normalization(
 
     clips = torch.rand(2, channels, 4, 32, 32)
     torch.testing.assert_close(script["classify"](script["load"](tmp_path), clips), network(2 * clips - 1))
+
+
+def test_a_hub_student_is_exported_in_the_format_of_transformers(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    model = ModelConfig(name="hub", options={"backbone": tiny_backbone("vit", tmp_path / "pretrained")})
+    predictor = color_meter(network=build_network(model, 3, "rgb"), model=model)
+    assert "transformers_model" in predictor.export(tmp_path, onnx=False)
+
+    script = run_script(re.findall(r"```python\n(.*?)```", Path("README.md").read_text("utf-8"), re.DOTALL)[-1])
+    clips = torch.rand(2, 3, 4, 32, 32)
+    torch.testing.assert_close(script["classify"](script["load"](tmp_path), clips), predictor.model(2 * clips - 1))
