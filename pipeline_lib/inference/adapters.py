@@ -18,7 +18,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from scipy.special import softmax
 from torch import Tensor
 
 from pipeline_lib.artifacts.checksums import digest
@@ -53,7 +52,7 @@ from pipeline_lib.encoders.base import limited_threads
 from pipeline_lib.encoders.fitted_model import FusedModel
 from pipeline_lib.encoders.store import feature_attributes, find_features, observed_footage, read_timing
 from pipeline_lib.evaluation.evaluate import TrainedNetwork
-from pipeline_lib.inference.prediction import Prediction
+from pipeline_lib.inference.prediction import Prediction, video_probabilities
 from pipeline_lib.inference.timeline import Timeline, find_unfamiliar
 from pipeline_lib.inference.video import Stream, boxes_of, newest, sliding_windows
 from pipeline_lib.models import hmm
@@ -244,12 +243,8 @@ class ClipAdapter(Adapter):
     def classify(self, video: JpegVideo, protocol: EvalConfig) -> Prediction:
         """Classify a video that is in the model's frame format."""
         logits = self._run(video, protocol, TASK.forward(self.model, self.config.modality))
-        scores = (
-            logits.double().sigmoid().numpy()
-            if self.config.multi_label
-            else softmax(logits.numpy().astype(np.float64), axis=-1)
-        )
-        return Prediction(self.classes, scores.mean(axis=0), len(logits), video.num_frames)
+        probabilities = video_probabilities(logits.numpy(), self.config.multi_label)
+        return Prediction(self.classes, probabilities, len(logits), video.num_frames)
 
     def features(self, video: JpegVideo, protocol: EvalConfig, branch: str | None, layer: str | None) -> Tensor:
         """Average the pooled features of the clips, or stack their activations at ``layer``."""

@@ -15,7 +15,6 @@ from typing import Any, Literal, TypeAlias
 import numpy as np
 import torch
 import torch.nn.functional as F
-from scipy.special import softmax
 from torch import Tensor, nn
 
 from pipeline_lib.config.experiments import EvalConfig
@@ -24,6 +23,7 @@ from pipeline_lib.data.loading.eval_clips import ProtocolClips
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import DEFAULT_FPS, PADDING
 from pipeline_lib.evaluation.evaluate import TrainedNetwork
+from pipeline_lib.inference.prediction import video_probabilities
 from pipeline_lib.models.base import LOGITS, HookedNetwork, StagedNetwork, TwoStreams, VideoNetwork
 from pipeline_lib.tasks.base import video_outputs
 from pipeline_lib.tasks.classification.task import TASK
@@ -44,7 +44,7 @@ class GradCam:
         experiment: Name of the experiment.
         endpoint: Target layer.
         class_name: Explained class.
-        probability: Softmax probability of the class, averaged over clips.
+        probability: Probability of the class, averaged over clips.
         maps: Non-negative float32 (clips, T, H, W) at frame resolution, in logit units divided by the number of
             positions in the layer. Only relative values within one model are meaningful.
         frames: uint8 (clips, T, H, W, 3) RGB input crops. For a flow model, the frames that correspond to the flow.
@@ -194,7 +194,7 @@ def grad_cam(
     requests = clips.of(0)
     candidates = _candidates(network, layer, requests[0].num_frames, requests[0].crop)
     (video,) = video_outputs(clips, trained.computed(TASK.forward(network, modality)), trained.device)
-    probabilities = softmax(torch.stack(video.outputs).numpy().astype(np.float64), axis=-1).mean(axis=0)
+    probabilities = video_probabilities(torch.stack(video.outputs).numpy(), trained.config.multi_label)
     label = int(np.argmax(probabilities)) if class_name is None else trained.classes.index(class_name)
 
     def upsampled_maps(name: str, batch: dict[str, Tensor]) -> list[Tensor | None]:

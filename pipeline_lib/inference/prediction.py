@@ -87,6 +87,13 @@ def top_classes(classes: Sequence[str], probabilities: np.ndarray, k: int) -> li
     return [(classes[label], float(probabilities[label])) for label in np.argsort(-probabilities, kind="stable")[:k]]
 
 
+def video_probabilities(logits: np.ndarray, multi_label: bool) -> np.ndarray:
+    """Convert the logits (clips, classes) of a video to float64 probabilities (classes,), averaged over its clips."""
+    logits = logits.astype(np.float64)
+    probabilities = expit(logits) if multi_label else softmax(logits, axis=-1)
+    return np.asarray(probabilities.mean(axis=0))
+
+
 def average_predictions(
     predictions: Sequence[Prediction], average: Averaged = "scores", multi_label: bool = False
 ) -> Prediction:

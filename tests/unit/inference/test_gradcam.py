@@ -247,8 +247,9 @@ def colored_patches() -> np.ndarray:
     ("class_name", "endpoint", "label", "corners"),
     [(None, None, 1, [[1, 0], [0, 0]]), ("blue", "grid2", 2, [[0, 0], [0, 1]])],
 )
-def test_the_map_highlights_the_color_of_its_class(class_name, endpoint, label, corners) -> None:
-    meter = color_meter()
+@pytest.mark.parametrize("multi_label", [False, True])
+def test_the_map_highlights_the_color_of_its_class(class_name, endpoint, label, corners, multi_label) -> None:
+    meter = color_meter(multi_label=multi_label)
     frames = colored_patches()
     frames[6:] = 100
     cam = meter.gradcam(frames, class_name, endpoint, num_clips=2, fps=8)
