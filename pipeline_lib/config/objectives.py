@@ -49,7 +49,7 @@ class Classification(ObjectiveSettings):
     class_weights: bool = False
     """Weight each class by the inverse of its number of training videos."""
     multi_label: bool = False
-    """Train a sigmoid per class with binary cross-entropy. Such a model predicts, but no protocol evaluates it."""
+    """Train a sigmoid per class with binary cross-entropy. Evaluations and ensembles still use softmax scores."""
     freeze_backbone: bool = False
     """Linear probing: freeze the backbone in eval mode and train only the classifier."""
     normalize_features: bool = False
