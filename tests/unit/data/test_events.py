@@ -194,3 +194,9 @@ def test_the_label_file_of_a_piece_says_nothing_about_other_pieces_or_classes() 
 
     joined = join_rows([[row("a", 1, 2)], [row("", subset="unlabeled")], []], PIECES, {"a"})
     assert [one.span for one in joined if one.label == "annotated"] == [(0, 10), None]
+
+
+def test_the_rows_of_a_coding_include_its_markers() -> None:
+    coding = Coding([Event("a", 3, 4)], [Span(1, 20)], unscored={"b": [Span(2, 5)]}, accepted={"a": [Span(8, 12)]})
+    expected = {("a", 3, 4), ("annotated", 1, 20), ("unscored:b", 2, 5), ("accepted:a", 8, 12)}
+    assert {(row.label, row.start, row.end) for row in coding.rows()} == expected

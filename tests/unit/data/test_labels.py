@@ -325,6 +325,11 @@ def test_all_bad_events_are_reported_with_their_lines(folder: Path) -> None:
         scan_dataset(events_csv(folder, "short.mp4,walk,5,3", "short.mp4,walk,,", "short.mp4,walk,x,2"))
 
 
+def test_unscored_time_does_not_hide_that_the_labels_stop_early(folder: Path) -> None:
+    rows = ("long.mp4,walk,3,6", "long.mp4,run,13,17", "long.mp4,unscored:run,100,125")
+    assert "after 17 s" in summary(events_csv(folder, *rows))["Warning"]
+
+
 def test_only_the_stated_spans_are_annotated(folder: Path) -> None:
     rows = ("long.mp4,walk,3,6", "long.mp4,walk,13,16", "long.mp4,walk,0:38,0:42", "short.mp4,,,")
     assert "no event after 42 s of 125 s in long.mp4" in summary(events_csv(folder, *rows))["Warning"]

@@ -239,6 +239,12 @@ def test_every_row_of_a_dataframe_needs_a_video() -> None:
             fit(pd.DataFrame(columns), "run")
 
 
+def test_a_top_level_folder_is_not_searched_for_the_videos_of_a_dataframe(tmp_path: Path) -> None:
+    table = pd.DataFrame({"path": ["/home/ann/a.mp4", "/home/bob/b.mp4"], "label": ["a", "b"]})
+    with PendingSources(tmp_path / "run", table, {}, (), True) as sources:
+        assert sources.options.videos is None
+
+
 def test_new_labels_keep_the_folder_of_videos_unless_they_bring_their_own(tmp_path: Path) -> None:
     def pending(labels: object, reset: tuple[str, ...] = (), force: bool = True) -> tuple:
         with PendingSources(tmp_path / "run", labels, {}, reset, force) as sources:

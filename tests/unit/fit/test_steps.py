@@ -340,3 +340,16 @@ def test_a_long_recording_keeps_every_second_step_of_an_event_and_every_fourth_o
     train = np.ones(3000, bool)
     is_kept = long.split(train, ~train, class_weights=False).head_weights > 0
     assert list(np.bincount(long.targets.states[is_kept, 0] > 0)) == [1500 / 4, 1500 / 2]
+
+
+def test_a_mediocre_threshold_is_not_used_without_inner_folds(steps, model, spec, small_grid):
+    is_still = steps.pair_labels[:, :, :1].astype(bool)
+    is_still[::3] = False
+    steps = copy.copy(steps)
+    steps.changed_pixels = np.where(is_still, 1, 4).astype(np.float32)
+    split = replace(model.split, inner_folds=np.full(360, NO_FOLD))
+    model = cross_validate(steps.targets, [split], FeatureStore(spec))[split]
+
+    decoder = choose_decoder(steps, model, [FEATURE])
+    assert 0.6 < decoder.thresholds.kappas[0] < 0.8
+    assert not decoder.shares.any()

@@ -9,7 +9,7 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import cohen_kappa_score
 
 from pipeline_lib.config.fit import EncoderOptions
-from pipeline_lib.encoders.change import CUTOFFS, MEDIAN_LENGTHS, ChangeEncoder
+from pipeline_lib.encoders.change import MEDIAN_LENGTHS, ChangeEncoder
 from pipeline_lib.fit.familiarity import fit_radius
 from pipeline_lib.fit.thresholds import fit_thresholds
 from pipeline_lib.models import hmm
@@ -17,7 +17,9 @@ from pipeline_lib.models import hmm
 
 def test_the_signal_is_the_median_filtered_count_of_changed_pixels():
     pairs = np.random.default_rng(0).integers(0, 60, (16, 2, 12, 16), dtype=np.uint8)
-    counts = (np.abs(pairs[:, 0].astype(int) - pairs[:, 1])[..., None] > CUTOFFS).sum(axis=(1, 2))
+    # The thresholds of saved models apply to these cutoffs.
+    cutoffs = (4, 8, 16, 32)
+    counts = (np.abs(pairs[:, 0].astype(int) - pairs[:, 1])[..., None] > cutoffs).sum(axis=(1, 2))
     expected = np.stack([median_filter(counts, (length, 1))[6:10] for length in MEDIAN_LENGTHS], axis=1)
     signals = ChangeEncoder(EncoderOptions(window=2))(torch.from_numpy(pairs))["counts"]
     np.testing.assert_allclose(signals.expm1(), expected.ravel(), atol=1e-3)

@@ -11,6 +11,8 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from functools import partial
+from http.server import HTTPServer, SimpleHTTPRequestHandler
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -246,6 +248,17 @@ def serving(content: bytes) -> Iterator[str]:
     thread.start()
     yield f"tcp://127.0.0.1:{server.getsockname()[1]}"
     thread.join()
+
+
+def test_a_url_with_a_size_but_no_duration_is_not_live(tmp_path: Path) -> None:
+    path = tmp_path / "a.h264"
+    subprocess.run(
+        [ffmpeg_executable(), "-v", "error", "-f", "lavfi", "-i", "testsrc=size=48x32:d=1", path], check=True
+    )
+    with HTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)) as server:
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        with open_stream(f"http://127.0.0.1:{server.server_port}/a.h264", 0, lambda _: FORMAT) as stream:
+            assert not stream.is_live
 
 
 def test_a_network_stream_is_live_and_keeps_its_rate_size_and_gaps(encoded: bytes, clock: Clock) -> None:
