@@ -298,9 +298,9 @@ def test_cached_windows_are_reused_only_at_the_rate_of_the_model(clock_model, tr
 
 
 def test_a_feature_window_that_is_shorter_than_a_frame_still_has_one_frame(clock_model, tmp_path):
-    extractor = features.Extractor([clock_model()], 5, 0.02, False, "cpu", 1)
+    extractor = features.Extractor([clock_model()], 4, 0.02, False, "cpu", 1)
     extractor.write(record(tmp_path / "a.mkv", FRAMES[:20]), tmp_path / "a.npy")
-    np.testing.assert_allclose(np.load(tmp_path / "a.npy")[:, 0], [0.25, 0.75, 1.25, 1.75], atol=0.06)
+    np.testing.assert_allclose(np.load(tmp_path / "a.npy")[:, 0], [0.25, 0.65, 1.05, 1.45, 1.85], atol=0.04)
 
 
 def test_features_over_time_come_from_the_centered_window_or_the_nearest_step(clock_model, tmp_path, monkeypatch):
