@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 import yaml
 
 from pipeline_lib.orchestration.plan import Plan, load_plan
@@ -22,3 +23,9 @@ def planned(repository: Path, tmp_path: Path) -> Planned:
         return load_plan(repository, [path], changes)
 
     return plan
+
+
+@pytest.fixture(autouse=True)
+def seed_torch() -> None:
+    """Seed the global generator, so that a test does not depend on which tests ran before it."""
+    torch.default_generator.manual_seed(0)

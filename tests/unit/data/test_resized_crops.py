@@ -99,8 +99,8 @@ def test_rectangles_are_distributed_as_torchvision_s(shape, area, aspect):
 
 @pytest.mark.parametrize("shape", [(20, 200), (200, 20), (7, 90), (30, 40)])
 def test_where_nothing_fits_it_is_torchvision_s_central_rectangle(shape):
-    # All of the area at an aspect that no such frame has, but the last, which is taken as a whole.
-    crop = RandomResizedCrop(32, scale=(1.0, 1.0), ratio=USUAL)
+    # Twice the area never fits, so torchvision falls back to its central crop whatever it samples.
+    crop = RandomResizedCrop(32, scale=(2.0, 2.0), ratio=USUAL)
     expected = crop.make_params([torch.empty(3, *shape)])
     uniform = np.full(NUM_UNIFORM, 0.5)
     actual = random_rectangle(*shape, (1.0, 1.0), USUAL, uniform)
