@@ -95,6 +95,7 @@ def test_every_reason_is_found_on_a_real_file(media: Path, tmp_path: Path) -> No
         max_reject_fraction=1.0,
     )
     output = tmp_path / "manifests/mine"
+    earlier_processes = set(multiprocessing.active_children())
     summary = build_manifest(ManifestSpec(name="mine", dataset=dataset), output, 2)
     actual = {row["id"]: row for row in pq.read_table(output / "manifest.parquet").to_pylist()}
     assert set(actual) == set(REASONS)
@@ -106,8 +107,7 @@ def test_every_reason_is_found_on_a_real_file(media: Path, tmp_path: Path) -> No
     expected = Counter(reason.partition(":")[0] for reason in REASONS.values() if reason)
     assert summary["reasons"] == dict(expected)
     # The decoder that was still busy is gone, and so are the others.
-    # Probes run in forks. The simulated GPU of an earlier test may still have its spawned process.
-    assert all(isinstance(child, multiprocessing.context.SpawnProcess) for child in multiprocessing.active_children())
+    assert set(multiprocessing.active_children()) <= earlier_processes
     table = check_table(output)
     assert all(code in table for code in expected)
     # What timed out is tried again by the next run, and nothing else.
