@@ -2,13 +2,12 @@
 
 import subprocess
 import sys
-import time
 from typing import Any
 
 import pytest
 import torch
 
-from pipeline_lib.training.metrics_log import PhaseTimes, cpu_seconds
+from pipeline_lib.training.metrics_log import PhaseTimes
 
 
 class Event:
@@ -45,12 +44,24 @@ def test_events_are_read_on_the_way_and_none_is_lost(monkeypatch: pytest.MonkeyP
     assert summary["forward"] == summary["backward"] == pytest.approx(1.0) and not times._pending
 
 
+MEASURE_A_WORKER = r"""
+import subprocess, sys, time
+from pipeline_lib.training.metrics_log import cpu_seconds
+
+before = cpu_seconds()
+work = "import time\nwhile time.process_time() < 0.3: pass\nprint(flush=True); input()"
+with subprocess.Popen([sys.executable, "-c", work], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
+    worker.stdout.readline()
+    time.sleep(0.5)
+    running = cpu_seconds() - before
+    worker.communicate(b"\n")
+print(running, cpu_seconds() - before)
+"""
+
+
+@pytest.mark.slow
 def test_cpu_time_counts_workers_and_no_waiting() -> None:
-    before = cpu_seconds()
-    work = "import time\nwhile time.process_time() < 0.3: pass\nprint(flush=True); input()"
-    with subprocess.Popen([sys.executable, "-c", work], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
-        worker.stdout.readline()  # type: ignore[union-attr]
-        time.sleep(0.5)
-        running = cpu_seconds() - before
-        worker.communicate(b"\n")
-    assert 0.25 < running <= cpu_seconds() - before + 0.02 < 0.75
+    # In this process, the threads and child processes of earlier tests would count too.
+    output = subprocess.check_output([sys.executable, "-c", MEASURE_A_WORKER])
+    running, finished = map(float, output.split())
+    assert 0.25 < running <= finished + 0.02 < 0.75
