@@ -23,7 +23,7 @@ def _own(tmp_path: Path, rows: str, header: str = "path,time,x1,y1,x2,y2,label")
     return DatasetConfig(format="boxes", annotations={"train": str(tmp_path / "boxes.csv")}, probe="none")
 
 
-def test_own_boxes_in_shares_or_pixels_with_several_labels_none_or_no_box(tmp_path: Path) -> None:
+def test_own_boxes_in_fractions_or_pixels_with_several_labels_none_or_no_box(tmp_path: Path) -> None:
     rows = "a.mp4,1.5,0.1,0.2,0.5,0.6,run|talk\na.mp4,1.5,0.5,0.2,0.9,0.6,\na.mp4,2,,,,,\nb.mp4,0,,,,,\n"
     listing = read_listing(_own(tmp_path, rows))
     assert [(box.label, box.x1) for box in listing.boxes] == [("run", 0.1), ("talk", 0.1), ("", 0.5)]

@@ -250,7 +250,7 @@ def test_visual_and_motion_clips_are_padded_each_by_its_own_length(index: ClipIn
 @given(
     st.integers(1, 60), st.integers(1, 5), st.lists(st.sampled_from([0.01, 0.05, 0.2, 0.4, 0.6, 0.8, 1.0]), min_size=2)
 )
-def test_smaller_shares_lie_within_larger_ones_and_no_class_is_empty(
+def test_smaller_subsets_lie_within_larger_ones_and_no_class_is_empty(
     num_videos: int, num_classes: int, shares: list[float]
 ) -> None:
     ids = [f"v{number}" for number in range(num_videos)]

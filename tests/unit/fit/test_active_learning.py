@@ -57,7 +57,7 @@ def test_typical_clips_come_from_the_largest_clusters_without_a_label(labeled_cl
 
 
 @pytest.mark.parametrize(("pool_size", "size", "num_random"), [(60, 24, 2), (9, 7, 3), (9, 24, 5), (0, 24, 0)])
-def test_a_batch_has_its_share_of_random_clips_and_no_clip_twice(pool_size, size, num_random):
+def test_a_batch_has_its_fraction_of_random_clips_and_no_clip_twice(pool_size, size, num_random):
     choices = choose_batch(np.ones((60, 2)), np.arange(0), np.ones((0, 0), bool), np.arange(pool_size), size)
     assert len({choice.row for choice in choices}) == min(size, pool_size)
     assert [choice.row for choice in choices if choice.reason == "random"] == list(range(num_random))

@@ -63,10 +63,10 @@ def test_the_csv_holds_the_most_probable_classes_of_each_video(scores: Path, tmp
         rows = list(csv.DictReader(file))
     assert [(row["id"], row["rank"]) for row in rows] == [(id, rank) for id in ids for rank in ("1", "2")]
     for index, row in enumerate(rows):
-        video_shares = shares[index // 2]
-        label = np.argsort(-video_shares, kind="stable")[index % 2]
+        video_probs = shares[index // 2]
+        label = np.argsort(-video_probs, kind="stable")[index % 2]
         assert row["class"] == classes[label]
-        assert float(row["probability"]) == pytest.approx(video_shares[label], abs=1e-6)
+        assert float(row["probability"]) == pytest.approx(video_probs[label], abs=1e-6)
 
 
 def test_somethings_form_is_that_of_its_own_lists(scores: Path, tmp_path: Path) -> None:
@@ -75,7 +75,7 @@ def test_somethings_form_is_that_of_its_own_lists(scores: Path, tmp_path: Path) 
     classes = ScoreFile(scores).classes
     with open(tmp_path / "test.csv", newline="") as file:
         assert [tuple(row) for row in csv.reader(file, delimiter=";")] == [
-            (id, classes[video_shares.argmax()]) for id, video_shares in zip(ids, shares, strict=True)
+            (id, classes[video_probs.argmax()]) for id, video_probs in zip(ids, shares, strict=True)
         ]
     assert main([*EXPORT, str(scores), "--output", str(tmp_path / "x"), "--top", "0"]) == 2
 
