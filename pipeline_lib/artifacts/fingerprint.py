@@ -35,7 +35,7 @@ EXCLUDE_FROM_FINGERPRINT = True
 
 LOCK = PACKAGE / "stages.lock"
 
-# A module that assigns this name (or a package, in ``__init__``) cannot change a result and is no source of any stage.
+# A module (or a package, in ``__init__``) that sets this name to True is left out of the sources of every stage.
 MARK = "EXCLUDE_FROM_FINGERPRINT"
 
 # Marks an entry module that belongs to a plug-in instead of this package.
@@ -109,9 +109,14 @@ def _analyze(module: str, path: Path, source: bytes) -> dict[str, Any]:
             names = {child.id for node in nodes for child in ast.walk(node) if isinstance(child, ast.Name)}
             used = sorted(origins[used] for used in names & origins.keys())
             sources[name] = [digest([_canonical(nodes), used]), used]
+
     files = statements.get("DATA_FILES")
     data_files = list(ast.literal_eval(files.value)) if isinstance(files, ast.Assign) else []
-    return {"sources": sources, "imports": dict(imports), "marked": MARK in statements, "data_files": data_files}
+
+    # Anything but a literal True keeps the module in the key, because a needless rerun is safer than a stale result.
+    mark = getattr(statements.get(MARK), "value", None)
+    is_excluded = isinstance(mark, ast.Constant) and mark.value is True
+    return {"sources": sources, "imports": dict(imports), "excluded": is_excluded, "data_files": data_files}
 
 
 @cache
@@ -142,7 +147,7 @@ def source_hashes(modules: Iterable[str]) -> dict[str, str]:
             raise ValueError(f"{module} is not a module of {PACKAGE.name}")
         analysis = _analysis(module, path, path.read_bytes())
         package = module.rpartition(".")[0]
-        return None if analysis["marked"] or (package and analyze(package) is None) else analysis
+        return None if analysis["excluded"] or (package and analyze(package) is None) else analysis
 
     hashes: dict[str, str] = {}
     # Reading the version does not make a stage depend on the public API that ``__init__`` imports lazily.

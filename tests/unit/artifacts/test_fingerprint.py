@@ -93,6 +93,15 @@ def test_only_code_changes_the_fingerprint(package: Path, name: str, old: str, n
 
 
 @pytest.mark.parametrize(
+    ("assignment", "is_excluded"),
+    [(" = True", True), (": bool = True", True), (" = False", False), (" = None", False), (": bool", False)],
+)
+def test_only_the_value_true_excludes_a_module(package: Path, assignment: str, is_excluded: bool) -> None:
+    edit(package / "errors.py", " = True", assignment)
+    assert ("pipeline_lib.errors" not in source_hashes(STAGE)) is is_excluded
+
+
+@pytest.mark.parametrize(
     ("name", "old", "new", "changes"),
     [
         ("config/sections", "JPEG quality.", "From 1 to 100.", False),
