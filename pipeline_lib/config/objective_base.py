@@ -45,6 +45,11 @@ class ObjectiveSettings(Section):
         return "classification"
 
     @property
+    def supports_validation(self) -> bool:
+        """Whether the task's loss and metric apply to the model, so that it can be validated during training."""
+        return self.task is not None
+
+    @property
     def aux_head(self) -> str | None:
         """Module of the auxiliary head that is trained and saved with the model, or None.
 
@@ -141,8 +146,8 @@ class ObjectiveSettings(Section):
 
     def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
         """Yield ``(key, reason)`` for each recipe setting that is incompatible with this objective."""
-        if recipe.val_every and self.task is None:
-            yield "val_every", f"the objective `{self.name}` has no classifier to validate; set 0"
+        if recipe.val_every and not self.supports_validation:
+            yield "val_every", f"the objective `{self.name}` trains no softmax classifier to validate; set 0"
         if recipe.epochs is not None and self.needs_keyframes:
             yield "epochs", f"the objective `{self.name}` samples keyframes, and epochs count videos; set steps"
         if recipe.precise_bn_batches and self.is_frozen:

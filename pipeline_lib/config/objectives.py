@@ -49,7 +49,7 @@ class Classification(ObjectiveSettings):
     class_weights: bool = False
     """Weight each class by the inverse of its number of training videos."""
     multi_label: bool = False
-    """Train a sigmoid per class with binary cross-entropy. Evaluations and ensembles still use softmax scores."""
+    """Train a sigmoid per class with binary cross-entropy. The model supports inference, but not evaluation."""
     freeze_backbone: bool = False
     """Linear probing: freeze the backbone in eval mode and train only the classifier."""
     normalize_features: bool = False
@@ -67,6 +67,11 @@ class Classification(ObjectiveSettings):
     @property
     def is_frozen(self) -> bool:
         return self.freeze_backbone
+
+    @property
+    def supports_validation(self) -> bool:
+        # The validation loss takes a softmax over the classes, which would rank sigmoid models incorrectly.
+        return not self.multi_label
 
     def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
         yield from super().recipe_problems(recipe)

@@ -322,6 +322,21 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
         "experiments.modist_demo_linear.overrides.global_batch_size",
         ("5", "2", "`normalize_features`"),
     ),
+    (
+        one("baseline_demo", objective={"name": "classification", "multi_label": True}),
+        "experiments.baseline_demo.protocols",
+        ("multi-label",),
+    ),
+    (
+        one(
+            "baseline_demo",
+            objective={"name": "classification", "multi_label": True},
+            protocols=[],
+            overrides={"val_every": 5, "final_weights": "best"},
+        ),
+        "experiments.baseline_demo.overrides.val_every",
+        ("0",),
+    ),
     (one("baseline_demo", teacher="teacher_demo"), "experiments.baseline_demo.teacher", ()),
     (
         one("d3d_demo", modality="rgb+flow", motion="tvl1_small"),

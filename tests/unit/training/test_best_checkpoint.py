@@ -26,6 +26,7 @@ from pipeline_lib.models.io import load_weights
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.training import validation
 from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED, CheckpointPolicy, Checkpoints
+from pipeline_lib.training.inputs import open_val_index
 from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer
 from pipeline_lib.training.validation import Score
@@ -181,6 +182,13 @@ def test_a_curve_is_drawn_by_default_from_a_fixed_part_of_the_list_and_changes_n
         logits = network(clips["rgb"])
     labels = torch.tensor([index.labels[row][0] for row in rows])
     assert log[-1]["validation_loss"] == pytest.approx(F.cross_entropy(logits, labels).item(), rel=1e-4)
+
+
+@pytest.mark.parametrize("multi_label", [False, True])
+def test_only_a_softmax_classifier_gets_a_curve(packed, multi_label):
+    objective = {"name": "classification", "multi_label": multi_label}
+    spec = tiny_training(packed, objective=objective, recipe={"steps": 400})
+    assert (open_val_index(spec, packed.layout) is None) == multi_label
 
 
 def test_a_curve_costs_at_most_a_twentieth_of_the_trained_clips_and_a_short_training_has_none():
