@@ -128,8 +128,7 @@ def _collect_run_garbage(run: Path, yes: bool) -> None:
 
     spec = open_run(run)
     with locked(spec.run):
-        store = spec.layout.feature_store()
-        _remove({path: store if path.is_relative_to(store) else path for path in unused_files(spec)}, yes)
+        _remove(dict.fromkeys(unused_files(spec), spec.layout.feature_store()), yes)
 
 
 def _collect_garbage(config: common.ConfigOptions, keep: list[Path] | None, intermediates: bool, yes: bool) -> None:

@@ -3,7 +3,6 @@
 from pathlib import Path
 from typing import Any
 
-from pydantic import ConfigDict
 
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import FUSION, SHARD_LISTS, RunLayout, shard_names
@@ -111,9 +110,6 @@ class FeatureSpec(Section):
 
 class EncoderRecord(Section):
     """Everything besides the video that an encoder's features depend on."""
-
-    # Models from earlier versions also stored the key.
-    model_config = ConfigDict(extra="ignore")
 
     name: str = ""
     identity: dict[str, Any]

@@ -267,7 +267,4 @@ def unused_files(spec: FitSpec) -> list[Path]:
 
     # The features of a recording span additional files, named KEY-0, KEY-1 and so on.
     stored = spec.layout.feature_store().glob("[0-9a-f][0-9a-f]/*")
-    files = [path for path in stored if path.stem.partition("-")[0] not in keys]
-    # Earlier versions kept their cache in this folder.
-    former_cache = spec.run / "output"
-    return sorted(files) + ([former_cache] if (former_cache / "manifests" / DATASET_NAME).is_dir() else [])
+    return sorted(path for path in stored if path.stem.partition("-")[0] not in keys)

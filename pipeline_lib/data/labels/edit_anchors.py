@@ -24,10 +24,6 @@ class _Anchor(NamedTuple):
     span: Span
 
 
-def _is_timed(edit: Edit) -> bool:
-    return edit.action in RECORDING_ACTIONS and edit.end is not None
-
-
 def _with_span(edit: Edit, start: float, end: float, content: str = "") -> Edit:
     return edit.model_copy(update={"start": round(start, 6), "end": round(end, 6), "content": content or edit.content})
 
@@ -46,7 +42,7 @@ def crop_edits(edits: Iterable[Edit], recording: Recording) -> list[Edit]:
         return list(edits)
     cropped = []
     for edit in edits:
-        if not _is_timed(edit):
+        if edit.action not in RECORDING_ACTIONS:
             cropped.append(edit)
             continue
         part = _overlap(edit, recording.span)
@@ -76,7 +72,7 @@ class EditAnchors:
         """Split edits on the observation's clock into rows of the log, one for each file that they touch."""
         rows = []
         for edit in edits:
-            if not _is_timed(edit) or edit.content not in self._anchors:
+            if edit.action not in RECORDING_ACTIONS or edit.content not in self._anchors:
                 rows.append(edit)
                 continue
             for content, first_content, span in self._anchors.values():
@@ -92,7 +88,7 @@ class EditAnchors:
         edits: list[Edit] = []
         for row in rows:
             anchor = self._anchors.get(row.content)
-            if anchor is None or not _is_timed(row):
+            if anchor is None or row.action not in RECORDING_ACTIONS:
                 edits.append(row)
                 continue
 

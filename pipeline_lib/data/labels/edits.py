@@ -25,7 +25,7 @@ from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.storage import as_path
 
 CLIP_ACTIONS = ("label", "unlabel", "skip")
-RECORDING_ACTIONS = ("add", "delete", "reviewed", "reject", "subject")
+RECORDING_ACTIONS = ("add", "delete", "reviewed", "reject")
 STUDY_ACTIONS = ("define", "rename", "key", "train")
 """The actions that concern all videos, including held-out ones."""
 CLASS_KEYS = "1234567890qwyahkz"
@@ -55,7 +55,7 @@ class Edit(BaseModel):
     time: str = ""
     action: Literal[
         "label", "unlabel", "skip",
-        "add", "delete", "reviewed", "reject", "subject",
+        "add", "delete", "reviewed", "reject",
         "define", "rename", "key", "train",
         "undo", "redo",
     ]  # fmt: skip
@@ -70,7 +70,7 @@ class Edit(BaseModel):
     content: str = ""
     region: str = ""
     name: str = Field(default="", pattern=_PRINTABLE)
-    """The subject, the training coder, or the new key or name of the class ``label``. An empty new name deletes it."""
+    """The training coder, or the new key or name of the class ``label``. An empty new name deletes it."""
     coder: str = Field(default="", pattern=_PRINTABLE)
     """The coder whose labels are edited. Empty means the first coder in the label file, or the unnamed coder."""
     author: str = ""
@@ -87,7 +87,7 @@ class Edit(BaseModel):
         needs_label = self.action in ("label", "add", "delete", "reject", "define", "rename", "key")
         if needs_label and not all(map(str.strip, self.label.split("|"))):
             raise ValueError(f"`{self.action}` needs a label")
-        if self.action in ("add", "delete", "reject", "reviewed") and (self.end is None or self.span.start > self.end):
+        if self.action in RECORDING_ACTIONS and (self.end is None or self.span.start > self.end):
             raise ValueError(f"`{self.action}` needs a start before its end")
         return self
 

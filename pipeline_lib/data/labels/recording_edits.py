@@ -265,10 +265,7 @@ def edit_recording(
 
     preferred = training_coder(edits)
     coder = preferred if preferred is not None and preferred in codings else next(iter(codings), "")
-    groups = [recording.group, *(edit.name for edit in edits if edit.action == "subject")]
-    # The sheet takes precedence over the log, where earlier versions stored the subject.
-    group = recording.group if recording.observation.subject else groups[-1]
-    edited = replace(recording, codings=codings, group=group).coded_by(coder)
+    edited = replace(recording, codings=codings).coded_by(coder)
     if edited.annotated and edited.subset == UNLABELED:
         edited.subset = "train"
     return edited

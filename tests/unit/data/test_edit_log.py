@@ -84,8 +84,8 @@ def test_edits_follow_a_chain_of_renames_to_a_class_of_the_label_file():
     assert missing_classes(["new"], edits) == ["old", "lost"]
     assert logged_renames(["new"], edits) == {"old": "new"}
 
-    subject = Edit(action="subject", content="clip", name="old")
-    followed = follow_renames([edits[0], rename("other", "old"), subject], {"old": "new"})
+    coder = Edit(action="train", name="old")
+    followed = follow_renames([edits[0], rename("other", "old"), coder], {"old": "new"})
     assert [(edit.label, edit.name) for edit in followed] == [("new|lost", ""), ("other", "new"), ("", "old")]
 
 

@@ -162,7 +162,7 @@ def test_edits_are_logged_in_the_files_of_their_own_observation() -> None:
         for files, starts in offsets.items()
     )
     edits = [
-        Edit(action="subject", content="r", name="rat"),
+        Edit(action="train", name="Ann"),
         edit("add", "a", 2, 3).model_copy(update={"content": "z"}),
     ]
     edits += [edit("add", "a", 5, 12), edit("add", "a", 12, 13), edit("add", "a", 8, 10), edit("add", "a", 10, 10)]
@@ -222,13 +222,6 @@ def test_merged_classes_keep_adjacent_bouts_apart_and_background_is_no_event() -
     recording, _ = replay(edits, [Event("walk", 1, 3), Event("run", 3, 6)])
     assert recording.events == [Event("walk", 1, 3), Event("walk", 3, 6)]
     assert (recording.annotated, recording.unscored) == ([(0, 20), (30, 35)], {})
-
-
-def test_the_latest_subject_in_the_log_applies_unless_the_sheet_names_one() -> None:
-    edits = [edit("subject", name="first"), edit("subject", name="second"), Edit(action="train", name="Ann")]
-    for subject, group in [("", "second"), ("rat", "rat")]:
-        recording = Recording(Observation(("r",), subject=subject), subject, "train", 60)
-        assert edit_recording(recording, edits, "test").group == group
 
 
 def test_a_new_name_is_inferred_only_if_a_single_unused_class_matches() -> None:
