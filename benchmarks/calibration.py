@@ -4,10 +4,10 @@
 
 Each RUN is an output folder of `fit` on fully labeled recordings with at least four groups, such as those that
 timeline.py writes. Its features are reused. The groups are divided into outer folds. The labels of each fold are hidden
-in turn, a simulated user codes a share of the other groups' time in randomly chosen stretches, and `fit` runs as usual.
-The results for the hidden groups are then compared with their labels:
+in turn, a simulated user codes a fraction of the other groups' time in randomly chosen stretches, and `fit` runs as
+usual. The results for the hidden groups are then compared with their labels:
 
-- Coverage is the share of 90% intervals that contain the true value, per recording and per subject.
+- Coverage is the fraction of 90% intervals that contain the true value, per recording and per subject.
 - A measure is one class's bout count, duration or latency in one fit. It is off if its total over the hidden groups
   differs from the true total by more than 20%.
 
@@ -39,8 +39,8 @@ STRETCH_SECONDS = 30
 NUM_OUTER_FOLDS = 4
 
 
-def choose_stretches(recordings: Sequence[Recording], share: float, seed: int) -> dict[str, list[Span]]:
-    """Choose random stretches that make up a share of the time, and return them by the title of their recording."""
+def choose_stretches(recordings: Sequence[Recording], fraction: float, seed: int) -> dict[str, list[Span]]:
+    """Choose random stretches that make up a fraction of the time, and return them by the title of their recording."""
     stretches = []
     for recording in recordings:
         count = max(1, round(recording.seconds / STRETCH_SECONDS))
@@ -48,7 +48,7 @@ def choose_stretches(recordings: Sequence[Recording], share: float, seed: int) -
             stretches.append((recording.title, Span(start, end)))
 
     chosen: dict[str, list[Span]] = {}
-    for title, span in Random(seed).sample(stretches, round(share * len(stretches))):
+    for title, span in Random(seed).sample(stretches, round(fraction * len(stretches))):
         chosen.setdefault(title, []).append(span)
     return chosen
 
@@ -107,7 +107,7 @@ def check(results: StudyResults, hidden: Sequence[Recording]) -> list[dict]:
     return rows
 
 
-def calibrate(run: Path, share: float, output: Path) -> list[dict]:
+def calibrate(run: Path, fraction: float, output: Path) -> list[dict]:
     """Hide each outer fold of a run in turn, and check the results for it."""
     spec = open_run(run)
     recordings = list(listed_recordings(spec.manifest).values())
@@ -120,12 +120,12 @@ def calibrate(run: Path, share: float, output: Path) -> list[dict]:
         hidden_groups = groups[fold::NUM_OUTER_FOLDS]
         hidden = [recording for recording in recordings if recording.group in hidden_groups]
         visible = [recording for recording in recordings if recording.group not in hidden_groups]
-        saved = output / f"{share:g}-{fold}.pickle"
+        saved = output / f"{fraction:g}-{fold}.pickle"
         if not saved.exists():
-            labels = simulated_labels(recordings, choose_stretches(visible, share, seed=fold))
+            labels = simulated_labels(recordings, choose_stretches(visible, fraction, seed=fold))
             saved.write_bytes(pickle.dumps(fit_study(spec, labels, output / "fit")))
         rows += check(pickle.loads(saved.read_bytes()), hidden)
-        log(f"{run}, {share:.0%} coded: fold {fold + 1} of {NUM_OUTER_FOLDS}")
+        log(f"{run}, {fraction:.0%} coded: fold {fold + 1} of {NUM_OUTER_FOLDS}")
     return rows
 
 
@@ -140,16 +140,16 @@ def summarize(rows: pd.DataFrame, by: str) -> pd.DataFrame:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("runs", nargs="+", type=Path)
-    parser.add_argument("--coded", nargs="+", type=float, default=[0.1, 0.3, 1], help="the shares of time to code")
+    parser.add_argument("--coded", nargs="+", type=float, default=[0.1, 0.3, 1], help="the fractions of time to code")
     parser.add_argument("--output", type=Path, default=Path("output/calibration"))
     arguments = parser.parse_args()
 
     rows = []
     for run in arguments.runs:
         name = "-".join(run.resolve().parts[-2:])
-        for share in arguments.coded:
-            for row in calibrate(run, share, arguments.output / name):
-                rows.append(row | {"run": name, "coded": f"{share:.0%}", "total": "all"})
+        for fraction in arguments.coded:
+            for row in calibrate(run, fraction, arguments.output / name):
+                rows.append(row | {"run": name, "coded": f"{fraction:.0%}", "total": "all"})
 
     table = pd.concat([summarize(pd.DataFrame(rows), by) for by in ("run", "coded", "measure", "total")])
     log(table.to_string())

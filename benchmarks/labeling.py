@@ -85,7 +85,7 @@ class Simulation:
 
 
 def measure(simulation: Simulation, per_class: int, num_draws: int, num_plantings: int) -> dict[str, float]:
-    """Average the accuracies, and the share of wrong labels that are found, over random draws."""
+    """Average the accuracies, and the fraction of wrong labels that are found, over random draws."""
     rng = np.random.default_rng(0)
     count = per_class * len(simulation.videos.classes)
     chosen = []

@@ -36,7 +36,7 @@ from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.utils.platforms import keep_freed_memory
 
 NUM_CLASSES = 400
-# Differences of the losses, as shares of the first: of any step, and of the mean over all. In float64 both networks
+# Differences of the losses, as fractions of the first: of any step, and of the mean over all. In float64 both networks
 # give the same losses. In float32 torchvision's own first gradient is 2 % off its float64 one (a ReLU or a maximum that
 # rounding tips over, magnified by normalization over few samples): single steps scatter, their mean must not.
 STEP_TOLERANCE, MEAN_TOLERANCE = 0.1, 0.02
@@ -301,7 +301,7 @@ def compare_losses(
     frames: int = 16,
     tolerances: tuple[float, float] = (STEP_TOLERANCE, MEAN_TOLERANCE),
 ) -> dict[str, Any]:
-    """How the two curves fall, and how far they part, as shares of the first loss.
+    """How the two curves fall, and how far they part, as fractions of the first loss.
 
     Raises:
         SystemExit: they part by more than the tolerances, of any step and of the mean.

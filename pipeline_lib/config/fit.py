@@ -3,7 +3,6 @@
 from pathlib import Path
 from typing import Any
 
-
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import FUSION, SHARD_LISTS, RunLayout, shard_names
 from pipeline_lib.artifacts.provenance import read_metadata

@@ -60,7 +60,7 @@ class GradCam:
     seconds: np.ndarray
 
     @cached_property
-    def shares(self) -> np.ndarray:
+    def heatmaps(self) -> np.ndarray:
         """The maps normalized to [0, 1] by their maximum, as float32. All-zero maps stay zero."""
         largest = float(self.maps.max())
         return self.maps / largest if largest > 0 else self.maps

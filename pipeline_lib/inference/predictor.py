@@ -180,8 +180,10 @@ class Predictor:
             if timeline.missing:
                 logger.warning(f"{timeline.name}: {describe_missing(timeline.missing)}")
             if timeline.unfamiliar.any():
-                share = f"{timeline.unfamiliar.sum() / timeline.fps:.0f} of {timeline.seconds - timeline.start:.0f} s"
-                logger.warning(f"{timeline.name}: {share} are unlike the training videos, and marked unfamiliar.")
+                duration = (
+                    f"{timeline.unfamiliar.sum() / timeline.fps:.0f} of {timeline.seconds - timeline.start:.0f} s"
+                )
+                logger.warning(f"{timeline.name}: {duration} are unlike the training videos, and marked unfamiliar.")
         return timelines
 
     def stream(

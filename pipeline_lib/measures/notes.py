@@ -145,12 +145,12 @@ def group_warnings(table: pd.DataFrame, held_out: pd.DataFrame, column: str) -> 
         column: The column that defines the groups.
     """
     table = table[table[column] != ""]
-    shares = pd.Series({group: source_fraction(rows, "hand") for group, rows in table.groupby(column)})
+    fractions = pd.Series({group: source_fraction(rows, "hand") for group, rows in table.groupby(column)})
     messages = []
-    if len(shares) > 1 and shares.max() - shares.min() > MAX_FRACTION_DIFFERENCE:
+    if len(fractions) > 1 and fractions.max() - fractions.min() > MAX_FRACTION_DIFFERENCE:
         messages.append(
-            f"The hand-coded share differs by {column}: {shares.max():.0%} for {shares.idxmax()}, but "
-            f"{shares.min():.0%} for {shares.idxmin()}. Code a similar share of each group."
+            f"The hand-coded fraction differs by {column}: {fractions.max():.0%} for {fractions.idxmax()}, but "
+            f"{fractions.min():.0%} for {fractions.idxmin()}. Code a similar fraction of each group."
         )
     if column not in held_out or held_out.empty:
         return messages
@@ -180,14 +180,14 @@ def describe_data(ethograms: Sequence[Ethogram], table: pd.DataFrame) -> str:
     if all(ethogram.observation.subject for ethogram in ethograms):
         data += f" of {counted(table['subject'].nunique(), 'subject')}"
 
-    shares = []
+    sources = []
     for source in SOURCES:
-        share = round(source_fraction(table, source), 3)
-        if share or source == "hand":
-            shares.append(f"{share:.1%} was {_SOURCE_PHRASES[source]}")
+        fraction = round(source_fraction(table, source), 3)
+        if fraction or source == "hand":
+            sources.append(f"{fraction:.1%} was {_SOURCE_PHRASES[source]}")
     return (
         f"We scored {counted(len(classes), 'behavior')} ({_listing(classes)}) in {data} ({minutes:.1f} min of video) "
-        f"with flowdistill {__version__}. Of this time, averaged over behaviors, {_listing(shares)}. Latencies were "
+        f"with flowdistill {__version__}. Of this time, averaged over behaviors, {_listing(sources)}. Latencies were "
         "measured from the start of the trial, and were censored at its end if no bout occurred."
     )
 

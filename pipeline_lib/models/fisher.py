@@ -37,7 +37,7 @@ class Blocks(NamedTuple):
     Attributes:
         histograms: (N, duration · side² · 24), L1-normalized and square-rooted (RootSIFT).
         positions: (N, 3) as t, y, x. The last two are in standard deviations from the center of the motion.
-        weights: (N,), each block's share of the motion.
+        weights: (N,), each block's fraction of the motion.
     """
 
     histograms: Tensor

@@ -118,7 +118,7 @@ class TrainingObjective(ABC):
 def cross_entropy(logits: Tensor, batch: Outputs, label_smoothing: float = 0.0) -> Tensor:
     """Compute the mean cross-entropy of float32 (B, num_classes) logits and the batch's ``labels``.
 
-    With mixup, this is λ · CE(labels) + (1 − λ) · CE(other_labels), where λ is the batch's ``share``.
+    With mixup, this is λ · CE(labels) + (1 − λ) · CE(other_labels), where λ is the batch's ``lam``.
 
     Args:
         logits: The model's output.
@@ -159,9 +159,9 @@ def batch_top1(logits: Tensor, batch: Outputs) -> Tensor:
 
 def _mixed(metric: Callable[[Tensor], Tensor], batch: Outputs) -> Tensor:
     value = metric(batch["labels"])
-    if "share" not in batch:
+    if "lam" not in batch:
         return value
-    return batch["share"] * value + (1.0 - batch["share"]) * metric(batch["other_labels"])
+    return batch["lam"] * value + (1.0 - batch["lam"]) * metric(batch["other_labels"])
 
 
 def top1(logits: Tensor, labels: Tensor) -> Tensor:

@@ -94,9 +94,9 @@ class RCNNModule(TrainModule):
         }
 
     def _box_losses(
-        self, features: Tensor, boxes: list[Tensor], target_boxes: Tensor, actions: Tensor, shares: Tensor
+        self, features: Tensor, boxes: list[Tensor], target_boxes: Tensor, actions: Tensor, weights: Tensor
     ) -> Outputs:
-        """Compute ``actions``, ``boxes`` and ``top1`` over the sampled proposals, weighted by ``shares``."""
+        """Compute ``actions``, ``boxes`` and ``top1`` as weighted sums over the sampled proposals."""
         head = self.head
         settings = head.settings
         logits, deltas = head.predict_boxes(features, to_rois(boxes))
@@ -115,9 +115,9 @@ class RCNNModule(TrainModule):
 
         scores = box_scores(logits.detach(), settings.activation)
         return {
-            "actions": (class_loss * shares).sum(),
-            "boxes": (smooth_l1_box(deltas[is_positive, 0], target_deltas) * shares[is_positive]).sum(),
-            "top1": (top1_correct(scores, actions) * shares).sum(),
+            "actions": (class_loss * weights).sum(),
+            "boxes": (smooth_l1_box(deltas[is_positive, 0], target_deltas) * weights[is_positive]).sum(),
+            "top1": (top1_correct(scores, actions) * weights).sum(),
         }
 
 

@@ -20,10 +20,10 @@ OPACITY = 0.6
 """Heatmap opacity. PySlowFast uses 0.5, over color frames."""
 
 
-def overlay(frame: np.ndarray, share: np.ndarray) -> np.ndarray:
+def overlay(frame: np.ndarray, heatmap: np.ndarray) -> np.ndarray:
     """Blend a float (H, W) heatmap in [0, 1] over a grayed RGB frame. Frame and result are uint8 (H, W, 3)."""
     gray = cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY)[..., None].astype(np.float32)
-    colors = mpl.colormaps[COLOR_MAP](share)[..., :3].astype(np.float32) * 255
+    colors = mpl.colormaps[COLOR_MAP](heatmap)[..., :3].astype(np.float32) * 255
     blended: np.ndarray = np.rint(OPACITY * colors + (1 - OPACITY) * gray).astype(np.uint8)
     return blended
 
@@ -43,7 +43,7 @@ def images_at(cams: Sequence[GradCam], clip: int, frame: int) -> list[np.ndarray
         if not np.array_equal(cam.seconds, cams[0].seconds, equal_nan=True):
             distance = np.abs(cam.seconds - cams[0].seconds[clip, frame])
             position = np.unravel_index(np.nanargmin(distance), distance.shape)
-        images.append(overlay(cam.frames[position], cam.shares[position]))
+        images.append(overlay(cam.frames[position], cam.heatmaps[position]))
     return images
 
 

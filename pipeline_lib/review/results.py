@@ -75,7 +75,7 @@ def _describe_study(results: StudyResults, selection: Selection) -> dict[str, An
     return {
         "rows": _records(table.head(MAX_ROWS)),
         "num_rows": len(table),
-        "shares": {source: source_fraction(table, source) for source in SOURCES},
+        "fractions": {source: source_fraction(table, source) for source in SOURCES},
         "warnings": results.warnings(selection.group_by),
         "validation": _records(results.validation()) if results.errors else [],
         "agreement": _records(results.agreement()),

@@ -180,7 +180,7 @@ def open_train_index(
         "+".join(spec.subsets),
         "flow" in objective.modalities,
         with_strengths=spec.objective.needs_strength,
-        share=spec.train_fraction,
+        fraction=spec.train_fraction,
         rest_as_unlabeled=spec.objective.is_semi_supervised,
         with_keyframes=spec.objective.needs_keyframes,
         proposals=spec.objective.learned_boxes.proposals,

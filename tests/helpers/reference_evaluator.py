@@ -13,11 +13,11 @@ def _takes(boxes: Doubles, rows: list[tuple[float, Doubles]], second_choice: boo
     free = np.ones(len(boxes), bool)
     taken = []
     for _, corners in rows:
-        shares = overlap(boxes, corners) if len(boxes) else np.zeros(0)
+        ious = overlap(boxes, corners) if len(boxes) else np.zeros(0)
         if second_choice:
-            shares = np.where(free, shares, -1.0)
-        best = int(shares.argmax()) if len(boxes) else -1
-        right = best >= 0 and shares[best] >= threshold and bool(free[best])
+            ious = np.where(free, ious, -1.0)
+        best = int(ious.argmax()) if len(boxes) else -1
+        right = best >= 0 and ious[best] >= threshold and bool(free[best])
         if right:
             free[best] = False
         taken.append(right)

@@ -50,7 +50,7 @@ def _background_seconds(recordings: Sequence[Recording]) -> float:
     return seconds
 
 
-def _warn_of_shares(scan: DatasetScan) -> None:
+def _warn_of_class_fractions(scan: DatasetScan) -> None:
     """Warn about an implausible fraction of background, and about classes that are almost always present."""
     annotated = sum(total_seconds(recording.annotated) for recording in scan.recordings)
     seconds: dict[str, float] = defaultdict(float)
@@ -63,16 +63,16 @@ def _warn_of_shares(scan: DatasetScan) -> None:
     for label, total in seconds.items():
         if total > (1 - _MIN_BACKGROUND) * annotated:
             scan.notes.warn("Some classes are almost always present: {}. Choose the classes with --classes.", label)
-    share = _background_seconds(scan.recordings) / annotated
-    if share < _MIN_BACKGROUND:
+    fraction = _background_seconds(scan.recordings) / annotated
+    if fraction < _MIN_BACKGROUND:
         scan.notes.warn(
-            f"Only {share:.1%} of the annotated time is background, so the model will predict an event almost "
+            f"Only {fraction:.1%} of the annotated time is background, so the model will predict an event almost "
             "everywhere. Unless the classes cover all behavior, also annotate time without events. If a "
             "label such as `none` or `0` means that nothing happens, drop it with --classes 'none=,*'."
         )
-    elif share > _MAX_BACKGROUND:
+    elif fraction > _MAX_BACKGROUND:
         scan.notes.warn(
-            f"{share:.1%} of the annotated time is background. If you coded only parts, list them in rows with "
+            f"{fraction:.1%} of the annotated time is background. If you coded only parts, list them in rows with "
             "the label `annotated`. Also check that the times are in seconds."
         )
 
@@ -123,7 +123,7 @@ def label_warnings(scan: DatasetScan, source: Path) -> list[str]:
     if source.is_dir():
         for name in unknown_files(str(source)):
             notes.warn(UNKNOWN_FILES, printable(name))
-    _warn_of_shares(scan)
+    _warn_of_class_fractions(scan)
     seconds = {one.file: one.seconds for one in scan.recordings if one.observation.is_whole_file}
     return notes.messages() + length_hints(seconds, scan.dataset.window or 0.0)
 

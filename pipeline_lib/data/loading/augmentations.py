@@ -129,7 +129,7 @@ def sample_erasing(settings: Erasing, side: int, seed: int, sample: int) -> list
 class Mixture(NamedTuple):
     """A step's weight λ of the clip's own label, and its CutMix (left, top, right, bottom), or None for MixUp."""
 
-    share: float
+    lam: float
     box: tuple[int, int, int, int] | None
 
 
@@ -175,7 +175,7 @@ def mix(clips: torch.Tensor, partners: torch.Tensor, mixture: Mixture) -> torch.
     inputs = clips[: len(partners)]
     partner_clips = clips[partners]
     if mixture.box is None:
-        mixed = partner_clips.mul_(1.0 - mixture.share).add_(inputs * mixture.share)
+        mixed = partner_clips.mul_(1.0 - mixture.lam).add_(inputs * mixture.lam)
     else:
         left, top, right, bottom = mixture.box
         mixed = inputs.clone()

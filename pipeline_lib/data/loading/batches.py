@@ -78,7 +78,7 @@ def to_model_input(batch: dict[str, torch.Tensor], device: torch.device) -> dict
         A dict with ``rgb`` (B, 3, T, H, W) and ``flow`` (B, 2, T, H, W; one channel for other motion types) as
         ``channels_last_3d`` float32 in [-1, 1], and ``flow_scale`` (B, 2), the resize factors of u and v. ``labels``,
         ``videos`` and ``samples`` are passed through. MixUp and CutMix add ``other_labels`` (B,) and the scalar
-        ``share``, the weight λ of ``labels``.
+        ``lam``, the weight λ of ``labels``.
     """
     on_cpu = ("erased", "flow_stored", "colors")
     inputs = {name: tensor.to(device, non_blocking=True) for name, tensor in batch.items() if name not in on_cpu}
@@ -107,12 +107,12 @@ def to_model_input(batch: dict[str, torch.Tensor], device: torch.device) -> dict
         if "erased" in batch:
             erase(inputs[name], batch["erased"].tolist())
         if partners is not None:
-            share, left, top, right, bottom = batch["mixup"].tolist()
+            lam, left, top, right, bottom = batch["mixup"].tolist()
             box = None if right < 0 else (int(left), int(top), int(right), int(bottom))
-            inputs[name] = mix(inputs[name], partners, Mixture(share, box))
+            inputs[name] = mix(inputs[name], partners, Mixture(lam, box))
     if partners is not None:
         inputs["other_labels"] = inputs["labels"][partners]
-        inputs["share"] = inputs.pop("mixup")[0].float()
+        inputs["lam"] = inputs.pop("mixup")[0].float()
         for name in ("labels", "videos", "samples"):
             inputs[name] = inputs[name][: len(partners)]
     return inputs

@@ -291,7 +291,7 @@ class TrainingClips(Dataset[Batch]):
         to_read = [*samples, *(partner for partner in dict.fromkeys(partners) if partner not in samples)]
         return to_read, {
             "partners": torch.tensor([to_read.index(partner) for partner in partners]),
-            "mixup": torch.tensor([mixture.share, *(mixture.box or (-1, -1, -1, -1))], dtype=torch.float64),
+            "mixup": torch.tensor([mixture.lam, *(mixture.box or (-1, -1, -1, -1))], dtype=torch.float64),
         }
 
 

@@ -177,7 +177,7 @@ def _listed(layout: Layout, dataset: str, split: int, subset: str) -> pd.DataFra
     return videos.sort_values("id", ignore_index=True)
 
 
-def kept_fraction(ids: Sequence[str], labels: Sequence[Sequence[int]], share: float) -> set[str]:
+def kept_fraction(ids: Sequence[str], labels: Sequence[Sequence[int]], fraction: float) -> set[str]:
     """Select a fixed fraction in (0, 1] of each class (by first label), rounded, but at least one video.
 
     Videos are ranked by the SHA-256 of their ids. Smaller selections are therefore nested in larger ones, and are the
@@ -186,7 +186,7 @@ def kept_fraction(ids: Sequence[str], labels: Sequence[Sequence[int]], share: fl
     Args:
         ids: The videos.
         labels: The class indices of each.
-        share: The fraction to keep.
+        fraction: The fraction of videos to keep.
     """
     classes: dict[tuple[int, ...], list[str]] = {}
     for id, video_labels in zip(ids, labels, strict=True):
@@ -194,7 +194,7 @@ def kept_fraction(ids: Sequence[str], labels: Sequence[Sequence[int]], share: fl
     kept: set[str] = set()
     for members in classes.values():
         ranked = sorted(members, key=lambda name: hashlib.sha256(name.encode()).digest())
-        kept.update(ranked[: max(1, round(share * len(members)))])
+        kept.update(ranked[: max(1, round(fraction * len(members)))])
     return kept
 
 
@@ -207,7 +207,7 @@ def build_index(
     split: int,
     subset: str,
     with_strengths: bool = False,
-    share: float = 1.0,
+    fraction: float = 1.0,
     with_keyframes: bool = False,
     proposals: str | None = None,
     rest_as_unlabeled: bool = False,
@@ -223,10 +223,10 @@ def build_index(
         split: Counted from 1.
         subset: A subset such as ``train``, or several joined by ``+``.
         with_strengths: Whether to load the per-frame strength of ``motion``.
-        share: Fraction of each class to keep (``kept_fraction``).
+        fraction: Fraction of each class to keep (``kept_fraction``).
         with_keyframes: Whether to load keyframes and boxes, for detection.
         proposals: Name of the keyframes' proposals, or None for their ground-truth boxes.
-        rest_as_unlabeled: Whether to keep the videos outside ``share`` and remove only their labels.
+        rest_as_unlabeled: Whether to keep the videos outside ``fraction`` and remove only their labels.
 
     Raises:
         UserError: If no video is usable, or the manifest has more shards.
@@ -278,8 +278,8 @@ def build_index(
     labels = []
     for class_names in videos["labels"]:
         labels.append([class_index[name] for name in class_names])
-    if share < 1.0:
-        kept = kept_fraction(ids, labels, share)
+    if fraction < 1.0:
+        kept = kept_fraction(ids, labels, fraction)
         is_kept = [id in kept for id in ids]
         if rest_as_unlabeled:
             labels = [video_labels if keep else [] for video_labels, keep in zip(labels, is_kept, strict=True)]

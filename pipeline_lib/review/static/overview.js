@@ -21,12 +21,12 @@ function cellsOf(entry, coders) {
   link.href = "#recordings";
   link.onclick = () => chooseRecording(entry.video);
 
-  const shares = coders.map((name) => {
+  const fractions = coders.map((name) => {
     const coder = entry.coders.find((other) => other.name === name);
     return coder ? `${percent(coder.done)}${coder.trains ? " · trains" : ""}` : "–";
   });
   const subject = state.is_blind ? [] : [entry.subject];
-  return [link, ...subject, clock(entry.duration), String(entry.num_events), progressOf(entry), ...shares];
+  return [link, ...subject, clock(entry.duration), String(entry.num_events), progressOf(entry), ...fractions];
 }
 
 function open() {

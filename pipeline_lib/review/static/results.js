@@ -84,12 +84,13 @@ function measureColumn(title, key, measure, digits) {
   return { title, className: "number", content };
 }
 
-/** @param {(source: string) => number} shareOf */
-function describeSources(shareOf) {
-  const present = Object.entries(SOURCES).filter(([source]) => shareOf(source) >= 0.001);
-  return present.map(([source, name]) => `${shareOf(source) < 0.005 ? "<1%" : percent(shareOf(source))} ${name}`).join(
-    ", ",
-  );
+/** @param {(source: string) => number} fractionOf */
+function describeSources(fractionOf) {
+  const present = Object.entries(SOURCES).filter(([source]) => fractionOf(source) >= 0.001);
+  return present.map(([source, name]) => `${fractionOf(source) < 0.005 ? "<1%" : percent(fractionOf(source))} ${name}`)
+    .join(
+      ", ",
+    );
 }
 
 /** @type {(id: string, columns: Column[], rows: Row[], textIfEmpty?: string) => void} */
@@ -200,7 +201,7 @@ function updateControls(results) {
 /** @param {Row} results */
 async function showStudy(results) {
   updateControls(results);
-  byId("shares").textContent = `Time: ${describeSources((source) => results.shares[source])}`;
+  byId("fractions").textContent = `Time: ${describeSources((source) => results.fractions[source])}`;
   byId("results-warnings").replaceChildren(
     ...results.warnings.map((/** @type {string} */ text) => element("li", "", text)),
   );
@@ -236,7 +237,7 @@ function showClips(columns, rows) {
   }
 
   const labeled = counted(count("hand"), "clip");
-  byId("shares").textContent = `${labeled} labeled by hand, ${count("predicted")} predicted, ${
+  byId("fractions").textContent = `${labeled} labeled by hand, ${count("predicted")} predicted, ${
     count("unknown")
   } unknown.`;
   byId("table-note").textContent = rows.length > MAX_CLIP_ROWS

@@ -82,17 +82,17 @@ def test_clips_and_labels_are_mixed_as_torchvision_mixes_them(settings, transfor
     for step in range(5):
         seed_torch(MIXUP, step)
         torch.rand(1)
-        clips, shares = transform(Video(INPUT), labels)
+        clips, soft_labels = transform(Video(INPUT), labels)
         mixture = sample_mixup(settings, 16, 7, step)
         assert mixture is not None and (mixture.box is None) == (settings.mixup_alpha > 0)
         partners = torch.tensor([3, 0, 1, 2])
         assert torch.equal(mix(INPUT.clone(), partners, mixture), clips.as_subclass(torch.Tensor))
-        batch = {"labels": labels, "other_labels": labels[partners], "share": torch.tensor(mixture.share)}
+        batch = {"labels": labels, "other_labels": labels[partners], "lam": torch.tensor(mixture.lam)}
         # λ · CE(a) + (1 − λ) · CE(b) is the cross-entropy with the mixed labels as probabilities.
         for smoothing in (0.0, 0.1):
-            expected = F.cross_entropy(logits, shares, label_smoothing=smoothing)
+            expected = F.cross_entropy(logits, soft_labels, label_smoothing=smoothing)
             assert cross_entropy(logits, batch, smoothing) == pytest.approx(float(expected), rel=1e-5)
-        right = shares[torch.arange(4), logits.argmax(dim=1)]
+        right = soft_labels[torch.arange(4), logits.argmax(dim=1)]
         assert float(batch_top1(logits, batch)) == pytest.approx(float(right.mean()), abs=1e-6)
 
 
@@ -104,7 +104,7 @@ def test_both_kinds_take_turns_and_the_probability_is_that_of_a_step():
     mixed = [one for one in drawn if one is not None]
     assert abs(len(mixed) / 400 - 0.5) < 0.08
     assert abs(sum(one.box is None for one in mixed) / len(mixed) - 0.5) < 0.1
-    assert all(0 <= one.share <= 1 for one in mixed)
+    assert all(0 <= one.lam <= 1 for one in mixed)
 
 
 def clips_of(packed: PackedSet, **recipe: object) -> TrainingClips:
@@ -143,7 +143,7 @@ def test_student_and_teacher_see_the_same_rectangle_and_the_same_mixture(packed)
             assert torch.equal(mixed[name][clip][..., ~inside], plain[name][clip][..., ~inside])
             assert torch.equal(mixed[name][clip][..., inside], plain[name][clip - 1][..., inside])
     assert mixed["other_labels"].tolist() == plain["labels"].roll(1).tolist()
-    assert float(mixed["share"]) == pytest.approx(1 - float(inside.float().mean()))
+    assert float(mixed["lam"]) == pytest.approx(1 - float(inside.float().mean()))
 
 
 @pytest.mark.slow

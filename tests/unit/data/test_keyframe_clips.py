@@ -66,8 +66,8 @@ def test_a_step_counts_its_boxes_however_it_is_divided(index: ClipIndex) -> None
     whole = clips.__getitems__(range(8, 16))
     parts = [clips.__getitems__(range(first, first + 2)) for first in range(8, 16, 2)]
     assert torch.equal(whole["boxes"][:, 1:], torch.cat([part["boxes"][:, 1:] for part in parts]))
-    shares = {float(one["boxes_per_clip"]) for one in (whole, *parts)}
-    assert shares == {len(whole["boxes"]) / 8}
+    averages = {float(one["boxes_per_clip"]) for one in (whole, *parts)}
+    assert averages == {len(whole["boxes"]) / 8}
 
 
 def test_proposals_and_moved_boxes_are_learned(packed: PackedSet) -> None:

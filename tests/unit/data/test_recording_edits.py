@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from pipeline_lib.data.labels.edit_anchors import EditAnchors, crop_edits
 from pipeline_lib.data.labels.edits import Edit, VideoKey, class_styles, missing_classes
 from pipeline_lib.data.labels.events import Event, Recording, Span, scored_spans, unassisted
-from pipeline_lib.data.labels.recording_edits import apply_edits, edit_recording, match_classes, training_coder
+from pipeline_lib.data.labels.recording_edits import apply_edits, match_classes, training_coder
 from pipeline_lib.data.listing.schema import LabelNotes
 from pipeline_lib.data.video.observation import Observation
 

@@ -57,9 +57,9 @@ def test_rectangles_lie_inside_any_frame_and_within_their_ranges(height, width, 
     if central and (new_height == height or new_width == width):
         return  # Perhaps the fallback, which the comparison with torchvision holds.
     # Sides are whole pixels: each is half a pixel off at most.
-    shares = [(new_height + d) * (new_width + d) / (height * width) for d in (-0.5, 0.5)]
+    fractions = [(new_height + d) * (new_width + d) / (height * width) for d in (-0.5, 0.5)]
     ratios = [(new_width - 0.5) / (new_height + 0.5), (new_width + 0.5) / max(new_height - 0.5, 1e-9)]
-    assert shares[0] <= area[1] + 1e-9 and shares[1] >= area[0] - 1e-9
+    assert fractions[0] <= area[1] + 1e-9 and fractions[1] >= area[0] - 1e-9
     assert ratios[0] <= aspect[1] + 1e-9 and ratios[1] >= aspect[0] - 1e-9
 
 

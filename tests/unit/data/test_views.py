@@ -77,27 +77,28 @@ def test_strong_starts_are_those_whose_clip_moves_enough(
 
 
 def test_the_threshold_is_compared_in_the_unit_of_the_motion_with_every_frame(index: ClipIndex) -> None:
-    # A share of 0.05 of the bound of 4 px is a mean of 0.2 px: above a γ of 0.1 px, and below 0.1 of the bound.
-    still = with_burst(index, 6, 10, share=0.05)
-    every, share = paired(still, threshold=0.1), paired(still, threshold=0.1, threshold_of="clip_fraction")
+    # A fraction of 0.05 of the bound of 4 px is a mean of 0.2 px: above a γ of 0.1 px, and below 0.1 of the bound.
+    still = with_burst(index, 6, 10, fraction=0.05)
+    every = paired(still, threshold=0.1)
+    relative = paired(still, threshold=0.1, threshold_of="clip_fraction")
     for video in range(len(still)):
         # Frames 6 … 10 alone move: of three frames 2 apart, all lie there only from frame 6 on.
         assert every.motion_starts(video).starts.tolist() == [6]
         assert every.motion_starts(video).num_allowed == 1
-        assert share.motion_starts(video).num_allowed == 0
-        strongest = share.motion_starts(video).starts
+        assert relative.motion_starts(video).num_allowed == 0
+        strongest = relative.motion_starts(video).starts
         assert len(strongest) == 2 and 6 in strongest
     # One moving frame of three lifts the mean over a clip, but not every frame of it.
     mean = paired(still, threshold=0.01, threshold_of="clip_fraction").motion_starts(0).starts
     assert mean.tolist() == [2, 3, 4, 5, 6, *range(7, min(11, int(still.video_frames[0]) - 4))]
     starts = sum(int(still.video_frames[video]) - 4 for video in range(len(still)))
     assert every.start_counts() == StartCounts(len(still), 0, len(still), starts, len(still))
-    assert share.start_counts() == StartCounts(len(still), len(still), 0, starts, 0)
+    assert relative.start_counts() == StartCounts(len(still), len(still), 0, starts, 0)
     assert paired(still).start_counts() is None
 
 
 def test_the_motion_views_are_two_clips_whenever_the_video_has_two_starts(index: ClipIndex) -> None:
-    still = with_burst(index, 6, 11, share=0.05)
+    still = with_burst(index, 6, 11, fraction=0.05)
     cases = {
         # Two starts that γ allows; none, so that the two strongest stand in; all.
         "allowed": paired(still, threshold=0.1),
@@ -110,7 +111,7 @@ def test_the_motion_views_are_two_clips_whenever_the_video_has_two_starts(index:
         assert len({pair[0] for pair in pairs}) > 1 and len({pair[1] for pair in pairs}) > 1, name
     assert {start for pair in pairs for start in pair} >= set(range(8))
     # One start that γ allows is both views: what it forbids is not taken to tell them apart.
-    lonely = paired(with_burst(index, 6, 10, share=0.05), threshold=0.1)
+    lonely = paired(with_burst(index, 6, 10, fraction=0.05), threshold=0.1)
     assert all(request.start == 6 for sample in range(16) for request in lonely.requests(sample)[1])
 
 
@@ -146,13 +147,13 @@ def test_a_table_of_another_shard_is_refused(packed, tmp_path):
         build_index(*arguments)
 
 
-def with_burst(index: ClipIndex, first: int, last: int, share: float = 0.5) -> ClipIndex:
-    """The index as if every video moved in frames first … last alone, by this share of the bound."""
+def with_burst(index: ClipIndex, first: int, last: int, fraction: float = 0.5) -> ClipIndex:
+    """The index as if every video moved in frames first … last alone, by this fraction of the bound."""
     assert index.strengths is not None
     values = np.zeros_like(index.strengths.values)
     for video, position in enumerate(index.strengths.first.tolist()):
         assert first <= last < index.video_frames[video]
-        values[position + first : position + last + 1] = share
+        values[position + first : position + last + 1] = fraction
     return replace(index, strengths=Strengths(values, index.strengths.first))
 
 
@@ -251,22 +252,22 @@ def test_visual_and_motion_clips_are_padded_each_by_its_own_length(index: ClipIn
     st.integers(1, 60), st.integers(1, 5), st.lists(st.sampled_from([0.01, 0.05, 0.2, 0.4, 0.6, 0.8, 1.0]), min_size=2)
 )
 def test_smaller_subsets_lie_within_larger_ones_and_no_class_is_empty(
-    num_videos: int, num_classes: int, shares: list[float]
+    num_videos: int, num_classes: int, fractions: list[float]
 ) -> None:
     ids = [f"v{number}" for number in range(num_videos)]
     labels = [(number % num_classes,) for number in range(num_videos)]
-    kept = [kept_fraction(ids, labels, share) for share in sorted(shares)]
+    kept = [kept_fraction(ids, labels, fraction) for fraction in sorted(fractions)]
     for smaller, larger in zip(kept[:-1], kept[1:], strict=True):
         assert smaller <= larger
-    for share, chosen in zip(sorted(shares), kept, strict=True):
+    for fraction, chosen in zip(sorted(fractions), kept, strict=True):
         for label in set(labels):
             members = [id for id, video_label in zip(ids, labels, strict=True) if video_label == label]
-            assert len(chosen & set(members)) == max(1, round(share * len(members)))
+            assert len(chosen & set(members)) == max(1, round(fraction * len(members)))
 
 
 def test_a_fraction_of_the_videos_reaches_the_index(packed, index):
     arguments = (packed.layout, packed.name, "short36", None, packed.num_shards, 1, "train", False)
-    half = build_index(*arguments, share=0.5)
+    half = build_index(*arguments, fraction=0.5)
     assert len(half) == 8 and set(half.ids) < set(index.ids)
     assert sorted(labels[0] for labels in half.labels) == [0, 0, 1, 1, 2, 2, 3, 3]
     assert half.digest != build_index(*arguments).digest

@@ -86,7 +86,7 @@ def test_clips_become_a_model_whose_evaluation_report_and_history_agree(tmp_path
     # A class that is never predicted has an empty column in the confusion matrix.
     always_fall = pd.read_parquet(second.weights.with_name("predictions.parquet")).assign(prediction="fall")
     page = clips_report(results, always_fall, store, spec.manifest)
-    assert re.findall(r'<td style="--share[^>]*>(\d*)', page) == ["3", "", "1", ""]
+    assert re.findall(r'<td style="--fraction[^>]*>(\d*)', page) == ["3", "", "1", ""]
     height, width, _ = simplejpeg.decode_jpeg(store.preview(store.ids[0])).shape
     assert width / height == pytest.approx(PREVIEW_FRAMES * 4 / 3, abs=0.05)
 

@@ -145,7 +145,7 @@ def test_a_video_gets_its_maps_beside_the_frames_that_were_seen(root: Path, vide
     actual = student.gradcam(video, "air drumming", "Mixed_3c", num_clips=2)
     assert actual.maps.shape == (2, 8, CROP, CROP) and actual.maps.dtype == np.float32
     assert actual.frames.shape == (2, 8, CROP, CROP, 3) and actual.maps.min() >= 0
-    assert actual.shares.max() == 1 and actual.class_name == CLASSES[1]
+    assert actual.heatmaps.max() == 1 and actual.class_name == CLASSES[1]
     # What the network saw is what is shown: the same clips give the same activation.
     clip = torch.from_numpy(actual.frames).permute(0, 4, 1, 2, 3).float() / 127.5 - 1
     coarse = class_activation(student.adapter.trained.network, clip, "Mixed_3c", 1, "space")
@@ -258,13 +258,13 @@ def test_the_map_highlights_the_color_of_its_class(class_name, endpoint, label, 
     np.testing.assert_allclose(8 * cam.seconds, [range(4), range(8, 12)])
 
     assert cam.maps.shape == cam.frames.shape[:-1] == (2, 4, 32, 32)
-    np.testing.assert_allclose(cam.shares[0, :, ::31, ::31], [corners] * 4, atol=0.05)
-    assert not cam.shares[1].any() and cam.shares[0, 0, 15:17].mean(axis=0).max() == pytest.approx(0.5, abs=0.05)
+    np.testing.assert_allclose(cam.heatmaps[0, :, ::31, ::31], [corners] * 4, atol=0.05)
+    assert not cam.heatmaps[1].any() and cam.heatmaps[0, 0, 15:17].mean(axis=0).max() == pytest.approx(0.5, abs=0.05)
 
 
 def test_an_absent_class_has_an_empty_map_and_padding_has_no_time() -> None:
     cam = color_meter({"pad_mode": "pad"}).gradcam(np.zeros((3, 32, 32, 3), np.uint8), "red", fps=8)
-    assert not cam.shares[:, :3].any()
+    assert not cam.heatmaps[:, :3].any()
     np.testing.assert_array_equal(8 * cam.seconds, [[0, 1, 2, np.nan]])
 
 

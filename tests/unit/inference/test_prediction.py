@@ -177,8 +177,8 @@ def test_the_command_prints_a_table_or_json(clip: Path, tmp_path: Path, capsys: 
     assert [entry["label"] for entry in record["classes"]] != []
     assert {entry["label"] for entry in record["classes"]} <= set(CLASSES)
     assert sum(entry["probability"] for entry in record["classes"]) == pytest.approx(1, abs=1e-5)
-    shares = [entry["probability"] for entry in record["classes"]]
-    assert shares == sorted(shares, reverse=True)
+    probabilities = [entry["probability"] for entry in record["classes"]]
+    assert probabilities == sorted(probabilities, reverse=True)
     assert main(arguments) == 0
     shown = capsys.readouterr().out
     assert record["classes"][0]["label"] in shown.splitlines()[3]

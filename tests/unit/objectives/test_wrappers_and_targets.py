@@ -118,7 +118,7 @@ def test_the_copy_of_an_rgb_teacher_gets_a_new_stem(network):
 
 
 def test_mixup_equals_soft_targets():
-    batch = {"labels": torch.tensor([0, 1]), "other_labels": torch.tensor([0, 2]), "share": torch.tensor(0.7)}
+    batch = {"labels": torch.tensor([0, 1]), "other_labels": torch.tensor([0, 2]), "lam": torch.tensor(0.7)}
     expected = F.cross_entropy(LOGITS, torch.tensor([[1, 0, 0], [0, 0.7, 0.3]]))
     torch.testing.assert_close(cross_entropy(LOGITS, batch), expected)
     assert batch_top1(LOGITS, batch).item() == pytest.approx(0.85)

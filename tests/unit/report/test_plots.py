@@ -36,13 +36,13 @@ from pipeline_lib.tasks.files import TSNE_PREFIX
 PROTOCOLS = {f"clips_{n}": EvalConfig(num_clips=n) for n in (1, 5, 10)} | {"whole": EvalConfig(num_clips="all_frames")}
 
 
-def result(one: ReportedExperiment, protocol: str, *shares: float) -> Result:
-    """An experiment's result: a run per share of videos that are recognized."""
+def result(one: ReportedExperiment, protocol: str, *scores: float) -> Result:
+    """Build an experiment's result with one run per top-1 accuracy."""
     runs = [
         EvaluatedRun(
-            1, seed, {"task": "classification", "metrics": {"video_top1": share, "clip_top1": share / 2}}, Path()
+            1, seed, {"task": "classification", "metrics": {"video_top1": score, "clip_top1": score / 2}}, Path()
         )
-        for seed, share in enumerate(shares)
+        for seed, score in enumerate(scores)
     ]
     return Result(one, protocol, runs)
 
@@ -60,8 +60,8 @@ def network(name: str, length: int = 8, **options: object) -> ReportedExperiment
 
 def test_networks_of_a_family_are_a_line_from_the_cheapest_to_the_dearest() -> None:
     assert list(families([result(network("top_heavy_s3d_k10"), "clips_1", 0.5)])) == ["top_heavy_s3d_k*"]
-    shares = {"mc5_18": (0.5, 0.7), "mc2_18": (0.4,), "r3d_18": (0.3,)}
-    results = [result(network(name), "clips_1", *values) for name, values in shares.items()]
+    scores = {"mc5_18": (0.5, 0.7), "mc2_18": (0.4,), "r3d_18": (0.3,)}
+    results = [result(network(name), "clips_1", *values) for name, values in scores.items()]
     (drawn,) = draw_cost(report(*results))
     assert [text.get_text() for text in drawn.figure.legends[0].texts] == ["mc*_18", "r3d_18"]
     cheapest, dearest = drawn.figure.axes[0].texts
@@ -82,8 +82,8 @@ def test_networks_of_one_kind_are_told_apart_by_what_they_see() -> None:
 
 def test_accuracy_over_the_number_of_clips_is_of_protocols_that_differ_in_it_alone() -> None:
     one = network("r3d_18")
-    shares = {"clips_10": 0.7, "clips_1": 0.5, "clips_5": 0.6, "whole": 0.9}
-    evaluated = report(*(result(one, name, share) for name, share in shares.items()))
+    scores = {"clips_10": 0.7, "clips_1": 0.5, "clips_5": 0.6, "whole": 0.9}
+    evaluated = report(*(result(one, name, score) for name, score in scores.items()))
     lines = by_number(evaluated)
     assert list(lines["r3d_18_8f"]) == [1, 5, 10]
     (drawn,) = num_clips(evaluated)
@@ -94,7 +94,7 @@ def test_accuracy_over_the_number_of_clips_is_of_protocols_that_differ_in_it_alo
 
 def test_accuracy_over_the_length_of_clips_joins_one_network_trained_on_several() -> None:
     lengths = {8: 0.5, 32: 0.7, 16: 0.6}
-    results = [result(network("r2d_18", n, num_frames=n), "clips_1", share) for n, share in lengths.items()]
+    results = [result(network("r2d_18", n, num_frames=n), "clips_1", score) for n, score in lengths.items()]
     lines = by_length(report(*results, result(network("r3d_18", 8), "clips_1", 0.9)))
     assert {name: list(values) for name, values in lines.items()} == {"r2d_18": [8, 16, 32]}
 
@@ -204,11 +204,11 @@ def test_of_many_classes_the_table_has_those_that_differ_or_the_worst_of_one_exp
         (table,) = class_report.class_tables(report(*results))
         return list(table.scores.index)
 
-    def evaluated(shares: list[int], name: str = "r3d_18") -> Result:
+    def evaluated(scores: list[int], name: str = "r3d_18") -> Result:
         boxes = {"num_videos": 100, "num_boxes": 100, "share": 0.1}
         per_class = [
-            {"class": f"c{n:02d}", "num_correct": share, "average_precision": share / 100, **boxes}
-            for n, share in enumerate(shares)
+            {"class": f"c{n:02d}", "num_correct": score, "average_precision": score / 100, **boxes}
+            for n, score in enumerate(scores)
         ]
         return per_class_result(per_class, task, name)
 
@@ -227,7 +227,7 @@ def test_two_networks_show_the_same_frame_of_a_looped_clip() -> None:
                 np.full((1, 6, 4, 4, 3), 99, np.uint8), np.array([[0.0, 0.1] * 3]))
         for name in ("ours", "theirs")
     )  # fmt: skip
-    heatmaps = [overlay(second.frames[0, frame], second.shares[0, frame]) for frame in range(6)]
+    heatmaps = [overlay(second.frames[0, frame], second.heatmaps[0, frame]) for frame in range(6)]
     assert all(np.array_equal(images_at([first, second], 0, frame)[2], heatmaps[frame]) for frame in range(6))
     shorter = dataclasses.replace(first, seconds=first.seconds[:, :2])
     assert np.array_equal(images_at([shorter, second], 0, 1)[2], heatmaps[1])

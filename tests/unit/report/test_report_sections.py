@@ -56,10 +56,10 @@ def wrong_videos(path: Path) -> list[tuple[float, str, str, str]]:
         classes, ids = json.loads(file["classes"].asstr()[()]), file["videos/id"].asstr()[:]
         labels = file["videos/label_indices"][:]
     exponents = np.exp(logits - logits.max(axis=1, keepdims=True))
-    shares = exponents / exponents.sum(axis=1, keepdims=True)
+    probabilities = exponents / exponents.sum(axis=1, keepdims=True)
     mistakes = []
     for row, id in enumerate(ids):
-        mean = shares[video == row].mean(axis=0)
+        mean = probabilities[video == row].mean(axis=0)
         if mean.argmax() != labels[row]:
             mistakes.append((-mean.max(), id, classes[labels[row]], classes[mean.argmax()]))
     return sorted(mistakes)

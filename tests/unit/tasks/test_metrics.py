@@ -197,8 +197,8 @@ def test_equal_methods_are_seldom_told_apart(runs: int, videos: int, splits: int
 
     def evaluated(easiness: np.ndarray) -> np.ndarray:
         # How good a network becomes is chance, too: some 5 points from run to run.
-        shares = special.expit(easiness + random.normal(0, 0.5, size=(runs, 1)))
-        return (random.random((runs, videos)) < shares).astype(float)
+        probabilities = special.expit(easiness + random.normal(0, 0.5, size=(runs, 1)))
+        return (random.random((runs, videos)) < probabilities).astype(float)
 
     def is_clear() -> bool:
         actual = []

@@ -48,22 +48,22 @@ def expected(path: Path) -> tuple[list[str], np.ndarray]:
     """Ids and mean probabilities, by scipy."""
     score_file = ScoreFile(path)
     clips = whole(score_file)
-    shares = special.softmax(clips.logits.astype(float), axis=1)
+    probabilities = special.softmax(clips.logits.astype(float), axis=1)
     return [video.id for video in score_file.videos], np.stack(
-        [shares[clips.video == v].mean(0) for v in range(len(score_file.videos))]
+        [probabilities[clips.video == v].mean(0) for v in range(len(score_file.videos))]
     )
 
 
 @pytest.mark.slow
 def test_the_csv_holds_the_most_probable_classes_of_each_video(scores: Path, tmp_path: Path) -> None:
     assert main([*EXPORT, str(scores), "-o", str(tmp_path / "all.csv"), "--top", "2"]) == 0
-    ids, shares = expected(scores)
+    ids, probabilities = expected(scores)
     classes = ScoreFile(scores).classes
     with open(tmp_path / "all.csv", newline="") as file:
         rows = list(csv.DictReader(file))
     assert [(row["id"], row["rank"]) for row in rows] == [(id, rank) for id in ids for rank in ("1", "2")]
     for index, row in enumerate(rows):
-        video_probs = shares[index // 2]
+        video_probs = probabilities[index // 2]
         label = np.argsort(-video_probs, kind="stable")[index % 2]
         assert row["class"] == classes[label]
         assert float(row["probability"]) == pytest.approx(video_probs[label], abs=1e-6)
@@ -71,11 +71,11 @@ def test_the_csv_holds_the_most_probable_classes_of_each_video(scores: Path, tmp
 
 def test_somethings_form_is_that_of_its_own_lists(scores: Path, tmp_path: Path) -> None:
     assert main([*EXPORT, str(scores), "-o", str(tmp_path / "test.csv"), "--format", "something"]) == 0
-    ids, shares = expected(scores)
+    ids, probabilities = expected(scores)
     classes = ScoreFile(scores).classes
     with open(tmp_path / "test.csv", newline="") as file:
         assert [tuple(row) for row in csv.reader(file, delimiter=";")] == [
-            (id, classes[video_probs.argmax()]) for id, video_probs in zip(ids, shares, strict=True)
+            (id, classes[video_probs.argmax()]) for id, video_probs in zip(ids, probabilities, strict=True)
         ]
     assert main([*EXPORT, str(scores), "--output", str(tmp_path / "x"), "--top", "0"]) == 2
 
