@@ -16,7 +16,7 @@ from pathlib import Path
 
 from snakemake.utils import min_version
 
-# Earlier versions run jobs that a checkpoint has made unnecessary.
+# Before 9.17, Snakemake runs jobs that a checkpoint has made unnecessary.
 min_version("9.17")
 
 if os.name != "posix":

@@ -214,7 +214,7 @@ def check_target_data(name):
 
 
 def artifacts_of_rules(name, paths, rule_names):
-    """Return the files that the given rules produce on the way to `paths`, the results of the target `name`."""
+    """Return the files that the given rules produce while building `paths`, the results of the target `name`."""
     artifacts = RERUNS.of_rules(paths, rule_names)
     if not artifacts:
         used = dict.fromkeys(map(RERUNS.rule, RERUNS.closure(map(RERUNS.jobs.name, paths))))
@@ -249,7 +249,7 @@ def stage_of_target(name, stage):
 def requested_file(wildcards):
     # Snakemake copies an `update` output to .snakemake/backups/PATH. With `..`, that could overwrite a real file.
     if ".." in LAYOUT.root.parts:
-        raise UserError(f"output: to ask for a file by its path, write {LAYOUT.root} as an absolute path.")
+        raise UserError(f"output: {LAYOUT.root} must be an absolute path if you request a file by its path.")
     return [LAYOUT.root / wildcards.file]
 
 
@@ -271,7 +271,7 @@ def file_inputs(wildcards):
         # These tokens are deliberately not `ancient`. A restored file keeps its old modification time but gets a new
         # token, so Snakemake runs the rule `file` to update that time, followed by the user's rules that read the file.
         return RERUNS.request(paths)
-    # Snakemake runs a job whose output exists only if an input is newer, and not while it waits for a checkpoint.
+    # Snakemake remakes an existing output only if an input is newer, and never while a checkpoint is pending.
     return [SCRATCH.name, Path(SCRATCH.name, wildcards.file)]
 
 
@@ -314,7 +314,7 @@ def check_and_register_run():
 
 @combine_errors()
 def freeze_run():
-    """Make all jobs of this run use the code and configuration as they are now."""
+    """Snapshot the code and configuration, so that later edits do not affect this run's jobs."""
     try:
         snapshot = take_snapshot(PLAN, PROJECT, RERUNS.run_id)
     except OSError as error:
@@ -377,7 +377,7 @@ def launcher(num_gpus):
     if not NUM_GPUS:
         return "python"
     if num_gpus > NUM_GPUS:
-        raise UserError(f"hardware.gpus_per_training: {num_gpus}, but {NUM_GPUS} GPUs can be used here. Lower it.")
+        raise UserError(f"hardware.gpus_per_training: {num_gpus}, but only {NUM_GPUS} GPUs are available. Reduce it.")
     hold = f"env PIPELINE_CORES={gpu_threads(num_gpus) // CORES_PER_THREAD} python -m pipeline_lib.utils.gpu"
     count = num_gpus if CONFIG.hardware.gpus_per_training else f"1-{num_gpus}"
     return f"{hold} 1 python" if num_gpus == 1 else f"{hold} {count} torchrun --standalone"

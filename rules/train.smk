@@ -28,7 +28,7 @@ rule import_weights:
 rule train_teacher:
     """Train a network, or resume its training.
 
-    Reads the manifest, all frames or motion shards, and the teacher's and the initial weights, if any.
+    Reads the manifest, all frames or motion shards, the teacher's weights and the initial weights, if any.
     Writes experiments/EXPERIMENT/SPLIT-SEED/weights.safetensors and metrics.jsonl, and checkpoints/ while it runs.
     """
     input:

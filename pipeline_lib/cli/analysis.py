@@ -63,7 +63,10 @@ def export_predictions(
         Literal["csv", "something", "ava"],
         Option("--format", help="Write plain CSV, a Something-Something submission, or input for AVA's evaluator."),
     ] = "csv",
-    top: Annotated[int | None, Option(min=1, help="Classes per video or box.", show_default="5; all for ava")] = None,
+    top: Annotated[
+        int | None,
+        Option(min=1, help="The number of top classes to write per video or box.", show_default="5; all for ava"),
+    ] = None,
     actions: Annotated[Path | None, Option(help="AVA's label map (.pbtxt), for --format ava.")] = None,
 ) -> None:
     """Write an evaluation's predictions as CSV or in a benchmark's submission format."""

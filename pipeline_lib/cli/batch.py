@@ -77,7 +77,9 @@ def expand_videos(patterns: Iterable[str]) -> dict[str, str]:
                 as_path(match)
         elif not path.exists() and glob.has_magic(pattern):
             if is_remote(pattern):
-                raise UserError(f"{pattern}: object storage has no globs. Give a folder, or a .txt file of URLs.")
+                raise UserError(
+                    f"{pattern}: object storage does not support globs. Pass a folder or a .txt file of URLs."
+                )
             matches = sorted(name for name in glob.glob(pattern, recursive=True) if not Path(name).is_dir())  # noqa: PTH207
 
         videos |= dict.fromkeys(map(forward_slashes, matches), "") if matches else {pattern: problem}
@@ -287,7 +289,7 @@ def write_results(
 
         if first is None and output.exists():
             deque(results, maxlen=0)
-            print(f"No video has a result, so {output} is left as it was.", file=sys.stderr)
+            print(f"No video could be processed, so {output} was not written.", file=sys.stderr)
         else:
             num_features = len(first.features or b"") // 4 if first else 0
             with atomic_path(output) as temporary:

@@ -19,9 +19,14 @@ def fit(
         Path,
         Argument(help="A folder of videos, a label file (CSV, BORIS, ELAN or Label Studio), or a run to refit."),
     ],
-    output: Annotated[Path | None, common.output_option("The folder of the run, for the model and the report.")] = None,
+    output: Annotated[
+        Path | None, common.output_option("The run folder, where the model and the report are saved.")
+    ] = None,
     videos: Annotated[
-        Path | None, Option(metavar="FOLDER", help="Where the videos are now. Renamed videos are found by content.")
+        Path | None,
+        Option(
+            metavar="FOLDER", help="The new folder of videos that have moved. Renamed videos are matched by content."
+        ),
     ] = None,
     sheet: Annotated[
         Path | None, Option(metavar="CSV", help="A study sheet with the subject, trial and treatment of each video.")
@@ -63,13 +68,20 @@ def fit(
     ] = None,
     window: Annotated[
         float | None,
-        Option(help="Seconds of a recording that the model sees at once.", show_default="2, or less for brief events"),
+        Option(
+            help="The length of the sliding window over a recording, in seconds.",
+            show_default="2, or less for brief events",
+        ),
     ] = None,
     reset: Annotated[
-        list[str] | None, Option(metavar="OPTION", help="Return a stored option to its default. Can be repeated.")
+        list[str] | None, Option(metavar="OPTION", help="Reset a stored option to its default. Can be repeated.")
     ] = None,
     force: Annotated[
-        bool, Option("--force", help="Let a run switch to a different label file, and train even if nothing changed.")
+        bool,
+        Option(
+            "--force",
+            help="Allow an existing run to use a different label file, and retrain even if nothing has changed.",
+        ),
     ] = False,
     dry_run: Annotated[bool, Option("--dry-run", "-n", help="Only read the labels and check the videos.")] = False,
     cores: Annotated[int | None, Option(min=1, help="The number of CPU cores to use.", show_default="all")] = None,
@@ -182,7 +194,7 @@ def review(
     if not results:
         study_options.reject("`review` without --results")
     if (select or check) and not output:
-        raise UserError("--select and --check write a CSV. Name it with --output.")
+        raise UserError("--select and --check need --output FILE.csv.")
     if output and output.exists():
         # The file could contain the user's labels, so it is never overwritten.
         raise UserError(f"{output} exists. Choose a different --output, or delete it.")

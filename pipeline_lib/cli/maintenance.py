@@ -105,7 +105,9 @@ def gc(
     keep: Annotated[
         list[Path] | None, Option(help="Also keep the results of this config file. Can be repeated.")
     ] = None,
-    intermediates: Annotated[bool, Option("--intermediates", help="List frames and flow instead.")] = False,
+    intermediates: Annotated[
+        bool, Option("--intermediates", help="Select extracted frames and optical flow instead of unused results.")
+    ] = False,
     yes: Annotated[bool, Option("--yes", help="Delete the listed files.")] = False,
     *,
     config: common.ConfigOptions,

@@ -56,7 +56,7 @@ def evaluate(options: common.RunOptions, protocol: common.Protocol = None) -> No
 def export(
     model: Annotated[str, Argument(help="The output folder of `fit`, a trained experiment, or a .safetensors file.")],
     output: Annotated[
-        Path | None, common.output_option("Folder to write, instead of RUN/export or ROOT/exports.")
+        Path | None, common.output_option("The export folder. The default is RUN/export, or a folder in ROOT/exports.")
     ] = None,
     onnx: Annotated[bool, Option(help="Write model.onnx, which runs with ONNX Runtime.")] = True,
     pytorch: Annotated[
@@ -101,12 +101,17 @@ def list_weights() -> None:
 def import_weights(
     source: Annotated[str, Argument(help="A name from `weights list`.")],
     file: Annotated[Path | None, Argument(help="The checkpoint, or its folder.", show_default="download it")] = None,
-    output: Annotated[Path | None, common.output_option("File to write, instead of one in ROOT/imported.")] = None,
+    output: Annotated[
+        Path | None, common.output_option("The output file. By default, it is saved in ROOT/imported.")
+    ] = None,
     model: Annotated[str | None, Option(help="Video model to load it into.", show_default="the source's")] = None,
     option: Annotated[list[str] | None, Option(metavar="KEY=VALUE", help="Model option. Can be repeated.")] = None,
     modality: Annotated[
         Literal["rgb", "flow"] | None,
-        Option(help="`flow` averages an RGB model's stem over its channels.", show_default="the checkpoint's"),
+        Option(
+            help="The input modality. `flow` averages an RGB model's first convolution over its input channels.",
+            show_default="the checkpoint's",
+        ),
     ] = None,
     offline: Annotated[bool, Option("--offline", help="Never download.")] = False,
     root: common.Root = common.DEFAULT_ROOT,

@@ -205,7 +205,7 @@ def predict(
     if output:
         table_suffixes = (".csv",) if is_stream else (".csv", ".parquet", ".json")
         common.check_output(output, (".mp4",) if boxes else table_suffixes)
-        common.reject_options("--output, whose suffix selects the format", json=as_json)
+        common.reject_options("--output, because its file extension selects the format", json=as_json)
 
     is_single = len(videos) == len(models) == 1
     if boxes:
@@ -426,7 +426,7 @@ def _timeline_writers(
         if path.suffix == ".mp4" and len(group_by_trial(observations)) > 1:
             raise UserError(f"{path} can hold only one video or trial, but several were given.")
     if len({path.resolve() for path, _ in writers}) < len(writers):
-        raise UserError("Give each --output, --probabilities and --summary its own file.")
+        raise UserError("--output, --probabilities and --summary must all be different files.")
     return writers
 
 

@@ -133,7 +133,7 @@ def estimate(
         cells.append([row["stage"], row["what"], str(row["jobs"]), *ranges, row["basis"]])
     print(text_table(("stage", "name", "jobs", "GB", "CPU hours", "GPU hours", "days", "basis"), cells, left=(0, 1, 7)))
 
-    print(f"\nDays assume {limits.about}. Rows run in sequence, and the jobs of a row in parallel.")
+    print(f"\nDays assume {limits.about}. Stages run one after another, and the jobs within a stage run in parallel.")
     if on_gpu and measured["rates"]:
         print(f"GPU rates are those that `flowdistill doctor` measured with D3D and TV-L1 on {measured['gpu']}.")
     if on_gpu and bounds[0] != bounds[1]:

@@ -106,7 +106,9 @@ class FeatureStore:
             if stored:
                 self._rows[id] = stored
             elif not allow_missing:
-                raise UserError(f"{spec.run} has no features of {id} yet. Run `flowdistill fit` on it, which resumes.")
+                raise UserError(
+                    f"{spec.run} has no features for {id} yet. Run `flowdistill fit` to resume feature extraction."
+                )
         self.ids = sorted(self._rows)
 
         self.specs: dict[str, FeatureSpec] = {}

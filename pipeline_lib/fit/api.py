@@ -70,8 +70,8 @@ def fit(
     """Train and evaluate a model on your own clips or long recordings.
 
     Call it again to resume, or to refit after changing labels, videos or options. A refit gives the same model as a
-    fresh run, but decodes only the videos whose features are not stored yet. The run remembers the options from
-    ``videos`` to ``window``, so you only need to pass those that you want to change. If a refit fails or is
+    fresh run, but decodes only the videos whose features are not stored yet. The arguments from ``videos`` to
+    ``window`` are saved with the run, so you only need to pass the ones that you want to change. If a refit fails or is
     interrupted, the run keeps its previous model, labels and options.
 
     Args:

@@ -11,7 +11,7 @@ from pipeline_lib.fit.targets import one_hot
 Key = TypeVar("Key", bound=Hashable)
 
 MIN_EVIDENCE = 4.0
-"""The gain in held-out log-likelihood over the prior, in nats, that a head needs. Noise rarely gains this much."""
+"""A head must beat the prior's held-out log-likelihood by this many nats. Noise rarely gains this much."""
 SHRINKAGE = 30.0
 """The penalty, in nats, on the squared distance of the weights of calibrated heads from their mean."""
 DEFAULT_WEIGHT = 10.0
@@ -50,6 +50,7 @@ class Calibrator:
 
     def _cross_entropy(self, logits: np.ndarray) -> tuple[float, np.ndarray]:
         """Return the weighted sum of the losses of logits (S, N, G), and its gradient."""
+        # The loss and its gradient reuse one exponential, which SciPy's softmax and logsumexp would each recompute.
         shifted = logits - logits.max(axis=0)
         exp_logits = np.exp(shifted)
         totals = exp_logits.sum(axis=0)

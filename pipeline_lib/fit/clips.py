@@ -33,7 +33,7 @@ NUM_INNER_FOLDS = 10
 
 
 def inner_folds(groups: np.ndarray, present: np.ndarray) -> np.ndarray:
-    """Assign training clips to inner folds that keep groups whole, unless that would hold out a whole class.
+    """Assign training clips to grouped inner folds, making sure that no fold holds out an entire class.
 
     A head gives the lowest score to a class that it has never seen, so calibration would conclude that the head is
     useless. A class that falls into a single fold is therefore spread over all folds, and a class with only one clip is

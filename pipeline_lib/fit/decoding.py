@@ -32,9 +32,9 @@ THRESHOLD_SHARES = (1.0, 0.5, 0.0)
 MIN_THRESHOLD_KAPPA = 0.6
 """A threshold is a candidate only if its agreement with the labels is substantial (Landis and Koch 1977)."""
 MIN_UNTESTED_KAPPA = 0.8
-"""The training kappa that a stillness threshold needs in order to be used when there are no inner folds."""
+"""Without inner folds, a stillness threshold is used only if its training kappa reaches this value."""
 MIN_MOVEMENT_GAIN = 0.2
-"""The gain in F1@0.5 plus kappa that a movement threshold needs, since it also fires on unrelated movement."""
+"""A movement threshold also fires on unrelated movement, so it must improve F1@0.5 + kappa by this much."""
 _NUM_FINALISTS = 6
 _MAX_BATCH_STEPS = 3000
 _MAX_THRESHOLD_STEPS = 50_000

@@ -80,7 +80,7 @@ def relink(run: Path, options: FitOptions) -> FitOptions:
 
     if missing:
         logger.warning(
-            f"No file in {folder} has the content of {counted(len(missing), 'video')} of earlier fits: "
+            f"No file in {folder} matches the content of {counted(len(missing), 'video')} from earlier fits: "
             f"{first_few(missing, 3)}. A file with the same name is used instead, if there is one."
         )
     return options.model_copy(update={"labels": _find_labels(run, options, folder), "renamed": renamed})

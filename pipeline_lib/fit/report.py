@@ -198,11 +198,13 @@ def sentences(results: FitEvaluation) -> dict[str, str]:
 
     if results.rejected:
         id, reason = next(iter(results.rejected.items()))
-        text["evaluation"] += f" Left out as undecodable: {len(results.rejected)}, such as {id} ({reason})."
+        videos = counted(len(results.rejected), "video")
+        text["evaluation"] += f" {videos} could not be decoded, such as {id} ({reason})."
     if results.missing:
         id, ((start, end), *_) = next(iter(results.missing.items()))
         example = f"{id} from {start:.1f} to {end:.1f} s"
-        text["evaluation"] += f" Recordings with missing time left out: {len(results.missing)}, such as {example}."
+        recordings = counted(len(results.missing), "recording")
+        text["evaluation"] += f" Gaps without frames were excluded from {recordings}, such as {example}."
 
     if results.held_out == "test":
         training = f"It was trained on all labels outside the test set ({trained})."
@@ -210,7 +212,7 @@ def sentences(results: FitEvaluation) -> dict[str, str]:
         training = f"After the evaluation it was refitted on all labels ({trained})."
     text["final"] = f"* `predict` uses this model. {training} {_views_sentence(results)}"
     if not results.score:
-        text["warning"] = "Do not use this model: it got nothing right, and needs more labels."
+        text["warning"] = "Do not use this model: none of its held-out predictions were correct. Add more labels."
     return text
 
 

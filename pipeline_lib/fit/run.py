@@ -260,7 +260,7 @@ def held_out_timelines(spec: FitSpec, weights: Path | None, recordings: Sequence
 def unused_files(spec: FitSpec) -> list[Path]:
     """List the cached features that neither the latest fit nor the current model needs."""
     if not spec.encoders:
-        raise UserError(f"It is not known yet which features {spec.run} needs. Run `flowdistill fit` on it first.")
+        raise UserError(f"Cannot determine which cached features {spec.run} needs. Run `flowdistill fit` on it first.")
     keys: set[str] = set()
     for encoder in (*spec.encoders.values(), *current_encoders(spec.run).values()):
         keys.update(FeatureRequest(footage=footage, encoder=encoder).key for footage in spec.footage.values())

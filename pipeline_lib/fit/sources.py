@@ -104,7 +104,7 @@ class PendingSources:
     Args:
         run: The absolute path of the run.
         labels: The first argument of ``fit``. If it is the run itself, the stored labels are used.
-        given: The other options of this call. None stands for the stored value.
+        given: The other options of this call. None means that the stored value is used.
         reset: The names of stored options to forget.
         force: Whether an existing run may switch to a different source of labels.
 

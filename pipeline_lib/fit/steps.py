@@ -1,7 +1,8 @@
 """Turn labeled recordings into training samples, and split them for cross-validation.
 
-A sample is a step, which is the stride of the sliding window. Arrays have one row per step, with the recordings
-concatenated in order. The label of a step is a state of the hidden Markov model in ``models.hmm`` (see docs/method.md).
+Each position of the sliding window is one sample, called a step. Arrays have one row per step, with the
+recordings concatenated in order. The label of a step is a state of the hidden Markov model in ``models.hmm`` (see
+docs/method.md).
 """
 
 import itertools

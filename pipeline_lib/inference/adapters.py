@@ -1,6 +1,7 @@
 """Adapt each kind of model to ``Predictor``. An adapter selects frames and computes probabilities and features.
 
-An experiment is one network that takes clips. A model from ``fit`` has several branches, each of which takes a view.
+An experiment's model is a single network whose input is a clip. A model from ``fit`` has several branches, each
+of which takes one view of the video.
 """
 
 import itertools
@@ -249,7 +250,7 @@ class ClipAdapter(Adapter):
     def features(self, video: JpegVideo, protocol: EvalConfig, branch: str | None, layer: str | None) -> Tensor:
         """Average the pooled features of the clips, or stack their activations at ``layer``."""
         if branch is not None:
-            raise UserError(f"{self.name} is a single network without branches. Choose a `layer`.")
+            raise UserError(f"{self.name} has no branches. Pass `layer` instead of `branch`.")
         if layer is None:
             return self._run(video, protocol, pooled_features(self.model, self.config.modality)).mean(dim=0).float()
         self.model.check_names([layer])
@@ -284,7 +285,7 @@ class ClipAdapter(Adapter):
         if "flow" not in eval_modalities(self.config.task or TASK.name, self.config.modality):
             return memory_index(video)
         if self.config.motion is None:
-            raise UserError(f"{self.name} takes flow, but its weights do not say how to compute it.")
+            raise UserError(f"{self.name} needs optical flow, but its weights file does not specify a flow method.")
         return memory_index(video, JpegFlow(video, self.config.motion, self._flow_method))
 
     @cached_property
@@ -339,7 +340,7 @@ class ViewAdapter(Adapter):
     def protocol(self, num_clips: Any, num_crops: Any, default_clips: int) -> EvalConfig:
         """Raise ``UserError`` if clips or crops are requested, because this model always sees the whole video."""
         if num_clips is not None or num_crops is not None:
-            raise UserError(f"{self.name} comes from `fit` and sees the whole video, so it takes no clips or crops.")
+            raise UserError(f"{self.name} always uses the whole video, so the number of clips or crops cannot be set.")
         return EvalConfig()
 
     def check_length(self, seconds: float, name: str) -> None:
@@ -411,7 +412,7 @@ class ViewAdapter(Adapter):
         """Concatenate the features of the view ``branch``, or of all views."""
         branches = dict.fromkeys(feature.view for feature in self.config.features)
         if layer is not None or branch not in (None, *branches):
-            raise UserError(f"{self.name} has no layers to choose, only the branches {', '.join(branches)}.")
+            raise UserError(f"{self.name} does not support `layer`. Pass `branch` with one of {', '.join(branches)}.")
         features = self._encode(video)
         parts = [features[feature.name] for feature in self.config.features if branch in (None, feature.view)]
         return torch.from_numpy(np.concatenate(parts)).float()
@@ -486,7 +487,9 @@ class EventAdapter(ViewAdapter):
 
     def check_window(self, window: float | None) -> None:
         if window:
-            raise UserError(f"{self.name} finds events with the window that it was trained with.")
+            raise UserError(
+                f"{self.name} always uses the window length that it was trained with. Do not pass a window."
+            )
 
     def step_features(self, path: Path) -> Iterator[np.ndarray]:
         """Yield the float32 features (D,) that the heads receive at each step of a recording."""

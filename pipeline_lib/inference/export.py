@@ -156,7 +156,7 @@ def export_model(adapter: Adapter, weights: LoadedWeights, folder: Path, onnx: b
     existing = [name for name in _FILES if (folder / name).exists()]
     card = folder / "README.md"
     if existing and not (card.is_file() and _FOOTER.strip() in card.read_bytes()):
-        raise UserError(f"{folder} is not an export, but contains {', '.join(existing)}. Choose a different folder.")
+        raise UserError(f"Exporting to {folder} would overwrite {', '.join(existing)}. Choose a different folder.")
     if adapter.device.type != "cpu":
         raise UserError("Only a model on the CPU can be exported. Load it with device='cpu'.")
     if pytorch is None:
@@ -228,7 +228,7 @@ def _clip_shape(adapter: ClipAdapter) -> tuple[int, int, int, int]:
 
 
 def _describe_experiment(adapter: ClipAdapter, weights: LoadedWeights) -> dict[str, Any]:
-    """Collect the training details for the model card. A spec from a different version may lack any key."""
+    """Collect the training details for the model card. The spec is not validated, so any key can be missing."""
     metadata = weights.metadata
     spec = metadata.get("specification", {})
     provenance = metadata.get("provenance", {})

@@ -102,7 +102,7 @@ def scan(reader: VideoReader, tracks: Sequence[WindowedModel], stride: int, path
         reader: The recording.
         tracks: The models to apply.
         stride: Frames between two windows. Window i is centered at frame (i + 0.5) · ``stride``.
-        path: The file in which to store the features. Its name must be unique to the other arguments.
+        path: The file in which to store the features. Use a new file whenever another argument changes.
 
     Returns:
         The float32 array ``features`` of shape (T, D), with the attributes ``widths`` (the feature dimension of each
@@ -161,7 +161,9 @@ def _append_missing(reader: VideoReader, tracks: Sequence[WindowedModel], stride
     if not widths:
         raise UserError(f"{reader.path}: no frame could be decoded after {first_decoded / fps:.0f} s.")
     if contrast < FLAT_LEVELS:
-        logger.warning(f"{reader.path}: the frames are nearly flat. An experiment needs `normalize_contrast: true`.")
+        logger.warning(
+            f"{reader.path}: the frames have almost no contrast. An experiment needs `normalize_contrast: true`."
+        )
     writer.finish({"widths": widths, "seconds": end / fps})
 
 
@@ -337,7 +339,7 @@ class Extractor:
             if not is_same and earlier["video"] != record["video"]:
                 raise UserError(f"{video}: {output} holds the features of {earlier['video']}. Choose another folder.")
             if is_same and output.stat().st_mtime_ns >= modified:
-                return f"{output}: finished earlier, {earlier['seconds']:.1f} s"
+                return f"{output}: already up to date, {earlier['seconds']:.1f} s"
 
         cache = output.with_suffix(".part")
         try:

@@ -124,11 +124,13 @@ def _load_fused_model(weights: LoadedWeights, backbone: str | Path | None, devic
 
     if config.backbone and config.int8:
         if device == "cuda":
-            raise UserError(f"{path} was fitted on int8 features, which only a CPU computes. Use the device cpu.")
+            raise UserError(
+                f"{path} uses an int8 backbone, which runs only on the CPU. Pass --device cpu, or device='cpu'."
+            )
         device = "cpu"
     if config.backbone is None:
         if backbone is not None:
-            raise UserError(f"{path} uses no backbone, so it cannot take {backbone}.")
+            raise UserError(f"{path} was trained without a backbone, so the backbone {backbone} cannot be used.")
         return FusedModel(config, tensors, choose_device(device))
     try:
         location = fetch_backbone(
@@ -219,7 +221,8 @@ def find_weights(layout: Layout, experiment: str, split: int, seed: int) -> Path
             f"The trained experiments in {layout.root} are: {trained}."
         )
     raise UserError(
-        f"{path} is missing: {experiment} {split}-{seed} has not been trained. Trained below {layout.root}: {trained}."
+        f"{path} is missing: {experiment} {split}-{seed} has not been trained. "
+        f"Trained experiments in {layout.root}: {trained}."
     )
 
 

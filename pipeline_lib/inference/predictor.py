@@ -215,7 +215,7 @@ class Predictor:
             num_clips: Number of uniformly spaced clips per window, 1 by default.
             regions: Named rectangles to classify separately. By default, the whole frame is classified.
             reconnect: How long to keep trying to reconnect to a camera, in seconds. Predictions are marked ``missing``
-                during the outage, and whenever else no new frame arrives.
+                during an outage, and at any other time when no new frame arrives.
 
         Raises:
             UserError: If the source cannot be read or reconnected, or if a frame or an argument is invalid.
@@ -260,8 +260,8 @@ class Predictor:
 
         Args:
             video: The video.
-            branch: A view that a model from ``fit`` classifies with. By default all are concatenated.
-            layer: One of ``model.endpoints`` of any other model.
+            branch: For a model from ``fit``, the name of one input view. By default all are concatenated.
+            layer: For all other models, a layer name from ``model.endpoints``.
             fps: Frame rate of an array or tensor.
             num_clips: As in :meth:`predict`, but 1 by default.
             num_crops: As in :meth:`predict`.

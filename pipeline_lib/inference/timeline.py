@@ -40,7 +40,7 @@ class Timeline:
         missing: The spans in which the camera delivered no new image. No events are predicted there, and the
             probabilities should be ignored.
         point_classes: The classes whose events have no duration.
-        colors: The color of each of ``event_classes`` in ``flowdistill review``, if the model has stored them.
+        colors: The color of each of ``event_classes`` in ``flowdistill review``.
         observation: The files, trial, subject and sheet columns that a prediction was made for.
 
     Examples:

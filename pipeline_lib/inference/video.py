@@ -369,7 +369,7 @@ def watch(
                     assert prediction.second is not None
                     moment = stream.time_of_day(prediction.second)
                     if offset is None and origin is not None and moment:
-                        logger.warning(f"The stream is back at {moment:%F %T}.")
+                        logger.warning(f"Reconnected to the stream at {moment:%F %T}.")
                         offset = max(moment.timestamp() - origin, latest + every / 2) - prediction.second
                         yield from outage(offset + prediction.second)
                     offset = offset or 0.0
@@ -397,7 +397,7 @@ def watch(
 
 
 def sliding_windows(stream: Stream, length: int, step: int) -> Iterator[Window]:
-    """Yield the last ``length`` frames after every ``step`` frames.
+    """Yield sliding windows of ``length`` frames with a stride of ``step``.
 
     A stream that is shorter than ``length`` yields a single, shorter window. If the caller cannot keep up with a live
     stream, windows are skipped so that the latency stays bounded.

@@ -150,7 +150,7 @@ def check_conflicts(record: RunRecord, others: Iterable[ActiveRun]) -> None:
                 "This run conflicts with an active run in the same output folder:\n  - "
                 + first_few(conflicts, 3, "\n  - ")
                 + f"\n{other.describe()}\nWait for that run or stop it, and then repeat this command. To run both at "
-                "the same time, give what you have changed a new name, or use a different `output`."
+                "the same time, rename the experiment or dataset that you changed, or use a different `output`."
             )
 
 

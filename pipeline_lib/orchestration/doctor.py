@@ -178,7 +178,7 @@ class Doctor:
             torch.autograd.backward(loss)
             if not loss.isfinite():
                 raise UserError(f"the loss of a small batch is {loss}")
-            return "a small pass of D3D runs on the CPU"
+            return "a small D3D training step runs on the CPU"
         size = recipe.micro_batch_size or 1
         graphed = GraphedPass(student, forward)
         steps = itertools.count()

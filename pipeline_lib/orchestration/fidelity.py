@@ -129,7 +129,7 @@ def differences(run: Run, published: Config) -> list[str]:
     for dependency in with_sources([run]):
         for text in direct_differences(dependency, published):
             experiments_by_text.setdefault(text, []).append(dependency.experiment)
-    texts = [] if scale == 1.0 else [f"a trial of {scale:g} of the recipe's steps and batch"]
+    texts = [] if scale == 1.0 else [f"steps and batch size scaled by {scale:g}"]
     for text, names in experiments_by_text.items():
         texts.append(text if run.experiment in names else f"{text} (in {', '.join(dict.fromkeys(names))})")
     return texts

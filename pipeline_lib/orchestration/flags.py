@@ -17,12 +17,12 @@ import yaml
 from pipeline_lib.utils.errors import UserError
 
 _UNSUPPORTED = {
-    "--touch -t": "file times never cause a rerun, so after an edit that changes no result run `make lock`",
+    "--touch -t": "modification times never trigger reruns. If an edit does not affect results, run `make lock`",
     "--delete-all-output": "delete the output folder, or free space with `flowdistill gc`",
     "--delete-temp-output": "delete frames and flow with `flowdistill gc --intermediates`",
-    "--list-untracked --lu": "it would list every result, so find unused ones with `flowdistill gc`",
+    "--list-untracked --lu": "it would list every result as untracked. Use `flowdistill gc` to find unused results",
     "--report --reporter": "every target writes its own report to output/report/TARGET.html",
-    "--archive": "copy the output folder, whose results carry their provenance",
+    "--archive": "copy the output folder instead; each result includes its provenance",
     "--summary -S --detailed-summary -D --list-changes --lc --list-input-changes --li --list-params-changes --lp": (
         "use --dry-run, which says what is out of date and why"
     ),

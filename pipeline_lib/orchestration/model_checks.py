@@ -41,7 +41,7 @@ _FILE_READERS = sys.stdlib_module_names | {"numpy", "pandas", "scipy", "torch.se
 
 
 class _NotDownloadedError(Exception):
-    """A Hub model is unavailable. A dry run downloads nothing, and a real run reports the reason when it starts."""
+    """A Hub model cannot be checked. Dry runs download nothing, and real runs report download errors at startup."""
 
 
 def check_training(spec: TrainingSpec, protocols: Mapping[str, EvalConfig], num_classes: int | None) -> None:

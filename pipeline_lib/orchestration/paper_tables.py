@@ -12,7 +12,7 @@ def missing(plan: Plan, name: str) -> dict[str, str]:
     try:
         runs = with_sources(plan.runs(*plan.configuration.tables[name].experiments))
     except UserError as error:
-        return {str(error): "a change of the config"}
+        return {str(error): "a config change"}
     needs = {}
     for dataset in dict.fromkeys(run.dataset for run in runs):
         problems = missing_data(dataset, plan.configuration.datasets[dataset])
@@ -20,7 +20,7 @@ def missing(plan: Plan, name: str) -> dict[str, str]:
             needs[f"dataset {dataset}: {problems[0]}"] = dataset
     for path in (path for run in runs if not run.members for path in run.source_weights):
         if not path.is_file() and plan.layout.root / "imported" in path.parents:
-            needs[f"weights {plan.layout.key(path)}, which are fetched"] = path.stem
+            needs[f"weights {plan.layout.key(path)} (downloaded automatically)"] = path.stem
     return needs
 
 

@@ -362,7 +362,7 @@ class Plan:
         return paths
 
     def report_inputs(self, name: str) -> list[Path]:
-        """List a report's inputs: metrics, scores, plot data, and weights (which stand in for the training logs)."""
+        """List a report's inputs: metrics, scores, plot data, and weights (whose jobs also write the training logs)."""
         names = self.experiments_of(name)
         runs = self.runs(*names)
         scores = [run.scores(protocol) for run in runs for protocol in run.entry.protocols]

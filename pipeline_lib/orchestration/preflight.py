@@ -242,7 +242,7 @@ class Preflight:
                 )
 
     def _check_boxes(self, dataset: str, split: int, subset: str, proposals: str | None, min_score: float) -> None:
-        """Raise ``UserError`` if a detector has no annotated box to train on, or if a file has no proposal for it."""
+        """Raise ``UserError`` if a subset has no annotated boxes, or if a proposals file has none for its videos."""
         videos = read_table(self.layout.manifest(dataset), ["id", f"subset_{split}"]).to_pylist()
         ids = {video["id"] for video in videos if video[f"subset_{split}"] == subset}
         scope = f"the {subset} subset of split {split}"

@@ -111,14 +111,14 @@ def _unfetchable(name: str, run: Run) -> str | None:
         return None
     if name in run.objective.first_weights.values():
         settings = ", ".join(f"{key}: {value}" for key, value in run.objective.random_start.items())
-        return f"{problem}; put a file of your own at {path}; or set `{settings}` in the objective."
+        return f"{problem}; copy your own weights to {path}; or set `{settings}` in the objective."
     if run.trained.init_from == IMAGENET:
         imported = "--config init_from=imported/NAME"
         random = "--config init_from=random"
     else:
         imported, random = (f"`init_from: {init_from}` in the experiment" for init_from in ("imported/NAME", "random"))
-    other = f"start from random weights, {random}" if run.recipe.steps != 0 else "leave out the experiment"
-    return f"{problem}; name a file of your own, {imported}; or {other}."
+    other = f"start from random weights with {random}" if run.recipe.steps != 0 else "leave out the experiment"
+    return f"{problem}; use your own weights with {imported}; or {other}."
 
 
 def _named_weights(config: Config, artifacts: Iterable[str]) -> dict[tuple[str, ...], str]:

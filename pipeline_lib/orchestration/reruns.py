@@ -247,7 +247,7 @@ class Reruns:
         return planned
 
     def _repairs(self, names: Iterable[str]) -> list[str]:
-        """Find the upstream artifacts that only need to be restored or recreated, which no job would request."""
+        """Find upstream artifacts that must be restored or recreated even though no pending job requests them."""
         return [name for name in self.pending(names) if self.decide(name).result is not None]
 
     def pending(self, names: Iterable[str]) -> list[str]:
@@ -326,7 +326,7 @@ class Reruns:
         if changes:
             return f"warning: {checkpoint} will be set aside ({changes}). To resume from it, undo the change."
         if decision.description is None:
-            return f"note: {checkpoint} will be set aside if earlier jobs change the inputs of this training."
+            return f"note: {checkpoint} will be set aside if upstream jobs change the inputs of this training job."
         return ""
 
     def explain(self) -> str:

@@ -278,7 +278,7 @@ class Run:
         return recipe.downscaled(self.configuration.debug_scale).model_copy(update={"source": ""})
 
     def useful_gpus(self, available: int) -> int:
-        """Return how many of ``available`` GPUs make this training faster without changing its BatchNorm batches."""
+        """Return the number of GPUs to use, at most ``available``, without changing the BatchNorm batch size."""
         total = self.recipe.global_batch_size
         size = self.recipe.micro_batch_size
         if size is None or available < 2:

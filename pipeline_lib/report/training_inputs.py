@@ -31,7 +31,7 @@ _SELF_SUPERVISED = ("stem_distillation", "modist", "flow_histograms")
 
 @dataclass(frozen=True)
 class Phase:
-    """A finished training: its weights file, and the spec in that file, which may come from an older version."""
+    """A finished training: its weights file and the spec stored in it. The spec is not validated."""
 
     weights: Path
     spec: Mapping[str, Any]

@@ -31,7 +31,7 @@ def check(project_folder: Path, name: str, table: PaperTable) -> None:
         for number in row.reported.values():
             assert re.search(rf"(?<![\d.]){number:g}", text.replace(",", "")), number
     marks = [line for line in text.splitlines() if "Differs from the paper:" in line]
-    assert marks and all("a trial of 1e-06 of the recipe's steps" in line for line in marks)
+    assert marks and all("scaled by 1e-06" in line for line in marks)
 
 
 def run(media: Path, folder: Path, names: list[str]) -> None:

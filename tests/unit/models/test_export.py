@@ -183,7 +183,7 @@ def test_a_file_that_says_how_frames_were_scaled_needs_no_frames_shards_for_its_
 def test_a_network_that_is_not_trained_cannot_be_exported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     make_run(Layout(tmp_path), with_tiny_model(training_spec("d3d")))
     assert main(["export", "s3dg_flow", "--root", str(tmp_path)]) == 2
-    assert f"Trained below {tmp_path}: d3d/1-0." in capsys.readouterr().err
+    assert f"{tmp_path}: d3d/1-0" in capsys.readouterr().err
 
 
 def test_an_ensemble_names_each_members_weights_as_an_option(tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ def test_an_experiment_as_it_is_brought_differs_in_nothing(planned: Any) -> None
 @pytest.mark.parametrize(
     ("overlay", "name", "expected"),
     [
-        ({"debug_scale": 0.01}, "d3d_ucf101", ["a trial of 0.01 of the recipe's steps and batch"]),
+        ({"debug_scale": 0.01}, "d3d_ucf101", ["steps and batch size scaled by 0.01"]),
         ({"init_from": "random"}, "baseline_k400", ["random initialization instead of ImageNet weights"]),
         ({"recipes": {"d3d": {"sampling": {"crop": 112}}}}, "baseline_k400", ["sampling.crop 112 instead of 224"]),
         ({"recipes": {"d3d": {"global_batch_size": 48}}}, "teacher_k400", ["global_batch_size 48 instead of 384"]),
