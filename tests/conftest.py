@@ -2,7 +2,7 @@
 
 import gc
 import os
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
@@ -58,6 +58,31 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def shared_prober() -> Iterator[None]:
+    """Probe videos in one long-lived worker, as on Windows and macOS, instead of in a new fork for every video.
+
+    A test process holds gigabytes, so forking it costs far more than probing a tiny video. The commands that tests run
+    in other processes still fork, and so do the tests that request ``forked_prober``.
+    """
+    # This import is local because the controller of pytest-xdist loads this file too.
+    from pipeline_lib.data.video import probe_pool
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(probe_pool, "CAN_FORK", False)
+        yield
+
+    for decode in (False, True):
+        probe_pool._shared_pool(decode).close()
+    probe_pool._shared_pool.cache_clear()
+
+
+@pytest.fixture
+def forked_prober(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Probe videos in a fork, as a Linux user's process does. The fork inherits the test's patches."""
+    monkeypatch.setattr("pipeline_lib.data.video.probe_pool.CAN_FORK", True)
 
 
 @pytest.fixture(scope="session")

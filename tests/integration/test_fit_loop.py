@@ -65,6 +65,13 @@ def test_motion_alone_tells_rising_from_falling(fitted: Path) -> None:
     assert "flowdistill export &#x27;my run&#x27;" in (fitted / "my run/report.html").read_text()
 
 
+def test_noise_is_unfamiliar_but_a_training_clip_is_not(fitted: Path) -> None:
+    model = load_model(fitted / "my run")
+    noise = np.random.default_rng(0).integers(0, 256, (12, 72, 96, 3), np.uint8)
+    assert model.predict(noise, fps=15).unfamiliar
+    assert not model.predict(fitted / "my clips/rise/rise00x.mp4").unfamiliar
+
+
 def test_predict_and_the_export_agree_on_new_videos(fitted: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(fitted)
     assert main(["predict", "my run", "new", "--top", "1", "-o", "predictions.csv"]) == 0

@@ -39,7 +39,6 @@ from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts import atomic, fingerprint, rows
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.fit import encoder_names
-from pipeline_lib.data.video import probe_pool
 from pipeline_lib.data.video.regions import parse_regions
 from pipeline_lib.fit import api, embed, history, sources, timelines, train
 from pipeline_lib.inference.encoder_plugins import load_encoder_plugins
@@ -110,7 +109,6 @@ def cheap_fit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rows, "BLOCK_ROWS", 8)
     # Each of these would take a tenth of the time of such a small fit.
     monkeypatch.setattr(atomic, "fsync_path", lambda _: None)
-    monkeypatch.setattr(probe_pool, "CAN_FORK", False)
     monkeypatch.setattr(fingerprint, "source_hashes", lambda modules: dict(SOURCE_HASHES(tuple(modules))))
     monkeypatch.setattr(sys, "dont_write_bytecode", False)
 

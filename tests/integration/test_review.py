@@ -44,6 +44,9 @@ from pipeline_lib.review.videos import (
 )
 from pipeline_lib.utils.errors import UserError
 
+# These datasets are tiny on purpose.
+pytestmark = pytest.mark.filterwarnings("ignore::flowdistill.DataWarning")
+
 HOSTILE = '<img src=x onerror="window.attacked=1">'
 FIT = ("-o", "run", "--backbone", "none")
 
@@ -693,7 +696,10 @@ def test_labels_of_clips_are_counted_and_exported(session: Session, label: str, 
         ("fall", "accepted"),
         ("", "unknown"),
     ]
-    assert pd.read_csv(io.BytesIO(client.get("/token/results/tidy.csv").data)).fillna("").to_dict("records") == rows
+    assert (
+        pd.read_csv(io.BytesIO(client.get("/token/results/tidy.csv").data)).astype(object).fillna("").to_dict("records")
+        == rows
+    )
 
     exported = pd.read_csv(io.BytesIO(session.merged_labels()))
     assert list(exported["label"].dropna()) == [label, "fall"]

@@ -67,7 +67,7 @@ class Client:
         return self.post("edits", [edit | fields], status)
 
     def table(self, path: str) -> list[dict[str, Any]]:
-        return pd.read_csv(io.BytesIO(self.get(path))).fillna("").to_dict("records")
+        return pd.read_csv(io.BytesIO(self.get(path))).astype(object).fillna("").to_dict("records")
 
 
 def columns(rows: list[dict[str, Any]], *names: str) -> list[tuple]:

@@ -168,8 +168,9 @@ ISOLATED_COMMANDS = {"fit", "review", "predict", "export", "run", "job download"
 SLOW_COMMANDS = {
     *("doctor", "weights import", "job import-weights"),
     *("visualize predicted-flow", "visualize plot", "visualize weights"),
-    # Other fast tests run these stages, in test_reruns.py and test_golden_outputs.py.
-    *("job report", "job features", "job retrieve", "job propose", "analyze features"),
+    # Other fast tests run these, in test_reruns.py, test_golden_outputs.py and test_results_command.py.
+    *("job report", "job features", "job retrieve", "job propose", "job ensemble"),
+    *("analyze features", "analyze compare"),
 }
 
 

@@ -367,6 +367,7 @@ def test_the_flow_command_reads_all_frames_or_says_so(
     assert "20 of 300" in capfd.readouterr().err + caplog.text
 
 
+@pytest.mark.usefixtures("forked_prober")
 def test_a_crash_of_the_decoder_is_an_error_of_one_video(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = write(tmp_path / "a.mp4", panning(2))
     monkeypatch.setattr(probing, "_probe_container", lambda *_: os.kill(os.getpid(), signal.SIGKILL))

@@ -150,6 +150,7 @@ def test_cache_keeps_what_was_stored_before_an_interruption(tmp_path: Path) -> N
     assert not path.exists()
 
 
+@pytest.mark.usefixtures("forked_prober")
 def test_probing_does_not_hang_on_a_decoder_in_the_callers_garbage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -25,6 +25,9 @@ from pipeline_lib.fit.sources import PendingSources
 from pipeline_lib.fit.status import read_status
 from pipeline_lib.review.session import Session
 
+# These datasets are tiny on purpose.
+pytestmark = pytest.mark.filterwarnings("ignore::flowdistill.DataWarning")
+
 
 @pytest.fixture(scope="module")
 def clips(tmp_path_factory: pytest.TempPathFactory) -> Path:

@@ -16,6 +16,9 @@ from pipeline_lib.__main__ import main
 from pipeline_lib.fit.evaluation import read_results
 from pipeline_lib.fit.run import current_encoders
 
+# These datasets are tiny on purpose.
+pytestmark = pytest.mark.filterwarnings("ignore::flowdistill.DataWarning")
+
 FPS = 15
 BOUTS = [(2.2, 4.8), (7.4, 9.6), (12.0, 15.2), (17.6, 19.8), (22.2, 24.6), (27.0, 29.4)]
 NEW_BOUTS = [(2.2, 5.2), (8.8, 11.2)]
@@ -102,17 +105,6 @@ def test_only_the_time_after_a_large_change_of_scene_is_unfamiliar(freezing, cha
 
     spans = freezing.model.timeline(tmp_path / "changed.mp4").unfamiliar_spans
     assert spans == ([] if change == "slightly_darker" else [pytest.approx((6, 12), abs=0.5)])
-
-
-def test_a_model_of_clips_flags_noise_but_not_a_training_clip(tmp_path):
-    for label, speed in {"down": 2, "up": -2}.items():
-        for room in range(3):
-            frames = render([(0, 1)], 1, speed, room=10 + room + speed)
-            write_video(tmp_path / "clips" / label / f"{label}{'abc'[room]}.mp4", frames)
-    model = flowdistill.fit(tmp_path / "clips", tmp_path / "run", backbone="none", cores=1).model
-
-    assert not model.predict(tmp_path / "clips/up/upa.mp4").unfamiliar
-    assert model.predict(np.random.default_rng(0).integers(0, 256, frames.shape, np.uint8), fps=FPS).unfamiliar
 
 
 @pytest.mark.slow

@@ -268,6 +268,7 @@ def test_traced_padding_follows_tensorflows_same_rule(kernel: int, stride: int) 
         assert same_pads([size, 5], [kernel, 1], [stride, 1]) == [0, 0, total // 2, math.ceil(total / 2)]
 
 
+@pytest.mark.filterwarnings("ignore::torch.jit.TracerWarning", "ignore:`torch.jit.trace:DeprecationWarning")
 @pytest.mark.parametrize("padding", ["same", "symmetric"])
 def test_traced_layers_are_correct_for_other_input_sizes(padding: str) -> None:
     torch.manual_seed(0)
