@@ -87,10 +87,11 @@ function measureColumn(title, key, measure, digits) {
 /** @param {(source: string) => number} fractionOf */
 function describeSources(fractionOf) {
   const present = Object.entries(SOURCES).filter(([source]) => fractionOf(source) >= 0.001);
-  return present.map(([source, name]) => `${fractionOf(source) < 0.005 ? "<1%" : percent(fractionOf(source))} ${name}`)
-    .join(
-      ", ",
-    );
+  const descriptions = present.map(([source, name]) => {
+    const fraction = fractionOf(source);
+    return `${fraction < 0.005 ? "<1%" : percent(fraction)} ${name}`;
+  });
+  return descriptions.join(", ");
 }
 
 /** @type {(id: string, columns: Column[], rows: Row[], textIfEmpty?: string) => void} */
