@@ -323,7 +323,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
         ("5", "2", "`normalize_features`"),
     ),
     (
-        one("baseline_demo", objective={"name": "classification", "multi_label": True}),
+        one("baseline_demo", objective={"name": "classification", "multi_label": True}, protocols=["two_clips"]),
         "experiments.baseline_demo.protocols",
         ("multi-label",),
     ),
