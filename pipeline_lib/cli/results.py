@@ -117,5 +117,4 @@ def show_results(results: "StudyResults | pd.DataFrame", output: Path | None, op
             table = _compact(table, is_binned=options.bin_seconds is not None)
         print(table.to_string(index=False, na_rep="") if len(table) else "This table has no rows yet.")
 
-    if part in ("tidy", "wide", "plot"):
-        print_warnings(results, options.group_by)
+    print_warnings(results, options.group_by)

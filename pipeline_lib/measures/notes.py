@@ -14,6 +14,10 @@ from pipeline_lib.measures.ethogram import Ethogram
 from pipeline_lib.measures.validation import COVERAGE, GROUP_SIZE, MAX_UNFAMILIAR_FRACTION, TOLERANCE
 from pipeline_lib.utils.errors import counted, first_few
 
+OUTDATED_WARNING = (
+    "The model may be out of date, so its validation and the methods paragraph can describe earlier labels. Retrain "
+    "with `flowdistill fit` before you report these results."
+)
 CITATION = (
     "Software: The flowdistill maintainers. flowdistill: motion-distilled action recognition from raw video, "
     f"version {__version__}."

@@ -42,6 +42,8 @@ class StudyResults:
         coders: The pairs of coders who have coded the same observations.
         colors: The color of each class in plots.
         model_description: Sentences for the methods paragraph on how the model was trained and evaluated.
+        is_outdated: Whether the labels may have changed since the model was trained. If so, :meth:`warnings` says that
+            the validation can refer to different labels than the tables do.
     """
 
     ethograms: Sequence[Ethogram]
@@ -50,6 +52,7 @@ class StudyResults:
     coders: Sequence[Raters] = ()
     colors: Mapping[str, str] = field(default_factory=dict)
     model_description: str = ""
+    is_outdated: bool = False
 
     def __repr__(self) -> str:
         return f"StudyResults(num_observations={len(self.ethograms)}, classes={self.classes})"
@@ -253,7 +256,7 @@ class StudyResults:
         return agreement_table([*self.coders, Raters("hand coding", "model", self.held_out)])
 
     def warnings(self, group_by: str | None = None) -> list[str]:
-        """Return warnings about measures that are not reliable and about groups that were scored differently.
+        """Return warnings about an outdated model, unreliable measures, and groups that were scored differently.
 
         Args:
             group_by: The column whose groups are compared. By default, all of the sheet's own columns are checked.
@@ -263,7 +266,8 @@ class StudyResults:
             return []
 
         table = self.table()
-        messages = notes.verdict_warnings(table, self._all_errors())
+        messages = [notes.OUTDATED_WARNING] if self.is_outdated else []
+        messages += notes.verdict_warnings(table, self._all_errors())
         held_out = compare_measures([pair.shared() for pair in self.held_out])
         for column in [group_by] if group_by else notes.factor_columns(table, self.columns):
             messages += notes.group_warnings(table, held_out, column)

@@ -1,6 +1,7 @@
 """Load the results of a run, and serve them to the Results view of the review page."""
 
 import json
+import logging
 import threading
 from dataclasses import replace
 from pathlib import Path
@@ -11,11 +12,13 @@ from flask import Blueprint, Response, abort, request
 
 from pipeline_lib.measures.bouts import SOURCES
 from pipeline_lib.measures.export import SUFFIXES, Selection, csv_text, export, select_table
-from pipeline_lib.measures.notes import factor_columns, source_fraction
+from pipeline_lib.measures.notes import OUTDATED_WARNING, factor_columns, source_fraction
 from pipeline_lib.measures.plot import QUANTITIES
 from pipeline_lib.measures.study import StudyResults
 from pipeline_lib.review.session import Session
 from pipeline_lib.utils.errors import UserError
+
+logger = logging.getLogger(__name__)
 
 MAX_ROWS = 1000
 """The page shows at most this many rows. Downloads always contain the whole table."""
@@ -50,6 +53,8 @@ def load_results(run: str | Path) -> StudyResults:
     results = Session(Path(run)).results()
     if not isinstance(results, StudyResults):
         raise UserError(f"{run} classifies clips, which have no bouts. Use `flowdistill review {run} --results`.")
+    if results.is_outdated:
+        logger.warning(OUTDATED_WARNING)
     return results
 
 

@@ -7,7 +7,7 @@ import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
@@ -391,7 +391,10 @@ class Session:
 
     def results(self) -> StudyResults | pd.DataFrame:
         """Return the results of a study of recordings, or a table with one row per clip."""
-        return self.labels.results(self.edits)
+        results = self.labels.results(self.edits)
+        if isinstance(results, StudyResults) and results.model_description:
+            return replace(results, is_outdated=not is_up_to_date(self.run))
+        return results
 
     def merged_labels(self) -> bytes:
         """Return the user's labels with the edits applied, as a CSV that ``fit`` reads."""

@@ -15,6 +15,7 @@ import flowdistill
 from pipeline_lib.__main__ import main
 from pipeline_lib.data.labels.edits import Edit
 from pipeline_lib.fit.history import restore_model
+from pipeline_lib.measures.notes import OUTDATED_WARNING
 from pipeline_lib.review.server import create_app
 from pipeline_lib.review.session import Session
 
@@ -95,6 +96,27 @@ def test_the_error_follows_a_renamed_class_but_not_a_different_threshold() -> No
     Session(Path("run")).log.append([Edit(action="rename", label="run", name="walk")])
     wide = written("review run --results --show wide --measure bouts --group-by dose -o wide.csv")
     assert list(wide.loc[3, ["label", "subject", "high", "verdict"]]) == ["walk", "dan", 2, "reliable"]
+
+
+def test_every_interface_warns_while_the_labels_differ_from_the_trained_ones(capsys, caplog) -> None:
+    def warned() -> list[bool]:
+        capsys.readouterr()
+        assert main(["review", "run", "--results", "--show", "methods"]) == 0
+        printed = capsys.readouterr().err
+        page = create_app(Session(Path("run")), "token").test_client().get("/token/results").json
+        caplog.clear()
+        flowdistill.load_results("run")
+        return [OUTDATED_WARNING in messages for messages in (printed, page["warnings"], caplog.text)]
+
+    # The project has been copied, which is no reason to warn.
+    assert warned() == [False] * 3
+
+    original = Path("events.csv").read_bytes()
+    pd.read_csv("events.csv").iloc[:-1].to_csv("events.csv", index=False)
+    assert warned() == [True] * 3
+
+    Path("events.csv").write_bytes(original)
+    assert warned() == [False] * 3
 
 
 def test_an_open_page_shows_the_validation_of_a_model_that_arrives_later() -> None:
