@@ -186,9 +186,6 @@ def review(
     flowdistill review run --results -o bouts.csv   write the results
     flowdistill review run -o labels.csv            export the labels
     """
-    from pipeline_lib.review.server import serve
-    from pipeline_lib.review.session import Session
-
     common.reject_options("--select", check=select and check)
     common.reject_options("--results", select=results and select, check=results and check)
     if not results:
@@ -197,11 +194,14 @@ def review(
         raise UserError("--select and --check need --output FILE.csv.")
     if output and output.exists():
         # The file could contain the user's labels, so it is never overwritten.
-        raise UserError(f"{output} exists. Choose a different --output, or delete it.")
+        raise UserError(f"{output} exists, and `review` never overwrites a file. Choose a different --output.")
 
     for name, is_given in {"--output": output, "--results": results, "--train-on": train_on is not None}.items():
         if is_given:
             common.reject_options(name, coder=coder, blind=blind, port=port)
+
+    from pipeline_lib.review.server import serve
+    from pipeline_lib.review.session import Session
 
     session = Session(run, coder, blind)
     if train_on is not None:

@@ -38,14 +38,21 @@ def download(
 
 @data.command()
 def check(
-    manifest: Annotated[Path, Argument(help="A manifest folder, such as output/manifests/kinetics400.")],
+    folder: Annotated[
+        Path, Argument(help="The output folder of `fit`, or a manifest folder such as output/manifests/kinetics400.")
+    ],
     reason: Annotated[str | None, Option(help="List every video rejected for this reason, such as truncated.")] = None,
     limit: Annotated[int, Option(help="How many example videos to show for each reason.")] = 3,
 ) -> None:
     """Print how many of a dataset's videos are usable, and why the others are not."""
+    from pipeline_lib.config.fit import run_layout
     from pipeline_lib.data.manifest.data_checks import check_table
 
-    print(check_table(manifest, reason, limit))
+    if run_layout(folder):
+        from pipeline_lib.fit.run import open_run
+
+        folder = open_run(folder).manifest
+    print(check_table(folder, reason, limit))
 
 
 def verify(

@@ -214,7 +214,7 @@ def _rejected(spec: FitSpec) -> dict[str, str]:
 def _show_checks(spec: FitSpec, options: FitOptions, show: Callable[[str], None], in_full: bool) -> list[str]:
     """Show how the labels were read and what the data checks found, and return all warnings.
 
-    Unless ``in_full`` is set, a refit shows only the classes and the warnings that are new.
+    Unless ``in_full`` is set, a refit shows only the classes, warnings and findings that have changed.
     """
     scan = read_dataset(spec.dataset)
     if not scan.recordings and spec.layout.edits().exists():
@@ -230,9 +230,9 @@ def _show_checks(spec: FitSpec, options: FitOptions, show: Callable[[str], None]
     else:
         shown = shown_file.read_text("utf-8")
         show(_new_paragraphs(labels, shown, ("Not used", "Classes", "Multi-label", "Warning")))
-        new_problems = [finding for finding in problems if findings_text([finding], "") not in shown]
-        if new_problems:
-            show(findings_text(new_problems))
+        new_findings = [finding for finding in findings if findings_text([finding], "") not in shown]
+        if new_findings:
+            show(findings_text(new_findings))
     write_bytes(shown_file, text.encode("utf-8", "backslashreplace"))
 
     return [*label_warnings(scan, as_path(options.labels)), *(finding.message for finding in problems)]

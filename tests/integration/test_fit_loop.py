@@ -72,6 +72,20 @@ def test_noise_is_unfamiliar_but_a_training_clip_is_not(fitted: Path) -> None:
     assert not model.predict(fitted / "my clips/rise/rise00x.mp4").unfamiliar
 
 
+def test_a_refit_shows_the_changed_checks_and_data_check_explains_a_broken_clip(
+    copied: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(copied)
+    Path("my clips/fall/fall00x.mp4").write_bytes(b"")
+    assert main(["fit", "my run"]) == 0
+    assert "11 videos in " in capsys.readouterr().out
+
+    assert main(["data", "check", "my run", "--reason", "empty"]) == 0
+    assert "fall00x.mp4" in capsys.readouterr().out
+    assert main(["data", "check", "my clips"]) == 2
+    assert "summary.json" not in capsys.readouterr().err
+
+
 def test_predict_and_the_export_agree_on_new_videos(fitted: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(fitted)
     assert main(["predict", "my run", "new", "--top", "1", "-o", "predictions.csv"]) == 0

@@ -367,7 +367,7 @@ def _unlisted_entries(
         if all(row.subset == UNLABELED for row in rows):
             notes.warn("Some videos are left out: {}.", problem)
         else:
-            problems.append(f"{rows[0].origin}: {problem}.")
+            problems.append(f"{rows[0].origin}: {problem}. Fix the file, or remove its rows.")
 
 
 def _group_by_files(

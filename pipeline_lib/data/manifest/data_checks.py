@@ -190,6 +190,10 @@ def check_table(folder: Path, reason: str | None = None, limit: int = 3) -> str:
         nested = ", ".join(sorted(str(path.parent) for path in summaries))
         if nested:
             raise UserError(f"{folder} is not a manifest folder, but there are manifests below it: {nested}.")
+        if folder.absolute().parent.name != "manifests":
+            raise UserError(
+                f"{folder} is not a manifest folder. Pass the output folder of `fit`, or ROOT/manifests/NAME."
+            )
 
     summary = read_summary(folder / SUMMARY)
     table = read_table(folder / MANIFEST, ["id", "path", "reason"])
