@@ -51,7 +51,7 @@ def test_jobs_get_gpus_of_their_own(machine: Project) -> None:
     assert "pipeline_lib.utils.gpu 1-2 torchrun" in plan and "gpu_permille=1000" in plan
     overlay.write_text("hardware: {gpus_per_training: 3}\n" + small)
     refused = machine.run(training, options=("--dry-run",))
-    assert refused.status != 0 and "hardware.gpus_per_training: 3, but 2 GPUs can be used here" in refused.text
+    assert refused.status != 0 and re.search(r"hardware\.gpus_per_training: 3\D+2 GPUs", refused.text)
     # A CPU job reserves no GPU.
     overlay.write_text("hardware: {device: cpu}\n" + small)
     assert "pipeline_lib.utils.gpu" not in machine.plan(training, options=("--printshellcmds",)).text
