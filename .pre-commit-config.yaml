@@ -21,4 +21,4 @@ repos:
         name: deno fmt
         entry: .venv/bin/deno fmt
         language: system
-        files: ^pipeline_lib/review/static/.*\.js$
+        files: ^flowdistill/review/static/.*\.js$

@@ -67,7 +67,7 @@ format: $(STAMP) ## format Python, Snakemake and JavaScript files
 
 .PHONY: lock
 lock: $(STAMP) ## for maintainers: run the golden tests, then declare that the code gives the same results (docs/reruns.md)
-	$(BIN)/python -m pytest --quiet tests/unit/test_golden_*.py tests/unit/orchestration/test_job_keys.py
+	$(BIN)/python -m pytest --quiet tests/unit/test_golden_*.py tests/unit/pipeline_lib/orchestration/test_job_keys.py
 	$(BIN)/python -m pipeline_lib.artifacts.fingerprint
 
 .PHONY: check-lock
@@ -83,13 +83,13 @@ lint: $(STAMP) ## check the format, lint and types of Python and JavaScript, the
 	$(BIN)/snakefmt --check Snakefile rules
 	$(DENO) fmt --check
 	$(DENO) lint --quiet
-	$(DENO) check --quiet pipeline_lib/review/static/app.js
+	$(DENO) check --quiet flowdistill/review/static/app.js
 	$(BIN)/hadolint Dockerfile
 	@PATH="$(CURDIR)/$(BIN):$$PATH" snakemake --lint
 
 .PHONY: check
 check: lint ## lint, and the documents' code blocks
-	$(BIN)/python -m pytest --quiet tests/unit/config/test_document_blocks.py
+	$(BIN)/python -m pytest --quiet tests/unit/project/test_document_blocks.py
 
 # On tiny tensors, more threads only add overhead. `make test-all` runs the same tests with the default number.
 .PHONY: pytest

@@ -31,7 +31,7 @@ from sklearn.preprocessing import StandardScaler
 from flowdistill import FitResult
 from pipeline_lib.metrics.intervals import bootstrap, paired_interval
 
-FLOWDISTILL = [sys.executable, "-m", "pipeline_lib"]
+FLOWDISTILL = [sys.executable, "-m", "flowdistill"]
 MEDIA = Path(os.environ.get("PIPELINE_MEDIA", Path(__file__).resolve().parents[2] / "shared" / "media"))
 DATASETS = (
     *("jhmdb", "egogestar", "rodents", "surveillance_fights"),

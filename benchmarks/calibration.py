@@ -28,12 +28,13 @@ import pandas as pd
 from common import emit, log
 
 from flowdistill import StudyResults, fit, load_results
-from pipeline_lib.config.fit import FitSpec
-from pipeline_lib.data.datasets.events import listed_recordings
-from pipeline_lib.data.labels.events import ANNOTATED, Recording, Span, merge_spans
-from pipeline_lib.fit.run import open_run
-from pipeline_lib.measures.ethogram import Ethogram
-from pipeline_lib.measures.validation import MEASURES, TOLERANCE
+from flowdistill.fitting.run import open_run
+from flowdistill.labels.listing import listed_recordings
+from flowdistill.measures.ethogram import Ethogram
+from flowdistill.measures.validation import MEASURES, TOLERANCE
+from flowdistill.runs.spec import FitSpec
+from flowdistill.study.events import Recording, Span, merge_spans
+from pipeline_lib.datasets.reserved_labels import ANNOTATED
 
 STRETCH_SECONDS = 30
 NUM_OUTER_FOLDS = 4

@@ -19,8 +19,8 @@ import cv2
 import numpy as np
 from common import emit, log
 
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.utils.cpu import visible_cores
+from pipeline_lib.video.ffmpeg import ffmpeg_executable
 
 FPS = 30
 LOOP_SECONDS = 6

@@ -17,7 +17,7 @@ import simplejpeg
 from common import emit, log
 
 from pipeline_lib.artifacts import journal
-from pipeline_lib.data.video.shards import ShardPart
+from pipeline_lib.video.shards import ShardPart
 
 MEDIA = Path(os.environ.get("PIPELINE_MEDIA", Path(__file__).resolve().parent.parent.parent / "shared" / "media"))
 SIDES = (64, 256)

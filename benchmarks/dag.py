@@ -20,7 +20,7 @@ from common import emit, log
 from manifest import write_lists
 
 REPOSITORY = Path(__file__).resolve().parent.parent
-SOURCES = ("Snakefile", "config.yaml", "rules", "workflow", "profiles", "envs", "pipeline_lib")
+SOURCES = ("Snakefile", "config.yaml", "rules", "workflow", "profiles", "envs", "pipeline_lib", "flowdistill")
 SUMMARY = "output/manifests/kinetics400/summary.json"
 
 

@@ -123,8 +123,8 @@ def overlay(options: argparse.Namespace) -> dict[str, Any]:
 
 def decoding(configuration: Path, experiment: str, num_videos: int = 12) -> tuple[float, float]:
     """Return one process's evaluation speed in keyframes/s, and the fraction of its time spent decoding."""
-    from pipeline_lib.data.loading.batches import to_model_input
     from pipeline_lib.evaluation.evaluate import Evaluator
+    from pipeline_lib.loading.batches import to_model_input
     from pipeline_lib.orchestration.plan import load_plan
 
     plan = load_plan(REPOSITORY, [configuration])

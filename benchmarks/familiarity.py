@@ -13,9 +13,9 @@ import numpy as np
 import pandas as pd
 from common import emit
 
-from pipeline_lib.encoders.store import FeatureStore
-from pipeline_lib.fit.familiarity import Neighbors, fit_neighbors
-from pipeline_lib.fit.run import open_run
+from flowdistill.encoders.store import FeatureStore
+from flowdistill.fitting.familiarity import Neighbors, fit_neighbors
+from flowdistill.fitting.run import open_run
 
 FEATURES = ("appearance.global", "motion.mirrored")
 

@@ -14,10 +14,10 @@ from tvl1 import MEDIA, frames_of
 
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.job_specs import MotionSpec
-from pipeline_lib.data.video.shards import ShardPart
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.extract import extract_motion
 from pipeline_lib.utils.cpu import visible_cores
+from pipeline_lib.video.shards import ShardPart
 
 
 def main() -> None:

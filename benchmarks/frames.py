@@ -18,11 +18,11 @@ from common import emit, log
 
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.job_specs import FramesSpec
-from pipeline_lib.data.video.content import write_shard_list
-from pipeline_lib.data.video.extract_frames import extract_frames
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable, ffmpeg_version
-from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.utils.cpu import visible_cores
+from pipeline_lib.video.content import write_shard_list
+from pipeline_lib.video.extract_frames import extract_frames
+from pipeline_lib.video.ffmpeg import ffmpeg_executable, ffmpeg_version
+from pipeline_lib.video.shards import Shard
 
 MEDIA = Path(os.environ.get("PIPELINE_MEDIA", Path(__file__).resolve().parent.parent.parent / "shared" / "media"))
 

@@ -22,12 +22,12 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests" / "helpers"
 
 from synthetic_features import SyntheticFeatures, cross_validate
 
+from flowdistill.fitting.clips import predictions_table, summarize
+from flowdistill.fitting.report import clips_report, write_held_out
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import SUMMARY
 from pipeline_lib.artifacts.tables import write_table
-from pipeline_lib.fit.clips import predictions_table, summarize
-from pipeline_lib.fit.report import clips_report, write_held_out
 
 NUM_CLASSES = 400
 WIDTHS = {"motion": {"plain": 19_584, "mirrored": 19_584}, "appearance": {"global": 1280, "moving": 768}}

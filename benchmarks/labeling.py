@@ -20,19 +20,19 @@ import numpy as np
 from common import emit, log
 from scipy.stats import sem
 
+from flowdistill.encoders.store import FeatureStore
+from flowdistill.fitting.clips import LabeledVideos, predict_held_out
+from flowdistill.fitting.cross_validation import cross_validate
+from flowdistill.fitting.run import open_run
+from flowdistill.fitting.steps import Steps, split_steps
+from flowdistill.fitting.timelines import predict_held_out as predict_timelines
+from flowdistill.review.recordings import rank_spans
+from flowdistill.review.selection import choose_batch, label_margins, leave_one_out, project
+from flowdistill.runs.spec import FitSpec
+from flowdistill.study.events import Span, active, is_within, merge_spans
+from flowdistill.study.segmentation import segmental_f1
+from flowdistill.study.timeline import Timeline
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.fit import FitSpec
-from pipeline_lib.data.labels.events import Span, active, is_within, merge_spans
-from pipeline_lib.encoders.store import FeatureStore
-from pipeline_lib.fit.clips import LabeledVideos, predict_held_out
-from pipeline_lib.fit.cross_validation import cross_validate
-from pipeline_lib.fit.run import open_run
-from pipeline_lib.fit.steps import Steps, split_steps
-from pipeline_lib.fit.timelines import predict_held_out as predict_timelines
-from pipeline_lib.inference.timeline import Timeline
-from pipeline_lib.metrics.segmentation import segmental_f1
-from pipeline_lib.review.recordings import rank_spans
-from pipeline_lib.review.selection import choose_batch, label_margins, leave_one_out, project
 
 BATCH_SIZE = 12
 WRONG_FRACTION = 0.05

@@ -22,9 +22,9 @@ import simplejpeg
 import torch
 from common import emit, log
 
-from pipeline_lib.data.loading.decoding import decode_frames, read_encoded
-from pipeline_lib.data.loading.sampling import ClipRequest, latest_start, uniform_starts
-from pipeline_lib.data.video.shards import Shard, ShardPart
+from pipeline_lib.loading.decoding import decode_frames, read_encoded
+from pipeline_lib.loading.sampling import ClipRequest, latest_start, uniform_starts
+from pipeline_lib.video.shards import Shard, ShardPart
 
 MEDIA = Path(os.environ.get("PIPELINE_MEDIA", Path(__file__).resolve().parents[2] / "shared" / "media"))
 NUM_FRAMES, SHORT_SIDE, CROP = 64, 256, 224

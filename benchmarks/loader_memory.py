@@ -15,9 +15,9 @@ import pyarrow.compute as pc
 from common import emit, log
 
 from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.data.loading.columns import Column
-from pipeline_lib.data.loading.dataset import ClipReader, TrainingClips
-from pipeline_lib.data.loading.index import ClipIndex
+from pipeline_lib.loading.columns import Column
+from pipeline_lib.loading.dataset import ClipReader, TrainingClips
+from pipeline_lib.loading.index import ClipIndex
 
 NUM_SHARDS, DIGITS, DRAWN = 1024, 11, 20_000
 

@@ -17,7 +17,7 @@ from common import emit, log
 
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.job_specs import ManifestSpec
-from pipeline_lib.data.manifest.build import build_manifest
+from pipeline_lib.manifest.build import build_manifest
 
 _LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
 

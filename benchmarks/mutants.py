@@ -34,7 +34,11 @@ from typing import NamedTuple
 import pytest
 
 REPOSITORY = Path(__file__).resolve().parents[1]
-SOURCES = ("fit", "inference", "encoders", "review", "data/labels", "metrics", "objectives", "models/hmm.py")
+SOURCES = (
+    *(f"flowdistill/{name}" for name in ("fitting", "inference", "encoders", "review", "labels", "study")),
+    "pipeline_lib/metrics",
+    "pipeline_lib/objectives",
+)
 # The test modules of each folder below tests, as patterns without the prefix "test_".
 TESTS = {
     "integration": "fit_loop refit review* study_results study_sheet",
@@ -318,7 +322,7 @@ def main() -> None:
     parser.add_argument("--count", type=int, default=150)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--seconds", type=float, default=15, help="the CPU time of the tests for each mutant")
-    parser.add_argument("--only", nargs="+", default=SOURCES, help="files or folders below pipeline_lib")
+    parser.add_argument("--only", nargs="+", default=SOURCES, help="files or folders of the project")
     arguments = parser.parse_args()
 
     from common import emit, log
@@ -339,7 +343,7 @@ def main() -> None:
 
     paths = []
     for name in arguments.only:
-        source = Path("pipeline_lib", name)
+        source = Path(name)
         paths += sorted(source.rglob("*.py")) if source.is_dir() else [source]
     if not TRACE.exists() and in_process(trace_tests, paths):
         sys.exit(f"The tests could not be traced. See {LOG.resolve()}.")

@@ -10,9 +10,9 @@ import torch
 import torchvision
 from common import emit, log
 
+from flowdistill.flow.in_memory import read_video
 from pipeline_lib.config.motions import RAFTParameters
 from pipeline_lib.motion.base import pair_indices
-from pipeline_lib.motion.in_memory import read_video
 from pipeline_lib.motion.raft import RAFT, load_weights, pad_frames
 from pipeline_lib.motion.visualize import endpoint_error
 

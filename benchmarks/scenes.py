@@ -11,8 +11,8 @@ import time
 import numpy as np
 from common import emit
 
-from pipeline_lib.data.manifest.groups import SAME_SCENE, similar_pairs
-from pipeline_lib.data.video.signatures import SIGNATURE
+from pipeline_lib.manifest.groups import SAME_SCENE, similar_pairs
+from pipeline_lib.video.signatures import SIGNATURE
 
 COSINE = 0.55
 BLOCK_SIZE = 2048

@@ -17,11 +17,11 @@ import torch.nn.functional as F
 from common import log
 from torch import Tensor, nn
 
+from flowdistill.frames.recording import VideoReader
+from flowdistill.inference.hmm import posterior
+from flowdistill.study.segmentation import segmental_f1
+from flowdistill.study.timeline import Timeline
 from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.data.video.recording import VideoReader
-from pipeline_lib.inference.timeline import Timeline
-from pipeline_lib.metrics.segmentation import segmental_f1
-from pipeline_lib.models.hmm import posterior
 
 FPS = 2
 SIZE = (128, 96)

@@ -28,14 +28,16 @@ from accuracy import FLOWDISTILL, MEDIA, folds_table
 from common import emit, log
 from tcn import predict_held_out
 
-from pipeline_lib.artifacts.layout import FUSION_PREDICTIONS, RunLayout
-from pipeline_lib.config.fit_options import path_resolver
-from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, Event, Span, active, merge_spans, subtract_spans
-from pipeline_lib.data.video.recording import VideoReader
-from pipeline_lib.fit.evaluation import read_results
-from pipeline_lib.fit.history import current_model
-from pipeline_lib.inference.timeline import Timeline, read_timelines
-from pipeline_lib.metrics.segmentation import segmentation_metrics
+from flowdistill.fitting.evaluation import read_results
+from flowdistill.fitting.history import current_model
+from flowdistill.frames.recording import VideoReader
+from flowdistill.runs.layout import FUSION_PREDICTIONS, RunLayout
+from flowdistill.runs.options import path_resolver
+from flowdistill.runs.timeline_table import read_timelines
+from flowdistill.study.events import Event, Span, active, merge_spans, subtract_spans
+from flowdistill.study.segmentation import segmentation_metrics
+from flowdistill.study.timeline import Timeline
+from pipeline_lib.datasets.reserved_labels import ANNOTATED, BACKGROUND
 
 RECORDINGS = {
     "thermal_ceiling": "thermal_ceiling/events.csv",

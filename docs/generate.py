@@ -9,12 +9,12 @@ from typing import Any
 import typer
 
 import flowdistill
-from pipeline_lib.cli.app import app
+from flowdistill.cli.app import app
 from pipeline_lib.orchestration.plan import load_plan
 
 ROOT = Path(__file__).parents[1]
 ENTRY_POINTS = ("fit", "load_model", "Predictor")
-RETURNED = ("inference.timeline.Timeline", "data.labels.events.Event")
+RETURNED = ("study.timeline.Timeline", "study.events.Event")
 
 
 def _cell(text: str) -> str:
@@ -87,7 +87,7 @@ def api() -> Iterator[str]:
     """Yield a mkdocstrings directive for each public name, and for the classes that these return."""
     for name in dict.fromkeys([*ENTRY_POINTS, *flowdistill.__all__]):
         yield f"::: {getattr(flowdistill, name).__module__}.{name}"
-    yield from (f"::: pipeline_lib.{name}" for name in RETURNED)
+    yield from (f"::: flowdistill.{name}" for name in RETURNED)
 
 
 def tables() -> Iterator[str]:

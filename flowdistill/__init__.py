@@ -1,25 +1,106 @@
 """Train video models with motion distillation, and run them. See docs/using.md for a tour.
 
-Start with ``fit`` to train a model on your own videos, or with ``load_model`` to use a trained one. This package only
-re-exports the public API, which is implemented in ``pipeline_lib``.
+Start with ``fit`` to train a model on your own videos, or with ``load_model`` to use a trained one. This package holds
+the public API and the applications that are built on the workflow's library, ``pipeline_lib``.
 """
 
+import importlib
 from typing import TYPE_CHECKING, Any
 
-import pipeline_lib
-from pipeline_lib import __all__ as __all__
 from pipeline_lib import __version__ as __version__
 
 if TYPE_CHECKING:
-    from pipeline_lib import *  # noqa: F403
-    from pipeline_lib.fit.api import fit as fit  # type: ignore[no-redef]
+    from flowdistill.clip_dataset import ClipDataset
+    from flowdistill.encoders.base import FrozenEncoder
+    from flowdistill.encoders.registry import register_encoder
+    from flowdistill.fitting.api import fit
+    from flowdistill.fitting.result import DataWarning, FitResult
+    from flowdistill.fitting.run_features import RunFeatures
+    from flowdistill.flow.in_memory import compute_flow
+    from flowdistill.frames.views import View
+    from flowdistill.inference.load import create_model, load_model
+    from flowdistill.inference.prediction import Prediction
+    from flowdistill.inference.predictor import Predictor
+    from flowdistill.labels.sheet import read_observations
+    from flowdistill.measures.study import StudyResults
+    from flowdistill.review.results import load_results
+    from flowdistill.runs.spec import HeadOptions
+    from flowdistill.study.observation import Observation
+    from flowdistill.study.regions import Region
+    from pipeline_lib.plugins import (
+        Video,
+        list_models,
+        register_dataset,
+        register_distance,
+        register_model,
+        register_objective,
+    )
+    from pipeline_lib.utils.errors import UserError
+
+__all__ = [
+    "ClipDataset",
+    "DataWarning",
+    "FitResult",
+    "FrozenEncoder",
+    "HeadOptions",
+    "Observation",
+    "Prediction",
+    "Predictor",
+    "Region",
+    "RunFeatures",
+    "StudyResults",
+    "UserError",
+    "Video",
+    "View",
+    "compute_flow",
+    "create_model",
+    "fit",
+    "list_models",
+    "load_model",
+    "load_results",
+    "read_observations",
+    "register_dataset",
+    "register_distance",
+    "register_encoder",
+    "register_model",
+    "register_objective",
+]
+
+# These are imported on first use: torch takes seconds to import, and most commands do not need it.
+_MODULES = {
+    "ClipDataset": "flowdistill.clip_dataset",
+    "DataWarning": "flowdistill.fitting.result",
+    "FitResult": "flowdistill.fitting.result",
+    "FrozenEncoder": "flowdistill.encoders.base",
+    "HeadOptions": "flowdistill.runs.spec",
+    "Observation": "flowdistill.study.observation",
+    "Prediction": "flowdistill.inference.prediction",
+    "Predictor": "flowdistill.inference.predictor",
+    "Region": "flowdistill.study.regions",
+    "RunFeatures": "flowdistill.fitting.run_features",
+    "StudyResults": "flowdistill.measures.study",
+    "UserError": "pipeline_lib.utils.errors",
+    "Video": "pipeline_lib.plugins",
+    "View": "flowdistill.frames.views",
+    "compute_flow": "flowdistill.flow.in_memory",
+    "create_model": "flowdistill.inference.load",
+    "fit": "flowdistill.fitting.api",
+    "list_models": "pipeline_lib.plugins",
+    "load_model": "flowdistill.inference.load",
+    "load_results": "flowdistill.review.results",
+    "read_observations": "flowdistill.labels.sheet",
+    "register_dataset": "pipeline_lib.plugins",
+    "register_distance": "pipeline_lib.plugins",
+    "register_encoder": "flowdistill.encoders.registry",
+    "register_model": "pipeline_lib.plugins",
+    "register_objective": "pipeline_lib.plugins",
+}
 
 
 def __getattr__(name: str) -> Any:
-    if name not in __all__:
+    if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    # The attribute `pipeline_lib.fit` is a subpackage, so the lookup must bypass the attributes.
-    return pipeline_lib.__getattr__(name)
+    return getattr(importlib.import_module(_MODULES[name]), name)
 
 
 def __dir__() -> list[str]:

@@ -14,10 +14,10 @@ from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.registry import streams
 from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.data.loading.batches import input_clip, to_model_input
-from pipeline_lib.data.loading.dataset import ClipReader
-from pipeline_lib.data.loading.index import build_index
-from pipeline_lib.data.loading.sampling import num_uniform, random_request, video_requests
+from pipeline_lib.loading.batches import input_clip, to_model_input
+from pipeline_lib.loading.dataset import ClipReader
+from pipeline_lib.loading.index import build_index
+from pipeline_lib.loading.sampling import num_uniform, random_request, video_requests
 from pipeline_lib.utils.errors import UserError
 
 

@@ -1,4 +1,4 @@
-"""Register models, objectives, distances, encoders and dataset formats from outside the package (docs/plugins.md)."""
+"""Register models, objectives, distances and dataset formats from outside the package (docs/plugins.md)."""
 
 import fnmatch
 import importlib
@@ -17,7 +17,6 @@ from pydantic import create_model
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
 from pipeline_lib.artifacts.plugin_files import frozen_path, use_frozen_plugins
 from pipeline_lib.config.base import Section
-from pipeline_lib.config.fit import BUILTIN_ENCODERS
 from pipeline_lib.config.model_options import PluginOptions
 from pipeline_lib.config.model_registry import NETWORKS, ModelEntry
 from pipeline_lib.config.objectives import BUILTIN_DISTANCES, BUILTIN_OBJECTIVES
@@ -71,7 +70,7 @@ def register_model(name: str, *, layers: Sequence[str], head: str | None = None)
         ... def my_r3d(num_classes: int, in_channels: int, zero_init_residual: bool = True):
         ...     return r3d_18(num_classes=num_classes, zero_init_residual=zero_init_residual)
     """
-    module = _caller()
+    module = calling_module()
 
     def register(function: Function) -> Function:
         if isinstance(layers, str) or not layers:
@@ -83,7 +82,7 @@ def register_model(name: str, *, layers: Sequence[str], head: str | None = None)
         options.endpoints = tuple(layers)
         options.head_name = head
         options.takes_dropout = "dropout" in inspect.signature(function).parameters
-        _add("model", name, NETWORKS, Plugin(module, function, options))
+        add_plugin("model", name, NETWORKS, Plugin(module, function, options))
         NETWORKS[name] = ModelEntry(module, options, {})
         return function
 
@@ -114,14 +113,14 @@ def register_objective(
         ...     loss = F.cross_entropy(student(batch)["logits"], batch["labels"], reduction="none")
         ...     return ((1 - (-loss).exp()) ** gamma * loss).mean()
     """
-    module = _caller()
+    module = calling_module()
 
     def register(function: Function) -> Function:
         if not set(modalities) <= {"rgb", "flow"}:
             raise UserError(f"objective `{name}`: modalities must be a list of rgb and flow, not {modalities!r}.")
         inputs = ("batch", "student", "teacher") if teacher else ("batch", "student")
         options = _options(name, function, Section, inputs)
-        _add("objective", name, BUILTIN_OBJECTIVES, Plugin(module, function, options, tuple(modalities), teacher))
+        add_plugin("objective", name, BUILTIN_OBJECTIVES, Plugin(module, function, options, tuple(modalities), teacher))
         return function
 
     return register
@@ -138,10 +137,10 @@ def register_distance(name: str) -> Callable[[Function], Function]:
         ... def l1(student, teacher):
         ...     return (student - teacher).abs().mean()
     """
-    module = _caller()
+    module = calling_module()
 
     def register(function: Function) -> Function:
-        _add("distance", name, BUILTIN_DISTANCES, Plugin(module, function))
+        add_plugin("distance", name, BUILTIN_DISTANCES, Plugin(module, function))
         return function
 
     return register
@@ -161,51 +160,24 @@ def register_dataset(name: str, *, annotations: Sequence[str] = ()) -> Callable[
         ...     for path, label in map(str.split, open(config.annotations["list"])):
         ...         yield Video(path, [label])
     """
-    module = _caller()
+    module = calling_module()
 
     def register(function: Function) -> Function:
-        _add("dataset", name, FORMATS, Plugin(module, function))
+        add_plugin("dataset", name, FORMATS, Plugin(module, function))
         required = dict.fromkeys(annotations, f"a file that the format `{name}` reads")
-        FORMATS[name] = Format("pipeline_lib.data.datasets.custom:read_plugin", required, is_custom=True)
+        FORMATS[name] = Format("pipeline_lib.datasets.custom:read_plugin", required, is_custom=True)
         return function
 
     return register
 
 
-def register_encoder(name: str) -> Callable[[Function], Function]:
-    """Register a subclass of :class:`flowdistill.FrozenEncoder`, for ``fit`` on clips and on recordings.
-
-    Args:
-        name: The encoder's name in configs, reports and model files. It must be a Python identifier.
-
-    Raises:
-        UserError: If the name is invalid or taken.
-
-    Examples:
-        >>> from flowdistill import FrozenEncoder, HeadOptions, View, register_encoder
-        >>> @register_encoder("color")  # doctest: +SKIP
-        ... class Color(FrozenEncoder):
-        ...     views = [View("frames", num_frames=4, side=32)]
-        ...     outputs = {"mean": HeadOptions()}
-        ...     def forward(self, view):
-        ...         return {"mean": view.float().mean(dim=(0, 1, 2))}
-    """
-    module = _caller()
-
-    def register(encoder: Function) -> Function:
-        if not name.isidentifier() or name in ("id", "reason"):
-            raise UserError(f"encoder `{name}`: the name must be a Python identifier other than `id` and `reason`.")
-        _add("encoder", name, BUILTIN_ENCODERS, Plugin(module, encoder))
-        return encoder
-
-    return register
-
-
-def _caller() -> str:
+def calling_module() -> str:
+    """Return the module that called a ``register_*`` function, in the form that ``code_identity`` expects."""
     return f"{PLUGIN_PREFIX}{sys._getframe(2).f_globals['__name__']}"
 
 
-def _add(kind: str, name: str, taken: Iterable[str], plugin: Plugin) -> None:
+def add_plugin(kind: str, name: str, taken: Iterable[str], plugin: Plugin) -> None:
+    """Add a plug-in to the registry. Raise ``UserError`` if its name is ``taken`` or belongs to another plug-in."""
     previous = PLUGINS[kind].get(name)
     # A module may register a name again, as when a notebook cell is rerun.
     is_repeated = previous is not None and previous.module == plugin.module
@@ -264,7 +236,7 @@ def load_plugins(sources: Iterable[str | Path] = (), *, installed: bool = True) 
 
 
 def list_models(pattern: str = "*", *, pretrained: bool = False) -> list[str]:
-    """List the names that :func:`pipeline_lib.create_model` and ``model.name`` accept, sorted.
+    """List the names that :func:`flowdistill.create_model` and ``model.name`` accept, sorted.
 
     Args:
         pattern: A shell-style wildcard filter.

@@ -1,4 +1,4 @@
-"""Run a job of the workflow. This is the hidden command ``flowdistill job``.
+"""Run a job of the workflow. This is ``python -m pipeline_lib job``, and the hidden command ``flowdistill job``.
 
 ``job STAGE --option VALUE …`` runs one of the functions below, whose parameters are the options. The rules call
 ``job ROOT TOKEN JOB STAGE …``, which also records the result in the ledger: ``TOKEN`` names the file that Snakemake
@@ -25,17 +25,19 @@ from pipeline_lib.artifacts import ledger
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.progress import publish
 from pipeline_lib.artifacts.stage import read_sidecar
-from pipeline_lib.cli.errors import report_errors
 from pipeline_lib.config import job_specs as specs
 from pipeline_lib.orchestration.record import run_and_record
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.exit_status import report_errors
 
 logger = logging.getLogger(__name__)
+
+EXCLUDE_FROM_FINGERPRINT = True
 
 
 def download(spec: Json[specs.DownloadSpec], output: Path, retry_failed: bool = False) -> None:
     """Download a dataset's videos and write a summary."""
-    from pipeline_lib.data.download.stage import run_download
+    from pipeline_lib.download.stage import run_download
 
     name = spec.name
     stop = threading.Event()
@@ -54,7 +56,7 @@ def download(spec: Json[specs.DownloadSpec], output: Path, retry_failed: bool = 
 
 def generate(spec: Json[specs.ManifestSpec], output: Path, threads: PositiveInt = 1) -> None:
     """Render a synthetic dataset's videos and annotations."""
-    from pipeline_lib.data.synthetic import stage
+    from pipeline_lib.synthetic import stage
 
     assert spec.dataset.synthetic is not None
     stage.generate(spec.name, spec.dataset.synthetic, output, threads)
@@ -62,7 +64,7 @@ def generate(spec: Json[specs.ManifestSpec], output: Path, threads: PositiveInt 
 
 def manifest(spec: Json[specs.ManifestSpec], output: Path, threads: PositiveInt = 1) -> None:
     """Build a dataset's manifest, summary and shard lists."""
-    from pipeline_lib.data.manifest.build import build_manifest, build_subset
+    from pipeline_lib.manifest.build import build_manifest, build_subset
 
     is_subset = spec.dataset.subset_of is not None
     summary = build_subset(spec, output) if is_subset else build_manifest(spec, output, threads)
@@ -78,7 +80,7 @@ def extract_frames(
     max_failed_fraction: float = 1.0,
 ) -> None:
     """Decode the videos of one shard list and store their frames as JPEGs."""
-    from pipeline_lib.data.video.extract_frames import extract_frames
+    from pipeline_lib.video.extract_frames import extract_frames
 
     extract_frames(spec, videos, output, threads, max_failed_fraction)
 
@@ -94,7 +96,7 @@ def extract_motion(
 ) -> None:
     """Compute the motion of one frames shard. --also lists further motions to derive from the same flow."""
     from pipeline_lib.config.motions import METHODS
-    from pipeline_lib.data.video.content import eval_only, read_shard_list
+    from pipeline_lib.video.content import eval_only, read_shard_list
 
     if METHODS[spec.motion_kind.method].reads_files:
         from pipeline_lib.motion.precomputed import pack_motion
@@ -224,13 +226,6 @@ def features(
     print(f"{output}: {', '.join(f'{name} ({width})' for name, width in widths.items())}")
 
 
-def embed(job: Path, output: Path, threads: int = 1) -> None:
-    """Extract the features of one job of `flowdistill fit --profile`."""
-    from pipeline_lib.fit.extract import run_cluster_job
-
-    run_cluster_job(job, output, threads)
-
-
 def report(spec: Json[specs.ReportSpec], root: Path, output: Path | None = None) -> None:
     """Write a self-contained HTML report."""
     from pipeline_lib.report.build import write_report
@@ -254,7 +249,6 @@ _FUNCTIONS: tuple[Callable[..., int | None], ...] = (
     ensemble,
     retrieve,
     features,
-    embed,
     report,
 )
 STAGES = {function.__name__.replace("_", "-"): function for function in _FUNCTIONS}

@@ -1,6 +1,6 @@
 """Run the jobs of `flowdistill predict --profile` and `flowdistill features --profile`.
 
-This is a separate workflow. It runs in the folder of shards that `pipeline_lib/orchestration/batch.py` has prepared.
+This is a separate workflow. It runs in the folder of shards that `flowdistill/inference/batch.py` has prepared.
 """
 
 import signal
@@ -35,7 +35,7 @@ rule infer:
     params:
         python=sys.executable,
     shell:
-        "{params.python:q} -m pipeline_lib infer-shard {wildcards.shard} {log} --threads {threads} >> {log} 2>&1"
+        "{params.python:q} -m flowdistill infer-shard {wildcards.shard} {log} --threads {threads} >> {log} 2>&1"
 
 
 onstart:

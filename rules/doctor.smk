@@ -24,7 +24,7 @@ rule distill:
     params:
         device=config["device"],
     shell:
-        "exec {resources.launcher} -m pipeline_lib.orchestration.collectives {params.device} {output:q} &> {log:q}"
+        "exec {resources.launcher} -m flowdistill.workflow.collectives {params.device} {output:q} &> {log:q}"
 
 
 onstart:

@@ -1,6 +1,6 @@
 """Run the jobs of `flowdistill fit --profile`, which extract the features that are not cached yet.
 
-This is a separate workflow. It runs in the folder of job files that `pipeline_lib/fit/extract.py` has prepared.
+This is a separate workflow. It runs in the folder of job files that `flowdistill/fitting/extract.py` has prepared.
 """
 
 import signal
@@ -34,7 +34,7 @@ rule embed:
     params:
         python=sys.executable,
     shell:
-        "{params.python:q} -m pipeline_lib job embed --job {input} --output {output} --threads {threads} >> {log} 2>&1"
+        "{params.python:q} -m flowdistill embed-shard {input} {output} --threads {threads} >> {log} 2>&1"
 
 
 onstart:

@@ -68,7 +68,7 @@ def shared_prober() -> Iterator[None]:
     in other processes still fork, and so do the tests that request ``forked_prober``.
     """
     # This import is local because the controller of pytest-xdist loads this file too.
-    from pipeline_lib.data.video import probe_pool
+    from pipeline_lib.video import probe_pool
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(probe_pool, "CAN_FORK", False)
@@ -82,7 +82,7 @@ def shared_prober() -> Iterator[None]:
 @pytest.fixture
 def forked_prober(monkeypatch: pytest.MonkeyPatch) -> None:
     """Probe videos in a fork, as a Linux user's process does. The fork inherits the test's patches."""
-    monkeypatch.setattr("pipeline_lib.data.video.probe_pool.CAN_FORK", True)
+    monkeypatch.setattr("pipeline_lib.video.probe_pool.CAN_FORK", True)
 
 
 @pytest.fixture(scope="session")

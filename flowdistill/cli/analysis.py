@@ -8,8 +8,8 @@ from typing import Annotated, Any, Literal
 
 from typer import Argument, Option
 
+from flowdistill.cli import common
 from pipeline_lib.artifacts.layout import SCORES, Layout
-from pipeline_lib.cli import common
 from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError, nearest
 
@@ -92,7 +92,7 @@ def features(
     protocol: common.Protocol = None,
 ) -> None:
     """Write an experiment's pooled features and their t-SNE embedding to a Parquet file."""
-    from pipeline_lib.cli import stages
+    from pipeline_lib import stages
 
     spec = options.run.stored_features(options.protocol(protocol, "visualization_protocol"), endpoint)
     stages.features(spec, options.layout.root, options.output, options.num_workers)
@@ -101,7 +101,7 @@ def features(
 @analyze.command()
 def retrieval(options: common.RunOptions, protocol: common.Protocol = None) -> None:
     """Compute recall@k and k-NN accuracy, with validation videos as queries and training videos as the gallery."""
-    from pipeline_lib.cli import stages
+    from pipeline_lib import stages
 
     spec = options.run.evaluation(options.protocol(protocol, "retrieval"))
     stages.retrieve(spec, options.layout.root, options.output, options.num_workers)
@@ -132,7 +132,7 @@ class FlowOptions:
 
     def read(self, video: Path) -> tuple[Any, float]:
         """Return a video's frames and their rate."""
-        from pipeline_lib.motion.in_memory import read_video
+        from flowdistill.flow.in_memory import read_video
 
         return read_video(video, self.short_side, self.max_frames, self.normalize_contrast)
 
@@ -301,7 +301,7 @@ def gradcam(
     if compare_endpoint and not compare_to:
         raise UserError("--compare-endpoint needs --compare-to.")
 
-    from pipeline_lib.report.gradcam import gradcam_filmstrip
+    from flowdistill.inference.gradcam_figure import gradcam_filmstrip
 
     cams = [options.load(experiment).gradcam(video, class_name, endpoint, num_clips, over)]
     if compare_to:
@@ -324,7 +324,7 @@ def weights(
     options: common.WeightsOptions,
 ) -> None:
     """Plot the distribution of a model's convolution weights per temporal offset."""
-    from pipeline_lib.inference.load import find_imported, find_weights
+    from flowdistill.inference.load import find_imported, find_weights
     from pipeline_lib.report.plots.representations import QUANTILES, read_layers, select_layers, weights_figure
     from pipeline_lib.report.plotting import save_figure
     from pipeline_lib.utils.text import text_table

@@ -1,12 +1,12 @@
-"""Assemble the Typer app. Workflow jobs bypass it: see ``cli.stages``."""
+"""Assemble the Typer app. Workflow jobs bypass it: see ``pipeline_lib.stages``."""
 
 import os
 from typing import Annotated, Any
 
 import typer
 
+from flowdistill.cli import analysis, common, fit, listing, maintenance, models, predict, workflow
 from pipeline_lib import __version__
-from pipeline_lib.cli import analysis, common, fit, listing, maintenance, models, predict, workflow
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import require_posix
 
@@ -38,6 +38,7 @@ for panel, commands in _PANELS.items():
             app.command(rich_help_panel=panel, context_settings=settings)(command)
 app.command(hidden=True)(maintenance.schema)
 app.command(hidden=True)(predict.infer_shard)
+app.command(hidden=True)(fit.embed_shard)
 
 
 @app.callback(invoke_without_command=True)
@@ -60,8 +61,8 @@ def _root(
 
     import torch
 
-    from pipeline_lib.data.video.ffmpeg import ffmpeg_executable, ffmpeg_version
     from pipeline_lib.utils.device import choose_device
+    from pipeline_lib.video.ffmpeg import ffmpeg_executable, ffmpeg_version
 
     device = choose_device("auto", without_gpu="warn")
     name = torch.cuda.get_device_name(device) if device.type == "cuda" else f"{os.cpu_count()} cores"

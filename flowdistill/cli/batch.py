@@ -17,27 +17,27 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from pydantic import BaseModel
 
+from flowdistill.cli.common import STDIN, ModelOptions
+from flowdistill.inference.batch import WRITERS, Batch, BatchRecord, RankedClass, Worker
+from flowdistill.inference.prediction import Prediction, average_predictions
+from flowdistill.inference.stream_log import append_results
+from flowdistill.inference.video import without_secrets
 from pipeline_lib.artifacts.atomic import atomic_path, write_bytes
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.journal import part_folder
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.progress import publish
-from pipeline_lib.cli.common import STDIN, ModelOptions
-from pipeline_lib.data.listing.annotation_files import read_lines
-from pipeline_lib.data.listing.matching import UNKNOWN_FILES, VIDEO_SUFFIXES, FileIndex, unknown_files
-from pipeline_lib.data.video.content import printable
-from pipeline_lib.inference.prediction import Prediction, average_predictions
-from pipeline_lib.inference.video import without_secrets
-from pipeline_lib.orchestration.batch import WRITERS, Batch, BatchRecord, RankedClass, Worker
-from pipeline_lib.orchestration.stream_log import append_results
+from pipeline_lib.datasets.annotation_files import read_lines
+from pipeline_lib.datasets.matching import UNKNOWN_FILES, VIDEO_SUFFIXES, FileIndex, unknown_files
 from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.platforms import IS_WINDOWS, forward_slashes, require_posix
 from pipeline_lib.utils.storage import as_path, is_remote
 from pipeline_lib.utils.text import text_table
+from pipeline_lib.video.content import printable
 
 if TYPE_CHECKING:
-    from pipeline_lib.inference.predictor import Predictor
+    from flowdistill.inference.predictor import Predictor
 
 logger = logging.getLogger(__name__)
 
@@ -145,7 +145,7 @@ class Embed(BaseModel):
 
     def start(self, options: ModelOptions) -> Worker:
         """Load the model."""
-        from pipeline_lib.inference.features import is_backbone
+        from flowdistill.inference.features import is_backbone
 
         if is_backbone(self.model):
             raise UserError(
@@ -172,7 +172,7 @@ class Extract(BaseModel):
 
     def start(self, options: ModelOptions) -> Worker:
         """Load the models, and check that the output folder has no features from different models or settings."""
-        from pipeline_lib.inference.features import Extractor, is_backbone
+        from flowdistill.inference.features import Extractor, is_backbone
 
         models = [self.model if is_backbone(self.model) else options.load(self.model)]
         if self.flow is not None:

@@ -17,7 +17,7 @@ from pipeline_lib.utils.errors import UserError, nearest
 from pipeline_lib.utils.platforms import check_not_in_use, check_path_length
 
 if TYPE_CHECKING:
-    from pipeline_lib.inference.predictor import Predictor
+    from flowdistill.inference.predictor import Predictor
     from pipeline_lib.orchestration.plan import Plan
     from pipeline_lib.orchestration.run import Run
 
@@ -119,7 +119,7 @@ class ResultOptions(ConfigOptions):
         A relative output path is resolved against the folder where Snakemake ran. That is normally the project folder,
         but can be the current folder if Snakemake was given ``--directory``.
         """
-        from pipeline_lib.config_loader.load import CONFIGURATION_FILE
+        from pipeline_lib.orchestration.load_config import CONFIGURATION_FILE
 
         configured = self.plan.layout.root
         if self.project is not None and (not configured.is_dir() or CONFIGURATION_FILE.exists()):
@@ -173,7 +173,7 @@ class ModelOptions(WeightsOptions):
 
     def load(self, name: str) -> "Predictor":
         """Load a model; see ``flowdistill.load_model``."""
-        from pipeline_lib.inference.load import load_model
+        from flowdistill.inference.load import load_model
 
         return load_model(
             name,
@@ -242,7 +242,7 @@ def plan_experiment(
         configfiles: Config overlays.
         settings: The values of ``--set``, each as ``KEY=VALUE``.
     """
-    from pipeline_lib.config_loader.load import SET, split_settings
+    from pipeline_lib.orchestration.load_config import SET, split_settings
     from pipeline_lib.orchestration.plan import load_plan
 
     copy = f"{name}_trial"

@@ -6,9 +6,9 @@ from typing import Annotated, Literal
 
 from typer import Argument, Option
 
+from flowdistill.cli import common
+from flowdistill.cli.results import StudyOptions, show_results
 from pipeline_lib.artifacts.atomic import write_bytes
-from pipeline_lib.cli import common
-from pipeline_lib.cli.results import StudyOptions, show_results
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
@@ -97,7 +97,7 @@ def fit(
     flowdistill fit events.csv -o run   recordings with path,label,start,end
     flowdistill fit run --folds 5       refit, and change one option
     """
-    from pipeline_lib.fit.api import fit
+    from flowdistill.fitting.api import fit
 
     fit(
         labels,
@@ -139,7 +139,7 @@ def history(
     restore: Annotated[int | None, Option(metavar="N", help="Make this model current, until the next `fit`.")] = None,
 ) -> None:
     """List the models of a run with their scores, or restore an earlier one."""
-    from pipeline_lib.fit.history import history_text, restore_model, saved_models, stale_export_warning
+    from flowdistill.fitting.history import history_text, restore_model, saved_models, stale_export_warning
 
     if not saved_models(run):
         raise UserError(f"{run} has no models yet. Train one with `flowdistill fit`.")
@@ -200,8 +200,8 @@ def review(
         if is_given:
             common.reject_options(name, coder=coder, blind=blind, port=port)
 
-    from pipeline_lib.review.server import serve
-    from pipeline_lib.review.session import Session
+    from flowdistill.review.server import serve
+    from flowdistill.review.session import Session
 
     session = Session(run, coder, blind)
     if train_on is not None:
@@ -219,3 +219,10 @@ def review(
         print(f"Wrote {output}")
     else:
         serve(session, port, browser)
+
+
+def embed_shard(job: Path, output: Path, threads: int = 1) -> None:
+    """Extract the features of one job of `flowdistill fit --profile`."""
+    from flowdistill.fitting.extract import run_cluster_job
+
+    run_cluster_job(job, output, threads)

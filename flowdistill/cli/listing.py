@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from typer import Argument, Option
 
-from pipeline_lib.cli import common
+from flowdistill.cli import common
 from pipeline_lib.utils.errors import UserError, nearest
 
 if TYPE_CHECKING:
@@ -120,7 +120,7 @@ def tables(
     config: common.ConfigOptions,
 ) -> None:
     """List the papers' tables and figures, and what you need to reproduce each."""
-    from pipeline_lib.orchestration.paper_tables import counted, metric_names, missing
+    from flowdistill.workflow.paper_tables import counted, metric_names, missing
     from pipeline_lib.utils.text import text_table
 
     plan = config.plan

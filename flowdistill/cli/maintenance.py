@@ -10,7 +10,7 @@ from typing import Annotated
 
 from typer import Argument, Option
 
-from pipeline_lib.cli import common
+from flowdistill.cli import common
 from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError, first_few, nearest
 
@@ -26,7 +26,7 @@ def download(
     config: common.ConfigOptions,
 ) -> None:
     """Download a dataset's videos from mirrors, tar archives or YouTube."""
-    from pipeline_lib.cli import stages
+    from pipeline_lib import stages
 
     plan = config.plan
     downloads = plan.configuration.downloads
@@ -45,11 +45,11 @@ def check(
     limit: Annotated[int, Option(help="How many example videos to show for each reason.")] = 3,
 ) -> None:
     """Print how many of a dataset's videos are usable, and why the others are not."""
-    from pipeline_lib.config.fit import run_layout
-    from pipeline_lib.data.manifest.data_checks import check_table
+    from flowdistill.runs.spec import run_layout
+    from pipeline_lib.manifest.data_checks import check_table
 
     if run_layout(folder):
-        from pipeline_lib.fit.run import open_run
+        from flowdistill.fitting.run import open_run
 
         folder = open_run(folder).manifest
     print(check_table(folder, reason, limit))
@@ -63,7 +63,7 @@ def verify(
 
     The exit status is 1 if a file is corrupt or missing.
     """
-    from pipeline_lib.orchestration.verify import verify
+    from flowdistill.workflow.verify import verify
 
     result = verify(folder, threads or cores())
     print("\n".join(result.lines()))
@@ -78,7 +78,7 @@ def provenance(
 
     The exit status is 1 if one of the inputs has changed since then.
     """
-    from pipeline_lib.orchestration.verify import chain_of
+    from flowdistill.workflow.verify import chain_of
 
     chain = chain_of(path)
     print(json.dumps(asdict(chain), ensure_ascii=False) if as_json else "\n".join(chain.lines()))
@@ -133,7 +133,7 @@ def gc(
 
 
 def _collect_run_garbage(run: Path, yes: bool) -> None:
-    from pipeline_lib.fit.run import locked, open_run, unused_files
+    from flowdistill.fitting.run import locked, open_run, unused_files
 
     spec = open_run(run)
     with locked(spec.run):

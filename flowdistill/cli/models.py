@@ -7,8 +7,8 @@ from typing import Annotated, Literal
 
 from typer import Argument, Option
 
+from flowdistill.cli import common
 from pipeline_lib.artifacts.layout import SCORES, WEIGHTS, Layout
-from pipeline_lib.cli import common
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
@@ -25,7 +25,7 @@ def train(
     --set also accepts keys of the experiment, such as recipe.steps=20.
     With --set or --overfit, the model is saved under trials/ in the output folder.
     """
-    from pipeline_lib.cli import stages
+    from pipeline_lib import stages
     from pipeline_lib.orchestration.active_runs import registered_command
 
     options.plan, name = common.plan_experiment(
@@ -43,7 +43,7 @@ def train(
 
 def evaluate(options: common.RunOptions, protocol: common.Protocol = None) -> None:
     """Evaluate a trained model, and write scores.h5 and metrics.json."""
-    from pipeline_lib.cli import stages
+    from pipeline_lib import stages
     from pipeline_lib.orchestration.active_runs import registered_command
 
     run = options.run
@@ -73,7 +73,7 @@ def export(
     backbone: common.Backbone = None,
 ) -> None:
     """Export a model and its model card for use without flowdistill."""
-    from pipeline_lib.config.fit import find_model
+    from flowdistill.runs.spec import find_model
 
     predictor = common.ModelOptions(**vars(options), device="cpu", plugins=plugins, backbone=backbone).load(model)
     path = Path(model)
@@ -117,9 +117,9 @@ def import_weights(
     root: common.Root = common.DEFAULT_ROOT,
 ) -> None:
     """Convert a pretrained checkpoint into weights that experiments can be initialized from."""
-    from pipeline_lib.cli import stages
-    from pipeline_lib.config_loader.load import value_of
+    from pipeline_lib import stages
     from pipeline_lib.orchestration.active_runs import registered_command
+    from pipeline_lib.orchestration.load_config import value_of
 
     options = {}
     for pair in option or ():

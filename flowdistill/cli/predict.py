@@ -12,20 +12,20 @@ from typing import TYPE_CHECKING, Annotated, Literal, TextIO
 
 from typer import Argument, Option
 
-from pipeline_lib.cli import common
-from pipeline_lib.cli.results import print_warnings
-from pipeline_lib.data.video.observation import Observation, group_by_trial
-from pipeline_lib.data.video.regions import Region, Regions, parse_regions, read_regions, regions_for
+from flowdistill.cli import common
+from flowdistill.cli.results import print_warnings
+from flowdistill.study.observation import Observation, group_by_trial
+from flowdistill.study.regions import Region, Regions, parse_regions, read_regions, regions_for
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path
 
 if TYPE_CHECKING:
-    from pipeline_lib.config.fit_options import FitOptions
-    from pipeline_lib.data.labels.sheet import Sheet
-    from pipeline_lib.data.listing.matching import FileIndex
-    from pipeline_lib.inference.predictor import Predictor
-    from pipeline_lib.inference.timeline import Timeline
-    from pipeline_lib.report.timelines import Writer
+    from flowdistill.inference.predictor import Predictor
+    from flowdistill.inference.timeline_files import Writer
+    from flowdistill.labels.sheet import Sheet
+    from flowdistill.runs.options import FitOptions
+    from flowdistill.study.timeline import Timeline
+    from pipeline_lib.datasets.matching import FileIndex
 
 _model_option = partial(Option, rich_help_panel="Pretrained models and experiments")
 _clip_option = partial(Option, rich_help_panel="Clips")
@@ -167,7 +167,7 @@ def predict(
 
     Watch a camera: `flowdistill predict run rtsp://host/live -o log.csv`
     """
-    from pipeline_lib.inference.video import is_camera, without_secrets
+    from flowdistill.inference.video import is_camera, without_secrets
 
     outputs = outputs or []
     models = [*(experiment or ()), *(weights or ())]
@@ -215,7 +215,7 @@ def predict(
         common.reject_options(f"--boxes {boxes}", every=boxes.endswith(".csv") and every)
         return _detect(options.load(models[0]), as_path(videos[0]), boxes, output, every or 1.0, top or 3)
 
-    from pipeline_lib.cli import batch
+    from flowdistill.cli import batch
 
     num_clips = common.parse_clips(clips) if clips else None
     if is_stream:
@@ -255,7 +255,7 @@ def _check_positive(**options: float | None) -> None:
 
 def _run_videos(options: "FitOptions") -> "FileIndex":
     """Index the videos of a run, which its sheet and its regions may still name by their former paths."""
-    from pipeline_lib.data.listing.matching import FileIndex
+    from pipeline_lib.datasets.matching import FileIndex
 
     source = as_path(options.videos or options.labels)
     folder = source if source.is_dir() else source.parent
@@ -264,9 +264,9 @@ def _run_videos(options: "FitOptions") -> "FileIndex":
 
 def _choose_regions(arguments: list[str] | None, run: Path) -> Regions:
     """Return the regions given with ``--region``, falling back to those that ``fit`` reads for the run."""
-    from pipeline_lib.artifacts.layout import RunLayout
-    from pipeline_lib.config.fit_options import read_options
-    from pipeline_lib.data.labels.recordings import follow_videos
+    from flowdistill.labels.recordings import follow_videos
+    from flowdistill.runs.layout import RunLayout
+    from flowdistill.runs.options import read_options
 
     if arguments:
         return {} if arguments == ["none"] else parse_regions(arguments)
@@ -293,8 +293,8 @@ def _regions_of(regions: Regions, video: str) -> list[Region]:
 
 
 def _check_run(run: str, videos: list[str], outputs: list[Path], timeline_options: TimelineOptions) -> None:
-    from pipeline_lib.config.fit import find_model
-    from pipeline_lib.config.fit_options import annotation_files
+    from flowdistill.runs.options import annotation_files
+    from flowdistill.runs.spec import find_model
 
     if find_model(Path(run)) is None:
         raise UserError(
@@ -309,8 +309,8 @@ def _check_run(run: str, videos: list[str], outputs: list[Path], timeline_option
 
 def _check_classifiers(models: Iterable[str]) -> None:
     """Raise ``UserError`` if a model detects events, which would otherwise fail on every video."""
+    from flowdistill.runs.spec import find_model
     from pipeline_lib.artifacts.provenance import read_metadata
-    from pipeline_lib.config.fit import find_model
 
     for model in models:
         path = find_model(Path(model))
@@ -319,7 +319,7 @@ def _check_classifiers(models: Iterable[str]) -> None:
 
 
 def _detect(predictor: "Predictor", video: Path, boxes: str, output: Path | None, every: float, k: int) -> int:
-    from pipeline_lib.inference.detection import detect_actions
+    from flowdistill.inference.detection import detect_actions
 
     output = output or Path(f"{video.stem}_boxes.mp4")
     for path in (output, output.with_suffix(".csv")):
@@ -363,7 +363,7 @@ def features(
 
     If the command is interrupted, run it again to resume.
     """
-    from pipeline_lib.cli.batch import Embed, Extract, expand_videos, write_results
+    from flowdistill.cli.batch import Embed, Extract, expand_videos, write_results
 
     files = expand_videos(videos)
     if output.suffix in (".csv", ".parquet"):
@@ -383,7 +383,7 @@ def features(
 
 def infer_shard(shard: str, log: Path, threads: Annotated[int, Option()]) -> None:
     """Run a job of `predict --profile` or `features --profile`."""
-    from pipeline_lib.cli.batch import run_shard
+    from flowdistill.cli.batch import run_shard
 
     run_shard(shard, log, threads)
 
@@ -392,8 +392,8 @@ def _write_summary(
     predictor: "Predictor", bin_seconds: float | None, file: TextIO, timelines: Sequence["Timeline"], _: Path
 ) -> None:
     """Write the table of bouts with the model's held-out errors, and warn about measures that are not reliable."""
-    from pipeline_lib.measures.export import csv_text
-    from pipeline_lib.measures.study import StudyResults
+    from flowdistill.measures.export import csv_text
+    from flowdistill.measures.study import StudyResults
 
     results = StudyResults.from_timelines(timelines, predictor)
     file.write(csv_text(results.table(bin_seconds=bin_seconds)))
@@ -407,7 +407,7 @@ def _timeline_writers(
     observations: Sequence[Observation],
 ) -> list[tuple[Path, "Writer | None"]]:
     """Validate the files to write, and pair each with its writer, or with None if its suffix selects the format."""
-    from pipeline_lib.report import timelines as files
+    from flowdistill.inference import timeline_files as files
 
     writers: list[tuple[Path, Writer | None]] = [(path, None) for path in outputs]
     if timeline_options.probabilities:
@@ -432,9 +432,9 @@ def _timeline_writers(
 
 def _choose_sheet(run: Path, option: str | None, videos: Sequence[str]) -> "Sheet | str":
     """Return the sheet given with ``--sheet``, or else the rows of the run's sheet that describe any of the videos."""
-    from pipeline_lib.artifacts.layout import RunLayout
-    from pipeline_lib.config.fit_options import read_options
-    from pipeline_lib.data.labels.sheet import Sheet, read_sheet, rows_about
+    from flowdistill.labels.sheet import Sheet, read_sheet, rows_about
+    from flowdistill.runs.layout import RunLayout
+    from flowdistill.runs.options import read_options
 
     if option == "none":
         return Sheet(Path(), [], [])
@@ -456,7 +456,7 @@ def _choose_sheet(run: Path, option: str | None, videos: Sequence[str]) -> "Shee
 
 def _choose_observations(run: Path, option: str | None, videos: Sequence[str], regions: Regions) -> list[Observation]:
     """Return the observations of the videos according to ``--sheet``, or else according to the run's sheet."""
-    from pipeline_lib.data.labels.sheet import read_observations
+    from flowdistill.labels.sheet import read_observations
 
     observations = read_observations(_choose_sheet(run, option, videos), videos, regions)
     if not observations:
@@ -470,7 +470,7 @@ def _choose_observations(run: Path, option: str | None, videos: Sequence[str], r
 
 def _print_length_hints(predictor: "Predictor", timelines: Sequence["Timeline"]) -> None:
     """Point out videos that look like pieces of one recording, or that are too short for a model of events."""
-    from pipeline_lib.data.datasets.hints import length_hints
+    from flowdistill.labels.hints import length_hints
 
     if predictor.config.finds_events:
         seconds = {one.video: one.seconds for one in timelines if one.observation and one.observation.is_whole_file}
@@ -487,8 +487,8 @@ def _write_timelines(
     options: common.ModelOptions,
 ) -> int:
     """Predict a timeline for each video, and write all of them to each output. Return 1 if a video failed."""
-    from pipeline_lib.cli.batch import expand_videos
-    from pipeline_lib.report import timelines as files
+    from flowdistill.cli.batch import expand_videos
+    from flowdistill.inference import timeline_files as files
 
     problems = expand_videos(patterns)
     videos = [video for video, problem in problems.items() if not problem]

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from typer import Option
 
+from flowdistill.cli import common
 from pipeline_lib.artifacts.atomic import write_bytes
-from pipeline_lib.cli import common
 from pipeline_lib.utils.errors import UserError
 
 if TYPE_CHECKING:
     import pandas as pd
 
-    from pipeline_lib.measures.study import StudyResults
+    from flowdistill.measures.study import StudyResults
 
 _option = partial(Option, rich_help_panel="Results of recordings (with --results)")
 
@@ -67,7 +67,7 @@ def _compact(table: "pd.DataFrame", is_binned: bool) -> "pd.DataFrame":
     """Fit the tidy table into a terminal by joining each measure with its interval and its verdict."""
     import pandas as pd
 
-    from pipeline_lib.measures.validation import MEASURES
+    from flowdistill.measures.validation import MEASURES
 
     compact = table.loc[:, : "bin_end" if is_binned else "label"]  # type: ignore[misc]
     compact = compact.loc[:, (compact != "").any()].copy()
@@ -86,8 +86,8 @@ def _compact(table: "pd.DataFrame", is_binned: bool) -> "pd.DataFrame":
 
 def show_results(results: "StudyResults | pd.DataFrame", output: Path | None, options: StudyOptions) -> None:
     """Write the selected part of the results to ``output``, or print it. The results of clips are a plain table."""
-    from pipeline_lib.measures.export import SUFFIXES, Selection, csv_text, export, select_table
-    from pipeline_lib.measures.study import StudyResults
+    from flowdistill.measures.export import SUFFIXES, Selection, csv_text, export, select_table
+    from flowdistill.measures.study import StudyResults
 
     if not isinstance(results, StudyResults):
         options.reject("a run of clips")

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 
 from typer import Argument, Context, Option
 
+from flowdistill.cli import common
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.cli import common
 from pipeline_lib.utils.errors import UserError
 
 if TYPE_CHECKING:
@@ -37,9 +37,9 @@ def run(
     --profile NAME     Submit the jobs to a cluster, as in --profile slurm.
     --forcerun RULE    Recompute a stage even if it is up to date.
     """
-    from pipeline_lib.config_loader.load import find_project
+    from flowdistill.workflow.terminal import run_workflow, runs_jobs
+    from pipeline_lib.orchestration.load_config import find_project
     from pipeline_lib.orchestration.plan import load_plan
-    from pipeline_lib.orchestration.terminal import run_workflow, runs_jobs
 
     if {"-h", "--help"} & set(options or ()):
         print(context.get_help())
@@ -93,10 +93,10 @@ def estimate(
     config: common.ConfigOptions,
 ) -> None:
     """Estimate the jobs, disk space and compute time of a target."""
+    from flowdistill.workflow.terminal import find_profile
     from pipeline_lib.artifacts.checksums import read_checked_json
-    from pipeline_lib.config_loader.load import find_project
     from pipeline_lib.orchestration.estimate import GPU_RANGE, Limits, workload
-    from pipeline_lib.orchestration.terminal import find_profile
+    from pipeline_lib.orchestration.load_config import find_project
     from pipeline_lib.utils.text import text_table
 
     common.reject_options("--profile", cores=profile and cores)
@@ -156,8 +156,8 @@ def doctor(
     """
     import torch
 
+    from flowdistill.workflow.doctor import Doctor
     from pipeline_lib.artifacts.checksums import write_checked_json
-    from pipeline_lib.orchestration.doctor import Doctor
 
     plan = config.plan
     checks = Doctor(plan, seconds, profile)
@@ -190,7 +190,7 @@ def results(target: common.Target, *, config: common.ResultOptions) -> None:
 
 
 def _print_results(plan: "Plan", target: str, layout: Layout) -> None:
-    from pipeline_lib.data.manifest.data_checks import findings_text
+    from pipeline_lib.manifest.data_checks import findings_text
     from pipeline_lib.report.collect import collect
     from pipeline_lib.report.paper_tables.build import paper_text, paper_views
     from pipeline_lib.report.results_table import costs_text, differences_text, results_text

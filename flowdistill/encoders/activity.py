@@ -3,9 +3,9 @@
 import torch
 from torch import Tensor
 
-from pipeline_lib.config.fit import EncoderOptions, HeadOptions
-from pipeline_lib.data.video.views import CONTEXT_AFTER, CONTEXT_BEFORE, View
-from pipeline_lib.encoders.base import FrozenEncoder
+from flowdistill.encoders.base import FrozenEncoder
+from flowdistill.frames.views import CONTEXT_AFTER, CONTEXT_BEFORE, View
+from flowdistill.runs.spec import EncoderOptions, HeadOptions
 from pipeline_lib.utils.errors import UserError
 
 TIME_SCALES = (1, 3, 5, 9, 17, CONTEXT_BEFORE)

@@ -5,11 +5,11 @@ from typing import Any
 
 from torch import Tensor
 
-from pipeline_lib.config.fit import EncoderOptions, HeadOptions
-from pipeline_lib.data.video.views import View
-from pipeline_lib.encoders.backbones import backbone_digest, is_experiment
-from pipeline_lib.encoders.base import FrozenEncoder
-from pipeline_lib.encoders.experiment import FrozenExperiment
+from flowdistill.encoders.backbones import backbone_digest, is_experiment
+from flowdistill.encoders.base import FrozenEncoder
+from flowdistill.encoders.experiment import FrozenExperiment
+from flowdistill.frames.views import View
+from flowdistill.runs.spec import EncoderOptions, HeadOptions
 from pipeline_lib.utils.errors import UserError
 
 STEPS_PER_VIEW = 3

@@ -2,11 +2,11 @@
 
 from pathlib import Path
 
+from flowdistill.runs.spec import find_model
 from pipeline_lib.artifacts.checksums import cached_file_digest, digest
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX, plugin_hashes
 from pipeline_lib.artifacts.layout import WEIGHTS, Layout
 from pipeline_lib.artifacts.provenance import read_metadata
-from pipeline_lib.config.fit import find_model
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.registry import plugin_modules
 from pipeline_lib.models.pretrained import hub

@@ -13,12 +13,12 @@ import torch
 from threadpoolctl import threadpool_limits
 from torch import Tensor, nn
 
+from flowdistill.frames.views import View
+from flowdistill.runs.spec import BUILTIN_ENCODERS, EncoderOptions, EncoderRecord, FeatureSpec, HeadOptions
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX, code_identity, plugin_hashes
 from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.config.fit import BUILTIN_ENCODERS, EncoderOptions, EncoderRecord, FeatureSpec, HeadOptions
 from pipeline_lib.config.registry import PLUGINS, plugin_modules
-from pipeline_lib.data.video.views import View
 from pipeline_lib.utils.errors import UserError
 
 
@@ -130,7 +130,7 @@ def encoder_code(name: str) -> str:
     The result is cached because a running process does not pick up later edits to that code.
     """
     own_module = [BUILTIN_ENCODERS[name].partition(":")[0]] if name in BUILTIN_ENCODERS else []
-    return digest(code_identity("embed", ["pipeline_lib.fit.embed", *own_module]))
+    return digest(code_identity("embed", ["flowdistill.fitting.embed", *own_module]))
 
 
 def encoder_record(

@@ -6,9 +6,9 @@ This is the signal that ezTrack (Pennington et al. 2019) thresholds to score fre
 import torch
 from torch import Tensor
 
-from pipeline_lib.config.fit import EncoderOptions, HeadOptions
-from pipeline_lib.data.video.views import NUM_PAIRS, PAIRS_PER_STEP, View
-from pipeline_lib.encoders.base import FrozenEncoder
+from flowdistill.encoders.base import FrozenEncoder
+from flowdistill.frames.views import NUM_PAIRS, PAIRS_PER_STEP, View
+from flowdistill.runs.spec import EncoderOptions, HeadOptions
 
 CUTOFFS = (4, 8, 16, 32)
 """A pixel has changed if it differs by more than this many gray levels. The best cutoff depends on the sensor noise."""

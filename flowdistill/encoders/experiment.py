@@ -6,7 +6,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from pipeline_lib.data.video.views import NUM_PAIRS, View
+from flowdistill.frames.views import NUM_PAIRS, View
 from pipeline_lib.models.base import LOGITS
 from pipeline_lib.models.build import load_network
 

@@ -20,9 +20,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from pipeline_lib.config.fit import BUILTIN_ENCODERS, CHANGED_PIXELS, FusedConfig, HeadOptions
-from pipeline_lib.data.video.views import PAIRS_PER_STEP, View
-from pipeline_lib.encoders.base import Encoders, encoder_class, encoder_code, encoder_identity, plugin_source
+from flowdistill.encoders.base import Encoders, encoder_class, encoder_code, encoder_identity, plugin_source
+from flowdistill.frames.views import PAIRS_PER_STEP, View
+from flowdistill.runs.spec import BUILTIN_ENCODERS, CHANGED_PIXELS, FusedConfig, HeadOptions
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)

@@ -6,10 +6,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from flowdistill.encoders.base import FrozenEncoder
+from flowdistill.frames.views import STEPS_PER_WINDOW, View
+from flowdistill.runs.spec import MOTION_WEIGHTS, EncoderOptions, HeadOptions
 from pipeline_lib.artifacts.provenance import artifact_digest
-from pipeline_lib.config.fit import MOTION_WEIGHTS, EncoderOptions, HeadOptions
-from pipeline_lib.data.video.views import STEPS_PER_WINDOW, View
-from pipeline_lib.encoders.base import FrozenEncoder
 from pipeline_lib.models.motion_encoder import load_motion_features
 
 

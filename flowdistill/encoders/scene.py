@@ -4,9 +4,9 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from pipeline_lib.config.fit import EncoderOptions, HeadOptions
-from pipeline_lib.data.video.views import View
-from pipeline_lib.encoders.base import FrozenEncoder
+from flowdistill.encoders.base import FrozenEncoder
+from flowdistill.frames.views import View
+from flowdistill.runs.spec import EncoderOptions, HeadOptions
 
 _SIDE = 32
 _GRID = 8

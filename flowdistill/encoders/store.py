@@ -11,16 +11,16 @@ from typing import Any
 
 import numpy as np
 
+from flowdistill.encoders.rows import StoredRows
+from flowdistill.frames.recording import Timing
+from flowdistill.runs.layout import RunLayout
+from flowdistill.runs.spec import EncoderRecord, FeatureRequest, FeatureSpec, FitSpec, Footage
+from flowdistill.study.observation import Observation
 from pipeline_lib.artifacts.checksums import cached_file_digest
-from pipeline_lib.artifacts.layout import RunLayout
-from pipeline_lib.artifacts.rows import StoredRows
-from pipeline_lib.config.fit import EncoderRecord, FeatureRequest, FeatureSpec, FitSpec, Footage
-from pipeline_lib.data.video.content import hash_file
-from pipeline_lib.data.video.ffmpeg import SOURCE_KEYS
-from pipeline_lib.data.video.observation import Observation
-from pipeline_lib.data.video.recording import Timing
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path, is_remote
+from pipeline_lib.video.content import hash_file
+from pipeline_lib.video.ffmpeg import SOURCE_KEYS
 
 
 def content_digest(file: str) -> str:

@@ -17,24 +17,25 @@ from pathlib import Path
 
 import pandas as pd
 
+from flowdistill.fitting.evaluation import FitEvaluation, read_results
+from flowdistill.fitting.extract import extract_features
+from flowdistill.fitting.history import activate, current_model, stale_export_warning
+from flowdistill.fitting.report import HELD_OUT, next_commands, results_text
+from flowdistill.fitting.result import DataWarning, FitResult
+from flowdistill.fitting.run import RunState, locked
+from flowdistill.fitting.sources import PendingSources, check_output
+from flowdistill.fitting.status import FitStatus, write_status
+from flowdistill.fitting.train import train, training_key, with_encoders
+from flowdistill.labels.scan import Kind, read_dataset, with_edits
+from flowdistill.labels.summary import describe_labels, label_warnings
+from flowdistill.runs.layout import FUSION, FUSION_REPORT, RunLayout
+from flowdistill.runs.options import FitOptions, absolute_path
+from flowdistill.runs.spec import FitSpec, run_layout
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import CorruptFileError, file_digest
-from pipeline_lib.artifacts.layout import FUSION, FUSION_REPORT, MANIFEST, RunLayout
+from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.fit import FitSpec, run_layout
-from pipeline_lib.config.fit_options import FitOptions, absolute_path
-from pipeline_lib.data.datasets.scan import Kind, read_dataset, with_edits
-from pipeline_lib.data.datasets.summary import describe_labels, label_warnings
-from pipeline_lib.data.manifest.data_checks import findings_text, read_findings
-from pipeline_lib.fit.evaluation import FitEvaluation, read_results
-from pipeline_lib.fit.extract import extract_features
-from pipeline_lib.fit.history import activate, current_model, stale_export_warning
-from pipeline_lib.fit.report import HELD_OUT, next_commands, results_text
-from pipeline_lib.fit.result import DataWarning, FitResult
-from pipeline_lib.fit.run import RunState, locked
-from pipeline_lib.fit.sources import PendingSources, check_output
-from pipeline_lib.fit.status import FitStatus, write_status
-from pipeline_lib.fit.train import train, training_key, with_encoders
+from pipeline_lib.manifest.data_checks import findings_text, read_findings
 from pipeline_lib.utils import cpu
 from pipeline_lib.utils.errors import TooFewLabels, UserError
 from pipeline_lib.utils.platforms import check_not_in_use, check_path_length, require_posix, shell_command

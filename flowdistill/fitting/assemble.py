@@ -6,14 +6,14 @@ import numpy as np
 import pyarrow as pa
 import torch
 
-from pipeline_lib.config.fit import FeatureSpec, FitSpec, FusedConfig
-from pipeline_lib.encoders.base import Encoders, encoder_class
-from pipeline_lib.encoders.store import FeatureStore
-from pipeline_lib.fit.calibration import FusionWeights
-from pipeline_lib.fit.cross_validation import HeadKey, SplitModel
-from pipeline_lib.fit.evaluation import FitEvaluation
-from pipeline_lib.fit.familiarity import fit_detectors
-from pipeline_lib.fit.targets import evenly_spaced
+from flowdistill.encoders.base import Encoders, encoder_class
+from flowdistill.encoders.store import FeatureStore
+from flowdistill.fitting.calibration import FusionWeights
+from flowdistill.fitting.cross_validation import HeadKey, SplitModel
+from flowdistill.fitting.evaluation import FitEvaluation
+from flowdistill.fitting.familiarity import fit_detectors
+from flowdistill.fitting.targets import evenly_spaced
+from flowdistill.runs.spec import FeatureSpec, FitSpec, FusedConfig
 
 _MAX_TIMED_VIDEOS = 3000
 

@@ -6,7 +6,7 @@ from typing import Generic, NamedTuple, TypeVar
 import numpy as np
 from scipy.optimize import minimize
 
-from pipeline_lib.fit.targets import one_hot
+from flowdistill.fitting.targets import one_hot
 
 Key = TypeVar("Key", bound=Hashable)
 

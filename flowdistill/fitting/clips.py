@@ -12,19 +12,19 @@ from scipy.special import softmax
 from sklearn.preprocessing import MultiLabelBinarizer
 from sklearn.utils.class_weight import compute_sample_weight
 
+from flowdistill.encoders.store import FeatureStore
+from flowdistill.fitting import heads
+from flowdistill.fitting.assemble import Fitted, assemble_model
+from flowdistill.fitting.calibration import choose_thresholds
+from flowdistill.fitting.cross_validation import FeatureSource, SplitModel, cross_validate, group_folds, view_weights
+from flowdistill.fitting.evaluation import FitEvaluation
+from flowdistill.fitting.report import clips_report
+from flowdistill.fitting.targets import NO_FOLD, Split, Splits, Targets
+from flowdistill.labels.edits import accepted_clips, read_log, without_undone
+from flowdistill.runs.spec import FeatureSpec, FitSpec
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.fit import FeatureSpec, FitSpec
-from pipeline_lib.data.labels.edits import accepted_clips, read_log, without_undone
-from pipeline_lib.data.listing.schema import ACCEPTED
-from pipeline_lib.encoders.store import FeatureStore
-from pipeline_lib.fit import heads
-from pipeline_lib.fit.assemble import Fitted, assemble_model
-from pipeline_lib.fit.calibration import choose_thresholds
-from pipeline_lib.fit.cross_validation import FeatureSource, SplitModel, cross_validate, group_folds, view_weights
-from pipeline_lib.fit.evaluation import FitEvaluation
-from pipeline_lib.fit.report import clips_report
-from pipeline_lib.fit.targets import NO_FOLD, Split, Splits, Targets
+from pipeline_lib.datasets.schema import ACCEPTED
 from pipeline_lib.metrics.classification import ClassificationResult, evaluate_predictions, per_class
 from pipeline_lib.metrics.intervals import paired_interval
 from pipeline_lib.utils.errors import TooFewLabels

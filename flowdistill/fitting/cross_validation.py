@@ -6,12 +6,12 @@ from typing import NamedTuple, Protocol
 import numpy as np
 import torch
 
+from flowdistill.encoders.fitted_model import fourier_features
+from flowdistill.fitting import heads
+from flowdistill.fitting.calibration import Calibrator, FusionWeights, fuse_heads
+from flowdistill.fitting.targets import NO_FOLD, UNKNOWN, Split, Targets, evenly_spaced, one_hot
+from flowdistill.runs.spec import FeatureSpec
 from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.config.fit import FeatureSpec
-from pipeline_lib.encoders.fitted_model import fourier_features
-from pipeline_lib.fit import heads
-from pipeline_lib.fit.calibration import Calibrator, FusionWeights, fuse_heads
-from pipeline_lib.fit.targets import NO_FOLD, UNKNOWN, Split, Targets, evenly_spaced, one_hot
 
 MAX_CALIBRATION_SAMPLES = 3000
 """Calibration fits only a few weights, so it uses at most this many out-of-fold samples."""

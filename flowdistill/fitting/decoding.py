@@ -11,15 +11,15 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from pipeline_lib.config.fit import FeatureSpec
-from pipeline_lib.fit import heads
-from pipeline_lib.fit.calibration import FusionWeights
-from pipeline_lib.fit.cross_validation import HeadKey, SplitModel
-from pipeline_lib.fit.steps import Steps
-from pipeline_lib.fit.targets import UNKNOWN, evenly_spaced, one_hot
-from pipeline_lib.fit.thresholds import Thresholds, binary_kappa, fit_thresholds
-from pipeline_lib.metrics.segmentation import segmental_f1
-from pipeline_lib.models import hmm
+from flowdistill.fitting import heads
+from flowdistill.fitting.calibration import FusionWeights
+from flowdistill.fitting.cross_validation import HeadKey, SplitModel
+from flowdistill.fitting.steps import Steps
+from flowdistill.fitting.targets import UNKNOWN, evenly_spaced, one_hot
+from flowdistill.fitting.thresholds import Thresholds, binary_kappa, fit_thresholds
+from flowdistill.inference import hmm
+from flowdistill.runs.spec import FeatureSpec
+from flowdistill.study.segmentation import segmental_f1
 
 EVIDENCE_SCALES = (0.5, 0.8, 0.3, 1.2, 0.15, 2.0)
 """Candidate scales of the log-likelihoods, which compensate for correlated steps. Smaller scales smooth more."""

@@ -11,22 +11,22 @@ import cv2
 import numpy as np
 import simplejpeg
 
-from pipeline_lib.artifacts.layout import RunLayout
-from pipeline_lib.artifacts.rows import Arrays, RowWriter
+from flowdistill.encoders.base import Encoders, encoder_record, limited_threads
+from flowdistill.encoders.rows import Arrays, RowWriter
+from flowdistill.encoders.store import content_digest, feature_attributes, stored_features
+from flowdistill.frames.in_memory import JpegVideo
+from flowdistill.frames.playlist import ObservationReader
+from flowdistill.frames.recording import Timing, per_region, read_windows
+from flowdistill.frames.views import View, resize, sample_views, tone_curve
+from flowdistill.runs.layout import RunLayout
+from flowdistill.runs.spec import EncoderOptions, EncoderRecord, FeatureRequest, Footage
 from pipeline_lib.config.base import Section
-from pipeline_lib.config.fit import EncoderOptions, EncoderRecord, FeatureRequest, Footage
 from pipeline_lib.config.job_specs import FramesSpec
-from pipeline_lib.data.video.decode import DecodingError
-from pipeline_lib.data.video.extract_frames import extract_video
-from pipeline_lib.data.video.in_memory import JpegVideo
-from pipeline_lib.data.video.playlist import ObservationReader
-from pipeline_lib.data.video.recording import Timing, per_region, read_windows
-from pipeline_lib.data.video.views import View, resize, sample_views, tone_curve
-from pipeline_lib.encoders.base import Encoders, encoder_record, limited_threads
-from pipeline_lib.encoders.store import content_digest, feature_attributes, stored_features
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import StorageError, as_path
+from pipeline_lib.video.decode import DecodingError
+from pipeline_lib.video.extract_frames import extract_video
 
 PREVIEW_FRAMES = 8
 _PREVIEW_SIDE = 192

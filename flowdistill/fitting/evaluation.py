@@ -8,9 +8,9 @@ from typing import Any, Literal
 
 from pydantic import TypeAdapter
 
-from pipeline_lib.artifacts.layout import FUSION_RESULTS
+from flowdistill.runs.layout import FUSION_RESULTS
+from flowdistill.study.held_out_error import HeldOutError
 from pipeline_lib.artifacts.provenance import check_companion
-from pipeline_lib.config.measures import HeldOutError
 
 
 @dataclass(frozen=True, kw_only=True)

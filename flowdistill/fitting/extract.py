@@ -16,20 +16,20 @@ from pathlib import Path
 import psutil
 from pydantic import TypeAdapter
 
+from flowdistill.encoders.backbones import backbone_plugins
+from flowdistill.encoders.rows import RowWriter
+from flowdistill.encoders.store import stored_features
+from flowdistill.fitting.embed import Embedder, Resources
+from flowdistill.fitting.status import FitStatus, write_status
+from flowdistill.frames.views import STEPS_PER_WINDOW
+from flowdistill.inference.encoder_plugins import encoder_sources, load_encoder_plugins
+from flowdistill.runs.spec import FeatureRequest, FitSpec
 from pipeline_lib.artifacts.atomic import write_bytes, write_json
 from pipeline_lib.artifacts.checksums import CorruptFileError
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.progress import Progress, hidden_progress
-from pipeline_lib.artifacts.rows import RowWriter
 from pipeline_lib.config.base import Section
-from pipeline_lib.config.fit import FeatureRequest, FitSpec
 from pipeline_lib.config.registry import plugin_sources
-from pipeline_lib.data.video.views import STEPS_PER_WINDOW
-from pipeline_lib.encoders.backbones import backbone_plugins
-from pipeline_lib.encoders.store import stored_features
-from pipeline_lib.fit.embed import Embedder, Resources
-from pipeline_lib.fit.status import FitStatus, write_status
-from pipeline_lib.inference.encoder_plugins import encoder_sources, load_encoder_plugins
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.process_pool import map_unordered
@@ -178,7 +178,7 @@ def run_cluster_job(job_file: Path, output: Path, num_threads: int) -> None:
 def _run_on_cluster(job: EmbedJob, num_jobs: int, profile: Path, folder: Path) -> dict[str, str]:
     """Divide the batches among Snakemake jobs, which run with the executor and the resources of a profile."""
     # Snakemake's scheduling needs POSIX, whereas the rest of `fit` also runs on Windows.
-    from pipeline_lib.orchestration.batch import submit
+    from flowdistill.inference.batch import submit
 
     shutil.rmtree(folder, ignore_errors=True)
     for index in range(num_jobs):

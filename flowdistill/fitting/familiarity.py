@@ -5,10 +5,10 @@ from typing import NamedTuple
 import numpy as np
 from scipy.spatial.distance import cdist
 
-from pipeline_lib.config.fit import FeatureSpec
-from pipeline_lib.fit.calibration import FusionWeights
-from pipeline_lib.fit.cross_validation import FeatureSource, HeadKey, SplitModel
-from pipeline_lib.fit.targets import evenly_spaced
+from flowdistill.fitting.calibration import FusionWeights
+from flowdistill.fitting.cross_validation import FeatureSource, HeadKey, SplitModel
+from flowdistill.fitting.targets import evenly_spaced
+from flowdistill.runs.spec import FeatureSpec
 
 _MAX_SAMPLES = 3000
 _MAX_QUERIES = 500

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 import scipy.linalg
 
-from pipeline_lib.fit.targets import NO_FOLD, evenly_spaced
+from flowdistill.fitting.targets import NO_FOLD, evenly_spaced
 
 PENALTIES = (0.3, 0.01, 0.03, 0.1, 1.0, 3.0)
 """The ridge penalties that are tried, for features whose mean squared norm is 1. The first wins a tie."""

@@ -9,15 +9,15 @@ from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
+from flowdistill.fitting.evaluation import read_results
+from flowdistill.fitting.report import METRICS, publish
+from flowdistill.runs.layout import FUSION, FUSION_PREDICTIONS, FUSION_REPORT, FUSION_RESULTS
+from flowdistill.runs.options import path_resolver
+from flowdistill.runs.spec import run_layout
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import CorruptFileError
-from pipeline_lib.artifacts.layout import COMPANIONS, FUSION, FUSION_RESULTS
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.provenance import read_weights_file
-from pipeline_lib.config.fit import run_layout
-from pipeline_lib.config.fit_options import path_resolver
-from pipeline_lib.fit.evaluation import read_results
-from pipeline_lib.fit.report import METRICS, publish
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import relative_path, shell_command
 from pipeline_lib.utils.text import text_table
@@ -71,7 +71,7 @@ def add_model(run: Path, weights: Path) -> Path:
     """Copy a model and its results into a run's history, and return the new path. Identical models share a number."""
     model = _find_copy(run, weights) or run / MODELS / str(_next_number(run)) / FUSION
     # The weights come last, so that an interrupted copy is not listed.
-    for name in COMPANIONS[FUSION]:
+    for name in (FUSION_RESULTS, FUSION_PREDICTIONS, FUSION_REPORT):
         write_bytes(model.with_name(name), weights.with_name(name).read_bytes())
     if not model.exists():
         write_bytes(model, weights.read_bytes())

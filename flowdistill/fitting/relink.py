@@ -4,10 +4,10 @@ import logging
 from collections import defaultdict
 from pathlib import Path
 
-from pipeline_lib.config.fit import FitSpec
-from pipeline_lib.config.fit_options import FitOptions, KnownVideo, LastFit, path_resolver
-from pipeline_lib.data.listing.matching import FileIndex
-from pipeline_lib.encoders.store import content_digest
+from flowdistill.encoders.store import content_digest
+from flowdistill.runs.options import FitOptions, KnownVideo, LastFit, path_resolver
+from flowdistill.runs.spec import FitSpec
+from pipeline_lib.datasets.matching import FileIndex
 from pipeline_lib.utils.errors import UserError, counted, first_few
 from pipeline_lib.utils.storage import as_path
 

@@ -12,14 +12,14 @@ import numpy as np
 import pandas as pd
 from markupsafe import Markup
 
+from flowdistill.fitting.evaluation import FitEvaluation, read_results
+from flowdistill.measures.notes import list_measures
+from flowdistill.runs.layout import FUSION_PREDICTIONS, FUSION_REPORT
+from flowdistill.runs.options import path_resolver
+from flowdistill.study.held_out_error import HeldOutError
 from pipeline_lib.artifacts.atomic import atomic_path, write_bytes
-from pipeline_lib.artifacts.layout import FUSION_PREDICTIONS, FUSION_REPORT
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.fit_options import path_resolver
-from pipeline_lib.config.measures import HeldOutError
-from pipeline_lib.data.manifest.data_checks import findings_html, read_findings
-from pipeline_lib.fit.evaluation import FitEvaluation, read_results
-from pipeline_lib.measures.notes import list_measures
+from pipeline_lib.manifest.data_checks import findings_html, read_findings
 from pipeline_lib.metrics.intervals import Interval
 from pipeline_lib.report.parts import SummaryTile, split_tile, verdict_tile
 from pipeline_lib.utils.errors import counted
@@ -28,9 +28,9 @@ from pipeline_lib.utils.storage import is_remote
 from pipeline_lib.utils.text import data_url, load_template, text_table
 
 if TYPE_CHECKING:
-    from pipeline_lib.encoders.store import FeatureStore
+    from flowdistill.encoders.store import FeatureStore
 
-DATA_FILES = ("report.html.j2", "../report/base.html.j2", "../report/page.css")
+DATA_FILES = ("report.html.j2", "../../pipeline_lib/report/base.html.j2", "../../pipeline_lib/report/page.css")
 
 HELD_OUT = "held_out.csv"
 METRICS = {
@@ -354,8 +354,8 @@ def publish(model: Path, folder: Path, run: str) -> None:
     results = read_results(model)
     if results.finds_events:
         # These modules import matplotlib, which is not needed for a clip classifier.
-        from pipeline_lib.inference.timeline import read_timelines
-        from pipeline_lib.report.timelines import write as write_timelines
+        from flowdistill.inference.timeline_files import write as write_timelines
+        from flowdistill.runs.timeline_table import read_timelines
 
         timelines = read_timelines(model.with_name(FUSION_PREDICTIONS))
         write_timelines(folder / HELD_OUT, [timeline.map_paths(relocate) for timeline in timelines])

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Self
 
 import pandas as pd
 
-from pipeline_lib.config.fit_options import path_resolver, run_plugins
-from pipeline_lib.fit.evaluation import read_results
-from pipeline_lib.fit.history import MODELS, current_model
-from pipeline_lib.fit.report import HELD_OUT
+from flowdistill.fitting.evaluation import read_results
+from flowdistill.fitting.history import MODELS, current_model
+from flowdistill.fitting.report import HELD_OUT
+from flowdistill.runs.options import path_resolver, run_plugins
 from pipeline_lib.utils.errors import UserError
 
 if TYPE_CHECKING:
-    from pipeline_lib.inference.predictor import Predictor
+    from flowdistill.inference.predictor import Predictor
 
 
 class DataWarning(UserWarning):
@@ -67,7 +67,7 @@ class FitResult:
     @cached_property
     def model(self) -> "Predictor":
         """The model, loaded on first use. Raises ``UserError`` if none was fitted."""
-        from pipeline_lib.inference.load import load_model
+        from flowdistill.inference.load import load_model
 
         if self.weights is None:
             raise UserError(f"No model was fitted. {self.needs or 'This was a dry run.'}")

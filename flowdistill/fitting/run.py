@@ -17,34 +17,33 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from flowdistill.encoders.store import clip_footage, observed_footage
+from flowdistill.labels.inventory import DATASET_NAME, build_inventory
+from flowdistill.labels.listing import listed_recordings, recording_id
+from flowdistill.labels.scan import scan_dataset
+from flowdistill.runs.dataset import FitDataset
+from flowdistill.runs.layout import FUSION, FUSION_PREDICTIONS, VIDEO_LIST, RunLayout
+from flowdistill.runs.options import FitOptions, absolute_path, read_options
+from flowdistill.runs.spec import EncoderRecord, FeatureRequest, FitSpec, Footage
+from flowdistill.runs.timeline_table import read_timelines
+from flowdistill.study.events import Recording
+from flowdistill.study.regions import read_regions
+from flowdistill.study.timeline import Timeline
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import digest, file_digest
-from pipeline_lib.artifacts.layout import FUSION, FUSION_PREDICTIONS, SUMMARY, RunLayout
 from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.base import Section
-from pipeline_lib.config.data import DatasetConfig, FrameFormat
+from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.errors import parsed
-from pipeline_lib.config.fit import EncoderRecord, FeatureRequest, FitSpec, Footage
-from pipeline_lib.config.fit_options import FitOptions, absolute_path, read_options
-from pipeline_lib.config.job_specs import ManifestSpec
-from pipeline_lib.data.datasets.events import listed_recordings, recording_id
-from pipeline_lib.data.datasets.scan import scan_dataset
-from pipeline_lib.data.labels.events import Recording
-from pipeline_lib.data.manifest.build import build_manifest
-from pipeline_lib.data.video.content import read_shard_list
-from pipeline_lib.data.video.regions import read_regions
-from pipeline_lib.encoders.store import clip_footage, observed_footage
-from pipeline_lib.inference.timeline import Timeline, read_timelines
 from pipeline_lib.utils import cpu
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path
+from pipeline_lib.video.content import read_shard_list
 
 logger = logging.getLogger(__name__)
 
 EXCLUDE_FROM_FINGERPRINT = True
-
-DATASET_NAME = "videos"
 
 
 class RunState(Section):
@@ -80,7 +79,7 @@ def locked(run: Path) -> Iterator[None]:
 
 
 def editable_files(run: Path, options: FitOptions, has_recordings: bool) -> dict[str, str]:
-    """Return the files that ``review`` writes, by their key in ``DatasetConfig``. They need not exist yet."""
+    """Return the files that ``review`` writes, by their key in ``FitDataset``. They need not exist yet."""
     layout = RunLayout(run)
     files = {"edits": layout.edits().as_posix()}
     if has_recordings:
@@ -89,16 +88,16 @@ def editable_files(run: Path, options: FitOptions, has_recordings: bool) -> dict
     return files
 
 
-def label_files(dataset: DatasetConfig) -> list[str]:
+def label_files(dataset: FitDataset) -> list[str]:
     """List the files that the labels are read from, including those that do not exist yet."""
     return list(filter(None, [*dataset.annotations.values(), dataset.edits, dataset.regions, dataset.sheet]))
 
 
-def _labels_digest(dataset: DatasetConfig) -> str:
+def _labels_digest(dataset: FitDataset) -> str:
     return digest([path.is_file() and file_digest(path) for path in map(as_path, label_files(dataset))])
 
 
-def infer_dataset(run: Path, options: FitOptions) -> DatasetConfig:
+def infer_dataset(run: Path, options: FitOptions) -> FitDataset:
     """Infer the format, the video folders, the window and the number of folds from the current labels."""
     for name, path in options.model_dump(include={"regions", "sheet", "videos"}, exclude_none=True).items():
         if not as_path(path).exists():
@@ -131,10 +130,10 @@ def infer_dataset(run: Path, options: FitOptions) -> DatasetConfig:
         # Corrupt frames are found while the features are extracted, which saves decoding every recording twice.
         settings |= {"window": options.window or scan.dataset.window, "probe": "headers"}
     settings |= editable_files(run, options, bool(scan.recordings)) | options.dataset
-    return parsed(DatasetConfig, scan.dataset.model_dump() | settings, f"{RunLayout(run).config()}: dataset")
+    return parsed(FitDataset, scan.dataset.model_dump() | settings, f"{RunLayout(run).config()}: dataset")
 
 
-def make_spec(run: Path, options: FitOptions, dataset: DatasetConfig, num_cores: int) -> FitSpec:
+def make_spec(run: Path, options: FitOptions, dataset: FitDataset, num_cores: int) -> FitSpec:
     """Check and split the videos, and identify each by its content. The spec has no encoders yet.
 
     The manifest is written to a new folder, so that the folds never depend on an earlier fit and a failed fit does not
@@ -160,7 +159,7 @@ def make_spec(run: Path, options: FitOptions, dataset: DatasetConfig, num_cores:
         class_weights=options.class_weights,
     )
     try:
-        build_manifest(ManifestSpec(name=DATASET_NAME, dataset=dataset), spec.manifest, num_cores, layout.probes())
+        build_inventory(dataset, spec.manifest, layout.probes(), num_cores)
     except UserError as error:
         error.args = (str(error).replace(f"datasets.{DATASET_NAME}.", "dataset."),)
         raise
@@ -194,7 +193,7 @@ def open_run(folder: str | Path) -> FitSpec:
     if options is None:
         raise UserError(f"{folder} is not an output folder of `fit`. Run `flowdistill fit VIDEOS -o {folder}` first.")
     state = RunState.read(run)
-    if state and state.spec.run == run and (state.spec.manifest / SUMMARY).is_file():
+    if state and state.spec.run == run and state.spec.video_list.is_file():
         return state.spec
 
     try:
@@ -202,7 +201,7 @@ def open_run(folder: str | Path) -> FitSpec:
     except UserError:
         # A run that was copied without its videos can still show its results.
         manifest = state and RunLayout(run).manifests() / state.spec.manifest.name
-        if not state or not manifest or not (manifest / SUMMARY).is_file():
+        if not state or not manifest or not (manifest / VIDEO_LIST).is_file():
             raise
         dataset = state.spec.dataset.model_copy(update=editable_files(run, options, bool(state.spec.window)))
         return state.spec.model_copy(update={"run": run, "manifest": manifest, "dataset": dataset})

@@ -5,15 +5,16 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 
+from flowdistill.encoders.store import FeatureStore
+from flowdistill.fitting.run import open_run
+from flowdistill.frames.reader import missing_fraction
+from flowdistill.frames.views import STEPS_PER_WINDOW, step_times
+from flowdistill.labels.listing import listed_recordings
+from flowdistill.study.events import Recording, active, known
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.data.datasets.events import listed_recordings
-from pipeline_lib.data.labels.events import BACKGROUND, Recording, active, known
-from pipeline_lib.data.listing.schema import TEST, UNLABELED
-from pipeline_lib.data.video.reader import missing_fraction
-from pipeline_lib.data.video.views import STEPS_PER_WINDOW, step_times
-from pipeline_lib.encoders.store import FeatureStore
-from pipeline_lib.fit.run import open_run
+from pipeline_lib.datasets.reserved_labels import BACKGROUND
+from pipeline_lib.datasets.schema import TEST, UNLABELED
 from pipeline_lib.utils.errors import UserError, nearest
 
 

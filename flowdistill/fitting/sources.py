@@ -12,11 +12,14 @@ from typing import Any, Self
 
 import pandas as pd
 
-from pipeline_lib.artifacts.atomic import write_bytes
-from pipeline_lib.artifacts.layout import FUSION, FUSION_REPORT, RunLayout
-from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.config.fit import BACKBONE_ALIASES, HEADER, FitSpec, run_layout
-from pipeline_lib.config.fit_options import (
+from flowdistill.encoders.backbones import pin_backbone
+from flowdistill.fitting.history import MODELS
+from flowdistill.fitting.relink import known_videos, relink
+from flowdistill.fitting.report import HELD_OUT
+from flowdistill.fitting.run import RunState, infer_dataset, make_spec
+from flowdistill.runs.dataset import FitDataset
+from flowdistill.runs.layout import FUSION, FUSION_REPORT, RunLayout
+from flowdistill.runs.options import (
     FitOptions,
     KnownVideo,
     LastFit,
@@ -25,12 +28,9 @@ from pipeline_lib.config.fit_options import (
     stored_path,
     write_options,
 )
-from pipeline_lib.data.video.regions import parse_regions, write_regions
-from pipeline_lib.encoders.backbones import pin_backbone
-from pipeline_lib.fit.history import MODELS
-from pipeline_lib.fit.relink import known_videos, relink
-from pipeline_lib.fit.report import HELD_OUT
-from pipeline_lib.fit.run import RunState, infer_dataset, make_spec
+from flowdistill.runs.spec import BACKBONE_ALIASES, HEADER, FitSpec, run_layout
+from flowdistill.study.regions import parse_regions, write_regions
+from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.utils.errors import UserError, nearest
 from pipeline_lib.utils.platforms import relative_path, shell_command
 from pipeline_lib.utils.storage import as_path, is_remote
@@ -207,7 +207,7 @@ class PendingSources:
             logger.info(f"The previous regions were saved as {backup}.")
         write_bytes(regions, content)
 
-    def _compare_with_last_fit(self, dataset: DatasetConfig) -> None:
+    def _compare_with_last_fit(self, dataset: FitDataset) -> None:
         """Raise ``UserError`` if clips would now be read as recordings or vice versa. Warn if the window changed."""
         last = LastFit.read(self._run)
         if not last.folder:

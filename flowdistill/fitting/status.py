@@ -6,8 +6,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Literal
 
+from flowdistill.runs.layout import RunLayout
 from pipeline_lib.artifacts.atomic import write_json
-from pipeline_lib.artifacts.layout import RunLayout
 from pipeline_lib.utils.errors import UserError
 
 EXCLUDE_FROM_FINGERPRINT = True

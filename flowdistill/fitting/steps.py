@@ -11,29 +11,22 @@ from collections.abc import Sequence
 import numpy as np
 from scipy.ndimage import maximum_filter1d
 
+from flowdistill.encoders.store import FeatureStore
+from flowdistill.fitting import heads
+from flowdistill.fitting.cross_validation import group_folds
+from flowdistill.fitting.targets import NO_FOLD, UNKNOWN, Split, Splits, Targets, evenly_spaced, one_hot
+from flowdistill.frames.reader import MAX_MISSING_FRACTION, missing_fraction
+from flowdistill.frames.views import PAIRS_PER_STEP, STEPS_PER_WINDOW, pair_times, step_times
+from flowdistill.inference import hmm
+from flowdistill.labels.listing import listed_recordings
+from flowdistill.runs.spec import CHANGED_PIXELS, FitSpec
+from flowdistill.study.colors import class_colors
+from flowdistill.study.events import Event, active, is_multi_label, known, point_classes, widen_points
+from flowdistill.study.segmentation import segments
+from flowdistill.study.timeline import Timeline
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.fit import CHANGED_PIXELS, FitSpec
-from pipeline_lib.data.datasets.events import listed_recordings
-from pipeline_lib.data.labels.classes import class_colors
-from pipeline_lib.data.labels.events import (
-    BACKGROUND,
-    Event,
-    active,
-    is_multi_label,
-    known,
-    point_classes,
-    widen_points,
-)
-from pipeline_lib.data.video.reader import MAX_MISSING_FRACTION, missing_fraction
-from pipeline_lib.data.video.views import PAIRS_PER_STEP, STEPS_PER_WINDOW, pair_times, step_times
-from pipeline_lib.encoders.store import FeatureStore
-from pipeline_lib.fit import heads
-from pipeline_lib.fit.cross_validation import group_folds
-from pipeline_lib.fit.targets import NO_FOLD, UNKNOWN, Split, Splits, Targets, evenly_spaced, one_hot
-from pipeline_lib.inference.timeline import Timeline
-from pipeline_lib.metrics.segmentation import segments
-from pipeline_lib.models import hmm
+from pipeline_lib.datasets.reserved_labels import BACKGROUND
 from pipeline_lib.utils.errors import TooFewLabels, UserError, first_few
 
 NUM_INNER_FOLDS = 3

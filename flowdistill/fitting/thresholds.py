@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 from scipy.optimize import minimize_scalar
 
-from pipeline_lib.fit.heads import Linear
+from flowdistill.fitting.heads import Linear
 
 _BINS_PER_UNIT = 16
 """The signals are logarithms, so neighboring candidate thresholds differ by about 6% in the number of pixels."""

@@ -10,15 +10,13 @@ import numpy as np
 from markupsafe import Markup
 from matplotlib.figure import Figure
 
-from pipeline_lib.data.labels.events import BACKGROUND
-from pipeline_lib.fit.evaluation import FitEvaluation
-from pipeline_lib.fit.report import describe_model, page_context
-from pipeline_lib.inference.timeline import Timeline
-from pipeline_lib.measures.plot import QUANTITIES
-from pipeline_lib.measures.study import StudyResults
-from pipeline_lib.measures.validation import MEASURES, compare_measures
-from pipeline_lib.metrics.intervals import bootstrap
-from pipeline_lib.metrics.segmentation import (
+from flowdistill.fitting.evaluation import FitEvaluation
+from flowdistill.fitting.report import describe_model, page_context
+from flowdistill.inference.timeline_files import ethogram
+from flowdistill.measures.plot import QUANTITIES
+from flowdistill.measures.study import StudyResults
+from flowdistill.measures.validation import MEASURES, compare_measures
+from flowdistill.study.segmentation import (
     OVERLAPS,
     Matches,
     edit_score,
@@ -26,12 +24,14 @@ from pipeline_lib.metrics.segmentation import (
     match_segments,
     segments,
 )
+from flowdistill.study.timeline import Timeline
+from pipeline_lib.datasets.reserved_labels import BACKGROUND
+from pipeline_lib.metrics.intervals import bootstrap
 from pipeline_lib.report.plotting import add_legend, series_style, styled, svg
-from pipeline_lib.report.timelines import ethogram
 from pipeline_lib.utils.errors import TooFewLabels
 from pipeline_lib.utils.text import load_template
 
-DATA_FILES = ("timeline_report.html.j2", "../report/base.html.j2", "../report/page.css")
+DATA_FILES = ("timeline_report.html.j2", "../../pipeline_lib/report/base.html.j2", "../../pipeline_lib/report/page.css")
 
 THRESHOLDS = (0.02, 0.1, 0.3, 0.5, 0.7, 0.9, 0.98)
 POINT_TOLERANCE_SECONDS = 1.0

@@ -12,31 +12,32 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from pipeline_lib.config.fit import CHANGED_PIXELS, FitSpec
-from pipeline_lib.config.fit_options import stored_path
-from pipeline_lib.data.labels.events import (
+from flowdistill.encoders.fitted_model import Familiarity
+from flowdistill.encoders.store import FeatureStore
+from flowdistill.fitting import heads
+from flowdistill.fitting.assemble import Fitted, assemble_model
+from flowdistill.fitting.cross_validation import SplitModel, cross_validate, view_weights
+from flowdistill.fitting.decoding import Decoder, choose_decoder
+from flowdistill.fitting.familiarity import fit_detectors
+from flowdistill.fitting.steps import Steps, split_steps
+from flowdistill.fitting.targets import Split, Splits
+from flowdistill.fitting.timeline_report import HeldOutSpan, summarize, timelines_report
+from flowdistill.frames.views import PAIRS_PER_STEP
+from flowdistill.inference import hmm
+from flowdistill.measures.ethogram import Ethogram
+from flowdistill.measures.study import StudyResults, combine_results
+from flowdistill.measures.validation import estimate_errors
+from flowdistill.runs.options import stored_path
+from flowdistill.runs.spec import CHANGED_PIXELS, FitSpec
+from flowdistill.runs.timeline_table import timelines_table
+from flowdistill.study.events import (
     Span,
     active,
     known,
     unassisted,
     widen_points,
 )
-from pipeline_lib.data.video.views import PAIRS_PER_STEP
-from pipeline_lib.encoders.fitted_model import Familiarity
-from pipeline_lib.encoders.store import FeatureStore
-from pipeline_lib.fit import heads
-from pipeline_lib.fit.assemble import Fitted, assemble_model
-from pipeline_lib.fit.cross_validation import SplitModel, cross_validate, view_weights
-from pipeline_lib.fit.decoding import Decoder, choose_decoder
-from pipeline_lib.fit.familiarity import fit_detectors
-from pipeline_lib.fit.steps import Steps, split_steps
-from pipeline_lib.fit.targets import Split, Splits
-from pipeline_lib.fit.timeline_report import HeldOutSpan, summarize, timelines_report
-from pipeline_lib.inference.timeline import Timeline, find_unfamiliar, timelines_table
-from pipeline_lib.measures.ethogram import Ethogram
-from pipeline_lib.measures.study import StudyResults, combine_results
-from pipeline_lib.measures.validation import estimate_errors
-from pipeline_lib.models import hmm
+from flowdistill.study.timeline import Timeline, find_unfamiliar
 from pipeline_lib.utils.errors import TooFewLabels
 
 

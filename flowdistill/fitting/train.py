@@ -7,23 +7,24 @@ from dataclasses import asdict
 from functools import cache
 from pathlib import Path
 
+from flowdistill.encoders.backbones import backbone_plugins, fetch_backbone, is_experiment, pin_backbone
+from flowdistill.encoders.base import encoder_record, limited_threads
+from flowdistill.fitting.assemble import Fitted
+from flowdistill.fitting.history import add_model, saved_models
+from flowdistill.fitting.report import evaluations
+from flowdistill.fitting.run import RunState
+from flowdistill.inference.encoder_plugins import load_encoder_plugins
+from flowdistill.runs.layout import FUSION, FUSION_PREDICTIONS, FUSION_REPORT, FUSION_RESULTS
+from flowdistill.runs.options import FitOptions, stored_path
+from flowdistill.runs.spec import BACKBONE_ALIASES, FitSpec, encoder_names
 from pipeline_lib.artifacts.atomic import write_bytes, write_json
 from pipeline_lib.artifacts.checksums import CorruptFileError, digest, file_digest
 from pipeline_lib.artifacts.fingerprint import code_identity
-from pipeline_lib.artifacts.layout import FUSION, FUSION_PREDICTIONS, FUSION_REPORT, FUSION_RESULTS, SUMMARY
+from pipeline_lib.artifacts.layout import SUMMARY
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.provenance import check_companion, companion_digests, distribution_versions, make_record
 from pipeline_lib.artifacts.tables import write_table
-from pipeline_lib.config.fit import BACKBONE_ALIASES, FitSpec, encoder_names
-from pipeline_lib.config.fit_options import FitOptions, stored_path
 from pipeline_lib.config.registry import PLUGINS
-from pipeline_lib.encoders.backbones import backbone_plugins, fetch_backbone, is_experiment, pin_backbone
-from pipeline_lib.encoders.base import encoder_record, limited_threads
-from pipeline_lib.fit.assemble import Fitted
-from pipeline_lib.fit.history import add_model, saved_models
-from pipeline_lib.fit.report import evaluations
-from pipeline_lib.fit.run import RunState
-from pipeline_lib.inference.encoder_plugins import load_encoder_plugins
 from pipeline_lib.models.io import save_weights
 from pipeline_lib.utils.errors import TooFewLabels, UserError, nearest
 from pipeline_lib.utils.gpu import outdated_driver, visible_gpus
@@ -155,9 +156,9 @@ def train(spec: FitSpec, reuse: bool = True) -> Path:
 
     # Only clips need scikit-learn, which takes over a second to import.
     if spec.window:
-        from pipeline_lib.fit.timelines import fit_timelines as fit_model
+        from flowdistill.fitting.timelines import fit_timelines as fit_model
     else:
-        from pipeline_lib.fit.clips import fit_clips as fit_model
+        from flowdistill.fitting.clips import fit_clips as fit_model
 
     logger.info("Training and cross-validating the model")
     # The number of threads affects rounding, and the model should not depend on --cores.

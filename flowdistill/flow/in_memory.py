@@ -8,18 +8,18 @@ from typing import Any
 import numpy as np
 import torch
 
-from pipeline_lib.config.data import FrameFormat, Motion
-from pipeline_lib.config.errors import parsed
-from pipeline_lib.data.loading.columns import Column
-from pipeline_lib.data.loading.index import FLOW_STORED, ClipIndex
-from pipeline_lib.data.loading.sampling import DEFAULT_FPS
-from pipeline_lib.data.video.in_memory import (
+from flowdistill.frames.in_memory import (
     Frames,
     JpegVideo,
     decode_file,
     probe_video,
     to_uint8,
 )
+from pipeline_lib.config.data import FrameFormat, Motion
+from pipeline_lib.config.errors import parsed
+from pipeline_lib.loading.columns import Column
+from pipeline_lib.loading.index import FLOW_STORED, ClipIndex
+from pipeline_lib.loading.sampling import DEFAULT_FPS
 from pipeline_lib.motion.base import FramePairs, MotionMethod, create_method
 from pipeline_lib.motion.extract import decode_frame, motion_images, thumbnail
 from pipeline_lib.motion.quantize import encode_image

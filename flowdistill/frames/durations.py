@@ -4,12 +4,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from pipeline_lib.data.video.content import file_identity
-from pipeline_lib.data.video.observation import Observation
-from pipeline_lib.data.video.probe import Probe
-from pipeline_lib.data.video.probe_pool import probe_in_turn
+from flowdistill.study.observation import Observation
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import is_remote
+from pipeline_lib.video.content import file_identity
+from pipeline_lib.video.probe import Probe
+from pipeline_lib.video.probe_pool import probe_in_turn
 
 END_TOLERANCE_SECONDS = 1.0
 """How far a trial or an event may reach past the end of a video, because people round times up."""

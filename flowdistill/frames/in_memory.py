@@ -20,8 +20,10 @@ import simplejpeg
 
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.job_specs import FramesSpec
-from pipeline_lib.data.video.content import printable
-from pipeline_lib.data.video.decode import (
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import local_copy
+from pipeline_lib.video.content import printable
+from pipeline_lib.video.decode import (
     NEAREST,
     DecodingError,
     DecodingOptions,
@@ -29,11 +31,9 @@ from pipeline_lib.data.video.decode import (
     image_filters,
     yuv_planes,
 )
-from pipeline_lib.data.video.extract_frames import extract_video
-from pipeline_lib.data.video.probe import Probe
-from pipeline_lib.data.video.probe_pool import probe_safely
-from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.storage import local_copy
+from pipeline_lib.video.extract_frames import extract_video
+from pipeline_lib.video.probe import Probe
+from pipeline_lib.video.probe_pool import probe_safely
 
 if TYPE_CHECKING:
     import torch

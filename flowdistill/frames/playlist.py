@@ -7,13 +7,13 @@ from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 
-from pipeline_lib.data.video.durations import measure
-from pipeline_lib.data.video.observation import Observation
-from pipeline_lib.data.video.reader import Box, FramePredicate, Reader, TimedFrame, VideoError
-from pipeline_lib.data.video.recording import VideoReader
-from pipeline_lib.data.video.timing import FrameRate
+from flowdistill.frames.durations import measure
+from flowdistill.frames.reader import Box, FramePredicate, Reader, TimedFrame, VideoError
+from flowdistill.frames.recording import VideoReader
+from flowdistill.study.observation import Observation
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path
+from pipeline_lib.video.timing import FrameRate
 
 
 class _Trial:

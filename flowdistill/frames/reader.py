@@ -17,7 +17,7 @@ import av
 import cv2
 import numpy as np
 
-from pipeline_lib.data.video.timing import FrameRate, main_stream, measure_timing
+from pipeline_lib.video.timing import FrameRate, main_stream, measure_timing
 
 Box: TypeAlias = tuple[int, int, int, int]
 """Left, top, width and height, in pixels of the frame as a player shows it."""

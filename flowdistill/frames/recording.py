@@ -14,12 +14,8 @@ from typing import Any, NamedTuple, TypeVar
 import av
 import numpy as np
 
-from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.data.video.decode import DecodingOptions, decode_video
-from pipeline_lib.data.video.in_memory import local_video, probe_video
-from pipeline_lib.data.video.probe import READING_OPTIONS
-from pipeline_lib.data.video.reader import (
+from flowdistill.frames.in_memory import local_video, probe_video
+from flowdistill.frames.reader import (
     Box,
     FramePredicate,
     Reader,
@@ -29,10 +25,14 @@ from pipeline_lib.data.video.reader import (
     packet_timing,
     to_rgb,
 )
-from pipeline_lib.data.video.repeats import fill_repeats
-from pipeline_lib.data.video.timing import main_stream
-from pipeline_lib.data.video.views import PAIR_SECONDS, STEPS_PER_WINDOW, View, sampling_fps, sliding_views
+from flowdistill.frames.repeats import fill_repeats
+from flowdistill.frames.views import PAIR_SECONDS, STEPS_PER_WINDOW, View, sampling_fps, sliding_views
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.utils.errors import UserError, first_few
+from pipeline_lib.video.decode import DecodingOptions, decode_video
+from pipeline_lib.video.probe import READING_OPTIONS
+from pipeline_lib.video.timing import main_stream
 
 logger = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 import cv2
 import numpy as np
 
-from pipeline_lib.data.video.timing import THUMBNAIL_SIDE, frame_change
+from pipeline_lib.video.timing import THUMBNAIL_SIDE, frame_change
 
 # Changes are in gray levels, as `frame_change` measures them. Re-encoding makes a repeat differ a little.
 _MAX_REPEAT_CHANGE = 2.5

@@ -21,25 +21,17 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from pipeline_lib.artifacts.checksums import digest
-from pipeline_lib.artifacts.layout import RunLayout
-from pipeline_lib.artifacts.rows import Arrays, RowWriter, StoredRows, stack_rows
-from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.config.experiments import EvalConfig
-from pipeline_lib.config.registry import eval_modalities, streams
-from pipeline_lib.data.labels.events import Span
-from pipeline_lib.data.loading.batches import input_clip
-from pipeline_lib.data.loading.eval_clips import ProtocolClips
-from pipeline_lib.data.loading.index import ClipIndex
-from pipeline_lib.data.loading.sampling import DEFAULT_FPS, StoredVideo, clip_span, stored_stride
-from pipeline_lib.data.video.content import file_identity
-from pipeline_lib.data.video.in_memory import JpegVideo
-from pipeline_lib.data.video.observation import Observation
-from pipeline_lib.data.video.playlist import ObservationReader
-from pipeline_lib.data.video.reader import MAX_MISSING_FRACTION, missing_fraction, to_rgb
-from pipeline_lib.data.video.recording import Timing, per_region, read_windows
-from pipeline_lib.data.video.repeats import fill_repeats
-from pipeline_lib.data.video.views import (
+from flowdistill.encoders.base import limited_threads
+from flowdistill.encoders.fitted_model import FusedModel
+from flowdistill.encoders.rows import Arrays, RowWriter, StoredRows, stack_rows
+from flowdistill.encoders.store import feature_attributes, find_features, observed_footage, read_timing
+from flowdistill.flow.in_memory import JpegFlow, memory_index
+from flowdistill.frames.in_memory import JpegVideo
+from flowdistill.frames.playlist import ObservationReader
+from flowdistill.frames.reader import MAX_MISSING_FRACTION, missing_fraction, to_rgb
+from flowdistill.frames.recording import Timing, per_region, read_windows
+from flowdistill.frames.repeats import fill_repeats
+from flowdistill.frames.views import (
     PAIR_SECONDS,
     PAIRS_PER_STEP,
     STEPS_PER_WINDOW,
@@ -49,16 +41,23 @@ from pipeline_lib.data.video.views import (
     sliding_views,
     step_times,
 )
-from pipeline_lib.encoders.base import limited_threads
-from pipeline_lib.encoders.fitted_model import FusedModel
-from pipeline_lib.encoders.store import feature_attributes, find_features, observed_footage, read_timing
+from flowdistill.inference import hmm
+from flowdistill.inference.prediction import Prediction, video_probabilities
+from flowdistill.inference.video import Stream, boxes_of, newest, sliding_windows
+from flowdistill.runs.layout import RunLayout
+from flowdistill.study.events import Span
+from flowdistill.study.observation import Observation
+from flowdistill.study.timeline import Timeline, find_unfamiliar
+from pipeline_lib.artifacts.checksums import digest
+from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.registry import eval_modalities, streams
 from pipeline_lib.evaluation.evaluate import TrainedNetwork
-from pipeline_lib.inference.prediction import Prediction, video_probabilities
-from pipeline_lib.inference.timeline import Timeline, find_unfamiliar
-from pipeline_lib.inference.video import Stream, boxes_of, newest, sliding_windows
-from pipeline_lib.models import hmm
+from pipeline_lib.loading.batches import input_clip
+from pipeline_lib.loading.eval_clips import ProtocolClips
+from pipeline_lib.loading.index import ClipIndex
+from pipeline_lib.loading.sampling import DEFAULT_FPS, StoredVideo, clip_span, stored_stride
 from pipeline_lib.motion.base import MotionMethod, create_method
-from pipeline_lib.motion.in_memory import JpegFlow, memory_index
 from pipeline_lib.tasks.base import Forward, pooled_features, video_outputs
 from pipeline_lib.tasks.classification.task import TASK
 from pipeline_lib.tasks.flow_probe import task as flow_probe
@@ -66,6 +65,7 @@ from pipeline_lib.tasks.flow_probe.head import FlowHead
 from pipeline_lib.tasks.flow_probe.scores import PredictedFlow
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path
+from pipeline_lib.video.content import file_identity
 
 logger = logging.getLogger(__name__)
 

@@ -19,16 +19,16 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from pydantic import BaseModel, ConfigDict
 
+from flowdistill.workflow.terminal import find_profile, run_workflow
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.journal import Journal
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.config_loader.load import find_project
-from pipeline_lib.data.video.content import printable
 from pipeline_lib.orchestration.estimate import Limits
-from pipeline_lib.orchestration.terminal import find_profile, run_workflow
+from pipeline_lib.orchestration.load_config import find_project
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import StorageError, as_path
+from pipeline_lib.video.content import printable
 
 COLUMN_TYPES = {
     "video": pa.string(),

@@ -12,19 +12,19 @@ import matplotlib as mpl
 import numpy as np
 from PIL import Image, ImageDraw, ImageFont
 
+from flowdistill.frames.in_memory import JpegVideo
+from flowdistill.inference.prediction import top_classes
+from flowdistill.inference.predictor import Predictor
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.proposals import HubDetector, PersonDetector, TorchvisionDetector
 from pipeline_lib.config.registry import EMPTY, KEYFRAME_STATUSES, streams
-from pipeline_lib.data.listing.annotation_files import csv_rows
-from pipeline_lib.data.listing.matching import split_suffix
-from pipeline_lib.data.loading.index import ClipIndex
-from pipeline_lib.data.loading.keyframes import Keyframes
-from pipeline_lib.data.loading.sampling import frame_of
-from pipeline_lib.data.video.in_memory import JpegVideo
+from pipeline_lib.datasets.annotation_files import csv_rows
+from pipeline_lib.datasets.matching import split_suffix
 from pipeline_lib.evaluation.evaluate import TrainedNetwork
-from pipeline_lib.inference.prediction import top_classes
-from pipeline_lib.inference.predictor import Predictor
+from pipeline_lib.loading.index import ClipIndex
+from pipeline_lib.loading.keyframes import Keyframes
+from pipeline_lib.loading.sampling import frame_of
 from pipeline_lib.motion.visualize import write_video
 from pipeline_lib.tasks.base import video_outputs
 from pipeline_lib.tasks.detection.box_tables import CORNERS, read_corners, read_time

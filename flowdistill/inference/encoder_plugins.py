@@ -12,12 +12,12 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
 
+from flowdistill.encoders.base import encoder_class
+from flowdistill.runs.spec import EncoderOptions
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX, plugin_hashes
 from pipeline_lib.artifacts.plugin_files import is_installed, plugin_root, source_files
-from pipeline_lib.config.fit import EncoderOptions
 from pipeline_lib.config.model_registry import NETWORKS
 from pipeline_lib.config.registry import FORMATS, PLUGINS, SOURCES
-from pipeline_lib.encoders.base import encoder_class
 from pipeline_lib.plugins import load_plugins
 from pipeline_lib.utils.errors import UserError
 

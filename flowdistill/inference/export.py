@@ -26,21 +26,22 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from flowdistill.frames import reader, repeats, views
+from flowdistill.inference import hmm
+from flowdistill.inference.adapters import Adapter, ClipAdapter, EventAdapter, ViewAdapter
+from flowdistill.inference.native import LIBRARIES, NativeExport, export_native, run_script
+from flowdistill.runs.options import stored_path
 from pipeline_lib.artifacts.atomic import publish, write_bytes
 from pipeline_lib.artifacts.layout import SCORES, Layout
 from pipeline_lib.artifacts.provenance import code_label, read_record
-from pipeline_lib.config.fit_options import stored_path
 from pipeline_lib.config.registry import streams
-from pipeline_lib.data.video import reader, repeats, timing, views
-from pipeline_lib.inference.adapters import Adapter, ClipAdapter, EventAdapter, ViewAdapter
-from pipeline_lib.inference.native import LIBRARIES, NativeExport, export_native, run_script
-from pipeline_lib.models import hmm
 from pipeline_lib.models.inception3d import InceptionHead
 from pipeline_lib.models.layers import PaddedConv3d, PaddedMaxPool3d
 from pipeline_lib.utils.caches import can_be_written
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
 from pipeline_lib.utils.text import load_template
+from pipeline_lib.video import timing
 
 logger = logging.getLogger(__name__)
 
@@ -190,11 +191,11 @@ def _write_files(adapter: Adapter, weights: LoadedWeights, folder: Path, onnx: b
         context |= _export_fused_model(adapter, folder / "model.onnx")
         write_bytes(folder / "views.py", Path(views.__file__).read_bytes())
         write_bytes(folder / "timing.py", Path(timing.__file__).read_bytes())
-        write_bytes(folder / "reader.py", Path(reader.__file__).read_bytes().replace(b"pipeline_lib.data.video.", b""))
+        write_bytes(folder / "reader.py", Path(reader.__file__).read_bytes().replace(b"pipeline_lib.video.", b""))
         if isinstance(adapter, EventAdapter):
             write_bytes(folder / "hmm.py", Path(hmm.__file__).read_bytes())
             source = Path(repeats.__file__).read_bytes()
-            write_bytes(folder / "repeats.py", source.replace(b"pipeline_lib.data.video.", b""))
+            write_bytes(folder / "repeats.py", source.replace(b"pipeline_lib.video.", b""))
 
     template = load_template(__package__, DATA_FILES)
     text = template.render(context, adapter=adapter, config=adapter.config, is_fit=is_fit, onnx=onnx, pytorch=pytorch)
@@ -352,7 +353,7 @@ def _save_verified(
 
 def _export_fused_model(adapter: ViewAdapter, path: Path) -> dict[str, Any]:
     """Export a model from ``fit`` to ONNX, and return the ``views`` and ``shapes`` of its inputs for the model card."""
-    from pipeline_lib.inference.fused_onnx import build_graph, make_example
+    from flowdistill.inference.fused_onnx import build_graph, make_example
 
     cache = adapter.layout.traced_encoders() if adapter.layout and can_be_written(adapter.layout.root) else None
     example = make_example(adapter, cache)

@@ -19,28 +19,28 @@ import simplejpeg
 import torch
 from torch import Tensor
 
+from flowdistill.encoders.rows import RowWriter, StoredRows
+from flowdistill.frames.in_memory import FrameEncoder, JpegVideo, stored_fps
+from flowdistill.frames.recording import VideoReader
+from flowdistill.frames.views import STEPS_PER_WINDOW, View, sample_views, slide
+from flowdistill.inference.adapters import Adapter, ClipAdapter, EventAdapter
+from flowdistill.inference.predictor import Predictor
 from pipeline_lib.artifacts.atomic import atomic_path, write_json
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.progress import Progress, hidden_progress
-from pipeline_lib.artifacts.rows import RowWriter, StoredRows
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, EvalConfig
 from pipeline_lib.config.registry import streams
-from pipeline_lib.data.loading.eval_clips import PIXELS_PER_PASS, ProtocolClips
-from pipeline_lib.data.video.content import hash_file
-from pipeline_lib.data.video.in_memory import FrameEncoder, JpegVideo, stored_fps
-from pipeline_lib.data.video.probe import FLAT_LEVELS
-from pipeline_lib.data.video.recording import VideoReader
-from pipeline_lib.data.video.views import STEPS_PER_WINDOW, View, sample_views, slide
-from pipeline_lib.inference.adapters import Adapter, ClipAdapter, EventAdapter
-from pipeline_lib.inference.predictor import Predictor
+from pipeline_lib.loading.eval_clips import PIXELS_PER_PASS, ProtocolClips
 from pipeline_lib.models.backbone import FrozenBackbone
 from pipeline_lib.models.pretrained.hub import fetch, weights_digest
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.tasks.base import pooled_features, video_outputs
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.content import hash_file
+from pipeline_lib.video.probe import FLAT_LEVELS
 
 logger = logging.getLogger(__name__)
 

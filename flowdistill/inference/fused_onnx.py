@@ -17,13 +17,13 @@ import torch
 from onnx import compose, helper
 from torch import Tensor, nn
 
+from flowdistill.encoders.base import FrozenEncoder
+from flowdistill.encoders.fitted_model import FusedHeads, FusedModel
+from flowdistill.encoders.rows import Arrays, write_arrays
+from flowdistill.frames.views import View, resize
+from flowdistill.inference.adapters import ViewAdapter
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import corruption_named, digest
-from pipeline_lib.artifacts.rows import Arrays, write_arrays
-from pipeline_lib.data.video.views import View, resize
-from pipeline_lib.encoders.base import FrozenEncoder
-from pipeline_lib.encoders.fitted_model import FusedHeads, FusedModel
-from pipeline_lib.inference.adapters import ViewAdapter
 
 logger = logging.getLogger(__name__)
 

@@ -17,13 +17,13 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from flowdistill.inference.prediction import video_probabilities
 from pipeline_lib.config.experiments import EvalConfig
-from pipeline_lib.data.loading.dataset import ClipReader
-from pipeline_lib.data.loading.eval_clips import ProtocolClips
-from pipeline_lib.data.loading.index import ClipIndex
-from pipeline_lib.data.loading.sampling import DEFAULT_FPS, PADDING
 from pipeline_lib.evaluation.evaluate import TrainedNetwork
-from pipeline_lib.inference.prediction import video_probabilities
+from pipeline_lib.loading.dataset import ClipReader
+from pipeline_lib.loading.eval_clips import ProtocolClips
+from pipeline_lib.loading.index import ClipIndex
+from pipeline_lib.loading.sampling import DEFAULT_FPS, PADDING
 from pipeline_lib.models.base import LOGITS, HookedNetwork, StagedNetwork, TwoStreams, VideoNetwork
 from pipeline_lib.tasks.base import video_outputs
 from pipeline_lib.tasks.classification.task import TASK

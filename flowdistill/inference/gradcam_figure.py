@@ -12,7 +12,7 @@ import cv2
 import matplotlib as mpl
 import numpy as np
 
-from pipeline_lib.inference.gradcam import GradCam
+from flowdistill.inference.gradcam import GradCam
 from pipeline_lib.report.filmstrip import Filmstrip
 
 COLOR_MAP = "viridis"

@@ -6,28 +6,29 @@ from typing import Any
 
 import safetensors.torch
 
-from pipeline_lib.artifacts.layout import FUSION, Layout
+from flowdistill.encoders.backbones import fetch_backbone
+from flowdistill.encoders.fitted_model import FusedModel
+from flowdistill.inference.adapters import ClipAdapter, EventAdapter, ViewAdapter
+from flowdistill.inference.encoder_plugins import load_encoder_plugins
+from flowdistill.inference.export import LoadedWeights
+from flowdistill.inference.predictor import Predictor
+from flowdistill.runs.layout import FUSION
+from flowdistill.runs.options import locate_backbone, run_plugins
+from flowdistill.runs.spec import FusedConfig, find_model, run_layout
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.provenance import read_metadata, read_weights_file
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, check_not_imported
-from pipeline_lib.config.fit import FusedConfig, find_model, run_layout
-from pipeline_lib.config.fit_options import locate_backbone, run_plugins
 from pipeline_lib.config.models import ModelConfig
-from pipeline_lib.encoders.backbones import fetch_backbone
-from pipeline_lib.encoders.fitted_model import FusedModel
 from pipeline_lib.evaluation.evaluate import load_trained
-from pipeline_lib.inference.adapters import ClipAdapter, EventAdapter, ViewAdapter
-from pipeline_lib.inference.encoder_plugins import load_encoder_plugins
-from pipeline_lib.inference.export import LoadedWeights
-from pipeline_lib.inference.predictor import Predictor
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.build import build_model
+from pipeline_lib.models.initialize import initialize
 from pipeline_lib.models.pretrained.hub import fetched, unfetchable
 from pipeline_lib.models.pretrained.importer import import_checkpoint
 from pipeline_lib.models.pretrained.sources import find_source
 from pipeline_lib.plugins import list_models, load_plugins
 from pipeline_lib.tasks.files import read_metrics
-from pipeline_lib.training.initialize import initialize
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
 

@@ -10,17 +10,14 @@ from typing import Literal, TypeAlias
 
 import torch
 
-from pipeline_lib.data.video.durations import measure
-from pipeline_lib.data.video.in_memory import JpegVideo, decode_file, encode_frames, probe_video, to_uint8
-from pipeline_lib.data.video.observation import Observation, group_by_trial
-from pipeline_lib.data.video.recording import aspect_ratio, describe_missing
-from pipeline_lib.data.video.regions import Region, make_region
-from pipeline_lib.inference.adapters import Adapter
-from pipeline_lib.inference.export import LoadedWeights, export_model
-from pipeline_lib.inference.gradcam import GradCam, Over, grad_cam
-from pipeline_lib.inference.prediction import Prediction
-from pipeline_lib.inference.timeline import Timeline
-from pipeline_lib.inference.video import (
+from flowdistill.frames.durations import measure
+from flowdistill.frames.in_memory import JpegVideo, decode_file, encode_frames, probe_video, to_uint8
+from flowdistill.frames.recording import aspect_ratio, describe_missing
+from flowdistill.inference.adapters import Adapter
+from flowdistill.inference.export import LoadedWeights, export_model
+from flowdistill.inference.gradcam import GradCam, Over, grad_cam
+from flowdistill.inference.prediction import Prediction
+from flowdistill.inference.video import (
     Source,
     Stream,
     Video,
@@ -33,6 +30,9 @@ from pipeline_lib.inference.video import (
     video_name,
     watch,
 )
+from flowdistill.study.observation import Observation, group_by_trial
+from flowdistill.study.regions import Region, make_region
+from flowdistill.study.timeline import Timeline
 from pipeline_lib.tasks.flow_probe.scores import PredictedFlow
 from pipeline_lib.utils.errors import UserError
 

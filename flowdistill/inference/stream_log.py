@@ -10,9 +10,9 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import BinaryIO
 
+from flowdistill.inference.batch import BatchRecord
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.locks import artifact_lock
-from pipeline_lib.orchestration.batch import BatchRecord
 from pipeline_lib.utils.errors import UserError
 
 COLUMNS = ("video", "rank", "label", "probability", "unfamiliar", "problem", "second", "time", "region")

@@ -15,21 +15,22 @@ import numpy as np
 from markupsafe import Markup
 from PIL import Image, ImageDraw, ImageFont
 
+from flowdistill.frames.durations import measure
+from flowdistill.frames.playlist import ObservationReader
+from flowdistill.study.colors import PALETTE
+from flowdistill.study.events import Event
+from flowdistill.study.observation import Observation
+from flowdistill.study.timeline import Timeline
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.data.labels.classes import PALETTE
-from pipeline_lib.data.labels.events import BACKGROUND, Event
-from pipeline_lib.data.video.durations import measure
-from pipeline_lib.data.video.observation import Observation
-from pipeline_lib.data.video.playlist import ObservationReader
-from pipeline_lib.inference.timeline import Timeline
+from pipeline_lib.datasets.reserved_labels import BACKGROUND
 from pipeline_lib.motion.visualize import write_video
 from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.platforms import relative_path
 from pipeline_lib.utils.storage import as_path
 from pipeline_lib.utils.text import load_template
 
-DATA_FILES = ("timeline.html.j2", "base.html.j2", "page.css")
+DATA_FILES = ("timeline.html.j2", "../../pipeline_lib/report/base.html.j2", "../../pipeline_lib/report/page.css")
 
 
 def clock(seconds: float) -> str:

@@ -24,11 +24,8 @@ from typing import Any, BinaryIO, NamedTuple, TypeAlias, TypeVar
 import av
 import simplejpeg
 
-from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.data.loading.sampling import DEFAULT_FPS
-from pipeline_lib.data.video.ffmpeg import FORMATS, PROTOCOLS
-from pipeline_lib.data.video.in_memory import Frames, JpegVideo, stored_fps, to_uint8
-from pipeline_lib.data.video.reader import (
+from flowdistill.frames.in_memory import Frames, JpegVideo, stored_fps, to_uint8
+from flowdistill.frames.reader import (
     MAX_MPEG_GAP_SECONDS,
     Box,
     Planes,
@@ -37,14 +34,17 @@ from pipeline_lib.data.video.reader import (
     VideoError,
     intact_frames,
 )
-from pipeline_lib.data.video.recording import VideoReader
-from pipeline_lib.data.video.regions import Region
-from pipeline_lib.data.video.timing import FrameRate, main_stream, video_streams
-from pipeline_lib.data.video.views import slide
-from pipeline_lib.inference.prediction import Prediction
+from flowdistill.frames.recording import VideoReader
+from flowdistill.frames.views import slide
+from flowdistill.inference.prediction import Prediction
+from flowdistill.study.regions import Region
+from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.loading.sampling import DEFAULT_FPS
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import find_webcam
 from pipeline_lib.utils.storage import as_path
+from pipeline_lib.video.ffmpeg import FORMATS, PROTOCOLS
+from pipeline_lib.video.timing import FrameRate, main_stream, video_streams
 
 logger = logging.getLogger(__name__)
 

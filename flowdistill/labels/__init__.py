@@ -1,5 +1,5 @@
 """Read a user's labels, study sheet and edits.
 
-Start with ``events``, which defines the data model, and ``recordings``, which builds it from label files. ``formats``
-detects the annotation tool, and ``edits`` reads the log that the review page writes.
+Start with ``scan``, which detects how the labels are stored, and ``recordings``, which matches them to videos.
+``formats`` reads the files of annotation tools, and ``edits`` reads the log that the review page writes.
 """

@@ -10,10 +10,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from pipeline_lib.data.labels.events import ANNOTATED, Row, Span
-from pipeline_lib.data.labels.tables import SPLIT_ROLES, select_columns
-from pipeline_lib.data.listing.annotation_files import CsvRow, csv_lines, parse_rows, read_header
-from pipeline_lib.data.listing.schema import LabelNotes
+from flowdistill.study.events import Row, Span
+from pipeline_lib.datasets.annotation_files import CsvRow, csv_lines, parse_rows, read_header
+from pipeline_lib.datasets.label_tables import SPLIT_ROLES, select_columns
+from pipeline_lib.datasets.reserved_labels import ANNOTATED
+from pipeline_lib.datasets.schema import LabelNotes
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
 

@@ -4,8 +4,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from pipeline_lib.data.labels.events import ANNOTATED, Recording, Row, Span
-from pipeline_lib.data.listing.schema import LabelNotes
+from flowdistill.study.events import Recording, Row, Span
+from pipeline_lib.datasets.reserved_labels import ANNOTATED
+from pipeline_lib.datasets.schema import LabelNotes
 
 
 def _extents(rows: Sequence[Row]) -> dict[tuple[str, str], Span]:

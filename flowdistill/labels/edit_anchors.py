@@ -9,8 +9,8 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from pipeline_lib.data.labels.edits import RECORDING_ACTIONS, Edit
-from pipeline_lib.data.labels.events import Recording, Span
+from flowdistill.labels.edits import RECORDING_ACTIONS, Edit
+from flowdistill.study.events import Recording, Span
 
 # The page saves times in milliseconds, but files can have any duration.
 _ROUNDING_SECONDS = 0.001

@@ -14,15 +14,16 @@ from typing import Literal, NamedTuple, Self
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
-from pipeline_lib.data.labels.classes import PALETTE
-from pipeline_lib.data.labels.events import BACKGROUND, Span
-from pipeline_lib.data.labels.tables import NO_CLASS
-from pipeline_lib.data.listing.annotation_files import parse_rows
-from pipeline_lib.data.listing.schema import TEST, UNLABELED, Finding, ListedVideo
-from pipeline_lib.data.video.content import hash_file
-from pipeline_lib.data.video.probe import Probe
+from flowdistill.study.colors import PALETTE
+from flowdistill.study.events import Span
+from pipeline_lib.datasets.annotation_files import parse_rows
+from pipeline_lib.datasets.label_tables import NO_CLASS
+from pipeline_lib.datasets.reserved_labels import BACKGROUND
+from pipeline_lib.datasets.schema import TEST, UNLABELED, Finding, ListedVideo
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.storage import as_path
+from pipeline_lib.video.content import hash_file
+from pipeline_lib.video.probe import Probe
 
 CLIP_ACTIONS = ("label", "unlabel", "skip")
 RECORDING_ACTIONS = ("add", "delete", "reviewed", "reject")

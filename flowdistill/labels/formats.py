@@ -9,14 +9,15 @@ from pathlib import Path
 from typing import Any, TypeAlias
 from urllib.parse import unquote
 
-from pipeline_lib.data.labels import boris
-from pipeline_lib.data.labels.classes import ALL_CLASSES, ClassMap
-from pipeline_lib.data.labels.events import ANNOTATED, Row, Span
-from pipeline_lib.data.labels.tables import SPLIT_ROLES, select_columns, split_labels
-from pipeline_lib.data.labels.timed_tables import EMPTY_FILE, listing_row, read_timed_table
-from pipeline_lib.data.listing.annotation_files import finite, read_text
-from pipeline_lib.data.listing.matching import VIDEO_SUFFIXES, split_suffix
-from pipeline_lib.data.listing.schema import UNLABELED, LabelNotes
+from flowdistill.labels import boris
+from flowdistill.labels.timed_tables import EMPTY_FILE, listing_row, read_timed_table
+from flowdistill.study.events import Row, Span
+from pipeline_lib.datasets.annotation_files import finite, read_text
+from pipeline_lib.datasets.class_map import ALL_CLASSES, ClassMap
+from pipeline_lib.datasets.label_tables import SPLIT_ROLES, select_columns, split_labels
+from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, split_suffix
+from pipeline_lib.datasets.reserved_labels import ANNOTATED
+from pipeline_lib.datasets.schema import UNLABELED, LabelNotes
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
 from pipeline_lib.utils.storage import local_copy

@@ -9,12 +9,12 @@ from pathlib import Path
 import av
 import numpy as np
 
-from pipeline_lib.data.labels.sheet import natural_order
-from pipeline_lib.data.video.probe import READING_OPTIONS
-from pipeline_lib.data.video.timing import THUMBNAIL_SIDE, frame_change, main_stream
-from pipeline_lib.data.video.views import CONTEXT_BEFORE, STEPS_PER_WINDOW
+from flowdistill.frames.views import CONTEXT_BEFORE, STEPS_PER_WINDOW
+from flowdistill.labels.sheet import natural_order
 from pipeline_lib.utils.errors import first_few
 from pipeline_lib.utils.storage import is_remote
+from pipeline_lib.video.probe import READING_OPTIONS
+from pipeline_lib.video.timing import THUMBNAIL_SIDE, frame_change, main_stream
 
 PIECES_HINT = (
     "Some files look like consecutive pieces of one recording: {}. The model starts over in each file, so it will miss "

@@ -1,22 +1,48 @@
-"""List annotated recordings for the manifest, and read them back from it."""
+"""List a run's clips or recordings, and store the recordings together with their labels."""
 
-from dataclasses import replace
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 import pyarrow as pa
 from pydantic import TypeAdapter
 
-from pipeline_lib.artifacts.layout import EVENTS, MANIFEST
-from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.data.datasets.custom import in_all_splits
-from pipeline_lib.data.labels.events import BACKGROUND, Recording
-from pipeline_lib.data.labels.recordings import read_recordings
-from pipeline_lib.data.listing.annotation_files import all_sources, composed
-from pipeline_lib.data.listing.matching import VIDEO_SUFFIXES, split_suffix
-from pipeline_lib.data.listing.schema import ACCEPTED, UNLABELED, ListedVideo, Listing
+from flowdistill.labels.formats import read_rows
+from flowdistill.labels.recordings import find_file, read_recordings
+from flowdistill.runs.dataset import FitDataset
+from flowdistill.runs.layout import EVENTS
+from flowdistill.study.events import Recording
+from pipeline_lib.artifacts import tables
+from pipeline_lib.artifacts.layout import MANIFEST
+from pipeline_lib.datasets.annotation_files import CsvRow, all_sources, composed
+from pipeline_lib.datasets.custom import in_all_splits, read_table
+from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, FileIndex, split_suffix
+from pipeline_lib.datasets.reserved_labels import BACKGROUND
+from pipeline_lib.datasets.schema import ACCEPTED, UNLABELED, Crop, LabelNotes, ListedVideo, Listing
 
 _JSON = TypeAdapter(list[Recording], config={"ser_json_inf_nan": "constants"})
+
+
+def _label_studio_rows(dataset: FitDataset, path: Path, notes: LabelNotes) -> list[CsvRow]:
+    """Read the video-level choices from a Label Studio export, as one row per task."""
+    index = FileIndex(dataset.videos, renamed=dataset.renamed)
+    tasks: dict[str, CsvRow] = {}
+    for row in read_rows(path, dataset.columns, notes):
+        if row.origin not in tasks:
+            name = index.relative(find_file(row, index)[0])
+            cells = {"path": name, "label": "", "group": row.group, "subset": row.subset}
+            tasks[row.origin] = CsvRow(cells, path, len(tasks) + 1)
+        if row.span:
+            notes.warn("Labels on a timeline are left out: {}.", row.label)
+        elif row.label:
+            tasks[row.origin]["label"] += f"|{row.label}"
+    return list(tasks.values())
+
+
+def read_clip_tables(dataset: FitDataset) -> Listing:
+    """List the clips in CSV files or in exports of Label Studio."""
+    return read_table(dataset, {".json": partial(_label_studio_rows, dataset)})
 
 
 def recording_id(recording: Recording) -> str:
@@ -27,7 +53,7 @@ def recording_id(recording: Recording) -> str:
     return f"{stem}@{recording.region.name}" if recording.region else stem
 
 
-def listed_video(recording: Recording, dataset: DatasetConfig) -> ListedVideo:
+def listed_video(recording: Recording, dataset: FitDataset) -> ListedVideo:
     """List a recording as one video with the classes of its events."""
     labels = {BACKGROUND, *(composed(event.label) for event in recording.events)}
     subsets = in_all_splits(recording.subset if recording.annotated else UNLABELED, dataset)
@@ -41,25 +67,37 @@ def listed_video(recording: Recording, dataset: DatasetConfig) -> ListedVideo:
         end=recording.seconds if is_part else None,
         trim=is_part,
         group=recording.group,
-        region=recording.region,
+        region=recording.region and Crop(recording.region.name, recording.region.box),
     )
 
 
-def read_events(dataset: DatasetConfig) -> Listing:
-    """List the recordings, together with a table that holds the observation and all labels of each as JSON."""
+@dataclass
+class RecordingListing(Listing):
+    """A listing that also holds the observation and the labels of each of its videos."""
+
+    recordings: list[Recording] = field(default_factory=list)
+
+
+def read_events(dataset: FitDataset) -> RecordingListing:
+    """List the recordings of a dataset."""
     recordings = read_recordings(dataset)
     videos = [listed_video(recording, dataset) for recording in recordings]
     classes = {BACKGROUND, *(label for video in videos for label in video.labels)}
+    return RecordingListing(videos, all_sources(dataset), sorted(classes), recordings=recordings)
+
+
+def write_recordings(folder: Path, recordings: Sequence[Recording]) -> str:
+    """Store recordings for :func:`listed_recordings`, and return the digest of what was stored."""
     documents = [_JSON.dump_json([recording]).decode() for recording in recordings]
-    table = pa.table({"id": [video.id for video in videos], "recording": documents})
-    return Listing(videos, all_sources(dataset), sorted(classes), tables={EVENTS: table})
+    table = pa.table({"id": list(map(recording_id, recordings)), "recording": documents})
+    return tables.write_table(folder / EVENTS, table)
 
 
 def listed_recordings(folder: Path) -> dict[str, Recording]:
     """Read the usable recordings of a manifest by id, with the groups that the data checks assigned to them."""
-    documents = {row["id"]: row["recording"] for row in read_table(folder / EVENTS).to_pylist()}
+    documents = {row["id"]: row["recording"] for row in tables.read_table(folder / EVENTS).to_pylist()}
     recordings = {}
-    for row in read_table(folder / MANIFEST, ["id", "status", "group"]).to_pylist():
+    for row in tables.read_table(folder / MANIFEST, ["id", "status", "group"]).to_pylist():
         if row["status"] == ACCEPTED:
             id = row["id"]
             # Class names are Unicode-normalized for comparison, but paths must stay as they are on disk.

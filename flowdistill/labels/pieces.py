@@ -2,8 +2,9 @@
 
 from collections.abc import Sequence
 
-from pipeline_lib.data.labels.events import ANNOTATED, UNSCORED, Row, Span
-from pipeline_lib.data.listing.schema import UNLABELED
+from flowdistill.study.events import Row, Span
+from pipeline_lib.datasets.reserved_labels import ANNOTATED, UNSCORED
+from pipeline_lib.datasets.schema import UNLABELED
 
 # Annotation tools round times to a frame, and may disagree about the duration of a file by about as much.
 _CUT_TOLERANCE_SECONDS = 0.1

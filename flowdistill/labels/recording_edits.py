@@ -7,8 +7,8 @@ from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 
-from pipeline_lib.data.labels.edit_anchors import EditAnchors, crop_edits
-from pipeline_lib.data.labels.edits import (
+from flowdistill.labels.edit_anchors import EditAnchors, crop_edits
+from flowdistill.labels.edits import (
     MISSING_CLASS_WARNING,
     RECORDING_ACTIONS,
     Edit,
@@ -24,8 +24,7 @@ from pipeline_lib.data.labels.edits import (
     unapplied_edits,
     without_undone,
 )
-from pipeline_lib.data.labels.events import (
-    BACKGROUND,
+from flowdistill.study.events import (
     Coding,
     Event,
     Recording,
@@ -35,9 +34,10 @@ from pipeline_lib.data.labels.events import (
     subtract_spans,
     total_seconds,
 )
-from pipeline_lib.data.listing.schema import UNLABELED, LabelNotes
-from pipeline_lib.data.video.content import hash_file
+from pipeline_lib.datasets.reserved_labels import BACKGROUND
+from pipeline_lib.datasets.schema import UNLABELED, LabelNotes
 from pipeline_lib.utils.storage import as_path
+from pipeline_lib.video.content import hash_file
 
 UNNAMED = "(unnamed)"
 """The name that messages use for labels without a named coder."""

@@ -11,39 +11,28 @@ from pathlib import Path, PureWindowsPath
 import av
 import numpy as np
 
-from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.data.labels.classes import ClassMap, split_marker
-from pipeline_lib.data.labels.coders import number_coders, rows_by_coder, warn_of_divided_classes, with_first_coder
-from pipeline_lib.data.labels.events import (
-    ACCEPTED,
-    ANNOTATED,
-    ASSISTED,
-    BACKGROUND,
-    UNSCORED,
-    Event,
-    Recording,
-    Row,
-    Span,
-    merge_spans,
-    subtract_spans,
-)
-from pipeline_lib.data.labels.formats import read_rows
-from pipeline_lib.data.labels.pieces import join_rows
-from pipeline_lib.data.labels.recording_edits import edit_recordings
-from pipeline_lib.data.labels.sheet import NOT_IN_SHEET, Entry, entry_warnings, read_sheet, real_path, sheet_entries
-from pipeline_lib.data.labels.tables import parse_subset
-from pipeline_lib.data.labels.times import UNITS_HINT
-from pipeline_lib.data.listing.annotation_files import SUBSET_ALIASES, annotation_paths, raise_bad_rows
-from pipeline_lib.data.listing.matching import RAW_SUFFIXES, FileIndex, split_suffix
-from pipeline_lib.data.listing.moved import MovedVideos
-from pipeline_lib.data.listing.schema import UNLABELED, LabelNotes
-from pipeline_lib.data.video.durations import END_TOLERANCE_SECONDS, probe_durations
-from pipeline_lib.data.video.observation import Observation
-from pipeline_lib.data.video.probe import READING_OPTIONS, Probe
-from pipeline_lib.data.video.regions import Region, Regions, names_video, read_regions, regions_for
-from pipeline_lib.data.video.timing import main_stream
+from flowdistill.frames.durations import END_TOLERANCE_SECONDS, probe_durations
+from flowdistill.labels.coders import number_coders, rows_by_coder, warn_of_divided_classes, with_first_coder
+from flowdistill.labels.formats import read_rows
+from flowdistill.labels.pieces import join_rows
+from flowdistill.labels.recording_edits import edit_recordings
+from flowdistill.labels.sheet import NOT_IN_SHEET, Entry, entry_warnings, read_sheet, real_path, sheet_entries
+from flowdistill.runs.dataset import FitDataset
+from flowdistill.study.events import Event, Recording, Row, Span, merge_spans, subtract_spans
+from flowdistill.study.observation import Observation
+from flowdistill.study.regions import Region, Regions, names_video, read_regions, regions_for
+from pipeline_lib.datasets.annotation_files import SUBSET_ALIASES, annotation_paths, raise_bad_rows
+from pipeline_lib.datasets.class_map import ClassMap, split_marker
+from pipeline_lib.datasets.label_tables import parse_subset
+from pipeline_lib.datasets.matching import RAW_SUFFIXES, FileIndex, split_suffix
+from pipeline_lib.datasets.moved import MovedVideos
+from pipeline_lib.datasets.reserved_labels import ACCEPTED, ANNOTATED, ASSISTED, BACKGROUND, UNSCORED
+from pipeline_lib.datasets.schema import UNLABELED, LabelNotes
+from pipeline_lib.datasets.times import UNITS_HINT
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import StorageError, as_path, is_remote, local_copy
+from pipeline_lib.video.probe import READING_OPTIONS, Probe
+from pipeline_lib.video.timing import main_stream
 
 _MIN_TAIL_SECONDS = 10.0
 _UPLOAD_PREFIX = re.compile(r"^[0-9a-f]{8}-")
@@ -517,7 +506,7 @@ def _unify_spellings(rows: Sequence[Row]) -> list[Row]:
     return [row._replace(label=spellings.get(row.label, row.label), rater=coders[row.rater.casefold()]) for row in rows]
 
 
-def _read_annotations(dataset: DatasetConfig, notes: LabelNotes) -> list[Row]:
+def _read_annotations(dataset: FitDataset, notes: LabelNotes) -> list[Row]:
     """Read the rows of all label files, with their subsets and their final class names."""
     classes = ClassMap(dataset.classes)
     rows = []
@@ -553,7 +542,7 @@ def follow_videos(regions: Regions, index: FileIndex) -> dict[str, list[Region]]
     return updated
 
 
-def _read_study(dataset: DatasetConfig, index: FileIndex, notes: LabelNotes) -> tuple[Regions, list[Entry]]:
+def _read_study(dataset: FitDataset, index: FileIndex, notes: LabelNotes) -> tuple[Regions, list[Entry]]:
     """Read the regions and the sheet, neither of which needs to exist."""
     regions = read_regions(Path(dataset.regions)) if dataset.regions and Path(dataset.regions).exists() else {}
     regions = follow_videos(regions, index)
@@ -566,7 +555,7 @@ def _read_study(dataset: DatasetConfig, index: FileIndex, notes: LabelNotes) -> 
     return regions, entries
 
 
-def read_recordings(dataset: DatasetConfig, notes: LabelNotes | None = None) -> list[Recording]:
+def read_recordings(dataset: FitDataset, notes: LabelNotes | None = None) -> list[Recording]:
     """Read the annotations of a dataset in the format ``events``.
 
     Args:

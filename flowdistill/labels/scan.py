@@ -10,29 +10,30 @@ from dataclasses import dataclass, replace
 from pathlib import Path, PureWindowsPath
 from typing import Literal
 
-from pipeline_lib.artifacts.layout import MANIFEST, RunLayout
+from flowdistill.frames.durations import probe_duration
+from flowdistill.labels import boris
+from flowdistill.labels.formats import TABLE_SUFFIXES, read_rows
+from flowdistill.labels.listing import listed_video
+from flowdistill.labels.recordings import read_recordings
+from flowdistill.labels.timed_tables import video_beside
+from flowdistill.runs.dataset import FitDataset
+from flowdistill.runs.layout import RunLayout
+from flowdistill.study.events import Recording, is_multi_label, is_partly_scored, overlaps
+from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.data.datasets.custom import class_videos, subfolders
-from pipeline_lib.data.datasets.events import listed_video
-from pipeline_lib.data.labels import boris
-from pipeline_lib.data.labels.classes import ClassMap
-from pipeline_lib.data.labels.events import Recording, is_multi_label, is_partly_scored, overlaps
-from pipeline_lib.data.labels.formats import TABLE_SUFFIXES, read_rows
-from pipeline_lib.data.labels.recordings import read_recordings
-from pipeline_lib.data.labels.tables import TIME_ROLES, LabelTable
-from pipeline_lib.data.labels.timed_tables import video_beside
-from pipeline_lib.data.labels.times import UNITS_HINT, time_role
-from pipeline_lib.data.listing.annotation_files import (
+from pipeline_lib.datasets.annotation_files import (
     SUBSET_ALIASES,
     csv_rows,
     is_numbered_list,
     read_header,
     read_listing,
 )
-from pipeline_lib.data.listing.matching import VIDEO_SUFFIXES, FileIndex, is_hidden
-from pipeline_lib.data.listing.schema import TEST, UNLABELED, LabelNotes, ListedVideo
-from pipeline_lib.data.video.durations import probe_duration
+from pipeline_lib.datasets.class_map import ClassMap
+from pipeline_lib.datasets.custom import class_videos, subfolders
+from pipeline_lib.datasets.label_tables import TIME_ROLES, LabelTable
+from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, FileIndex, is_hidden
+from pipeline_lib.datasets.schema import TEST, UNLABELED, LabelNotes, ListedVideo
+from pipeline_lib.datasets.times import UNITS_HINT, time_role
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path, is_remote
 
@@ -78,7 +79,7 @@ class DatasetScan:
         recordings: The recordings with their events. Empty for clips.
     """
 
-    dataset: DatasetConfig
+    dataset: FitDataset
     videos: Sequence[ListedVideo]
     notes: LabelNotes
     recordings: Sequence[Recording] = ()
@@ -120,7 +121,7 @@ def _refuse_joined_labels(classes: Sequence[str]) -> None:
             )
 
 
-def read_dataset(dataset: DatasetConfig) -> DatasetScan:
+def read_dataset(dataset: FitDataset) -> DatasetScan:
     """Read the labels of a configured dataset, without splitting it."""
     # With the fraction set to 0, every validation video comes from the user's own split.
     unsplit = dataset.model_copy(update={"num_splits": 1, "validation_fraction": 0.0})
@@ -299,7 +300,7 @@ def _scan_files(files: Mapping[str, Path], roots: list[str], options: _Options, 
     """Read label files as clips or, if ``events`` is set, as recordings. For recordings, also choose the window."""
     annotations: dict[str, str | None] = {key: str(path) for key, path in files.items()}
     first = next(iter(annotations.values()), roots[0])
-    dataset = DatasetConfig(
+    dataset = FitDataset(
         format="events" if events else "table",
         annotations=annotations,
         videos=roots,
@@ -398,7 +399,7 @@ def _scan_folder(folder: Path, options: _Options) -> DatasetScan:
     children = subfolders(folder)
     if len(children) == 1 and not any(class_videos(folder)) and any(class_videos(children[0])):
         roots = [str(children[0])]
-    scan = read_dataset(DatasetConfig(format="folder", videos=roots))
+    scan = read_dataset(FitDataset(format="folder", videos=roots))
 
     are_recordings = options.kind == "recordings"
     # A single subfolder, such as videos/, is not a class.
@@ -428,7 +429,7 @@ def scan_dataset(
         regions: A CSV of regions.
         sheet: The study sheet (docs/sheet.md), which need not exist yet.
         videos: The folder that the paths in a label file are relative to. Defaults to the folder of that file.
-        renamed: ``DatasetConfig.renamed``, if the videos were moved to that folder.
+        renamed: ``FitDataset.renamed``, if the videos were moved to that folder.
 
     Raises:
         UserError: If the labels cannot be read, or could be read in more than one way.

@@ -19,9 +19,11 @@ from functools import cached_property
 from pathlib import Path, PurePosixPath, PureWindowsPath
 from typing import NamedTuple
 
+from flowdistill.frames.durations import measure
+from flowdistill.study.observation import Observation
+from flowdistill.study.regions import ALL_VIDEOS, Region, Regions, regions_for
 from pipeline_lib.artifacts.atomic import write_bytes
-from pipeline_lib.data.labels.times import parse_time, time_role
-from pipeline_lib.data.listing.annotation_files import (
+from pipeline_lib.datasets.annotation_files import (
     CsvRow,
     composed,
     csv_lines,
@@ -29,15 +31,13 @@ from pipeline_lib.data.listing.annotation_files import (
     raise_bad_rows,
     read_header,
 )
-from pipeline_lib.data.listing.matching import VIDEO_SUFFIXES, FileIndex, is_hidden, split_suffix
-from pipeline_lib.data.listing.moved import MovedVideos
-from pipeline_lib.data.video.durations import measure
-from pipeline_lib.data.video.observation import Observation
-from pipeline_lib.data.video.probe import Probe
-from pipeline_lib.data.video.regions import ALL_VIDEOS, Region, Regions, regions_for
+from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, FileIndex, is_hidden, split_suffix
+from pipeline_lib.datasets.moved import MovedVideos
+from pipeline_lib.datasets.times import parse_time, time_role
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.platforms import relative_path
 from pipeline_lib.utils.storage import as_path, is_remote
+from pipeline_lib.video.probe import Probe
 
 logger = logging.getLogger(__name__)
 

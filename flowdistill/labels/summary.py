@@ -9,12 +9,13 @@ from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
 
-from pipeline_lib.data.datasets.hints import length_hints
-from pipeline_lib.data.datasets.scan import MIN_RECORDING_SECONDS, DatasetScan, label_files, typical_seconds
-from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, Recording, Span, subtract_spans, total_seconds
-from pipeline_lib.data.listing.matching import UNKNOWN_FILES, FileIndex, match, unknown_files
-from pipeline_lib.data.video.content import printable
+from flowdistill.labels.hints import length_hints
+from flowdistill.labels.scan import MIN_RECORDING_SECONDS, DatasetScan, label_files, typical_seconds
+from flowdistill.study.events import Recording, Span, subtract_spans, total_seconds
+from pipeline_lib.datasets.matching import UNKNOWN_FILES, FileIndex, match, unknown_files
+from pipeline_lib.datasets.reserved_labels import ANNOTATED, BACKGROUND
 from pipeline_lib.utils.errors import counted, first_few
+from pipeline_lib.video.content import printable
 
 _MAX_CLASSES = 60
 # A background fraction outside this range suggests that the labels were misread.

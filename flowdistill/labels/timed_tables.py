@@ -12,9 +12,10 @@ from pathlib import Path
 
 import numpy as np
 
-from pipeline_lib.data.labels.classes import ClassMap
-from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, UNSCORED, Row, Span
-from pipeline_lib.data.labels.tables import (
+from flowdistill.study.events import Row, Span
+from pipeline_lib.datasets.annotation_files import CsvRow, csv_rows, read_cells, read_header
+from pipeline_lib.datasets.class_map import ClassMap
+from pipeline_lib.datasets.label_tables import (
     ABSENT,
     NO_CLASS,
     NOT_AVAILABLE,
@@ -22,10 +23,10 @@ from pipeline_lib.data.labels.tables import (
     is_present,
     split_labels,
 )
-from pipeline_lib.data.labels.times import parse_time, stated_unit, time_role
-from pipeline_lib.data.listing.annotation_files import CsvRow, csv_rows, read_cells, read_header
-from pipeline_lib.data.listing.matching import VIDEO_SUFFIXES, split_suffix
-from pipeline_lib.data.listing.schema import LabelNotes
+from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, split_suffix
+from pipeline_lib.datasets.reserved_labels import ANNOTATED, BACKGROUND, UNSCORED
+from pipeline_lib.datasets.schema import LabelNotes
+from pipeline_lib.datasets.times import parse_time, stated_unit, time_role
 from pipeline_lib.utils.errors import UserError, first_few
 
 EMPTY_FILE = (

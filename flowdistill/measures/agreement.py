@@ -9,10 +9,10 @@ from typing import NamedTuple
 import numpy as np
 import pandas as pd
 
-from pipeline_lib.data.labels.events import Recording, Span, intersect_spans, total_seconds, unassisted
-from pipeline_lib.measures.ethogram import Ethogram, RaterPair, Track
-from pipeline_lib.measures.validation import MEASURES, compare_measures
-from pipeline_lib.metrics.segmentation import cohen_kappa, intraclass_correlation
+from flowdistill.measures.ethogram import Ethogram, RaterPair, Track
+from flowdistill.measures.validation import MEASURES, compare_measures
+from flowdistill.study.events import Recording, Span, intersect_spans, total_seconds, unassisted
+from flowdistill.study.segmentation import cohen_kappa, intraclass_correlation
 
 POINT_SECONDS = 1.0
 """For Cohen's kappa, a point event counts as present for this long."""

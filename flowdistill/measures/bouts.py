@@ -7,9 +7,8 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from pipeline_lib.artifacts.rows import stack_rows
-from pipeline_lib.data.labels.events import Span, merge_spans, subtract_spans
-from pipeline_lib.measures.ethogram import Ethogram, Track
+from flowdistill.measures.ethogram import Ethogram, Track
+from flowdistill.study.events import Span, merge_spans, subtract_spans
 from pipeline_lib.utils.errors import UserError
 
 SOURCES = ("hand", "accepted", "predicted", "unknown")
@@ -194,7 +193,7 @@ def measure_bouts(
     if not parts:
         return pd.DataFrame(columns=list(dict.fromkeys([*descriptions, *COLUMNS, *_POOLING])))
 
-    columns = stack_rows(parts, np.concatenate)
+    columns = {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
     descriptions = descriptions.iloc[columns.pop("position")]
     table = pd.concat([descriptions, pd.DataFrame(columns, descriptions.index)], axis=1)
     if pool_by:

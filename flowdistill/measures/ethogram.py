@@ -6,7 +6,7 @@ from typing import NamedTuple, Self
 
 import numpy as np
 
-from pipeline_lib.data.labels.events import (
+from flowdistill.study.events import (
     Event,
     Recording,
     Span,
@@ -16,8 +16,8 @@ from pipeline_lib.data.labels.events import (
     scored_spans,
     subtract_spans,
 )
-from pipeline_lib.data.video.observation import Observation
-from pipeline_lib.inference.timeline import Timeline
+from flowdistill.study.observation import Observation
+from flowdistill.study.timeline import Timeline
 
 
 def _bouts_of(events: Iterable[Event], label: str) -> list[Span]:

@@ -5,7 +5,7 @@ from typing import Any
 
 import pandas as pd
 
-from pipeline_lib.measures.study import StudyResults
+from flowdistill.measures.study import StudyResults
 from pipeline_lib.report.plotting import figure_bytes
 
 SUFFIXES = {

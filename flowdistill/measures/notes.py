@@ -6,12 +6,12 @@ from collections.abc import Iterable, Sequence
 
 import pandas as pd
 
+from flowdistill.measures.agreement import Raters, agreement_table
+from flowdistill.measures.bouts import SOURCES
+from flowdistill.measures.ethogram import Ethogram
+from flowdistill.measures.validation import COVERAGE, GROUP_SIZE, MAX_UNFAMILIAR_FRACTION, TOLERANCE
+from flowdistill.study.held_out_error import HeldOutError
 from pipeline_lib import __version__
-from pipeline_lib.config.measures import HeldOutError
-from pipeline_lib.measures.agreement import Raters, agreement_table
-from pipeline_lib.measures.bouts import SOURCES
-from pipeline_lib.measures.ethogram import Ethogram
-from pipeline_lib.measures.validation import COVERAGE, GROUP_SIZE, MAX_UNFAMILIAR_FRACTION, TOLERANCE
 from pipeline_lib.utils.errors import counted, first_few
 
 OUTDATED_WARNING = (

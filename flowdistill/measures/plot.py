@@ -13,9 +13,9 @@ from matplotlib.lines import Line2D
 from matplotlib.ticker import MaxNLocator
 from matplotlib.typing import FillStyleType
 
-from pipeline_lib.config.measures import Measure
-from pipeline_lib.measures.notes import format_error
-from pipeline_lib.measures.validation import VERDICTS
+from flowdistill.measures.notes import format_error
+from flowdistill.measures.validation import VERDICTS
+from flowdistill.study.held_out_error import Measure
 from pipeline_lib.report.plotting import INK, natural_key, styled
 
 NO_GROUP = "(empty)"

@@ -9,23 +9,23 @@ import numpy as np
 import pandas as pd
 from matplotlib.figure import Figure
 
-from pipeline_lib.config.fit import FusedConfig
-from pipeline_lib.config.measures import HeldOutError
-from pipeline_lib.data.labels.classes import class_colors
-from pipeline_lib.data.labels.events import Event, Recording, Span, unassisted
-from pipeline_lib.inference.timeline import Timeline
-from pipeline_lib.measures import notes
-from pipeline_lib.measures.agreement import Raters, agreement_table, pair_coders
-from pipeline_lib.measures.bouts import COLUMNS, EVENT_COLUMNS, describe, measure_bouts
-from pipeline_lib.measures.ethogram import Ethogram, RaterPair, Track
-from pipeline_lib.measures.plot import NO_GROUP, QUANTITIES, plot_subjects
-from pipeline_lib.measures.suggestions import suggest
-from pipeline_lib.measures.validation import MEASURES, VERDICTS, compare_measures, error_columns, limits_of_agreement
+from flowdistill.measures import notes
+from flowdistill.measures.agreement import Raters, agreement_table, pair_coders
+from flowdistill.measures.bouts import COLUMNS, EVENT_COLUMNS, describe, measure_bouts
+from flowdistill.measures.ethogram import Ethogram, RaterPair, Track
+from flowdistill.measures.plot import NO_GROUP, QUANTITIES, plot_subjects
+from flowdistill.measures.suggestions import suggest
+from flowdistill.measures.validation import MEASURES, VERDICTS, compare_measures, error_columns, limits_of_agreement
+from flowdistill.runs.spec import FusedConfig
+from flowdistill.study.colors import class_colors
+from flowdistill.study.events import Event, Recording, Span, unassisted
+from flowdistill.study.held_out_error import HeldOutError
+from flowdistill.study.timeline import Timeline
 from pipeline_lib.report.plotting import natural_key
 from pipeline_lib.utils.errors import UserError, nearest
 
 if TYPE_CHECKING:
-    from pipeline_lib.inference.predictor import Predictor
+    from flowdistill.inference.predictor import Predictor
 
 
 @dataclass(frozen=True, repr=False)

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from pipeline_lib.data.labels.events import (
+from flowdistill.study.events import (
     Event,
     Recording,
     Span,

@@ -19,9 +19,9 @@ import numpy as np
 import pandas as pd
 from scipy.special import stdtrit
 
-from pipeline_lib.config.measures import ErrorVariance, HeldOutError, Measure
-from pipeline_lib.measures.bouts import measure_bouts
-from pipeline_lib.measures.ethogram import RaterPair
+from flowdistill.measures.bouts import measure_bouts
+from flowdistill.measures.ethogram import RaterPair
+from flowdistill.study.held_out_error import ErrorVariance, HeldOutError, Measure
 from pipeline_lib.utils.errors import counted
 
 MEASURES: dict[Measure, str] = {"bouts": "bouts", "duration": "total_seconds", "latency": "latency_seconds"}

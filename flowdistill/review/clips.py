@@ -11,12 +11,10 @@ import numpy as np
 import pandas as pd
 from sklearn.preprocessing import MultiLabelBinarizer
 
-from pipeline_lib.artifacts.checksums import digest
-from pipeline_lib.artifacts.layout import FUSION_PREDICTIONS
-from pipeline_lib.artifacts.rows import write_arrays
-from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.fit import FitSpec, FusedConfig
-from pipeline_lib.data.labels.edits import (
+from flowdistill.encoders.fitted_model import FusedHeads
+from flowdistill.encoders.rows import write_arrays
+from flowdistill.encoders.store import FeatureStore
+from flowdistill.labels.edits import (
     CLIP_ACTIONS,
     Edit,
     VideoKey,
@@ -30,15 +28,16 @@ from pipeline_lib.data.labels.edits import (
     logged_renames,
     unapplied_edits,
 )
-from pipeline_lib.data.labels.tables import NO_CLASS
-from pipeline_lib.data.listing.schema import TEST, UNLABELED, ListedVideo
-from pipeline_lib.data.manifest.build import list_videos
-from pipeline_lib.encoders.fitted_model import FusedHeads
-from pipeline_lib.encoders.store import FeatureStore
-from pipeline_lib.fit.run import DATASET_NAME
+from flowdistill.labels.inventory import list_videos
+from flowdistill.review.selection import choose_batch, decisions, label_margins, leave_one_out, project
+from flowdistill.review.videos import read_or_recall, usable_videos
+from flowdistill.runs.layout import FUSION_PREDICTIONS
+from flowdistill.runs.spec import FitSpec, FusedConfig
+from pipeline_lib.artifacts.checksums import digest
+from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.datasets.label_tables import NO_CLASS
+from pipeline_lib.datasets.schema import TEST, UNLABELED, ListedVideo
 from pipeline_lib.models.io import load_weights
-from pipeline_lib.review.selection import choose_batch, decisions, label_margins, leave_one_out, project
-from pipeline_lib.review.videos import read_or_recall, usable_videos
 from pipeline_lib.utils.errors import UserError, first_few
 
 logger = logging.getLogger(__name__)
@@ -77,9 +76,7 @@ class Clips:
 
     def __init__(self, spec: FitSpec, weights: Path | None) -> None:
         usable = usable_videos(spec)
-        listed = read_or_recall(
-            spec.run, lambda: list_videos(DATASET_NAME, spec.dataset)[1], list[ListedVideo], usable.values()
-        )
+        listed = read_or_recall(spec.run, lambda: list_videos(spec.dataset)[1], list[ListedVideo], usable.values())
         self._listed = {video.id: video for video in listed}
         self.classes = sorted({name for video in listed for name in video.labels})
         self._held_out_subset = held_out_subset({video.subsets[0] for video in listed})

@@ -7,11 +7,11 @@ from collections.abc import Callable, Sequence
 from datetime import datetime
 from pathlib import Path
 
+from flowdistill.labels.edits import Edit, read_log
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.locks import artifact_lock
-from pipeline_lib.data.labels.edits import Edit, read_log
-from pipeline_lib.data.listing.annotation_files import read_cells
-from pipeline_lib.data.video.content import file_identity
+from pipeline_lib.datasets.annotation_files import read_cells
+from pipeline_lib.video.content import file_identity
 
 
 def file_version(path: Path) -> tuple[int, int]:

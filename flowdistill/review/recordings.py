@@ -11,12 +11,12 @@ from typing import Any, NoReturn
 
 import numpy as np
 
-from pipeline_lib.artifacts.layout import MANIFEST
-from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.config.fit import FitSpec
-from pipeline_lib.data.labels.edit_anchors import EditAnchors
-from pipeline_lib.data.labels.edits import (
+from flowdistill.fitting.evaluation import read_results
+from flowdistill.fitting.report import describe_model
+from flowdistill.fitting.run import held_out_timelines
+from flowdistill.frames.durations import probe_duration
+from flowdistill.labels.edit_anchors import EditAnchors
+from flowdistill.labels.edits import (
     RECORDING_ACTIONS,
     Edit,
     VideoKey,
@@ -25,8 +25,23 @@ from pipeline_lib.data.labels.edits import (
     edits_by_video,
     held_out_subset,
 )
-from pipeline_lib.data.labels.events import (
-    BACKGROUND,
+from flowdistill.labels.recording_edits import (
+    apply_edits,
+    coded_classes,
+    edit_recording,
+    match_classes,
+    recording_key,
+    training_coder,
+)
+from flowdistill.labels.recordings import read_recordings
+from flowdistill.measures.ethogram import Ethogram
+from flowdistill.measures.study import StudyResults, combine_results
+from flowdistill.measures.suggestions import suggest
+from flowdistill.review.selection import label_margins, margins
+from flowdistill.review.videos import ReviewVideo, decoding_options, read_or_recall, usable_videos
+from flowdistill.runs.dataset import FitDataset
+from flowdistill.runs.spec import FitSpec
+from flowdistill.study.events import (
     Event,
     Recording,
     Span,
@@ -38,27 +53,12 @@ from pipeline_lib.data.labels.events import (
     subtract_spans,
     total_seconds,
 )
-from pipeline_lib.data.labels.recording_edits import (
-    apply_edits,
-    coded_classes,
-    edit_recording,
-    match_classes,
-    recording_key,
-    training_coder,
-)
-from pipeline_lib.data.labels.recordings import read_recordings
-from pipeline_lib.data.listing.schema import UNLABELED, LabelNotes
-from pipeline_lib.data.video.durations import probe_duration
-from pipeline_lib.data.video.observation import Observation
-from pipeline_lib.fit.evaluation import read_results
-from pipeline_lib.fit.report import describe_model
-from pipeline_lib.fit.run import held_out_timelines
-from pipeline_lib.inference.timeline import Timeline
-from pipeline_lib.measures.ethogram import Ethogram
-from pipeline_lib.measures.study import StudyResults, combine_results
-from pipeline_lib.measures.suggestions import suggest
-from pipeline_lib.review.selection import label_margins, margins
-from pipeline_lib.review.videos import ReviewVideo, decoding_options, read_or_recall, usable_videos
+from flowdistill.study.observation import Observation
+from flowdistill.study.timeline import Timeline
+from pipeline_lib.artifacts.layout import MANIFEST
+from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.datasets.reserved_labels import BACKGROUND
+from pipeline_lib.datasets.schema import UNLABELED, LabelNotes
 from pipeline_lib.utils.errors import UserError
 
 WINDOWS_PER_SPAN = 5
@@ -169,7 +169,7 @@ def _with_sources(recording: Recording) -> Iterator[dict[str, Any]]:
             yield event._asdict() | {"is_accepted": bool(is_accepted)}
 
 
-def _read_originals(dataset: DatasetConfig) -> list[tuple[VideoKey, Recording]]:
+def _read_originals(dataset: FitDataset) -> list[tuple[VideoKey, Recording]]:
     recordings = read_recordings(dataset.model_copy(update={"edits": None}))
     return [(recording_key(recording), recording) for recording in recordings]
 

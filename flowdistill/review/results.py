@@ -10,12 +10,12 @@ from typing import Any
 import pandas as pd
 from flask import Blueprint, Response, abort, request
 
-from pipeline_lib.measures.bouts import SOURCES
-from pipeline_lib.measures.export import SUFFIXES, Selection, csv_text, export, select_table
-from pipeline_lib.measures.notes import OUTDATED_WARNING, factor_columns, source_fraction
-from pipeline_lib.measures.plot import QUANTITIES
-from pipeline_lib.measures.study import StudyResults
-from pipeline_lib.review.session import Session
+from flowdistill.measures.bouts import SOURCES
+from flowdistill.measures.export import SUFFIXES, Selection, csv_text, export, select_table
+from flowdistill.measures.notes import OUTDATED_WARNING, factor_columns, source_fraction
+from flowdistill.measures.plot import QUANTITIES
+from flowdistill.measures.study import StudyResults
+from flowdistill.review.session import Session
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)

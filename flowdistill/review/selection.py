@@ -10,9 +10,9 @@ import numpy as np
 from sklearn.linear_model import Ridge
 from sklearn.utils.class_weight import compute_sample_weight
 
-from pipeline_lib.encoders.store import FeatureStore
-from pipeline_lib.fit.heads import normalization
-from pipeline_lib.fit.targets import evenly_spaced
+from flowdistill.encoders.store import FeatureStore
+from flowdistill.fitting.heads import normalization
+from flowdistill.fitting.targets import evenly_spaced
 
 NUM_COMPONENTS = 128
 PENALTY = 0.3

@@ -19,14 +19,14 @@ from flask import Blueprint, Flask, Response, abort, request, send_file
 from werkzeug.exceptions import HTTPException
 from werkzeug.serving import make_server
 
-from pipeline_lib.data.labels.edits import Edit
-from pipeline_lib.data.video.decode import DecodingError
-from pipeline_lib.review import blind
-from pipeline_lib.review.results import add_result_routes
-from pipeline_lib.review.session import Session
-from pipeline_lib.review.videos import MAX_FPS, MAX_SECONDS, ReviewVideo, audio_preview, frame_times, preview
+from flowdistill.labels.edits import Edit
+from flowdistill.review import blind
+from flowdistill.review.results import add_result_routes
+from flowdistill.review.session import Session
+from flowdistill.review.videos import MAX_FPS, MAX_SECONDS, ReviewVideo, audio_preview, frame_times, preview
 from pipeline_lib.utils.errors import FileInUseError, UserError
 from pipeline_lib.utils.platforms import has_desktop
+from pipeline_lib.video.decode import DecodingError
 
 logger = logging.getLogger(__name__)
 

@@ -14,13 +14,11 @@ from typing import Any, Literal
 
 import pandas as pd
 
-from pipeline_lib.artifacts.atomic import write_bytes, write_json
-from pipeline_lib.artifacts.checksums import digest
-from pipeline_lib.artifacts.layout import FUSION, RunLayout
-from pipeline_lib.artifacts.provenance import artifact_digest
-from pipeline_lib.config.fit import run_layout
-from pipeline_lib.data.datasets.scan import EXPORT_COLUMN
-from pipeline_lib.data.labels.edits import (
+from flowdistill.fitting.evaluation import read_results
+from flowdistill.fitting.history import current_model
+from flowdistill.fitting.run import is_up_to_date, open_run
+from flowdistill.fitting.status import FitStatus, clear_status, read_status
+from flowdistill.labels.edits import (
     MISSING_CLASS_WARNING,
     STUDY_ACTIONS,
     Edit,
@@ -34,13 +32,19 @@ from pipeline_lib.data.labels.edits import (
     to_csv,
     without_undone,
 )
-from pipeline_lib.data.labels.events import ANNOTATED, BACKGROUND, MARKERS
-from pipeline_lib.data.labels.recording_edits import UNNAMED
-from pipeline_lib.data.labels.recordings import follow_videos
-from pipeline_lib.data.labels.sheet import Sheet, complete_sheet, set_subject, write_sheet
-from pipeline_lib.data.labels.tables import NO_CLASS, split_labels
-from pipeline_lib.data.listing.matching import FileIndex
-from pipeline_lib.data.video.regions import (
+from flowdistill.labels.recording_edits import UNNAMED
+from flowdistill.labels.recordings import follow_videos
+from flowdistill.labels.scan import EXPORT_COLUMN
+from flowdistill.labels.sheet import Sheet, complete_sheet, set_subject, write_sheet
+from flowdistill.measures.study import StudyResults
+from flowdistill.review import blind
+from flowdistill.review.clips import Clips
+from flowdistill.review.edit_log import EditLog, file_version
+from flowdistill.review.recordings import Recordings
+from flowdistill.review.videos import ReviewVideo
+from flowdistill.runs.layout import FUSION, RunLayout
+from flowdistill.runs.spec import run_layout
+from flowdistill.study.regions import (
     ALL_VIDEOS,
     Region,
     make_region,
@@ -49,16 +53,12 @@ from pipeline_lib.data.video.regions import (
     regions_for,
     write_regions,
 )
-from pipeline_lib.fit.evaluation import read_results
-from pipeline_lib.fit.history import current_model
-from pipeline_lib.fit.run import is_up_to_date, open_run
-from pipeline_lib.fit.status import FitStatus, clear_status, read_status
-from pipeline_lib.measures.study import StudyResults
-from pipeline_lib.review import blind
-from pipeline_lib.review.clips import Clips
-from pipeline_lib.review.edit_log import EditLog, file_version
-from pipeline_lib.review.recordings import Recordings
-from pipeline_lib.review.videos import ReviewVideo
+from pipeline_lib.artifacts.atomic import write_bytes, write_json
+from pipeline_lib.artifacts.checksums import digest
+from pipeline_lib.artifacts.provenance import artifact_digest
+from pipeline_lib.datasets.label_tables import NO_CLASS, split_labels
+from pipeline_lib.datasets.matching import FileIndex
+from pipeline_lib.datasets.reserved_labels import ANNOTATED, BACKGROUND, MARKERS
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.process_tree import stop_process_tree
 from pipeline_lib.utils.storage import as_path
@@ -418,7 +418,7 @@ class Session:
             if self._fit is None or self._fit.poll() is not None:
                 self._is_canceled = False
                 clear_status(self.run)
-                command = [sys.executable, "-X", "utf8", "-m", "pipeline_lib", "fit", str(self.run)]
+                command = [sys.executable, "-X", "utf8", "-m", "flowdistill", "fit", str(self.run)]
                 with self._fit_log.open("wb") as log:
                     self._fit = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         return self.training()

@@ -16,18 +16,18 @@ import av
 import numpy as np
 from pydantic import TypeAdapter
 
+from flowdistill.frames.durations import probe_duration
+from flowdistill.labels.edits import VideoKey
+from flowdistill.runs.spec import FitSpec
+from flowdistill.study.events import Recording
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.config.fit import FitSpec
-from pipeline_lib.data.labels.edits import VideoKey
-from pipeline_lib.data.labels.events import Recording
-from pipeline_lib.data.video.content import read_shard_list
-from pipeline_lib.data.video.decode import DecodingOptions, decode_video
-from pipeline_lib.data.video.durations import probe_duration
-from pipeline_lib.data.video.probe import READING_OPTIONS
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path, local_copy
+from pipeline_lib.video.content import read_shard_list
+from pipeline_lib.video.decode import DecodingOptions, decode_video
+from pipeline_lib.video.probe import READING_OPTIONS
 
 logger = logging.getLogger(__name__)
 

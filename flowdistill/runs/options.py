@@ -15,10 +15,10 @@ from typing import Any, Literal, Self
 import yaml
 from pydantic import Field, ValidationError
 
+from flowdistill.runs.layout import RunLayout
+from flowdistill.runs.spec import HEADER, run_layout
 from pipeline_lib.artifacts.atomic import write_bytes
-from pipeline_lib.artifacts.layout import RunLayout
 from pipeline_lib.config.base import Section
-from pipeline_lib.config.fit import HEADER, run_layout
 from pipeline_lib.config.merge import read_yaml
 from pipeline_lib.utils.errors import UserError, nearest
 from pipeline_lib.utils.platforms import relative_path

@@ -3,12 +3,13 @@
 from pathlib import Path
 from typing import Any
 
+from flowdistill.runs.dataset import FitDataset
+from flowdistill.runs.layout import FUSION, VIDEO_LIST, RunLayout
+from flowdistill.study.held_out_error import HeldOutError
 from pipeline_lib.artifacts.checksums import digest
-from pipeline_lib.artifacts.layout import FUSION, SHARD_LISTS, RunLayout, shard_names
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.base import Section
-from pipeline_lib.config.data import DatasetConfig, FrameFormat
-from pipeline_lib.config.measures import HeldOutError
+from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.model_options import DEFAULT_BACKBONE
 from pipeline_lib.utils.caches import PACKAGE
 from pipeline_lib.utils.errors import UserError
@@ -18,11 +19,11 @@ HEADER = "# flowdistill fit "
 MOTION_WEIGHTS = PACKAGE / "models" / "motion_encoder.safetensors"
 """The shipped motion encoder and its codebooks. The metadata holds the training's spec and provenance."""
 BUILTIN_ENCODERS = {
-    "activity": "pipeline_lib.encoders.activity:ActivityEncoder",
-    "appearance": "pipeline_lib.encoders.appearance:AppearanceEncoder",
-    "change": "pipeline_lib.encoders.change:ChangeEncoder",
-    "motion": "pipeline_lib.encoders.motion:MotionEncoder",
-    "scene": "pipeline_lib.encoders.scene:SceneEncoder",
+    "activity": "flowdistill.encoders.activity:ActivityEncoder",
+    "appearance": "flowdistill.encoders.appearance:AppearanceEncoder",
+    "change": "flowdistill.encoders.change:ChangeEncoder",
+    "motion": "flowdistill.encoders.motion:MotionEncoder",
+    "scene": "flowdistill.encoders.scene:SceneEncoder",
 }
 """The class of each encoder. They are imported by name, because planning must not import torch."""
 CHANGED_PIXELS = "change.counts"
@@ -168,7 +169,7 @@ class FitSpec(Section):
 
     run: Path
     """The absolute path of the run."""
-    dataset: DatasetConfig
+    dataset: FitDataset
     """Where the labels and videos are, and how they are read."""
     manifest: Path
     """The folder of the manifest, which holds the labels, groups and folds."""
@@ -191,8 +192,8 @@ class FitSpec(Section):
 
     @property
     def video_list(self) -> Path:
-        """The only shard list of the manifest."""
-        return self.manifest / SHARD_LISTS / f"{shard_names(1)[0]}.json"
+        """The list of the usable videos, in the format of a shard list."""
+        return self.manifest / VIDEO_LIST
 
     @property
     def window(self) -> float | None:

@@ -11,21 +11,10 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
-from pipeline_lib.data.video.observation import Observation
-from pipeline_lib.data.video.regions import Region
+from flowdistill.study.observation import Observation
+from flowdistill.study.regions import Region
+from pipeline_lib.datasets.reserved_labels import ACCEPTED, ANNOTATED, ASSISTED, BACKGROUND, MARKERS, UNSCORED
 
-BACKGROUND = "background"
-"""The class of annotated time without an event, named as in MS-TCN."""
-ANNOTATED = "annotated"
-"""The label that marks a span as annotated. A recording without such a span is annotated as a whole."""
-UNSCORED = "unscored:"
-"""The prefix of a label that marks a span in which nobody scored one class, as in ``unscored:freeze``."""
-ACCEPTED = "accepted:"
-"""The prefix of a label that marks a span of ``Coding.accepted``."""
-ASSISTED = "assisted:"
-"""The prefix of a label that marks a span of ``Coding.assisted``."""
-MARKERS = (UNSCORED, ACCEPTED, ASSISTED)
-"""The prefixes of labels that describe how a class was coded, and are not events."""
 # Overlaps up to this length are attributed to imprecise annotation.
 _OVERLAP_SECONDS = 0.1
 # A class that overlaps other classes for at most this fraction of its time does not need a multi-label model.

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from pipeline_lib.data.video.regions import Region
+from flowdistill.study.regions import Region
 
 
 class FileSpan(NamedTuple):

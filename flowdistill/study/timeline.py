@@ -1,22 +1,16 @@
 """Represent class probabilities over time and convert them to events. This module does not import torch."""
 
-import itertools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Self
 
 import numpy as np
-import pyarrow as pa
-from pydantic import TypeAdapter
 from scipy.ndimage import median_filter
 
-from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.data.labels.events import BACKGROUND, Event, Span
-from pipeline_lib.data.video.observation import Observation
-from pipeline_lib.metrics.segmentation import segments
-
-_OBSERVATION_JSON = TypeAdapter(Observation)
+from flowdistill.study.events import Event, Span
+from flowdistill.study.observation import Observation
+from flowdistill.study.segmentation import segments
+from pipeline_lib.datasets.reserved_labels import BACKGROUND
 
 
 @dataclass(frozen=True)
@@ -159,28 +153,3 @@ class Timeline:
 def find_unfamiliar(familiarity: np.ndarray) -> np.ndarray:
     """Convert the familiarity scores (T,) of consecutive windows to a mask, ignoring brief dips below zero."""
     return np.asarray(median_filter(familiarity, 9) < 0)
-
-
-def timelines_table(timelines: Iterable[Timeline]) -> pa.Table:
-    """Convert timelines to an Arrow table with one row per timeline and one column per attribute."""
-    rows = []
-    for timeline in timelines:
-        observation = timeline.observation and _OBSERVATION_JSON.dump_json(timeline.observation).decode()
-        rows.append(vars(timeline) | {"probabilities": list(timeline.probabilities), "observation": observation})
-    return pa.Table.from_pylist(rows)
-
-
-def read_timelines(path: Path) -> list[Timeline]:
-    """Read timelines from a Parquet file that contains the output of ``timelines_table``."""
-    timelines = []
-    for row in read_table(path, hint="run `flowdistill fit` to create it").to_pylist():
-        row["classes"] = tuple(row["classes"])
-        row["probabilities"] = np.array(row["probabilities"], np.float32)
-        row["unfamiliar"] = np.array(row["unfamiliar"])
-        row["missing"] = tuple(itertools.starmap(Span, row.get("missing", ())))
-        row["colors"] = tuple(row.get("colors", ()))
-        row["point_classes"] = tuple(row.get("point_classes", ()))
-        if row.get("observation"):
-            row["observation"] = _OBSERVATION_JSON.validate_json(row["observation"])
-        timelines.append(Timeline(**row))
-    return timelines

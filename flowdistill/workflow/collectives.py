@@ -1,4 +1,4 @@
-"""Test communication between ranks: ``torchrun -m pipeline_lib.orchestration.collectives DEVICE RESULT``."""
+"""Test communication between ranks: ``torchrun -m flowdistill.workflow.collectives DEVICE RESULT``."""
 
 import sys
 import time

@@ -17,27 +17,27 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
+from flowdistill.flow.in_memory import JpegFlow, memory_index
+from flowdistill.frames.in_memory import encode_frames
+from flowdistill.workflow.terminal import snakemake_command
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.objectives import Distillation
-from pipeline_lib.data.loading.batches import to_model_input
-from pipeline_lib.data.loading.dataset import ClipReader, TrainingClips
-from pipeline_lib.data.video.ffmpeg import ffmpeg_version
-from pipeline_lib.data.video.in_memory import encode_frames
+from pipeline_lib.loading.batches import to_model_input
+from pipeline_lib.loading.dataset import ClipReader, TrainingClips
 from pipeline_lib.models.build import autocast, build_network, to_device
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.extract import motion_images
-from pipeline_lib.motion.in_memory import JpegFlow, memory_index
 from pipeline_lib.motion.self_test import SHIFT, check_against_cpu, check_flow, moving_texture
 from pipeline_lib.objectives.base import Outputs, TrainModule
 from pipeline_lib.objectives.distillation import DistillationObjective
 from pipeline_lib.orchestration.plan import Plan
-from pipeline_lib.orchestration.terminal import snakemake_command
 from pipeline_lib.report.paper_tables.complexity import count
 from pipeline_lib.training.cuda_graphs import CHECKED_STEPS, GraphedPass
 from pipeline_lib.training.train import prepare_torch
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.gpu import outdated_driver, visible_gpus
+from pipeline_lib.video.ffmpeg import ffmpeg_version
 
 logger = logging.getLogger(__name__)
 

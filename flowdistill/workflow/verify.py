@@ -47,11 +47,11 @@ from pipeline_lib.artifacts.provenance import (
 )
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.artifacts.tables import check_table
-from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.tasks.files import check_predictions
 from pipeline_lib.utils.cpu import worker_context
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.safe_load import parse_json
+from pipeline_lib.video.shards import Shard
 
 # The files that can be the root of a folder's provenance tree, in order of preference.
 HEADS = (METRICS, RETRIEVAL, SCORES, WEIGHTS, SUMMARY, SYNTHETIC)

@@ -1,7 +1,8 @@
 """Identify the code that a stage runs, so that a local edit reruns the stage and an upstream refactoring does not.
 
-``stages.lock`` holds a version for each stage and the hash of each source as it was shipped. A stage's code identity is
-its version plus the hashes of the source files that differ from the lock. ``make lock`` refreshes the hashes.
+Each package's ``stages.lock`` holds a version for each of its stages and the hash of each source as it was shipped. A
+stage's code identity is its version plus the hashes of the source files that differ from the lock.
+``make lock`` refreshes the hashes.
 
 Scoped versions apply to a subset of a stage's jobs, so a fix to one objective or option keeps all other results:
 
@@ -9,8 +10,8 @@ Scoped versions apply to a subset of a stage's jobs, so a fix to one objective o
 - ``train:class_weights``: the training jobs that enable this option;
 - ``train:optimizer.name=adamw``: the training jobs that set this option to this value, which is not its default.
 
-A stage's sources are its entry modules, everything they import inside the package, and the files that a module lists in
-``DATA_FILES``. Hashes cover syntax trees without docstrings, and are the same under every Python version.
+A stage's sources are its entry modules, everything they import from the two packages, and the files that a module
+lists in ``DATA_FILES``. Hashes cover syntax trees without docstrings, and do not depend on the Python version.
 """
 
 import argparse
@@ -28,12 +29,12 @@ from typing import Any
 from pipeline_lib.artifacts.atomic import write_json
 from pipeline_lib.artifacts.checksums import digest, file_digest, read_checked_json, with_checksum
 from pipeline_lib.artifacts.plugin_files import data_digest, data_files, source_files
-from pipeline_lib.utils.caches import PACKAGE, private_folder
+from pipeline_lib.utils.caches import PACKAGE, PACKAGE_NAMES, private_folder
 from pipeline_lib.utils.errors import UserError
 
 EXCLUDE_FROM_FINGERPRINT = True
 
-LOCK = PACKAGE / "stages.lock"
+LOCK = "stages.lock"
 
 # A module (or a package, in ``__init__``) that sets this name to True is left out of the sources of every stage.
 MARK = "EXCLUDE_FROM_FINGERPRINT"
@@ -48,11 +49,11 @@ _HASH_LENGTH = 16
 
 
 def module_file(module: str) -> Path | None:
-    """Return the source file of a module of this package, or None for any other name."""
-    package, *parts = module.split(".")
-    if package != PACKAGE.name:
+    """Return the source file of a module of this project, or None for any other name."""
+    parts = module.split(".")
+    if parts[0] not in PACKAGE_NAMES:
         return None
-    base = PACKAGE.joinpath(*parts)
+    base = PACKAGE.parent.joinpath(*parts)
     candidates = (base.with_suffix(".py"), base / "__init__.py")
     return next((path for path in candidates if path.is_file()), None)
 
@@ -78,7 +79,7 @@ def _canonical(node: Any) -> Any:
 
 
 def _imports(tree: ast.AST, path: Path) -> Iterator[tuple[str, str]]:
-    """Yield each name that is imported from this package, with its origin as ``module`` or ``module:name``."""
+    """Yield each name that is imported from this project, with its origin as ``module`` or ``module:name``."""
     for node in ast.walk(tree):
         if isinstance(node, ast.ImportFrom) and node.level:
             raise ValueError(f"{path}:{node.lineno}: relative imports are not tracked; write the full module name")
@@ -86,7 +87,7 @@ def _imports(tree: ast.AST, path: Path) -> Iterator[tuple[str, str]]:
             prefix = f"{node.module}:" if isinstance(node, ast.ImportFrom) else ""
             for alias in node.names:
                 origin = prefix + alias.name
-                if origin.startswith(PACKAGE.name):
+                if origin.startswith(PACKAGE_NAMES):
                     yield alias.asname or alias.name, origin
 
 
@@ -144,13 +145,13 @@ def source_hashes(modules: Iterable[str]) -> dict[str, str]:
     def analyze(module: str) -> dict[str, Any] | None:
         path = module_file(module)
         if path is None:
-            raise ValueError(f"{module} is not a module of {PACKAGE.name}")
+            raise ValueError(f"{module} is not a module of this project")
         analysis = _analysis(module, path, path.read_bytes())
         package = module.rpartition(".")[0]
         return None if analysis["excluded"] or (package and analyze(package) is None) else analysis
 
     hashes: dict[str, str] = {}
-    # Reading the version does not make a stage depend on the public API that ``__init__`` imports lazily.
+    # A new release does not change the results of a stage that records the version.
     visited = {f"{PACKAGE.name}:__version__"}
     queue = list(modules)
     while queue:
@@ -175,7 +176,7 @@ def source_hashes(modules: Iterable[str]) -> dict[str, str]:
             hashes[f"{module}:{key}" if key else module] = sources[key][0]
             queue += sources[key][1]
         for file in analysis["data_files"]:
-            hashes[f"{module}:{file}"] = file_digest(PACKAGE.joinpath(*module.split(".")[1:]).parent / file)
+            hashes[f"{module}:{file}"] = file_digest(PACKAGE.parent.joinpath(*module.split(".")).parent / file)
     return {name: hashes[name][:_HASH_LENGTH] for name in sorted(hashes)}
 
 
@@ -186,10 +187,19 @@ def plugin_hashes(module: str, settings: Mapping[str, Any] | None = None) -> dic
     return {name: value[:_HASH_LENGTH] for name, value in hashes.items()}
 
 
+def _lock_files() -> list[Path]:
+    """List the lock of each package. The workflow also runs without the application."""
+    paths = (PACKAGE.with_name(name) / LOCK for name in PACKAGE_NAMES)
+    return [path for path in paths if path.is_file()]
+
+
 def read_lock() -> dict[str, dict[str, Any]]:
-    """Read ``stages.lock``: ``versions`` by stage, module or option, and the hashes of the shipped ``sources``."""
-    lock: dict[str, dict[str, Any]] = json.loads(LOCK.read_text(encoding="utf-8"))
-    return lock
+    """Merge the packages' locks: ``versions`` by stage, module or option, and the hashes of the shipped ``sources``."""
+    merged: dict[str, dict[str, Any]] = {"sources": {}, "versions": {}}
+    for path in _lock_files():
+        for section, entries in json.loads(path.read_bytes()).items():
+            merged[section] |= entries
+    return merged
 
 
 def _set_options(parameters: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
@@ -234,24 +244,27 @@ def code_identity(stage: str, modules: Iterable[str], parameters: Mapping[str, A
     return {"version": version, "edits": edits}
 
 
-def package_hashes() -> dict[str, str]:
-    """Return the hashes that the lock should hold for the package as it is now."""
-    paths = (path.relative_to(PACKAGE.parent).with_suffix("") for path in PACKAGE.rglob("*.py"))
-    return source_hashes(".".join(path.parts).removesuffix(".__init__") for path in paths)
+def package_hashes(package: Path) -> dict[str, str]:
+    """Return the hashes that the lock in the folder ``package`` should hold for the package as it is now."""
+    paths = (path.relative_to(package.parent).with_suffix("") for path in package.rglob("*.py"))
+    hashes = source_hashes(".".join(path.parts).removesuffix(".__init__") for path in paths)
+    return {name: value for name, value in hashes.items() if name.startswith(package.name)}
 
 
 def main() -> None:
-    """Refresh the hashes in the lock, or check them."""
+    """Refresh the hashes in the locks, or check them."""
     parser = argparse.ArgumentParser(description=main.__doc__)
     parser.add_argument("--check", action="store_true", help="write nothing, and fail if the lock is out of date")
     options = parser.parse_args()
-    lock = read_lock()
-    hashes = package_hashes()
-    if not options.check:
-        write_json(LOCK, lock | {"sources": hashes})
-    elif hashes != lock["sources"]:
-        edited = sorted({name for name, _ in hashes.items() ^ lock["sources"].items()})
-        sys.exit(f"{LOCK.name} is out of date: a maintainer has to run `make lock`. Edited: {', '.join(edited)}")
+
+    for path in _lock_files():
+        lock = json.loads(path.read_bytes())
+        hashes = package_hashes(path.parent)
+        if not options.check:
+            write_json(path, lock | {"sources": hashes})
+        elif hashes != lock["sources"]:
+            edited = sorted({name for name, _ in hashes.items() ^ lock["sources"].items()})
+            sys.exit(f"{path} is out of date: a maintainer has to run `make lock`. Edited: {', '.join(edited)}")
 
 
 if __name__ == "__main__":

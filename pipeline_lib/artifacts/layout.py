@@ -23,15 +23,9 @@ SHARD_LISTS = "shards"
 SPLIT = "split.json"
 KEYFRAMES = "keyframes.parquet"
 BOXES = "boxes.parquet"
-EVENTS = "events.parquet"
 SYNTHETIC = "synthetic.json"
-FUSION = "model.safetensors"
-FUSION_RESULTS = "results.json"
-FUSION_REPORT = "report.html"
-FUSION_PREDICTIONS = "predictions.parquet"
 
 COMPANIONS = {
-    FUSION: (FUSION_RESULTS, FUSION_PREDICTIONS, FUSION_REPORT),
     WEIGHTS: (TRAINING_LOG, SPECIFICATION, "tensorboard"),
     SCORES: (METRICS, PREDICTIONS),
 }
@@ -264,79 +258,3 @@ class Layout:
     def log(self, *parts: str) -> Path:
         """Return a job's log file."""
         return self.root / "logs" / Path(*parts[:-1]) / f"{parts[-1]}.log"
-
-
-@dataclass(frozen=True)
-class RunLayout:
-    """Paths inside an output folder of ``flowdistill fit`` (see docs/runs.md)."""
-
-    run: Path
-
-    @property
-    def root(self) -> Path:
-        """The cache folder. Deleting it loses nothing but time."""
-        return self.run / "cache"
-
-    def config(self) -> Path:
-        """Return the file that stores the options."""
-        return self.run / "config.yaml"
-
-    def edits(self) -> Path:
-        """Return the log of the edits that were made in ``review``."""
-        return self.run / "edits.csv"
-
-    def regions(self) -> Path:
-        """Return the default file of regions."""
-        return self.run / "regions.csv"
-
-    def sheet(self) -> Path:
-        """Return the default study sheet."""
-        return self.run / "sheet.csv"
-
-    def last_fit(self) -> Path:
-        """Return the file that records where the run and its videos were at the last fit."""
-        return self.run / ".last_fit.json"
-
-    def export_log(self) -> Path:
-        """Return the file that lists the folders which a model was exported to, one per line."""
-        return self.run / ".export_folders"
-
-    def state(self) -> Path:
-        """Return the file with the spec of the latest fit."""
-        return self.root / "state.json"
-
-    def status(self) -> Path:
-        """Return the file with the progress of the latest fit."""
-        return self.root / "status.json"
-
-    def shown_checks(self) -> Path:
-        """Return the file with the data checks that the user has already seen."""
-        return self.root / "checks.txt"
-
-    def staged_regions(self) -> Path:
-        """Return the file that holds new regions until the fit has succeeded."""
-        return self.root / "regions.csv"
-
-    def manifests(self) -> Path:
-        """Return the folder that holds one manifest per fit."""
-        return self.root / "manifests"
-
-    def probes(self) -> Path:
-        """Return the cache of video probes."""
-        return self.root / "probes.jsonl"
-
-    def cluster_jobs(self) -> Path:
-        """Return the working folder of ``fit --profile``."""
-        return self.root / "jobs"
-
-    def traced_encoders(self) -> Path:
-        """Return the folder in which exports keep the ONNX graphs of the frozen encoders."""
-        return self.root / "onnx"
-
-    def feature_store(self) -> Path:
-        """Return the folder that holds all ``video_features``."""
-        return self.root / "features"
-
-    def video_features(self, key: str) -> Path:
-        """Return the path of the features for a ``FeatureRequest.key``."""
-        return self.feature_store() / key[:2] / f"{key}.npz"

@@ -28,14 +28,12 @@ class ManifestSummary:
     subsets: Mapping[str, Mapping[str, Mapping[str, int]]] = field(default_factory=dict)
     """Split (``subset_1`` …) → subset → status → number of videos."""
     findings: Sequence[Mapping[str, Any]] = ()
-    """Results of the data checks (``data.manifest.data_checks.read_findings``)."""
+    """Results of the data checks (``manifest.data_checks.read_findings``)."""
     is_flip_safe: bool = False
     """Whether the data check found that a horizontal flip preserves the labels."""
     keyframes: Mapping[str, int] = field(default_factory=dict)
     """Status → number of keyframes, for detection datasets."""
     num_boxes: int = 0
-    tables: Sequence[str] = ()
-    """File names of further tables of annotations, such as the events of long recordings."""
     mean_seconds: float | None = None
     """Mean duration of the accepted videos; None if no file was probed."""
     shard_owner: str | None = None

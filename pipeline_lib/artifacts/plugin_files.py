@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from pipeline_lib.artifacts.checksums import file_digest
-from pipeline_lib.utils.caches import PACKAGE, SNAPSHOT
+from pipeline_lib.utils.caches import PACKAGE_NAMES, SNAPSHOT
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import change_time_ns
 
@@ -54,7 +54,7 @@ def source_files(module: str) -> dict[str, ast.Module]:
         parts = name.split(".")
         candidates = (Path(*parts, "__init__.py"), Path(*parts[:-1], f"{parts[-1]}.py"))
         path = next((path for path in candidates if (root / path).is_file()), None)
-        is_library = parts[0] == PACKAGE.name or (is_installed(root) and parts[0] != package)
+        is_library = parts[0] in PACKAGE_NAMES or (is_installed(root) and parts[0] != package)
         if path is None or path.as_posix() in trees or is_library:
             continue
 

@@ -14,6 +14,8 @@ from typing import Any, Self
 
 from tqdm import tqdm
 
+from pipeline_lib.utils.caches import PACKAGE_NAMES
+
 logger = logging.getLogger(__name__)
 
 EXCLUDE_FROM_FINGERPRINT = True
@@ -39,10 +41,11 @@ _HANDLER = _StderrHandler()
 
 
 def log_to_stderr() -> None:
-    """Print this package's log messages, as the commands do. As a library it leaves logging to the application."""
-    package = logging.getLogger(__name__.partition(".")[0])
-    package.setLevel(logging.INFO)
-    package.addHandler(_HANDLER)
+    """Print the log messages of both packages, as the commands do. The Python API leaves logging to its caller."""
+    for name in PACKAGE_NAMES:
+        package = logging.getLogger(name)
+        package.setLevel(logging.INFO)
+        package.addHandler(_HANDLER)
 
 
 def publish(**fields: Any) -> None:

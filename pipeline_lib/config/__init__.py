@@ -1,5 +1,5 @@
-"""Define the configuration as pydantic models.
+"""Define the workflow's configuration as pydantic models.
 
-Start with ``root`` for the workflow's YAML files, ``job_specs`` for the parameters that each job receives, and
-``fit_options`` for the options of ``flowdistill fit``.
+Start with ``root`` for the YAML files, and ``job_specs`` for the parameters that each job receives.
+``orchestration.load_config`` reads the files.
 """

@@ -21,7 +21,7 @@ from pydantic_core import PydanticCustomError
 from pipeline_lib.config.base import Fraction, PathText, ProperFraction, Section, SourceText
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.motions import METHODS, FlowEdgesParameters, MotionMethodEntry, MotionParameters
-from pipeline_lib.config.registry import FORMATS
+from pipeline_lib.config.registry import FORMATS, Format
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path, is_remote
 
@@ -30,7 +30,7 @@ MAX_AUTO_SHARDS = 256
 
 
 class SyntheticConfig(Section):
-    """Parameters of the synthetic dataset (pipeline_lib/data/synthetic/videos.py)."""
+    """Parameters of the synthetic dataset (pipeline_lib/synthetic/videos.py)."""
 
     family: Literal["directions", "motions", "trajectories", "dead_leaves"] = "motions"
     """Set of classes and textures. ``dead_leaves`` is random motion in square gray videos, for training without labels.
@@ -98,14 +98,6 @@ def one_of(builtin: Iterable[str], plugins: Iterable[str] = ()) -> Callable[[str
     return check
 
 
-_KEY_FORMATS = {
-    "columns": ("table", "events"),
-    "classes": ("table", "events"),
-    "regions": ("events",),
-    "sheet": ("events",),
-}
-
-
 class DatasetConfig(Section):
     """Location, annotation format and filtering of a dataset."""
 
@@ -120,26 +112,14 @@ class DatasetConfig(Section):
     annotations: dict[str, SourceText | None] = {}
     """Annotation files (or directories of split files) by name, e.g. ``train`` and ``validation``."""
     columns: dict[str, str] = Field(default={}, exclude_if=lambda columns: not columns)
-    """For the formats ``table`` and ``events``: the column for a role, as in ``{start: tmin}`` (docs/labels.md)."""
+    """For the format ``table``: the column for a role, as in ``{start: tmin}`` (docs/labels.md)."""
     videos: list[SourceText] = []
     """Directories to search for videos, in order. They may lie in object storage (``s3://``, ``gs://``)."""
-    renamed: dict[str, str] | None = Field(default=None, exclude_if=lambda renamed: renamed is None)
-    """Set by ``flowdistill fit --videos`` for videos that were moved to the first directory. Annotated paths are then
-    matched by their end, and this mapping gives the new relative path of each renamed video."""
     replacements: list[SourceText] = []
     """Directories with replacements for corrupt videos. A replacement takes precedence over the original. It is matched
     by name, or by the first 11 characters of the name (the YouTube ID) if they are unique."""
-    edits: PathText | None = Field(default=None, exclude_if=lambda path: path is None)
-    """The log of label edits that ``flowdistill review`` writes, which is applied over the annotations. It need not
-    exist yet."""
-    regions: PathText | None = Field(default=None, exclude_if=lambda path: path is None)
-    """For the format ``events``: a CSV of named rectangles, each of which is a recording of its own (docs/labels.md).
-    It need not exist yet."""
-    sheet: PathText | None = Field(default=None, exclude_if=lambda path: path is None)
-    """For the format ``events``: the study sheet, which gives each observation's files, trial, subject and treatment
-    (docs/sheet.md). It need not exist yet."""
     classes: list[str] = Field(default=[], exclude_if=lambda classes: not classes)
-    """For the formats ``table`` and ``events``: the labels, columns or tiers that are classes, each as ``NAME``, or as
+    """For the format ``table``: the labels or columns that are classes, each as ``NAME``, or as
     ``NAME=CLASS`` to rename it. ``*`` keeps all others. If empty, all are classes."""
     filter: Filter = Filter()
     """Selects a part of the dataset. Changing it changes the manifest's digest."""
@@ -153,9 +133,6 @@ class DatasetConfig(Section):
     num_splits: PositiveInt = 1
     """Number of official train/validation splits (3 for UCF101 and HMDB51). If the annotations define no subsets, the
     number of cross-validation folds: each fold is the validation subset of one split."""
-    cross_validation: int | None = Field(default=None, ge=2)
-    """Number of folds K for a fusion, in place of ``num_splits``. Splits 1 to K are folds of the training videos. Split
-    K + 1 is the given split into train and validation. Split K + 2 trains on both, and holds out the test set."""
     horizontal_flip: Literal["auto", "allowed", "forbidden", "by_label"] = "auto"
     """Whether a horizontal flip preserves the label. ``auto``: in your own data, only if the data checks find that no
     class looks like the mirror image of another; in a published dataset, always. ``by_label``: only if the class name
@@ -178,8 +155,6 @@ class DatasetConfig(Section):
     the duration, up to one hour."""
     max_seconds: PositiveFloat | None = None
     """Trim longer videos to this many seconds around their center. The other frames are neither stored nor used."""
-    window: float | None = Field(default=None, ge=0.2)
-    """For the format ``events``: seconds that a network sees at once, about the duration of a typical event."""
     min_frames: PositiveInt = 8
     min_short_side: PositiveInt = 32
     max_reject_fraction: Fraction = 0.5
@@ -191,14 +166,6 @@ class DatasetConfig(Section):
     class_groups: dict[str, list[str]] = Field(default={}, exclude=True)
     """Classes that get the same color in feature plots, as a mapping from group name to class names (``*`` is a
     wildcard). Affects only the report."""
-
-    @model_validator(mode="after")
-    def _count_splits(self) -> Self:
-        if self.cross_validation is not None:
-            if self.num_splits not in (1, self.cross_validation + 2):
-                raise ValueError("num_splits: cross_validation sets the splits; remove one of the two")
-            object.__setattr__(self, "num_splits", self.cross_validation + 2)
-        return self
 
     @field_validator("format")
     @classmethod
@@ -223,18 +190,14 @@ class DatasetConfig(Section):
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Self:
-        has_frame_folders = self.format and FORMATS[self.format].folders_of_frames
-        if self.edits and (self.cross_validation is None or self.probe == "none" or self.annotations.get("labels")):
-            raise ValueError("edits: they need `cross_validation`, probed videos and no fixed `annotations.labels`")
-        if self.subset_of is None and (self.window is None) == (self.format == "events"):
-            raise ValueError("window: the format `events` needs it, and no other format takes it")
-        for key, formats in _KEY_FORMATS.items():
-            if getattr(self, key) and self.format not in formats:
-                raise ValueError(f"{key}: it needs the format {' or '.join(formats)}")
+        has_frame_folders = self.format and self.format_entry.folders_of_frames
+        for key in ("columns", "classes"):
+            if getattr(self, key) and not (self.format and self.format_entry.has_columns):
+                raise ValueError(f"{key}: it needs the format table")
         if has_frame_folders and any(map(is_remote, self.videos)):
             raise ValueError("videos: folders of frames cannot be read from object storage; copy them to a disk")
         if self.max_seconds is not None:
-            if self.has_boxes or self.window:
+            if self.has_boxes:
                 raise ValueError("max_seconds: annotations may lie outside the middle of a video; remove the key")
             if has_frame_folders:
                 raise ValueError("max_seconds: frame folders cannot be trimmed; remove the key")
@@ -247,6 +210,11 @@ class DatasetConfig(Section):
         return name if self.subset_of is None or self.own_shards else self.subset_of
 
     @property
+    def format_entry(self) -> Format:
+        """The properties of the annotation format."""
+        return FORMATS[self.format]
+
+    @property
     def shards(self) -> int:
         """Number of shards, or the upper bound if neither the configuration nor the planner has set it."""
         return self.num_shards or MAX_AUTO_SHARDS
@@ -254,17 +222,17 @@ class DatasetConfig(Section):
     @property
     def has_boxes(self) -> bool:
         """Whether the dataset has keyframes annotated with boxes."""
-        return FORMATS[self.format].has_boxes or (self.synthetic is not None and self.synthetic.num_objects > 1)
+        return self.format_entry.has_boxes or (self.synthetic is not None and self.synthetic.num_objects > 1)
 
     @property
     def infers_groups(self) -> bool:
         """``infer_groups``, or its default for the format."""
-        return FORMATS[self.format].is_custom if self.infer_groups is None else self.infer_groups
+        return self.format_entry.is_custom if self.infer_groups is None else self.infer_groups
 
     @property
     def flip_mode(self) -> str:
         """``horizontal_flip``, which stays ``auto`` only where the manifest decides."""
-        if self.horizontal_flip == "auto" and not FORMATS[self.format].is_custom:
+        if self.horizontal_flip == "auto" and not self.format_entry.is_custom:
             return "allowed"
         return self.horizontal_flip
 
@@ -276,7 +244,7 @@ class DatasetConfig(Section):
     @property
     def is_synthetic(self) -> bool:
         """Whether the dataset is synthetic."""
-        return FORMATS[self.format].importer is None
+        return self.format_entry.importer is None
 
 
 class FrameFormat(Section):
@@ -390,7 +358,7 @@ def missing_data(name: str, dataset: DatasetConfig) -> list[str]:
     # A dataset with `subset_of` inherits these keys, so point to the parent.
     key = f"datasets.{dataset.subset_of or name}"
 
-    format = FORMATS[dataset.format]
+    format = dataset.format_entry
     required = format.lists if any(dataset.annotations.values()) else format.lists | format.any_list
     problems = []
     for list_name in dict.fromkeys([*required, *dataset.annotations]):

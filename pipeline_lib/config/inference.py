@@ -139,7 +139,7 @@ class InferenceConfig(Section):
                 config._check_names()
         except UserError as error:
             raise UserError(
-                f"{path} was saved by an incompatible version of pipeline_lib ({str(error).rstrip('. ')}). Upgrade "
+                f"{path} was saved by an incompatible version of flowdistill ({str(error).rstrip('. ')}). Upgrade "
                 "pipeline_lib, or train or import the model again with this version."
             ) from None
 

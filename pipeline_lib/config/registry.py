@@ -45,6 +45,8 @@ class Format(NamedTuple):
     """Documented frame rate of the image directories, if any. A dataset's ``fps`` overrides it."""
     is_custom: bool = False
     """Whether it is for the user's own videos. Published datasets have official splits and allow flips."""
+    has_columns: bool = False
+    """Whether it takes the keys ``columns`` and ``classes``."""
 
     @property
     def module(self) -> str:
@@ -58,39 +60,35 @@ _KINETICS = "the official CSV (label,youtube_id,time_start,time_end,split[,is_cc
 FORMATS: dict[str, Format] = {
     "synthetic": Format(None, is_custom=True),
     "kinetics": Format(
-        "pipeline_lib.data.datasets.official:read_kinetics", {"validation": _KINETICS}, any_list={"train": _KINETICS}
+        "pipeline_lib.datasets.official:read_kinetics", {"validation": _KINETICS}, any_list={"train": _KINETICS}
     ),
     "ucf101": Format(
-        "pipeline_lib.data.datasets.official:read_ucf101",
+        "pipeline_lib.datasets.official:read_ucf101",
         {"splits": "the folder with classInd.txt, trainlist01.txt … testlist03.txt"},
         seconds_per_video=7.0,
     ),
     "hmdb51": Format(
-        "pipeline_lib.data.datasets.official:read_hmdb51",
+        "pipeline_lib.datasets.official:read_hmdb51",
         {"splits": "the folder with the {class}_test_split{1,2,3}.txt files"},
         seconds_per_video=3.0,
     ),
-    "folder": Format("pipeline_lib.data.datasets.custom:read_folder", is_custom=True),
+    "folder": Format("pipeline_lib.datasets.custom:read_folder", is_custom=True),
     "table": Format(
-        "pipeline_lib.data.datasets.custom:read_table",
+        "pipeline_lib.datasets.custom:read_table",
         any_list={"train": "a CSV with path,label[,subset]"},
         is_custom=True,
-    ),
-    "events": Format(
-        "pipeline_lib.data.datasets.events:read_events",
-        seconds_per_video=60.0,
-        is_custom=True,
+        has_columns=True,
     ),
     "something_v1": Format(
-        "pipeline_lib.data.datasets.official:read_something_v1",
+        "pipeline_lib.datasets.official:read_something_v1",
         {"train": "something-something-v1-train.csv", "validation": "something-something-v1-validation.csv"},
         folders_of_frames=True,
         seconds_per_video=4.0,
         fps=12.0,
     ),
-    "rawframes": Format("pipeline_lib.data.datasets.custom:read_rawframes", folders_of_frames=True, is_custom=True),
+    "rawframes": Format("pipeline_lib.datasets.custom:read_rawframes", folders_of_frames=True, is_custom=True),
     "something_v2": Format(
-        "pipeline_lib.data.datasets.official:read_something_v2",
+        "pipeline_lib.datasets.official:read_something_v2",
         {"train": "something-something-v2-train.json", "validation": "something-something-v2-validation.json"},
         seconds_per_video=4.0,
     ),
@@ -124,7 +122,7 @@ FORMATS: dict[str, Format] = {
         seconds_per_video=7.0,
     ),
     "sports1m": Format(
-        "pipeline_lib.data.datasets.official:read_sports1m",
+        "pipeline_lib.datasets.official:read_sports1m",
         {
             "train": "train_partition.txt (url label,label,…)",
             "validation": "test_partition.txt (url label,label,…)",

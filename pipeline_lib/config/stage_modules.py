@@ -5,7 +5,7 @@ from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.model_registry import resolve
 from pipeline_lib.config.motions import METHODS
 from pipeline_lib.config.proposals import PersonDetector, Proposals
-from pipeline_lib.config.registry import FORMATS, TASKS, plugin_modules, task_package
+from pipeline_lib.config.registry import TASKS, plugin_modules, task_package
 
 EXCLUDE_FROM_FINGERPRINT = True
 
@@ -13,10 +13,10 @@ EXCLUDE_FROM_FINGERPRINT = True
 def manifest_modules(dataset: DatasetConfig) -> list[str]:
     """Return the stage's module and, unless the dataset is a subset of another, its format's importer."""
     if dataset.subset_of is not None:
-        return ["pipeline_lib.data.manifest.build"]
+        return ["pipeline_lib.manifest.build"]
     return [
-        "pipeline_lib.data.manifest.build",
-        FORMATS[dataset.format].module,
+        "pipeline_lib.manifest.build",
+        dataset.format_entry.module,
         *plugin_modules("dataset", dataset.format),
     ]
 

@@ -15,13 +15,12 @@ from typing import Any, TextIO, TypeVar
 
 from pipeline_lib.artifacts.checksums import digest, file_digest
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.config.registry import FORMATS
-from pipeline_lib.data.listing.schema import TEST, UNLABELED, ListedVideo, Listing
-from pipeline_lib.data.listing.split import assign_folds, fold_subsets
-from pipeline_lib.data.video.content import printable
+from pipeline_lib.datasets.schema import TEST, UNLABELED, ListedVideo, Listing
+from pipeline_lib.datasets.split import assign_folds, fold_subsets
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.safe_load import parse_json
 from pipeline_lib.utils.storage import as_path
+from pipeline_lib.video.content import printable
 
 Parsed = TypeVar("Parsed")
 
@@ -373,7 +372,7 @@ def finite(value: Any) -> float:
 
 def read_listing(dataset: DatasetConfig) -> Listing:
     """Read a dataset's annotations with the importer for its ``format``. Raise ``UserError`` if they are malformed."""
-    format = FORMATS[dataset.format]
+    format = dataset.format_entry
     read = pkgutil.resolve_name(format.importer or "")
     try:
         listing: Listing = read(dataset)

@@ -3,17 +3,13 @@
 import os
 import re
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.registry import PLUGINS
-from pipeline_lib.data.labels.classes import ClassMap
-from pipeline_lib.data.labels.events import UNSCORED
-from pipeline_lib.data.labels.tables import NO_CLASS, SPLIT_ROLES, LabelTable, parse_span, parse_subset, split_labels
-from pipeline_lib.data.labels.times import Unit
-from pipeline_lib.data.listing.annotation_files import (
+from pipeline_lib.datasets.annotation_files import (
     CLASS_LIST,
     DOCUMENT,
     SUBSET_ALIASES,
@@ -25,13 +21,19 @@ from pipeline_lib.data.listing.annotation_files import (
     match_lines,
     name_classes,
 )
-from pipeline_lib.data.listing.matching import VIDEO_SUFFIXES, FileIndex, files_below, is_hidden, split_suffix
-from pipeline_lib.data.listing.schema import TEST, UNLABELED, LabelNotes, ListedVideo, Listing, subset_columns
-from pipeline_lib.data.listing.split import group_of
-from pipeline_lib.data.video.content import printable
+from pipeline_lib.datasets.class_map import ClassMap
+from pipeline_lib.datasets.label_tables import NO_CLASS, SPLIT_ROLES, LabelTable, parse_span, parse_subset, split_labels
+from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, FileIndex, files_below, is_hidden, split_suffix
+from pipeline_lib.datasets.reserved_labels import UNSCORED
+from pipeline_lib.datasets.schema import TEST, UNLABELED, LabelNotes, ListedVideo, Listing, subset_columns
+from pipeline_lib.datasets.split import group_of
+from pipeline_lib.datasets.times import Unit
 from pipeline_lib.utils.errors import UserError, nearest
 from pipeline_lib.utils.platforms import forward_slashes, relative_path
 from pipeline_lib.utils.storage import as_path
+from pipeline_lib.video.content import printable
+
+RowReader = Callable[[Path, LabelNotes], list[CsvRow]]
 
 
 def in_all_splits(subset: str, dataset: DatasetConfig) -> tuple[str, ...]:
@@ -53,13 +55,17 @@ def subset_for_key(key: str, keys: Collection[str]) -> str:
     return SUBSET_ALIASES.get(key.lower(), "")
 
 
-def read_table(dataset: DatasetConfig) -> Listing:
+def read_table(dataset: DatasetConfig, converters: Mapping[str, RowReader] = {}) -> Listing:
     """Read CSVs with the columns ``path`` and ``label`` (docs/labels.md). A video without a label is unlabeled.
 
     Optional columns are ``subset`` (or ``split``) for a single split, ``subset_1``, … for several, ``group`` (the
     source), and ``start`` and ``end`` (seconds; each segment of a file is a separate video). Without a subset column,
     the subset is the CSV's key in ``annotations`` (``train``, ``validation``, ``test`` or ``unlabeled``). Without
     either, a fraction of each class is held out. Labels outside a class list in ``annotations.labels`` are unknown.
+
+    Args:
+        dataset: The dataset.
+        converters: For the suffix of each other supported kind of file, a function that reads it as the rows of a CSV.
     """
     videos: list[ListedVideo] = []
     notes = LabelNotes("list of clips")
@@ -69,8 +75,9 @@ def read_table(dataset: DatasetConfig) -> Listing:
     classes = ClassMap(dataset.classes)
     for key, path in paths.items():
         parse_row = partial(_table_video, dataset, str(path.parent), key, spellings)
-        if path.suffix.lower() == ".json":
-            videos += _join_rows(list(map(parse_row, _label_studio_rows(path, dataset, notes))), notes)
+        convert = converters.get(path.suffix.lower())
+        if convert:
+            videos += _join_rows(list(map(parse_row, convert(path, notes))), notes)
             continue
         table = LabelTable(path, dataset.columns, notes, roles, classes)
         if "path" not in table.columns:
@@ -84,26 +91,6 @@ def read_table(dataset: DatasetConfig) -> Listing:
     classes.check((label for video in videos for label in video.labels), notes)
     videos = [_with_classes(video, classes, dataset, notes) for video in videos]
     return Listing(videos, all_sources(dataset), class_list(dataset), notes=notes)
-
-
-def _label_studio_rows(path: Path, dataset: DatasetConfig, notes: LabelNotes) -> list[CsvRow]:
-    """Read the video-level choices from a Label Studio export, as one row per task."""
-    # These modules are imported here because they load the video decoder, which plain tables do not need.
-    from pipeline_lib.data.labels.formats import read_rows
-    from pipeline_lib.data.labels.recordings import find_file
-
-    index = FileIndex(dataset.videos, renamed=dataset.renamed)
-    tasks: dict[str, CsvRow] = {}
-    for row in read_rows(path, dataset.columns, notes):
-        if row.origin not in tasks:
-            name = index.relative(find_file(row, index)[0])
-            cells = {"path": name, "label": "", "group": row.group, "subset": row.subset}
-            tasks[row.origin] = CsvRow(cells, path, len(tasks) + 1)
-        if row.span:
-            notes.warn("Labels on a timeline are left out: {}.", row.label)
-        elif row.label:
-            tasks[row.origin]["label"] += f"|{row.label}"
-    return list(tasks.values())
 
 
 def _with_classes(video: ListedVideo, classes: ClassMap, dataset: DatasetConfig, notes: LabelNotes) -> ListedVideo:
@@ -175,8 +162,9 @@ def _table_video(
     if span is None:
         return ListedVideo(id, labels, subsets, (row["path"],), group=group)
     # Keep all segments of a file in one group with the whole file, whose source is its ID.
-    segment_id = f"{id}_{span.start:.2f}_{span.end:.2f}"
-    return ListedVideo(segment_id, labels, subsets, (row["path"],), span.start, span.end, group or id, trim=True)
+    start, end = span
+    segment_id = f"{id}_{start:.2f}_{end:.2f}"
+    return ListedVideo(segment_id, labels, subsets, (row["path"],), start, end, group or id, trim=True)
 
 
 def read_plugin(dataset: DatasetConfig) -> Listing:

@@ -4,10 +4,7 @@ import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 
-from pipeline_lib.data.labels.classes import ALL_CLASSES, ClassMap
-from pipeline_lib.data.labels.events import BACKGROUND, UNSCORED, Span
-from pipeline_lib.data.labels.times import Unit, is_time, parse_time, stated_unit, time_role
-from pipeline_lib.data.listing.annotation_files import (
+from pipeline_lib.datasets.annotation_files import (
     SUBSET_ALIASES,
     CsvRow,
     Parsed,
@@ -15,7 +12,10 @@ from pipeline_lib.data.listing.annotation_files import (
     parse_rows,
     read_header,
 )
-from pipeline_lib.data.listing.schema import LabelNotes
+from pipeline_lib.datasets.class_map import ALL_CLASSES, ClassMap
+from pipeline_lib.datasets.reserved_labels import BACKGROUND, UNSCORED
+from pipeline_lib.datasets.schema import LabelNotes
+from pipeline_lib.datasets.times import Unit, is_time, parse_time, stated_unit, time_role
 from pipeline_lib.utils.errors import UserError
 
 NO_CLASS = "-"
@@ -98,7 +98,7 @@ def parse_subset(text: str, origin: str) -> str:
     return SUBSET_ALIASES[text.lower()]
 
 
-def parse_span(row: CsvRow, units: Mapping[str, Unit] | None = None) -> Span | None:
+def parse_span(row: CsvRow, units: Mapping[str, Unit] | None = None) -> tuple[float, float] | None:
     """Return the start and end of a clip in seconds, or None if its row has neither."""
     if not row.get("start") and not row.get("end"):
         return None
@@ -109,7 +109,7 @@ def parse_span(row: CsvRow, units: Mapping[str, Unit] | None = None) -> Span | N
     start, end = (parse_time(row, role, units.get(role, "seconds")) for role in ("start", "end"))
     if not 0 <= start < end:
         raise row.error(f"the part from {start:g} to {end:g} s is empty or begins before 0.")
-    return Span(start, end)
+    return start, end
 
 
 class LabelTable:

@@ -12,13 +12,13 @@ from typing import Any
 
 from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.config.data import Filter
-from pipeline_lib.data.listing.annotation_files import composed, read_lines
-from pipeline_lib.data.listing.moved import MovedVideos
-from pipeline_lib.data.listing.schema import ListedVideo
-from pipeline_lib.data.video.content import hash_file
+from pipeline_lib.datasets.annotation_files import composed, read_lines
+from pipeline_lib.datasets.moved import MovedVideos
+from pipeline_lib.datasets.schema import ListedVideo
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import forward_slashes, normalize_path, relative_path
 from pipeline_lib.utils.storage import as_path, is_remote
+from pipeline_lib.video.content import hash_file
 
 RAW_SUFFIXES = frozenset([".h264", ".264", ".h265", ".265", ".hevc", ".mjpeg", ".mjpg", ".m2v"])
 """Video streams without a container."""

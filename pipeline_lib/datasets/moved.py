@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from pathlib import PurePosixPath, PureWindowsPath
 
-from pipeline_lib.data.listing.annotation_files import composed
+from pipeline_lib.datasets.annotation_files import composed
 
 
 def _parts(name: str) -> tuple[str, ...]:

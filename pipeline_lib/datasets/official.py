@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.data.listing.annotation_files import (
+from pipeline_lib.datasets.annotation_files import (
     CLASS_LIST,
     DOCUMENT,
     SUBSET_NAMES,
@@ -31,8 +31,8 @@ from pipeline_lib.data.listing.annotation_files import (
     read_lines,
     read_text,
 )
-from pipeline_lib.data.listing.matching import YOUTUBE_ID_LENGTH, video_stem
-from pipeline_lib.data.listing.schema import UNLABELED, ListedVideo, Listing
+from pipeline_lib.datasets.matching import YOUTUBE_ID_LENGTH, video_stem
+from pipeline_lib.datasets.schema import UNLABELED, ListedVideo, Listing
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
 

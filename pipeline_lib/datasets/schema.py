@@ -11,7 +11,6 @@ import pyarrow as pa
 
 from pipeline_lib.artifacts.layout import BOXES, KEYFRAMES
 from pipeline_lib.config.registry import KEYFRAME_STATUSES, LABELED
-from pipeline_lib.data.video.regions import Region
 from pipeline_lib.utils.errors import UserError, counted, first_few
 
 ACCEPTED = "accepted"
@@ -22,6 +21,13 @@ UNLABELED = "unlabeled"
 TEST = "test"
 """Subset that no training, validation or automatic split touches."""
 SUBSETS = ("train", "validation", TEST, UNLABELED, "")
+
+
+class Crop(NamedTuple):
+    """A named part of a video's frame. ``box`` holds its left edge, top edge, width and height in pixels."""
+
+    name: str
+    box: tuple[int, int, int, int]
 
 
 class ListedVideo(NamedTuple):
@@ -52,7 +58,7 @@ class ListedVideo(NamedTuple):
     trim: bool = False
     num_frames: int | None = None
     path: str = ""
-    region: Region | None = None
+    region: Crop | None = None
 
     @property
     def source(self) -> str:
@@ -134,7 +140,6 @@ class Listing:
         counts_frames: Whether ``time`` is a frame index instead of seconds.
         skipped: Number of ignored files in the video directories, by reason.
         drawn: Ids of the videos that are split automatically. Their subsets are final only in the manifest.
-        tables: Further annotations by file name, which are stored beside the manifest.
         knows_sources: Whether videos without a common ``group`` are known to come from different source videos.
         notes: How the user's own labels were read.
     """
@@ -147,7 +152,6 @@ class Listing:
     counts_frames: bool = False
     skipped: dict[str, int] = field(default_factory=dict)
     drawn: set[str] = field(default_factory=set)
-    tables: dict[str, pa.Table] = field(default_factory=dict)
     notes: LabelNotes = field(default_factory=LabelNotes)
     knows_sources: bool = False
 

@@ -10,7 +10,7 @@ from typing import Any
 from pipeline_lib.artifacts.checksums import read_checked_json, write_checked_json
 from pipeline_lib.artifacts.layout import SPLIT
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.data.listing.schema import TEST, ListedVideo
+from pipeline_lib.datasets.schema import ListedVideo
 
 # Generic prefixes from cameras and editors, which do not identify a source.
 _GENERIC_PREFIXES = "img|image|mvi|dsc[nf]?|vid|video|mov|movie|pxl|gopr|gx|gh|dji|clip|film|rec|recording"
@@ -131,21 +131,6 @@ def fold_subsets(fold: int, num_folds: int) -> tuple[str, ...]:
     return tuple("validation" if fold == split else "train" for split in range(num_folds))
 
 
-def pool_ids(videos: Sequence[ListedVideo], drawn: set[str], dataset: DatasetConfig) -> set[str]:
-    """Return the ids of the videos to divide into folds.
-
-    Args:
-        videos: All videos of the dataset.
-        drawn: Ids of those without an annotated subset.
-        dataset: With ``cross_validation``, annotated training videos are divided too.
-    """
-    if dataset.cross_validation is None:
-        return drawn
-    # Beside a test set, the validation videos are not needed for the evaluation.
-    pool = ("train", "validation") if any(video.subsets[0] == TEST for video in videos) else ("train",)
-    return {video.id for video in videos if video.subsets[0] in pool}
-
-
 def _previous_folds(
     videos: Sequence[ListedVideo],
     record: Mapping[str, Any],
@@ -194,7 +179,7 @@ def split_videos(
         dataset: The settings of the split. If they change, the record is dropped.
         folder: The manifest's folder.
     """
-    num_folds = dataset.cross_validation or dataset.num_splits
+    num_folds = dataset.num_splits
     settings = [num_folds, dataset.validation_fraction if num_folds == 1 else None, dataset.infers_groups]
     record: dict[str, Any] = {"settings": settings, "videos": {}, "contents": {}}
     if (folder / SPLIT).is_file():
@@ -212,13 +197,7 @@ def split_videos(
                 record["contents"][id] = contents[id]
         write_checked_json(folder / SPLIT, record)
 
-    def subsets(video: ListedVideo) -> tuple[str, ...]:
-        drawn = fold_subsets(folds.get(video.id, num_folds), num_folds) if video.id in pool else None
-        if dataset.cross_validation is None:
-            return drawn or video.subsets
-        given_subset = video.subsets[0]
-        if drawn or given_subset in ("validation", TEST):
-            return *(drawn or [""] * num_folds), given_subset, "validation" if given_subset == TEST else "train"
-        return (given_subset,) * (num_folds + 2)
-
-    return [video._replace(subsets=subsets(video)) for video in videos]
+    return [
+        video._replace(subsets=fold_subsets(folds.get(video.id, num_folds), num_folds)) if video.id in pool else video
+        for video in videos
+    ]

@@ -3,7 +3,7 @@
 import re
 from typing import Literal
 
-from pipeline_lib.data.listing.annotation_files import CsvRow, finite
+from pipeline_lib.datasets.annotation_files import CsvRow, finite
 
 Unit = Literal["seconds", "milliseconds", "minutes", "hours", "frames", "clock", "unstated"]
 """The unit that a column's name states. ``clock`` names several, as ``mm:ss`` does. ``unstated`` is read as seconds."""

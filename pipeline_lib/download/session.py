@@ -16,7 +16,7 @@ from urllib.parse import quote, unquote, urlsplit
 import urllib3
 
 from pipeline_lib.config.download import Download
-from pipeline_lib.data.listing.annotation_files import WHOLE_NUMBER
+from pipeline_lib.datasets.annotation_files import WHOLE_NUMBER
 from pipeline_lib.utils.errors import UserError
 
 

@@ -13,7 +13,7 @@ from pipeline_lib.artifacts.checksums import append_checked_line, read_checked_l
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.config.download import Download
-from pipeline_lib.data.download.session import (
+from pipeline_lib.download.session import (
     DownloadSession,
     FailedError,
     Item,
@@ -21,7 +21,7 @@ from pipeline_lib.data.download.session import (
     UnreachableError,
     read_items,
 )
-from pipeline_lib.data.download.transfer import extract, fetch, fetch_clip
+from pipeline_lib.download.transfer import extract, fetch, fetch_clip
 from pipeline_lib.utils.errors import UserError, is_full
 from pipeline_lib.utils.network import connection_error
 from pipeline_lib.utils.platforms import fsync_path

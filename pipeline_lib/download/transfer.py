@@ -19,7 +19,7 @@ import urllib3
 from urllib3 import exceptions
 
 from pipeline_lib.artifacts.atomic import publish, write_bytes
-from pipeline_lib.data.download.session import (
+from pipeline_lib.download.session import (
     DownloadSession,
     FailedError,
     Item,
@@ -29,9 +29,9 @@ from pipeline_lib.data.download.session import (
     UnreachableError,
     relative_path,
 )
-from pipeline_lib.data.video.ffmpeg import FORMATS, PROTOCOLS, ffmpeg_executable
 from pipeline_lib.utils.errors import NO_ROOM, UserError, is_full
 from pipeline_lib.utils.network import proxy_of
+from pipeline_lib.video.ffmpeg import FORMATS, PROTOCOLS, ffmpeg_executable
 
 # Extended header types (GNU long names, PAX), which tarfile reads fully into memory.
 DESCRIPTIONS = b"LKxgX"

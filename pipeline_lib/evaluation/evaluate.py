@@ -24,7 +24,7 @@ from pipeline_lib.config.job_specs import EvaluationSpec, TrainingSpec
 from pipeline_lib.config.registry import TASKS, eval_modalities
 from pipeline_lib.config.stage_modules import evaluation_modules
 from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.data.loading.index import ClipIndex, build_index
+from pipeline_lib.loading.index import ClipIndex, build_index
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.build import autocast, load_network, to_device
 from pipeline_lib.tasks.base import Forward, VideoOutputs, load_task, video_outputs

@@ -32,8 +32,8 @@ from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import ROWS_AT_A_TIME, write_table
 from pipeline_lib.config.job_specs import EvaluationSpec, FeaturesSpec
 from pipeline_lib.config.stage_modules import features_modules
-from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.evaluation.evaluate import Evaluator
+from pipeline_lib.loading.index import ClipIndex
 from pipeline_lib.tasks.base import VideoOutputs, pooled_features
 from pipeline_lib.tasks.files import NUM_NEIGHBORS, TSNE_PREFIX, PartialPredictions, read_metrics
 

@@ -21,7 +21,7 @@ import numpy as np
 import torch
 
 from pipeline_lib.config.training import Colors, Erasing, MixupConfig, RandAugment
-from pipeline_lib.data.loading.sampling import ERASING, MIXUP, RAND_AUGMENT, generator
+from pipeline_lib.loading.sampling import ERASING, MIXUP, RAND_AUGMENT, generator
 
 SIGMA = (0.1, 2.0)
 _GEOMETRIC_OPS = frozenset({"ShearX", "ShearY", "TranslateX", "TranslateY", "Rotate"})

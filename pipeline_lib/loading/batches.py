@@ -1,18 +1,12 @@
 """On-device preprocessing that turns uint8 batches into model inputs."""
 
-import re
 from collections.abc import Mapping
 
 import cv2
 import torch
 
 from pipeline_lib.config.registry import CHANNELS, streams
-from pipeline_lib.data.loading.augmentations import Mixture, augment_colors, erase, mix
-
-
-def as_words(name: str) -> str:
-    """Split a CamelCase name into lowercase words, e.g. ``SwipeLeft`` to ``swipe left``."""
-    return re.sub(r"(?<=[a-z0-9])(?=[A-Z])", " ", name).lower()
+from pipeline_lib.loading.augmentations import Mixture, augment_colors, erase, mix
 
 
 def input_clip(batch: Mapping[str, torch.Tensor], modality: str) -> torch.Tensor:

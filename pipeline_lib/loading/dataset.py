@@ -1,6 +1,6 @@
 """Clip reader, training dataset and dataloader.
 
-Workers decode uint8 batches, which ``pipeline_lib.data.loading.batches.to_model_input`` flips and normalizes on the
+Workers decode uint8 batches, which ``pipeline_lib.loading.batches.to_model_input`` flips and normalizes on the
 device.
 """
 
@@ -24,17 +24,16 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 from pipeline_lib.config.training import MixupConfig, SamplingConfig
-from pipeline_lib.data.loading.augmentations import (
+from pipeline_lib.loading.augmentations import (
     mix_colors,
     rand_augment,
     sample_colors,
     sample_erasing,
     sample_mixup,
 )
-from pipeline_lib.data.loading.batches import as_words
-from pipeline_lib.data.loading.decoding import FrameCache, StoredFrameError, decode_frames, decode_motion, read_encoded
-from pipeline_lib.data.loading.index import FLOW_STORED, ClipIndex, OpenShards
-from pipeline_lib.data.loading.sampling import (
+from pipeline_lib.loading.decoding import FrameCache, StoredFrameError, decode_frames, decode_motion, read_encoded
+from pipeline_lib.loading.index import FLOW_STORED, ClipIndex, OpenShards
+from pipeline_lib.loading.sampling import (
     AUGMENTATION,
     COLOR_MIXING,
     COLORS,
@@ -44,9 +43,10 @@ from pipeline_lib.data.loading.sampling import (
     num_uniform,
     random_request,
 )
-from pipeline_lib.data.loading.transport import empty_clips, receive_batches, shared, use_shared_buffers
+from pipeline_lib.loading.transport import empty_clips, receive_batches, shared, use_shared_buffers
 from pipeline_lib.utils.cpu import worker_context
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.names import as_words
 from pipeline_lib.utils.platforms import STOP_SIGNALS
 from pipeline_lib.utils.temporary import shared_folder
 

@@ -8,11 +8,11 @@ import cv2
 import numpy as np
 import simplejpeg
 
-from pipeline_lib.data.loading.sampling import PADDING, ClipRequest, Cut
-from pipeline_lib.data.video.shards import padded
+from pipeline_lib.loading.sampling import PADDING, ClipRequest, Cut
+from pipeline_lib.video.shards import padded
 
 if TYPE_CHECKING:
-    from pipeline_lib.data.loading.index import FrameSource
+    from pipeline_lib.loading.index import FrameSource
 
 Encoded: TypeAlias = Sequence[memoryview | None]
 """The JPEGs of a clip in order, with None for padded frames (``pad_mode: pad``)."""

@@ -11,9 +11,9 @@ from torch.utils.data import Dataset
 
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.data.loading.dataset import Batch, ClipReader, clip_loader
-from pipeline_lib.data.loading.index import ClipIndex
-from pipeline_lib.data.loading.sampling import ClipRequest, video_requests
+from pipeline_lib.loading.dataset import Batch, ClipReader, clip_loader
+from pipeline_lib.loading.index import ClipIndex
+from pipeline_lib.loading.sampling import ClipRequest, video_requests
 
 # Limits per forward pass (the pixel limit is eight 64 × 224² clips). They are fixed so that outputs do not depend on
 # where an evaluation was resumed.

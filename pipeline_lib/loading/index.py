@@ -17,12 +17,12 @@ from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.provenance import artifacts_digest
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import SyntheticConfig
-from pipeline_lib.data.loading.columns import Column, SharedPickle
-from pipeline_lib.data.loading.keyframes import Keyframes, read_keyframes
-from pipeline_lib.data.loading.sampling import StoredVideo, Strengths, read_strengths
-from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.loading.columns import Column, SharedPickle
+from pipeline_lib.loading.keyframes import Keyframes, read_keyframes
+from pipeline_lib.loading.sampling import StoredVideo, Strengths, read_strengths
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import allow_open_files
+from pipeline_lib.video.shards import Shard
 
 FLOW_STORED = (2, 128, 127)
 """Flow quantization: channels (u, v), zero at 128, the bound at ±127 (``pipeline_lib.motion.quantize``)."""

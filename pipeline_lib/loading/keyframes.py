@@ -12,7 +12,7 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.provenance import ContentDigest
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.registry import KEYFRAME_STATUSES
-from pipeline_lib.data.loading.sampling import frame_of, frame_offsets
+from pipeline_lib.loading.sampling import frame_of, frame_offsets
 from pipeline_lib.utils.errors import UserError
 
 _CORNERS = ["x1", "y1", "x2", "y2"]

@@ -1,4 +1,5 @@
 """Build the manifest, which records whether each listed video is usable and which shard it belongs to.
 
-Start with ``build``. ``checks`` and ``groups`` detect duplicates and leakage between subsets.
+Start with ``build``, which calls the functions in ``steps``.
+``checks`` and ``groups`` detect duplicates and leakage between subsets.
 """

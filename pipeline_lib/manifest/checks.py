@@ -8,12 +8,12 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from pipeline_lib.data.listing.annotation_files import composed
-from pipeline_lib.data.listing.schema import ACCEPTED, TEST, Finding, ListedVideo, subset_columns
-from pipeline_lib.data.manifest.data_checks import SPLIT, rows_by_reason, with_setting
-from pipeline_lib.data.video.probe import Probe
-from pipeline_lib.data.video.signatures import MIRROR_VIEWS, decode_signatures
+from pipeline_lib.datasets.annotation_files import composed
+from pipeline_lib.datasets.schema import ACCEPTED, TEST, Finding, ListedVideo, subset_columns
+from pipeline_lib.manifest.data_checks import SPLIT, rows_by_reason, with_setting
 from pipeline_lib.utils.errors import counted, first_few
+from pipeline_lib.video.probe import Probe
+from pipeline_lib.video.signatures import MIRROR_VIEWS, decode_signatures
 
 # The closest pair of classes stays below 0.4 on JHMDB, and exceeds 0.8 on EgoGestAR.
 _MAX_SWAPPED = 0.6
@@ -59,7 +59,7 @@ def labeled_files(videos: Sequence[ListedVideo], probes: Mapping[str, Probe]) ->
     return [*whole, *((sorted(labels), "") for labels in segment_labels.values())]
 
 
-def check_flips(videos: Sequence[tuple[Sequence[str], str]], has_events: bool = False) -> tuple[bool, Finding]:
+def check_flips(videos: Sequence[tuple[Sequence[str], str]]) -> tuple[bool, Finding]:
     """Return whether flips are safe, and the finding, given the training set's :func:`labeled_files`."""
 
     def count(classes: set[str]) -> int:
@@ -70,8 +70,6 @@ def check_flips(videos: Sequence[tuple[Sequence[str], str]], has_events: bool = 
     rare_classes = {label for labels, _ in videos for label in labels if num_compared[label] < _MIN_VIDEOS}
     flips_off = "With `horizontal_flip: auto`, training clips are not flipped."
     allow = "Set `horizontal_flip: allowed` if a mirrored video keeps its label."
-    if has_events:
-        return False, Finding("flips", "info", "Flips are not checked for events.", len(videos), flips_off, allow)
     if rare_classes or not rows:
         message = f"Checking flips needs {_MIN_VIDEOS} whole, decoded videos per class."
         return False, Finding(

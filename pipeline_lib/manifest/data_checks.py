@@ -12,7 +12,7 @@ from pipeline_lib.artifacts.layout import MANIFEST, SUMMARY
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.data.listing.schema import ACCEPTED, MISSING, REJECTED, Finding, subset_columns
+from pipeline_lib.datasets.schema import ACCEPTED, MISSING, REJECTED, Finding, subset_columns
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.text import text_table
 

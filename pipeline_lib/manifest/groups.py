@@ -16,12 +16,12 @@ from scipy.sparse import coo_array
 from scipy.sparse.csgraph import connected_components, minimum_spanning_tree
 
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.data.listing.matching import split_suffix
-from pipeline_lib.data.listing.schema import Finding, ListedVideo
-from pipeline_lib.data.listing.split import SOURCE_PATTERNS, group_of
-from pipeline_lib.data.video.probe import Probe
-from pipeline_lib.data.video.signatures import decode_signatures
+from pipeline_lib.datasets.matching import split_suffix
+from pipeline_lib.datasets.schema import Finding, ListedVideo
+from pipeline_lib.datasets.split import SOURCE_PATTERNS, group_of
 from pipeline_lib.utils.errors import first_few
+from pipeline_lib.video.probe import Probe
+from pipeline_lib.video.signatures import decode_signatures
 
 _BLOCK_SIZE = 2048
 
@@ -397,7 +397,7 @@ def group_videos(
     pool = np.array(in_pool)
     classes = _partition_by((video.labels,) for video in videos)
     is_counted = pool | ~pool.any()
-    min_groups = max(2, dataset.cross_validation or dataset.num_splits) if pool.any() else 0
+    min_groups = max(2, dataset.num_splits) if pool.any() else 0
     sources = []
     if dataset.infers_groups and dataset.group_pattern is None:
         sources = _sources_by_name(videos, pool)

@@ -1,4 +1,4 @@
-"""Compute classification and segmentation metrics from arrays.
+"""Compute classification metrics and confidence intervals from arrays.
 
-Start with ``classification`` for clips or ``segmentation`` for timelines. ``intervals`` provides confidence intervals.
+These functions know nothing about models or files. The stage that runs a trained network is in ``evaluation``.
 """

@@ -7,11 +7,11 @@ from pathlib import Path
 from torch import nn
 
 from pipeline_lib.config.inference import InferenceConfig
-from pipeline_lib.data.loading.batches import as_words
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.inflate import inflate, is_video_only
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.names import as_words
 
 
 def _normalized(name: str) -> str:

@@ -18,8 +18,8 @@ import torch
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.motions import METHODS
-from pipeline_lib.data.video.timing import distinct_frames, frame_change
 from pipeline_lib.motion.quantize import Quantization
+from pipeline_lib.video.timing import distinct_frames, frame_change
 
 
 class MotionMethod(ABC):

@@ -32,13 +32,13 @@ from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.job_specs import MotionSpec
 from pipeline_lib.config.stage_modules import motion_modules
-from pipeline_lib.data.video.shards import Shard, ShardPart, ShardVideo
-from pipeline_lib.data.video.timing import THUMBNAIL_SIDE
 from pipeline_lib.motion.base import FramePairs, MotionMethod, create_method, shard_parameters, with_flow_of
 from pipeline_lib.motion.quantize import encode_image, stack_channels
 from pipeline_lib.motion.self_test import check_against_cpu
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError, gpu_is_full
+from pipeline_lib.video.shards import Shard, ShardPart, ShardVideo
+from pipeline_lib.video.timing import THUMBNAIL_SIDE
 
 logger = logging.getLogger(__name__)
 

@@ -24,17 +24,17 @@ from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.job_specs import MotionSpec
 from pipeline_lib.config.motions import PrecomputedParameters
 from pipeline_lib.config.stage_modules import motion_modules
-from pipeline_lib.data.video.content import (
+from pipeline_lib.motion.base import shard_parameters
+from pipeline_lib.motion.quantize import Quantization, encode_image, stack_channels
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.content import (
     eval_only,
     frames_digest,
     read_frame_folder,
     read_shard_list,
     videos_digest,
 )
-from pipeline_lib.data.video.shards import Shard, ShardPart, ShardVideo
-from pipeline_lib.motion.base import shard_parameters
-from pipeline_lib.motion.quantize import Quantization, encode_image, stack_channels
-from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.shards import Shard, ShardPart, ShardVideo
 
 logger = logging.getLogger(__name__)
 

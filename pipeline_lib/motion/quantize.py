@@ -16,7 +16,7 @@ import numpy as np
 import simplejpeg
 
 from pipeline_lib.config.data import Motion
-from pipeline_lib.data.video.shards import padded, unstack_channels
+from pipeline_lib.video.shards import padded, unstack_channels
 
 if TYPE_CHECKING:
     import torch

@@ -12,10 +12,10 @@ import torch
 
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.artifacts.journal import new_hdf5
-from pipeline_lib.data.video.timing import THUMBNAIL_SIDE
 from pipeline_lib.motion.base import FramePairs, MotionMethod, pair_indices
 from pipeline_lib.motion.color_wheel import field_to_rgb, full_scale, gray_to_rgb
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.timing import THUMBNAIL_SIDE
 
 
 def endpoint_error(flow: np.ndarray, reference: np.ndarray) -> np.ndarray:

@@ -10,7 +10,7 @@ from torch.utils.data import Dataset
 
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.registry import streams
-from pipeline_lib.data.loading.dataset import Batch, ClipReader, TrainingClips
+from pipeline_lib.loading.dataset import Batch, ClipReader, TrainingClips
 from pipeline_lib.models.base import LOGITS, VideoNetwork
 from pipeline_lib.utils.distributed import DistContext
 

@@ -10,8 +10,8 @@ from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from pipeline_lib.config.objectives import Classification
-from pipeline_lib.data.loading.batches import input_clip
-from pipeline_lib.data.loading.dataset import ClipReader, TrainingClips
+from pipeline_lib.loading.batches import input_clip
+from pipeline_lib.loading.dataset import ClipReader, TrainingClips
 from pipeline_lib.models.base import LOGITS, PooledHead, VideoNetwork
 from pipeline_lib.objectives.base import Forward, Outputs, TrainingObjective, TrainModule, batch_top1, cross_entropy
 

@@ -6,8 +6,8 @@ import torch
 import torch.nn.functional as F
 
 from pipeline_lib.config.detection import Detection
-from pipeline_lib.data.loading.batches import input_clip
-from pipeline_lib.data.loading.dataset import ClipReader
+from pipeline_lib.loading.batches import input_clip
+from pipeline_lib.loading.dataset import ClipReader
 from pipeline_lib.models.base import LOGITS, VideoNetwork
 from pipeline_lib.objectives.base import Forward, Outputs, TrainingObjective, TrainModule
 from pipeline_lib.tasks.detection.clips import TrainingKeyframes

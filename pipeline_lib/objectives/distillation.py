@@ -13,8 +13,8 @@ from torch.utils.data import Dataset
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.objectives import Distillation
 from pipeline_lib.config.registry import PLUGINS
-from pipeline_lib.data.loading.batches import input_clip
-from pipeline_lib.data.loading.dataset import Batch, ClipReader
+from pipeline_lib.loading.batches import input_clip
+from pipeline_lib.loading.dataset import Batch, ClipReader
 from pipeline_lib.models.base import LOGITS, VideoNetwork
 from pipeline_lib.models.build import build_network
 from pipeline_lib.objectives.base import (

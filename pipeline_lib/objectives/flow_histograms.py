@@ -13,11 +13,11 @@ from sklearn.mixture import GaussianMixture
 from torch import Tensor, nn
 
 from pipeline_lib.config.objectives import FlowHistograms
-from pipeline_lib.data.synthetic.dead_leaves import render_dead_leaves
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.fisher import NUM_COMPONENTS, NUM_DIRECTIONS, PCA_DIM, Blocks, FisherVector, mirror
 from pipeline_lib.models.motion_encoder import motion_features_of
 from pipeline_lib.objectives.base import Forward, Outputs, TrainingObjective, TrainModule
+from pipeline_lib.synthetic.dead_leaves import render_dead_leaves
 
 BLOCKS_PER_CLIP = 150
 

@@ -6,8 +6,8 @@ import torch
 from torch import Tensor
 from torchvision.ops import box_iou
 
-from pipeline_lib.data.loading.batches import input_clip
-from pipeline_lib.data.loading.sampling import ANCHORS, generator
+from pipeline_lib.loading.batches import input_clip
+from pipeline_lib.loading.sampling import ANCHORS, generator
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.batch_norm import freeze_bn_stats
 from pipeline_lib.objectives.base import Forward, Outputs, TrainModule

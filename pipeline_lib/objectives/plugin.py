@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.registry import PLUGINS
-from pipeline_lib.data.loading.batches import input_clip
+from pipeline_lib.loading.batches import input_clip
 from pipeline_lib.models.base import LOGITS
 from pipeline_lib.objectives.base import Forward, Outputs, TrainingObjective
 from pipeline_lib.utils.errors import UserError

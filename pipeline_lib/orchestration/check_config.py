@@ -10,9 +10,9 @@ from pipeline_lib.config.errors import combine_errors
 from pipeline_lib.config.experiments import IMAGENET, RANDOM, Ensemble, Experiment, member_name
 from pipeline_lib.config.merge import Sources
 from pipeline_lib.config.motions import METHODS
-from pipeline_lib.config.registry import FORMATS, TASKS
+from pipeline_lib.config.registry import TASKS
 from pipeline_lib.config.root import SELECTED, Config
-from pipeline_lib.config_loader.experiment_checks import (
+from pipeline_lib.orchestration.check_experiments import (
     Problems,
     empty_or_repeated,
     experiment_problems,
@@ -132,7 +132,7 @@ def _section_problems(config: Config) -> Problems:
             yield f"{key}.synthetic", "a dataset has this section exactly when its format is `synthetic`."
         if dataset.format == "folder" and any(dataset.annotations.values()):
             yield f"{key}.annotations", "the format `folder` reads no annotations. Set `format: table` to use them."
-        if dataset.fps is not None and not FORMATS[dataset.format].folders_of_frames:
+        if dataset.fps is not None and not dataset.format_entry.folders_of_frames:
             yield f"{key}.fps", f"videos of the format `{dataset.format}` have their own frame rate; remove this key."
 
     for name, protocol in config.protocols.items():

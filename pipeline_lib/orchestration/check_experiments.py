@@ -125,9 +125,9 @@ class _Checks:
     def evaluation(self) -> Problems:
         protocols = self.experiment.protocols
         retrieval = self.experiment.retrieval
-        if self.dataset.window or getattr(self.objective, "multi_label", False):
+        if getattr(self.objective, "multi_label", False):
             if protocols:
-                yield "protocols", "no protocol evaluates multi-label models or datasets of events; write []."
+                yield "protocols", "no protocol evaluates multi-label models; write []."
         elif self.objective.task is None:
             if protocols:
                 yield "protocols", f"the objective `{self.objective.name}` trains no classifier to evaluate; write []."
@@ -411,7 +411,7 @@ class _Checks:
         experiment = self.experiment
         dataset = self.dataset
         sampling = self.recipe.sampling
-        format = FORMATS[dataset.format]
+        format = dataset.format_entry
         key = f"datasets.{experiment.dataset}"
         name = experiment.frame_format
 

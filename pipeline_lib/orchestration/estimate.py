@@ -21,14 +21,14 @@ from pipeline_lib.config.experiments import Experiment
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.motions import METHODS
 from pipeline_lib.config.proposals import PersonDetector, TorchvisionDetector
-from pipeline_lib.config.registry import FORMATS, streams
+from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Hardware
-from pipeline_lib.data.listing.annotation_files import annotation_paths, read_listing
-from pipeline_lib.data.listing.matching import apply_filter
-from pipeline_lib.data.listing.schema import all_keyframes
-from pipeline_lib.data.synthetic.videos import KEYFRAME_GAP
+from pipeline_lib.datasets.annotation_files import annotation_paths, read_listing
+from pipeline_lib.datasets.matching import apply_filter
+from pipeline_lib.datasets.schema import all_keyframes
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.run import Run
+from pipeline_lib.synthetic.videos import KEYFRAME_GAP
 from pipeline_lib.utils.cpu import cores as cores_here
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.gpu import CORES_PER_GPU, visible_gpus
@@ -155,7 +155,7 @@ def _listed_size(plan: Plan, dataset: str) -> DatasetSize:
 
 def _stored_fps(plan: Plan, dataset: str, frame_format: str) -> float:
     config = plan.configuration.datasets[dataset]
-    return plan.configuration.frame_formats[frame_format].fps or config.fps or FORMATS[config.format].fps or FPS
+    return plan.configuration.frame_formats[frame_format].fps or config.fps or config.format_entry.fps or FPS
 
 
 def frames_per_video(plan: Plan, dataset: str, frame_format: str) -> float:
@@ -169,7 +169,7 @@ def frames_per_video(plan: Plan, dataset: str, frame_format: str) -> float:
     config = plan.configuration.datasets[dataset]
     if config.synthetic is not None:
         return config.synthetic.num_frames
-    seconds = dataset_size(plan, dataset).mean_seconds or FORMATS[config.format].seconds_per_video
+    seconds = dataset_size(plan, dataset).mean_seconds or config.format_entry.seconds_per_video
     return min(seconds, config.max_seconds or math.inf) * _stored_fps(plan, dataset, frame_format)
 
 
@@ -334,7 +334,7 @@ def _training(plan: Plan, run: Run, num_runs: int, speeds: Speeds | None) -> Sta
 
 
 def _evaluation(plan: Plan, run: Run, num_runs: int, speeds: Speeds | None) -> StageCost:
-    from pipeline_lib.data.loading.sampling import whole_length
+    from pipeline_lib.loading.sampling import whole_length
 
     experiment = run.trained
     sampling = run.recipe.sampling

@@ -10,6 +10,8 @@ from types import FrameType
 
 import psutil
 
+from pipeline_lib.utils.caches import PACKAGE_NAMES
+
 logger = logging.getLogger(__name__)
 
 WATCHER = "FLOWDISTILL_WATCHER"
@@ -70,12 +72,12 @@ def interrupt_with_watcher() -> None:
 
 
 def _job_processes() -> list[psutil.Process]:
-    """Return the descendant processes that run this package's commands, and their descendants."""
+    """Return the descendant processes that run this project's commands, and their descendants."""
     processes = []
     for child in psutil.Process().children(recursive=True):
         with suppress(psutil.Error):
             # Scheduler commands such as scancel must be allowed to finish.
-            if "pipeline_lib" in child.cmdline():
+            if set(PACKAGE_NAMES) & set(child.cmdline()):
                 processes += [child, *child.children(recursive=True)]
     return processes
 

@@ -15,8 +15,8 @@ from pipeline_lib.config.base import Section, non_default
 from pipeline_lib.config.data import check_data
 from pipeline_lib.config.experiments import Ensemble
 from pipeline_lib.config.proposals import BoxFile, TorchvisionDetector
-from pipeline_lib.config.registry import FORMATS, PLUGINS, plugin_sources
-from pipeline_lib.data.listing.matching import videos_fingerprint
+from pipeline_lib.config.registry import PLUGINS, plugin_sources
+from pipeline_lib.datasets.matching import videos_fingerprint
 from pipeline_lib.models.pretrained.hub import local_files
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.run import Run
@@ -169,7 +169,7 @@ class Jobs:
     def _generate(self, name: str, dataset: str) -> Planned:
         _require(dataset, self.plan.synthetic_names)
         spec = self.plan.generate(dataset)
-        job = Job(name, "generate", ["pipeline_lib.data.synthetic.stage"], non_default(spec))
+        job = Job(name, "generate", ["pipeline_lib.synthetic.stage"], non_default(spec))
         return job, _command("generate", spec, output=self.layout.media_folder(dataset), threads=THREADS)
 
     def _manifest(self, name: str, dataset: str) -> Planned:
@@ -184,7 +184,7 @@ class Jobs:
         elif dataset in self.plan.synthetic_names:
             inputs = self._inputs([self.layout.synthetic(dataset)])
         else:
-            are_folders = FORMATS[source.format].folders_of_frames
+            are_folders = source.format_entry.folders_of_frames
             parameters["videos"] = videos_fingerprint([*source.videos, *source.replacements], are_folders)
         files = {path: path for path in self.plan.annotation_files(dataset)}
         job = Job(name, "manifest", stage_modules.manifest_modules(source), parameters, inputs, files)
@@ -197,7 +197,7 @@ class Jobs:
     def _frames(self, name: str, dataset: str, frame_format: str, shard: str) -> Planned:
         spec = self.plan.frames(dataset, frame_format)
         inputs = self._listed(dataset, f"videos of {shard}")
-        job = Job(name, "extract_frames", ["pipeline_lib.data.video.extract_frames"], non_default(spec), inputs)
+        job = Job(name, "extract_frames", ["pipeline_lib.video.extract_frames"], non_default(spec), inputs)
         videos = self.layout.shard_list(dataset, shard)
         options = self._shard_options(name, dataset)
         return job, _command("extract-frames", spec, videos=videos, threads=THREADS, **options)

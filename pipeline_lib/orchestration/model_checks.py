@@ -29,7 +29,7 @@ from pipeline_lib.objectives.base import Outputs, TrainingObjective
 from pipeline_lib.orchestration.snapshot import local_plugins
 from pipeline_lib.plugins import load_plugins
 from pipeline_lib.training.train import build_objective
-from pipeline_lib.utils.caches import PACKAGE
+from pipeline_lib.utils.caches import PACKAGE, PACKAGE_NAMES
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
 
@@ -191,7 +191,7 @@ def _record_reads() -> set[_Read]:
         if event != "open" or isinstance(arguments[0], int) or arguments[2] & (os.O_WRONLY | os.O_RDWR):
             return
         path = _normalized(os.fsdecode(arguments[0]))
-        if any(map(path.is_relative_to, (Path(sys.prefix), PACKAGE))):
+        if any(map(path.is_relative_to, (Path(sys.prefix), *map(PACKAGE.with_name, PACKAGE_NAMES)))):
             return
         with suppress(ValueError):
             path = Path(source_from_cache(path))

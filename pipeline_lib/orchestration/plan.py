@@ -31,11 +31,11 @@ from pipeline_lib.config.job_specs import (
 from pipeline_lib.config.merge import Sources
 from pipeline_lib.config.proposals import PersonDetector
 from pipeline_lib.config.root import SELECTED, Config
-from pipeline_lib.config_loader.load import CONFIGURATION_FILE, find_project, load
-from pipeline_lib.config_loader.validate import ancestors, check_experiments
-from pipeline_lib.data.listing.annotation_files import read_listing
-from pipeline_lib.data.listing.matching import apply_filter, files_below
+from pipeline_lib.datasets.annotation_files import read_listing
+from pipeline_lib.datasets.matching import apply_filter, files_below
+from pipeline_lib.orchestration.check_config import ancestors, check_experiments
 from pipeline_lib.orchestration.fidelity import as_published, differences
+from pipeline_lib.orchestration.load_config import CONFIGURATION_FILE, find_project, load
 from pipeline_lib.orchestration.pretrained import check_starts
 from pipeline_lib.orchestration.run import Run, with_sources
 from pipeline_lib.utils.errors import UserError, nearest
@@ -302,13 +302,12 @@ class Plan:
         return ManifestSpec(name=name, dataset=dataset)
 
     def annotation_files(self, name: str) -> list[str]:
-        """List the input files of a manifest: annotations (with folders expanded), filters and the user's edits."""
+        """List the input files of a manifest: its annotations, with folders expanded, and its filters."""
         dataset = self.dataset(name)
         files: list[str] = []
         for value in (*dataset.annotations.values(), dataset.filter.ids, dataset.filter.classes):
             if value is not None:
                 files += files_below(value) if as_path(value).is_dir() else [value]
-        files += [path for path in (dataset.edits, dataset.regions, dataset.sheet) if path and Path(path).exists()]
         return files
 
     def frames(self, dataset: str, frame_format: str) -> FramesSpec:

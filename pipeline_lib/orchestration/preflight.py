@@ -22,10 +22,10 @@ from pipeline_lib.config.errors import combine_errors
 from pipeline_lib.config.experiments import IMPORTED, Experiment
 from pipeline_lib.config.proposals import BoxFile, HubDetector, TorchvisionDetector
 from pipeline_lib.config.stage_modules import training_modules
-from pipeline_lib.config_loader.validate import check_experiments
-from pipeline_lib.data.manifest.data_checks import UNMATCHED, read_findings
+from pipeline_lib.manifest.data_checks import UNMATCHED, read_findings
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.orchestration.active_runs import active_runs, check_conflicts, workflow_record
+from pipeline_lib.orchestration.check_config import check_experiments
 from pipeline_lib.orchestration.pretrained import check_starts
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.run import Run
@@ -296,7 +296,7 @@ class Preflight:
             return
 
         # This imports torch, which most plans do not need.
-        from pipeline_lib.training.initialize import match_classes
+        from pipeline_lib.models.initialize import match_classes
 
         matches = match_classes(classes, known)
         unknown = [label for label in classes if label not in matches]

@@ -55,7 +55,7 @@ def run_and_record(layout: Layout, job: ledger.Job, token: str, run: Callable[[]
 
     extra_parts = {}
     if job.stage == "manifest":
-        from pipeline_lib.data.video.content import manifest_digests
+        from pipeline_lib.video.content import manifest_digests
 
         extra_parts = manifest_digests(artifact.parent)
     files = read_sidecar(artifact).get("files", ())

@@ -26,9 +26,9 @@ from pipeline_lib.artifacts.plugin_files import (
 from pipeline_lib.artifacts.provenance import COMMIT_FILE, project_commit
 from pipeline_lib.config.merge import Sources
 from pipeline_lib.config.registry import SOURCES
-from pipeline_lib.config_loader.load import CONFIGURATION_FILE, validate
+from pipeline_lib.orchestration.load_config import CONFIGURATION_FILE, validate
 from pipeline_lib.orchestration.plan import Plan
-from pipeline_lib.utils.caches import PACKAGE
+from pipeline_lib.utils.caches import PACKAGE, PACKAGE_NAMES
 from pipeline_lib.utils.errors import UserError
 
 _PROJECT_PARTS = ("config.yaml", "rules", "workflow", "profiles", "envs")
@@ -68,7 +68,7 @@ def load_snapshot_plan(folder: Path) -> Plan:
 
 def _code_files(project: Path) -> Iterator[tuple[str, Path]]:
     """Yield each file of the library and the workflow as a pair of its name in the snapshot and its path."""
-    parts = [PACKAGE, PACKAGE.with_name("flowdistill"), *(project / name for name in _PROJECT_PARTS)]
+    parts = [*map(PACKAGE.with_name, PACKAGE_NAMES), *(project / name for name in _PROJECT_PARTS)]
     for part in parts:
         for path in (part, *part.rglob("*")):
             # Skip editor swap files and partially written caches, which may disappear during the copy.

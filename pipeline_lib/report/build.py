@@ -25,7 +25,7 @@ from pipeline_lib.artifacts.provenance import (
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.job_specs import ReportSpec
 from pipeline_lib.config.stage_modules import REPORT
-from pipeline_lib.data.manifest.data_checks import findings_html
+from pipeline_lib.manifest.data_checks import findings_html
 from pipeline_lib.metrics.intervals import MIN_RUNS
 from pipeline_lib.motion.color_wheel import wheel_legend
 from pipeline_lib.report import classes

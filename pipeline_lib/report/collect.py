@@ -18,9 +18,8 @@ from pipeline_lib.artifacts.manifest_summary import read_summary, shard_owner
 from pipeline_lib.artifacts.provenance import check_companion, read_metadata
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
-from pipeline_lib.data.listing.schema import Finding
-from pipeline_lib.data.manifest.data_checks import read_findings
-from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.datasets.schema import Finding
+from pipeline_lib.manifest.data_checks import read_findings
 from pipeline_lib.metrics.intervals import MIN_RUNS, Difference
 from pipeline_lib.report.results import (
     EvaluatedRun,
@@ -33,6 +32,7 @@ from pipeline_lib.report.results import (
 from pipeline_lib.tasks.files import read_metrics
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
+from pipeline_lib.video.shards import Shard
 
 TrainingLog: TypeAlias = dict[str, pd.Series]
 """Logged quantity → its finite values, indexed by step."""

@@ -17,15 +17,15 @@ from pipeline_lib.artifacts.manifest_summary import frames_shards, shard_owner
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.experiments import EvalConfig, member_name
 from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.data.loading.decoding import cut
-from pipeline_lib.data.loading.sampling import DEFAULT_FPS, StoredVideo, video_requests
-from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.loading.decoding import cut
+from pipeline_lib.loading.sampling import DEFAULT_FPS, StoredVideo, video_requests
 from pipeline_lib.motion.color_wheel import field_to_rgb, full_scale
 from pipeline_lib.motion.quantize import Quantization, decode_image
 from pipeline_lib.report.collect import Report
 from pipeline_lib.report.plotting import image_url
 from pipeline_lib.report.results import Mistake, Result, load_presentation
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.shards import Shard
 
 NUM_VIDEOS = 4
 MOMENTS = (0.25, 0.5, 0.75)

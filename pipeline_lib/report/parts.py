@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from pipeline_lib.data.listing.schema import Finding
-from pipeline_lib.data.manifest.data_checks import SPLIT, SPLIT_CHECKS
+from pipeline_lib.datasets.schema import Finding
+from pipeline_lib.manifest.data_checks import SPLIT, SPLIT_CHECKS
 from pipeline_lib.utils.errors import counted
 
 

@@ -14,7 +14,7 @@ from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.experiments import IMPORTED, RANDOM
 from pipeline_lib.config.job_specs import ReportedExperiment
-from pipeline_lib.data.loading.index import kept_fraction
+from pipeline_lib.loading.index import kept_fraction
 from pipeline_lib.report.collect import Report
 from pipeline_lib.utils.errors import counted
 

@@ -18,12 +18,12 @@ from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.provenance import distribution_versions
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.data import SyntheticConfig
-from pipeline_lib.data.synthetic import dead_leaves
-from pipeline_lib.data.synthetic.videos import HEADER, SUBSETS, keyframe_rows, render, sample_scene
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable, ffmpeg_version
+from pipeline_lib.synthetic import dead_leaves
+from pipeline_lib.synthetic.videos import HEADER, SUBSETS, keyframe_rows, render, sample_scene
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.ffmpeg import ffmpeg_executable, ffmpeg_version
 
-MODULES = ("pipeline_lib.data.synthetic.stage",)
+MODULES = ("pipeline_lib.synthetic.stage",)
 """The modules in this stage's fingerprint."""
 
 # One thread and no version strings, so that the bytes depend only on the frames and the encoder.

@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from pipeline_lib.config.data import SyntheticConfig
-from pipeline_lib.data.synthetic.objects import (
+from pipeline_lib.synthetic.objects import (
     CLASSES,
     PATTERNS,
     SPEEDS,

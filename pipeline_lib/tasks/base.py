@@ -14,10 +14,10 @@ import torch
 from torch import nn
 
 from pipeline_lib.artifacts.provenance import Record
-from pipeline_lib.data.loading.batches import input_clip, to_model_input
-from pipeline_lib.data.loading.eval_clips import ProtocolClips
-from pipeline_lib.data.loading.index import ClipIndex
-from pipeline_lib.data.loading.sampling import ClipRequest
+from pipeline_lib.loading.batches import input_clip, to_model_input
+from pipeline_lib.loading.eval_clips import ProtocolClips
+from pipeline_lib.loading.index import ClipIndex
+from pipeline_lib.loading.sampling import ClipRequest
 from pipeline_lib.models.base import pooled
 from pipeline_lib.tasks.files import PartialPredictions, overflow_error, task_module
 

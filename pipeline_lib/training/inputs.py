@@ -22,14 +22,14 @@ from pipeline_lib.artifacts.provenance import artifact_digest
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.registry import TASKS, eval_modalities
 from pipeline_lib.config.training import Recipe
-from pipeline_lib.data.loading.dataset import (
+from pipeline_lib.loading.dataset import (
     Batch,
     ClipReader,
     clip_loader,
     directional_labels,
     micro_batch_samples,
 )
-from pipeline_lib.data.loading.index import ClipIndex, build_index
+from pipeline_lib.loading.index import ClipIndex, build_index
 from pipeline_lib.objectives.base import TrainingObjective
 from pipeline_lib.training.validation import curve_videos
 from pipeline_lib.utils.errors import UserError

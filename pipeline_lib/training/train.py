@@ -41,19 +41,19 @@ from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Hardware
 from pipeline_lib.config.stage_modules import training_modules
-from pipeline_lib.data.loading.batches import input_clip, to_model_input
-from pipeline_lib.data.loading.index import ClipIndex
-from pipeline_lib.data.loading.sampling import INITIALIZATION, generator
+from pipeline_lib.loading.batches import input_clip, to_model_input
+from pipeline_lib.loading.index import ClipIndex
+from pipeline_lib.loading.sampling import INITIALIZATION, generator
 from pipeline_lib.models import batch_norm
 from pipeline_lib.models.base import LOGITS, TwoStreams, VideoNetwork
 from pipeline_lib.models.build import autocast, build_network, load_network, to_device
+from pipeline_lib.models.initialize import initialize, match_classes, same_classes, summarize_keys
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.objectives.base import Outputs, TrainingObjective, TrainModule
 from pipeline_lib.tasks.base import load_task
 from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED, CheckpointPolicy, Checkpoints
 from pipeline_lib.training.collapse import CollapseMonitor, ignores_input
 from pipeline_lib.training.cuda_graphs import trial_pass
-from pipeline_lib.training.initialize import initialize, match_classes, same_classes, summarize_keys
 from pipeline_lib.training.inputs import (
     BatchPlan,
     MicroBatches,

@@ -11,10 +11,10 @@ import torch
 from torch import Tensor, nn
 
 from pipeline_lib.config.training import Recipe
-from pipeline_lib.data.loading.batches import to_model_input
-from pipeline_lib.data.loading.dataset import Batch
-from pipeline_lib.data.loading.index import ClipIndex
-from pipeline_lib.data.loading.sampling import DROPOUT, generator
+from pipeline_lib.loading.batches import to_model_input
+from pipeline_lib.loading.dataset import Batch
+from pipeline_lib.loading.index import ClipIndex
+from pipeline_lib.loading.sampling import DROPOUT, generator
 from pipeline_lib.models import batch_norm
 from pipeline_lib.models.build import autocast
 from pipeline_lib.objectives.base import Forward, Outputs, TrainModule

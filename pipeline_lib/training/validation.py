@@ -14,8 +14,8 @@ from torch import nn
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.registry import eval_modalities
 from pipeline_lib.config.training import Recipe
-from pipeline_lib.data.loading.index import ClipIndex
-from pipeline_lib.data.loading.sampling import VALIDATION, generator
+from pipeline_lib.loading.index import ClipIndex
+from pipeline_lib.loading.sampling import VALIDATION, generator
 from pipeline_lib.models.build import autocast
 from pipeline_lib.tasks.base import Task, video_outputs
 from pipeline_lib.utils.distributed import DistContext

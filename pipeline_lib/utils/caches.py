@@ -12,6 +12,9 @@ EXCLUDE_FROM_FINGERPRINT = True
 
 PACKAGE = Path(__file__).resolve().parents[1]
 
+PACKAGE_NAMES = (PACKAGE.name, "flowdistill")
+"""This library and the application next to it. Jobs need the application only if a plug-in imports it."""
+
 SNAPSHOT = "FLOWDISTILL_SNAPSHOT"
 """The environment variable that tells a job the folder of its run's frozen code and configuration."""
 
@@ -44,8 +47,7 @@ def linked_package(package: Path = PACKAGE) -> Path:
     """Return a folder that holds only links to this package, to import it without the rest of site-packages."""
     folder = (private_folder() or Path(tempfile.mkdtemp())) / hashlib.sha256(bytes(package)).hexdigest()[:16]
     folder.mkdir(exist_ok=True)
-    # Plug-ins import the public name.
-    for name in (PACKAGE.name, "flowdistill"):
+    for name in PACKAGE_NAMES:
         with suppress(FileExistsError):
             (folder / name).symlink_to(package.with_name(name))
     return folder

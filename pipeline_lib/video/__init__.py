@@ -1,5 +1,4 @@
-"""Probe and decode videos.
+"""Probe and decode videos, and store their frames.
 
-For the training workflow, start with ``extract_frames``, which packs the output of ``decode`` into ``shards``. For long
-recordings, start with ``recording``, which feeds the frames of ``reader`` to the preprocessing in ``views``.
+Start with ``extract_frames``, the stage that packs the output of ``decode`` into ``shards``.
 """

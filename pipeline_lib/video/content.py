@@ -21,8 +21,8 @@ from pipeline_lib.artifacts.checksums import digest, file_digest, read_checked_j
 from pipeline_lib.artifacts.layout import MANIFEST, SHARD_LISTS, SUMMARY
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.data.video.ffmpeg import SOURCE_KEYS
 from pipeline_lib.utils.platforms import change_time_ns
+from pipeline_lib.video.ffmpeg import SOURCE_KEYS
 
 
 def videos_digest(videos: Sequence[Mapping[str, Any]]) -> str:
@@ -57,7 +57,7 @@ def manifest_digests(folder: Path) -> dict[str, str]:
         rows = list(zip(*table.values(), strict=True))
         for subset in subsets:
             # Boxes and events are stored in separate tables, which only the digest of the whole manifest covers.
-            content = summary.digest if summary.keyframes or summary.tables else [r for r in rows if r[-1] == subset]
+            content = summary.digest if summary.keyframes else [r for r in rows if r[-1] == subset]
             digests[f"{subset} videos of split {column.removeprefix('subset_')}"] = digest(
                 [summary.classes, content, summary.is_flip_safe]
             )

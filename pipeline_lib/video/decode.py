@@ -15,8 +15,10 @@ import ffmpeg
 import numpy as np
 
 from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.data.video.content import read_frame_folder
-from pipeline_lib.data.video.ffmpeg import (
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.platforms import PipeReader, limit_memory, was_killed
+from pipeline_lib.video.content import read_frame_folder
+from pipeline_lib.video.ffmpeg import (
     DECODER_BYTES,
     FORMATS,
     PROTOCOLS,
@@ -25,9 +27,7 @@ from pipeline_lib.data.video.ffmpeg import (
     START_OFFSET_KEY,
     ffmpeg_executable,
 )
-from pipeline_lib.data.video.timing import measure_timing
-from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.platforms import PipeReader, limit_memory, was_killed
+from pipeline_lib.video.timing import measure_timing
 
 logger = logging.getLogger(__name__)
 

@@ -15,7 +15,9 @@ from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.provenance import distribution_versions
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.job_specs import FramesSpec
-from pipeline_lib.data.video.content import (
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import as_path, local_copy
+from pipeline_lib.video.content import (
     JPEG_START,
     FrameFolder,
     digest_as,
@@ -25,7 +27,7 @@ from pipeline_lib.data.video.content import (
     read_through,
     videos_digest,
 )
-from pipeline_lib.data.video.decode import (
+from pipeline_lib.video.decode import (
     DecodingError,
     DecodingOptions,
     FFmpegFailedError,
@@ -33,14 +35,12 @@ from pipeline_lib.data.video.decode import (
     decode_video,
     with_packet_timing,
 )
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable, ffmpeg_version
-from pipeline_lib.data.video.shards import ShardPart
-from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.storage import as_path, local_copy
+from pipeline_lib.video.ffmpeg import ffmpeg_executable, ffmpeg_version
+from pipeline_lib.video.shards import ShardPart
 
 logger = logging.getLogger(__name__)
 
-MODULES = ("pipeline_lib.data.video.extract_frames",)
+MODULES = ("pipeline_lib.video.extract_frames",)
 
 # A video is limited to nine hours at 30 fps, to 4 GiB of JPEGs in memory, and to the largest size that JPEG allows.
 _MAX_FRAMES = 1_000_000

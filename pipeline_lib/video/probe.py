@@ -18,7 +18,8 @@ import simplejpeg
 from av.container import InputContainer
 from av.video.reformatter import VideoReformatter
 
-from pipeline_lib.data.video.content import (
+from pipeline_lib.utils.errors import NO_ANSWER
+from pipeline_lib.video.content import (
     HEAD_BYTES,
     JPEG_START,
     frames_digest,
@@ -27,10 +28,10 @@ from pipeline_lib.data.video.content import (
     read_frame_folder,
     read_through,
 )
-from pipeline_lib.data.video.corruption import asf_size, avi_repeats, ends_early, is_avi, is_mp4, mp4_boxes
-from pipeline_lib.data.video.ffmpeg import FORMATS, PROTOCOLS, SQUARE_TOLERANCE, START_OFFSET_KEY
-from pipeline_lib.data.video.signatures import SignatureBuilder
-from pipeline_lib.data.video.timing import (
+from pipeline_lib.video.corruption import asf_size, avi_repeats, ends_early, is_avi, is_mp4, mp4_boxes
+from pipeline_lib.video.ffmpeg import FORMATS, PROTOCOLS, SQUARE_TOLERANCE, START_OFFSET_KEY
+from pipeline_lib.video.signatures import SignatureBuilder
+from pipeline_lib.video.timing import (
     THUMBNAIL_SIDE,
     FrameRate,
     distinct_frames,
@@ -39,7 +40,6 @@ from pipeline_lib.data.video.timing import (
     measure_timing,
     video_streams,
 )
-from pipeline_lib.utils.errors import NO_ANSWER
 
 # Demuxers for text, subtitles and still images. They are allowed because they open no other files and give a better
 # error message. SVG is excluded because it can reference other files.

@@ -16,13 +16,13 @@ from threading import Lock
 from typing import Any, cast
 
 from pipeline_lib.artifacts.checksums import append_checked_line, digest, read_checked_lines
-from pipeline_lib.data.video.content import digest_as, read_through
-from pipeline_lib.data.video.ffmpeg import DECODER_BYTES
-from pipeline_lib.data.video.probe import Probe, probe_file, unreadable
 from pipeline_lib.utils.caches import PACKAGE
 from pipeline_lib.utils.cpu import without_main_module, worker_context
 from pipeline_lib.utils.platforms import CAN_FORK, address_space_bytes, exit_after, has_timed_out, limit_resources
 from pipeline_lib.utils.storage import as_path, local_copy
+from pipeline_lib.video.content import digest_as, read_through
+from pipeline_lib.video.ffmpeg import DECODER_BYTES
+from pipeline_lib.video.probe import Probe, probe_file, unreadable
 
 
 class ProbeCache:

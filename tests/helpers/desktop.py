@@ -15,7 +15,7 @@ from typing import Any
 import psutil
 import pytest
 
-from pipeline_lib.artifacts.layout import RunLayout
+from flowdistill.runs.layout import RunLayout
 from pipeline_lib.utils.platforms import IS_WINDOWS
 from pipeline_lib.utils.process_tree import stop_process_tree
 

@@ -6,7 +6,7 @@ from pathlib import Path
 from loopback_server import Server
 
 from pipeline_lib.config.download import Download
-from pipeline_lib.data.download.stage import run_download
+from pipeline_lib.download.stage import run_download
 
 CONTENT = random.Random(1).randbytes(400_000)
 

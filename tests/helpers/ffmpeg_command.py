@@ -2,7 +2,7 @@
 
 import subprocess
 
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.video.ffmpeg import ffmpeg_executable
 
 
 def ffmpeg(*arguments: object) -> None:

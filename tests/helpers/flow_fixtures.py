@@ -9,7 +9,7 @@ import simplejpeg
 
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.job_specs import MotionSpec
-from pipeline_lib.data.video.shards import ShardPart
+from pipeline_lib.video.shards import ShardPart
 
 
 def read_flo(path: Path) -> np.ndarray:

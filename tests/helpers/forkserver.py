@@ -18,8 +18,8 @@ from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 IMPORTS = (
-    *("snakemake.cli", "smart_open", "pipeline_lib.orchestration.plan", "pipeline_lib.data.manifest.build"),
-    *("pipeline_lib.data.video.extract_frames", "pipeline_lib.data.synthetic.stage", "pipeline_lib.motion.extract"),
+    *("snakemake.cli", "smart_open", "pipeline_lib.orchestration.plan", "pipeline_lib.manifest.build"),
+    *("pipeline_lib.video.extract_frames", "pipeline_lib.synthetic.stage", "pipeline_lib.motion.extract"),
     *("pipeline_lib.training.train", "pipeline_lib.evaluation.evaluate", "pipeline_lib.evaluation.ensemble"),
     *("pipeline_lib.report.build", "pipeline_lib.orchestration.reruns"),
     # What these import only when they need it.
@@ -27,6 +27,7 @@ IMPORTS = (
     # This also brings torch's compiler, which every training imports.
     "torchvision",
 )
+PACKAGES = ("pipeline_lib", "flowdistill")
 REIMPORT = "FORKSERVER_REIMPORT"
 """With this environment variable, a program imports the library anew, and shares only its dependencies."""
 # What compilers leave beside the sources.
@@ -132,7 +133,8 @@ def serve(path: str, owner: int) -> None:
     sources = state(REPOSITORY)
 
     # Parsed sources and YAML files are cached by content, so every program can reuse them.
-    package_hashes()
+    for package in PACKAGES:
+        package_hashes(REPOSITORY / package)
     for file in (REPOSITORY / "workflow").rglob("*.yaml"):
         read_yaml(file)
 
@@ -194,7 +196,8 @@ def answer(connection: socket.socket, sources: Sources) -> None:
 
 def state(folder: Path) -> Sources:
     """When the sources of the library in a folder were written, and their sizes; copies keep both."""
-    files = [file for file in (folder / "pipeline_lib").rglob("*") if file.is_file() and file.suffix not in _COMPILED]
+    paths = [path for package in PACKAGES for path in (folder / package).rglob("*")]
+    files = [file for file in paths if file.is_file() and file.suffix not in _COMPILED]
     return {str(file.relative_to(folder)): (file.stat().st_mtime_ns, file.stat().st_size) for file in files}
 
 
@@ -210,7 +213,7 @@ def run(arguments: list[str], sources: Sources) -> int:
         sys.path.insert(0, str(Path.cwd() if is_module else Path(arguments[0]).resolve().parent))
     checkout = next((Path(entry) for entry in sys.path if (Path(entry) / "pipeline_lib").is_dir()), REPOSITORY)
     if REIMPORT in os.environ or (checkout != REPOSITORY and state(checkout) != sources):
-        for name in [name for name in sys.modules if name.split(".")[0] == "pipeline_lib"]:
+        for name in [name for name in sys.modules if name.split(".")[0] in PACKAGES]:
             del sys.modules[name]
     try:
         if is_module:

@@ -5,7 +5,7 @@ import signal
 import time
 from pathlib import Path
 
-from pipeline_lib.data.video.probe import Probe
+from pipeline_lib.video.probe import Probe
 
 
 def hostile_probe(path: Path, decode: bool) -> Probe:

@@ -149,7 +149,7 @@ def download_commands(project: Project) -> Iterator[list[StageCommand]]:
             limits = {"megabytes_per_second": 1.0, "min_free_gigabytes": 0.0, "workers": 2}
             spec = json.dumps({"name": kind, "download": download | limits})
             words = ["job", "download", "--spec", spec, "--output", str(folder / "summary.json")]
-            commands.append(StageCommand(f"download {kind}", ["-m", "pipeline_lib", *words], folder))
+            commands.append(StageCommand(f"download {kind}", ["-m", "flowdistill", *words], folder))
         yield commands
 
 

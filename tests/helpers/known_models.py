@@ -9,14 +9,14 @@ import numpy as np
 import torch
 from torch import nn
 
+from flowdistill.inference.adapters import ClipAdapter
+from flowdistill.inference.export import LoadedWeights
+from flowdistill.inference.predictor import Predictor
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.evaluation.evaluate import TrainedNetwork
-from pipeline_lib.inference.adapters import ClipAdapter
-from pipeline_lib.inference.export import LoadedWeights
-from pipeline_lib.inference.predictor import Predictor
 from pipeline_lib.models.base import ClipInput, FeatureHead, StagedNetwork
 
 FPS = 10

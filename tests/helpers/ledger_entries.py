@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.reruns import Decision, Reruns
 

@@ -12,7 +12,7 @@ import sys
 for path in sys.argv[1:]:
     labels, probabilities, unfamiliar = classify(path)
     print(json.dumps({"labels": labels, "probabilities": probabilities.tolist(), "unfamiliar": unfamiliar}))
-assert not {"torch", "pipeline_lib"} & set(sys.modules)
+assert not {"torch", "pipeline_lib", "flowdistill"} & set(sys.modules)
 """
 
 

@@ -11,8 +11,8 @@ from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.job_specs import TrainingSpec
-from pipeline_lib.data.video.shards import ShardPart
 from pipeline_lib.motion.quantize import Quantization
+from pipeline_lib.video.shards import ShardPart
 
 COLORS = {"blue": (30, 60, 230), "green": (40, 220, 60), "red": (230, 50, 40)}
 FLOW = {"blue": (3.0, 0.0), "green": (-3.0, 0.0), "red": (0.0, 3.0)}

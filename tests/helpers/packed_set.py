@@ -14,9 +14,9 @@ from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.job_specs import TrainingSpec
-from pipeline_lib.data.video.shards import ShardPart
 from pipeline_lib.motion.quantize import Quantization
 from pipeline_lib.objectives.modist.strength_stage import measure_strength
+from pipeline_lib.video.shards import ShardPart
 
 CLASSES = ("down", "left", "right", "up")
 MODIST_COLORS = {

@@ -6,7 +6,7 @@ from pathlib import Path
 import cv2
 import numpy as np
 
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.video.ffmpeg import ffmpeg_executable
 
 BOUND = 20.0
 

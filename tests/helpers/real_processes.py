@@ -25,7 +25,7 @@ def start(work: Callable[..., None], *arguments: object) -> ForkServerProcess:
 
 def run_command(words: list[str], log: Path) -> None:
     """``python -m pipeline_lib …`` in a session of its own, as a terminal starts it; its messages go to ``log``."""
-    from pipeline_lib.__main__ import main
+    from flowdistill.__main__ import main
 
     os.setsid()
     # The loader's processes are forked too, as they are there.

@@ -16,7 +16,7 @@ from small_project import program
 @contextmanager
 def served(folder: Path, *options: str) -> Iterator[str]:
     """Yield the address of a server for ``folder/run``, and then kill it as `kill -9` does."""
-    command = [forkserver.python(), "-m", "pipeline_lib", "review", "run", "--no-browser", *options]
+    command = [forkserver.python(), "-m", "flowdistill", "review", "run", "--no-browser", *options]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
     with subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True) as server:
         try:

@@ -48,7 +48,7 @@ def write_clips(folder: Path, seeds: range) -> None:
 def flowdistill(folder: Path, *words: str) -> str:
     """Run a command that must succeed in a folder, and return what it prints."""
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
-    command = [forkserver.python(), "-m", "pipeline_lib", *words]
+    command = [forkserver.python(), "-m", "flowdistill", *words]
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
     return done.stdout + done.stderr

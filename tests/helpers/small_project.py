@@ -1,5 +1,6 @@
 """A small copy of the project that Snakemake runs for real."""
 
+import json
 import os
 import re
 import shutil
@@ -18,7 +19,8 @@ import forkserver
 import psutil
 
 from pipeline_lib.artifacts.atomic import write_json
-from pipeline_lib.artifacts.fingerprint import package_hashes, read_lock
+from pipeline_lib.artifacts.fingerprint import LOCK, package_hashes
+from pipeline_lib.utils.caches import PACKAGE_NAMES
 
 SOURCES = (
     "Snakefile",
@@ -111,7 +113,7 @@ class Project:
         return [sys.executable, "-m", "snakemake", "--cores", "2", *overlay, "--", *arguments]
 
     def cli(self, *arguments: str) -> list[str]:
-        return [forkserver.python(), "-m", "pipeline_lib", *arguments]
+        return [forkserver.python(), "-m", "flowdistill", *arguments]
 
     def log(self, *parts: str) -> str:
         """Read the newest log of a job; empty if there is none yet."""
@@ -208,9 +210,11 @@ def copy_sources(repository: Path, folder: Path) -> Project:
             shutil.copy2(source, folder / name)
 
     # The lock must be current on a contributor's branch too. An untouched copy shares the fork server's imports.
-    lock = read_lock() | {"sources": package_hashes()}
-    if lock != read_lock():
-        write_json(folder / "pipeline_lib" / "stages.lock", lock)
+    for package in PACKAGE_NAMES:
+        lock = json.loads((folder / package / LOCK).read_bytes())
+        hashes = package_hashes(repository / package)
+        if hashes != lock["sources"]:
+            write_json(folder / package / LOCK, lock | {"sources": hashes})
     return Project(folder)
 
 

@@ -22,11 +22,11 @@ from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objectives import Classification, Distillation, Objective
 from pipeline_lib.config.root import Hardware
 from pipeline_lib.config.training import OptimizerConfig, Recipe, SamplingConfig, Schedule
-from pipeline_lib.data.video.content import write_shard_list
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
-from pipeline_lib.data.video.shards import ShardPart
 from pipeline_lib.models.build import build_network
 from pipeline_lib.models.io import save_weights
+from pipeline_lib.video.content import write_shard_list
+from pipeline_lib.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.video.shards import ShardPart
 
 CLASSES = ("abseiling", "air drumming", "flipping a pancake")
 NUM_SHARDS = 2

@@ -7,13 +7,14 @@ import pandas as pd
 import scipy.sparse
 import torch
 
+from flowdistill.encoders.base import encoder_record
+from flowdistill.fitting.clips import ClipModels, LabeledVideos
+from flowdistill.runs.dataset import FitDataset
+from flowdistill.runs.spec import EncoderOptions, FeatureSpec, FitSpec, Footage, HeadOptions
 from pipeline_lib.artifacts.checksums import file_digest
-from pipeline_lib.config.data import DatasetConfig, FrameFormat
-from pipeline_lib.config.fit import EncoderOptions, FeatureSpec, FitSpec, Footage, HeadOptions
-from pipeline_lib.encoders.base import encoder_record
-from pipeline_lib.fit.clips import ClipModels, LabeledVideos
+from pipeline_lib.config.data import FrameFormat
 
-SPEC = FitSpec(run=Path(), dataset=DatasetConfig(format="table", cross_validation=3), manifest=Path())
+SPEC = FitSpec(run=Path(), dataset=FitDataset(format="table", cross_validation=3), manifest=Path())
 
 
 def motion_spec(run: Path, videos: list[Path], window: float | None, **settings: object) -> FitSpec:
@@ -22,7 +23,7 @@ def motion_spec(run: Path, videos: list[Path], window: float | None, **settings:
     for video in videos:
         footage[video.stem] = Footage(contents=(file_digest(video),), files=(str(video),), probe={"fps": 15.0})
     encoder = encoder_record("motion", EncoderOptions(window=window), FrameFormat(jpeg_quality=100))
-    dataset = DatasetConfig(format="events" if window else "table", window=window, **settings)
+    dataset = FitDataset(format="events" if window else "table", window=window, **settings)
     return FitSpec(run=run, dataset=dataset, manifest=run, footage=footage, encoders={"motion": encoder})
 
 

@@ -4,8 +4,8 @@ import cv2
 import numpy as np
 import numpy.typing as npt
 
-from pipeline_lib.data.synthetic.objects import Floats
-from pipeline_lib.data.synthetic.videos import Scene, displacement, layers
+from pipeline_lib.synthetic.objects import Floats
+from pipeline_lib.synthetic.videos import Scene, displacement, layers
 
 
 def opacities(scene: Scene, frame: int) -> list[Floats]:

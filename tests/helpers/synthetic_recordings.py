@@ -10,15 +10,15 @@ import numpy as np
 import pandas as pd
 from small_fit import write_video
 
-from pipeline_lib.artifacts.rows import RowWriter
-from pipeline_lib.config.fit import EncoderRecord, FeatureRequest, FeatureSpec, FitSpec, HeadOptions
-from pipeline_lib.config.fit_options import FitOptions
-from pipeline_lib.data.video.recording import Timing
-from pipeline_lib.encoders.base import encoder_code
-from pipeline_lib.encoders.store import feature_attributes
-from pipeline_lib.fit.assemble import Fitted
-from pipeline_lib.fit.run import infer_dataset, make_spec
-from pipeline_lib.fit.timelines import fit_timelines
+from flowdistill.encoders.base import encoder_code
+from flowdistill.encoders.rows import RowWriter
+from flowdistill.encoders.store import feature_attributes
+from flowdistill.fitting.assemble import Fitted
+from flowdistill.fitting.run import infer_dataset, make_spec
+from flowdistill.fitting.timelines import fit_timelines
+from flowdistill.frames.recording import Timing
+from flowdistill.runs.options import FitOptions
+from flowdistill.runs.spec import EncoderRecord, FeatureRequest, FeatureSpec, FitSpec, HeadOptions
 
 SECONDS = 60
 FEATURE = FeatureSpec(

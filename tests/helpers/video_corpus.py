@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.video.ffmpeg import ffmpeg_executable
 
 NUM_FRAMES = 24
 RATE = 24

@@ -13,8 +13,8 @@ from documents import REPOSITORY, blocks
 from small_fit import flowdistill, square_frames, write_video
 
 from flowdistill import UserError, load_model
+from flowdistill.inference.encoder_plugins import load_encoder_plugins
 from pipeline_lib.config.registry import PLUGINS, SOURCES
-from pipeline_lib.inference.encoder_plugins import load_encoder_plugins
 
 pytestmark = pytest.mark.slow
 

@@ -21,16 +21,16 @@ from small_fit import CLASSES, flowdistill, square_frames, write_clips, write_vi
 from tiny_backbones import tiny_backbone
 
 from flowdistill import FitResult, RunFeatures, fit, load_model
-from pipeline_lib.__main__ import main
-from pipeline_lib.config.fit_options import read_options
-from pipeline_lib.fit.history import saved_models
-from pipeline_lib.fit.status import read_status
+from flowdistill.__main__ import main
+from flowdistill.fitting.history import saved_models
+from flowdistill.fitting.status import read_status
+from flowdistill.runs.options import read_options
 
 FIT = ("fit", "my clips", "-o", "my run", "--backbone", "none")
 POOL_SCRIPT = """
 import signal
 import flowdistill
-from pipeline_lib.fit import extract
+from flowdistill.fitting import extract
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
 extract.MIN_WORK_PER_PROCESS["clips"] = 1
@@ -118,7 +118,7 @@ def test_a_running_or_killed_refit_leaves_the_model(copied: Path) -> None:
     before = (run / "model.safetensors").read_bytes()
     (copied / "my clips/fall").rename(copied / "my clips/drop")
 
-    with subprocess.Popen([sys.executable, "-m", "pipeline_lib", *FIT], cwd=copied, start_new_session=True) as refit:
+    with subprocess.Popen([sys.executable, "-m", "flowdistill", *FIT], cwd=copied, start_new_session=True) as refit:
         while read_status(run).stage != "training":
             assert refit.poll() is None
             time.sleep(0.01)

@@ -22,8 +22,8 @@ from small_project import wait_for
 from tiny_backbones import tiny_backbone
 
 from flowdistill import Predictor, UserError, load_model
-from pipeline_lib.__main__ import main
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
+from flowdistill.__main__ import main
+from pipeline_lib.video.ffmpeg import ffmpeg_executable
 
 pytestmark = pytest.mark.slow
 

@@ -91,7 +91,7 @@ def test_a_storage_provider_is_refused(sources: Project, tmp_path: Path, monkeyp
 @pytest.mark.parametrize("version", ["3.12", "3.13"])
 def test_another_python_finds_no_edit(repository: Path, cache: Path, version: str) -> None:
     python = conda_environment(cache / f"python-{version}", f"python={version}") / "python"
-    script = "from pipeline_lib.artifacts.fingerprint import *; print(sorted(package_hashes().items()))"
+    script = "from pipeline_lib.artifacts.fingerprint import *; print(sorted(package_hashes(PACKAGE).items()))"
     hashes = [
         # Another folder for temporary files, so that neither reads what the other has cached.
         subprocess.check_output([one, "-c", script], cwd=repository, env={"TMPDIR": str(folder)})

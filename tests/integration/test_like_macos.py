@@ -24,7 +24,7 @@ def test_fit_and_predict(repository: Path, tmp_path: Path) -> None:
     python("-c", "import os; assert not hasattr(os, 'fork')")
     write_clips(tmp_path / "clips", range(6))
     write_clips(tmp_path / "new", range(6, 7))
-    python("-m", "pipeline_lib", "fit", "clips", "-o", "run", "--backbone", "none")
-    python("-m", "pipeline_lib", "predict", "run", "new", "--top", "1", "-o", "predictions.csv")
+    python("-m", "flowdistill", "fit", "clips", "-o", "run", "--backbone", "none")
+    python("-m", "flowdistill", "predict", "run", "new", "--top", "1", "-o", "predictions.csv")
     predictions = pd.read_csv(tmp_path / "predictions.csv")
     assert list(predictions["label"]) == [Path(video).parent.name for video in predictions["video"]] == ["fall", "rise"]

@@ -19,20 +19,20 @@ import pytest
 import urllib3
 from s3_server import BUCKET, SECRET_KEY, S3Server
 
+from flowdistill.frames.recording import VideoReader
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig, FrameFormat
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec
-from pipeline_lib.data.listing.matching import videos_fingerprint
-from pipeline_lib.data.manifest.build import build_manifest
-from pipeline_lib.data.video.extract_frames import extract_frames
-from pipeline_lib.data.video.recording import VideoReader
-from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.datasets.matching import videos_fingerprint
+from pipeline_lib.manifest.build import build_manifest
 from pipeline_lib.utils import storage
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import StorageError, as_path
+from pipeline_lib.video.extract_frames import extract_frames
+from pipeline_lib.video.shards import Shard
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500)]
 
@@ -106,7 +106,7 @@ def stats(artifact: Path) -> dict[str, int]:
 
 def flowdistill(folder: Path, *words: str, **variables: str) -> "subprocess.CompletedProcess[str]":
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)} | variables
-    command = [forkserver.python(), "-m", "pipeline_lib", *words]
+    command = [forkserver.python(), "-m", "flowdistill", *words]
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
 
 

@@ -12,7 +12,7 @@ from PIL import Image
 from small_tree import frames_of
 from table_overlay import overlay
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
 from pipeline_lib.config.training import merged
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.preflight import Preflight

@@ -12,7 +12,7 @@ from small_project import Project
 
 from pipeline_lib import __version__
 from pipeline_lib.artifacts.checksums import file_digest, write_checked_json
-from pipeline_lib.data.video.content import read_shard_list, write_shard_list
+from pipeline_lib.video.content import read_shard_list, write_shard_list
 
 pytestmark = pytest.mark.slow
 
@@ -20,7 +20,7 @@ METRICS = "output/evaluations/rgb_flow_demo/1-0/two_clips/metrics.json"
 
 
 def provenance(project: Project, *arguments: str) -> tuple[int, str]:
-    command = [sys.executable, "-m", "pipeline_lib", "provenance", *arguments]
+    command = [sys.executable, "-m", "flowdistill", "provenance", *arguments]
     done = subprocess.run(command, cwd=project.folder, capture_output=True, text=True)
     assert not done.stderr, done.stderr
     return done.returncode, done.stdout

@@ -129,7 +129,7 @@ def test_training_starts_from_weights_that_were_imported_from_a_file(public: Pro
     torch.manual_seed(7)
     theirs = torchvision.models.video.s3d(weights=None).state_dict()
     torch.save(theirs, public.folder / "mine.pth")
-    command = [sys.executable, "-m", "pipeline_lib", "weights", "import", "torchvision/s3d", "mine.pth"]
+    command = [sys.executable, "-m", "flowdistill", "weights", "import", "torchvision/s3d", "mine.pth"]
     subprocess.run(command, cwd=public.folder, check=True, capture_output=True)
     outcome = public.succeed("output/experiments/from_public/1-0/weights.safetensors")
     assert outcome.jobs["import_weights"] == 0 and outcome.jobs["finetune"] == 1
@@ -146,7 +146,7 @@ def test_training_starts_from_weights_that_were_imported_from_a_file(public: Pro
 def test_a_public_network_is_evaluated_as_it_is_on_a_validation_list_alone(public: Project) -> None:
     torch.manual_seed(7)
     torch.save(torchvision.models.video.r3d_18(weights=None, num_classes=6).state_dict(), public.folder / "mine.pth")
-    command = [sys.executable, "-m", "pipeline_lib", "weights", "import", "torchvision/r3d_18", "mine.pth"]
+    command = [sys.executable, "-m", "flowdistill", "weights", "import", "torchvision/r3d_18", "mine.pth"]
     subprocess.run(command, cwd=public.folder, check=True, capture_output=True)
     outcome = public.succeed("as_published")
     assert outcome.jobs["train_baseline"] == 1 and outcome.jobs["extract_motion"] == 0

@@ -35,14 +35,15 @@ from safetensors.numpy import load_file
 from small_fit import write_video
 
 from flowdistill import FitResult, RunFeatures, UserError, fit, load_model
-from pipeline_lib.__main__ import main
-from pipeline_lib.artifacts import atomic, fingerprint, rows
+from flowdistill.__main__ import main
+from flowdistill.encoders import rows
+from flowdistill.fitting import api, embed, history, sources, timelines, train
+from flowdistill.inference.encoder_plugins import load_encoder_plugins
+from flowdistill.review.session import Session
+from flowdistill.runs.spec import encoder_names
+from flowdistill.study.regions import parse_regions
+from pipeline_lib.artifacts import atomic, fingerprint
 from pipeline_lib.artifacts.provenance import read_metadata
-from pipeline_lib.config.fit import encoder_names
-from pipeline_lib.data.video.regions import parse_regions
-from pipeline_lib.fit import api, embed, history, sources, timelines, train
-from pipeline_lib.inference.encoder_plugins import load_encoder_plugins
-from pipeline_lib.review.session import Session
 
 pytestmark = pytest.mark.filterwarnings("ignore::flowdistill.DataWarning")
 
@@ -534,7 +535,7 @@ def test_the_features_command_gives_the_windows_that_the_model_was_trained_on(pr
     project.start("recordings")
     stored = RunFeatures(project.run)
     video = Path(stored.samples["video"][0])
-    with patch("pipeline_lib.inference.features.BLOCK_SECONDS", 2):
+    with patch("flowdistill.inference.features.BLOCK_SECONDS", 2):
         assert main(["features", str(project.run), str(video), "--stride", "5", "-o", str(project.root / "out")]) == 0
 
     written = np.load(project.root / f"out/{video.stem}.npy")

@@ -15,8 +15,8 @@ from small_project import Project, copy_sources, wait_for, workers
 
 from pipeline_lib import __version__
 from pipeline_lib.artifacts.provenance import read_record
-from pipeline_lib.data.video.content import read_shard_list
-from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.video.content import read_shard_list
+from pipeline_lib.video.shards import Shard
 
 TEACHER, STUDENT, BASELINE = (
     f"output/experiments/{name}_demo/1-0/weights.safetensors" for name in ("teacher", "d3d", "baseline")
@@ -100,7 +100,7 @@ def test_planning_writes_nothing(project: Project) -> None:
 def change_what_does_not_matter(project: Project) -> None:
     """Apply an upstream refactoring, edit docstrings and runtime options, and update a library."""
     append(project, "pipeline_lib/training/trainer.py", "\nREFACTORED = True\n")
-    append(project, "pipeline_lib/data/video/shards.py", "\nREFACTORED = True\n")
+    append(project, "pipeline_lib/video/shards.py", "\nREFACTORED = True\n")
     project.edit("pipeline_lib/config/training.py", "\n    mixup:", "\n    new_option: int = 3\n    mixup:")
     project.edit(
         "pipeline_lib/config/model_options.py",

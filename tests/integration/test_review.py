@@ -22,18 +22,14 @@ from scipy.io import wavfile
 from small_fit import CLASSES, flowdistill, square_frames, write_video
 
 from flowdistill import fit, load_results
-from pipeline_lib.__main__ import main
-from pipeline_lib.data.datasets.events import listed_recordings
-from pipeline_lib.data.labels.edits import Edit, VideoKey
-from pipeline_lib.data.labels.events import Event
-from pipeline_lib.data.labels.tables import NO_CLASS
-from pipeline_lib.data.video.decode import DecodingOptions
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
-from pipeline_lib.fit.evaluation import read_results
-from pipeline_lib.fit.run import open_run
-from pipeline_lib.review.server import create_app
-from pipeline_lib.review.session import Session
-from pipeline_lib.review.videos import (
+from flowdistill.__main__ import main
+from flowdistill.fitting.evaluation import read_results
+from flowdistill.fitting.run import open_run
+from flowdistill.labels.edits import Edit, VideoKey
+from flowdistill.labels.listing import listed_recordings
+from flowdistill.review.server import create_app
+from flowdistill.review.session import Session
+from flowdistill.review.videos import (
     SAMPLE_RATE,
     Piece,
     ReviewVideo,
@@ -42,7 +38,11 @@ from pipeline_lib.review.videos import (
     preview,
     read_or_recall,
 )
+from flowdistill.study.events import Event
+from pipeline_lib.datasets.label_tables import NO_CLASS
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.decode import DecodingOptions
+from pipeline_lib.video.ffmpeg import ffmpeg_executable
 
 # These datasets are tiny on purpose.
 pytestmark = pytest.mark.filterwarnings("ignore::flowdistill.DataWarning")
@@ -729,7 +729,7 @@ def test_features_for_recordings_are_refused_on_clips(session: Session) -> None:
 def test_reopening_a_complete_run_reads_no_features_and_gives_no_warning(
     session: Session, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.delattr("pipeline_lib.review.clips.project")
+    monkeypatch.delattr("flowdistill.review.clips.project")
     assert Session(session.run).batch(5) == session.batch(5)
     assert not caplog.records
 

@@ -9,11 +9,11 @@ import av
 import numpy as np
 import pytest
 
-from pipeline_lib.data.labels.edits import VideoKey
-from pipeline_lib.data.labels.events import Recording
-from pipeline_lib.data.video.decode import DecodingOptions
-from pipeline_lib.data.video.observation import Observation
-from pipeline_lib.review.videos import SAMPLE_RATE, Piece, ReviewVideo, audio_preview, frame_times, preview
+from flowdistill.labels.edits import VideoKey
+from flowdistill.review.videos import SAMPLE_RATE, Piece, ReviewVideo, audio_preview, frame_times, preview
+from flowdistill.study.events import Recording
+from flowdistill.study.observation import Observation
+from pipeline_lib.video.decode import DecodingOptions
 
 SOUND = np.random.default_rng(0).integers(-9999, 9999, 4 * SAMPLE_RATE, np.int16)
 BACKGROUND = (90, 40, 20)

@@ -19,10 +19,10 @@ import pandas as pd
 import pytest
 
 from flowdistill import fit
-from pipeline_lib.artifacts.layout import RunLayout
-from pipeline_lib.fit.status import FitStatus, write_status
-from pipeline_lib.review.server import create_app, serve
-from pipeline_lib.review.session import Session
+from flowdistill.fitting.status import FitStatus, write_status
+from flowdistill.review.server import create_app, serve
+from flowdistill.review.session import Session
+from flowdistill.runs.layout import RunLayout
 from pipeline_lib.utils.errors import FileInUseError, UserError
 
 SECONDS = {"a": 120, "b": 270, "held_out": 20, "same_rat": 20, "unlisted": 20}
@@ -241,7 +241,7 @@ def test_a_locked_log_has_its_own_status_so_that_the_page_can_retry(
     def refuse(path: Path, _content: bytes) -> None:
         raise FileInUseError(path)
 
-    monkeypatch.setattr("pipeline_lib.review.edit_log.write_bytes", refuse)
+    monkeypatch.setattr("flowdistill.review.edit_log.write_bytes", refuse)
     assert "edits.csv" in client.edit("add", "a", "walk", 40, 45, status=423)
     assert not client.session.edits
 

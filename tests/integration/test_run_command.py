@@ -65,7 +65,7 @@ def test_a_terminal_shows_step_and_loss_and_an_interrupt_keeps_the_progress(proj
         return re.search(rb"\d+/5000 steps, [\d:]+ left +loss \d", screen)
 
     with subprocess.Popen(
-        [sys.executable, "-m", "pipeline_lib", "run", STUDENT, "--configfile", "small.yaml"],
+        [sys.executable, "-m", "flowdistill", "run", STUDENT, "--configfile", "small.yaml"],
         cwd=project.folder,
         stderr=child,
         env=os.environ | {"TERM": "xterm", "COLUMNS": "160"},
@@ -85,7 +85,7 @@ def start_long_training(project: Project) -> subprocess.Popen[bytes]:
     checkpoints = (project.folder / STUDENT).parent / "checkpoints"
     earlier = set(checkpoints.glob("step_*.pt"))
     process = subprocess.Popen(
-        [sys.executable, "-m", "pipeline_lib", "run", STUDENT, "--configfile", "small.yaml"],
+        [sys.executable, "-m", "flowdistill", "run", STUDENT, "--configfile", "small.yaml"],
         cwd=project.folder,
         preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_IGN),
     )

@@ -21,15 +21,14 @@ from packed_set import PackedSet, make_packed_set, measure_strengths, tiny_modis
 from simulated_gpu import counters, environment, on_gpus, server
 from tiny_backbones import FAMILIES, tiny_backbone
 
-from pipeline_lib import load_model
+from flowdistill import load_model
+from flowdistill.fitting.run import open_run
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.job_specs import EvaluationSpec, MotionSpec, TrainingSpec
 from pipeline_lib.config.objectives import BUILTIN_OBJECTIVES
-from pipeline_lib.data.loading.dataset import clip_loader
-from pipeline_lib.data.loading.transport import empty_clips
-from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.evaluation.evaluate import evaluate
-from pipeline_lib.fit.run import open_run
+from pipeline_lib.loading.dataset import clip_loader
+from pipeline_lib.loading.transport import empty_clips
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.motion.extract import decode_frame, extract_motion
 from pipeline_lib.objectives import classification
@@ -39,6 +38,7 @@ from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer
 from pipeline_lib.utils.distributed import DistContext
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.shards import Shard
 
 pytestmark = pytest.mark.skipif(torch.version.cuda is None, reason="this torch has no CUDA code to simulate")
 
@@ -448,9 +448,9 @@ def test_pinned_batches_outlive_the_workers_buffers():
 
 # Triton's kernels are compiled and launched here, but compute nothing. So the check has to fail, unless it is lenient.
 DOCTOR = """
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
 from pipeline_lib.motion.raft import MotionMethod, RAFTMethod
-from pipeline_lib.orchestration import doctor
+from flowdistill.workflow import doctor
 
 def flow(self, check=doctor.Doctor.flow):
     try:
@@ -484,7 +484,7 @@ def flowdistill(tmp_path, tmp_path_factory):
     python.chmod(0o755)
 
     def run(*words: str) -> str:
-        command = [python, "-m", "pipeline_lib", *words]
+        command = [python, "-m", "flowdistill", *words]
         done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
         return done.stdout

@@ -100,7 +100,7 @@ def test_a_graph_shows_the_chain_and_makes_nothing(sources: Project, option: str
 def test_forcerun_updates_the_dependents_of_a_new_result_in_the_same_run(project: Project) -> None:
     # The trainings now come out differently, as they would on a GPU. This module is no part of any job's key.
     project.edit(
-        "pipeline_lib/cli/stages.py",
+        "pipeline_lib/stages.py",
         "    return train(",
         "    from torch.optim.optimizer import register_optimizer_step_post_hook\n"
         "    register_optimizer_step_post_hook(lambda self, *_: self.param_groups[0]['params'][0].data.mul_(1.01))\n"

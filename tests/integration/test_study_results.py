@@ -12,12 +12,12 @@ import pytest
 from small_fit import write_video
 
 import flowdistill
-from pipeline_lib.__main__ import main
-from pipeline_lib.data.labels.edits import Edit
-from pipeline_lib.fit.history import restore_model
-from pipeline_lib.measures.notes import OUTDATED_WARNING
-from pipeline_lib.review.server import create_app
-from pipeline_lib.review.session import Session
+from flowdistill.__main__ import main
+from flowdistill.fitting.history import restore_model
+from flowdistill.labels.edits import Edit
+from flowdistill.measures.notes import OUTDATED_WARNING
+from flowdistill.review.server import create_app
+from flowdistill.review.session import Session
 
 ONSETS = {"a": [2, 8, 13, 19, 25], "b": [3, 8, 14, 19, 25], "c": [2, 7, 14, 20, 25], "new": [7, 17]}
 BOUT_SECONDS = 3

@@ -15,10 +15,10 @@ from hypothesis import strategies as st
 from small_fit import square_frames, write_video
 
 import flowdistill
-from pipeline_lib.__main__ import main
-from pipeline_lib.data.datasets.scan import scan_dataset
-from pipeline_lib.review.server import create_app
-from pipeline_lib.review.session import Session
+from flowdistill.__main__ import main
+from flowdistill.labels.scan import scan_dataset
+from flowdistill.review.server import create_app
+from flowdistill.review.session import Session
 
 pytestmark = pytest.mark.slow
 

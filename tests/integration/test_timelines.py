@@ -16,10 +16,9 @@ import pandas as pd
 import pytest
 from small_fit import flowdistill, write_video
 
-from flowdistill import FitResult
-from pipeline_lib import Region, load_model
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
-from pipeline_lib.inference.video import open_stream
+from flowdistill import FitResult, Region, load_model
+from flowdistill.inference.video import open_stream
+from pipeline_lib.video.ffmpeg import ffmpeg_executable
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

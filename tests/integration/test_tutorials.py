@@ -15,10 +15,9 @@ import pytest
 from documents import REPOSITORY, blocks
 from playwright.sync_api import sync_playwright
 
-from flowdistill import FitResult
-from pipeline_lib import load_model
-from pipeline_lib.__main__ import main
-from pipeline_lib.fit.run import open_run
+from flowdistill import FitResult, load_model
+from flowdistill.__main__ import main
+from flowdistill.fitting.run import open_run
 
 pytestmark = [pytest.mark.slow, pytest.mark.media, pytest.mark.timeout(1500)]
 

@@ -33,12 +33,12 @@ from small_fit import CLASSES, square_frames, write_clips, write_video
 from tiny_backbones import tiny_backbone
 
 import flowdistill
-from pipeline_lib.__main__ import main
-from pipeline_lib.fit.extract import MIN_WORK_PER_PROCESS
-from pipeline_lib.fit.history import saved_models
-from pipeline_lib.fit.status import read_status
-from pipeline_lib.review.server import create_app
-from pipeline_lib.review.session import Session
+from flowdistill.__main__ import main
+from flowdistill.fitting.extract import MIN_WORK_PER_PROCESS
+from flowdistill.fitting.history import saved_models
+from flowdistill.fitting.status import read_status
+from flowdistill.review.server import create_app
+from flowdistill.review.session import Session
 
 pytestmark = [
     pytest.mark.slow,

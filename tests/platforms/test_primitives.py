@@ -14,17 +14,17 @@ from desktop import has_exited, in_terminal, only_on_windows, open_in_excel, pre
 from hostile_decoder import hostile_probe
 from small_fit import square_frames, write_video
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
+from flowdistill.study.regions import names_video
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
-from pipeline_lib.data.listing.matching import FileIndex
-from pipeline_lib.data.video import decode
-from pipeline_lib.data.video.content import file_identity
-from pipeline_lib.data.video.probe_pool import TIMED_OUT, probe_each
-from pipeline_lib.data.video.regions import names_video
+from pipeline_lib.datasets.matching import FileIndex
 from pipeline_lib.utils import platforms
 from pipeline_lib.utils.errors import FileInUseError, UserError
 from pipeline_lib.utils.process_tree import stop_process_tree
+from pipeline_lib.video import decode
+from pipeline_lib.video.content import file_identity
+from pipeline_lib.video.probe_pool import TIMED_OUT, probe_each
 
 HOLD_LOCK = """
 import os, pathlib, time
@@ -131,7 +131,7 @@ def test_a_probe_that_hangs_or_crashes_rejects_only_its_video() -> None:
 def test_probing_does_not_run_the_users_script_again(tmp_path: Path) -> None:
     write_video(tmp_path / "a.mp4", square_frames("fall", 0))
     (tmp_path / "script.py").write_text(
-        "from pipeline_lib.data.video.probe_pool import probe_each, probe_safely\n"
+        "from pipeline_lib.video.probe_pool import probe_each, probe_safely\n"
         "print(probe_safely('a.mp4').num_frames, dict(probe_each(['a.mp4'], 1, True, 300))['a.mp4'].num_frames)\n"
     )
     with in_terminal([sys.executable, "script.py"], tmp_path) as script:

@@ -11,9 +11,9 @@ from playwright.sync_api import sync_playwright
 from small_fit import write_clips
 
 import flowdistill
-from pipeline_lib.__main__ import main
-from pipeline_lib.fit.history import saved_models
-from pipeline_lib.review.session import Session
+from flowdistill.__main__ import main
+from flowdistill.fitting.history import saved_models
+from flowdistill.review.session import Session
 
 # The launcher that wine.sh has written.
 WINE = os.environ.get("PIPELINE_WINE", "")

@@ -1,4 +1,4 @@
-"""Check that no stage changes its output without a new version in ``pipeline_lib/stages.lock``.
+"""Check that no stage changes its output without a new version in ``stages.lock``.
 
 Finished results are reused as long as a stage's version is unchanged. After an intended change, bump the version and
 run ``UPDATE_GOLDEN=1 pytest tests/unit/test_golden_outputs.py``.
@@ -39,7 +39,9 @@ from small_fit import square_frames, write_video
 from synthetic_features import SyntheticFeatures, cross_validate, motion_spec
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-import pipeline_lib
+from flowdistill.fitting.clips import summarize
+from flowdistill.fitting.extract import extract_features
+from pipeline_lib.artifacts.fingerprint import read_lock
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig, FrameFormat, Motion, SyntheticConfig
@@ -59,36 +61,34 @@ from pipeline_lib.config.job_specs import (
 from pipeline_lib.config.motions import TVL1Parameters
 from pipeline_lib.config.proposals import JitteredBoxes
 from pipeline_lib.config.training import Colors
-from pipeline_lib.data.loading.augmentations import augment_colors, sample_colors
-from pipeline_lib.data.manifest.build import build_manifest
-from pipeline_lib.data.synthetic.stage import generate
-from pipeline_lib.data.synthetic.videos import render, sample_scene
-from pipeline_lib.data.video.extract_frames import extract_frames
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
-from pipeline_lib.data.video.shards import Shard, ShardPart
 from pipeline_lib.evaluation.ensemble import evaluate_ensemble
 from pipeline_lib.evaluation.evaluate import evaluate
 from pipeline_lib.evaluation.features import retrieve, store_features
-from pipeline_lib.fit.clips import summarize
-from pipeline_lib.fit.extract import extract_features
+from pipeline_lib.loading.augmentations import augment_colors, sample_colors
+from pipeline_lib.manifest.build import build_manifest
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.motion.extract import extract_motion
 from pipeline_lib.motion.tvl1.cpu import TVL1
 from pipeline_lib.motion.tvl1.pyramid import iteration_bounds
 from pipeline_lib.report.build import write_report
+from pipeline_lib.synthetic.stage import generate
+from pipeline_lib.synthetic.videos import render, sample_scene
 from pipeline_lib.tasks.detection.proposals import propose
 from pipeline_lib.training.train import train
+from pipeline_lib.video.extract_frames import extract_frames
+from pipeline_lib.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.video.shards import Shard, ShardPart
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "stage_outputs.json"
-LOCK = Path(pipeline_lib.__file__).with_name("stages.lock")
 
 Output = dict[str, Any]
 
 
 def stage_version(stage: str) -> int:
-    """Sum the stage's own version, those of its options and those of all modules."""
-    versions = json.loads(LOCK.read_text())["versions"]
-    return sum(number for key, number in versions.items() if f"{key}:".startswith((f"{stage}:", "pipeline_lib.")))
+    """Sum the stage's own version, those of its options and those of all modules in its package."""
+    versions = read_lock()["versions"]
+    package = "flowdistill." if stage in ("embed", "fuse") else "pipeline_lib."
+    return sum(number for key, number in versions.items() if f"{key}:".startswith((f"{stage}:", package)))
 
 
 def sketch(arrays: Iterable[Any]) -> list[float]:
@@ -403,7 +403,7 @@ def test_propose(boxes, tmp_path):
 
 
 def test_every_stage_has_a_record():
-    stages = {name for name in json.loads(LOCK.read_text())["versions"] if name.isidentifier()}
+    stages = {name for name in read_lock()["versions"] if name.isidentifier()}
     assert stages <= {name.partition("/")[0] for name in json.loads(GOLDEN.read_text())}
 
 

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from pipeline_lib.config.objectives import MotionDistillation
-from pipeline_lib.data.loading.dataset import Batch, ClipReader
+from pipeline_lib.loading.dataset import Batch, ClipReader
 from pipeline_lib.models.base import LOGITS, ProjectionHead, VideoNetwork
 from pipeline_lib.models.build import build_model
 from pipeline_lib.objectives.base import Forward, Outputs, TrainingObjective, TrainModule

@@ -17,8 +17,8 @@ from pipeline_lib.artifacts.provenance import artifact_digest, distribution_vers
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.stage_modules import STRENGTH
-from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.motion.quantize import Quantization, decode_image
+from pipeline_lib.video.shards import Shard
 
 
 def frame_strength(quantized: np.ndarray, quantization: Quantization) -> float:

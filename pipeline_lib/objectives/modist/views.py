@@ -14,9 +14,9 @@ import numpy as np
 import torch
 
 from pipeline_lib.config.objectives import MotionDistillation
-from pipeline_lib.data.loading.augmentations import sample_colors
-from pipeline_lib.data.loading.dataset import Batch, EpochOrders, TrainingClips
-from pipeline_lib.data.loading.sampling import (
+from pipeline_lib.loading.augmentations import sample_colors
+from pipeline_lib.loading.dataset import Batch, EpochOrders, TrainingClips
+from pipeline_lib.loading.sampling import (
     COLORS,
     MOTION_VIEW,
     ClipRequest,

@@ -12,7 +12,6 @@ import simplejpeg
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.manifest_summary import frames_shards
-from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.metrics.intervals import Difference, ResampledGroups, resamples
 from pipeline_lib.report.results import (
     ClassDifference,
@@ -31,6 +30,7 @@ from pipeline_lib.tasks.detection.scores import DetectionFile
 from pipeline_lib.tasks.files import common_ids
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.text import data_url, load_template
+from pipeline_lib.video.shards import Shard
 
 NUM_IMAGES = 6
 """Number of keyframes in each of the best and worst galleries."""

@@ -8,8 +8,8 @@ import torch
 from torch import nn
 
 from pipeline_lib.artifacts.provenance import Record
-from pipeline_lib.data.loading.batches import input_clip
-from pipeline_lib.data.loading.index import ClipIndex
+from pipeline_lib.loading.batches import input_clip
+from pipeline_lib.loading.index import ClipIndex
 from pipeline_lib.tasks.base import Forward, Task, VideoOutputs
 from pipeline_lib.tasks.classification.metrics import evaluate_video
 from pipeline_lib.tasks.classification.scores import LabeledVideo, finish_scores

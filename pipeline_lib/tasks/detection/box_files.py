@@ -22,14 +22,14 @@ import numpy as np
 
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.registry import EMPTY
-from pipeline_lib.data.datasets.official import official_group, read_hmdb51, read_ucf101_lists
-from pipeline_lib.data.listing.annotation_files import DOCUMENT, annotation, csv_lines, named_sources
-from pipeline_lib.data.listing.schema import Box, Keyframe, ListedVideo, Listing
-from pipeline_lib.data.video.probe_pool import run_in_subprocess
+from pipeline_lib.datasets.annotation_files import DOCUMENT, annotation, csv_lines, named_sources
+from pipeline_lib.datasets.official import official_group, read_hmdb51, read_ucf101_lists
+from pipeline_lib.datasets.schema import Box, Keyframe, ListedVideo, Listing
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import limit_resources
 from pipeline_lib.utils.safe_load import ArraysUnpickler
 from pipeline_lib.utils.storage import local_copy
+from pipeline_lib.video.probe_pool import run_in_subprocess
 
 _KEYS = ("labels", "gttubes", "nframes", "train_videos", "test_videos", "resolution")
 # The classes of UCF101's detection task, sorted by name to match the label indices in pyannot.pkl.

@@ -9,9 +9,7 @@ from pathlib import Path
 
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.registry import EMPTY, EXCLUDED, UNNAMED
-from pipeline_lib.data.datasets.custom import subset_for_key
-from pipeline_lib.data.labels.tables import parse_subset
-from pipeline_lib.data.listing.annotation_files import (
+from pipeline_lib.datasets.annotation_files import (
     DOCUMENT,
     WHOLE_NUMBER,
     CsvRow,
@@ -23,9 +21,11 @@ from pipeline_lib.data.listing.annotation_files import (
     read_cells,
     read_text,
 )
-from pipeline_lib.data.listing.matching import split_suffix
-from pipeline_lib.data.listing.schema import Box, Keyframe, ListedVideo, Listing
-from pipeline_lib.data.listing.split import group_of
+from pipeline_lib.datasets.custom import subset_for_key
+from pipeline_lib.datasets.label_tables import parse_subset
+from pipeline_lib.datasets.matching import split_suffix
+from pipeline_lib.datasets.schema import Box, Keyframe, ListedVideo, Listing
+from pipeline_lib.datasets.split import group_of
 from pipeline_lib.utils.errors import UserError
 
 # Minutes 15 to 30 of each video are annotated (AVA, section 3). Keyframes are seconds 902 to 1798, and the margin

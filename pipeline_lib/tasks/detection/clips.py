@@ -10,11 +10,11 @@ from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.proposals import BoxJitter, TrainingBoxes
 from pipeline_lib.config.registry import EXCLUDED, KEYFRAME_STATUSES
 from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.data.loading.dataset import Batch, EpochOrders, TrainingClips
-from pipeline_lib.data.loading.eval_clips import ClipId, ProtocolClips
-from pipeline_lib.data.loading.index import ClipIndex
-from pipeline_lib.data.loading.keyframes import Keyframes, People, window
-from pipeline_lib.data.loading.sampling import (
+from pipeline_lib.loading.dataset import Batch, EpochOrders, TrainingClips
+from pipeline_lib.loading.eval_clips import ClipId, ProtocolClips
+from pipeline_lib.loading.index import ClipIndex
+from pipeline_lib.loading.keyframes import Keyframes, People, window
+from pipeline_lib.loading.sampling import (
     BOX_JITTER,
     ClipRequest,
     StoredVideo,

@@ -22,12 +22,12 @@ from pipeline_lib.config.job_specs import ProposalsSpec
 from pipeline_lib.config.proposals import BoxFile, JitteredBoxes, PersonDetector
 from pipeline_lib.config.registry import EXCLUDED
 from pipeline_lib.config.stage_modules import proposal_modules
-from pipeline_lib.data.loading.sampling import frame_of
-from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.loading.sampling import frame_of
 from pipeline_lib.tasks.detection.average_precision import covered_fraction
 from pipeline_lib.tasks.detection.box_files import read_boxes
 from pipeline_lib.tasks.detection.boxes import Boxes, Doubles
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.shards import Shard
 
 logger = logging.getLogger(__name__)
 

@@ -9,8 +9,8 @@ from torch import nn
 
 from pipeline_lib.artifacts.provenance import Record
 from pipeline_lib.config.experiments import EvalConfig
-from pipeline_lib.data.loading.batches import input_clip
-from pipeline_lib.data.loading.index import ClipIndex
+from pipeline_lib.loading.batches import input_clip
+from pipeline_lib.loading.index import ClipIndex
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.tasks.base import Forward, Task, VideoOutputs
 from pipeline_lib.tasks.detection.boxes import MIN_IOU, Boxes, overlap

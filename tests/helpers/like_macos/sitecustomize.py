@@ -21,7 +21,7 @@ def hide_proc(event: str, arguments: tuple) -> None:
         frame = sys._getframe(1)
         while frame.f_globals["__name__"].startswith("pathlib"):
             frame = frame.f_back
-        if frame.f_globals["__name__"].startswith("pipeline_lib"):
+        if frame.f_globals["__name__"].startswith(("pipeline_lib", "flowdistill")):
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), arguments[0])
 
 

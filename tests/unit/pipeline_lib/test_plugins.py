@@ -12,19 +12,20 @@ import torch
 import yaml
 from packed_set import PackedSet, tiny_training
 
-from pipeline_lib import create_model, list_models, load_model, plugins
+from flowdistill import create_model, list_models, load_model
+from pipeline_lib import plugins
 from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.model_registry import NETWORKS
 from pipeline_lib.config.registry import FORMATS, PLUGINS, SOURCES
 from pipeline_lib.config.training import merged
-from pipeline_lib.data.listing.annotation_files import read_listing
+from pipeline_lib.datasets.annotation_files import read_listing
+from pipeline_lib.models.initialize import initialize
 from pipeline_lib.models.io import save_weights
 from pipeline_lib.objectives.base import TrainModule
 from pipeline_lib.orchestration.jobs import Jobs
 from pipeline_lib.orchestration.plan import Plan
-from pipeline_lib.training.initialize import initialize
 from pipeline_lib.training.train import build_objective
 from pipeline_lib.utils.errors import UserError
 

@@ -25,10 +25,10 @@ import yaml
 from documents import DOCUMENTS, REPOSITORY, RUN, Block, blocks, commands, rule_names, settings
 from snakemake.cli import get_argument_parser
 
-from pipeline_lib.cli.app import app
-from pipeline_lib.cli.stages import stage_parser
+from flowdistill.cli.app import app
 from pipeline_lib.config.root import Config
 from pipeline_lib.orchestration.plan import Plan, load_plan
+from pipeline_lib.stages import stage_parser
 from pipeline_lib.utils.errors import UserError
 
 pytestmark = pytest.mark.slow

@@ -12,8 +12,9 @@ import pytest
 
 REPOSITORY = Path(__file__).parents[3]
 DOCUMENTS = [*sorted((REPOSITORY / "docs").glob("*.md")), REPOSITORY / "README.md"]
-FOLDERS = "pipeline_lib|docs|tests|benchmarks|workflow|profiles|rules|envs"
-ROOMS = "|".join(path.parent.name for path in sorted((REPOSITORY / "pipeline_lib").glob("*/__init__.py")))
+PACKAGES = ("pipeline_lib", "flowdistill")
+FOLDERS = "flowdistill|pipeline_lib|docs|tests|benchmarks|workflow|profiles|rules|envs"
+SUBPACKAGES = "|".join(path.parent.name for name in PACKAGES for path in (REPOSITORY / name).glob("*/__init__.py"))
 
 
 def anchors(path: Path) -> set[str]:
@@ -51,8 +52,8 @@ def test_links_and_paths_lead_somewhere(path: Path) -> None:
         name = code.split("::")[0].rstrip("/,")
         if not re.search(r"[*{}]|[A-Z]{3}", name):
             assert (REPOSITORY / name).exists(), code
-    for name in re.findall(rf"`((?:{ROOMS})/[\w/]+\.py)`", text):
-        assert (REPOSITORY / "pipeline_lib" / name).exists(), name
+    for name in re.findall(rf"`((?:{SUBPACKAGES})/[\w/]+\.py)`", text):
+        assert any((REPOSITORY / package / name).exists() for package in PACKAGES), name
     for name in re.findall(r"\bdocs/\w+\.md", text):
         assert (REPOSITORY / name).exists(), name
     for name in re.findall(r"`pipeline_lib\.([\w.]+)", text):

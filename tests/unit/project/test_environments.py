@@ -1,6 +1,6 @@
 """The conda environments of the rules hold what their stages import, in the pinned versions.
 
-After a wanted change: ``PYTHONPATH=tests/helpers python tests/unit/config/test_environments.py`` writes them.
+After a wanted change: ``PYTHONPATH=tests/helpers python tests/unit/project/test_environments.py`` writes them.
 """
 
 import ast
@@ -71,12 +71,12 @@ def _training() -> list[str]:
 
 
 STAGES = {
-    "download": ["pipeline_lib.data.download.stage", "pipeline_lib.data.video.ffmpeg"],
+    "download": ["pipeline_lib.download.stage", "pipeline_lib.video.ffmpeg"],
     "media": [
-        "pipeline_lib.data.synthetic.stage",
-        "pipeline_lib.data.manifest.build",
+        "pipeline_lib.synthetic.stage",
+        "pipeline_lib.manifest.build",
         *(one.module for one in FORMATS.values() if one.importer is not None),
-        "pipeline_lib.data.video.extract_frames",
+        "pipeline_lib.video.extract_frames",
     ],
     "flow": [module for method in METHODS for module in motion_modules(Motion(method=method))],
     "proposals": [module for source in PROPOSALS for module in proposal_modules(source)],
@@ -111,7 +111,7 @@ def imported_by(files: Iterable[Path]) -> set[str]:
             elif isinstance(node, ast.ImportFrom) and node.module:
                 names.add(node.module.split(".")[0])
     known = packages_distributions()
-    outside = names - set(sys.stdlib_module_names) - {"pipeline_lib"} - OPTIONAL
+    outside = names - set(sys.stdlib_module_names) - {"pipeline_lib", "flowdistill"} - OPTIONAL
     return {canonicalize_name(known[name][0]) for name in outside}
 
 
@@ -174,7 +174,7 @@ def test_the_package_requires_what_it_imports() -> None:
     required = {canonicalize_name(Requirement(text).name) for text in (*project["dependencies"], *extras["download"])}
     # Parts of Jinja and pydantic, which require them in the versions that they go with.
     parts = {"markupsafe", "pydantic-core"}
-    assert imported_by(PACKAGE.rglob("*.py")) - parts <= required
+    assert imported_by([*PACKAGE.rglob("*.py"), *PACKAGE.with_name("flowdistill").rglob("*.py")]) - parts <= required
 
 
 @pytest.mark.slow

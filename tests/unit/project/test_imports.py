@@ -11,7 +11,7 @@ import pytest
 @pytest.mark.parametrize(
     ("module", "unneeded"),
     [
-        ("pipeline_lib", {"torch", "pydantic"}),
+        ("flowdistill", {"torch", "pydantic"}),
         ("pipeline_lib.orchestration.plan", {"torch", "torchvision"}),
         ("pipeline_lib.report.build", {"torch"}),
         # torchvision brings torch's compiler, which takes as long as the rest.
@@ -27,6 +27,6 @@ def test_a_start_imports_no_more_than_it_needs(module: str, unneeded: set[str]) 
 
 def test_no_modules_import_each_other() -> None:
     # Imports inside functions count too. The layers of `make lint` see only cycles between packages.
-    graph = grimp.build_graph("pipeline_lib", exclude_type_checking_imports=True, cache_dir=None)
+    graph = grimp.build_graph("pipeline_lib", "flowdistill", exclude_type_checking_imports=True, cache_dir=None)
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     graphlib.TopologicalSorter(imports).prepare()

@@ -9,7 +9,7 @@ import yaml
 
 from pipeline_lib.config.data import missing_data
 from pipeline_lib.config.registry import FORMATS
-from pipeline_lib.data.listing import annotation_files
+from pipeline_lib.datasets import annotation_files
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def test_every_annotation_named_is_one_that_the_importer_reads(settings: dict[st
     importers = "".join((repository / f"{module.replace('.', '/')}.py").read_text() for module in modules)
     for name, dataset in settings["datasets"].items():
         for key in dataset.get("annotations", {}):
-            if dataset.get("format") not in ("table", "events") and key not in ("train", "validation"):
+            if dataset.get("format") != "table" and key not in ("train", "validation"):
                 stem = key.removesuffix("_train").removesuffix("_validation")
                 assert re.search(rf"[\"']{key}[\"']|[\"']{stem}_", importers), (name, key)
 

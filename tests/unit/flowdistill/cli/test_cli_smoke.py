@@ -23,11 +23,11 @@ import typer
 from loopback_server import Resource, loopback_server
 from safetensors.torch import save_file
 
-from pipeline_lib.__main__ import main
-from pipeline_lib.cli.app import app
-from pipeline_lib.cli.stages import STAGES
-from pipeline_lib.data.synthetic.stage import video_path
+from flowdistill.__main__ import main
+from flowdistill.cli.app import app
 from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.stages import STAGES
+from pipeline_lib.synthetic.stage import video_path
 
 OVERLAY = """
 datasets:
@@ -119,9 +119,9 @@ CASES = {
     "job import-weights": Case("--source timm/resnet18 --root output --offline", writes="output/imported/*/resnet18.*"),
     "job download": Case("--spec {download} --output download.json", writes="downloaded/*.mp4"),
     # Workflows of their own run these: tests/integration/test_fit_loop.py, test_review.py and test_slurm.py.
-    "job embed": Case("--help", prints="--job"),
     "review": Case("--help", prints="--select"),
     "history": Case("--help", prints="--restore"),
+    "embed-shard": Case("--help", prints="--threads"),
     "infer-shard": Case("--help", prints="--threads"),
     "fit": Case("{media}/train.csv -o mine --backbone none --folds 2 --dry-run", SYNTHETIC, "mine/config.yaml"),
     "run": Case(f"rgb {CONFIG} --dry-run --config output=dry", prints="train_baseline"),
@@ -163,8 +163,8 @@ CASES = {
     "provenance": Case("{scores}", EVALUATED, prints="extract_frames"),
     "schema": Case("", prints="schemas"),
 }
-# Besides the README's commands, these are the downloads, which install signal handlers, and `job embed`, which exits.
-ISOLATED_COMMANDS = {"fit", "review", "predict", "export", "run", "job download", "data download", "job embed"}
+# Besides the README's commands, these are the downloads, which install signal handlers.
+ISOLATED_COMMANDS = {"fit", "review", "predict", "export", "run", "job download", "data download"}
 SLOW_COMMANDS = {
     *("doctor", "weights import", "job import-weights"),
     *("visualize predicted-flow", "visualize plot", "visualize weights"),
@@ -247,7 +247,7 @@ class Project:
     def in_new_process(self, words: list[str]) -> subprocess.CompletedProcess[str]:
         # huggingface_hub reads HF_HUB_CACHE when it is imported.
         python = sys.executable if "--offline" in words else forkserver.python()
-        command = [python, "-m", "pipeline_lib", *words]
+        command = [python, "-m", "flowdistill", *words]
         return subprocess.run(command, env=self.environment, capture_output=True, text=True, check=False)
 
     def in_this_process(self, words: list[str]) -> subprocess.CompletedProcess[str]:

@@ -11,9 +11,9 @@ from pathlib import Path
 import h5py
 import pytest
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.data.video.shards import ShardPart
+from pipeline_lib.video.shards import ShardPart
 
 
 @pytest.fixture
@@ -135,7 +135,7 @@ def test_no_wrong_specification_ends_in_a_traceback(
 def test_the_version_says_what_computes(capsys: pytest.CaptureFixture[str]) -> None:
     import torch
 
-    from pipeline_lib.data.video.ffmpeg import ffmpeg_executable, ffmpeg_version
+    from pipeline_lib.video.ffmpeg import ffmpeg_executable, ffmpeg_version
 
     assert main(["--version"]) == 0
     lines = capsys.readouterr().out.splitlines()
@@ -149,10 +149,10 @@ def test_the_version_says_what_computes(capsys: pytest.CaptureFixture[str]) -> N
 )
 @pytest.mark.slow
 def test_startup_avoids_heavy_imports(words: list[str], heavy: set[str], repository: Path) -> None:
-    command = [sys.executable, "-X", "importtime", "-m", "pipeline_lib", *words]
+    command = [sys.executable, "-X", "importtime", "-m", "flowdistill", *words]
     log = subprocess.run(command, cwd=repository, capture_output=True, text=True, check=True).stderr
     modules = {line.rpartition("|")[2].strip() for line in log.splitlines()}
-    assert "pipeline_lib.cli" in modules and not modules & heavy
+    assert "flowdistill.cli" in modules and not modules & heavy
 
 
 @pytest.mark.parametrize(
@@ -174,7 +174,7 @@ def test_usage_errors_name_the_option(line: str, option: str, capsys: pytest.Cap
 
 def test_run_forwards_options_to_snakemake(repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     calls = []
-    monkeypatch.setattr("pipeline_lib.orchestration.terminal.run_workflow", lambda *call: calls.append(call) or 7)
+    monkeypatch.setattr("flowdistill.workflow.terminal.run_workflow", lambda *call: calls.append(call) or 7)
     monkeypatch.chdir(repository)
     a, b, c = files = [str(tmp_path / f"{name}.yaml") for name in "abc"]
     for file in files:
@@ -186,7 +186,7 @@ def test_run_forwards_options_to_snakemake(repository: Path, tmp_path: Path, mon
 
 def test_an_interrupt_is_no_traceback(repository: Path, tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "my.yaml")
-    command = [sys.executable, "-m", "pipeline_lib", "list", "experiments", "--configfile", str(tmp_path / "my.yaml")]
+    command = [sys.executable, "-m", "flowdistill", "list", "experiments", "--configfile", str(tmp_path / "my.yaml")]
     with subprocess.Popen(
         command,
         cwd=repository,
@@ -205,7 +205,7 @@ def test_an_interrupt_is_no_traceback(repository: Path, tmp_path: Path) -> None:
 
 def test_an_interrupt_during_a_fork_is_not_lost(repository: Path) -> None:
     code = """import os, signal, time
-import pipeline_lib.__main__ as entry
+import flowdistill.__main__ as entry
 signal.signal(signal.SIGINT, signal.default_int_handler)
 os.register_at_fork(after_in_parent=lambda: signal.raise_signal(signal.SIGINT))
 entry.main = lambda: time.sleep(30) if os.fork() else os._exit(0)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import yaml
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
 
 
 def listed(repository: Path, capsys: pytest.CaptureFixture[str], *arguments: str) -> list[dict[str, Any]]:

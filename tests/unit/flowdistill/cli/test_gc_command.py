@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
 
 
 def test_the_results_of_a_papers_experiment_are_kept(repository: Path, tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from documents import rule_names
 from fake_gpus import pretend_gpus
 from snakemake.cli import get_argument_parser
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.config.root import Hardware
 from pipeline_lib.orchestration.estimate import (

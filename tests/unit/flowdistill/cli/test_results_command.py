@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from small_tree import make_run, make_tree, training_spec
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import (

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
 
 
 def printed(repository: Path, capsys: pytest.CaptureFixture[str], *arguments: str) -> str:

@@ -8,11 +8,11 @@ import pytest
 import yaml
 from packed_set import make_packed_set
 
-from pipeline_lib.__main__ import main
-from pipeline_lib.cli import stages
-from pipeline_lib.cli.common import plan_experiment
+from flowdistill.__main__ import main
+from flowdistill.cli.common import plan_experiment
+from pipeline_lib import stages
 from pipeline_lib.config.objectives import Classification
-from pipeline_lib.config_loader.load import split_settings
+from pipeline_lib.orchestration.load_config import split_settings
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.run import Run
 from pipeline_lib.utils.errors import UserError

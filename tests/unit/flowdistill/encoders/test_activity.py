@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 import torch
 
-from pipeline_lib.config.fit import EncoderOptions
-from pipeline_lib.data.video.views import CONTEXT_BEFORE, View, activity_signals, sliding_views
-from pipeline_lib.encoders.activity import ActivityEncoder
+from flowdistill.encoders.activity import ActivityEncoder
+from flowdistill.frames.views import CONTEXT_BEFORE, View, activity_signals, sliding_views
+from flowdistill.runs.spec import EncoderOptions
 
 ROOM = np.random.default_rng(0).integers(70, 90, (48, 64), dtype=np.uint8)
 SUBJECT_SIZE = np.sqrt(12 * 6 / ROOM.size)

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from pipeline_lib.config.fit import EncoderOptions
-from pipeline_lib.data.video.views import MIN_ZOOM_SIDE, View, sliding_views
-from pipeline_lib.encoders.motion import MotionEncoder
+from flowdistill.encoders.motion import MotionEncoder
+from flowdistill.frames.views import MIN_ZOOM_SIDE, View, sliding_views
+from flowdistill.runs.spec import EncoderOptions
 
 FPS = 14
 VIEWS = {"whole": View("pairs"), "zoom": View("pairs", zoom=True), "color": View("frames", zoom=True, side=96)}

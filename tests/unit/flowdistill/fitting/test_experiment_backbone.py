@@ -13,14 +13,14 @@ from synthetic_features import SPEC
 from tiny_backbones import tiny_backbone
 
 from flowdistill import UserError, fit, load_model
+from flowdistill.encoders.appearance import AppearanceEncoder
+from flowdistill.encoders.backbones import backbone_digest, fetch_backbone, pin_backbone
+from flowdistill.encoders.experiment import FrozenExperiment
+from flowdistill.fitting.train import with_encoders
+from flowdistill.runs.options import FitOptions
+from flowdistill.runs.spec import EncoderOptions
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.config.fit import EncoderOptions
-from pipeline_lib.config.fit_options import FitOptions
 from pipeline_lib.config.models import ModelConfig
-from pipeline_lib.encoders.appearance import AppearanceEncoder
-from pipeline_lib.encoders.backbones import backbone_digest, fetch_backbone, pin_backbone
-from pipeline_lib.encoders.experiment import FrozenExperiment
-from pipeline_lib.fit.train import with_encoders
 from pipeline_lib.models.base import ClipInput
 from pipeline_lib.models.io import load_weights, save_weights
 
@@ -131,7 +131,7 @@ def test_a_network_of_frames_gives_its_pooled_last_and_middle_layers(window, fix
     meter.model.input = ClipInput(3, fixed_length)
     for stage in meter.model.stages.values():
         stage.register_forward_hook(lambda _, __, colors: colors + 1)
-    monkeypatch.setattr("pipeline_lib.encoders.experiment.load_network", lambda _: (meter.model, meter.config))
+    monkeypatch.setattr("flowdistill.encoders.experiment.load_network", lambda _: (meter.model, meter.config))
     encoder = AppearanceEncoder(EncoderOptions(backbone="meter.safetensors", window=window))
     assert [view.zoom for view in encoder.views] == ([False] if window else [False, True])
     assert {(view.kind, view.num_frames, view.side) for view in encoder.views} == {("frames", num_frames, 32)}
@@ -149,7 +149,7 @@ def test_pairs_are_dealt_to_clips_of_equal_length(num_pairs, num_clips, length, 
     meter.model.input = ClipInput(3, takes_pairs=True)
     inputs = []
     meter.model.stages["grid8"].register_forward_pre_hook(lambda _, arguments: inputs.extend(arguments))
-    monkeypatch.setattr("pipeline_lib.encoders.experiment.load_network", lambda _: (meter.model, meter.config))
+    monkeypatch.setattr("flowdistill.encoders.experiment.load_network", lambda _: (meter.model, meter.config))
     FrozenExperiment(meter.path, is_recording=False).embed(
         torch.arange(32).view(1, 16, 2, 1, 1).expand(-1, -1, -1, 6, 8)
     )

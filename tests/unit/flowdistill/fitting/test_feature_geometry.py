@@ -7,10 +7,10 @@ from scipy.spatial.distance import cdist, pdist
 from sklearn.linear_model import Ridge
 from synthetic_features import SyntheticFeatures
 
-from pipeline_lib.config.fit import EncoderOptions, HeadOptions
-from pipeline_lib.encoders.fitted_model import Familiarity
-from pipeline_lib.encoders.scene import SceneEncoder
-from pipeline_lib.review.selection import PENALTY, leave_one_out, project
+from flowdistill.encoders.fitted_model import Familiarity
+from flowdistill.encoders.scene import SceneEncoder
+from flowdistill.review.selection import PENALTY, leave_one_out, project
+from flowdistill.runs.spec import EncoderOptions, HeadOptions
 
 TARGETS = np.eye(2, dtype=bool)[[0] * 6 + [1] * 2]
 

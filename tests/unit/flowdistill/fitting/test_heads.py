@@ -11,12 +11,12 @@ from sklearn.preprocessing import StandardScaler
 from sklearn.utils.class_weight import compute_sample_weight
 from synthetic_features import SPEC, SyntheticFeatures, cross_validate, labeled_videos
 
-from pipeline_lib.config.fit import FusedConfig, HeadOptions
-from pipeline_lib.encoders.fitted_model import FusedHeads
-from pipeline_lib.fit import cross_validation, heads
-from pipeline_lib.fit.calibration import Calibrator, choose_thresholds, fuse_heads
-from pipeline_lib.fit.clips import ClipModels, predict_held_out, summarize
-from pipeline_lib.fit.targets import NO_FOLD, UNKNOWN
+from flowdistill.encoders.fitted_model import FusedHeads
+from flowdistill.fitting import cross_validation, heads
+from flowdistill.fitting.calibration import Calibrator, choose_thresholds, fuse_heads
+from flowdistill.fitting.clips import ClipModels, predict_held_out, summarize
+from flowdistill.fitting.targets import NO_FOLD, UNKNOWN
+from flowdistill.runs.spec import FusedConfig, HeadOptions
 from pipeline_lib.utils.errors import TooFewLabels, UserError
 
 

@@ -12,18 +12,18 @@ import yaml
 from small_fit import write_clips, write_video
 
 from flowdistill import DataWarning, UserError, fit
+from flowdistill.encoders.store import content_digest
+from flowdistill.fitting.relink import relink
+from flowdistill.fitting.run import RunState, infer_dataset, is_up_to_date, open_run
+from flowdistill.fitting.sources import PendingSources
+from flowdistill.fitting.status import read_status
+from flowdistill.labels.listing import listed_recordings
+from flowdistill.review.session import Session
+from flowdistill.runs.layout import RunLayout
+from flowdistill.runs.options import FitOptions, KnownVideo, LastFit, read_options, write_options
+from flowdistill.runs.spec import HEADER, FitSpec
+from flowdistill.study.regions import parse_regions, read_regions, write_regions
 from pipeline_lib.artifacts.atomic import write_bytes
-from pipeline_lib.artifacts.layout import RunLayout
-from pipeline_lib.config.fit import HEADER, FitSpec
-from pipeline_lib.config.fit_options import FitOptions, KnownVideo, LastFit, read_options, write_options
-from pipeline_lib.data.datasets.events import listed_recordings
-from pipeline_lib.data.video.regions import parse_regions, read_regions, write_regions
-from pipeline_lib.encoders.store import content_digest
-from pipeline_lib.fit.relink import relink
-from pipeline_lib.fit.run import RunState, infer_dataset, is_up_to_date, open_run
-from pipeline_lib.fit.sources import PendingSources
-from pipeline_lib.fit.status import read_status
-from pipeline_lib.review.session import Session
 
 # These datasets are tiny on purpose.
 pytestmark = pytest.mark.filterwarnings("ignore::flowdistill.DataWarning")

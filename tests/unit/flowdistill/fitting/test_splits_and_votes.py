@@ -12,13 +12,13 @@ from sklearn.metrics.pairwise import cosine_similarity, rbf_kernel
 from sklearn.model_selection import GroupKFold
 from synthetic_features import SPEC, SyntheticFeatures, labeled_videos
 
-from pipeline_lib.config.fit import Footage, HeadOptions
-from pipeline_lib.fit import heads
-from pipeline_lib.fit.calibration import DEFAULT_WEIGHT, Calibrator, FusionWeights, choose_thresholds, fuse_heads
-from pipeline_lib.fit.clips import inner_folds, split_videos
-from pipeline_lib.fit.cross_validation import HeadKey, SplitModel, cross_validate, group_folds, view_weights
-from pipeline_lib.fit.familiarity import fit_detectors, fit_neighbors
-from pipeline_lib.fit.targets import NO_FOLD, UNKNOWN, Split, Targets, evenly_spaced
+from flowdistill.fitting import heads
+from flowdistill.fitting.calibration import DEFAULT_WEIGHT, Calibrator, FusionWeights, choose_thresholds, fuse_heads
+from flowdistill.fitting.clips import inner_folds, split_videos
+from flowdistill.fitting.cross_validation import HeadKey, SplitModel, cross_validate, group_folds, view_weights
+from flowdistill.fitting.familiarity import fit_detectors, fit_neighbors
+from flowdistill.fitting.targets import NO_FOLD, UNKNOWN, Split, Targets, evenly_spaced
+from flowdistill.runs.spec import Footage, HeadOptions
 from pipeline_lib.utils.errors import TooFewLabels
 
 

@@ -16,19 +16,13 @@ from small_fit import square_frames, write_clips, write_video
 from synthetic_features import motion_spec
 
 from flowdistill import FitResult, RunFeatures, fit, load_model
-from pipeline_lib.artifacts.checksums import write_checked_json
-from pipeline_lib.artifacts.layout import SUMMARY
-from pipeline_lib.artifacts.provenance import artifact_digest, read_metadata
-from pipeline_lib.artifacts.rows import BLOCK_ROWS, RowWriter
-from pipeline_lib.config.fit import FeatureRequest
-from pipeline_lib.config.fit_options import FitOptions
-from pipeline_lib.config.measures import HeldOutError
-from pipeline_lib.encoders.store import FeatureStore
-from pipeline_lib.fit import extract, history
-from pipeline_lib.fit.embed import PREVIEW_FRAMES
-from pipeline_lib.fit.evaluation import FitEvaluation, read_results
-from pipeline_lib.fit.extract import extract_features, missing_batches, run_cluster_job
-from pipeline_lib.fit.report import (
+from flowdistill.encoders.rows import BLOCK_ROWS, RowWriter
+from flowdistill.encoders.store import FeatureStore
+from flowdistill.fitting import extract, history
+from flowdistill.fitting.embed import PREVIEW_FRAMES
+from flowdistill.fitting.evaluation import FitEvaluation, read_results
+from flowdistill.fitting.extract import extract_features, missing_batches, run_cluster_job
+from flowdistill.fitting.report import (
     clips_report,
     describe_model,
     evaluations,
@@ -39,8 +33,14 @@ from pipeline_lib.fit.report import (
     table,
     write_held_out,
 )
-from pipeline_lib.fit.run import infer_dataset, is_up_to_date, open_run
-from pipeline_lib.fit.status import clear_status, read_status
+from flowdistill.fitting.run import infer_dataset, is_up_to_date, open_run
+from flowdistill.fitting.status import clear_status, read_status
+from flowdistill.runs.options import FitOptions
+from flowdistill.runs.spec import FeatureRequest
+from flowdistill.study.held_out_error import HeldOutError
+from pipeline_lib.artifacts.checksums import write_checked_json
+from pipeline_lib.artifacts.layout import SUMMARY
+from pipeline_lib.artifacts.provenance import artifact_digest, read_metadata
 from pipeline_lib.utils.errors import UserError
 
 
@@ -340,7 +340,7 @@ def test_cluster_jobs_cover_each_recording_once(tmp_path, monkeypatch):
             run_cluster_job(folder / output.replace("rejected", "job"), folder / output, 1)
             outcomes.append(json.loads((folder / output).read_text()))
 
-    monkeypatch.setattr("pipeline_lib.orchestration.batch.submit", submit)
+    monkeypatch.setattr("flowdistill.inference.batch.submit", submit)
     spec = broken_recordings(tmp_path, 1000, 1500, 2000)
     assert extract_features(spec, 1, Path("slurm")).keys() == spec.footage.keys()
     assert list(map(len, outcomes)) == [2, 1]

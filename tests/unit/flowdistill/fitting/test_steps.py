@@ -10,20 +10,20 @@ from synthetic_recordings import APPEARANCE, AUXILIARY, FEATURE, events, fit, wr
 from tiny_backbones import tiny_backbone
 
 from flowdistill import RunFeatures, UserError
-from pipeline_lib.config.fit import EncoderOptions
-from pipeline_lib.config.fit_options import FitOptions, write_options
-from pipeline_lib.encoders.appearance import AppearanceEncoder
-from pipeline_lib.encoders.store import FeatureStore
-from pipeline_lib.fit import decoding
-from pipeline_lib.fit.calibration import FusionWeights
-from pipeline_lib.fit.cross_validation import cross_validate
-from pipeline_lib.fit.decoding import choose_decoder
-from pipeline_lib.fit.heads import Linear
-from pipeline_lib.fit.run import RunState, unused_files
-from pipeline_lib.fit.steps import GAP_STEPS, Steps, split_steps
-from pipeline_lib.fit.targets import NO_FOLD, UNKNOWN, Targets
-from pipeline_lib.fit.thresholds import Thresholds
-from pipeline_lib.models import hmm
+from flowdistill.encoders.appearance import AppearanceEncoder
+from flowdistill.encoders.store import FeatureStore
+from flowdistill.fitting import decoding
+from flowdistill.fitting.calibration import FusionWeights
+from flowdistill.fitting.cross_validation import cross_validate
+from flowdistill.fitting.decoding import choose_decoder
+from flowdistill.fitting.heads import Linear
+from flowdistill.fitting.run import RunState, unused_files
+from flowdistill.fitting.steps import GAP_STEPS, Steps, split_steps
+from flowdistill.fitting.targets import NO_FOLD, UNKNOWN, Targets
+from flowdistill.fitting.thresholds import Thresholds
+from flowdistill.inference import hmm
+from flowdistill.runs.options import FitOptions, write_options
+from flowdistill.runs.spec import EncoderOptions
 from pipeline_lib.utils.errors import TooFewLabels
 
 

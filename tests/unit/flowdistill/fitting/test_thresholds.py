@@ -8,11 +8,11 @@ from scipy.special import logit
 from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import cohen_kappa_score
 
-from pipeline_lib.config.fit import EncoderOptions
-from pipeline_lib.encoders.change import MEDIAN_LENGTHS, ChangeEncoder
-from pipeline_lib.fit.familiarity import fit_radius
-from pipeline_lib.fit.thresholds import fit_thresholds
-from pipeline_lib.models import hmm
+from flowdistill.encoders.change import MEDIAN_LENGTHS, ChangeEncoder
+from flowdistill.fitting.familiarity import fit_radius
+from flowdistill.fitting.thresholds import fit_thresholds
+from flowdistill.inference import hmm
+from flowdistill.runs.spec import EncoderOptions
 
 
 def test_the_signal_is_the_median_filtered_count_of_changed_pixels():

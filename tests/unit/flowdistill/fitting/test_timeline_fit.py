@@ -8,21 +8,21 @@ import pytest
 import torch
 from synthetic_recordings import FEATURE, events, fit, write_run
 
+from flowdistill.encoders import fitted_model
+from flowdistill.encoders.fitted_model import FusedModel
+from flowdistill.encoders.store import FeatureStore
+from flowdistill.fitting.assemble import Fitted
+from flowdistill.fitting.steps import sample_steps
+from flowdistill.fitting.timelines import fit_timelines
+from flowdistill.inference import hmm
+from flowdistill.study.colors import PALETTE
 from pipeline_lib.artifacts import fingerprint
-from pipeline_lib.data.labels.classes import PALETTE
-from pipeline_lib.encoders import fitted_model
-from pipeline_lib.encoders.fitted_model import FusedModel
-from pipeline_lib.encoders.store import FeatureStore
-from pipeline_lib.fit.assemble import Fitted
-from pipeline_lib.fit.steps import sample_steps
-from pipeline_lib.fit.timelines import fit_timelines
-from pipeline_lib.models import hmm
 
 
 @pytest.fixture
 def no_report(monkeypatch: pytest.MonkeyPatch) -> None:
     """Skip the report, whose plots are a large part of the time of such a small fit."""
-    monkeypatch.setattr("pipeline_lib.fit.timelines.timelines_report", lambda *_: "")
+    monkeypatch.setattr("flowdistill.fitting.timelines.timelines_report", lambda *_: "")
 
 
 @pytest.mark.slow

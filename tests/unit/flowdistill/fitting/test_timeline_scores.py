@@ -8,18 +8,18 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy.optimize import linear_sum_assignment
 
+from flowdistill.fitting import timeline_report
+from flowdistill.fitting.report import table
+from flowdistill.fitting.timeline_report import HeldOutSpan, summarize
+from flowdistill.measures.ethogram import Ethogram, RaterPair
+from flowdistill.measures.study import StudyResults
+from flowdistill.measures.validation import estimate_errors
+from flowdistill.study.events import Span
+from flowdistill.study.segmentation import match_points, segmentation_metrics
+from flowdistill.study.timeline import Timeline
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import SUMMARY
-from pipeline_lib.data.labels.events import Span
-from pipeline_lib.fit import timeline_report
-from pipeline_lib.fit.report import table
-from pipeline_lib.fit.timeline_report import HeldOutSpan, summarize
-from pipeline_lib.inference.timeline import Timeline
-from pipeline_lib.measures.ethogram import Ethogram, RaterPair
-from pipeline_lib.measures.study import StudyResults
-from pipeline_lib.measures.validation import estimate_errors
 from pipeline_lib.metrics.intervals import bootstrap
-from pipeline_lib.metrics.segmentation import match_points, segmentation_metrics
 from pipeline_lib.utils.errors import TooFewLabels
 
 TIMES = st.lists(st.integers(0, 20), max_size=8).map(sorted).map(np.array)

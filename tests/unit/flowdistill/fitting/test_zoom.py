@@ -4,7 +4,7 @@ import cv2
 import numpy as np
 import pytest
 
-from pipeline_lib.data.video.views import View, pair_positions, sample_views, tone_curve
+from flowdistill.frames.views import View, pair_positions, sample_views, tone_curve
 
 
 def scene(pan: int = 0, clock_every: int = 0) -> np.ndarray:

@@ -7,13 +7,13 @@ import numpy as np
 import pytest
 from video_corpus import Video, corpus
 
+from flowdistill.frames.playlist import ObservationReader
+from flowdistill.frames.reader import VideoError, open_video, to_rgb
+from flowdistill.frames.recording import VideoReader
 from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.data.video.decode import DecodingOptions, decode_video
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
-from pipeline_lib.data.video.playlist import ObservationReader
-from pipeline_lib.data.video.probe import probe_file
-from pipeline_lib.data.video.reader import VideoError, open_video, to_rgb
-from pipeline_lib.data.video.recording import VideoReader
+from pipeline_lib.video.decode import DecodingOptions, decode_video
+from pipeline_lib.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.video.probe import probe_file
 
 DROP = r"select=not(between(t\,5\,8.95))"
 

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pipeline_lib.data.video.views import slide
+from flowdistill.frames.views import slide
 
 
 @given(st.integers(0, 20), st.integers(1, 8), st.integers(1, 8), st.integers(1, 12))

@@ -7,8 +7,8 @@ from unittest.mock import patch
 
 import pytest
 
+from flowdistill.inference.encoder_plugins import load_encoder_plugins
 from pipeline_lib.config.registry import PLUGINS, SOURCES
-from pipeline_lib.inference.encoder_plugins import load_encoder_plugins
 
 
 @pytest.fixture

@@ -13,19 +13,18 @@ from known_models import FORMAT, FPS, clock_frames, record
 from scipy.special import expit, logit
 
 from flowdistill import HeadOptions, Observation, Region, UserError, load_model
-from pipeline_lib.__main__ import main
-from pipeline_lib.artifacts import rows
-from pipeline_lib.artifacts.layout import RunLayout
+from flowdistill.__main__ import main
+from flowdistill.encoders import rows
+from flowdistill.encoders.base import encoder_record
+from flowdistill.encoders.store import feature_attributes, observed_footage, stored_features
+from flowdistill.frames.recording import Timing
+from flowdistill.inference import adapters, features, hmm
+from flowdistill.inference.encoder_plugins import load_encoder_plugins
+from flowdistill.inference.fused_onnx import make_example
+from flowdistill.inference.video import open_stream
+from flowdistill.runs.layout import RunLayout
+from flowdistill.runs.spec import EncoderOptions, FeatureRequest, FeatureSpec, FusedConfig
 from pipeline_lib.config.experiments import EvalConfig
-from pipeline_lib.config.fit import EncoderOptions, FeatureRequest, FeatureSpec, FusedConfig
-from pipeline_lib.data.video.recording import Timing
-from pipeline_lib.encoders.base import encoder_record
-from pipeline_lib.encoders.store import feature_attributes, observed_footage, stored_features
-from pipeline_lib.inference import adapters, features
-from pipeline_lib.inference.encoder_plugins import load_encoder_plugins
-from pipeline_lib.inference.fused_onnx import make_example
-from pipeline_lib.inference.video import open_stream
-from pipeline_lib.models import hmm
 from pipeline_lib.models.io import save_weights
 
 PLUGIN = """
@@ -54,7 +53,7 @@ both_kinds = pytest.mark.parametrize("finds_events", [False, True])
 def clock_model(write_plugin, tmp_path, caplog):
     """Return a function that saves and loads a model whose class ``late`` has the logit ``second - ONSET``."""
     load_encoder_plugins([write_plugin("clock_encoder.py", PLUGIN)])
-    caplog.set_level("WARNING", "pipeline_lib")
+    caplog.set_level("WARNING", "flowdistill")
 
     def build(finds_events=False, **changes):
         if finds_events:

@@ -17,24 +17,23 @@ from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, t
 from torch.utils.data import DataLoader
 
 import flowdistill
-import pipeline_lib
 from flowdistill import ClipDataset, compute_flow, create_model, load_model
+from flowdistill.flow.in_memory import JpegFlow
+from flowdistill.frames.in_memory import decode_file, encode_frames
+from flowdistill.inference.video import newest
 from pipeline_lib.config.data import FrameFormat, Motion
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import FramesSpec, MotionSpec
-from pipeline_lib.data.loading.eval_clips import ProtocolClips
-from pipeline_lib.data.loading.index import build_index
-from pipeline_lib.data.video.content import write_shard_list
-from pipeline_lib.data.video.extract_frames import extract_frames
-from pipeline_lib.data.video.in_memory import decode_file, encode_frames
-from pipeline_lib.data.video.shards import Shard
-from pipeline_lib.inference.video import newest
+from pipeline_lib.loading.eval_clips import ProtocolClips
+from pipeline_lib.loading.index import build_index
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.extract import extract_motion
-from pipeline_lib.motion.in_memory import JpegFlow
 from pipeline_lib.tasks.base import video_outputs
 from pipeline_lib.tasks.classification.task import TASK
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.content import write_shard_list
+from pipeline_lib.video.extract_frames import extract_frames
+from pipeline_lib.video.shards import Shard
 
 FRAMES = frames_of(3, 20, HEIGHT, WIDTH)
 CLIP = {"num_frames": 8, "short_side": HEIGHT, "crop": 32}
@@ -54,8 +53,8 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 DOCTESTS = [
     # Grad-CAM infers shapes on the meta device, which imports torch's compiler.
     pytest.param(test, id=test.name, marks=[pytest.mark.slow] if test.name.endswith("gradcam") else [])
-    for module in sorted(set(pipeline_lib._MODULES.values()))
-    for test in doctest.DocTestFinder().find(importlib.import_module(f"pipeline_lib.{module}"))
+    for module in sorted(set(flowdistill._MODULES.values()))
+    for test in doctest.DocTestFinder().find(importlib.import_module(module))
     if test.examples
 ]
 

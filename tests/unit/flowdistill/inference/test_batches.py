@@ -16,10 +16,10 @@ import pytest
 from many_videos import BAD, NUM_VIDEOS, PREDICT, check_rows, make_videos
 
 from flowdistill import Predictor, load_model
-from pipeline_lib.__main__ import main
-from pipeline_lib.cli.batch import Classify, Embed, Extract, ShardJob, expand_videos
-from pipeline_lib.cli.common import ModelOptions
-from pipeline_lib.orchestration.batch import WRITERS, Batch, BatchRecord, Worker
+from flowdistill.__main__ import main
+from flowdistill.cli.batch import Classify, Embed, Extract, ShardJob, expand_videos
+from flowdistill.cli.common import ModelOptions
+from flowdistill.inference.batch import WRITERS, Batch, BatchRecord, Worker
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import StorageError
 

@@ -16,12 +16,12 @@ from packed_boxes import COLORS, make_packed_boxes, tiny_detector
 from packed_set import PackedSet
 from small_tree import write_video
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
+from flowdistill.inference import detection
 from pipeline_lib.config.job_specs import EvaluationSpec, ProposalsSpec
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.proposals import JitteredBoxes
 from pipeline_lib.evaluation.evaluate import evaluate
-from pipeline_lib.inference import detection
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.tasks.detection.boxes import overlap
 from pipeline_lib.tasks.detection.proposals import propose

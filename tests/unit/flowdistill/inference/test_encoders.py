@@ -12,11 +12,11 @@ import torch
 from known_models import FORMAT
 
 from flowdistill import HeadOptions, UserError, create_model, list_models
-from pipeline_lib.config.fit import EncoderOptions
-from pipeline_lib.encoders.base import Encoders, encoder_class, encoder_identity, encoder_record, limited_threads
-from pipeline_lib.encoders.fitted_model import Familiarity, fourier_features
-from pipeline_lib.encoders.store import clip_footage
-from pipeline_lib.inference.encoder_plugins import encoder_sources, load_encoder_plugins
+from flowdistill.encoders.base import Encoders, encoder_class, encoder_identity, encoder_record, limited_threads
+from flowdistill.encoders.fitted_model import Familiarity, fourier_features
+from flowdistill.encoders.store import clip_footage
+from flowdistill.inference.encoder_plugins import encoder_sources, load_encoder_plugins
+from flowdistill.runs.spec import EncoderOptions
 
 CPU = torch.device("cpu")
 CLIPS = EncoderOptions()

@@ -12,9 +12,9 @@ import pytest
 from small_fit import write_video
 
 import flowdistill
-from pipeline_lib.__main__ import main
-from pipeline_lib.fit.evaluation import read_results
-from pipeline_lib.fit.run import current_encoders
+from flowdistill.__main__ import main
+from flowdistill.fitting.evaluation import read_results
+from flowdistill.fitting.run import current_encoders
 
 # These datasets are tiny on purpose.
 pytestmark = pytest.mark.filterwarnings("ignore::flowdistill.DataWarning")

@@ -15,11 +15,11 @@ from known_models import FORMAT, clock_frames, color_meter
 from scipy.special import expit, softmax
 from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, training_spec, write_video
 
-from pipeline_lib import Predictor, load_model
+from flowdistill import Predictor, load_model
+from flowdistill.inference.adapters import ClipAdapter
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import FrameFormat, Motion
 from pipeline_lib.config.models import ModelConfig
-from pipeline_lib.inference.adapters import ClipAdapter
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.utils.errors import UserError
 

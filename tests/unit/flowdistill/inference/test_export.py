@@ -24,17 +24,17 @@ from small_tree import (
     write_video,
 )
 
-from pipeline_lib import load_model
-from pipeline_lib.__main__ import main
+from flowdistill import load_model
+from flowdistill.__main__ import main
+from flowdistill.inference import export
+from flowdistill.inference.export import same_pads, traceable, window_weights
+from flowdistill.inference.load import find_weights
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objectives import MotionDistillation
-from pipeline_lib.inference import export
-from pipeline_lib.inference.export import same_pads, traceable, window_weights
-from pipeline_lib.inference.load import find_weights
 from pipeline_lib.models.base import ClipInput
 from pipeline_lib.models.build import build_network
 from pipeline_lib.models.inception3d import InceptionHead
@@ -98,7 +98,7 @@ def _run_the_model_cards_code(out: Path) -> None:
     assert len(blocks) == 3
     write_video(frames_of(1, 12, HEIGHT, WIDTH), 25.0, out / "video.mkv")
     code = "\n".join(blocks).replace("video.mp4", "video.mkv")
-    environment = {"PYTHONPATH": str(Path(__file__).parents[3]), "PATH": str(Path(sys.executable).parent)}
+    environment = {"PYTHONPATH": str(Path(__file__).parents[4]), "PATH": str(Path(sys.executable).parent)}
     done = subprocess.run(
         [sys.executable, "-c", code], cwd=out, env=environment, capture_output=True, text=True, check=False
     )

@@ -16,8 +16,10 @@ from small_tree import HEIGHT, WIDTH, frames_of, make_run, training_spec, write_
 from tiny_backbones import FAMILIES, tiny_backbone
 from torchvision.models.video import SwinTransformer3d
 
-from pipeline_lib import load_model
-from pipeline_lib.__main__ import main
+from flowdistill import load_model
+from flowdistill.__main__ import main
+from flowdistill.inference.native import export_native, run_script
+from flowdistill.inference.predictor import Predictor
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config import model_registry
 from pipeline_lib.config.data import Motion
@@ -26,8 +28,6 @@ from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objectives import FlowRegression, Objective
 from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.inference.native import export_native, run_script
-from pipeline_lib.inference.predictor import Predictor
 from pipeline_lib.models.build import build_network
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.utils.errors import UserError

@@ -14,13 +14,13 @@ from small_tree import HEIGHT, WIDTH, frames_of, make_run, training_spec, write_
 from tiny_backbones import tiny_backbone
 
 from flowdistill import UserError, load_model
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
+from flowdistill.frames.in_memory import JpegVideo
+from flowdistill.frames.recording import VideoReader
+from flowdistill.inference.features import Extractor, WindowedModel, is_backbone, scan
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
-from pipeline_lib.data.video.in_memory import JpegVideo
-from pipeline_lib.data.video.recording import VideoReader
-from pipeline_lib.inference.features import Extractor, WindowedModel, is_backbone, scan
+from pipeline_lib.video.ffmpeg import ffmpeg_executable
 
 FRAMES = frames_of(1, 30, HEIGHT, WIDTH)
 
@@ -101,8 +101,8 @@ def test_a_backbone_gives_features(tmp_path: Path) -> None:
 @pytest.fixture
 def clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return a video of 6.1 s that shows its own time, and make blocks so short that it has several."""
-    monkeypatch.setattr("pipeline_lib.inference.features.BLOCK_SECONDS", 1.3)
-    monkeypatch.setattr("pipeline_lib.artifacts.rows.BLOCK_ROWS", 4)
+    monkeypatch.setattr("flowdistill.inference.features.BLOCK_SECONDS", 1.3)
+    monkeypatch.setattr("flowdistill.encoders.rows.BLOCK_ROWS", 4)
     return record(tmp_path / "clock.mkv", clock_frames(61))
 
 

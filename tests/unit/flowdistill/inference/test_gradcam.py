@@ -14,15 +14,15 @@ from known_models import color_meter
 from small_networks import noise, small
 from small_tree import CLASSES, CROP, HEIGHT, make_run, make_tree, training_spec, write_video
 
-from pipeline_lib import Predictor, load_model
-from pipeline_lib.__main__ import main
+from flowdistill import Predictor, load_model
+from flowdistill.__main__ import main
+from flowdistill.flow.in_memory import read_video
+from flowdistill.inference.adapters import ClipAdapter
+from flowdistill.inference.gradcam import class_activation, spatial_layers
+from flowdistill.inference.gradcam_figure import gradcam_filmstrip, overlay
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.objectives import Distillation, MotionDistillation
-from pipeline_lib.inference.adapters import ClipAdapter
-from pipeline_lib.inference.gradcam import class_activation, spatial_layers
 from pipeline_lib.models.base import HookedNetwork, StagedNetwork, VideoNetwork
-from pipeline_lib.motion.in_memory import read_video
-from pipeline_lib.report.gradcam import gradcam_filmstrip, overlay
 from pipeline_lib.utils.errors import UserError
 
 

@@ -12,7 +12,7 @@ from small_tree import make_run, training_spec
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import SyntheticConfig
-from pipeline_lib.data.synthetic.stage import generate
+from pipeline_lib.synthetic.stage import generate
 
 NOTEBOOK = "docs/notebooks/first_look.ipynb"
 # What the cells must have made, by the names that they give it.

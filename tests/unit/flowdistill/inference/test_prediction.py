@@ -29,25 +29,25 @@ from small_tree import (
     write_video,
 )
 
-from pipeline_lib import Predictor
-from pipeline_lib.__main__ import main
+from flowdistill import Predictor
+from flowdistill.__main__ import main
+from flowdistill.inference.adapters import ClipAdapter
+from flowdistill.inference.prediction import Prediction, average_predictions
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import FrameFormat, Motion
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import FramesSpec, MotionSpec
 from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.data.loading.eval_clips import ProtocolClips
-from pipeline_lib.data.loading.index import ClipIndex
-from pipeline_lib.data.loading.sampling import StoredVideo, crop_positions
-from pipeline_lib.data.video.content import write_shard_list
-from pipeline_lib.data.video.extract_frames import extract_frames
-from pipeline_lib.data.video.probe import probe_file
-from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.evaluation.evaluate import load_trained
-from pipeline_lib.inference.adapters import ClipAdapter
-from pipeline_lib.inference.prediction import Prediction, average_predictions
+from pipeline_lib.loading.eval_clips import ProtocolClips
+from pipeline_lib.loading.index import ClipIndex
+from pipeline_lib.loading.sampling import StoredVideo, crop_positions
 from pipeline_lib.motion.extract import extract_motion
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.content import write_shard_list
+from pipeline_lib.video.extract_frames import extract_frames
+from pipeline_lib.video.probe import probe_file
+from pipeline_lib.video.shards import Shard
 
 FORMAT = FrameFormat(short_side=48, jpeg_quality=90)
 FLOW = Motion(method="farneback", bound=8.0)
@@ -299,7 +299,7 @@ def test_what_comes_through_a_pipe_is_evaluated_window_by_window(videos: Path, t
     layout = Layout(tmp_path / "output")
     make_run(layout, training_spec("baseline"))
     write_video(frames_of(5, 20, HEIGHT, WIDTH), 25.0, tmp_path / "x.mkv")
-    command = [sys.executable, "-m", "pipeline_lib", "predict", "-", *common(layout.root), "--every", "0.24", "--json"]
+    command = [sys.executable, "-m", "flowdistill", "predict", "-", *common(layout.root), "--every", "0.24", "--json"]
     with subprocess.Popen(["cat", str(tmp_path / "x.mkv")], stdout=subprocess.PIPE) as camera:
         done = subprocess.run(command, stdin=camera.stdout, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

@@ -9,8 +9,8 @@ import torch
 import torchvision
 from small_tree import HEIGHT, WIDTH, frames_of, write_video
 
-from pipeline_lib import create_model, load_model
-from pipeline_lib.__main__ import main
+from flowdistill import create_model, load_model
+from flowdistill.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.models.pretrained import hub as availability
 from pipeline_lib.models.pretrained.sources import SOURCES

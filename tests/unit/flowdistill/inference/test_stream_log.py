@@ -7,8 +7,8 @@ from pathlib import Path
 import pandas as pd
 import pytest
 
-from pipeline_lib.orchestration.batch import BatchRecord, RankedClass
-from pipeline_lib.orchestration.stream_log import append_results
+from flowdistill.inference.batch import BatchRecord, RankedClass
+from flowdistill.inference.stream_log import append_results
 from pipeline_lib.utils.errors import UserError
 
 

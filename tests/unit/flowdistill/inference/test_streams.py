@@ -23,13 +23,13 @@ from known_models import FORMAT, FPS, clock_frames, color_meter, record
 from small_tree import HEIGHT, WIDTH, make_run, training_spec
 
 from flowdistill import Region, UserError, load_model
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
+from flowdistill.inference import video
+from flowdistill.inference.prediction import Prediction
+from flowdistill.inference.video import Stream, StreamError, open_stream, sliding_windows, watch
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
-from pipeline_lib.inference import video
-from pipeline_lib.inference.prediction import Prediction
-from pipeline_lib.inference.video import Stream, StreamError, open_stream, sliding_windows, watch
+from pipeline_lib.video.ffmpeg import ffmpeg_executable
 
 
 def free_address() -> str:
@@ -102,7 +102,7 @@ def test_the_log_of_an_rtsp_camera_survives_an_outage_a_kill_and_a_restart(tmp_p
     source = f"-v fatal -re -f lavfi -i testsrc2=size={WIDTH}x{HEIGHT} -c:v libx264 -tune zerolatency -g 10"
     publish = [ffmpeg_executable(), *source.split(), "-rtsp_transport", "tcp", "-f", "rtsp", url]
     log = tmp_path / "log.csv"
-    predict = [sys.executable, "-m", "pipeline_lib", "predict", url, "--experiment", "baseline", "--root", tmp_path]
+    predict = [sys.executable, "-m", "flowdistill", "predict", url, "--experiment", "baseline", "--root", tmp_path]
     predict += ["--top", "1", "-o", log]
 
     def wait_for(condition: Callable[[pd.DataFrame], bool]) -> None:

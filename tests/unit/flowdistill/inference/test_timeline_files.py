@@ -9,13 +9,13 @@ import numpy as np
 import pytest
 from small_fit import write_video
 
-from pipeline_lib.data.labels.events import Span
-from pipeline_lib.data.labels.formats import read_rows
-from pipeline_lib.data.listing.schema import LabelNotes
-from pipeline_lib.inference.timeline import Timeline
-from pipeline_lib.measures.bouts import measure_bouts
-from pipeline_lib.measures.ethogram import Ethogram
-from pipeline_lib.report.timelines import write
+from flowdistill.inference.timeline_files import write
+from flowdistill.labels.formats import read_rows
+from flowdistill.measures.bouts import measure_bouts
+from flowdistill.measures.ethogram import Ethogram
+from flowdistill.study.events import Span
+from flowdistill.study.timeline import Timeline
+from pipeline_lib.datasets.schema import LabelNotes
 
 EVENTS = [("a<b", 1.0, 2.0), ("rest", 2.0, 2.4), ("a<b", 2.4, 4.4)]
 

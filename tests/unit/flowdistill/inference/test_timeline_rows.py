@@ -5,12 +5,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from flowdistill.measures.bouts import measure_bouts
+from flowdistill.measures.ethogram import Ethogram
+from flowdistill.runs.timeline_table import read_timelines, timelines_table
+from flowdistill.study.events import Span
+from flowdistill.study.observation import Observation
+from flowdistill.study.timeline import Timeline, find_unfamiliar
 from pipeline_lib.artifacts.tables import write_table
-from pipeline_lib.data.labels.events import Span
-from pipeline_lib.data.video.observation import Observation
-from pipeline_lib.inference.timeline import Timeline, find_unfamiliar, read_timelines, timelines_table
-from pipeline_lib.measures.bouts import measure_bouts
-from pipeline_lib.measures.ethogram import Ethogram
 
 FALL = np.array([0, 0.5, 1, 0, 0, 1, 1, 1], np.float32)
 TIMELINE = Timeline(

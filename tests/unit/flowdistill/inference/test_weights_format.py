@@ -7,8 +7,8 @@ import pytest
 import torch
 from small_tree import CLASSES, make_run, training_spec, with_tiny_model
 
-from pipeline_lib import load_model
-from pipeline_lib.__main__ import main
+from flowdistill import load_model
+from flowdistill.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.provenance import FORMAT_VERSION
 from pipeline_lib.config.data import Motion
@@ -19,8 +19,8 @@ from pipeline_lib.config.root import Hardware
 from pipeline_lib.evaluation.evaluate import load_run
 from pipeline_lib.models import io as weights
 from pipeline_lib.models.build import load_network
+from pipeline_lib.models.initialize import initialize
 from pipeline_lib.models.io import load_weights, save_weights
-from pipeline_lib.training.initialize import initialize
 from pipeline_lib.utils.errors import UserError
 
 SPEC = with_tiny_model(training_spec("baseline"))

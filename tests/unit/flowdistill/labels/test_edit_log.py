@@ -2,7 +2,7 @@
 
 import pytest
 
-from pipeline_lib.data.labels.edits import (
+from flowdistill.labels.edits import (
     Edit,
     accepted_clips,
     class_styles,

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from pipeline_lib.data.labels.edits import (
+from flowdistill.labels.edits import (
     Edit,
     VideoKey,
     edit_clip,
@@ -19,18 +19,18 @@ from pipeline_lib.data.labels.edits import (
     latest_labels,
     without_undone,
 )
-from pipeline_lib.data.labels.events import Event, Recording, Span
-from pipeline_lib.data.labels.recording_edits import edit_recording, edit_recordings, recording_key
-from pipeline_lib.data.listing.schema import LabelNotes, ListedVideo
-from pipeline_lib.data.video.content import hash_file
-from pipeline_lib.data.video.observation import Observation
-from pipeline_lib.data.video.probe import Probe
-from pipeline_lib.inference.timeline import Timeline
-from pipeline_lib.measures.ethogram import Ethogram, Track
-from pipeline_lib.measures.study import combine_results
-from pipeline_lib.measures.suggestions import suggest
-from pipeline_lib.review.edit_log import EditLog
-from pipeline_lib.review.recordings import rank_spans
+from flowdistill.labels.recording_edits import edit_recording, edit_recordings, recording_key
+from flowdistill.measures.ethogram import Ethogram, Track
+from flowdistill.measures.study import combine_results
+from flowdistill.measures.suggestions import suggest
+from flowdistill.review.edit_log import EditLog
+from flowdistill.review.recordings import rank_spans
+from flowdistill.study.events import Event, Recording, Span
+from flowdistill.study.observation import Observation
+from flowdistill.study.timeline import Timeline
+from pipeline_lib.datasets.schema import LabelNotes, ListedVideo
+from pipeline_lib.video.content import hash_file
+from pipeline_lib.video.probe import Probe
 
 NUM_FRAMES = 12
 CLASSES = ("a", "b", "c")

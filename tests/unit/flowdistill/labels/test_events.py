@@ -7,8 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pipeline_lib.data.labels.coders import number_coders, rows_by_coder
-from pipeline_lib.data.labels.events import (
+from flowdistill.labels.coders import number_coders, rows_by_coder
+from flowdistill.labels.pieces import join_rows
+from flowdistill.measures.bouts import measure_bouts
+from flowdistill.measures.ethogram import Ethogram
+from flowdistill.study.events import (
     Coding,
     Event,
     Recording,
@@ -24,12 +27,9 @@ from pipeline_lib.data.labels.events import (
     unassisted,
     widen_points,
 )
-from pipeline_lib.data.labels.pieces import join_rows
-from pipeline_lib.data.listing.schema import LabelNotes
-from pipeline_lib.data.video.observation import Observation
-from pipeline_lib.inference.timeline import Timeline
-from pipeline_lib.measures.bouts import measure_bouts
-from pipeline_lib.measures.ethogram import Ethogram
+from flowdistill.study.observation import Observation
+from flowdistill.study.timeline import Timeline
+from pipeline_lib.datasets.schema import LabelNotes
 
 SPANS = st.lists(
     st.builds(lambda start, length: Span(start, start + length), st.integers(0, 14), st.integers(1, 5)), max_size=4

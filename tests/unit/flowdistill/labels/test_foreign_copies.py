@@ -6,14 +6,14 @@ from typing import Any
 import pytest
 from small_tree import frames_of, write_video
 
+from flowdistill.labels.scan import scan_dataset
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig, Filter
 from pipeline_lib.config.job_specs import ManifestSpec
-from pipeline_lib.data.datasets.scan import scan_dataset
-from pipeline_lib.data.listing.matching import apply_filter
-from pipeline_lib.data.listing.schema import ListedVideo
-from pipeline_lib.data.manifest.build import build_manifest
-from pipeline_lib.data.manifest.data_checks import UNMATCHED, read_findings
+from pipeline_lib.datasets.matching import apply_filter
+from pipeline_lib.datasets.schema import ListedVideo
+from pipeline_lib.manifest.build import build_manifest
+from pipeline_lib.manifest.data_checks import UNMATCHED, read_findings
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.utils.errors import UserError
 

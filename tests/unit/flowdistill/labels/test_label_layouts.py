@@ -13,9 +13,9 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from pympi.Elan import Eaf
 
-from pipeline_lib.data.datasets.scan import scan_dataset
-from pipeline_lib.data.labels.formats import read_rows
-from pipeline_lib.data.listing.schema import LabelNotes
+from flowdistill.labels.formats import read_rows
+from flowdistill.labels.scan import scan_dataset
+from pipeline_lib.datasets.schema import LabelNotes
 from pipeline_lib.utils.errors import UserError
 
 FPS = 8

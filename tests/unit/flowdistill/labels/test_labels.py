@@ -15,21 +15,20 @@ import pytest
 from ffmpeg_command import ffmpeg
 from pympi.Elan import Eaf
 
-from pipeline_lib.__main__ import main
-from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.config.job_specs import ManifestSpec
-from pipeline_lib.data.datasets.events import listed_recordings
-from pipeline_lib.data.datasets.scan import read_dataset, scan_dataset
-from pipeline_lib.data.datasets.summary import describe_labels
-from pipeline_lib.data.labels.events import Event, Recording, known
-from pipeline_lib.data.labels.formats import read_rows
-from pipeline_lib.data.labels.recordings import read_recordings
-from pipeline_lib.data.listing.schema import LabelNotes
-from pipeline_lib.data.manifest.build import build_manifest
-from pipeline_lib.data.manifest.data_checks import read_findings
-from pipeline_lib.data.video.reader import packet_timing
-from pipeline_lib.data.video.regions import Region, parse_regions, write_regions
-from pipeline_lib.fit.run import open_run
+from flowdistill.__main__ import main
+from flowdistill.fitting.run import open_run
+from flowdistill.frames.reader import packet_timing
+from flowdistill.labels.formats import read_rows
+from flowdistill.labels.inventory import build_inventory
+from flowdistill.labels.listing import listed_recordings
+from flowdistill.labels.recordings import read_recordings
+from flowdistill.labels.scan import read_dataset, scan_dataset
+from flowdistill.labels.summary import describe_labels
+from flowdistill.runs.dataset import FitDataset
+from flowdistill.study.events import Event, Recording, known
+from flowdistill.study.regions import Region, parse_regions, write_regions
+from pipeline_lib.datasets.schema import LabelNotes
+from pipeline_lib.manifest.data_checks import read_findings
 from pipeline_lib.utils.errors import UserError
 
 
@@ -51,6 +50,10 @@ def originals(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def folder(originals: Path, tmp_path: Path) -> Path:
     return Path(shutil.copytree(originals, tmp_path / "videos"))
+
+
+def inventory(dataset: FitDataset, folder: Path) -> None:
+    build_inventory(dataset, folder, folder / "probes.jsonl", num_workers=1)
 
 
 def write(path: Path, *lines: str) -> Path:
@@ -149,8 +152,8 @@ def test_a_folder_without_labels_reaches_the_manifest(folder: Path, tmp_path: Pa
     (folder / "long.mp4").unlink()
     scan = scan_dataset(folder)
     assert (scan.classes, len(scan.videos), scan.multi_label_reason) == ([], 3, "")
-    dataset = scan.dataset.model_copy(update={"cross_validation": 3, "num_splits": 5})
-    build_manifest(ManifestSpec(name="a", dataset=dataset), tmp_path / "manifests/a", 1)
+    dataset = scan.dataset.model_copy(update={"cross_validation": 3})
+    inventory(dataset, tmp_path / "manifests/a")
     manifest = pd.read_parquet(tmp_path / "manifests/a/manifest.parquet")
     assert manifest[["subset_1", "status"]].to_numpy().tolist() == [["unlabeled", "accepted"]] * 3
 
@@ -170,8 +173,8 @@ def test_videos_beside_class_folders_or_deep_in_a_folder_without_any_are_unlabel
 def test_no_label_differs_from_no_class(folder: Path, tmp_path: Path) -> None:
     scan = scan_dataset(write(folder / "a.csv", "path,label", "short.mp4,walk", "late.mp4,-", "variable.mkv,"))
     assert scan.multi_label_reason
-    dataset = scan.dataset.model_copy(update={"cross_validation": 2, "num_splits": 4})
-    build_manifest(ManifestSpec(name="a", dataset=dataset), tmp_path / "manifests/a", 1)
+    dataset = scan.dataset.model_copy(update={"cross_validation": 2})
+    inventory(dataset, tmp_path / "manifests/a")
     manifest = pd.read_parquet(tmp_path / "manifests/a/manifest.parquet")
     assert set(manifest["status"]) == {"accepted"}
     assert list(map(list, manifest["labels"])) == [[], ["walk"], []]
@@ -380,9 +383,9 @@ def test_raters_repeats_and_overlaps_are_reported(folder: Path) -> None:
 def test_only_recordings_without_groups_are_advised_to_get_them(groups: tuple[str, str], folder: Path) -> None:
     rows = (f"short.mp4,walk,1,2,{groups[0]}", f"long.mp4,walk,1,2,{groups[1]}")
     dataset = scan_dataset(write(folder / "a.csv", "path,label,start,end,group", *rows)).dataset
-    dataset = dataset.model_copy(update={"cross_validation": 2, "num_splits": 4, "probe": "headers"})
+    dataset = dataset.model_copy(update={"cross_validation": 2, "probe": "headers"})
     output = folder.parent / "manifests/a"
-    build_manifest(ManifestSpec(name="a", dataset=dataset), output, 1)
+    inventory(dataset, output)
     split = read_findings(output)[0]
     assert (split.level == "warning") == ("`group`" in split.found) == (not any(groups))
 
@@ -398,7 +401,7 @@ def test_a_clip_at_the_end_of_a_late_picture_is_usable(folder: Path) -> None:
     dataset = scan_dataset(
         events_csv(folder, "late.mp4,a,11,13", "late.mp4,b,5,7", "late.mp4,b,14,15"), "clips"
     ).dataset
-    build_manifest(ManifestSpec(name="a", dataset=dataset), folder.parent / "manifests/a", 1)
+    inventory(dataset, folder.parent / "manifests/a")
     manifest = pd.read_parquet(folder.parent / "manifests/a/manifest.parquet").set_index("start")
     assert manifest["status"].to_dict() == {5: "accepted", 11: "accepted", 14: "rejected"}
 
@@ -592,9 +595,9 @@ def regions_csv(folder: Path, *options: str) -> Path:
     return folder.parent / "regions.csv"
 
 
-def through_manifest(dataset: DatasetConfig, folder: Path) -> dict[str, Recording]:
-    dataset = dataset.model_copy(update={"cross_validation": 2, "num_splits": 4, "probe": "headers"})
-    build_manifest(ManifestSpec(name="a", dataset=dataset), folder.parent / "manifests/a", 1)
+def through_manifest(dataset: FitDataset, folder: Path) -> dict[str, Recording]:
+    dataset = dataset.model_copy(update={"cross_validation": 2, "probe": "headers"})
+    inventory(dataset, folder.parent / "manifests/a")
     return listed_recordings(folder.parent / "manifests/a")
 
 
@@ -826,7 +829,7 @@ def read(originals: Path, tmp_path: Path) -> Read:
     ) -> tuple:
         path = labels if isinstance(labels, Path) else write(tmp_path / "a.csv", header, *labels.split())
         files = {"annotations": {"train": str(path)}, "sheet": str(write(tmp_path / "sheet.csv", *sheet.split()))}
-        dataset = DatasetConfig(format="events", window=2, videos=[str(originals), str(tmp_path)], **files, **settings)
+        dataset = FitDataset(format="events", window=2, videos=[str(originals), str(tmp_path)], **files, **settings)
         notes = LabelNotes()
         return read_recordings(dataset, notes), warned_about(notes)
 

@@ -13,13 +13,13 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from small_fit import write_video
 
-from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.data.datasets.hints import likely_pieces
-from pipeline_lib.data.datasets.scan import scan_dataset
-from pipeline_lib.data.labels.edit_anchors import EditAnchors
-from pipeline_lib.data.labels.edits import Edit
-from pipeline_lib.data.labels.events import Event, Recording
-from pipeline_lib.data.labels.sheet import (
+from flowdistill.frames.playlist import ObservationReader
+from flowdistill.frames.repeats import fill_repeats
+from flowdistill.labels.edit_anchors import EditAnchors
+from flowdistill.labels.edits import Edit
+from flowdistill.labels.hints import likely_pieces
+from flowdistill.labels.scan import scan_dataset
+from flowdistill.labels.sheet import (
     Entry,
     complete_sheet,
     entry_warnings,
@@ -30,11 +30,11 @@ from pipeline_lib.data.labels.sheet import (
     sheet_entries,
     write_sheet,
 )
-from pipeline_lib.data.listing.matching import FileIndex
-from pipeline_lib.data.video.observation import Observation
-from pipeline_lib.data.video.playlist import ObservationReader
-from pipeline_lib.data.video.regions import Region
-from pipeline_lib.data.video.repeats import fill_repeats
+from flowdistill.study.events import Event, Recording
+from flowdistill.study.observation import Observation
+from flowdistill.study.regions import Region
+from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.datasets.matching import FileIndex
 from pipeline_lib.utils.errors import UserError
 
 FPS = 15

@@ -3,12 +3,12 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pipeline_lib.data.labels.edit_anchors import EditAnchors, crop_edits
-from pipeline_lib.data.labels.edits import Edit, VideoKey, class_styles, missing_classes
-from pipeline_lib.data.labels.events import Event, Recording, Span, scored_spans, unassisted
-from pipeline_lib.data.labels.recording_edits import apply_edits, match_classes, training_coder
-from pipeline_lib.data.listing.schema import LabelNotes
-from pipeline_lib.data.video.observation import Observation
+from flowdistill.labels.edit_anchors import EditAnchors, crop_edits
+from flowdistill.labels.edits import Edit, VideoKey, class_styles, missing_classes
+from flowdistill.labels.recording_edits import apply_edits, match_classes, training_coder
+from flowdistill.study.events import Event, Recording, Span, scored_spans, unassisted
+from flowdistill.study.observation import Observation
+from pipeline_lib.datasets.schema import LabelNotes
 
 EVENTS = [Event("walk", 1, 3), Event("run", 4, 6), Event("walk", 7, 9), Event("run", 10, 12)]
 FAST = settings(max_examples=60, deadline=None, derandomize=True)

@@ -12,15 +12,15 @@ from hypothesis import strategies as st
 from scipy import stats
 from sklearn.metrics import cohen_kappa_score
 
-from pipeline_lib.data.labels.events import Coding, Event, Recording, Span, is_within
-from pipeline_lib.data.video.observation import Observation
-from pipeline_lib.inference.timeline import Timeline
-from pipeline_lib.measures.bouts import measure_bouts
-from pipeline_lib.measures.ethogram import Ethogram, RaterPair, Track
-from pipeline_lib.measures.export import Selection, csv_text, export
-from pipeline_lib.measures.study import StudyResults, combine_results
-from pipeline_lib.measures.validation import estimate_errors
-from pipeline_lib.metrics.segmentation import segments
+from flowdistill.measures.bouts import measure_bouts
+from flowdistill.measures.ethogram import Ethogram, RaterPair, Track
+from flowdistill.measures.export import Selection, csv_text, export
+from flowdistill.measures.study import StudyResults, combine_results
+from flowdistill.measures.validation import estimate_errors
+from flowdistill.study.events import Coding, Event, Recording, Span, is_within
+from flowdistill.study.observation import Observation
+from flowdistill.study.segmentation import segments
+from flowdistill.study.timeline import Timeline
 from pipeline_lib.utils.errors import UserError
 
 BOUTS = [Span(10, 14), Span(30, 36)]

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from scipy.stats import nbinom
 
-from pipeline_lib.metrics.segmentation import intraclass_correlation, segmentation_metrics
-from pipeline_lib.models.hmm import posterior
+from flowdistill.inference.hmm import posterior
+from flowdistill.study.segmentation import intraclass_correlation, segmentation_metrics
 
 
 def runs(labels: np.ndarray) -> list[tuple[int, set[int]]]:

@@ -1,6 +1,6 @@
 """The estimate of a whole run, against schedules that are worked out by hand."""
 
-from pipeline_lib.orchestration.terminal import JobTime, overall_progress
+from flowdistill.workflow.terminal import JobTime, overall_progress
 
 RULES = {f"shard{index}": "embed" for index in range(6)} | {"model": "fuse"}
 

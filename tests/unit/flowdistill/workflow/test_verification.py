@@ -13,33 +13,33 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from ledger_entries import decide, run_jobs
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
+from flowdistill.workflow import verify as verification
+from flowdistill.workflow.verify import check_file, verify
 from pipeline_lib.artifacts.checksums import CorruptFileError
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.provenance import check_page
 from pipeline_lib.artifacts.stage import sidecar_path
 from pipeline_lib.artifacts.tables import check_table
-from pipeline_lib.data.loading.columns import Column
-from pipeline_lib.data.loading.index import build_index
-from pipeline_lib.data.manifest.build import build_manifest, list_videos
-from pipeline_lib.data.synthetic.stage import generate
-from pipeline_lib.data.video.content import read_shard_list
-from pipeline_lib.data.video.extract_frames import extract_frames
-from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.evaluation.evaluate import evaluate
 from pipeline_lib.evaluation.features import store_features
+from pipeline_lib.loading.columns import Column
+from pipeline_lib.loading.index import build_index
+from pipeline_lib.manifest.build import build_manifest, list_videos
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.motion.extract import extract_motion
 from pipeline_lib.objectives.modist.strength_stage import measure_strength
-from pipeline_lib.orchestration import verify as verification
 from pipeline_lib.orchestration.plan import Plan, load_plan
-from pipeline_lib.orchestration.verify import check_file, verify
 from pipeline_lib.report.build import write_report
 from pipeline_lib.report.collect import collect
+from pipeline_lib.synthetic.stage import generate
 from pipeline_lib.tasks.classification.scores import ScoreFile
 from pipeline_lib.training.checkpoints import Checkpoints
 from pipeline_lib.training.train import train
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.content import read_shard_list
+from pipeline_lib.video.extract_frames import extract_frames
+from pipeline_lib.video.shards import Shard
 
 pytestmark = pytest.mark.slow
 
@@ -81,7 +81,7 @@ class Project:
 def make_project(root: Path) -> Project:
     overlay = root / "one.yaml"
     overlay.write_text(yaml.safe_dump({**yaml.safe_load(OVERLAY), "output": str(root / "output")}))
-    plan = load_plan(Path(__file__).parents[3], [overlay])
+    plan = load_plan(Path(__file__).parents[4], [overlay])
     layout = plan.layout
     dataset = plan.configuration.datasets["synthetic"]
     generate("synthetic", dataset.synthetic, layout.media_folder("synthetic"), 2)  # type: ignore[arg-type]
@@ -214,7 +214,7 @@ def test_a_message_names_the_shard_the_video_and_the_command_and_the_stage_count
 ) -> None:
     root = tmp_path / "output"
     shutil.copytree(project.layout.root, root)
-    plan = load_plan(Path(__file__).parents[3], [project.layout.root.parent / "one.yaml"], {"output": str(root)})
+    plan = load_plan(Path(__file__).parents[4], [project.layout.root.parent / "one.yaml"], {"output": str(root)})
     layout = plan.layout
     frames, motion = layout.frames(*PLACE[:2], "000"), layout.motion(*PLACE)
     video = Shard(frames).videos[3]
@@ -251,7 +251,7 @@ def test_a_message_names_the_shard_the_video_and_the_command_and_the_stage_count
 def test_the_next_run_makes_again_what_it_cannot_read_the_record_of(project: Project, tmp_path: Path) -> None:
     root = tmp_path / "output"
     shutil.copytree(project.layout.root, root)
-    plan = load_plan(Path(__file__).parents[3], [project.layout.root.parent / "one.yaml"], {"output": str(root)})
+    plan = load_plan(Path(__file__).parents[4], [project.layout.root.parent / "one.yaml"], {"output": str(root)})
     frames, motion = plan.layout.frames(*PLACE[:2], "000"), plan.layout.motion(*PLACE)
     run_jobs(plan, motion)
     assert decide(plan, frames).action == "done"

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from flowdistill.runs.spec import MOTION_WEIGHTS
 from pipeline_lib.artifacts import fingerprint
 from pipeline_lib.artifacts.fingerprint import code_identity, package_hashes, read_lock, source_hashes
-from pipeline_lib.config.fit import MOTION_WEIGHTS
 
 SOURCES = {
     "__init__": "",
@@ -46,13 +46,13 @@ def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     for name, text in SOURCES.items():
         (folder / f"{name}.py").write_text(text)
     monkeypatch.setattr(fingerprint, "PACKAGE", folder)
-    monkeypatch.setattr(fingerprint, "LOCK", folder / "stages.lock")
     write_lock({"train": 1})
     return folder
 
 
 def write_lock(versions: dict[str, int]) -> None:
-    fingerprint.LOCK.write_text(json.dumps({"versions": versions, "sources": package_hashes()}))
+    lock = {"versions": versions, "sources": package_hashes(fingerprint.PACKAGE)}
+    (fingerprint.PACKAGE / fingerprint.LOCK).write_text(json.dumps(lock))
 
 
 def edit(path: Path, old: str, new: str) -> None:
@@ -247,8 +247,8 @@ def test_the_package_holds_no_relative_import_and_no_unexpected_dynamic_one() ->
                 dynamic.add(path.relative_to(fingerprint.PACKAGE).parts[0])
     # Commands, `load`; importers, sources of proposals, methods, networks, tasks, objectives: their modules are roots
     # of their stages; the count of a network in a report, which is made again with the network's weights.
-    known = {"__main__.py", "__init__.py", "plugins.py"}
-    known |= {"data", "motion", "models", "tasks", "training", "report"}
+    known = {"plugins.py"}
+    known |= {"datasets", "motion", "models", "tasks", "training", "report"}
     assert dynamic <= known
 
 

@@ -20,15 +20,15 @@ from typing import Any
 import pytest
 import torch
 
-from pipeline_lib import __main__ as command_line
+from flowdistill import __main__ as command_line
 from pipeline_lib.artifacts.atomic import atomic_path, named_faults, write_bytes
 from pipeline_lib.artifacts.journal import Journal, new_hdf5
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.stage import Stage, read_sidecar
-from pipeline_lib.data.video.probe import Probe
-from pipeline_lib.data.video.probe_pool import ProbeCache
-from pipeline_lib.utils import caches
+from pipeline_lib.utils import caches, entry_point
 from pipeline_lib.utils.errors import UserError, file_of, is_full, machine_fault
+from pipeline_lib.video.probe import Probe
+from pipeline_lib.video.probe_pool import ProbeCache
 
 
 @contextmanager
@@ -197,14 +197,14 @@ def test_a_lock_that_cannot_be_named_holds(tmp_path: Path) -> None:
 def test_a_log_on_a_full_disk_loses_lines_and_ends_nothing() -> None:
     with open("/dev/full", "wb", buffering=0) as full:
         log = io.TextIOWrapper(
-            io.BufferedWriter(command_line._LossyFile(full.fileno(), "wb", closefd=False)), line_buffering=True
+            io.BufferedWriter(entry_point._LossyFile(full.fileno(), "wb", closefd=False)), line_buffering=True
         )
         print("a line", file=log, flush=True)
         log.close()
 
 
 def test_a_command_ends_with_one_message(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    from pipeline_lib.cli import app
+    from flowdistill.cli import app
 
     def fail(_: object) -> int:
         raise OSError(errno.EROFS, "Read-only file system", "/out/x")

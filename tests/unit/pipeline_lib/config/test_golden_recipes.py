@@ -1,6 +1,6 @@
 """The resolved experiments of each paper, reviewed by a person: a change of any number is seen in a diff.
 
-After a wanted change: ``python tests/unit/config/test_golden_recipes.py`` writes the files.
+After a wanted change: ``python tests/unit/pipeline_lib/config/test_golden_recipes.py`` writes the files.
 """
 
 import sys
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-FOLDER = Path(__file__).resolve().parents[2] / "golden"
+FOLDER = Path(__file__).resolve().parents[3] / "golden"
 sys.path.insert(0, str(FOLDER.parent / "helpers"))
 
 from golden_recipes import PAPERS, text  # noqa: E402

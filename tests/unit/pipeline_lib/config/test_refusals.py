@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from pipeline_lib.config.model_registry import resolve
-from pipeline_lib.config_loader.load import load
+from pipeline_lib.orchestration.load_config import load
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.utils.errors import UserError
 
@@ -620,7 +620,7 @@ def test_what_the_user_did_not_touch_is_refused_when_it_is_asked_for(tmp_path: P
     overlay = tmp_path / "my.yaml"
     small = {"model": {"options": {"depth_multiplier": 0.125}}}
     overlay.write_text(yaml.safe_dump({"experiments": {"baseline_k400": small}, "init_from": "random"}))
-    plan = load_plan(Path(__file__).resolve().parents[3], [overlay])
+    plan = load_plan(Path(__file__).resolve().parents[4], [overlay])
     assert plan.datasets_behind("baseline_k400") == ["kinetics400"]
     with pytest.raises(UserError, match=r"baseline_flow_probe_pwc_k400\.init_from: .*depth_multiplier.*0\.125"):
         plan.datasets_behind("baseline_flow_probe_pwc_k400")

@@ -8,7 +8,7 @@ import jsonschema
 import pytest
 import yaml
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
 from pipeline_lib.config.root import FOLDER, schemas
 
 FILES = [

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from snakemake.cli import parse_config
 
-from pipeline_lib.__main__ import main
-from pipeline_lib.config_loader.load import of_snakemake
+from flowdistill.__main__ import main
+from pipeline_lib.orchestration.load_config import of_snakemake
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.utils.errors import UserError
 

@@ -24,9 +24,9 @@ from pipeline_lib.config.stage_modules import (
     training_modules,
 )
 from pipeline_lib.orchestration.plan import Plan, load_plan
-from pipeline_lib.utils.caches import PACKAGE
+from pipeline_lib.utils.caches import PACKAGE, PACKAGE_NAMES
 
-REPOSITORY = Path(__file__).resolve().parents[3]
+REPOSITORY = Path(__file__).resolve().parents[4]
 TRAININGS = ("baseline_demo", "d3d_demo", "s3dg_flow_loss_k400", "r2plus1d_18_8f_k400", "slow_r50_k400", "modist_demo")
 
 
@@ -43,8 +43,8 @@ def roots() -> dict[str, list[str]]:
     """What each stage names as its own code."""
     plan = load_plan(REPOSITORY)
     entry_modules = {
-        "generate": ["pipeline_lib.data.synthetic.stage"],
-        "frames": ["pipeline_lib.data.video.extract_frames"],
+        "generate": ["pipeline_lib.synthetic.stage"],
+        "frames": ["pipeline_lib.video.extract_frames"],
         "strength": STRENGTH,
         "ensemble": ensemble_modules("classification"),
         "report": REPORT,
@@ -81,7 +81,7 @@ def closures() -> dict[str, list[str]]:
 def packages(modules: list[str]) -> set[str]:
     """Name the modules' packages, leaving out configs, which every stage reads."""
     code = [module.split(".") for module in modules if not re.search(r"^config(\.|$)", module)]
-    return {".".join(parts[: 2 if parts[0] == "data" else 1]) for parts in code}
+    return {parts[0] for parts in code}
 
 
 def of_kind(closures: dict[str, list[str]], kind: str) -> dict[str, list[str]]:
@@ -91,7 +91,8 @@ def of_kind(closures: dict[str, list[str]], kind: str) -> dict[str, list[str]]:
 
 
 def test_every_stage_has_a_version_and_every_version_names_a_stage_or_module() -> None:
-    text = "".join(path.read_text(encoding="utf-8") for path in PACKAGE.rglob("*.py"))
+    paths = [path for name in PACKAGE_NAMES for path in PACKAGE.with_name(name).rglob("*.py")]
+    text = "".join(path.read_text(encoding="utf-8") for path in paths)
     stages, versions = (
         set(re.findall(r'\b(?:Stage\(|code_identity\(|STAGE =)\s*"(\w+)"', text)),
         read_lock()["versions"],
@@ -110,31 +111,22 @@ def test_a_training_depends_on_no_other_objective(closures: dict[str, list[str]]
 
 
 def test_frames_know_neither_flow_nor_networks(closures: dict[str, list[str]]) -> None:
-    assert packages(closures["frames"]) <= {"artifacts", "data.video"}
-    assert "data.video.probe" not in closures["frames"]
-    assert "data.video.shards" in closures["frames"]
+    assert packages(closures["frames"]) <= {"artifacts", "video"}
+    assert "video.probe" not in closures["frames"]
+    assert "video.shards" in closures["frames"]
 
 
 def test_manifests_know_neither_frames_nor_flow_nor_networks(closures: dict[str, list[str]]) -> None:
     importers = {
-        "kinetics": "data.datasets.official",
-        "table": "data.datasets.custom",
+        "kinetics": "datasets.official",
+        "table": "datasets.custom",
         "ava": "tasks.detection.box_tables",
     }
     for name, modules in of_kind(closures, "manifest").items():
-        assert packages(modules) <= {
-            "artifacts",
-            "data.manifest",
-            "data.datasets",
-            "data.labels",
-            "data.listing",
-            "data.video",
-            "tasks",
-            "utils",
-        }
-        video = {module.removeprefix("data.video.") for module in modules if module.startswith("data.video.")}
-        probing = {"content", "corruption", "ffmpeg", "probe", "probe_pool", "regions", "signatures", "timing"}
-        assert video - {"durations", "observation"} == probing
+        assert packages(modules) <= {"artifacts", "manifest", "datasets", "video", "tasks", "utils"}
+        video = {module.removeprefix("video.") for module in modules if module.startswith("video.")}
+        probing = {"content", "corruption", "ffmpeg", "probe", "probe_pool", "signatures", "timing"}
+        assert video == probing
         assert importers[name.split()[1]] in modules
         assert ("tasks" in packages(modules)) == (name == "manifest ava")
 
@@ -143,10 +135,10 @@ def test_manifests_know_neither_frames_nor_flow_nor_networks(closures: dict[str,
 def test_flow_knows_its_own_method_and_no_network_or_training(closures: dict[str, list[str]], method: str) -> None:
     modules = closures[f"motion {method}"]
     # Only flow that is read from files needs to know where they lie.
-    assert packages(modules) <= {"artifacts", "data.video", "motion"}
-    assert ("data.video.content" in modules) == METHODS[method].reads_files
+    assert packages(modules) <= {"artifacts", "video", "motion"}
+    assert ("video.content" in modules) == METHODS[method].reads_files
     assert METHODS[method].module.removeprefix("pipeline_lib.") in modules
-    assert "data.video.extract_frames" not in modules
+    assert "video.extract_frames" not in modules
     others = {METHODS[other].module.removeprefix("pipeline_lib.") for other in METHODS}
     others.remove(METHODS[method].module.removeprefix("pipeline_lib."))
     # Flow edges are made from a flow; RAFT's by default.
@@ -197,8 +189,8 @@ def test_an_objective_is_covered_only_where_it_is_used(closures: dict[str, list[
 
 def test_training_reads_clips_and_computes_no_flow(closures: dict[str, list[str]]) -> None:
     for stage, modules in (of_kind(closures, "train") | of_kind(closures, "evaluate")).items():
-        assert not packages(modules) & {"data.manifest", "data.listing", "motion", "report"}, stage
-        assert "data.video.extract_frames" not in modules
+        assert not packages(modules) & {"manifest", "datasets", "motion", "report"}, stage
+        assert "video.extract_frames" not in modules
     for stage, modules in of_kind(closures, "train").items():
         assert "evaluation" not in packages(modules), stage
 

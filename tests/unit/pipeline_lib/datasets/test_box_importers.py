@@ -12,9 +12,9 @@ from scipy.io import savemat
 from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.job_specs import ManifestSpec
-from pipeline_lib.data.listing.annotation_files import listed_inputs, named_sources, read_listing
-from pipeline_lib.data.listing.schema import Box, Keyframe, all_keyframes
-from pipeline_lib.data.manifest.build import build_manifest
+from pipeline_lib.datasets.annotation_files import listed_inputs, named_sources, read_listing
+from pipeline_lib.datasets.schema import Box, Keyframe, all_keyframes
+from pipeline_lib.manifest.build import build_manifest
 from pipeline_lib.utils.errors import UserError
 
 

@@ -15,18 +15,19 @@ from pipeline_lib.artifacts.provenance import read_metadata, read_record
 from pipeline_lib.config.data import DatasetConfig, Filter
 from pipeline_lib.config.download import Download
 from pipeline_lib.config.merge import read_yaml
-from pipeline_lib.data.download.session import read_items
-from pipeline_lib.data.download.stage import _text_of
-from pipeline_lib.data.listing.matching import FileIndex, apply_filter, match
-from pipeline_lib.data.listing.schema import ListedVideo, manifest_schema
-from pipeline_lib.data.manifest.build import _columns, list_videos, rows_digest
-from pipeline_lib.data.video.content import read_shard_list
-from pipeline_lib.data.video.probe import Probe
+from pipeline_lib.datasets.matching import FileIndex, apply_filter, match
+from pipeline_lib.datasets.schema import ListedVideo, manifest_schema
+from pipeline_lib.download.session import read_items
+from pipeline_lib.download.stage import _text_of
+from pipeline_lib.manifest.build import list_videos
+from pipeline_lib.manifest.steps import manifest_columns, rows_digest
 from pipeline_lib.models.pretrained.importer import read_checkpoint
 from pipeline_lib.orchestration.estimate import Limits
 from pipeline_lib.report.collect import read_log
 from pipeline_lib.tasks.files import read_metrics
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.content import read_shard_list
+from pipeline_lib.video.probe import Probe
 
 pytestmark = pytest.mark.slow
 
@@ -208,7 +209,7 @@ def test_a_damaged_list_is_rows_or_a_message(tmp_path: Path, name: str, num_case
         _, videos = list_videos("few", dataset)
         # What the manifest does with the rows.
         videos = [video._replace(path=path) for video, path in zip(videos, match(videos, index), strict=True)]
-        columns = _columns(videos, {video.path: Probe() for video in videos}, {}, dataset)
+        columns = manifest_columns(videos, {video.path: Probe() for video in videos}, {}, dataset)
         pa.table(columns, schema=manifest_schema(1))
         rows_digest(columns, 1, {})
         json.dumps(columns["id"], ensure_ascii=False).encode()

@@ -9,11 +9,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from pipeline_lib.data.video.probe_pool import run_in_subprocess
 from pipeline_lib.tasks.detection import box_files as tubes
 from pipeline_lib.tasks.detection.box_files import load_pickle
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import ArraysUnpickler
+from pipeline_lib.video.probe_pool import run_in_subprocess
 
 pytestmark = pytest.mark.slow
 

@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pipeline_lib.config.data import DatasetConfig, Filter
-from pipeline_lib.data.listing.annotation_files import read_listing
-from pipeline_lib.data.listing.matching import apply_filter
-from pipeline_lib.data.listing.schema import ListedVideo, reject_unusable
-from pipeline_lib.data.listing.split import assign_folds, fold_subsets
+from pipeline_lib.datasets.annotation_files import read_listing
+from pipeline_lib.datasets.matching import apply_filter
+from pipeline_lib.datasets.schema import ListedVideo, reject_unusable
+from pipeline_lib.datasets.split import assign_folds, fold_subsets
 from pipeline_lib.utils.errors import UserError
 
 

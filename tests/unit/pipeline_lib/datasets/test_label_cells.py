@@ -4,13 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from pipeline_lib.data.labels.classes import ClassMap
-from pipeline_lib.data.labels.events import Event, Recording, widen_points
-from pipeline_lib.data.labels.tables import LabelTable, parse_span, parse_subset, split_labels
-from pipeline_lib.data.labels.times import parse_time, stated_unit, time_role
-from pipeline_lib.data.listing.annotation_files import CsvRow
-from pipeline_lib.data.listing.schema import LabelNotes
-from pipeline_lib.data.video.observation import Observation
+from flowdistill.study.events import Event, Recording, widen_points
+from flowdistill.study.observation import Observation
+from pipeline_lib.datasets.annotation_files import CsvRow
+from pipeline_lib.datasets.class_map import ClassMap
+from pipeline_lib.datasets.label_tables import LabelTable, parse_span, parse_subset, split_labels
+from pipeline_lib.datasets.schema import LabelNotes
+from pipeline_lib.datasets.times import parse_time, stated_unit, time_role
 from pipeline_lib.utils.errors import UserError
 
 

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pipeline_lib.config.data import Filter
-from pipeline_lib.data.listing.matching import FileIndex, apply_filter, filter_identity, match, split_suffix
-from pipeline_lib.data.listing.schema import ListedVideo
+from pipeline_lib.datasets.matching import FileIndex, apply_filter, filter_identity, match, split_suffix
+from pipeline_lib.datasets.schema import ListedVideo
 from pipeline_lib.utils.errors import UserError
 
 

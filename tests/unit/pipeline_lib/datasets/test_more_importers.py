@@ -14,15 +14,15 @@ import pytest
 from pipeline_lib.config.data import DatasetConfig, FrameFormat
 from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec
 from pipeline_lib.config.registry import FORMATS
-from pipeline_lib.data.listing.annotation_files import read_listing
-from pipeline_lib.data.listing.schema import Box, Keyframe, all_keyframes, reject_unusable
-from pipeline_lib.data.manifest.build import build_manifest
-from pipeline_lib.data.video.content import read_shard_list
-from pipeline_lib.data.video.extract_frames import EncodedVideo, extract_frames, length_mismatch
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
-from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.datasets.annotation_files import read_listing
+from pipeline_lib.datasets.schema import Box, Keyframe, all_keyframes, reject_unusable
+from pipeline_lib.manifest.build import build_manifest
 from pipeline_lib.tasks.detection.box_tables import read_action_list
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.content import read_shard_list
+from pipeline_lib.video.extract_frames import EncodedVideo, extract_frames, length_mismatch
+from pipeline_lib.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.video.shards import Shard
 
 
 def _frames(folder: Path, count: int, first: int = 1) -> None:

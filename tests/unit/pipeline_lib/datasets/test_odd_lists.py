@@ -13,13 +13,13 @@ import pytest
 
 from pipeline_lib.config.data import DatasetConfig, Filter
 from pipeline_lib.config.job_specs import ManifestSpec
-from pipeline_lib.data.listing.annotation_files import read_lines, read_listing
-from pipeline_lib.data.listing.matching import FileIndex, apply_filter
-from pipeline_lib.data.listing.schema import ListedVideo
-from pipeline_lib.data.manifest.build import build_manifest
-from pipeline_lib.data.manifest.checks import one_sided_classes
-from pipeline_lib.data.manifest.data_checks import check_table, read_findings
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.datasets.annotation_files import read_lines, read_listing
+from pipeline_lib.datasets.matching import FileIndex, apply_filter
+from pipeline_lib.datasets.schema import ListedVideo
+from pipeline_lib.manifest.build import build_manifest
+from pipeline_lib.manifest.checks import one_sided_classes
+from pipeline_lib.manifest.data_checks import check_table, read_findings
+from pipeline_lib.video.ffmpeg import ffmpeg_executable
 
 ENCODINGS = {
     "plain": lambda text: text.encode(),

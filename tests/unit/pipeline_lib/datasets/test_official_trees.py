@@ -9,7 +9,7 @@ import pytest
 
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.job_specs import ManifestSpec
-from pipeline_lib.data.manifest.build import build_manifest
+from pipeline_lib.manifest.build import build_manifest
 
 pytestmark = pytest.mark.media
 

@@ -15,17 +15,17 @@ from rawframes import denseflow_bytes, write_raw_frames
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import DatasetConfig, FrameFormat, Motion
 from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec, MotionSpec
-from pipeline_lib.data.manifest.build import build_manifest
-from pipeline_lib.data.video.content import frames_digest, read_frame_folder
-from pipeline_lib.data.video.decode import DecodingError
-from pipeline_lib.data.video.extract_frames import extract_frames, extract_video
-from pipeline_lib.data.video.probe import probe_file
-from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.manifest.build import build_manifest
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.precomputed import pack_motion, read_flow, resized_flow
 from pipeline_lib.motion.quantize import Quantization, decode_image
 from pipeline_lib.training.train import train
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.content import frames_digest, read_frame_folder
+from pipeline_lib.video.decode import DecodingError
+from pipeline_lib.video.extract_frames import extract_frames, extract_video
+from pipeline_lib.video.probe import probe_file
+from pipeline_lib.video.shards import Shard
 
 NAME, FORMAT, MOTION = "own", "short36", "exact"
 KIND = Motion(method="precomputed", parameters={"written_bound": 20.0})

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from pipeline_lib.data.listing import matching
-from pipeline_lib.data.listing.matching import videos_fingerprint
+from pipeline_lib.datasets import matching
+from pipeline_lib.datasets.matching import videos_fingerprint
 
 
 def write(path: Path, content: bytes, mtime: int = 1000) -> None:

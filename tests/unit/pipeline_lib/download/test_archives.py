@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pipeline_lib.config.download import Download
-from pipeline_lib.data.download.session import DownloadSession, FailedError, StoppedError
-from pipeline_lib.data.download.transfer import extract
+from pipeline_lib.download.session import DownloadSession, FailedError, StoppedError
+from pipeline_lib.download.transfer import extract
 
 
 def member(name: str, kind: bytes = tarfile.REGTYPE, target: str = "", content: bytes = b"x") -> tuple:

@@ -205,7 +205,7 @@ def test_a_faulty_disk_is_no_failure_of_the_videos(tmp_path, monkeypatch):
     with loopback_server({"/a.mp4": Resource(CONTENT)}) as server:
         download = settings(tmp_path, urls=url_list(tmp_path, server, "/a.mp4"))
         with monkeypatch.context() as patch:
-            patch.setattr("pipeline_lib.data.download.transfer.publish", publish)
+            patch.setattr("pipeline_lib.download.transfer.publish", publish)
             with pytest.raises(UserError, match="Stale file handle"):
                 fetch(tmp_path, download)
         assert fetch(tmp_path, download)["done"] == 1

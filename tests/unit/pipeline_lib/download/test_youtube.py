@@ -10,9 +10,9 @@ import pytest
 from loopback_server import Resource, loopback_server
 from test_download_stage import causes, fetch, settings
 
-from pipeline_lib.data.download.session import DownloadSession, FailedError, StoppedError
-from pipeline_lib.data.download.stage import run_download
-from pipeline_lib.data.download.transfer import arguments, trim
+from pipeline_lib.download.session import DownloadSession, FailedError, StoppedError
+from pipeline_lib.download.stage import run_download
+from pipeline_lib.download.transfer import arguments, trim
 from pipeline_lib.utils.errors import UserError
 
 pytestmark = pytest.mark.media
@@ -111,7 +111,7 @@ def test_a_signal_that_ends_ffmpeg_too_is_no_verdict_on_a_video(tmp_path, media,
         f"#!/bin/sh\ntouch {tmp_path}/cutting\nwhile [ ! -e {tmp_path}/over ]; do sleep 0.05; done\nexit 255\n"
     )
     dying.chmod(0o755)
-    monkeypatch.setattr("pipeline_lib.data.download.transfer.ffmpeg_executable", lambda: str(dying))
+    monkeypatch.setattr("pipeline_lib.download.transfer.ffmpeg_executable", lambda: str(dying))
     stop = threading.Event()
 
     def end() -> None:

@@ -11,7 +11,7 @@ import torch
 from small_tree import CLASSES, make_run, make_tree, training_spec
 from test_retrieval import video_features
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
 from pipeline_lib.artifacts.checksums import CorruptFileError
 from pipeline_lib.artifacts.journal import Journal
 from pipeline_lib.artifacts.layout import Layout

@@ -12,16 +12,16 @@ from hypothesis import strategies as st
 from small_networks import noise, small
 from small_tree import CLASSES, CROP, make_run, make_tree, training_spec
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
 from pipeline_lib.artifacts.journal import Journal
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import EvaluationSpec
-from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.evaluation.features import neighbor_metrics, retrieve
 from pipeline_lib.tasks.base import pooled_features
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.shards import Shard
 
 
 def unit(random: np.random.Generator, rows: int) -> np.ndarray:

@@ -15,17 +15,17 @@ from small_tree import CLASSES, CROP, HEIGHT, NUM_SHARDS, make_run, make_tree, t
 from torchvision.transforms.v2 import functional as reference
 
 from pipeline_lib.artifacts.layout import Layout, shard_names
-from pipeline_lib.cli.stages import describe
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import EnsembleSpec, EvaluationSpec
-from pipeline_lib.data.loading import eval_clips as protocol_clips
-from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.evaluation import evaluate as runner
 from pipeline_lib.evaluation.ensemble import evaluate_ensemble
+from pipeline_lib.loading import eval_clips as protocol_clips
+from pipeline_lib.stages import describe
 from pipeline_lib.tasks import base
 from pipeline_lib.tasks.classification.scores import ScoreFile
 from pipeline_lib.tasks.files import manifest_hash
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.shards import Shard
 
 VALIDATION = ["v04", "v05", "v06", "v07"]
 

@@ -9,11 +9,11 @@ from torchvision.transforms import v2
 from torchvision.tv_tensors import Video
 
 from pipeline_lib.config.training import Erasing, MixupConfig, RandAugment, SamplingConfig
-from pipeline_lib.data.loading.augmentations import erase, mix, rand_augment, sample_erasing, sample_mixup
-from pipeline_lib.data.loading.batches import to_model_input
-from pipeline_lib.data.loading.dataset import Batch, ClipReader, TrainingClips
-from pipeline_lib.data.loading.index import build_index
-from pipeline_lib.data.loading.sampling import ERASING, MIXUP, RAND_AUGMENT, generator
+from pipeline_lib.loading.augmentations import erase, mix, rand_augment, sample_erasing, sample_mixup
+from pipeline_lib.loading.batches import to_model_input
+from pipeline_lib.loading.dataset import Batch, ClipReader, TrainingClips
+from pipeline_lib.loading.index import build_index
+from pipeline_lib.loading.sampling import ERASING, MIXUP, RAND_AUGMENT, generator
 from pipeline_lib.objectives.base import batch_top1, cross_entropy
 from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED
 from pipeline_lib.training.train import train

@@ -10,19 +10,19 @@ from packed_set import PackedSet, make_packed_set
 
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.data.loading.batches import to_model_input
-from pipeline_lib.data.loading.dataset import (
+from pipeline_lib.loading.batches import to_model_input
+from pipeline_lib.loading.dataset import (
     ClipReader,
     TrainingClips,
     clip_loader,
     directional_labels,
     micro_batch_samples,
 )
-from pipeline_lib.data.loading.eval_clips import ProtocolClips
-from pipeline_lib.data.loading.index import OpenShards, build_index
-from pipeline_lib.data.loading.sampling import ClipRequest
-from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.loading.eval_clips import ProtocolClips
+from pipeline_lib.loading.index import OpenShards, build_index
+from pipeline_lib.loading.sampling import ClipRequest
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.shards import Shard
 
 CPU = torch.device("cpu")
 
@@ -217,7 +217,7 @@ def test_a_protocols_clips_keep_their_order_and_travel_to_workers(packed):
 
 
 def test_open_shards_stay_below_their_limit(packed, monkeypatch):
-    monkeypatch.setattr("pipeline_lib.data.loading.index._max_open_shards", lambda: 1)
+    monkeypatch.setattr("pipeline_lib.loading.index._max_open_shards", lambda: 1)
     index = index_of(packed)
     shards = OpenShards()
     assert shards[index.frames_paths[0]].read_frames([0])

@@ -4,8 +4,8 @@ import torch
 from packed_set import MODIST_COLORS
 
 from pipeline_lib.config.training import Colors, SamplingConfig
-from pipeline_lib.data.loading.augmentations import augment_colors, sample_colors
-from pipeline_lib.data.loading.sampling import COLORS, generator
+from pipeline_lib.loading.augmentations import augment_colors, sample_colors
+from pipeline_lib.loading.sampling import COLORS, generator
 
 CLIPS = torch.randint(0, 256, (3, 2, 24, 32, 3), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
 

@@ -13,9 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from packed_set import PackedSet, make_packed_set, measure_strengths
 
-from pipeline_lib.data.loading import index as index_module
-from pipeline_lib.data.loading.columns import Column, SharedPickle
-from pipeline_lib.data.loading.index import ClipIndex, build_index
+from pipeline_lib.loading import index as index_module
+from pipeline_lib.loading.columns import Column, SharedPickle
+from pipeline_lib.loading.index import ClipIndex, build_index
 
 
 @pytest.fixture(scope="module")
@@ -78,7 +78,7 @@ def test_a_process_that_is_started_anew_reads_the_same_index(index: ClipIndex, t
 
 def test_the_shared_file_goes_with_its_owner_and_with_nobody_else(index: ClipIndex, tmp_path: Path) -> None:
     program = (
-        "import os, sys; import numpy as np; from pipeline_lib.data.loading.columns import SharedPickle\n"
+        "import os, sys; import numpy as np; from pipeline_lib.loading.columns import SharedPickle\n"
         "shared = SharedPickle({'a': np.arange(9)})\n"
         "if os.fork() == 0: del shared; sys.exit()\n"
         "os.wait(); print(len(os.listdir(os.environ['TMPDIR'])), shared.load()['a'].sum())"
@@ -92,7 +92,7 @@ def test_the_shared_file_goes_with_its_owner_and_with_nobody_else(index: ClipInd
 @pytest.mark.slow
 def test_the_files_of_a_killed_process_go_with_the_next_one_and_those_of_a_living_one_stay(tmp_path: Path) -> None:
     program = (
-        "import sys; import numpy as np; from pipeline_lib.data.loading.columns import SharedPickle\n"
+        "import sys; import numpy as np; from pipeline_lib.loading.columns import SharedPickle\n"
         "shared = SharedPickle({'a': np.arange(9)}); print(shared._path.parent, flush=True); sys.stdin.read()"
     )
 

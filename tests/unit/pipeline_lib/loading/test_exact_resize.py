@@ -11,10 +11,10 @@ from torch.nn import functional
 
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.data.loading.batches import normalize_flow
-from pipeline_lib.data.loading.decoding import cut, decode_frames, decode_motion
-from pipeline_lib.data.loading.eval_clips import first_duplicates
-from pipeline_lib.data.loading.sampling import (
+from pipeline_lib.loading.batches import normalize_flow
+from pipeline_lib.loading.decoding import cut, decode_frames, decode_motion
+from pipeline_lib.loading.eval_clips import first_duplicates
+from pipeline_lib.loading.sampling import (
     NUM_UNIFORM,
     ClipRequest,
     StoredVideo,

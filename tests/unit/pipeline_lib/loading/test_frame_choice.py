@@ -12,10 +12,10 @@ from packed_set import PackedSet, make_packed_set
 
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import PadMode, SamplingConfig
-from pipeline_lib.data.loading.batches import to_model_input
-from pipeline_lib.data.loading.dataset import ClipReader, TrainingClips
-from pipeline_lib.data.loading.index import ClipIndex, build_index
-from pipeline_lib.data.loading.sampling import (
+from pipeline_lib.loading.batches import to_model_input
+from pipeline_lib.loading.dataset import ClipReader, TrainingClips
+from pipeline_lib.loading.index import ClipIndex, build_index
+from pipeline_lib.loading.sampling import (
     NUM_UNIFORM,
     PADDING,
     ClipRequest,

@@ -5,7 +5,7 @@ import pytest
 import simplejpeg
 from packed_set import make_packed_set, tiny_training
 
-from pipeline_lib.data.loading import dataset
+from pipeline_lib.loading import dataset
 from pipeline_lib.training.inputs import open_train_index, training_clips
 from pipeline_lib.training.train import build_objective
 from pipeline_lib.utils.errors import UserError

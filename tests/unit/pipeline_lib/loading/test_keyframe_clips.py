@@ -14,8 +14,8 @@ from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.proposals import BoxJitter, TrainingBoxes
 from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.data.loading.dataset import ClipReader
-from pipeline_lib.data.loading.index import ClipIndex, build_index
+from pipeline_lib.loading.dataset import ClipReader
+from pipeline_lib.loading.index import ClipIndex, build_index
 from pipeline_lib.tasks.detection.clips import KeyframeClips, TrainingKeyframes, keyframes_of
 from pipeline_lib.utils.errors import UserError
 

@@ -16,11 +16,11 @@ from torchvision.transforms.v2 import RandomResizedCrop
 
 from pipeline_lib.config.objectives import MotionDistillation
 from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.data.loading.batches import to_model_input
-from pipeline_lib.data.loading.dataset import ClipReader, TrainingClips
-from pipeline_lib.data.loading.decoding import decode_frames, decode_motion
-from pipeline_lib.data.loading.index import ClipIndex, build_index
-from pipeline_lib.data.loading.sampling import AUGMENTATION, NUM_UNIFORM, ClipRequest, generator, random_rectangle
+from pipeline_lib.loading.batches import to_model_input
+from pipeline_lib.loading.dataset import ClipReader, TrainingClips
+from pipeline_lib.loading.decoding import decode_frames, decode_motion
+from pipeline_lib.loading.index import ClipIndex, build_index
+from pipeline_lib.loading.sampling import AUGMENTATION, NUM_UNIFORM, ClipRequest, generator, random_rectangle
 from pipeline_lib.objectives.modist.views import PairedClips
 
 AREA, ASPECT = (0.3, 1.0), (0.5, 2.0)

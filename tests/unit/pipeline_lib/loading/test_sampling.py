@@ -5,9 +5,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pipeline_lib.data.loading import dataset
-from pipeline_lib.data.loading.dataset import EpochOrders, micro_batch_samples
-from pipeline_lib.data.loading.sampling import (
+from pipeline_lib.loading import dataset
+from pipeline_lib.loading.dataset import EpochOrders, micro_batch_samples
+from pipeline_lib.loading.sampling import (
     ClipRequest,
     clip_span,
     crop_corner,

@@ -16,9 +16,9 @@ import psutil
 import pytest
 import torch
 
-from pipeline_lib.data.loading import transport
-from pipeline_lib.data.loading.dataset import clip_loader
-from pipeline_lib.data.loading.transport import SharedBatch, empty_clips
+from pipeline_lib.loading import transport
+from pipeline_lib.loading.dataset import clip_loader
+from pipeline_lib.loading.transport import SharedBatch, empty_clips
 from pipeline_lib.utils.errors import UserError
 
 
@@ -60,7 +60,7 @@ def test_workers_start_although_opencv_has_threads() -> None:
 
 @pytest.mark.parametrize(("gigabytes", "waiting"), [(0, 4), (1, 4), (2, 2), (9, 1)])
 def test_fewer_large_batches_wait_in_memory(monkeypatch: pytest.MonkeyPatch, gigabytes: int, waiting: int) -> None:
-    monkeypatch.setattr("pipeline_lib.data.loading.dataset.receive_batches", lambda loader: loader)
+    monkeypatch.setattr("pipeline_lib.loading.dataset.receive_batches", lambda loader: loader)
     loader = clip_loader(Clips(), BATCHES, 2, batch_bytes=gigabytes * 2**30)  # type: ignore[arg-type]
     assert loader.prefetch_factor == waiting  # type: ignore[attr-defined]
 
@@ -134,7 +134,7 @@ def test_an_error_of_a_decoding_process_is_its_message_alone() -> None:
 def test_an_error_that_is_kept_does_not_keep_the_processes() -> None:
     script = (
         f"import sys; sys.path.insert(0, {str(Path(__file__).parent)!r}); import test_transport as t\n"
-        "from pipeline_lib.data.loading.dataset import clip_loader\n"
+        "from pipeline_lib.loading.dataset import clip_loader\n"
         "whole = iter(clip_loader(t.Clips(), t.BATCHES, 2)); next(whole); kept = []\n"
         "try: list(clip_loader(t.Damaged(), t.BATCHES, 1))\n"
         "except t.UserError as error: kept.append(error)\n"

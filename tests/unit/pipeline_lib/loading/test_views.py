@@ -12,10 +12,10 @@ from packed_set import MODIST_COLORS, PackedSet, make_packed_set, measure_streng
 
 from pipeline_lib.config.objectives import MotionDistillation
 from pipeline_lib.config.training import PadMode, SamplingConfig
-from pipeline_lib.data.loading.batches import to_model_input
-from pipeline_lib.data.loading.dataset import ClipReader
-from pipeline_lib.data.loading.index import ClipIndex, build_index, kept_fraction
-from pipeline_lib.data.loading.sampling import Strengths, frame_indices, latest_start, strong_starts
+from pipeline_lib.loading.batches import to_model_input
+from pipeline_lib.loading.dataset import ClipReader
+from pipeline_lib.loading.index import ClipIndex, build_index, kept_fraction
+from pipeline_lib.loading.sampling import Strengths, frame_indices, latest_start, strong_starts
 from pipeline_lib.objectives.modist.views import PairedClips, StartCounts
 from pipeline_lib.utils.errors import UserError
 

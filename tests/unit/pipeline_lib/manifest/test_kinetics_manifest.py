@@ -12,11 +12,12 @@ import pytest
 
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.job_specs import ManifestSpec
-from pipeline_lib.data.manifest import build
-from pipeline_lib.data.manifest.build import build_manifest, shard_index
-from pipeline_lib.data.manifest.data_checks import check_table
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.manifest import steps
+from pipeline_lib.manifest.build import build_manifest
+from pipeline_lib.manifest.data_checks import check_table
+from pipeline_lib.manifest.steps import shard_index
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.ffmpeg import ffmpeg_executable
 
 pytestmark = pytest.mark.media
 
@@ -107,7 +108,7 @@ def test_same_content_gives_same_bytes_and_probes_nothing_again(
     def probe_nothing(*_: object) -> None:
         raise AssertionError("probed again")
 
-    monkeypatch.setattr(build, "probe_each", probe_nothing)
+    monkeypatch.setattr(steps, "probe_each", probe_nothing)
     build_manifest(_spec(sample), built, 2)
     assert {path: path.read_bytes() for path in before} == before
 

@@ -19,22 +19,24 @@ from scipy.sparse import coo_array
 from scipy.sparse.csgraph import connected_components
 from scipy.spatial.distance import cdist
 
+from flowdistill.labels.inventory import build_inventory
+from flowdistill.runs.dataset import FitDataset
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.config.data import DatasetConfig, FrameFormat
 from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec
-from pipeline_lib.data.listing.schema import Finding, ListedVideo
-from pipeline_lib.data.listing.split import LEFT_OUT, assign_folds
-from pipeline_lib.data.manifest.build import build_manifest
-from pipeline_lib.data.manifest.checks import check_flips, labeled_files
-from pipeline_lib.data.manifest.data_checks import findings_text, read_findings
-from pipeline_lib.data.manifest.groups import group_videos, similar_pairs
-from pipeline_lib.data.video import signatures
-from pipeline_lib.data.video.extract_frames import extract_frames
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
-from pipeline_lib.data.video.probe import Probe
+from pipeline_lib.datasets.schema import Finding, ListedVideo
+from pipeline_lib.datasets.split import LEFT_OUT, assign_folds
+from pipeline_lib.manifest.build import build_manifest
+from pipeline_lib.manifest.checks import check_flips, labeled_files
+from pipeline_lib.manifest.data_checks import findings_text, read_findings
+from pipeline_lib.manifest.groups import group_videos, similar_pairs
 from pipeline_lib.report.collect import read_dataset
 from pipeline_lib.report.parts import split_tile
+from pipeline_lib.video import signatures
+from pipeline_lib.video.extract_frames import extract_frames
+from pipeline_lib.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.video.probe import Probe
 
 SPEEDS = {"rise": -2, "fall": 2}
 
@@ -79,6 +81,16 @@ def fill(folder: Path, seeds: Iterable[int], scene: Callable[[int], int | None] 
 def build(videos: Path, output: Path, **keys: Any) -> tuple[dict[str, dict[str, Any]], dict[str, Finding]]:
     dataset = DatasetConfig(**{"format": "folder", "videos": [str(videos)], "num_shards": 1} | keys)
     build_manifest(ManifestSpec(name="own", dataset=dataset), output, 1)
+    return read_output(output)
+
+
+def build_for_fit(videos: Path, output: Path) -> tuple[dict[str, dict[str, Any]], dict[str, Finding]]:
+    dataset = FitDataset(format="folder", videos=[str(videos)], cross_validation=2)
+    build_inventory(dataset, output, output / "probes.jsonl", num_workers=1)
+    return read_output(output)
+
+
+def read_output(output: Path) -> tuple[dict[str, dict[str, Any]], dict[str, Finding]]:
     rows = {row["id"]: row for row in pq.read_table(output / "manifest.parquet").to_pylist()}
     return rows, {finding.check: finding for finding in read_findings(output)}
 
@@ -133,7 +145,7 @@ def test_a_given_split_is_checked_and_kept(tmp_path: Path, evidence: str, held_o
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("keys", [{}, {"num_splits": 3}, {"cross_validation": 3}], ids=str)
+@pytest.mark.parametrize("keys", [{}, {"num_splits": 3}], ids=str)
 def test_recordings_are_found_by_their_scene_and_added_videos_move_none(tmp_path: Path, keys: dict[str, Any]) -> None:
     def scene(seed: int) -> int:
         return 1000 + seed // 4 % 9
@@ -151,7 +163,7 @@ def test_recordings_are_found_by_their_scene_and_added_videos_move_none(tmp_path
 
 def test_one_fixed_camera_can_be_split_and_is_named(tmp_path: Path) -> None:
     fill(tmp_path / "videos", range(18), lambda _: 1000)
-    rows, findings = build(tmp_path / "videos", tmp_path / "out", cross_validation=3)
+    rows, findings = build(tmp_path / "videos", tmp_path / "out", num_splits=3)
     for fold in range(3):
         assert {row["labels"][0] for row in rows.values() if subsets(row)[fold] == "validation"} == set(SPEEDS)
     assert findings["split"].level == findings["one_scene"].level == "warning"
@@ -168,7 +180,7 @@ def test_a_test_folder_is_never_trained_or_validated_on(tmp_path: Path, train: s
     assert Counter(row["subset_1"] for row in rows.values()) == {"train": 8, "validation": 2, "test": 4, "unlabeled": 1}
     assert all((row["subset_1"] == "test") == id.startswith("test/") for id, row in rows.items())
     assert findings["split"].level == "info" and rows["unlabeled/new"]["labels"] == []
-    rows, _ = build(tmp_path / "videos", tmp_path / "folds", cross_validation=2)
+    rows, _ = build_for_fit(tmp_path / "videos", tmp_path / "folds")
     assert {subsets(row) for id, row in rows.items() if id.startswith("test/")} == {("", "", "test", "validation")}
     rows, _ = build(tmp_path / "videos", tmp_path / "few", filter={"per_class": {"train": 2}})
     assert Counter(row["subset_1"] for row in rows.values())["train"] == 4
@@ -224,7 +236,7 @@ def test_assigned_videos_stay_and_new_ones_restore_the_balance(num_folds: int) -
 def test_similar_pairs_give_the_components_of_all_pairs(
     monkeypatch: pytest.MonkeyPatch, block_size: int, is_mirrored: bool
 ) -> None:
-    monkeypatch.setattr("pipeline_lib.data.manifest.groups._BLOCK_SIZE", block_size)
+    monkeypatch.setattr("pipeline_lib.manifest.groups._BLOCK_SIZE", block_size)
     generator = np.random.default_rng(0)
     sources = generator.integers(100, size=300)
     descriptors = [
@@ -257,7 +269,7 @@ def test_every_weak_link_is_found_among_many_videos() -> None:
 
 def test_moved_videos_keep_their_probe_and_fold_and_only_new_ones_are_decoded(tmp_path: Path) -> None:
     def folds_and_num_decoded() -> tuple[dict[bytes, tuple[str, ...]], int]:
-        rows, _ = build(tmp_path / "videos", tmp_path / "out", cross_validation=3)
+        rows, _ = build(tmp_path / "videos", tmp_path / "out", num_splits=3)
         stats = json.loads((tmp_path / "out/summary.json.run.json").read_text())["figures"]
         return {Path(row["path"]).read_bytes(): subsets(row) for row in rows.values()}, stats["probed"]
 
@@ -285,7 +297,7 @@ def test_one_scene_in_given_groups_weakens_the_verdict_without_asking_for_groups
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     paths = fill(tmp_path, range(12), lambda _: 1000)
-    findings = build_table(paths, [f"rat{index // 2}" for index in range(12)], tmp_path, cross_validation=3)
+    findings = build_table(paths, [f"rat{index // 2}" for index in range(12)], tmp_path, num_splits=3)
     assert split_tile(list(findings.values())).tone == "bad" and findings["split"].level == "warning"
     assert "`group`" not in findings_text(list(findings.values()), in_full=True)
     monkeypatch.setenv("COLUMNS", "60")
@@ -311,7 +323,7 @@ def test_no_option_is_advised_that_is_set_or_that_fit_does_not_have(tmp_path: Pa
     _, findings = build(tmp_path / "videos", tmp_path / "out")
     assert findings["flips"].advice and "normalize_contrast" in findings["flat_frames"].advice
     assert "flips" not in build(tmp_path / "videos", tmp_path / "out", horizontal_flip="forbidden")[1]
-    _, findings = build(tmp_path / "videos", tmp_path / "out", cross_validation=2)
+    _, findings = build_for_fit(tmp_path / "videos", tmp_path / "fit")
     assert "flips" not in findings and (findings["flat_frames"].level, findings["flat_frames"].advice) == ("info", "")
 
     layout = Layout(tmp_path)
@@ -350,14 +362,13 @@ def test_flips_are_safe_unless_one_class_mirrors_another(name: str) -> None:
     assert not check_flips(videos[:4])[0] and not check_flips([(labels, "") for labels, _ in videos])[0]
 
 
-@pytest.mark.parametrize("has_events", [False, True])
-def test_the_flip_check_counts_a_recording_once(has_events: bool) -> None:
+def test_the_flip_check_counts_a_recording_once() -> None:
     chunks = [
         ListedVideo(f"{path}_{start}", ("run", "walk"), ("train",), (path,), start, start + 60, trim=True, path=path)
         for path in ("a.mp4", "b.mp4")
         for start in (0, 60, 120)
     ]
-    is_safe, finding = check_flips(labeled_files(chunks, {}), has_events)
+    is_safe, finding = check_flips(labeled_files(chunks, {}))
     assert not is_safe and finding.num_videos == 2
 
 

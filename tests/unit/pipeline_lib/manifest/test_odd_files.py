@@ -17,16 +17,16 @@ from hostile_decoder import hostile_probe
 
 from pipeline_lib.config.data import DatasetConfig, FrameFormat
 from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec
-from pipeline_lib.data.listing.matching import videos_fingerprint
-from pipeline_lib.data.listing.schema import ListedVideo, reject_unusable
-from pipeline_lib.data.manifest import build
-from pipeline_lib.data.manifest.build import build_manifest
-from pipeline_lib.data.manifest.data_checks import check_table
-from pipeline_lib.data.video.extract_frames import extract_frames
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
-from pipeline_lib.data.video.probe import Probe
-from pipeline_lib.data.video.probe_pool import probe_each
-from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.datasets.matching import videos_fingerprint
+from pipeline_lib.datasets.schema import ListedVideo, reject_unusable
+from pipeline_lib.manifest import steps
+from pipeline_lib.manifest.build import build_manifest
+from pipeline_lib.manifest.data_checks import check_table
+from pipeline_lib.video.extract_frames import extract_frames
+from pipeline_lib.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.video.probe import Probe
+from pipeline_lib.video.probe_pool import probe_each
+from pipeline_lib.video.shards import Shard
 
 
 def _clip(path: Path, *filters: str, seconds: float = 1.0, codec: str = "libx264") -> Path:
@@ -194,7 +194,7 @@ def test_what_the_machine_caused_is_probed_again(tmp_path: Path, monkeypatch: py
     for name in ("a", "b"):
         _clip(tmp_path / f"videos/run/{name}.mp4", seconds=1.0 if name == "a" else 1.2)
     output = tmp_path / "manifest"
-    real = build.probe_each
+    real = steps.probe_each
     problems = [
         "unreadable: Permission denied",
         "unreadable: Stale file handle",
@@ -206,11 +206,11 @@ def test_what_the_machine_caused_is_probed_again(tmp_path: Path, monkeypatch: py
         def away(paths: Any, *_: Any, problem: str = problem) -> Any:
             return iter([(path, Probe(problem=problem, transient=True)) for path in paths])
 
-        monkeypatch.setattr(build, "probe_each", away)
+        monkeypatch.setattr(steps, "probe_each", away)
         (output / "summary.json").unlink(missing_ok=True)
         with pytest.raises(Exception, match="2 of 2"):
             _build(_dataset(tmp_path / "videos"), output)
-    monkeypatch.setattr(build, "probe_each", real)
+    monkeypatch.setattr(steps, "probe_each", real)
     rows = _build(_dataset(tmp_path / "videos"), output)
     assert Counter(row["status"] for row in rows.values()) == {"accepted": 2}
 
@@ -249,7 +249,7 @@ def test_a_worker_that_ends_and_a_file_without_rights_are_passing(tmp_path: Path
 def test_a_finite_limit_of_the_address_space_changes_nothing(tmp_path: Path) -> None:
     videos = [_clip(tmp_path / f"{name}.mp4") for name in ("a", "b")]
     script = (
-        "import sys; from pipeline_lib.data.video.probe_pool import probe_each\n"
+        "import sys; from pipeline_lib.video.probe_pool import probe_each\n"
         "print(sorted((p.num_frames, p.problem) for _, p in probe_each(sys.argv[1:], 2, True, 30.0)))\n"
     )
     for gigabytes in (20, 4):

@@ -14,10 +14,10 @@ from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.tables import read_table, write_table
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.job_specs import ManifestSpec
-from pipeline_lib.data.loading.index import build_index
-from pipeline_lib.data.manifest.build import build_manifest, build_subset
-from pipeline_lib.data.video.content import read_shard_list
+from pipeline_lib.loading.index import build_index
+from pipeline_lib.manifest.build import build_manifest, build_subset
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.content import read_shard_list
 
 FILTERS: list[dict[str, Any]] = [
     {"total": {"train": 5}},

@@ -7,9 +7,9 @@ import pytest
 import torch
 from tiny_backbones import FAMILIES, SIDE, tiny_backbone
 
-from pipeline_lib import create_model
+from flowdistill import create_model
 from pipeline_lib.config.model_options import DEFAULT_BACKBONE
-from pipeline_lib.data.loading.batches import normalize_rgb
+from pipeline_lib.loading.batches import normalize_rgb
 from pipeline_lib.models.pretrained.hub import fetch
 from pipeline_lib.utils.errors import UserError
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
 from pipeline_lib.config.model_options import MViTOptions
 from pipeline_lib.config.model_registry import MVIT, NETWORKS, ModelEntry
 from pipeline_lib.models.inception3d import MIXED

@@ -52,7 +52,7 @@ def test_projection_shortcuts_with_few_channels(stride: tuple[int, int, int]) ->
 def shipped_convolutions() -> list[nn.Conv2d | nn.Conv3d]:
     """Return one meta layer for each shape in the registered models and the experiments."""
     models = [ModelConfig(name=name) for name in NETWORKS]
-    for experiment in load_plan(Path(__file__).parents[3]).configuration.experiments.values():
+    for experiment in load_plan(Path(__file__).parents[4]).configuration.experiments.values():
         if isinstance(experiment, Experiment):
             models += [experiment.model, *experiment.objective.networks.values()]
     distinct_models = {repr(model): model for model in models if model.name != "hub"}

@@ -16,14 +16,14 @@ from slim_names import to_slim
 from small_networks import built, weights_of
 from torch import Tensor, nn
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.models.base import VideoNetwork
+from pipeline_lib.models.initialize import initialize
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.models.pretrained.importer import convert
 from pipeline_lib.models.pretrained.sources import IMAGENET, SOURCES
-from pipeline_lib.training.initialize import initialize
 from pipeline_lib.utils.errors import UserError
 
 

@@ -6,13 +6,13 @@ import pytest
 import torch
 from bare_objectives import objective_of
 
-from pipeline_lib import compute_flow, create_model
+from flowdistill import compute_flow, create_model
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.objectives import StemDistillation
 from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.data.loading.augmentations import mix_colors
-from pipeline_lib.data.loading.sampling import StoredVideo, num_uniform, random_request, video_requests
+from pipeline_lib.loading.augmentations import mix_colors
+from pipeline_lib.loading.sampling import StoredVideo, num_uniform, random_request, video_requests
 from pipeline_lib.motion.quantize import Quantization
 from pipeline_lib.objectives.base import TrainModule
 

@@ -15,8 +15,8 @@ from packed_set import make_packed_set, tiny_teacher, tiny_training
 from released_checkpoints import save_tensorflow, tensorflow_variables
 from small_networks import built, weights_of
 
-from pipeline_lib import load_model
-from pipeline_lib.__main__ import main
+from flowdistill import load_model
+from flowdistill.__main__ import main
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.models.pretrained.importer import checkpoint_file, convert, import_checkpoint, read_checkpoint

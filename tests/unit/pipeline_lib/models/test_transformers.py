@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torchvision.models.video.mvit import MViT
 from torchvision.models.video.swin_transformer import SwinTransformer3d
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import EvaluationSpec, TrainingSpec
 from pipeline_lib.config.models import ModelConfig
@@ -25,13 +25,13 @@ from pipeline_lib.evaluation import evaluate as runner
 from pipeline_lib.models import mvit
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.build import build_model, build_network, load_network
+from pipeline_lib.models.initialize import initialize
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.models.pretrained.importer import convert
 from pipeline_lib.models.pretrained.sources import IMAGENET, PYSLOWFAST, SOURCES
 from pipeline_lib.objectives.base import TrainModule
 from pipeline_lib.tasks.classification.scores import ScoreFile
 from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED
-from pipeline_lib.training.initialize import initialize
 from pipeline_lib.training.train import build_objective, train
 from pipeline_lib.training.trainer import Trainer
 from pipeline_lib.utils.errors import UserError

@@ -10,13 +10,13 @@ import torchvision
 from loopback_server import Resource, loopback_server
 from small_networks import built
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.experiments import PUBLISHERS
+from pipeline_lib.models.initialize import initialize
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.models.pretrained.importer import classes, fit
 from pipeline_lib.models.pretrained.sources import SOURCES
-from pipeline_lib.training.initialize import initialize
 from pipeline_lib.utils.errors import UserError
 
 

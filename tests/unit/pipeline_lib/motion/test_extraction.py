@@ -13,12 +13,12 @@ from real_processes import run_command, start
 from pipeline_lib.artifacts.checksums import CorruptFileError
 from pipeline_lib.artifacts.journal import part_folder
 from pipeline_lib.config.job_specs import MotionSpec
-from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.motion.base import MotionMethod
 from pipeline_lib.motion.extract import extract_motion, motion_images
 from pipeline_lib.motion.quantize import Quantization, decode_image
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.shards import Shard
 
 
 def decoded(shard: Shard, position: int) -> np.ndarray:

@@ -11,14 +11,14 @@ import numpy as np
 import pytest
 import torch
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
+from flowdistill.flow.in_memory import read_video
 from pipeline_lib.config.data import Motion
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.differences import FrameDifference
-from pipeline_lib.motion.in_memory import read_video
 from pipeline_lib.motion.visualize import compute, side_by_side, write_video
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.ffmpeg import ffmpeg_executable
 
 CLIP = Path("clips") / "flipping_a_pancake.mkv"
 SMALL = ["--short-side", "64", "--max-frames", "5"]

@@ -6,13 +6,13 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pipeline_lib.data.video.shards import padded, unstack_channels
 from pipeline_lib.motion.quantize import (
     Quantization,
     decode_image,
     encode_image,
     stack_channels,
 )
+from pipeline_lib.video.shards import padded, unstack_channels
 
 FLOW = Quantization(("u", "v"), 20.0)
 

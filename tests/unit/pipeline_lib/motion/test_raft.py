@@ -19,9 +19,6 @@ from torchvision.models.optical_flow.raft import CorrBlock
 
 from pipeline_lib.config.data import Motion, SyntheticConfig
 from pipeline_lib.config.motions import RAFTParameters
-from pipeline_lib.data.synthetic.objects import CLASSES, Pose
-from pipeline_lib.data.synthetic.videos import Scene, render, sample_scene
-from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.differences import create as create_edges
 from pipeline_lib.motion.differences import sobel_magnitude
@@ -38,7 +35,10 @@ from pipeline_lib.motion.raft import (
 )
 from pipeline_lib.motion.visualize import endpoint_error
 from pipeline_lib.objectives.modist.strength_stage import measure_strength
+from pipeline_lib.synthetic.objects import CLASSES, Pose
+from pipeline_lib.synthetic.videos import Scene, render, sample_scene
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.shards import Shard
 
 CPU = torch.device("cpu")
 

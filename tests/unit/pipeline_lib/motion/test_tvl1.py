@@ -18,12 +18,12 @@ from tvl1_reference import defined_tvl1, median_5x5, tvl1_from_pyramids, warp_cu
 
 from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.config.motions import TVL1Parameters
-from pipeline_lib.data.synthetic.videos import render, sample_scene
 from pipeline_lib.motion.tvl1.cpu import TVL1
 from pipeline_lib.motion.tvl1.cpu import median_5x5 as median_network
 from pipeline_lib.motion.tvl1.method import opencv_object
 from pipeline_lib.motion.tvl1.pyramid import MAX_ITERATIONS, level_sizes, pyramid, resize_linear
 from pipeline_lib.motion.visualize import endpoint_error, summarize
+from pipeline_lib.synthetic.videos import render, sample_scene
 
 OPENCV, FIXED = TVL1Parameters(mode="opencv"), TVL1Parameters()
 GrayClip = Callable[[str, int, int, int], np.ndarray]

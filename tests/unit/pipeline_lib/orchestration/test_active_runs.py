@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.orchestration.active_runs import (
     RunRecord,

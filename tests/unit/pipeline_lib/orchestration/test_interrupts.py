@@ -36,7 +36,7 @@ def test_an_interrupt_that_reaches_only_the_parent_ends_jobs_and_their_children(
         command,
         stdout=subprocess.PIPE,
         text=True,
-        cwd=Path(__file__).parents[3],
+        cwd=Path(__file__).parents[4],
         preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
     ) as process:
         assert process.stdout is not None

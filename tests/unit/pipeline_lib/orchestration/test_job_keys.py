@@ -1,7 +1,7 @@
 """Pin the job keys of ``distill_k400``, because a changed key costs its users GPU-weeks on their next ``git pull``.
 
 After an intended change, say in CHANGELOG.md which stages run again, then run
-``UPDATE_GOLDEN=1 pytest tests/unit/orchestration/test_job_keys.py``.
+``UPDATE_GOLDEN=1 pytest tests/unit/pipeline_lib/orchestration/test_job_keys.py``.
 """
 
 import json
@@ -11,14 +11,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
 from pipeline_lib.artifacts import fingerprint, ledger
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.ledger import read_state
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.reruns import Reruns
 
-GOLDEN = Path(__file__).parents[2] / "golden" / "job_keys.json"
+GOLDEN = Path(__file__).parents[3] / "golden" / "job_keys.json"
 MANIFEST = "manifests/kinetics400/summary.json"
 
 

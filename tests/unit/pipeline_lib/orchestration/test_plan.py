@@ -9,12 +9,12 @@ import pytest
 from golden_recipes import trained_names
 from ledger_entries import decide, run_jobs, scheduled
 
+from flowdistill.inference.load import find_weights
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.experiments import Ensemble
 from pipeline_lib.config.job_specs import ReportSpec
 from pipeline_lib.config.training import MIN_BATCH_SIZE, MIN_SYNC_BN_BATCH_SIZE
-from pipeline_lib.data.loading.index import build_index
-from pipeline_lib.inference.load import find_weights
+from pipeline_lib.loading.index import build_index
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.reruns import Reruns, differences
 from pipeline_lib.training import inputs

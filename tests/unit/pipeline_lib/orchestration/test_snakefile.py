@@ -93,8 +93,6 @@ def test_any_folder_name_works_or_is_one_message(repository: Path, tmp_path: Pat
 )
 def test_only_the_public_api_of_snakemake_is_used(repository: Path, pattern: str) -> None:
     paths = [repository / "Snakefile", *repository.glob("rules/*.smk"), *repository.glob("pipeline_lib/**/*.py")]
-    # There `workflow` is a module of commands.
-    paths.remove(repository / "pipeline_lib/cli/app.py")
     matches = [
         f"{path}:{number}: {line}"
         for path in paths

@@ -13,17 +13,17 @@ from matplotlib.container import ErrorbarContainer
 from matplotlib.figure import Figure
 from report_tree import reported
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
+from flowdistill.inference.gradcam import GradCam
+from flowdistill.inference.gradcam_figure import images_at, overlay
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
-from pipeline_lib.inference.gradcam import GradCam
 from pipeline_lib.metrics.intervals import Difference
 from pipeline_lib.report import classes as class_report
 from pipeline_lib.report.build import PLOTS
 from pipeline_lib.report.collect import Comparison, DatasetSummary, Report
-from pipeline_lib.report.gradcam import images_at, overlay
 from pipeline_lib.report.paper_tables.complexity import count
 from pipeline_lib.report.plots import representations
 from pipeline_lib.report.plots.tradeoffs import by_length, by_number, draw_cost, families, num_clips

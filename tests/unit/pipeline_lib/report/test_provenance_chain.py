@@ -9,19 +9,19 @@ import pytest
 import torch
 from small_tree import make_run, make_tree, training_spec
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
+from flowdistill.workflow.verify import chain_of
 from pipeline_lib.artifacts.checksums import file_digest, with_checksum, write_checked_json
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.stage import sidecar_path
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import EnsembleSpec, EvaluationSpec
-from pipeline_lib.data.video.content import read_shard_list, write_shard_list
 from pipeline_lib.evaluation.ensemble import evaluate_ensemble
 from pipeline_lib.evaluation.evaluate import evaluate
 from pipeline_lib.evaluation.features import retrieve
 from pipeline_lib.models.io import save_weights
-from pipeline_lib.orchestration.verify import chain_of
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.content import read_shard_list, write_shard_list
 
 pytestmark = pytest.mark.slow
 

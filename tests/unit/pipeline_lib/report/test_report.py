@@ -14,7 +14,8 @@ import pytest
 from report_tree import SPECIFICATION, copy_folder, printed, reported, text_of
 from small_tree import CLASSES
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
+from flowdistill.workflow.verify import chain_of
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.provenance import artifact_digest, companion_digests, read_record
@@ -25,7 +26,6 @@ from pipeline_lib.config.job_specs import (
 )
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.orchestration.plan import load_plan
-from pipeline_lib.orchestration.verify import chain_of
 from pipeline_lib.report.build import _tiles, page, write_report
 from pipeline_lib.report.collect import Report, collect
 from pipeline_lib.report.results import EvaluatedRun, Result, SplitRuns

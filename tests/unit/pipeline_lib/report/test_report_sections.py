@@ -18,9 +18,9 @@ from pipeline_lib.artifacts.provenance import read_record
 from pipeline_lib.artifacts.stage import sidecar_path
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.data.loading.dataset import ClipReader
-from pipeline_lib.data.loading.index import build_index
-from pipeline_lib.data.loading.sampling import video_requests
+from pipeline_lib.loading.dataset import ClipReader
+from pipeline_lib.loading.index import build_index
+from pipeline_lib.loading.sampling import video_requests
 from pipeline_lib.report.build import page, write_report
 from pipeline_lib.report.collect import TrainingLog, collect, read_log
 from pipeline_lib.report.galleries import galleries, mistake_galleries

@@ -10,7 +10,7 @@ from safetensors.torch import save
 from small_networks import small
 from small_tree import make_run, make_tree, training_spec
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
 from pipeline_lib.models.inflate import inflate
 from pipeline_lib.report.plots.representations import temporal_weights
 from pipeline_lib.utils.errors import UserError

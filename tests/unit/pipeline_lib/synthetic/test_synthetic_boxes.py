@@ -9,9 +9,9 @@ import pytest
 from synthetic_flow import true_flow
 
 from pipeline_lib.config.data import SyntheticConfig
-from pipeline_lib.data.synthetic.objects import CLASSES
-from pipeline_lib.data.synthetic.stage import generate
-from pipeline_lib.data.synthetic.videos import (
+from pipeline_lib.synthetic.objects import CLASSES
+from pipeline_lib.synthetic.stage import generate
+from pipeline_lib.synthetic.videos import (
     KEYFRAME_GAP,
     Scene,
     keyframe_rows,

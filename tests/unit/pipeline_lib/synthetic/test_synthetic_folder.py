@@ -8,12 +8,12 @@ import av
 import numpy as np
 import pytest
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
 from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.config.data import DatasetConfig, SyntheticConfig
 from pipeline_lib.config.job_specs import ManifestSpec
-from pipeline_lib.data.synthetic.stage import encode, generate
-from pipeline_lib.data.synthetic.videos import render, sample_scene
+from pipeline_lib.synthetic.stage import encode, generate
+from pipeline_lib.synthetic.videos import render, sample_scene
 from pipeline_lib.utils.errors import UserError
 
 SMALL = SyntheticConfig(num_train=24, num_validation=8, num_frames=6, seed=3)
@@ -101,7 +101,7 @@ def test_marker_lists_every_file_and_comes_last(folder: Path, tmp_path: Path, mo
             raise KeyboardInterrupt
         encode(*arguments)  # type: ignore[arg-type]
 
-    monkeypatch.setattr("pipeline_lib.data.synthetic.stage.encode", failing)
+    monkeypatch.setattr("pipeline_lib.synthetic.stage.encode", failing)
     with pytest.raises(KeyboardInterrupt):
         generate("second", SMALL, output)
     assert not (output / "synthetic.json").exists() and not list(output.glob("*.csv"))
@@ -136,7 +136,7 @@ def test_an_encoder_that_fails_is_named(tmp_path: Path, monkeypatch: pytest.Monk
     broken = tmp_path / "ffmpeg"
     broken.write_text("#!/bin/sh\necho Unknown encoder libx264 >&2\nexit 1\n")
     broken.chmod(0o755)
-    monkeypatch.setattr("pipeline_lib.data.synthetic.stage.ffmpeg_executable", lambda: broken)
+    monkeypatch.setattr("pipeline_lib.synthetic.stage.ffmpeg_executable", lambda: broken)
     with pytest.raises(UserError, match=r"Unknown encoder libx264.*libx264"):
         encode(np.zeros((2, 32, 32, 3), np.uint8), 25, False, tmp_path / "video.mp4")
     assert [path.name for path in tmp_path.iterdir()] == ["ffmpeg"]

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from pipeline_lib.data.synthetic.objects import CLASSES, MAX_RADIUS, MIN_RADIUS, pose
+from pipeline_lib.synthetic.objects import CLASSES, MAX_RADIUS, MIN_RADIUS, pose
 
 HEIGHT, WIDTH, NUM_FRAMES = 64, 80, 20
 ALL = sorted({label for labels in CLASSES.values() for label in labels})

@@ -9,8 +9,8 @@ from markers import slow_except
 from synthetic_flow import true_flow
 
 from pipeline_lib.config.data import SyntheticConfig
-from pipeline_lib.data.synthetic.objects import CLASSES, PATTERNS, SHAPES, mask, outline, pattern
-from pipeline_lib.data.synthetic.videos import render, render_frame, sample_scene
+from pipeline_lib.synthetic.objects import CLASSES, PATTERNS, SHAPES, mask, outline, pattern
+from pipeline_lib.synthetic.videos import render, render_frame, sample_scene
 
 
 @pytest.mark.parametrize("family", slow_except(CLASSES, ["motions"]))

@@ -7,8 +7,8 @@ import torch
 from scipy import stats
 
 from pipeline_lib.config.data import SyntheticConfig
-from pipeline_lib.data.synthetic.objects import CLASSES
-from pipeline_lib.data.synthetic.videos import render_frame, sample_scene
+from pipeline_lib.synthetic.objects import CLASSES
+from pipeline_lib.synthetic.videos import render_frame, sample_scene
 
 SIDE = 40
 Labeled = tuple[torch.Tensor, torch.Tensor]

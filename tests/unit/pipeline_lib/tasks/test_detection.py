@@ -145,7 +145,7 @@ def test_a_network_that_detects_has_no_classifier_of_clips(packed, spec):
 
 @pytest.mark.slow
 def test_a_detector_does_not_name_whole_videos(packed, spec):
-    from pipeline_lib import load_model
+    from flowdistill import load_model
 
     path = packed.layout.weights("tiny", "1", "0")
     with pytest.raises(UserError, match="not a video classifier"):

@@ -19,12 +19,12 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
 from pipeline_lib.config.objectives import FlowRegression
-from pipeline_lib.data.loading.sampling import ClipRequest
-from pipeline_lib.data.synthetic.videos import sample_scene
+from pipeline_lib.loading.sampling import ClipRequest
 from pipeline_lib.report.collect import Report
 from pipeline_lib.report.plots.flow_probe import draw_errors
 from pipeline_lib.report.results import EvaluatedRun, Result, SplitRuns
 from pipeline_lib.report.tasks.flow import PRESENTATION
+from pipeline_lib.synthetic.videos import sample_scene
 from pipeline_lib.tasks.files import PartialPredictions
 from pipeline_lib.tasks.flow_probe.head import flow_to_polar
 from pipeline_lib.tasks.flow_probe.metrics import compute_metrics
@@ -164,7 +164,7 @@ def test_figures_and_differences_are_means_over_videos(tmp_path: Path) -> None:
 
 
 def test_a_clip_of_a_synthetic_video_is_cut_like_its_frames() -> None:
-    from pipeline_lib.data.loading.decoding import cut
+    from pipeline_lib.loading.decoding import cut
 
     flow = stored_flow(SYNTHETIC, "train_000002", 5, 64, 80)
     assert flow is not None

@@ -12,18 +12,18 @@ from packed_boxes import make_packed_boxes, tiny_detector
 from packed_set import PackedSet
 from torchvision.ops import box_iou
 
-from pipeline_lib import load_model
+from flowdistill import load_model
+from flowdistill.inference import detection
 from pipeline_lib.config.job_specs import (
     EvaluationSpec,
     FeaturesSpec,
     TrainingSpec,
 )
 from pipeline_lib.config.training import Recipe
-from pipeline_lib.data.loading.batches import to_model_input
-from pipeline_lib.data.loading.index import build_index
 from pipeline_lib.evaluation.evaluate import evaluate
 from pipeline_lib.evaluation.features import store_features
-from pipeline_lib.inference import detection
+from pipeline_lib.loading.batches import to_model_input
+from pipeline_lib.loading.index import build_index
 from pipeline_lib.models.batch_norm import freeze
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.objectives import joint_detection

@@ -11,12 +11,12 @@ from scipy import special
 from score_arrays import whole
 from small_tree import make_run, make_tree, training_spec
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
 from pipeline_lib.artifacts.tables import write_table
-from pipeline_lib.cli.stages import describe
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import EvaluationSpec
 from pipeline_lib.evaluation.evaluate import evaluate
+from pipeline_lib.stages import describe
 from pipeline_lib.tasks.classification.scores import ScoreFile
 
 EXPORT = ("analyze", "export-predictions")

@@ -25,13 +25,13 @@ from pipeline_lib.config.proposals import (
     Proposals,
     TorchvisionDetector,
 )
-from pipeline_lib.data.manifest.build import build_manifest
-from pipeline_lib.data.synthetic.stage import generate
-from pipeline_lib.data.video.extract_frames import extract_frames
-from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.manifest.build import build_manifest
+from pipeline_lib.synthetic.stage import generate
 from pipeline_lib.tasks.detection.box_files import read_boxes
 from pipeline_lib.tasks.detection.proposals import _detected, _stats, propose, read_annotated
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.extract_frames import extract_frames
+from pipeline_lib.video.shards import Shard
 
 SCENES = SyntheticConfig(num_objects=3, num_frames=8, num_train=6, num_validation=1, seed=5)
 CORNERS = ["x1", "y1", "x2", "y2"]

@@ -12,7 +12,7 @@ from packed_set import PackedSet, make_packed_set, tiny_training
 from small_networks import noise, small
 from torch import nn
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
 from pipeline_lib.models.batch_norm import batch_norms
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.training.train import apply_activation_checkpointing, fits, train

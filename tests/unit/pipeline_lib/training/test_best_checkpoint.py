@@ -17,10 +17,10 @@ from pipeline_lib.artifacts.provenance import read_record
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import Recipe
-from pipeline_lib.data.loading.batches import to_model_input
-from pipeline_lib.data.loading.dataset import ClipReader
-from pipeline_lib.data.loading.index import build_index
-from pipeline_lib.data.loading.sampling import video_requests
+from pipeline_lib.loading.batches import to_model_input
+from pipeline_lib.loading.dataset import ClipReader
+from pipeline_lib.loading.index import build_index
+from pipeline_lib.loading.sampling import video_requests
 from pipeline_lib.models.build import load_network
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.orchestration.plan import load_plan

@@ -11,8 +11,8 @@ from packed_set import PackedSet
 from real_processes import train_in_processes
 
 from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.data.loading.dataset import ClipReader
-from pipeline_lib.data.loading.index import build_index
+from pipeline_lib.loading.dataset import ClipReader
+from pipeline_lib.loading.index import build_index
 from pipeline_lib.tasks.detection.clips import TrainingKeyframes, keyframes_of
 from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer

@@ -10,8 +10,8 @@ from torchvision.transforms import ColorJitter, GaussianBlur
 
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.training import Colors, SamplingConfig
-from pipeline_lib.data.loading.augmentations import sample_colors
-from pipeline_lib.data.loading.sampling import AUGMENTATION, StoredVideo, generator, num_uniform, random_request
+from pipeline_lib.loading.augmentations import sample_colors
+from pipeline_lib.loading.sampling import AUGMENTATION, StoredVideo, generator, num_uniform, random_request
 from pipeline_lib.models.build import build_network
 
 NUM_SAMPLES = 3000

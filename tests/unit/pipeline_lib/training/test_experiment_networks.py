@@ -14,7 +14,7 @@ from pipeline_lib.config.training import Recipe, SamplingConfig
 from pipeline_lib.models.build import build_model, build_network
 from pipeline_lib.orchestration.plan import load_plan
 
-WORKFLOW = Path(__file__).resolve().parents[3] / "workflow"
+WORKFLOW = Path(__file__).resolve().parents[4] / "workflow"
 EXPERIMENTS = {
     name: experiment
     for name, experiment in load_plan(WORKFLOW.parent, []).configuration.experiments.items()

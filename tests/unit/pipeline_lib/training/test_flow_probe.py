@@ -13,8 +13,8 @@ from packed_set import PackedSet, make_packed_set, tiny_training
 from small_tree import write_video
 from torch.utils.flop_counter import FlopCounterMode
 
-from pipeline_lib import load_model
-from pipeline_lib.__main__ import main
+from flowdistill import load_model
+from flowdistill.__main__ import main
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import (
     EvaluationSpec,
@@ -26,12 +26,12 @@ from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objectives import FlowRegression
 from pipeline_lib.evaluation.evaluate import evaluate
 from pipeline_lib.models.build import build_network, load_network
+from pipeline_lib.models.initialize import initialize
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.report.build import write_report
 from pipeline_lib.report.plots.flow_probe import filmstrip
 from pipeline_lib.report.results_table import results_text
 from pipeline_lib.tasks.flow_probe.scores import FlowScores
-from pipeline_lib.training.initialize import initialize
 from pipeline_lib.training.train import train
 from pipeline_lib.utils.errors import UserError
 

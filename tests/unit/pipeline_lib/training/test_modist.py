@@ -12,8 +12,8 @@ from pipeline_lib.config.data import Motion
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objectives import MotionDistillation
-from pipeline_lib.data.loading.batches import to_model_input
-from pipeline_lib.data.loading.index import build_index
+from pipeline_lib.loading.batches import to_model_input
+from pipeline_lib.loading.index import build_index
 from pipeline_lib.models.build import build_network, load_network
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.objectives.modist import loss as modist

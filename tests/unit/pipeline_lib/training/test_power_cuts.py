@@ -19,13 +19,13 @@ from packed_set import PackedSet, make_packed_set, tiny_training
 from pipeline_lib.artifacts.checksums import with_checksum
 from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.config.download import Download
-from pipeline_lib.data.download.stage import run_download
-from pipeline_lib.data.synthetic.stage import generate
-from pipeline_lib.data.video.shards import ShardPart
+from pipeline_lib.download.stage import run_download
+from pipeline_lib.synthetic.stage import generate
 from pipeline_lib.tasks.classification.scores import LabeledVideo, finish_scores
 from pipeline_lib.tasks.files import PartialPredictions
 from pipeline_lib.training.checkpoints import CheckpointPolicy
 from pipeline_lib.training.train import train
+from pipeline_lib.video.shards import ShardPart
 
 IDS = [f"v{number}" for number in range(6)]
 QUIETLY = settings(max_examples=60, deadline=None, suppress_health_check=list(HealthCheck))

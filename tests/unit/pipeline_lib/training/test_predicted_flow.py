@@ -11,10 +11,10 @@ from packed_set import PackedSet, make_packed_set, tiny_teacher, tiny_training
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objectives import FlowRegression
 from pipeline_lib.models.build import build_network, load_network
+from pipeline_lib.models.initialize import summarize_keys
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.tasks.flow_probe.head import polar_to_flow
 from pipeline_lib.tasks.flow_probe.model import Resampling
-from pipeline_lib.training.initialize import summarize_keys
 from pipeline_lib.training.train import train
 from pipeline_lib.utils.errors import UserError
 

@@ -7,7 +7,7 @@ from pipeline_lib.config.training import Colors, Recipe
 from pipeline_lib.training.inputs import plan_batches
 from pipeline_lib.training.optimizers import learning_rate, scaled
 
-RECIPES = Path(__file__).resolve().parents[3] / "workflow" / "recipes"
+RECIPES = Path(__file__).resolve().parents[4] / "workflow" / "recipes"
 # All but the one of networks that stay as they are published.
 TRAINING = sorted({path.stem for path in RECIPES.glob("*.yaml")} - {"public"})
 

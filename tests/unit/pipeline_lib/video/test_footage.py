@@ -16,31 +16,31 @@ import pytest
 import torch
 from small_tree import CLASSES, make_run, training_spec
 
-from pipeline_lib import Predictor
-from pipeline_lib.__main__ import main
+from flowdistill import Predictor
+from flowdistill.__main__ import main
+from flowdistill.flow.in_memory import JpegFlow, memory_index, read_video
+from flowdistill.frames.in_memory import JpegVideo, decode_file, encode_frames
+from flowdistill.frames.recording import VideoReader
+from flowdistill.inference.adapters import ClipAdapter
+from flowdistill.inference.video import open_stream, sliding_windows
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import DatasetConfig, FrameFormat, Motion
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec, MotionSpec
-from pipeline_lib.data.loading.sampling import stored_stride
-from pipeline_lib.data.manifest.build import build_manifest
-from pipeline_lib.data.manifest.data_checks import read_findings
-from pipeline_lib.data.video import probe as probing
-from pipeline_lib.data.video.content import read_shard_list, write_shard_list
-from pipeline_lib.data.video.extract_frames import extract_frames, extract_video
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
-from pipeline_lib.data.video.in_memory import JpegVideo, decode_file, encode_frames
-from pipeline_lib.data.video.probe import probe_file
-from pipeline_lib.data.video.recording import VideoReader
-from pipeline_lib.data.video.shards import Shard, unstack_channels
-from pipeline_lib.data.video.timing import distinct_frames
 from pipeline_lib.evaluation.evaluate import load_trained
-from pipeline_lib.inference.adapters import ClipAdapter
-from pipeline_lib.inference.video import open_stream, sliding_windows
+from pipeline_lib.loading.sampling import stored_stride
+from pipeline_lib.manifest.build import build_manifest
+from pipeline_lib.manifest.data_checks import read_findings
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.extract import decode_frame, extract_motion
-from pipeline_lib.motion.in_memory import JpegFlow, memory_index, read_video
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video import probe as probing
+from pipeline_lib.video.content import read_shard_list, write_shard_list
+from pipeline_lib.video.extract_frames import extract_frames, extract_video
+from pipeline_lib.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.video.probe import probe_file
+from pipeline_lib.video.shards import Shard, unstack_channels
+from pipeline_lib.video.timing import distinct_frames
 
 H264 = "-c:v libx264 -preset ultrafast -crf 12 -pix_fmt yuv420p"
 NATIVE = FrameFormat(short_side=64, jpeg_quality=95)

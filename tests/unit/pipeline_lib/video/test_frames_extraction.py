@@ -16,17 +16,17 @@ import pytest
 import simplejpeg
 from real_processes import run_command, start
 
-from pipeline_lib.__main__ import main
+from flowdistill.__main__ import main
 from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.job_specs import FramesSpec
-from pipeline_lib.data.video import extract_frames as extraction
-from pipeline_lib.data.video.content import read_shard_list, write_shard_list
-from pipeline_lib.data.video.decode import DecodingError, DecodingOptions, decode_video
-from pipeline_lib.data.video.extract_frames import extract_frames, extract_video
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable, ffmpeg_version
-from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video import extract_frames as extraction
+from pipeline_lib.video.content import read_shard_list, write_shard_list
+from pipeline_lib.video.decode import DecodingError, DecodingOptions, decode_video
+from pipeline_lib.video.extract_frames import extract_frames, extract_video
+from pipeline_lib.video.ffmpeg import ffmpeg_executable, ffmpeg_version
+from pipeline_lib.video.shards import Shard
 
 
 def _spec(on_decode_error: str = "reject", **changes: Any) -> FramesSpec:
@@ -290,7 +290,7 @@ def _with_ffmpeg(folder: Path, script: str, variable: str) -> tuple[str, str]:
     path = folder / "ffmpeg"
     path.write_text(f"#!/bin/sh\n{script}\n")
     path.chmod(0o755)
-    code = "from pipeline_lib.data.video import ffmpeg; print(ffmpeg.ffmpeg_executable(), ffmpeg.ffmpeg_version())"
+    code = "from pipeline_lib.video import ffmpeg; print(ffmpeg.ffmpeg_executable(), ffmpeg.ffmpeg_version())"
     changes = {"PATH": f"{folder}:{os.environ['PATH']}", "IMAGEIO_FFMPEG_EXE": str(path)}
     environment = os.environ | {variable: changes[variable]}
     done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=False)

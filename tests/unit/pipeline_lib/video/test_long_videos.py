@@ -8,12 +8,12 @@ from pydantic import ValidationError
 
 from pipeline_lib.config.data import DatasetConfig, FrameFormat
 from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec
-from pipeline_lib.data.listing.schema import ListedVideo
-from pipeline_lib.data.manifest.build import _mean_seconds, build_manifest
-from pipeline_lib.data.video.content import read_shard_list
-from pipeline_lib.data.video.extract_frames import extract_video
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
-from pipeline_lib.data.video.probe import Probe
+from pipeline_lib.datasets.schema import ListedVideo
+from pipeline_lib.manifest.build import _mean_seconds, build_manifest
+from pipeline_lib.video.content import read_shard_list
+from pipeline_lib.video.extract_frames import extract_video
+from pipeline_lib.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.video.probe import Probe
 
 FRAMES = FramesSpec(dataset="d", frame_format="f", frames=FrameFormat(short_side=64), on_decode_error="reject")
 

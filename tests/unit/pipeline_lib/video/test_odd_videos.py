@@ -21,16 +21,16 @@ from video_corpus import Video, corpus, level
 from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.config.data import DatasetConfig, FrameFormat
 from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec
-from pipeline_lib.data.manifest.build import build_manifest
-from pipeline_lib.data.video import decode as decoder
-from pipeline_lib.data.video import extract_frames as frames_stage
-from pipeline_lib.data.video.content import read_shard_list, write_shard_list
-from pipeline_lib.data.video.decode import DecodingError, DecodingOptions, decode_video
-from pipeline_lib.data.video.extract_frames import extract_frames, extract_video
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
-from pipeline_lib.data.video.probe import probe_file
-from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.manifest.build import build_manifest
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video import decode as decoder
+from pipeline_lib.video import extract_frames as frames_stage
+from pipeline_lib.video.content import read_shard_list, write_shard_list
+from pipeline_lib.video.decode import DecodingError, DecodingOptions, decode_video
+from pipeline_lib.video.extract_frames import extract_frames, extract_video
+from pipeline_lib.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.video.probe import probe_file
+from pipeline_lib.video.shards import Shard
 
 
 def _spec(on_decode_error: str = "reject", **changes: Any) -> FramesSpec:
@@ -193,7 +193,7 @@ def test_a_playlist_called_mp4_opens_no_other_file(tmp_path: Path) -> None:
 
 def test_every_reader_of_files_names_protocols_and_formats(repository: Path) -> None:
     """A call of ffmpeg or PyAV that opens a file by its name must say what it accepts."""
-    for path in sorted((repository / "pipeline_lib").rglob("*.py")):
+    for path in [*repository.glob("pipeline_lib/**/*.py"), *repository.glob("flowdistill/**/*.py")]:
         for line in path.read_text(encoding="utf-8").splitlines():
             if "av.open(" in line and '"w"' not in line and "``" not in line:
                 assert "options=" in line, f"{path.name}: {line.strip()}"

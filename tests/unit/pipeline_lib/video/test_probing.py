@@ -11,10 +11,10 @@ import av
 import pytest
 from hostile_decoder import hostile_probe
 
-from pipeline_lib.data.video import probe_pool
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
-from pipeline_lib.data.video.probe import READING_OPTIONS, Probe, probe_file
-from pipeline_lib.data.video.probe_pool import ProbeCache, probe_each
+from pipeline_lib.video import probe_pool
+from pipeline_lib.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.video.probe import READING_OPTIONS, Probe, probe_file
+from pipeline_lib.video.probe_pool import ProbeCache, probe_each
 
 
 def _make(path: Path, *arguments: str, seconds: float = 2.0, size: str = "64x48") -> Path:
@@ -140,7 +140,7 @@ def test_cache_keeps_what_was_stored_before_an_interruption(tmp_path: Path) -> N
     path = tmp_path / "probes.jsonl"
     probe = Probe(5, 25.0, 48, 64, "abc", "", True)
     script = (
-        "import json, os, sys; from pathlib import Path; from pipeline_lib.data.video import probe, probe_pool\n"
+        "import json, os, sys; from pathlib import Path; from pipeline_lib.video import probe, probe_pool\n"
         "cache = probe_pool.ProbeCache(Path(sys.argv[1]), 'code')\n"
         "cache.store('a.mp4', (10, 20), probe.Probe.from_json(json.loads(sys.argv[2]))); os._exit(9)\n"
     )

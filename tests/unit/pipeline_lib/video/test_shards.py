@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pipeline_lib.data.video import shards
-from pipeline_lib.data.video.shards import Shard, ShardPart
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video import shards
+from pipeline_lib.video.shards import Shard, ShardPart
 
 VIDEOS = st.dictionaries(
     st.text(alphabet="ab-_ é", min_size=1, max_size=4),

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from pipeline_lib.artifacts.rows import BLOCK_ROWS, RowWriter, StoredRows
+from flowdistill.encoders.rows import BLOCK_ROWS, RowWriter, StoredRows
 
 
 @pytest.mark.parametrize("num_rows", [1, BLOCK_ROWS, BLOCK_ROWS + 1, 3 * BLOCK_ROWS])

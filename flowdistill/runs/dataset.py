@@ -1,0 +1,61 @@
+"""Describe where the labels and videos of a run are, and how they are read."""
+
+from typing import Self
+
+from pydantic import Field, field_validator, model_validator
+
+from pipeline_lib.config.base import PathText
+from pipeline_lib.config.data import DatasetConfig, one_of
+from pipeline_lib.config.registry import FORMATS, Format
+
+EVENTS_FORMAT = "events"
+"""The format of recordings with time-stamped labels. Clips have the workflow's formats ``table`` and ``folder``."""
+
+_FORMATS = {
+    EVENTS_FORMAT: Format("flowdistill.labels.listing:read_events", is_custom=True, has_columns=True),
+    "table": FORMATS["table"]._replace(importer="flowdistill.labels.listing:read_clip_tables"),
+    "folder": FORMATS["folder"],
+}
+
+
+class FitDataset(DatasetConfig):
+    """The workflow's description of a dataset, extended by the settings that only ``flowdistill fit`` has."""
+
+    renamed: dict[str, str] | None = Field(default=None, exclude_if=lambda renamed: renamed is None)
+    """Set by ``flowdistill fit --videos`` for videos that were moved to the first directory. Annotated paths are then
+    matched by their end, and this mapping gives the new relative path of each renamed video."""
+    edits: PathText | None = Field(default=None, exclude_if=lambda path: path is None)
+    """The log of label edits that ``flowdistill review`` writes, which is applied over the annotations. It need not
+    exist yet."""
+    regions: PathText | None = Field(default=None, exclude_if=lambda path: path is None)
+    """For the format ``events``: a CSV of named rectangles, each of which is a recording of its own (docs/labels.md).
+    It need not exist yet."""
+    sheet: PathText | None = Field(default=None, exclude_if=lambda path: path is None)
+    """For the format ``events``: the study sheet, which gives each observation's files, trial, subject and treatment
+    (docs/sheet.md). It need not exist yet."""
+    cross_validation: int | None = Field(default=None, ge=2)
+    """Number of folds K. Splits 1 to K are folds of the training videos. Split K + 1 is the given split into train and
+    validation. Split K + 2 trains on both, and holds out the test set."""
+    window: float | None = Field(default=None, ge=0.2)
+    """For the format ``events``: seconds that a network sees at once, about the duration of a typical event."""
+
+    @field_validator("format")
+    @classmethod
+    def _known_format(cls, value: str) -> str:  # type: ignore[override]
+        return one_of(_FORMATS)(value)
+
+    @model_validator(mode="after")
+    def _check_recordings(self) -> Self:
+        has_recordings = self.format == EVENTS_FORMAT
+        if has_recordings != (self.window is not None):
+            raise ValueError("window: recordings need it, and clips do not take it")
+        if has_recordings and self.max_seconds is not None:
+            raise ValueError("max_seconds: events may lie outside the middle of a recording; remove the key")
+        if self.edits and self.probe == "none":
+            raise ValueError("probe: edits identify a video by its content, so videos must be probed; remove the key")
+        return self
+
+    @property
+    def format_entry(self) -> Format:
+        """The properties of the label format."""
+        return _FORMATS[self.format]
