@@ -27,7 +27,7 @@ from pipeline_lib.config.experiments import PUBLISHERS
 from pipeline_lib.config.data import MissingDataError, check_data
 from pipeline_lib.orchestration.check_config import RULES
 from pipeline_lib.utils.errors import UserError, machine_fault, nearest
-from pipeline_lib.orchestration.active_runs import registered, workflow_record
+from pipeline_lib.orchestration.invocations import registered, workflow_record
 from pipeline_lib.orchestration.interrupts import end_jobs_on_interrupt, interrupt_after, interrupt_with_watcher
 from pipeline_lib.orchestration.flags import read_flags
 from pipeline_lib.orchestration.jobs import STAGE_RULES, UnknownArtifactError

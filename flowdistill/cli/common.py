@@ -19,7 +19,7 @@ from pipeline_lib.utils.platforms import check_not_in_use, check_path_length
 if TYPE_CHECKING:
     from flowdistill.inference.predictor import Predictor
     from pipeline_lib.orchestration.plan import Plan
-    from pipeline_lib.orchestration.run import Run
+    from pipeline_lib.orchestration.replicate import Run
 
 
 def output_option(text: str) -> Any:

@@ -143,7 +143,7 @@ def _collect_run_garbage(run: Path, yes: bool) -> None:
 def _collect_garbage(config: common.ConfigOptions, keep: list[Path] | None, intermediates: bool, yes: bool) -> None:
     from pipeline_lib.artifacts import ledger
     from pipeline_lib.artifacts.locks import artifact_lock
-    from pipeline_lib.orchestration.active_runs import paths_in_use
+    from pipeline_lib.orchestration.invocations import paths_in_use
     from pipeline_lib.orchestration.plan import load_plan
     from pipeline_lib.orchestration.reruns import Reruns, unreferenced
 

@@ -19,7 +19,7 @@ from pipeline_lib.config.registry import PLUGINS, plugin_sources
 from pipeline_lib.datasets.matching import videos_fingerprint
 from pipeline_lib.models.pretrained.hub import local_files
 from pipeline_lib.orchestration.plan import Plan
-from pipeline_lib.orchestration.run import Run
+from pipeline_lib.orchestration.replicate import Run
 from pipeline_lib.utils.errors import UserError, nearest
 
 Planned = tuple[Job, list[str]]

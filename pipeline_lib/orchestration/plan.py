@@ -37,7 +37,7 @@ from pipeline_lib.orchestration.check_config import ancestors, check_experiments
 from pipeline_lib.orchestration.fidelity import as_published, differences
 from pipeline_lib.orchestration.load_config import CONFIGURATION_FILE, find_project, load
 from pipeline_lib.orchestration.pretrained import check_starts
-from pipeline_lib.orchestration.run import Run, with_sources
+from pipeline_lib.orchestration.replicate import Run, with_sources
 from pipeline_lib.utils.errors import UserError, nearest
 from pipeline_lib.utils.platforms import relative_path
 from pipeline_lib.utils.storage import as_path

@@ -24,11 +24,11 @@ from pipeline_lib.config.proposals import BoxFile, HubDetector, TorchvisionDetec
 from pipeline_lib.config.stage_modules import training_modules
 from pipeline_lib.manifest.data_checks import UNMATCHED, read_findings
 from pipeline_lib.models.pretrained.sources import SOURCES
-from pipeline_lib.orchestration.active_runs import active_runs, check_conflicts, workflow_record
 from pipeline_lib.orchestration.check_config import check_experiments
+from pipeline_lib.orchestration.invocations import active_runs, check_conflicts, workflow_record
 from pipeline_lib.orchestration.pretrained import check_starts
+from pipeline_lib.orchestration.replicate import Run
 from pipeline_lib.orchestration.reruns import Reruns
-from pipeline_lib.orchestration.run import Run
 from pipeline_lib.utils.caches import PACKAGE
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.gpu import outdated_driver, visible_gpus

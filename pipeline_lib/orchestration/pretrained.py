@@ -19,7 +19,7 @@ from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Config
 from pipeline_lib.models.pretrained.hub import unfetchable
 from pipeline_lib.models.pretrained.sources import SOURCES
-from pipeline_lib.orchestration.run import Run
+from pipeline_lib.orchestration.replicate import Run
 from pipeline_lib.utils.errors import UserError, first_few
 
 logger = logging.getLogger(__name__)

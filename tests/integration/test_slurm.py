@@ -22,7 +22,7 @@ from small_project import Project, Run, wait_for
 
 from flowdistill.workflow.doctor import Doctor
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.orchestration.active_runs import active_runs
+from pipeline_lib.orchestration.invocations import active_runs
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.training.checkpoints import Checkpoints
 

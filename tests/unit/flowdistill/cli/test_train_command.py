@@ -14,7 +14,7 @@ from pipeline_lib import stages
 from pipeline_lib.config.objectives import Classification
 from pipeline_lib.orchestration.load_config import split_settings
 from pipeline_lib.orchestration.plan import load_plan
-from pipeline_lib.orchestration.run import Run
+from pipeline_lib.orchestration.replicate import Run
 from pipeline_lib.utils.errors import UserError
 
 

@@ -11,7 +11,7 @@ from pipeline_lib.models.io import save_weights
 from pipeline_lib.models.pretrained import hub as availability
 from pipeline_lib.orchestration import pretrained as starts
 from pipeline_lib.orchestration.plan import Plan
-from pipeline_lib.orchestration.run import with_sources
+from pipeline_lib.orchestration.replicate import with_sources
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.network import _unreachable, unreachable
 

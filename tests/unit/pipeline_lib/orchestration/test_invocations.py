@@ -13,14 +13,14 @@ import pytest
 
 from flowdistill.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.orchestration.active_runs import (
+from pipeline_lib.orchestration.flags import Flags
+from pipeline_lib.orchestration.invocations import (
     RunRecord,
     active_runs,
     registered,
     registered_command,
     workflow_record,
 )
-from pipeline_lib.orchestration.flags import Flags
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.utils.errors import UserError
