@@ -27,7 +27,7 @@ if os.name != "posix":
 signal.signal(signal.SIGUSR1, signal.SIG_IGN)
 
 # On a cluster, each job parses this file again. It loads the library, the rules and the configuration from the
-# snapshot that the run made when it started (pipeline_lib/orchestration/snapshot.py).
+# snapshot that the invocation made when it started (pipeline_lib/orchestration/snapshot.py).
 NODE_SNAPSHOT = os.environ.get("FLOWDISTILL_SNAPSHOT") if "--target-jobs" in sys.argv else None
 CODE = ""
 if NODE_SNAPSHOT:
@@ -51,8 +51,8 @@ rule all:
 
 onstart:
     prepare_slurm()
-    check_and_register_run()
-    freeze_run()
+    check_and_register_invocation()
+    freeze_invocation()
     end_jobs_on_interrupt()
     interrupt_with_watcher()
     if CONFIG.time_limit_minutes is not None:
@@ -61,12 +61,12 @@ onstart:
 
 
 onsuccess:
-    end_run()
+    end_invocation()
     report_outdated()
 
 
 onerror:
-    end_run()
+    end_invocation()
     log_message(
         "Some jobs did not finish. Completed work has been kept, so you can run the same command again to resume."
     )

@@ -128,7 +128,7 @@ def decoding(configuration: Path, experiment: str, num_videos: int = 12) -> tupl
     from pipeline_lib.orchestration.plan import load_plan
 
     plan = load_plan(REPOSITORY, [configuration])
-    spec = plan.run(experiment, "1", "0").evaluation("annotated")
+    spec = plan.replicate(experiment, "1", "0").evaluation("annotated")
     run = Evaluator(spec, plan.layout.root, 0)
     index, modality = run.index("validation"), spec.training.modality
     sampling = spec.training.recipe.sampling

@@ -34,9 +34,9 @@ Record = dict[str, Any]
 
 def finished_report(plan: Plan) -> Report:
     """Collect the results of the seeds that have been evaluated for every experiment and split."""
-    runs = plan.runs(*plan.experiments_of(TARGET))
-    unfinished = {run.seed for run in runs if not all(path.is_file() for path in run.metrics)}
-    seeds = sorted({run.seed for run in runs} - unfinished)
+    replicates = plan.replicates(*plan.experiments_of(TARGET))
+    unfinished = {replicate.seed for replicate in replicates if not all(path.is_file() for path in replicate.metrics)}
+    seeds = sorted({replicate.seed for replicate in replicates} - unfinished)
     if not seeds:
         raise SystemExit(f"No seed of {TARGET} is complete in {plan.layout.root}.")
 
@@ -46,9 +46,9 @@ def finished_report(plan: Plan) -> Report:
 
 
 def describe(report: Report, result: Result) -> Record:
-    """Return an experiment's accuracy in percent, its differences from the references, and its first run's cost."""
+    """Return an experiment's accuracy in percent, its differences from the references, and one replicate's cost."""
     layout = report.layout
-    phases = read_phases(layout, layout.weights(result.name, result.runs[0].split, result.runs[0].seed))
+    phases = read_phases(layout, layout.weights(result.name, result.replicates[0].split, result.replicates[0].seed))
     teachers = teacher_phases(layout, phases)
     training_seconds = sum(read_sidecar(phase.weights)["figures"]["cpu_seconds"] for phase in phases + teachers)
     # The shards also hold the flow of the test videos, which no training needs.
@@ -63,7 +63,7 @@ def describe(report: Report, result: Result) -> Record:
             values = {key: round(100 * getattr(comparison.difference, key), 2) for key in ("mean", "low", "high")}
             differences[comparison.second.name.removeprefix(f"{block}_")] = values
 
-    run_names = [f"{run.split}-{run.seed}" for run in result.runs]
+    replicate_names = [f"{replicate.split}-{replicate.seed}" for replicate in result.replicates]
     accuracies = [round(100 * value, 2) for value in result.values("video_top1")]
     return {
         "experiment": result.name,
@@ -72,7 +72,7 @@ def describe(report: Report, result: Result) -> Record:
         "steps": [phase.steps for phase in phases],
         "cpu_seconds": round(training_seconds + training_fraction * flow_seconds),
         "top1": round(fmean(accuracies), 2),
-        "runs": dict(zip(run_names, accuracies, strict=True)),
+        "runs": dict(zip(replicate_names, accuracies, strict=True)),
         "differences": differences,
     }
 
@@ -111,7 +111,7 @@ def markdown(record: Record) -> str:
 
 @styled
 def plot(record: Record) -> Figure:
-    """Plot the accuracy of every run next to the gain over the baseline of equal compute."""
+    """Plot the accuracy of every replicate next to the gain over the baseline of equal compute."""
     figure = Figure(figsize=(9, 5.6))
     panels = figure.subplots(len(BLOCKS), 2, sharex="col", sharey="row")
     for (block, title), (accuracy_axes, gain_axes) in zip(BLOCKS.items(), panels, strict=True):

@@ -24,49 +24,49 @@ from pipeline_lib.artifacts.atomic import write_json  # noqa: E402
 from pipeline_lib.config.objectives import FlowRegression  # noqa: E402
 from pipeline_lib.evaluation.evaluate import evaluate  # noqa: E402
 from pipeline_lib.orchestration.plan import Plan, load_plan  # noqa: E402
-from pipeline_lib.orchestration.replicate import Run  # noqa: E402
-from pipeline_lib.report.results import SplitRuns  # noqa: E402
+from pipeline_lib.orchestration.replicate import Replicate  # noqa: E402
+from pipeline_lib.report.results import SplitReplicates  # noqa: E402
 from pipeline_lib.report.tasks.flow import PRESENTATION  # noqa: E402
 from pipeline_lib.tasks.files import read_metrics  # noqa: E402
 from pipeline_lib.tasks.flow_probe.metrics import mean_error  # noqa: E402
 from pipeline_lib.training.train import train  # noqa: E402
 
 
-def measure(run: Run, root: Path) -> dict[str, float]:
+def measure(replicate: Replicate, root: Path) -> dict[str, float]:
     """Train and evaluate one probe, unless that is done; returns its figures."""
-    protocol = run.entry.protocols[0]
-    folder = run.layout.evaluation(*run.path_parts, protocol)
+    protocol = replicate.entry.protocols[0]
+    folder = replicate.layout.evaluation(*replicate.path_parts, protocol)
     # No loader processes: these clips are small, and a process would cost more than it decodes.
-    if train(run.training, root, run.folder, num_workers=0):
+    if train(replicate.training, root, replicate.folder, num_workers=0):
         sys.exit("interrupted; the same command goes on")
-    metrics: dict[str, float] = evaluate(run.evaluation(protocol), root, folder, num_workers=0)["metrics"]
+    metrics: dict[str, float] = evaluate(replicate.evaluation(protocol), root, folder, num_workers=0)["metrics"]
     return metrics
 
 
-def compared(plan: Plan, target: str, finished: Sequence[Run]) -> list[dict[str, Any]]:
-    """One entry per pair of experiments, from the seeds of which both runs are finished."""
+def compared(plan: Plan, target: str, finished: Sequence[Replicate]) -> list[dict[str, Any]]:
+    """One entry per pair of experiments, from the seeds of which both replicates are finished."""
     layers = []
     for first, second in plan.targets[target].compare:
-        both = zip(plan.runs(first), plan.runs(second), strict=True)
-        pairs = [pair for pair in both if all(run in finished for run in pair)]
+        both = zip(plan.replicates(first), plan.replicates(second), strict=True)
+        pairs = [pair for pair in both if all(replicate in finished for replicate in pair)]
         if not pairs:
             continue
-        runs = [list(seeds) for seeds in zip(*pairs, strict=True)]
-        paths = [[run.scores(run.entry.protocols[0]) for run in seeds] for seeds in runs]
-        difference = PRESENTATION.difference(SplitRuns(paths[0], paths[1], names=(first, second)), groups={})
-        objective = runs[0][0].trained.objective
+        replicates = [list(seeds) for seeds in zip(*pairs, strict=True)]
+        paths = [[replicate.scores(replicate.entry.protocols[0]) for replicate in seeds] for seeds in replicates]
+        difference = PRESENTATION.difference(SplitReplicates(paths[0], paths[1], names=(first, second)), groups={})
+        objective = replicates[0][0].trained.objective
         assert isinstance(objective, FlowRegression)
-        metrics = [read_metrics(seeds[0].metrics[0])["metrics"] for seeds in runs]
+        metrics = [read_metrics(seeds[0].metrics[0])["metrics"] for seeds in replicates]
         layers.append(
             {
                 "endpoint": objective.endpoint,
-                "first": runs[0][0].trained.init_from,
-                "second": runs[1][0].trained.init_from,
+                "first": replicates[0][0].trained.init_from,
+                "second": replicates[1][0].trained.init_from,
                 "errors": [round(mean_error([seeds])[0], 4) for seeds in paths],
                 "difference": {name: round(getattr(difference, name), 4) for name in ("mean", "low", "high")},
                 "interval_over": difference.over,
                 "num_videos": difference.num_videos,
-                "num_seeds": len(runs[0]),
+                "num_seeds": len(replicates[0]),
                 "no_motion": round(metrics[0]["end_point_error_zeros"], 4),
                 "first_run": metrics,
             }
@@ -87,17 +87,17 @@ def main() -> int:
     began, finished = time.monotonic(), []
     names = [name for name in plan.experiments_of(options.target) if name.startswith(tuple(options.only))]
     # Seed by seed, so that what is done when the time is over compares all layers.
-    runs = sorted(plan.runs(*names), key=lambda run: run.seed)
-    for run in runs:
+    replicates = sorted(plan.replicates(*names), key=lambda replicate: replicate.seed)
+    for replicate in replicates:
         if options.minutes is not None and time.monotonic() - began > 60 * options.minutes:
             # What is there is read as it is.
-            finished += [run] if run.metrics[0].is_file() else []
+            finished += [replicate] if replicate.metrics[0].is_file() else []
             continue
-        metrics = measure(run, options.root)
-        finished.append(run)
-        log(f"{run}: {metrics['end_point_error']:.3f} px, no motion {metrics['end_point_error_zeros']:.3f} px")
-    if len(finished) < len(runs):
-        log(f"out of time after {len(finished)} of {len(runs)} runs; run it again")
+        metrics = measure(replicate, options.root)
+        finished.append(replicate)
+        log(f"{replicate}: {metrics['end_point_error']:.3f} px, no motion {metrics['end_point_error_zeros']:.3f} px")
+    if len(finished) < len(replicates):
+        log(f"out of time after {len(finished)} of {len(replicates)} runs; run it again")
     layers = compared(plan, options.target, finished)
     if not layers:
         log("there is nothing to compare yet")

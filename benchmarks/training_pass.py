@@ -68,7 +68,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--passes", type=int, default=8, help="per step and GPU; the paper's batch on 8 GPUs needs 8")
     options = parser.parse_args()
-    student = load_plan(Path(__file__).resolve().parent.parent).run("d3d_k400").training
+    student = load_plan(Path(__file__).resolve().parent.parent).replicate("d3d_k400").training
     with tempfile.TemporaryDirectory() as folder:
         packed = make_packed_set(Path(folder), num_train=8, num_validation=0)
         write_teacher(student, packed)

@@ -255,7 +255,7 @@ def list_models(pattern: str = "*", *, pretrained: bool = False) -> list[str]:
 
 def _import(source: str) -> None:
     path = Path(source).expanduser().absolute()
-    # A job imports the copy that was made when its run started.
+    # A job imports the copy that was made when its invocation started.
     if SNAPSHOT in os.environ:
         use_frozen_plugins(os.environ[SNAPSHOT])
         frozen = frozen_path(path, os.environ[SNAPSHOT])

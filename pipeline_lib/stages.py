@@ -1,6 +1,6 @@
 """Run a job of the workflow. This is ``python -m pipeline_lib job``, and the hidden command ``flowdistill job``.
 
-``job STAGE --option VALUE …`` runs one of the functions below, whose parameters are the options. The rules call
+``job STAGE --option VALUE …`` replicates one of the functions below, whose parameters are the options. The rules call
 ``job ROOT TOKEN JOB STAGE …``, which also records the result in the ledger: ``TOKEN`` names the file that Snakemake
 expects, and ``JOB`` is the job as JSON. Without a stage, this form restores a stored result.
 
@@ -178,14 +178,14 @@ def describe(metrics: dict[str, Any]) -> str:
     """Summarize the content of a metrics.json in one line."""
     from pipeline_lib.report.results import load_presentation
 
-    run = f"{metrics['experiment']} {metrics['split']}-{metrics['seed']} {metrics['protocol']}"
-    return f"{run}: {load_presentation(metrics['task']).describe(metrics)}, manifest {metrics['manifest'][:12]}"
+    name = f"{metrics['experiment']} {metrics['split']}-{metrics['seed']} {metrics['protocol']}"
+    return f"{name}: {load_presentation(metrics['task']).describe(metrics)}, manifest {metrics['manifest'][:12]}"
 
 
 def evaluate(
     spec: Json[specs.EvaluationSpec], root: Path, output: Path | None = None, num_workers: int | None = None
 ) -> None:
-    """Evaluate a run and write scores.h5 and metrics.json."""
+    """Evaluate a replicate and write scores.h5 and metrics.json."""
     from pipeline_lib.evaluation.evaluate import evaluate
 
     output = output or Layout(root).evaluation(*spec.path_parts)
@@ -193,7 +193,7 @@ def evaluate(
 
 
 def ensemble(spec: Json[specs.EnsembleSpec], root: Path, output: Path | None = None) -> None:
-    """Average the scores of several runs and write scores.h5 and metrics.json."""
+    """Average the scores of several replicates and write scores.h5 and metrics.json."""
     from pipeline_lib.evaluation.ensemble import evaluate_ensemble
 
     output = output or Layout(root).evaluation(spec.experiment, spec.split, spec.seed, spec.protocol_name)
@@ -203,7 +203,7 @@ def ensemble(spec: Json[specs.EnsembleSpec], root: Path, output: Path | None = N
 def retrieve(
     spec: Json[specs.EvaluationSpec], root: Path, output: Path | None = None, num_workers: int | None = None
 ) -> None:
-    """Compute nearest-neighbor retrieval and k-NN accuracy from a run's features."""
+    """Compute nearest-neighbor retrieval and k-NN accuracy from a replicate's features."""
     from pipeline_lib.evaluation.features import retrieve
 
     result = retrieve(spec, root, output or Layout(root).retrieval(*spec.path_parts), num_workers)
@@ -218,7 +218,7 @@ def retrieve(
 def features(
     spec: Json[specs.FeaturesSpec], root: Path, output: Path | None = None, num_workers: int | None = None
 ) -> None:
-    """Store a run's pooled features of every video, with their t-SNE embedding."""
+    """Store a replicate's pooled features of every video, with their t-SNE embedding."""
     from pipeline_lib.evaluation.features import store_features
 
     output = output or Layout(root).features(*spec.path_parts)

@@ -154,7 +154,7 @@ class Artifact:
 
     def has_inputs(self, wildcards):
         # On a compute node, the job needs no inputs, because the main Snakemake process has already produced them.
-        return wildcards.token.startswith("done-") or RERUNS.run_id in wildcards.token
+        return wildcards.token.startswith("done-") or RERUNS.invocation_id in wildcards.token
 
     @combine_errors()
     def manifests(self, wildcards):
@@ -195,8 +195,8 @@ def request(paths):
         reasons = RERUNS.explain()
         if reasons:
             log_message(reasons)
-        check_fetchable(runs_to_train(), is_dry=True)
-        # A real run is checked in `onstart`, and again here after each manifest.
+        check_fetchable(replicates_to_train(), is_dry=True)
+        # A real invocation is checked in `onstart`, and again here after each manifest.
         if FLAGS.is_dry_run or PREFLIGHT.has_run:
             PREFLIGHT.check()
         return tokens
@@ -289,41 +289,41 @@ def unknown_target(wildcards):
     raise UserError(f"There is no target `{wildcards.name}`. {nearest(wildcards.name, names)}")
 
 
-def runs_to_train():
+def replicates_to_train():
     names = [name for name in RERUNS.closure(RERUNS.requested) if name.startswith("experiments/")]
     names = [Path(name).parts for name in names if RERUNS.decide(name).action == "run"]
-    return [PLAN.run(experiment, *run.split("-")) for _, experiment, run, _ in names]
+    return [PLAN.replicate(experiment, *folder.split("-")) for _, experiment, folder, _ in names]
 
 
 @combine_errors()
 def fetch_pretrained_weights():
     """Download pretrained weights before the first job, because compute nodes are often offline."""
-    check_fetchable(runs_to_train(), is_dry=False)
+    check_fetchable(replicates_to_train(), is_dry=False)
     fetch_named_weights(CONFIG, RERUNS.scheduled)
 
 
 @combine_errors()
-def check_and_register_run():
-    """Stop if a job is bound to fail or conflicts with an active run. Otherwise, mark this run as active."""
+def check_and_register_invocation():
+    """Stop if a job is bound to fail or conflicts with an active invocation. Otherwise, mark this invocation as active."""
     PREFLIGHT.check()
     try:
         REGISTRATION.enter_context(registered(LAYOUT, workflow_record(RERUNS)))
     except OSError as error:
-        raise UserError(machine_fault(error) or f"cannot write to {LAYOUT.active_runs()}: {error}") from error
+        raise UserError(machine_fault(error) or f"cannot write to {LAYOUT.active_invocations()}: {error}") from error
 
 
 @combine_errors()
-def freeze_run():
-    """Snapshot the code and configuration, so that later edits do not affect this run's jobs."""
+def freeze_invocation():
+    """Snapshot the code and configuration, so that later edits do not affect this invocation's jobs."""
     try:
-        snapshot = take_snapshot(PLAN, PROJECT, RERUNS.run_id)
+        snapshot = take_snapshot(PLAN, PROJECT, RERUNS.invocation_id)
     except OSError as error:
         raise UserError(machine_fault(error) or f"cannot copy the code to {LAYOUT.snapshots()}: {error}") from error
     os.environ[SNAPSHOT] = str(snapshot)
     use_library(code_folder(snapshot) / PACKAGE.name)
 
 
-def end_run():
+def end_invocation():
     REGISTRATION.close()
     for token in RERUNS.scheduled.values():
         token.unlink(missing_ok=True)
@@ -367,8 +367,8 @@ def gpu_permille(num_gpus):
 
 @combine_errors()
 def training_gpus(wildcards):
-    run = PLAN.run(wildcards.experiment, wildcards.split, wildcards.seed)
-    return CONFIG.hardware.gpus_per_training or run.useful_gpus(NUM_GPUS)
+    replicate = PLAN.replicate(wildcards.experiment, wildcards.split, wildcards.seed)
+    return CONFIG.hardware.gpus_per_training or replicate.useful_gpus(NUM_GPUS)
 
 
 @combine_errors()

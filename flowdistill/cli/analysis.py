@@ -85,7 +85,7 @@ def export_predictions(
 
 @analyze.command()
 def features(
-    options: common.RunOptions,
+    options: common.ReplicateOptions,
     endpoint: Annotated[
         list[str] | None, Option(help="Layer to pool. Can be repeated.", show_default="the experiment's `features`")
     ] = None,
@@ -94,16 +94,16 @@ def features(
     """Write an experiment's pooled features and their t-SNE embedding to a Parquet file."""
     from pipeline_lib import stages
 
-    spec = options.run.stored_features(options.protocol(protocol, "visualization_protocol"), endpoint)
+    spec = options.replicate.stored_features(options.protocol(protocol, "visualization_protocol"), endpoint)
     stages.features(spec, options.layout.root, options.output, options.num_workers)
 
 
 @analyze.command()
-def retrieval(options: common.RunOptions, protocol: common.Protocol = None) -> None:
+def retrieval(options: common.ReplicateOptions, protocol: common.Protocol = None) -> None:
     """Compute recall@k and k-NN accuracy, with validation videos as queries and training videos as the gallery."""
     from pipeline_lib import stages
 
-    spec = options.run.evaluation(options.protocol(protocol, "retrieval"))
+    spec = options.replicate.evaluation(options.protocol(protocol, "retrieval"))
     stages.retrieve(spec, options.layout.root, options.output, options.num_workers)
 
 

@@ -19,7 +19,7 @@ from pipeline_lib.utils.platforms import check_not_in_use, check_path_length
 if TYPE_CHECKING:
     from flowdistill.inference.predictor import Predictor
     from pipeline_lib.orchestration.plan import Plan
-    from pipeline_lib.orchestration.replicate import Run
+    from pipeline_lib.orchestration.replicate import Replicate
 
 
 def output_option(text: str) -> Any:
@@ -128,8 +128,8 @@ class ResultOptions(ConfigOptions):
 
 
 @dataclass(kw_only=True)
-class RunOptions(ResultOptions):
-    """Options of a command that runs one stage for one run."""
+class ReplicateOptions(ResultOptions):
+    """Options of a command that runs one stage for one replicate."""
 
     experiment: Experiment
     split: Annotated[int | None, Option(help="Dataset split.", show_default="the experiment's first")] = None
@@ -138,13 +138,13 @@ class RunOptions(ResultOptions):
     num_workers: Annotated[int | None, Option(min=0, help="Data loader processes. Does not affect the result.")] = None
 
     @property
-    def run(self) -> "Run":
-        """The selected run."""
-        return self.plan.run(self.experiment, self.split, self.seed)
+    def replicate(self) -> "Replicate":
+        """The selected replicate."""
+        return self.plan.replicate(self.experiment, self.split, self.seed)
 
     def protocol(self, name: str | None, key: str = "protocols") -> str:
         """Validate ``--protocol``, which defaults to the (first) value of the experiment's ``key``."""
-        default = getattr(self.run.trained, key)
+        default = getattr(self.replicate.trained, key)
         valid = self.plan.configuration.protocols
         name = name or (default if isinstance(default, str) else next(iter(default or ()), None))
         if name is None or name not in valid:
@@ -248,14 +248,14 @@ def plan_experiment(
     copy = f"{name}_trial"
     top_level, qualified = split_settings(settings, copy)
     plan = load_plan(project, configfiles, settings=top_level)
-    run = plan.run(name)
+    replicate = plan.replicate(name)
     plan.datasets_behind(name)
     if not qualified:
         return plan, name
 
     values = plan.configuration.experiments[name].model_dump(mode="json", exclude_unset=True)
     # A key of the default objective is valid only together with that objective's name.
-    values.setdefault("objective", {"name": run.trained.objective.name})
+    values.setdefault("objective", {"name": replicate.trained.objective.name})
     try:
         return load_plan(project, configfiles, {"experiments": {copy: values}}, [*top_level, *qualified]), copy
     except UserError as error:

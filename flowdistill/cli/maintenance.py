@@ -174,7 +174,7 @@ def _collect_garbage(config: common.ConfigOptions, keep: list[Path] | None, inte
         labels[path] = shard if shard and not path.is_relative_to(root / "experiments") else path
 
     # The lock keeps a run from starting between the check and the removal.
-    with artifact_lock(plan.layout.active_runs()) if yes else nullcontext():
+    with artifact_lock(plan.layout.active_invocations()) if yes else nullcontext():
         in_use = paths_in_use(plan.layout, paths)
         for user in dict.fromkeys(in_use.values()):
             kept = first_few(str(path) for path in in_use if in_use[path] == user)

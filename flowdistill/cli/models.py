@@ -16,7 +16,7 @@ weights = common.App(name="weights", help="List or import pretrained weights.")
 
 
 def train(
-    options: common.RunOptions,
+    options: common.ReplicateOptions,
     overfit: Annotated[int | None, Option(min=1, help="Sanity check: train on the first N videos only.")] = None,
 ) -> int:
     """Train a single model without Snakemake.
@@ -31,25 +31,25 @@ def train(
     options.plan, name = common.plan_experiment(
         options.experiment, options.project, options.configfiles or (), options.settings or ()
     )
-    run = options.plan.run(name, options.split, options.seed)
+    replicate = options.plan.replicate(name, options.split, options.seed)
     layout = options.layout
     folder = layout.trial if options.settings or overfit else layout.experiment
-    output = options.output or folder(options.experiment, run.split, run.seed)
-    logger.info(f"{run} → {output}")
-    reads = [layout.summary(run.dataset), *run.training_shards, *run.source_weights]
+    output = options.output or folder(options.experiment, replicate.split, replicate.seed)
+    logger.info(f"{replicate} → {output}")
+    reads = [layout.summary(replicate.dataset), *replicate.training_shards, *replicate.source_weights]
     with registered_command(layout, reads, output / WEIGHTS):
-        return stages.train(run.training, layout.root, output, options.num_workers, overfit)
+        return stages.train(replicate.training, layout.root, output, options.num_workers, overfit)
 
 
-def evaluate(options: common.RunOptions, protocol: common.Protocol = None) -> None:
+def evaluate(options: common.ReplicateOptions, protocol: common.Protocol = None) -> None:
     """Evaluate a trained model, and write scores.h5 and metrics.json."""
     from pipeline_lib import stages
     from pipeline_lib.orchestration.invocations import registered_command
 
-    run = options.run
-    spec = run.evaluation(options.protocol(protocol))
+    replicate = options.replicate
+    spec = replicate.evaluation(options.protocol(protocol))
     output = options.output or options.layout.evaluation(*spec.path_parts)
-    with registered_command(options.layout, [run.weights, *run.evaluation_shards], output / SCORES):
+    with registered_command(options.layout, [replicate.weights, *replicate.evaluation_shards], output / SCORES):
         stages.evaluate(spec, options.layout.root, output, options.num_workers)
 
 

@@ -80,7 +80,7 @@ class Doctor:
         self.plan = plan
         self.profile = profile
         self.config = plan.configuration
-        self.spec = plan.run("d3d_k400").training
+        self.spec = plan.replicate("d3d_k400").training
         self.recipe = self.spec.recipe
         self.seconds = seconds
         self.device = torch.device("cpu")

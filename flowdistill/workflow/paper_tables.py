@@ -10,15 +10,15 @@ from pipeline_lib.utils.errors import UserError
 def missing(plan: Plan, name: str) -> dict[str, str]:
     """Find the datasets and pretrained weights that a table still needs, as short names keyed by description."""
     try:
-        runs = with_sources(plan.runs(*plan.configuration.tables[name].experiments))
+        replicates = with_sources(plan.replicates(*plan.configuration.tables[name].experiments))
     except UserError as error:
         return {str(error): "a config change"}
     needs = {}
-    for dataset in dict.fromkeys(run.dataset for run in runs):
+    for dataset in dict.fromkeys(replicate.dataset for replicate in replicates):
         problems = missing_data(dataset, plan.configuration.datasets[dataset])
         if problems:
             needs[f"dataset {dataset}: {problems[0]}"] = dataset
-    for path in (path for run in runs if not run.members for path in run.source_weights):
+    for path in (path for replicate in replicates if not replicate.members for path in replicate.source_weights):
         if not path.is_file() and plan.layout.root / "imported" in path.parents:
             needs[f"weights {plan.layout.key(path)} (downloaded automatically)"] = path.stem
     return needs

@@ -1,4 +1,4 @@
-"""Run Snakemake with a progress bar for each job and a time estimate for the whole run."""
+"""Run Snakemake with a progress bar for each job and a time estimate for the whole invocation."""
 
 import json
 import os
@@ -30,8 +30,8 @@ from pipeline_lib.orchestration.interrupts import WATCHER
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.signals import catch_signals
 
-RUNS_FOLDER = Path(".flowdistill")
-"""Holds the locks and status files of runs. It is in the working folder, which the nodes of a cluster share."""
+INVOCATIONS_FOLDER = Path(".flowdistill")
+"""Holds the locks and status files of invocations. It is in the working folder, which the nodes of a cluster share."""
 
 _POLL_SECONDS = 0.25
 # With these options, Snakemake only prints information, so its output is passed through unchanged.
@@ -102,7 +102,7 @@ def overall_progress(rules: dict[str, str], times: dict[str, JobTime], num_paral
     timing yet are listed after "then" and are not included in the estimate.
 
     Args:
-        rules: The rule of each artifact in the run, in the order of the stages.
+        rules: The rule of each artifact in the invocation, in the order of the stages.
         times: The timing of each job that has started, by artifact.
         num_parallel: How many jobs run at a time.
     """
@@ -222,22 +222,24 @@ class JobDisplay:
 
 @contextmanager
 def _status_folder(name: str) -> Iterator[Path]:
-    """Lock the run ``name`` in the working folder, and yield an empty folder for its status files.
+    """Lock the invocation ``name`` in the working folder, and yield an empty folder for its status files.
 
     Snakemake's own lock is a file that is left behind after ``kill -9``. This lock is released when the process exits.
     """
     key = digest(name)[:16]
     with ExitStack() as stack:
         try:
-            stack.enter_context(artifact_lock(RUNS_FOLDER / key, wait_seconds=0))
+            stack.enter_context(artifact_lock(INVOCATIONS_FOLDER / key, wait_seconds=0))
         except LockHeldError as error:
             raise UserError(
                 f"`{name}` is already running in {Path.cwd()}, as {error.holder}. Wait for it, or stop it with Ctrl-C "
                 "in its terminal or with `kill` and that process ID."
             ) from None
-        for leftover in RUNS_FOLDER.glob(f"{key}-*"):
+        for leftover in INVOCATIONS_FOLDER.glob(f"{key}-*"):
             shutil.rmtree(leftover, ignore_errors=True)
-        folder = tempfile.TemporaryDirectory(prefix=f"{key}-", dir=RUNS_FOLDER.absolute(), ignore_cleanup_errors=True)
+        folder = tempfile.TemporaryDirectory(
+            prefix=f"{key}-", dir=INVOCATIONS_FOLDER.absolute(), ignore_cleanup_errors=True
+        )
         yield Path(stack.enter_context(folder))
 
 
@@ -255,10 +257,10 @@ def run_workflow(
         targets: The rules or files to build.
         options: Snakemake's options.
         snakefile: The workflow, relative to ``project``.
-        name: Only one run of this name can be active in the working folder. It defaults to all arguments.
+        name: Only one invocation of this name can be active in the working folder. It defaults to all arguments.
 
     Raises:
-        UserError: If a run with the same name is already active.
+        UserError: If an invocation with the same name is already active.
     """
     if not runs_jobs(options):
         return subprocess.call(snakemake_command(project, targets, options, snakefile))
@@ -291,7 +293,7 @@ def run_workflow(
 def _stop_signals() -> list[signal.Signals]:
     # A shell starts background commands with SIGINT ignored. Installing a handler keeps Snakemake from inheriting that.
     signals = [signal.SIGINT, signal.SIGTERM]
-    # Under nohup the run has to outlive its terminal.
+    # Under nohup the invocation has to outlive its terminal.
     if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:
         signals.append(signal.SIGHUP)
     return signals

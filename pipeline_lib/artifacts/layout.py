@@ -137,12 +137,12 @@ class Layout:
         """Return a file in the ledger's folder for an artifact, which is given by its path below the root."""
         return self.root / ".jobs" / artifact / name
 
-    def active_runs(self) -> Path:
-        """Return the folder in which each run records the artifacts that it is using."""
+    def active_invocations(self) -> Path:
+        """Return the folder in which each invocation records the artifacts that it is using."""
         return self.root / ".jobs" / ".runs"
 
     def snapshots(self) -> Path:
-        """Return the folder with the frozen code and configuration of each run."""
+        """Return the folder with the frozen code and configuration of each invocation."""
         return self.root / ".jobs" / ".snapshots"
 
     def download_summary(self, download: str) -> Path:
@@ -202,19 +202,19 @@ class Layout:
         return self.root / "exports" / experiment / f"{split}-{seed}"
 
     def experiment(self, experiment: str, split: Number, seed: Number) -> Path:
-        """Return the folder of one training run."""
+        """Return the folder of one replicate."""
         return self.root / "experiments" / experiment / f"{split}-{seed}"
 
     def trial(self, experiment: str, split: Number, seed: Number) -> Path:
-        """Return the folder of a one-off run with command-line overrides. No rule reads it."""
+        """Return the folder of a one-off training with command-line overrides. No rule reads it."""
         return self.root / "trials" / experiment / f"{split}-{seed}"
 
     def weights(self, experiment: str, split: Number, seed: Number) -> Path:
-        """Return the path of a run's final weights."""
+        """Return the path of a replicate's final weights."""
         return self.experiment(experiment, split, seed) / WEIGHTS
 
     def training_log(self, experiment: str, split: Number, seed: Number) -> Path:
-        """Return the path of a run's training log (JSON Lines)."""
+        """Return the path of a replicate's training log (JSON Lines)."""
         return self.experiment(experiment, split, seed) / TRAINING_LOG
 
     def start(self, source: str) -> Path:
@@ -223,12 +223,12 @@ class Layout:
         return self.imported(name) if folder == "imported" else self.root / "experiments" / source / WEIGHTS
 
     def trained(self) -> list[str]:
-        """List the runs that have final weights, as sorted ``{experiment}/{split}-{seed}`` strings."""
+        """List the replicates that have final weights, as sorted ``{experiment}/{split}-{seed}`` strings."""
         folder = self.root / "experiments"
         return sorted(path.parent.relative_to(folder).as_posix() for path in folder.glob(f"*/*/{WEIGHTS}"))
 
     def evaluated(self, experiment: str, split: Number, seed: Number) -> list[Path]:
-        """List a run's existing metrics files across all protocols, sorted."""
+        """List a replicate's existing metrics files across all protocols, sorted."""
         return sorted(self.evaluation(experiment, split, seed, "x").parent.glob(f"*/{METRICS}"))
 
     def evaluation(self, experiment: str, split: Number, seed: Number, protocol: str) -> Path:
@@ -244,11 +244,11 @@ class Layout:
         return self.evaluation(experiment, split, seed, protocol) / METRICS
 
     def retrieval(self, experiment: str, split: Number, seed: Number, protocol: str) -> Path:
-        """Return the path of a run's nearest-neighbor retrieval metrics."""
+        """Return the path of a replicate's nearest-neighbor retrieval metrics."""
         return self.evaluation(experiment, split, seed, protocol) / RETRIEVAL
 
     def features(self, experiment: str, split: Number, seed: Number, protocol: str) -> Path:
-        """Return the path of a run's pooled per-video features."""
+        """Return the path of a replicate's pooled per-video features."""
         return self.evaluation(experiment, split, seed, protocol) / FEATURES
 
     def report(self, name: str) -> Path:

@@ -83,9 +83,9 @@ class LockHeldError(UserError):
 def artifact_lock(artifact: Path, wait_seconds: float = 600.0) -> Iterator[None]:
     """Hold an artifact's exclusive lock, ``.{name}.lock`` in the same folder.
 
-    ``kill -9`` of Snakemake orphans its running job, and the next run starts that job again. The second worker waits
-    here until the first has exited. The lock is released when its process dies, and it works across NFS hosts. On a
-    file system without locks, a file in the local temporary folder is locked instead, with a warning.
+    ``kill -9`` of Snakemake orphans its running job, and the next invocation starts that job again. The second worker
+    waits here until the first has exited. The lock is released when its process dies, and it works across NFS hosts. On
+    a file system without locks, a file in the local temporary folder is locked instead, with a warning.
 
     The lock excludes other processes. It is not reentrant, and threads need a lock of their own.
 

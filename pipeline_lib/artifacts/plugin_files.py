@@ -27,7 +27,7 @@ from pipeline_lib.utils.platforms import change_time_ns
 EXCLUDE_FROM_FINGERPRINT = True
 
 FROZEN_INDEX = "plugins.json"
-"""The file in a snapshot that lists the original ``roots`` and ``data_files`` of the run's plug-ins."""
+"""The file in a snapshot that lists the original ``roots`` and ``data_files`` of the invocation's plug-ins."""
 
 _WRITE_FUNCTIONS = re.compile(r"write_text|write_bytes|touch|save\w*|to_csv|to_json|FileHandler|basicConfig")
 _WRITE_MODES = re.compile(r"[wax][bt+]*")
@@ -97,7 +97,7 @@ def data_files(module: str, settings: Mapping[str, Any] | None = None) -> dict[s
 
 
 def frozen_path(path: Path, snapshot: str | Path) -> Path:
-    """Return where a run's snapshot stores its copy of a plug-in's file.
+    """Return where an invocation's snapshot stores its copy of a plug-in's file.
 
     The snapshot mirrors absolute paths. Paths relative to ``__file__`` therefore keep working, and the files of two
     plug-ins never collide.
@@ -109,7 +109,7 @@ def frozen_path(path: Path, snapshot: str | Path) -> Path:
 
 @cache
 def use_frozen_plugins(snapshot: str) -> None:
-    """Make this process import plug-ins from a run's snapshot, and refuse to read data files that were edited since.
+    """Make this process import plug-ins from a snapshot, and refuse to read data files that were edited since.
 
     A plug-in that opens a file by an absolute path, or relative to the working folder, bypasses the snapshot. Such a
     read cannot be redirected, so an audit hook (PEP 578) checks that the original still equals the copy.

@@ -24,7 +24,7 @@ LOG_INTERVAL_SECONDS = 10.0
 STATUS_FOLDER = "FLOWDISTILL_STATUS_FOLDER"
 """The environment variable that names the folder in which jobs publish their status."""
 PLAN_FILE = "plan"
-"""The file in that folder that maps each artifact of the run to its rule."""
+"""The file in that folder that maps each artifact of the invocation to its rule."""
 
 _status: dict[str, Any] = {}
 _entered: list["Progress"] = []
@@ -56,7 +56,7 @@ def publish(**fields: Any) -> None:
 
 
 def publish_plan(rules: dict[str, str]) -> None:
-    """Send the progress display, if there is one, the rule of each artifact that this run will make."""
+    """Send the progress display, if there is one, the rule of each artifact that this invocation will make."""
     if STATUS_FOLDER in os.environ:
         _write_status(PLAN_FILE, rules)
 
@@ -90,7 +90,7 @@ class Progress:
         label: A short description of the work.
         total: The number of items.
         unit: The plural name of an item, such as ``videos`` or ``steps``.
-        initial: The number of items that an interrupted run has already finished.
+        initial: The number of items that an interrupted invocation has already finished.
     """
 
     def __init__(self, label: str, total: int, unit: str, initial: int = 0) -> None:

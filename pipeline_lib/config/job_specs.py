@@ -119,7 +119,7 @@ class TrainingSpec(Section):
 
 
 class EvaluationSpec(Section):
-    """Spec of an evaluation job: the run, the protocol and the task."""
+    """Spec of an evaluation job: the replicate, the protocol and the task."""
 
     task: str = "classification"
 
@@ -144,7 +144,7 @@ class FeaturesSpec(EvaluationSpec):
 class EnsembleSpec(Section):
     """Spec of an ensemble job, whose inputs are score files rather than models.
 
-    ``members`` are runs (``{experiment}/{split}-{seed}``) in the order of the score files.
+    ``members`` are replicates (``{experiment}/{split}-{seed}``) in the order of the score files.
     """
 
     task: str = "classification"
@@ -170,7 +170,7 @@ class PrintedNumbers(Section):
 
 
 class ReportedExperiment(Section):
-    """The runs and description of one experiment or ensemble, for the report."""
+    """The replicates and description of one experiment or ensemble, for the report."""
 
     name: str
     description: str
@@ -188,7 +188,7 @@ class ReportedExperiment(Section):
     flow_init_from: str | None = None
     """The experiment that initializes the flow stream."""
     shared_sources: list[str] = []
-    """Teachers and initializations of which one run serves several seeds of this experiment."""
+    """Teachers and initializations of which one replicate serves several seeds of this experiment."""
     members: list[str] = []
     splits: list[int]
     seeds: list[int]
@@ -197,7 +197,7 @@ class ReportedExperiment(Section):
     objective: Objective | None = None
     """The training objective; None for an ensemble."""
     features: str | None = None
-    """The protocol used for the first run's pooled features."""
+    """The protocol used for the first replicate's pooled features."""
     network: ModelConfig | None = None
     """The model config with all options filled in."""
     clip: tuple[int, int] | None = None

@@ -1,4 +1,4 @@
-"""Combine the stored predictions of several runs, without loading their models."""
+"""Combine the stored predictions of several replicates, without loading their models."""
 
 from pathlib import Path
 from typing import Any
@@ -13,7 +13,7 @@ from pipeline_lib.tasks.files import read_metrics, task_module
 
 
 def evaluate_ensemble(spec: EnsembleSpec, root: Path, output: Path) -> dict[str, Any]:
-    """Average the stored predictions of several runs, and return the ensemble's metrics.
+    """Average the stored predictions of several replicates, and return the ensemble's metrics.
 
     Args:
         spec: The members, the protocol and the kind of average.
@@ -26,8 +26,8 @@ def evaluate_ensemble(spec: EnsembleSpec, root: Path, output: Path) -> dict[str,
     with Stage("ensemble", ensemble_modules(spec.task), scores, [metrics], root) as stage:
         members = {}
         for member in spec.members:
-            experiment, _, run = member.partition("/")
-            split, _, seed = run.partition("-")
+            experiment, _, replicate = member.partition("/")
+            split, _, seed = replicate.partition("-")
             members[member] = layout.scores(experiment, split, seed, spec.protocol_name)
 
         # The members evaluate the same list of one manifest.

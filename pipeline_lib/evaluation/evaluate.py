@@ -85,8 +85,8 @@ def load_trained(path: Path, device: str = "auto") -> TrainedNetwork:
     return TrainedNetwork(to_device(network, torch_device), config, name, torch_device)
 
 
-def load_run(layout: Layout, spec: TrainingSpec) -> TrainedNetwork:
-    """Load the model of a run, and make CPU inference bitwise reproducible for this process."""
+def load_replicate(layout: Layout, spec: TrainingSpec) -> TrainedNetwork:
+    """Load the model of a replicate, and make CPU inference bitwise reproducible for this process."""
     path = layout.weights(spec.experiment, spec.split, spec.seed)
     trained = load_trained(path, spec.hardware.device)
     expected = {"experiment": spec.experiment, "split": spec.split, "seed": spec.seed}
@@ -108,10 +108,10 @@ def load_run(layout: Layout, spec: TrainingSpec) -> TrainedNetwork:
 
 
 class Evaluator:
-    """A run's trained model with its evaluation settings, shared by evaluation, retrieval and feature extraction.
+    """A replicate's trained model with its evaluation settings, shared by evaluation, retrieval and feature extraction.
 
     Args:
-        spec: The run and the protocol.
+        spec: The replicate and the protocol.
         root: The output root, from which the model is loaded.
         num_workers: Data loader workers. None chooses them for the device.
     """
@@ -120,7 +120,7 @@ class Evaluator:
         training = spec.training
         self.spec = spec
         self.layout = Layout(root)
-        self.trained = load_run(self.layout, training)
+        self.trained = load_replicate(self.layout, training)
         self.num_workers = loader_workers(num_workers, self.trained.device)
         self.task = load_task(spec.task)
         self.modalities = eval_modalities(self.task.name, training.modality)
@@ -191,7 +191,7 @@ class Evaluator:
         return parameters, inputs, torch_versions(self.trained.device.type) | versions
 
     def names(self) -> dict[str, Any]:
-        """Return the fields that identify the run in its metrics file."""
+        """Return the fields that identify the replicate in its metrics file."""
         names = self.spec.training.model_dump(include={"experiment", "split", "seed", "dataset"})
         return names | {"protocol": self.spec.protocol_name}
 
@@ -221,7 +221,7 @@ def evaluate(spec: EvaluationSpec, root: Path, output: Path, num_workers: int | 
     """Evaluate a trained model and return its metrics. An interrupted call resumes.
 
     Args:
-        spec: The run and the protocol.
+        spec: The replicate and the protocol.
         root: The output root, with the weights, the manifest and the shards.
         output: The folder that receives ``scores.h5`` and ``metrics.json``.
         num_workers: Data loader workers, chosen automatically if None. They do not affect the result.
@@ -234,21 +234,21 @@ def evaluate(spec: EvaluationSpec, root: Path, output: Path, num_workers: int | 
     export = spec.protocol.export
 
     with Stage("evaluate", modules, scores, [metrics, output / PREDICTIONS] if export else [metrics], root) as stage:
-        run = Evaluator(spec, root, num_workers)
-        index = run.index(subset)
-        if stage.reuse(*run.describe(clips=index)):
+        evaluator = Evaluator(spec, root, num_workers)
+        index = evaluator.index(subset)
+        if stage.reuse(*evaluator.describe(clips=index)):
             return read_metrics(metrics)
 
         with PartialPredictions(scores, stage.record["digest"]) as part:
-            forward = run.task.forward(run.trained.network, training.modality)
-            run.predict(index, forward, run.task.arrays, part, "evaluate")
-            run.task.write(part, index, subset, run.trained.classes, stage.record)
+            forward = evaluator.task.forward(evaluator.trained.network, training.modality)
+            evaluator.predict(index, forward, evaluator.task.arrays, part, "evaluate")
+            evaluator.task.write(part, index, subset, evaluator.trained.classes, stage.record)
             part.remove()
         if export:
             export_predictions(scores, output / PREDICTIONS, export, ExportOptions(top=5))
 
-        counts = subset_counts(run.layout, training.dataset, training.split, subset, len(index))
-        record = run.names() | {"subset": subset, "task": spec.task, "counts": counts}
+        counts = subset_counts(evaluator.layout, training.dataset, training.split, subset, len(index))
+        record = evaluator.names() | {"subset": subset, "task": spec.task, "counts": counts}
         record |= task_module(spec.task, "metrics").compute_metrics(scores)
         write_checked_json(metrics, record)
         stage.finish({"videos": len(index), "resumed_videos": part.resumed})

@@ -92,7 +92,7 @@ def retrieve(spec: EvaluationSpec, root: Path, output: Path, num_workers: int | 
     """Query the training videos with the validation videos, and return the result. An interrupted call resumes.
 
     Args:
-        spec: The run, and the protocol that chooses the clips.
+        spec: The replicate, and the protocol that chooses the clips.
         root: The output root, with the weights, the manifest and the shards.
         output: The ``retrieval.json`` to write.
         num_workers: Data loader workers, chosen automatically if None. They do not affect the result.
@@ -100,16 +100,16 @@ def retrieve(spec: EvaluationSpec, root: Path, output: Path, num_workers: int | 
     training = spec.training
     modules = features_modules(training.model.name, spec.task)
     with Stage("retrieve", modules, output, root=root) as stage:
-        run = Evaluator(spec, root, num_workers)
-        gallery = run.index("train")
-        queries = run.index("validation")
-        if stage.reuse(*run.describe(gallery=gallery, queries=queries)):
+        evaluator = Evaluator(spec, root, num_workers)
+        gallery = evaluator.index("train")
+        queries = evaluator.index("validation")
+        if stage.reuse(*evaluator.describe(gallery=gallery, queries=queries)):
             return read_metrics(output)
 
         with PartialPredictions(output, stage.record["digest"]) as part:
-            forward = pooled_features(run.trained.network, training.modality)
-            run.predict(gallery, forward, _unit_feature, part, "train features")
-            run.predict(queries, forward, _unit_feature, part, "validation features")
+            forward = pooled_features(evaluator.trained.network, training.modality)
+            evaluator.predict(gallery, forward, _unit_feature, part, "train features")
+            evaluator.predict(queries, forward, _unit_feature, part, "validation features")
             gallery_features = np.stack([feature for (feature,) in part.read(gallery.ids)])
             query_features = np.stack([feature for (feature,) in part.read(queries.ids)])
             metrics = neighbor_metrics(
@@ -117,8 +117,8 @@ def retrieve(spec: EvaluationSpec, root: Path, output: Path, num_workers: int | 
             )
             part.remove()
 
-        record = run.names() | {
-            "manifest": artifact_digest(run.summary),
+        record = evaluator.names() | {
+            "manifest": artifact_digest(evaluator.summary),
             "num_queries": len(queries),
             "num_gallery": len(gallery),
             "num_features": gallery_features.shape[1],
@@ -200,7 +200,7 @@ def store_features(spec: FeaturesSpec, root: Path, output: Path, num_workers: in
     """Store each video's pooled features and t-SNE, and return each layer's width. An interrupted call resumes.
 
     Args:
-        spec: The run, the protocol and the endpoints.
+        spec: The replicate, the protocol and the endpoints.
         root: The output root, with the weights, the manifest and the shards.
         output: The ``features.parquet`` to write.
         num_workers: Data loader workers, chosen automatically if None. They do not affect the result.
@@ -208,23 +208,23 @@ def store_features(spec: FeaturesSpec, root: Path, output: Path, num_workers: in
     training = spec.training
     modules = features_modules(training.model.name, spec.task)
     with Stage("features", modules, output, root=root) as stage:
-        run = Evaluator(spec, root, num_workers)
-        network = run.trained.network
+        evaluator = Evaluator(spec, root, num_workers)
+        network = evaluator.trained.network
         forward = pooled_features(network, training.modality, spec.endpoints)
         shapes = network.endpoint_shapes(
             spec.endpoints, training.recipe.sampling.num_frames, training.recipe.sampling.crop
         )  # type: ignore[operator]
         widths = {name: shapes[name][0] for name in spec.endpoints}
 
-        index = run.index(spec.protocol.subset)
-        parameters, inputs, versions = run.describe(videos=index)
+        index = evaluator.index(spec.protocol.subset)
+        parameters, inputs, versions = evaluator.describe(videos=index)
         parameters["endpoints"] = spec.endpoints
         versions |= distribution_versions(["pyarrow", "scikit-learn", "scipy"])
         if stage.reuse(parameters, inputs, versions):
             return widths
 
         with PartialPredictions(output, stage.record["digest"]) as part:
-            run.predict(index, forward, _mean_feature, part, "features")
+            evaluator.predict(index, forward, _mean_feature, part, "features")
             write_table(output, _tables(index, part, widths), stage.record)
             part.remove()
         stage.finish({"videos": len(index), "resumed_videos": part.resumed})

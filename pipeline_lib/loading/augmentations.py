@@ -4,7 +4,7 @@ torchvision samples from torch's global RNG. We seed it from (seed, purpose, sam
 restore it afterwards, so augmentations do not depend on the number of workers, the world size, gradient accumulation or
 resuming.
 
-torchvision is imported lazily because it takes a second or two and not every run needs it.
+torchvision is imported lazily because it takes a second or two and not every replicate needs it.
 
 Color jitter's probabilities and strengths are recipe options, from section 4.1 of MoDist (Xiao, Tighe, Modolo, "Modist:
 Motion distillation for self-supervised video representation learning"). The paper omits the blur's σ. The official code
@@ -71,7 +71,7 @@ def seeded(seed: int, purpose: int, counter: int) -> Iterator[None]:
     """Seed torch's CPU RNG from the arguments, and restore its state on exit.
 
     Args:
-        seed: The run's seed.
+        seed: The replicate's seed.
         purpose: ID of the random stream, such as ``MIXUP``.
         counter: The global sample index or the step.
     """
@@ -86,7 +86,7 @@ def rand_augment(clip: np.ndarray, settings: RandAugment, seed: int, sample: int
     Args:
         clip: uint8 (T, H, W, 3) RGB frames. The result has the same shape and dtype.
         settings: The number, magnitude and kind of operations.
-        seed: The run's seed.
+        seed: The replicate's seed.
         sample: The global sample index.
     """
     from torchvision.transforms import v2
@@ -108,7 +108,7 @@ def sample_erasing(settings: Erasing, side: int, seed: int, sample: int) -> list
     Args:
         settings: The probability, and the ranges of area and aspect ratio.
         side: The crop size in pixels.
-        seed: The run's seed.
+        seed: The replicate's seed.
         sample: The global sample index.
 
     Returns:
@@ -139,7 +139,7 @@ def sample_mixup(settings: MixupConfig, side: int, seed: int, step: int) -> Mixt
     Args:
         settings: The probability and both α. If both are set, each method is chosen half of the time.
         side: The crop size in pixels.
-        seed: The run's seed.
+        seed: The replicate's seed.
         step: The optimizer step. All its micro-batches and ranks get the same parameters.
     """
     from torchvision.transforms import v2

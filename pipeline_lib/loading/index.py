@@ -181,7 +181,7 @@ def kept_fraction(ids: Sequence[str], labels: Sequence[Sequence[int]], fraction:
     """Select a fixed fraction in (0, 1] of each class (by first label), rounded, but at least one video.
 
     Videos are ranked by the SHA-256 of their ids. Smaller selections are therefore nested in larger ones, and are the
-    same for every run, seed and machine.
+    same for every replicate, seed and machine.
 
     Args:
         ids: The videos.

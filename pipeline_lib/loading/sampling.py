@@ -66,7 +66,7 @@ def generator(seed: int, purpose: int, first: int, second: int = 0) -> np.random
     different samples are independent, and unaffected by resuming or changing the world size.
 
     Args:
-        seed: The run's seed.
+        seed: The replicate's seed.
         purpose: ID of the random stream, such as ``ORDER``.
         first: A counter, such as the global sample index or the epoch.
         second: A counter within ``first``.

@@ -1,7 +1,7 @@
 """95% confidence intervals of metrics and of their differences.
 
 Videos from one source have correlated errors, so the bootstrap resamples whole groups. ``Estimate`` is for one set of
-predictions, and ``Difference`` adds the variation between training runs and averages over splits.
+predictions, and ``Difference`` adds the variation between replicates and averages over splits.
 """
 
 import itertools
@@ -21,8 +21,8 @@ Introduction to the Bootstrap", section 6.4)."""
 MAX_CHUNK_ITEMS = 1 << 24
 MIN_GROUPS = 3
 """With only two groups, equal gains are common by chance and would give a zero-width interval."""
-MIN_RUNS = 3
-"""Two runs say almost nothing about their variance: Student's interval would be ±12.7 standard errors."""
+MIN_REPLICATES = 3
+"""Two replicates say almost nothing about their variance: Student's interval would be ±12.7 standard errors."""
 
 Statistic = Callable[[np.ndarray], float]
 """A metric as a function of how often each of N videos is counted, int (N,). NaN where it is undefined."""
@@ -139,11 +139,11 @@ class ResampledGroups:
 
 @dataclass(frozen=True)
 class Difference:
-    """Difference of two experiments' means over runs (first − second) with its 95% CI, in the metric's unit.
+    """Difference of two experiments' means over replicates (first − second) with its 95% CI, in the metric's unit.
 
-    There are two sources of variance: videos, estimated by bootstrap, and training runs, estimated from their standard
-    deviation if there are at least ``MIN_RUNS``. They are combined following Zou and Donner ("Construction of
-    confidence intervals about effect measures", Statistics in Medicine 2008). Bootstrapping over two or three runs
+    There are two sources of variance: videos, estimated by bootstrap, and replicates, estimated from their standard
+    deviation if there are at least ``MIN_REPLICATES``. They are combined following Zou and Donner ("Construction of
+    confidence intervals about effect measures", Statistics in Medicine 2008). Bootstrapping over so few replicates
     instead would give a false positive rate of about 20%.
 
     Attributes:
@@ -151,10 +151,10 @@ class Difference:
         below: distance from the mean to the lower end of the bootstrap interval over videos, ≥ 0.
         above: distance from the mean to its upper end, ≥ 0.
         num_videos: number of videos evaluated by both, summed over splits.
-        num_first: runs of the first experiment per split.
-        num_second: runs of the second experiment per split.
-        paired: whether the runs have the same seeds.
-        error: standard error over runs, or 0 with too few runs.
+        num_first: replicates of the first experiment per split.
+        num_second: replicates of the second experiment per split.
+        paired: whether the replicates have the same seeds.
+        error: standard error over replicates, or 0 with too few replicates.
         degrees: degrees of freedom of ``error``.
         num_splits: number of splits averaged.
         group_dof: degrees of freedom of ``below`` and ``above``; infinite if single videos were resampled.
@@ -175,7 +175,7 @@ class Difference:
     resampled: frozenset[str] = field(default=frozenset(), repr=False)
 
     @classmethod
-    def of_runs(
+    def of_replicates(
         cls,
         first: np.ndarray,
         second: np.ndarray,
@@ -187,17 +187,21 @@ class Difference:
         """Compute the difference on one split.
 
         Args:
-            first: (R1,), the metric of each run on all videos.
+            first: (R1,), the metric of each replicate on all videos.
             second: (R2,), the same for the other experiment.
-            draws: difference of the means over runs in each bootstrap resample of the videos.
+            draws: difference of the means over replicates in each bootstrap resample of the videos.
             num_videos: number of videos.
-            paired: whether run k of both has the same seed (R1 = R2), so that seed effects cancel.
+            paired: whether replicate k of both has the same seed (R1 = R2), so that seed effects cancel.
             resampled: bootstrap groups. None means single videos that no other split contains.
         """
         mean = float(first.mean() - second.mean())
         low, high = percentile_interval(draws)
         samples = [first - second] if paired else [first, second]
-        variances = [(float(runs.var(ddof=1)) / len(runs), len(runs) - 1) for runs in samples if len(runs) >= MIN_RUNS]
+        variances = [
+            (float(replicates.var(ddof=1)) / len(replicates), len(replicates) - 1)
+            for replicates in samples
+            if len(replicates) >= MIN_REPLICATES
+        ]
 
         names = frozenset(resampled.names if resampled else ())
         degrees = len(names) - 1 if 0 < len(names) < num_videos else math.inf
@@ -262,31 +266,31 @@ class Difference:
         return 1.0 if math.isinf(degrees) else float(stdtrit(degrees, 0.975) / ndtri(0.975))
 
     @property
-    def run_margin(self) -> float:
-        """Half-width of the t interval over training runs alone."""
+    def replicate_margin(self) -> float:
+        """Half-width of the t interval over replicates alone."""
         return float(stdtrit(self.degrees, 0.975)) * self.error if self.degrees else 0.0
 
     @property
     def low(self) -> float:
         """Lower end of the 95% CI."""
-        return self.mean - math.hypot(self._expansion * self.below, self.run_margin)
+        return self.mean - math.hypot(self._expansion * self.below, self.replicate_margin)
 
     @property
     def high(self) -> float:
         """Upper end of the 95% CI."""
-        return self.mean + math.hypot(self._expansion * self.above, self.run_margin)
+        return self.mean + math.hypot(self._expansion * self.above, self.replicate_margin)
 
     @property
     def over(self) -> str:
         """Description of the sources of variance that the CI covers."""
         fewer, more = sorted((self.num_first, self.num_second))
         videos = "videos" if math.isinf(self.group_dof) else "groups of videos"
-        if more < MIN_RUNS:
-            sources = f"{videos} only; fewer than {MIN_RUNS} seeds"
-        elif fewer >= MIN_RUNS:
+        if more < MIN_REPLICATES:
+            sources = f"{videos} only; fewer than {MIN_REPLICATES} seeds"
+        elif fewer >= MIN_REPLICATES:
             sources = f"training runs and {videos}"
         else:
-            sources = f"{videos} and the {more} training runs of one; the other has fewer than {MIN_RUNS}"
+            sources = f"{videos} and the {more} training runs of one; the other has fewer than {MIN_REPLICATES}"
         return sources if self.num_splits == 1 else f"{sources}; mean of {self.num_splits} splits"
 
     def as_data(self) -> dict[str, Any]:
@@ -314,14 +318,14 @@ def difference_of_videos(
     """Compute the difference of two experiments in a metric that is a mean over videos.
 
     Args:
-        first: (R1, N), the metric of each run on each video.
+        first: (R1, N), the metric of each replicate on each video.
         second: (R2, N), the same for the experiment that is subtracted.
-        paired: Whether run k of both has the same seed.
+        paired: Whether replicate k of both has the same seed.
         resampled: The bootstrap groups. None resamples single videos.
     """
     values = first.mean(axis=0) - second.mean(axis=0)
     draws = _resampled_means(values, np.arange(len(values)) if resampled is None else resampled.of_videos)
-    return Difference.of_runs(first.mean(axis=1), second.mean(axis=1), draws, len(values), paired, resampled)
+    return Difference.of_replicates(first.mean(axis=1), second.mean(axis=1), draws, len(values), paired, resampled)
 
 
 def _resampled_means(values: np.ndarray, of_videos: np.ndarray) -> np.ndarray:

@@ -113,7 +113,7 @@ class _Checks:
         source = self.config.experiments.get(name or "")
         return source if isinstance(source, Experiment) and not any(_model_problems("model", source.model)) else None
 
-    def runs(self) -> Problems:
+    def replicates(self) -> Problems:
         experiment = self.experiment
         num_splits = self.dataset.num_splits
         yield from empty_or_repeated("splits", experiment.splits)
@@ -457,7 +457,7 @@ def experiment_problems(experiment: Experiment, config: Config, compatibility: b
         return
 
     checks = _Checks(experiment, config)
-    yield from checks.runs()
+    yield from checks.replicates()
     yield from checks.evaluation()
     yield from checks.objective_requirements()
     yield from checks.plugin_models()

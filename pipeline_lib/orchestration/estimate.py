@@ -27,7 +27,7 @@ from pipeline_lib.datasets.annotation_files import annotation_paths, read_listin
 from pipeline_lib.datasets.matching import apply_filter
 from pipeline_lib.datasets.schema import all_keyframes
 from pipeline_lib.orchestration.plan import Plan
-from pipeline_lib.orchestration.replicate import Run
+from pipeline_lib.orchestration.replicate import Replicate
 from pipeline_lib.synthetic.videos import KEYFRAME_GAP
 from pipeline_lib.utils.cpu import cores as cores_here
 from pipeline_lib.utils.errors import UserError
@@ -173,12 +173,12 @@ def frames_per_video(plan: Plan, dataset: str, frame_format: str) -> float:
     return min(seconds, config.max_seconds or math.inf) * _stored_fps(plan, dataset, frame_format)
 
 
-def required_trainings(runs: Iterable[Run]) -> list[Run]:
-    """Return the training runs that ``runs`` need, including themselves, in dependency order."""
-    ordered: list[Run] = []
-    for run in runs:
-        ordered += [*required_trainings(run.sources), run]
-    return [run for run in dict.fromkeys(ordered) if isinstance(run.entry, Experiment)]
+def required_trainings(replicates: Iterable[Replicate]) -> list[Replicate]:
+    """Return the replicates that ``replicates`` need, including themselves, in dependency order."""
+    ordered: list[Replicate] = []
+    for replicate in replicates:
+        ordered += [*required_trainings(replicate.sources), replicate]
+    return [replicate for replicate in dict.fromkeys(ordered) if isinstance(replicate.entry, Experiment)]
 
 
 def workload(plan: Plan, target: str, speeds: Speeds | None = None) -> list[StageCost]:
@@ -190,31 +190,35 @@ def workload(plan: Plan, target: str, speeds: Speeds | None = None) -> list[Stag
         speeds: The throughput of a GPU, or None to estimate for CPUs.
     """
     names = plan.experiments_of(target)
-    runs = required_trainings(plan.runs(*names))
+    replicates = required_trainings(plan.replicates(*names))
     motions: dict[tuple[str, str], set[str]] = {}
     frame_formats: dict[str, set[str]] = {}
-    for run in runs:
-        dataset = run.shard_owner
-        frame_format = run.trained.frame_format
+    for replicate in replicates:
+        dataset = replicate.shard_owner
+        frame_format = replicate.trained.frame_format
         # A dataset with `subset_of` reuses the rows of its parent's manifest.
         frame_formats.setdefault(plan.configuration.datasets[dataset].subset_of or dataset, set()).add(frame_format)
         motion_names = motions.setdefault((dataset, frame_format), set())
-        if run.reads_motion:
-            motion_names.add(str(run.motion))
+        if replicate.reads_motion:
+            motion_names.add(str(replicate.motion))
 
     stages = [_manifest(plan, dataset, formats) for dataset, formats in frame_formats.items()]
     for (dataset, frame_format), motion_names in motions.items():
         stages += _extraction(plan, dataset, frame_format, sorted(motion_names), speeds)
-    detectors = ((run.shard_owner, run.trained.frame_format, name) for run in runs for name in _detectors(run))
+    detectors = (
+        (replicate.shard_owner, replicate.trained.frame_format, name)
+        for replicate in replicates
+        for name in _detectors(replicate)
+    )
     stages += [_person_detection(plan, *key, speeds) for key in dict.fromkeys(detectors)]
 
-    # Runs of one experiment differ only in seed and split, so they cost the same.
-    counts = Counter(run.experiment for run in runs)
-    examples = {run.experiment: run for run in runs}
-    stages += [_training(plan, run, counts[name], speeds) for name, run in examples.items()]
-    for name, run in examples.items():
-        if name in names and (run.trained.protocols or run.trained.retrieval):
-            stages.append(_evaluation(plan, run, counts[name], speeds))
+    # Replicates of one experiment differ only in seed and split, so they cost the same.
+    counts = Counter(replicate.experiment for replicate in replicates)
+    examples = {replicate.experiment: replicate for replicate in replicates}
+    stages += [_training(plan, replicate, counts[name], speeds) for name, replicate in examples.items()]
+    for name, replicate in examples.items():
+        if name in names and (replicate.trained.protocols or replicate.trained.retrieval):
+            stages.append(_evaluation(plan, replicate, counts[name], speeds))
     return stages
 
 
@@ -275,13 +279,13 @@ def _count_gmacs(model_json: str, num_frames: int, crop: int, in_channels: int) 
     return count(model.name, num_frames, crop, in_channels=in_channels, options=model.options).gmacs
 
 
-def _gmacs(run: Run) -> float:
-    """Count the GMACs of one forward pass of a run's networks on a training clip."""
-    model = run.model.model_dump_json()
-    sampling = run.recipe.sampling
-    image_model = run.objective.frame_network
+def _gmacs(replicate: Replicate) -> float:
+    """Count the GMACs of one forward pass of a replicate's networks on a training clip."""
+    model = replicate.model.model_dump_json()
+    sampling = replicate.recipe.sampling
+    image_model = replicate.objective.frame_network
     gmacs = 0.0 if image_model is None else _count_gmacs(image_model.model_dump_json(), 1, sampling.crop, 3)
-    for modality in streams(run.trained.modality):
+    for modality in streams(replicate.trained.modality):
         gmacs += _count_gmacs(model, sampling.num_frames, sampling.crop, 2 if modality == "flow" else 3)
     return gmacs
 
@@ -294,10 +298,13 @@ def _with_hours(stage: StageCost, gmacs: float, speeds: Speeds | None) -> StageC
     return stage
 
 
-def _detectors(run: Run) -> list[str]:
-    """Return the proposals of ``run`` that a person detector has to compute."""
-    config = run.configuration
-    names = [run.objective.learned_boxes.proposals, *(config.protocols[key].proposals for key in run.trained.protocols)]
+def _detectors(replicate: Replicate) -> list[str]:
+    """Return the proposals of ``replicate`` that a person detector has to compute."""
+    config = replicate.configuration
+    names = [
+        replicate.objective.learned_boxes.proposals,
+        *(config.protocols[key].proposals for key in replicate.trained.protocols),
+    ]
     return [name for name in names if name is not None and isinstance(config.proposals[name], PersonDetector)]
 
 
@@ -319,26 +326,28 @@ def _person_detection(plan: Plan, dataset: str, frame_format: str, name: str, sp
     return _with_hours(stage, gmacs * keyframes, speeds)
 
 
-def _training(plan: Plan, run: Run, num_runs: int, speeds: Speeds | None) -> StageCost:
-    recipe = run.recipe
+def _training(plan: Plan, replicate: Replicate, num_replicates: int, speeds: Speeds | None) -> StageCost:
+    recipe = replicate.recipe
     if recipe.epochs is not None:
-        recipe = recipe.in_steps(round(dataset_size(plan, run.dataset).train * run.trained.train_fraction))
-    gmacs = run.objective.passes * _gmacs(run) + (_gmacs(run.teacher) if run.teacher else 0.0)
-    clips = num_runs * recipe.num_steps * recipe.global_batch_size
-    stage = StageCost("training", run.experiment, num_runs, rule=run.trained.stage)
+        recipe = recipe.in_steps(round(dataset_size(plan, replicate.dataset).train * replicate.trained.train_fraction))
+    gmacs = replicate.objective.passes * _gmacs(replicate) + (_gmacs(replicate.teacher) if replicate.teacher else 0.0)
+    clips = num_replicates * recipe.num_steps * recipe.global_batch_size
+    stage = StageCost("training", replicate.experiment, num_replicates, rule=replicate.trained.stage)
     stage.basis = f"{recipe.steps:,} steps × {recipe.global_batch_size} clips × {gmacs:.1f} GMACs"
     if speeds:
-        has_rgb = any("rgb" in streams(source.trained.modality) for source in (run, run.teacher) if source)
-        stage.cpu_hours = clips * recipe.sampling.num_frames * (has_rgb + run.reads_motion) / speeds.core_frames / 3600
+        has_rgb = any("rgb" in streams(source.trained.modality) for source in (replicate, replicate.teacher) if source)
+        stage.cpu_hours = (
+            clips * recipe.sampling.num_frames * (has_rgb + replicate.reads_motion) / speeds.core_frames / 3600
+        )
     return _with_hours(stage, gmacs * clips, speeds)
 
 
-def _evaluation(plan: Plan, run: Run, num_runs: int, speeds: Speeds | None) -> StageCost:
+def _evaluation(plan: Plan, replicate: Replicate, num_replicates: int, speeds: Speeds | None) -> StageCost:
     from pipeline_lib.loading.sampling import whole_length
 
-    experiment = run.trained
-    sampling = run.recipe.sampling
-    size = dataset_size(plan, run.dataset)
+    experiment = replicate.trained
+    sampling = replicate.recipe.sampling
+    size = dataset_size(plan, replicate.dataset)
     gmacs = 0.0
     basis = f"{size.videos - size.train:,} videos"
     evaluations = [(name, size.videos - size.train) for name in experiment.protocols]
@@ -347,22 +356,24 @@ def _evaluation(plan: Plan, run: Run, num_runs: int, speeds: Speeds | None) -> S
     for name, videos in evaluations:
         protocol = plan.configuration.protocols[name]
         area = ((protocol.crop or sampling.crop) / sampling.crop) ** 2
-        if run.objective.needs_keyframes:
+        if replicate.objective.needs_keyframes:
             clips = size.keyframes if protocol.num_clips == "all_frames" else min(size.keyframes, protocol.num_clips)
             basis = f"{clips * videos:,.0f} keyframes of {videos:,} videos"
             height, width = sampling.resize or ((sampling.short_side or (sampling.crop,))[0],) * 2
             area = height * width * (1.0 if sampling.resize else ASPECT) / sampling.crop**2
         elif protocol.num_clips == "all_frames":
-            frames = round(frames_per_video(plan, run.dataset, experiment.frame_format))
+            frames = round(frames_per_video(plan, replicate.dataset, experiment.frame_format))
             stride = float(sampling.stride)
             if sampling.fps is not None:
-                stride *= _stored_fps(plan, run.dataset, experiment.frame_format) / sampling.fps
+                stride *= _stored_fps(plan, replicate.dataset, experiment.frame_format) / sampling.fps
             clips = whole_length(protocol, sampling.num_frames, stride, frames) / sampling.num_frames
         else:
             clips = protocol.num_clips
-        gmacs += _gmacs(run) * clips * protocol.num_crops * area * videos
-    stage = StageCost("evaluation", run.experiment, num_runs * len(evaluations), rule="evaluate_run", basis=basis)
-    return _with_hours(stage, num_runs * gmacs, speeds)
+        gmacs += _gmacs(replicate) * clips * protocol.num_crops * area * videos
+    stage = StageCost(
+        "evaluation", replicate.experiment, num_replicates * len(evaluations), rule="evaluate_run", basis=basis
+    )
+    return _with_hours(stage, num_replicates * gmacs, speeds)
 
 
 _SHARE_CORES = ("manifest", "extract_frames", "extract_motion", "extract_motion_on_cpu")

@@ -9,7 +9,7 @@ from typing import Any
 from pipeline_lib.config.base import flatten
 from pipeline_lib.config.experiments import IMAGENET, RANDOM, Experiment
 from pipeline_lib.config.root import Config
-from pipeline_lib.orchestration.replicate import Run, with_sources
+from pipeline_lib.orchestration.replicate import Replicate, with_sources
 
 MAX_LISTED_KEYS = 6
 """Maximum number of differing keys listed per experiment. The rest are only counted."""
@@ -50,17 +50,17 @@ def as_published(configuration: Config) -> Config:
     return configuration.model_copy(update={"debug_scale": 1.0, "init_from": IMAGENET})
 
 
-def settings(run: Run) -> dict[str, Any]:
-    """Return the settings that determine a run's results, flattened to dotted keys."""
-    configuration = run.configuration
+def settings(replicate: Replicate) -> dict[str, Any]:
+    """Return the settings that determine a replicate's results, flattened to dotted keys."""
+    configuration = replicate.configuration
     values: dict[str, Any] = {
-        f"protocols.{name}": configuration.protocols[name].model_dump(mode="json") for name in run.entry.protocols
+        f"protocols.{name}": configuration.protocols[name].model_dump(mode="json") for name in replicate.entry.protocols
     }
-    if not isinstance(run.entry, Experiment):
-        return flatten(values | {"members": list(run.entry.members), "average": run.entry.average})
+    if not isinstance(replicate.entry, Experiment):
+        return flatten(values | {"members": list(replicate.entry.members), "average": replicate.entry.average})
 
-    experiment = run.trained
-    training = run.training
+    experiment = replicate.trained
+    training = replicate.training
     recipe = training.recipe.model_dump(mode="json", exclude=_LOGGING_KEYS)
     dataset = configuration.datasets[experiment.dataset].model_dump(mode="json", exclude=_LOCATION_KEYS)
     values |= {
@@ -78,8 +78,8 @@ def settings(run: Run) -> dict[str, Any]:
         "flow_init_from": experiment.flow_init_from,
     }
 
-    # An upstream run is compared separately, so only its name matters here.
-    values["init_from"] = experiment.init_from if run.init_from is not None else run.first_weights
+    # An upstream replicate is compared separately, so only its name matters here.
+    values["init_from"] = experiment.init_from if replicate.init_from is not None else replicate.first_weights
     return flatten(values)
 
 
@@ -95,18 +95,18 @@ def _short(value: Any) -> str:
     return f"{value:,}" if type(value) is int else str(value)
 
 
-def direct_differences(run: Run, published: Config) -> list[str]:
-    """Describe how ``run`` differs from its published configuration, ignoring its dependencies."""
-    if run.experiment not in published.experiments:
+def direct_differences(replicate: Replicate, published: Config) -> list[str]:
+    """Describe how ``replicate`` differs from its published configuration, ignoring its dependencies."""
+    if replicate.experiment not in published.experiments:
         return []
-    run_id = (run.experiment, run.split, run.seed)
-    full_scale = run.configuration.model_copy(update={"debug_scale": 1.0})
-    actual = settings(Run(*run_id, full_scale))
-    expected = settings(Run(*run_id, published))
+    replicate_id = (replicate.experiment, replicate.split, replicate.seed)
+    full_scale = replicate.configuration.model_copy(update={"debug_scale": 1.0})
+    actual = settings(Replicate(*replicate_id, full_scale))
+    expected = settings(Replicate(*replicate_id, published))
     differing = [key for key in actual | expected if actual.get(key) != expected.get(key)]
-    if isinstance(run.entry, Experiment) and run.imagenet is None:
+    if isinstance(replicate.entry, Experiment) and replicate.imagenet is None:
         # Model options that only the pretrained weights require are not a separate difference.
-        start = Run(*run_id, published).imagenet
+        start = Replicate(*replicate_id, published).imagenet
         implied = [] if start is None else [f"model.options.{name}" for name in start.options]
         differing = [key for key in differing if key not in implied]
     texts = [_text(key, actual.get(key), expected.get(key)) for key in differing]
@@ -115,21 +115,21 @@ def direct_differences(run: Run, published: Config) -> list[str]:
     return texts
 
 
-def differences(run: Run, published: Config) -> list[str]:
-    """Describe how ``run`` and its dependencies differ from the paper's experiments.
+def differences(replicate: Replicate, published: Config) -> list[str]:
+    """Describe how ``replicate`` and its dependencies differ from the paper's experiments.
 
     Returns:
         Phrases such as ``sampling.crop 56 instead of 224`` or ``global_batch_size 6 instead of 384 (in teacher_k400)``.
             Empty if nothing differs or the experiment is not built in.
     """
-    if run.experiment not in published.experiments:
+    if replicate.experiment not in published.experiments:
         return []
-    scale = run.configuration.debug_scale
+    scale = replicate.configuration.debug_scale
     experiments_by_text: dict[str, list[str]] = {}
-    for dependency in with_sources([run]):
+    for dependency in with_sources([replicate]):
         for text in direct_differences(dependency, published):
             experiments_by_text.setdefault(text, []).append(dependency.experiment)
     texts = [] if scale == 1.0 else [f"steps and batch size scaled by {scale:g}"]
     for text, names in experiments_by_text.items():
-        texts.append(text if run.experiment in names else f"{text} (in {', '.join(dict.fromkeys(names))})")
+        texts.append(text if replicate.experiment in names else f"{text} (in {', '.join(dict.fromkeys(names))})")
     return texts

@@ -1,8 +1,8 @@
-"""Keep track of the runs that are using an output root, so that other runs and ``gc`` do not interfere with them.
+"""Track the invocations that are using an output root, so that other invocations and ``gc`` do not interfere.
 
-Each run writes a record to ``Layout.active_runs()``, with the artifacts that it uses and the settings that it expects
-them to have. The record is not a lock. It is ignored unless the run's process or one of its jobs is alive, so there is
-nothing to clean up after a crash.
+Each invocation writes a record to ``Layout.active_invocations()``, with the artifacts that it uses and the settings
+that it expects them to have. The record is not a lock. It is ignored unless the invocation's process or one of its jobs
+is alive, so there is nothing to clean up after a crash.
 """
 
 import json
@@ -26,29 +26,29 @@ from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import WEIGHTS, Layout
 from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
 from pipeline_lib.config.experiments import IMPORTED
-from pipeline_lib.orchestration.reruns import Reruns, describe_changes, new_run_id
+from pipeline_lib.orchestration.reruns import Reruns, describe_changes, new_invocation_id
 from pipeline_lib.orchestration.slurm import JOB_NAME_FILE, queued_jobs
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.platforms import user_name
 
-# Processes on other machines cannot be inspected, so each run rewrites its record regularly.
+# Processes on other machines cannot be inspected, so each invocation rewrites its record regularly.
 _HEARTBEAT_SECONDS = 15
 _TIMEOUT_SECONDS = 120
 
 
 @dataclass(frozen=True)
-class RunRecord:
+class InvocationRecord:
     """The artifacts that one command needs, and the process that runs it. The defaults describe this process.
 
     Attributes:
-        run_id: A unique name, which is also part of the command line of each job.
-        uses: Maps each artifact that the run reads or writes to a key of ``settings``, or to "" if that is unknown.
+        invocation_id: A unique name, which is also part of the command line of each job.
+        uses: Maps each artifact that is read or written to a key of ``settings``, or to "" if that is unknown.
         settings: The distinct results of ``Reruns.settings`` by digest. All shards of a stage share one entry.
-        writes: The artifacts that the run computes or restores.
-        overwrites: The artifacts that the run replaces even if they are up to date, as with ``--forcerun``.
+        writes: The artifacts that the invocation computes or restores.
+        overwrites: The artifacts that the invocation replaces even if they are up to date, as with ``--forcerun``.
     """
 
-    run_id: str
+    invocation_id: str
     uses: dict[str, str]
     settings: dict[str, dict[str, Any]]
     writes: list[str]
@@ -61,21 +61,35 @@ class RunRecord:
     arguments: list[str] = field(default_factory=lambda: sys.argv[1:])
     has_ended: bool = False
 
+    @classmethod
+    def read(cls, path: Path) -> "InvocationRecord":
+        """Read a record from a JSON file."""
+        values = json.loads(path.read_bytes())
+        invocation_id = values.pop("run_id")
+        return cls(invocation_id, **values)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the contents of the record's file, which clones at other commits read as well."""
+        values = asdict(self)
+        values["run_id"] = values.pop("invocation_id")
+        return values
+
 
 @dataclass(frozen=True)
-class ActiveRun:
-    """A run whose main process is alive, or whose jobs have outlived that process.
+class ActiveInvocation:
+    """An invocation whose main process is alive, or whose jobs have outlived that process.
 
-    ``unchecked_jobs_file`` is the file with the name of the run's SLURM jobs, if their state could not be queried.
+    ``unchecked_jobs_file`` is the file with the name of the invocation's SLURM jobs, if their state could not be
+    queried.
     """
 
-    record: RunRecord
+    record: InvocationRecord
     orphaned_slurm_jobs: list[str] = field(default_factory=list)
     orphaned_pids: list[str] = field(default_factory=list)
     unchecked_jobs_file: Path | None = None
 
     def describe(self) -> str:
-        """Return a message that says who started the run and how to stop it."""
+        """Return a message that says who started the invocation and how to stop it."""
         record = self.record
         started = time.strftime("%Y-%m-%d %H:%M", time.localtime(record.started))
         origin = (
@@ -98,7 +112,7 @@ class ActiveRun:
         return origin + remedy
 
 
-def workflow_record(reruns: Reruns) -> RunRecord:
+def workflow_record(reruns: Reruns) -> InvocationRecord:
     """Describe the artifacts that the requested targets of a workflow need."""
     uses = {}
     settings = {}
@@ -111,20 +125,20 @@ def workflow_record(reruns: Reruns) -> RunRecord:
                 uses[str(reruns.layout.key(reruns.layout.start(label)))] = ""
 
     writes = list(reruns.planned_jobs())
-    return RunRecord(reruns.run_id, uses, settings, writes, list(filter(reruns.is_forced, writes)))
+    return InvocationRecord(reruns.invocation_id, uses, settings, writes, list(filter(reruns.is_forced, writes)))
 
 
-def active_runs(layout: Layout) -> list[ActiveRun]:
-    """List the runs that are using an output root. This function does not write any file."""
-    runs = []
-    for path in sorted(layout.active_runs().glob("*.json")):
+def active_invocations(layout: Layout) -> list[ActiveInvocation]:
+    """List the invocations that are using an output root. This function does not write any file."""
+    invocations = []
+    for path in sorted(layout.active_invocations().glob("*.json")):
         try:
-            record = RunRecord(**json.loads(path.read_bytes()))
+            record = InvocationRecord.read(path)
             heartbeat_age = time.time() - path.stat().st_mtime
-        except (FileNotFoundError, ValueError, TypeError):
+        except (FileNotFoundError, KeyError, ValueError, TypeError):
             continue
         if _is_alive(record, heartbeat_age):
-            runs.append(ActiveRun(_without_finished_jobs(layout, record)))
+            invocations.append(ActiveInvocation(_without_finished_jobs(layout, record)))
             continue
 
         jobs_file = path.with_suffix(".slurm")
@@ -133,16 +147,16 @@ def active_runs(layout: Layout) -> list[ActiveRun]:
             job_name = jobs_file.read_text(encoding="utf-8").strip()
             slurm_jobs = queued_jobs(job_name) if job_name else []
         pids = _job_pids(record)
-        # A busy SLURM controller often times out. Only a run that ended normally has canceled its remaining jobs.
+        # A busy SLURM controller often times out. Only an invocation that ended normally has canceled its jobs.
         if slurm_jobs is None and not record.has_ended:
-            runs.append(ActiveRun(record, unchecked_jobs_file=jobs_file))
+            invocations.append(ActiveInvocation(record, unchecked_jobs_file=jobs_file))
         elif slurm_jobs or pids:
-            runs.append(ActiveRun(record, slurm_jobs or [], pids))
-    return runs
+            invocations.append(ActiveInvocation(record, slurm_jobs or [], pids))
+    return invocations
 
 
-def check_conflicts(record: RunRecord, others: Iterable[ActiveRun]) -> None:
-    """Raise ``UserError`` if a planned run would replace or duplicate the work of an active run."""
+def check_conflicts(record: InvocationRecord, others: Iterable[ActiveInvocation]) -> None:
+    """Raise ``UserError`` if a planned invocation would replace or duplicate the work of an active invocation."""
     for other in others:
         conflicts = list(dict.fromkeys(_conflicts(record, other)))
         if conflicts:
@@ -155,25 +169,25 @@ def check_conflicts(record: RunRecord, others: Iterable[ActiveRun]) -> None:
 
 
 @contextmanager
-def registered(layout: Layout, record: RunRecord) -> Iterator[None]:
-    """Mark a run as active for the duration of the context.
+def registered(layout: Layout, record: InvocationRecord) -> Iterator[None]:
+    """Mark an invocation as active for the duration of the context.
 
     Raises:
-        UserError: If the run conflicts with one that is already active.
+        UserError: If the invocation conflicts with one that is already active.
     """
-    path = layout.active_runs().absolute() / f"{record.run_id}.json"
-    with artifact_lock(layout.active_runs()):
-        others = active_runs(layout)
+    path = layout.active_invocations().absolute() / f"{record.invocation_id}.json"
+    with artifact_lock(layout.active_invocations()):
+        others = active_invocations(layout)
         check_conflicts(record, others)
-        _remove_ended_runs(layout, others)
-        write_json(path, asdict(record))
+        _remove_ended_invocations(layout, others)
+        write_json(path, record.to_json())
     os.environ[JOB_NAME_FILE] = str(path.with_suffix(".slurm"))
     has_ended = threading.Event()
 
     def send_heartbeats() -> None:
         while not has_ended.wait(_HEARTBEAT_SECONDS):
             with suppress(OSError, UserError):
-                write_json(path, asdict(record))
+                write_json(path, record.to_json())
 
     heartbeat = threading.Thread(target=send_heartbeats, daemon=True)
     heartbeat.start()
@@ -185,27 +199,27 @@ def registered(layout: Layout, record: RunRecord) -> Iterator[None]:
         os.environ.pop(JOB_NAME_FILE, None)
         # The record stays, because canceled jobs may still be saving their checkpoints.
         with suppress(OSError, UserError):
-            write_json(path, asdict(replace(record, has_ended=True)))
+            write_json(path, replace(record, has_ended=True).to_json())
 
 
 @contextmanager
 def registered_command(layout: Layout, reads: Iterable[Path], output: Path) -> Iterator[None]:
     """Mark a command that runs one stage outside the workflow, such as ``flowdistill train``, as active."""
     # Under torchrun, only rank 0 registers. Registration is also skipped if the output root is read-only.
-    if os.environ.get("RANK", "0") != "0" or not os.access(layout.active_runs().parent, os.W_OK):
+    if os.environ.get("RANK", "0") != "0" or not os.access(layout.active_invocations().parent, os.W_OK):
         yield
         return
     writes = list(filter(None, [layout.key(output)]))
     uses = dict.fromkeys([*filter(None, map(layout.key, reads)), *writes], "")
-    with registered(layout, RunRecord(new_run_id(), uses, {}, writes, writes)):
+    with registered(layout, InvocationRecord(new_invocation_id(), uses, {}, writes, writes)):
         yield
 
 
 def paths_in_use(layout: Layout, paths: Iterable[Path]) -> dict[Path, str]:
     """Find the result folders and stored versions among ``paths`` that are in use, and describe what is using each."""
     users: dict[Path, str] = {}
-    for run in active_runs(layout):
-        users |= dict.fromkeys(((layout.root / name).parent for name in run.record.uses), run.describe())
+    for invocation in active_invocations(layout):
+        users |= dict.fromkeys(((layout.root / name).parent for name in invocation.record.uses), invocation.describe())
 
     in_use = {}
     for path in paths:
@@ -222,23 +236,23 @@ def paths_in_use(layout: Layout, paths: Iterable[Path]) -> dict[Path, str]:
     return in_use
 
 
-def _without_finished_jobs(layout: Layout, record: RunRecord) -> RunRecord:
-    """Treat the results that a workflow has finished as read-only, so that other runs may read them too."""
+def _without_finished_jobs(layout: Layout, record: InvocationRecord) -> InvocationRecord:
+    """Treat the results that a workflow has finished as read-only, so that other invocations may read them too."""
     pending = []
     for name in record.writes:
-        # The token of a successful job exists until the run ends.
-        tokens = layout.token(name, f"*-{record.run_id}*")
+        # The token of a successful job exists until the invocation ends.
+        tokens = layout.token(name, f"*-{record.invocation_id}*")
         if not any(tokens.parent.glob(tokens.name)):
             pending.append(name)
     return replace(record, writes=pending, overwrites=sorted(set(record.overwrites).intersection(pending)))
 
 
-def _is_inspectable(record: RunRecord) -> bool:
+def _is_inspectable(record: InvocationRecord) -> bool:
     # Many login nodes hide the processes of other users.
     return (record.host, record.user) == (socket.gethostname(), user_name())
 
 
-def _is_alive(record: RunRecord, heartbeat_age: float) -> bool:
+def _is_alive(record: InvocationRecord, heartbeat_age: float) -> bool:
     if record.has_ended:
         return False
     has_heartbeat = heartbeat_age < _TIMEOUT_SECONDS
@@ -253,9 +267,9 @@ def _is_alive(record: RunRecord, heartbeat_age: float) -> bool:
         return False
 
 
-def _job_pids(record: RunRecord) -> list[str]:
-    """Find the job processes of a run on this machine by the token on their command line."""
-    tokens = (f"run-{record.run_id}", f"force-{record.run_id}")
+def _job_pids(record: InvocationRecord) -> list[str]:
+    """Find the job processes of an invocation on this machine by the token on their command line."""
+    tokens = (f"run-{record.invocation_id}", f"force-{record.invocation_id}")
     pids = []
     for process in psutil.process_iter(["cmdline"]):
         words = process.info["cmdline"] or ()
@@ -264,13 +278,13 @@ def _job_pids(record: RunRecord) -> list[str]:
     return pids
 
 
-def _conflicts(record: RunRecord, active: ActiveRun) -> Iterator[str]:
-    """Yield a sentence for each artifact that two runs cannot use at the same time."""
+def _conflicts(record: InvocationRecord, active: ActiveInvocation) -> Iterator[str]:
+    """Yield a sentence for each artifact that two invocations cannot use at the same time."""
     other = active.record
     writes = set(record.writes)
     other_writes = set(other.writes)
     overwrites = {*record.overwrites, *other.overwrites}
-    # An orphaned local job may finish its work. The same job of the new run waits for it and reuses the result.
+    # An orphaned local job may finish its work. The same job of the new invocation waits for it and reuses the result.
     can_take_over = bool(active.orphaned_pids) and not active.orphaned_slurm_jobs
 
     for name in record.uses:
@@ -288,18 +302,18 @@ def _conflicts(record: RunRecord, active: ActiveRun) -> Iterator[str]:
 
 
 def _changed_settings(old: dict[str, Any], new: dict[str, Any]) -> str:
-    # The digest of pretrained weights is unknown until one of the runs has downloaded them.
+    # The digest of pretrained weights is unknown until one of the invocations has downloaded them.
     known = {label: value for label, value in new["inputs"].items() if value and old["inputs"].get(label)}
     # A JSON round trip turns tuples into lists, so that they compare equal to the values in the stored record.
     return describe_changes(old, json.loads(json.dumps(new | {"inputs": old["inputs"] | known})))
 
 
-def _remove_ended_runs(layout: Layout, active: Iterable[ActiveRun]) -> None:
-    """Delete the records and snapshots of runs that have ended. A snapshot can hold large data files of plug-ins."""
-    active_ids = {run.record.run_id for run in active}
-    for path in layout.active_runs().glob("*.json"):
+def _remove_ended_invocations(layout: Layout, active: Iterable[ActiveInvocation]) -> None:
+    """Delete the records and snapshots of finished invocations. A snapshot can hold large data files of plug-ins."""
+    active_ids = {invocation.record.invocation_id for invocation in active}
+    for path in layout.active_invocations().glob("*.json"):
         with suppress(OSError, ValueError):
-            # A run that has not reported its end may only be suspended on another machine.
+            # An invocation that has not reported its end may only be suspended on another machine.
             is_old = time.time() - path.stat().st_mtime > 30 * 24 * 3600
             if path.stem not in active_ids and (is_old or json.loads(path.read_bytes()).get("has_ended")):
                 shutil.rmtree(layout.snapshots() / f"run-{path.stem}", ignore_errors=True)

@@ -19,7 +19,7 @@ from pipeline_lib.config.registry import PLUGINS, plugin_sources
 from pipeline_lib.datasets.matching import videos_fingerprint
 from pipeline_lib.models.pretrained.hub import local_files
 from pipeline_lib.orchestration.plan import Plan
-from pipeline_lib.orchestration.replicate import Run
+from pipeline_lib.orchestration.replicate import Replicate
 from pipeline_lib.utils.errors import UserError, nearest
 
 Planned = tuple[Job, list[str]]
@@ -139,20 +139,20 @@ class Jobs:
                     return self._frames(name, dataset, frame_format, shard)
                 build = {"motion": self._motion, "proposals": self._proposals}[folder]
                 return build(name, dataset, frame_format, "/".join(variant), shard)
-            case ["experiments", experiment, run, _]:
-                return self._train(name, self._run(experiment, run))
-            case ["evaluations", experiment, run, protocol, file] if file in _EVALUATIONS:
+            case ["experiments", experiment, replicate, _]:
+                return self._train(name, self._replicate(experiment, replicate))
+            case ["evaluations", experiment, replicate, protocol, file] if file in _EVALUATIONS:
                 _require(protocol, self.config.protocols)
-                return self._evaluate(name, self._run(experiment, run), protocol, file)
+                return self._evaluate(name, self._replicate(experiment, replicate), protocol, file)
             case ["report", file]:
                 return self._report(name, file.removesuffix(".html"))
 
         raise UnknownArtifactError(f"No stage writes {self.layout.root / name}.")
 
-    def _run(self, experiment: str, run: str) -> Run:
+    def _replicate(self, experiment: str, split_and_seed: str) -> Replicate:
         _require(experiment, self.config.experiments)
-        _require(f"{experiment}/{run}", list(map(str, self.plan.runs(experiment))))
-        return self.plan.run(experiment, *run.split("-"))
+        _require(f"{experiment}/{split_and_seed}", list(map(str, self.plan.replicates(experiment))))
+        return self.plan.replicate(experiment, *split_and_seed.split("-"))
 
     def _inputs(self, paths: Iterable[Path], part: str = CONTENT) -> tuple[Input, ...]:
         return tuple(Input(name, part) for name in dict.fromkeys(map(self.name, paths)))
@@ -160,9 +160,9 @@ class Jobs:
     def _listed(self, dataset: str, part: str = CONTENT) -> tuple[Input, ...]:
         return self._inputs([self.layout.summary(dataset)], part)
 
-    def _shards(self, run: Run, paths: Sequence[Path]) -> tuple[Input, ...]:
+    def _shards(self, replicate: Replicate, paths: Sequence[Path]) -> tuple[Input, ...]:
         """Group complete sets of shards into one input each."""
-        count = self.config.datasets[run.dataset].shards
+        count = self.config.datasets[replicate.dataset].shards
         patterns = (path.with_name("*" + "".join(path.suffixes)) for path in paths[::count])
         return tuple(Input(self.name(pattern), CONTENT, count) for pattern in patterns)
 
@@ -240,12 +240,14 @@ class Jobs:
         manifest = self.layout.manifest_folder(dataset)
         return job, _command("propose", spec, frames=frames, manifest=manifest, output=self.layout.root / name)
 
-    def _train(self, name: str, run: Run) -> Planned:
-        spec = run.training
-        inputs = self._shards(run, run.training_shards) + self._inputs(source.weights for source in run.sources)
+    def _train(self, name: str, replicate: Replicate) -> Planned:
+        spec = replicate.training
+        inputs = self._shards(replicate, replicate.training_shards) + self._inputs(
+            source.weights for source in replicate.sources
+        )
         for subset in dict.fromkeys([*spec.subsets, "validation"] if spec.recipe.val_every else spec.subsets):
-            inputs += self._listed(run.dataset, f"{subset} videos of split {run.split}")
-        files = {weights: str(self.layout.start(weights)) for weights in run.imported_weights}
+            inputs += self._listed(replicate.dataset, f"{subset} videos of split {replicate.split}")
+        files = {weights: str(self.layout.start(weights)) for weights in replicate.imported_weights}
         if spec.model.name == "hub":
             files |= {f"backbone/{path.name}": str(path) for path in local_files(spec.model.options["backbone"])}
         job = Job(name, "train", stage_modules.training_modules(spec), spec.identity, inputs, files)
@@ -253,25 +255,27 @@ class Jobs:
             "train",
             spec,
             root=self.layout.root,
-            output=run.folder,
+            output=replicate.folder,
             activation_checkpointing=spec.hardware.activation_checkpointing,
             runtime_options=json.dumps(spec.recipe.runtime_options),
         )
 
-    def _evaluate(self, name: str, run: Run, protocol: str, file: str) -> Planned:
-        folder = self.layout.evaluation(*run.path_parts, protocol)
+    def _evaluate(self, name: str, replicate: Replicate, protocol: str, file: str) -> Planned:
+        folder = self.layout.evaluation(*replicate.path_parts, protocol)
         paths = {"root": self.layout.root, "output": folder if file == SCORES else folder / file}
-        if isinstance(run.entry, Ensemble) and file == SCORES:
-            ensemble = run.ensemble(protocol)
-            inputs = self._inputs(member.scores(protocol) for member in run.members) + self._listed(run.dataset)
-            job = Job(name, "ensemble", stage_modules.ensemble_modules(run.task), non_default(ensemble), inputs)
+        if isinstance(replicate.entry, Ensemble) and file == SCORES:
+            ensemble = replicate.ensemble(protocol)
+            inputs = self._inputs(member.scores(protocol) for member in replicate.members) + self._listed(
+                replicate.dataset
+            )
+            job = Job(name, "ensemble", stage_modules.ensemble_modules(replicate.task), non_default(ensemble), inputs)
             return job, _command("ensemble", ensemble, **paths)
         stage, modules = _EVALUATIONS[file]
-        spec = run.stored_features(protocol) if file == FEATURES else run.evaluation(protocol)
-        inputs = self._shards(run, run.evaluation_shards + run.proposals(protocol))
-        inputs += self._inputs([run.weights]) + self._listed(run.dataset)
+        spec = replicate.stored_features(protocol) if file == FEATURES else replicate.evaluation(protocol)
+        inputs = self._shards(replicate, replicate.evaluation_shards + replicate.proposals(protocol))
+        inputs += self._inputs([replicate.weights]) + self._listed(replicate.dataset)
         parameters = non_default(spec) | {"training": spec.training.identity}
-        job = Job(name, stage, modules(run.trained.model.name, run.task), parameters, inputs)
+        job = Job(name, stage, modules(replicate.trained.model.name, replicate.task), parameters, inputs)
         return job, _command(stage, spec, **paths)
 
     def _report(self, name: str, target: str) -> Planned:

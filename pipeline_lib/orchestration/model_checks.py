@@ -41,7 +41,7 @@ _FILE_READERS = sys.stdlib_module_names | {"numpy", "pandas", "scipy", "torch.se
 
 
 class _NotDownloadedError(Exception):
-    """A Hub model cannot be checked. Dry runs download nothing, and real runs report download errors at startup."""
+    """A Hub model cannot be checked. A dry run downloads nothing, and otherwise the download reports the error."""
 
 
 def check_training(spec: TrainingSpec, protocols: Mapping[str, EvalConfig], num_classes: int | None) -> None:

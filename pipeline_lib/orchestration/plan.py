@@ -37,7 +37,7 @@ from pipeline_lib.orchestration.check_config import ancestors, check_experiments
 from pipeline_lib.orchestration.fidelity import as_published, differences
 from pipeline_lib.orchestration.load_config import CONFIGURATION_FILE, find_project, load
 from pipeline_lib.orchestration.pretrained import check_starts
-from pipeline_lib.orchestration.replicate import Run, with_sources
+from pipeline_lib.orchestration.replicate import Replicate, with_sources
 from pipeline_lib.utils.errors import UserError, nearest
 from pipeline_lib.utils.platforms import relative_path
 from pipeline_lib.utils.storage import as_path
@@ -111,7 +111,7 @@ def load_plan(
 
 
 class Plan:
-    """Provide the runs, job specs and result paths of one configuration.
+    """Provide the replicates, job specs and result paths of one configuration.
 
     Args:
         configuration: A validated configuration.
@@ -123,7 +123,7 @@ class Plan:
         self.layout = Layout(Path(configuration.output))
         self.configuration = with_shards(configuration, self.layout)
         self.targets = configuration.named()
-        self._runs: dict[str, list[Run]] = {}
+        self._replicates: dict[str, list[Replicate]] = {}
         self.sources = sources
         self.base = base
         self._checked = sources.users_experiments()
@@ -190,16 +190,16 @@ class Plan:
         missing = "; ".join(dict.fromkeys(row.not_yet for row in table.rows if row.not_yet)) or "it has no experiments"
         raise UserError(f"{name} ({table.source}) cannot be run yet: {missing}.")
 
-    # Runs
+    # Replicates
 
-    def runs(self, *names: str) -> list[Run]:
-        """Return the runs of experiments (splits × seeds) and ensembles (those common to all members)."""
+    def replicates(self, *names: str) -> list[Replicate]:
+        """Return the replicates of experiments (splits × seeds) and ensembles (those common to all members)."""
         for name in names:
-            if name not in self._runs:
+            if name not in self._replicates:
                 self._check(name)
                 pairs = itertools.product(self._numbers(name, "splits"), self._numbers(name, "seeds"))
-                self._runs[name] = [Run(name, split, seed, self.configuration) for split, seed in pairs]
-        return [run for name in names for run in self._runs[name]]
+                self._replicates[name] = [Replicate(name, split, seed, self.configuration) for split, seed in pairs]
+        return [replicate for name in names for replicate in self._replicates[name]]
 
     def _check(self, name: str) -> None:
         """Validate an experiment and its dependencies the first time that the experiment is requested."""
@@ -215,15 +215,15 @@ class Plan:
         if isinstance(entry, Experiment):
             return list(getattr(entry, key))
         members = map(member_name, entry.members)
-        # A member such as `NAME@3` takes that seed in every run of the ensemble.
+        # A member such as `NAME@3` takes that seed in every replicate of the ensemble.
         choices = [set(self._numbers(source, key)) for source, seed in members if key == "splits" or seed is None]
         numbers = sorted(set.intersection(*choices)) if choices else [0]
         if not numbers:
             raise UserError(f"experiments.{name}: its members have no {key} in common. Give them the same `{key}`.")
         return numbers
 
-    def run(self, experiment: str, split: int | str | None = None, seed: int | str | None = None) -> Run:
-        """Look up one run of an experiment.
+    def replicate(self, experiment: str, split: int | str | None = None, seed: int | str | None = None) -> Replicate:
+        """Look up one replicate of an experiment.
 
         Args:
             experiment: A key of ``experiments``.
@@ -232,16 +232,16 @@ class Plan:
             seed: The random seed. Defaults to the experiment's first seed.
 
         Raises:
-            UserError: If there is no such run, or if a run that it depends on lacks this split.
+            UserError: If there is no such replicate, or if a replicate that it depends on lacks this split.
         """
         if experiment not in self.configuration.experiments:
             check_not_imported(experiment)
             valid = self.configuration.experiments
             raise UserError(f"There is no experiment `{experiment}`. {nearest(experiment, valid)}")
-        for run in self.runs(experiment):
-            if (split is None or run.split == int(split)) and (seed is None or run.seed == int(seed)):
-                with_sources([run])  # Raises if a source lacks this split.
-                return run
+        for replicate in self.replicates(experiment):
+            if (split is None or replicate.split == int(split)) and (seed is None or replicate.seed == int(seed)):
+                with_sources([replicate])  # Raises if a source lacks this split.
+                return replicate
         raise UserError(
             f"There is no such run: experiments.{experiment} has the splits "
             f"{self._numbers(experiment, 'splits')} and the seeds {self._numbers(experiment, 'seeds')}."
@@ -344,34 +344,34 @@ class Plan:
     # Targets and reports
 
     def datasets_behind(self, name: str) -> list[str]:
-        """List the datasets that a target needs, including those of its teachers and ``init_from`` runs."""
-        runs = with_sources(self.runs(*self.experiments_of(name)))
-        names = dict.fromkeys(run.experiment for run in runs)
+        """List the datasets that a target needs, including those of its teachers and ``init_from`` replicates."""
+        replicates = with_sources(self.replicates(*self.experiments_of(name)))
+        names = dict.fromkeys(replicate.experiment for replicate in replicates)
         check_experiments(self.configuration, self.sources, names, compatibility=True)
-        check_starts(runs)
-        return list(dict.fromkeys(run.dataset for run in runs))
+        check_starts(replicates)
+        return list(dict.fromkeys(replicate.dataset for replicate in replicates))
 
     def results(self, name: str) -> list[Path]:
-        """List a target's metrics files for every run and protocol, including retrieval if configured."""
+        """List a target's metrics files for every replicate and protocol, including retrieval if configured."""
         paths = []
-        for run in self.runs(*self.experiments_of(name)):
-            paths += run.metrics
-            if isinstance(run.entry, Experiment) and run.entry.retrieval is not None:
-                paths.append(self.layout.retrieval(*run.path_parts, run.entry.retrieval))
+        for replicate in self.replicates(*self.experiments_of(name)):
+            paths += replicate.metrics
+            if isinstance(replicate.entry, Experiment) and replicate.entry.retrieval is not None:
+                paths.append(self.layout.retrieval(*replicate.path_parts, replicate.entry.retrieval))
         return paths
 
     def report_inputs(self, name: str) -> list[Path]:
         """List a report's inputs: metrics, scores, plot data, and weights (whose jobs also write the training logs)."""
         names = self.experiments_of(name)
-        runs = self.runs(*names)
-        scores = [run.scores(protocol) for run in runs for protocol in run.entry.protocols]
+        replicates = self.replicates(*names)
+        scores = [replicate.scores(protocol) for replicate in replicates for protocol in replicate.entry.protocols]
         features = []
         for experiment in names:
-            first_run = self.runs(experiment)[0]
-            entry = first_run.entry
+            first_replicate = self.replicates(experiment)[0]
+            entry = first_replicate.entry
             if isinstance(entry, Experiment) and entry.features and entry.visualization_protocol:
-                features.append(self.layout.features(*first_run.path_parts, entry.visualization_protocol))
-        weights = [run.weights for run in runs if isinstance(run.entry, Experiment)]
+                features.append(self.layout.features(*first_replicate.path_parts, entry.visualization_protocol))
+        weights = [replicate.weights for replicate in replicates if isinstance(replicate.entry, Experiment)]
         return [*self.results(name), *scores, *features, *weights]
 
     def _printed(self, name: str, first: Sequence[str]) -> list[PrintedNumbers]:
@@ -391,7 +391,7 @@ class Plan:
         return list(rows.values())
 
     def _shared_sources(self, name: str) -> list[str]:
-        """List the upstream experiments that lack some of an experiment's seeds, so that those seeds share a run."""
+        """List the upstream experiments that lack some of an experiment's seeds, which then share a replicate."""
         entry = self.configuration.experiments[name]
         if isinstance(entry, Ensemble):
             # A member such as `NAME@3` is shared on purpose.
@@ -399,10 +399,10 @@ class Plan:
         else:
             members = [name]
 
-        split = self.runs(name)[0].split
-        uses: Counter[Run] = Counter()
+        split = self.replicates(name)[0].split
+        uses: Counter[Replicate] = Counter()
         for seed in self._numbers(name, "seeds"):
-            uses.update(with_sources(self.run(member, split, seed) for member in members))
+            uses.update(with_sources(self.replicate(member, split, seed) for member in members))
         # Published weights have no seed.
         shared = [source for source, count in uses.items() if count > 1 and source.recipe.steps != 0]
         return list(dict.fromkeys(source.experiment for source in shared))
@@ -410,10 +410,10 @@ class Plan:
     def reported(self, name: str, first: Sequence[str] = ()) -> ReportedExperiment:
         """Describe an experiment or ensemble for the report. Results from the tables in ``first`` come first."""
         entry = self.configuration.experiments[name]
-        run = self.runs(name)[0]
+        replicate = self.replicates(name)[0]
         fields: dict[str, Any] = {
             "name": name,
-            "dataset": run.dataset,
+            "dataset": replicate.dataset,
             "splits": self._numbers(name, "splits"),
             "seeds": self._numbers(name, "seeds"),
             "shared_sources": self._shared_sources(name),
@@ -422,10 +422,10 @@ class Plan:
 
         reported = self._printed(name, first)
         if reported:
-            fields |= {"reported": reported, "differs": differences(run, self.published)}
+            fields |= {"reported": reported, "differs": differences(replicate, self.published)}
 
         if isinstance(entry, Ensemble):
-            members = [member.trained for member in run.members]
+            members = [member.trained for member in replicate.members]
             modality = "+".join(member.modality for member in members)
             frame_format = members[0].frame_format
             return ReportedExperiment(**fields, modality=modality, frame_format=frame_format, members=entry.members)
@@ -434,12 +434,12 @@ class Plan:
         return ReportedExperiment(
             **fields,
             **{key: getattr(entry, key) for key in training_keys},
-            init_from=run.start_in_words,
+            init_from=replicate.start_in_words,
             features=entry.visualization_protocol if entry.features else None,
-            motion=run.motion,
+            motion=replicate.motion,
             model=entry.model.name,
-            network=run.named_model,
-            clip=(run.recipe.sampling.num_frames, run.recipe.sampling.crop),
+            network=replicate.named_model,
+            clip=(replicate.recipe.sampling.num_frames, replicate.recipe.sampling.crop),
         )
 
     def report(self, name: str) -> ReportSpec:

@@ -1,4 +1,4 @@
-"""Detect at plan time the errors that a job would otherwise raise hours or days into a run.
+"""Detect at plan time the errors that a job would otherwise raise hours or days into an invocation.
 
 ``config_loader`` validates the configuration on its own. The checks here also need the machine, the manifests or the
 models, and they cover only the jobs that are about to run.
@@ -25,9 +25,9 @@ from pipeline_lib.config.stage_modules import training_modules
 from pipeline_lib.manifest.data_checks import UNMATCHED, read_findings
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.orchestration.check_config import check_experiments
-from pipeline_lib.orchestration.invocations import active_runs, check_conflicts, workflow_record
+from pipeline_lib.orchestration.invocations import active_invocations, check_conflicts, workflow_record
 from pipeline_lib.orchestration.pretrained import check_starts
-from pipeline_lib.orchestration.replicate import Run
+from pipeline_lib.orchestration.replicate import Replicate
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.utils.caches import PACKAGE
 from pipeline_lib.utils.errors import UserError, first_few
@@ -44,13 +44,13 @@ _USE_CPU = "To run on the CPU anyway, set `device: cpu` under `hardware` in your
 class _NetworkJob(NamedTuple):
     """A pending job that runs a network. ``protocol`` is None for a training job."""
 
-    run: Run
+    replicate: Replicate
     stage: str
     protocol: str | None
 
 
 class Preflight:
-    """Check the pending jobs of a run. Call ``check`` again whenever a manifest has been built.
+    """Check the pending jobs of an invocation. Call ``check`` again whenever a manifest has been built.
 
     Args:
         reruns: The requested artifacts and Snakemake's options.
@@ -73,8 +73,8 @@ class Preflight:
         jobs = list(self._network_jobs(names))
         if self.reruns.flags.is_dry_run or not self.has_run:
             # A target that is given as a file has not been through these two checks yet.
-            trainings = [job.run for job in jobs if job.protocol is None]
-            experiments = dict.fromkeys(run.experiment for run in trainings)
+            trainings = [job.replicate for job in jobs if job.protocol is None]
+            experiments = dict.fromkeys(replicate.experiment for replicate in trainings)
             check_experiments(self.config, self.reruns.plan.sources, experiments, compatibility=True)
             check_starts(trainings)
             self._check_machine(names, jobs)
@@ -111,22 +111,22 @@ class Preflight:
         for name in names:
             folder, *parts = name.split("/")
             if folder in ("experiments", "evaluations") and isinstance(self.config.experiments[parts[0]], Experiment):
-                run = self.reruns.plan.run(parts[0], *parts[1].split("-"))
-                yield _NetworkJob(run, self.reruns.job(name).stage, parts[2] if folder == "evaluations" else None)
+                replicate = self.reruns.plan.replicate(parts[0], *parts[1].split("-"))
+                yield _NetworkJob(replicate, self.reruns.job(name).stage, parts[2] if folder == "evaluations" else None)
 
     # The machine
 
     def _check_machine(self, names: Sequence[str], jobs: Sequence[_NetworkJob]) -> None:
-        others = active_runs(self.layout)
+        others = active_invocations(self.layout)
         try:
             if others:
                 check_conflicts(workflow_record(self.reruns), others)
         except UserError as error:
             self._refuse_to_start(str(error))
 
-        trainings = [job.run for job in jobs if job.protocol is None and job.run.recipe.steps != 0]
-        for run in trainings:
-            self._check_sync_bn(run)
+        trainings = [job.replicate for job in jobs if job.protocol is None and job.replicate.recipe.steps != 0]
+        for replicate in trainings:
+            self._check_sync_bn(replicate)
         if not self.reruns.flags.is_local:
             return
 
@@ -139,9 +139,9 @@ class Preflight:
         if hardware.device != "cpu":
             self._check_gpus(names, jobs, trainings)
 
-    def _check_sync_bn(self, run: Run) -> None:
+    def _check_sync_bn(self, replicate: Replicate) -> None:
         """Check that each GPU gets at least one clip of every synchronized BatchNorm batch."""
-        recipe = run.recipe
+        recipe = replicate.recipe
         if not recipe.sync_bn or self.config.hardware.device == "cpu":
             return
         flags = self.reruns.flags
@@ -150,20 +150,20 @@ class Preflight:
         if flags.profile and not flags.is_local:
             from pipeline_lib.orchestration.estimate import Limits
 
-            num_gpus = Limits.of_profile(flags.profile).gpus.get(run.trained.stage, 1)
-            setting = f"the rule {run.trained.stage} in {flags.profile}"
+            num_gpus = Limits.of_profile(flags.profile).gpus.get(replicate.trained.stage, 1)
+            setting = f"the rule {replicate.trained.stage} in {flags.profile}"
 
         size = recipe.micro_batch_size or recipe.global_batch_size
         smallest = recipe.global_batch_size % size or size
         if smallest < num_gpus:
             raise UserError(
-                f"experiments.{run.experiment}: with sync_bn, a batch of {smallest} clips cannot be split across "
+                f"experiments.{replicate.experiment}: with sync_bn, a batch of {smallest} clips cannot be split across "
                 f"{num_gpus} GPUs. Use at most {smallest} GPUs for {setting}."
             )
 
-    def _check_gpus(self, names: Sequence[str], jobs: Sequence[_NetworkJob], trainings: Sequence[Run]) -> None:
+    def _check_gpus(self, names: Sequence[str], jobs: Sequence[_NetworkJob], trainings: Sequence[Replicate]) -> None:
         """Raise ``UserError`` if paper-scale jobs would silently fall back to the CPU."""
-        large_jobs = [job.run.experiment for job in jobs if _clip_pixels(job.run) >= _PAPER_CLIP_PIXELS]
+        large_jobs = [job.replicate.experiment for job in jobs if _clip_pixels(job.replicate) >= _PAPER_CLIP_PIXELS]
         flow_jobs = [name for name in names if self.reruns.rule(name) in ("extract_motion", "extract_motion_later")]
         for name in flow_jobs:
             if self.config.frame_formats[name.split("/")[2]].short_side >= _PAPER_SHORT_SIDE:
@@ -182,7 +182,9 @@ class Preflight:
                     raise UserError(problem)
             return
 
-        too_long = [run.experiment for run in trainings if self._training_pixels(run) > _MAX_PIXELS_ON_CPU]
+        too_long = [
+            replicate.experiment for replicate in trainings if self._training_pixels(replicate) > _MAX_PIXELS_ON_CPU
+        ]
         if too_long or requires_gpu:
             reason = f"{too_long[0]} is too large to train on a CPU" if too_long else "hardware.device is cuda"
             self._refuse_to_start(
@@ -190,13 +192,13 @@ class Preflight:
                 f"a cluster with --profile (docs/cluster.md). {_USE_CPU}"
             )
 
-    def _training_pixels(self, run: Run) -> float:
-        recipe = run.recipe
+    def _training_pixels(self, replicate: Replicate) -> float:
+        recipe = replicate.recipe
         if recipe.epochs is None:
-            return recipe.num_steps * recipe.global_batch_size * _clip_pixels(run)
+            return recipe.num_steps * recipe.global_batch_size * _clip_pixels(replicate)
         # The manifest may not exist yet, but the number of shards is close to the square root of its size.
-        num_videos = self.config.datasets[run.dataset].shards ** 2
-        return recipe.epochs * num_videos * _clip_pixels(run)
+        num_videos = self.config.datasets[replicate.dataset].shards ** 2
+        return recipe.epochs * num_videos * _clip_pixels(replicate)
 
     # The data
 
@@ -206,38 +208,38 @@ class Preflight:
         return read_summary(path) if self.reruns.decide(self.reruns.jobs.name(path)).action == "done" else None
 
     def _data_problems(self, job: _NetworkJob) -> Iterator[str]:
-        run = job.run
-        dataset = self.config.datasets[run.dataset]
-        dataset_key = f"datasets.{dataset.subset_of or run.dataset}"
-        if run.objective.needs_keyframes and dataset.probe == "none" and not dataset.fps:
+        replicate = job.replicate
+        dataset = self.config.datasets[replicate.dataset]
+        dataset_key = f"datasets.{dataset.subset_of or replicate.dataset}"
+        if replicate.objective.needs_keyframes and dataset.probe == "none" and not dataset.fps:
             self._refuse_to_start(f"{dataset_key}.probe: detection needs the videos' frame rates. Set it to `headers`.")
-        summary = self._summary(run.dataset)
+        summary = self._summary(replicate.dataset)
         if summary is None:
             return
 
         for subsets in self._needed_subsets(job):
-            usable = [split for split in run.trained.splits if _num_videos(summary, split, subsets)]
-            if run.split not in usable:
-                alternative = f", or set experiments.{run.experiment}.splits to {usable}" if usable else ""
+            usable = [split for split in replicate.trained.splits if _num_videos(summary, split, subsets)]
+            if replicate.split not in usable:
+                alternative = f", or set experiments.{replicate.experiment}.splits to {usable}" if usable else ""
                 yield (
-                    f"{run.dataset} has no usable video in the {subsets[0]} subset of split {run.split}. Add such "
-                    f"videos to the annotations and folders of {dataset_key}{alternative}. `flowdistill data check "
-                    f"{self.layout.manifest_folder(run.dataset)}` lists what is missing."
+                    f"{replicate.dataset} has no usable video in the {subsets[0]} subset of split {replicate.split}. "
+                    f"Add such videos to the annotations and folders of {dataset_key}{alternative}. "
+                    f"`flowdistill data check {self.layout.manifest_folder(replicate.dataset)}` lists what is missing."
                 )
                 return
 
-        if run.objective.needs_keyframes:
-            boxes = run.objective.learned_boxes if job.protocol is None else self.config.protocols[job.protocol]
+        if replicate.objective.needs_keyframes:
+            boxes = replicate.objective.learned_boxes if job.protocol is None else self.config.protocols[job.protocol]
             subset = "train" if job.protocol is None else self.config.protocols[job.protocol].subset
-            self._check_boxes_once(run.dataset, run.split, subset, boxes.proposals, boxes.min_score)
+            self._check_boxes_once(replicate.dataset, replicate.split, subset, boxes.proposals, boxes.min_score)
 
         if job.protocol is None:
-            yield from self._class_problems(run, summary.classes)
-        elif run.objective.needs_keyframes:
+            yield from self._class_problems(replicate, summary.classes)
+        elif replicate.objective.needs_keyframes:
             unknown = sorted(set(self.config.protocols[job.protocol].eval_classes or ()) - set(summary.classes))
             if unknown:
                 yield (
-                    f"protocols.{job.protocol}.eval_classes: {run.dataset} does not have the classes "
+                    f"protocols.{job.protocol}.eval_classes: {replicate.dataset} does not have the classes "
                     f"{first_few(unknown)}. Remove them, or set the key to null to evaluate all classes."
                 )
 
@@ -270,26 +272,26 @@ class Preflight:
     def _needed_subsets(self, job: _NetworkJob) -> Iterator[Sequence[str]]:
         """Yield each group of subsets in which a job needs at least one video."""
         if job.protocol is None:
-            yield job.run.training.subsets
-            if job.run.recipe.val_every:
+            yield job.replicate.training.subsets
+            if job.replicate.recipe.val_every:
                 yield ["validation"]
             return
         yield [self.config.protocols[job.protocol].subset]
         if job.stage == "retrieve":
             yield ["train"]
 
-    def _class_problems(self, run: Run, classes: Sequence[str]) -> Iterator[str]:
+    def _class_problems(self, replicate: Replicate, classes: Sequence[str]) -> Iterator[str]:
         """Check that a teacher, or a model that is evaluated without training, predicts the dataset's classes."""
-        if run.recipe.steps == 0:
+        if replicate.recipe.steps == 0:
             key = "init_from"
-            name = run.start_in_words
-            known = self._predicted_classes(run)
+            name = replicate.start_in_words
+            known = self._predicted_classes(replicate)
             remedy = "fine-tune the model with a recipe that has steps"
-        elif run.teacher is not None and run.objective.distills_logits:
+        elif replicate.teacher is not None and replicate.objective.distills_logits:
             key = "teacher"
-            name = run.teacher.experiment
-            known = self._predicted_classes(run.teacher)
-            remedy = f"train a teacher on {run.dataset}"
+            name = replicate.teacher.experiment
+            known = self._predicted_classes(replicate.teacher)
+            remedy = f"train a teacher on {replicate.dataset}"
         else:
             return
         if known is None or set(classes) <= set(known):
@@ -302,23 +304,24 @@ class Preflight:
         unknown = [label for label in classes if label not in matches]
         if unknown:
             yield (
-                f"experiments.{run.experiment}.{key}: {name} does not predict these classes of {run.dataset}: "
-                f"{first_few(unknown)}. Its own classes include {first_few(known)}. Use those names in your "
-                f"annotations (for numbered classes, list the names in annotations.labels), or {remedy}."
+                f"experiments.{replicate.experiment}.{key}: {name} does not predict these classes "
+                f"of {replicate.dataset}: {first_few(unknown)}. Its own classes include {first_few(known)}. "
+                "Use those names in your annotations (for numbered classes, list the names in annotations.labels), "
+                f"or {remedy}."
             )
 
-    def _predicted_classes(self, run: Run) -> Sequence[str] | None:
-        """Return the classes that a run's model will predict, or None if they are not known yet."""
-        if run.recipe.steps != 0:
-            summary = self._summary(run.dataset)
+    def _predicted_classes(self, replicate: Replicate) -> Sequence[str] | None:
+        """Return the classes that a replicate's model will predict, or None if they are not known yet."""
+        if replicate.recipe.steps != 0:
+            summary = self._summary(replicate.dataset)
             return summary.classes if summary else None
-        if run.init_from is not None:
-            return self._predicted_classes(run.init_from)
+        if replicate.init_from is not None:
+            return self._predicted_classes(replicate.init_from)
 
-        path = self.layout.start(run.first_weights)
+        path = self.layout.start(replicate.first_weights)
         if path.is_file():
             return list(read_metadata(path).get("config", {}).get("classes") or ()) or None
-        source = SOURCES.get(run.first_weights.removeprefix(IMPORTED))
+        source = SOURCES.get(replicate.first_weights.removeprefix(IMPORTED))
         if source is None or source.torchvision is None:
             return None
         from pipeline_lib.models.pretrained.importer import classes
@@ -329,17 +332,17 @@ class Preflight:
 
     def _model_requests(self, names: Sequence[str], jobs: Sequence[_NetworkJob]) -> Iterator[dict[str, Any]]:
         """Yield a ``model_checks`` request for each model that cannot be validated from the configuration alone."""
-        for run in {job.run.experiment: job.run for job in jobs}.values():
-            spec = run.training
+        for replicate in {job.replicate.experiment: job.replicate for job in jobs}.values():
+            spec = replicate.training
             models = [spec.model, spec.teacher.model] if spec.teacher else [spec.model]
             has_plugins = any(module.startswith(PLUGIN_PREFIX) for module in training_modules(spec))
             needs_shapes = "none" in (getattr(spec.objective, "adapter", ""), getattr(spec.objective, "decoder", ""))
             if has_plugins or needs_shapes or any(model.name == "hub" for model in models):
-                protocols = filter(None, [*run.trained.protocols, run.trained.retrieval])
-                summary = self._summary(run.dataset)
+                protocols = filter(None, [*replicate.trained.protocols, replicate.trained.retrieval])
+                summary = self._summary(replicate.dataset)
                 num_classes = len(summary.classes) if summary else None
                 yield {
-                    "key": f"experiments.{run.experiment}",
+                    "key": f"experiments.{replicate.experiment}",
                     "spec": spec.model_dump_json(),
                     "protocols": {name: self.config.protocols[name].model_dump_json() for name in protocols},
                     # Only plug-ins can depend on the number of classes. For other models, a constant avoids repeating
@@ -387,8 +390,8 @@ class Preflight:
         return list(findings["errors"])
 
 
-def _clip_pixels(run: Run) -> int:
-    sampling = run.recipe.sampling
+def _clip_pixels(replicate: Replicate) -> int:
+    sampling = replicate.recipe.sampling
     return sampling.num_frames * sampling.crop**2
 
 

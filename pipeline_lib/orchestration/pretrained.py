@@ -19,39 +19,39 @@ from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Config
 from pipeline_lib.models.pretrained.hub import unfetchable
 from pipeline_lib.models.pretrained.sources import SOURCES
-from pipeline_lib.orchestration.replicate import Run
+from pipeline_lib.orchestration.replicate import Replicate
 from pipeline_lib.utils.errors import UserError, first_few
 
 logger = logging.getLogger(__name__)
 
 
-def check_starts(runs: Iterable[Run]) -> None:
-    """Raise one ``UserError`` that lists every run whose imported weights are incompatible with its model."""
+def check_starts(replicates: Iterable[Replicate]) -> None:
+    """Raise one ``UserError`` that lists every replicate whose imported weights do not fit its model."""
     problems = []
-    for run in filter(_starts_imported, _one_per_experiment(runs)):
-        reasons = _incompatibilities(run)
+    for replicate in filter(_starts_imported, _one_per_experiment(replicates)):
+        reasons = _incompatibilities(replicate)
         if reasons:
             problems.append(
-                f"{_key(run)}: the weights of `{run.first_weights}` do not fit: {'; '.join(reasons)}. Set `model` and "
-                "its options to match the file, or choose different weights (docs/models.md)."
+                f"{_key(replicate)}: the weights of `{replicate.first_weights}` do not fit: {'; '.join(reasons)}. "
+                f"Set `model` and its options to match the file, or choose different weights (docs/models.md)."
             )
     if problems:
         raise combine_errors(problems)
 
 
-def check_fetchable(runs: Iterable[Run], *, is_dry: bool) -> None:
+def check_fetchable(replicates: Iterable[Replicate], *, is_dry: bool) -> None:
     """Raise one ``UserError`` that lists all missing weights that cannot be downloaded. A dry run only warns."""
-    readers: dict[str, dict[str, Run]] = {}
-    for run in _one_per_experiment(runs):
-        if _starts_imported(run):
-            readers.setdefault(run.first_weights, {}).setdefault(_key(run), run)
-        for name in run.objective.first_weights.values():
-            readers.setdefault(name, {})[f"experiments.{run.experiment}.objective"] = run
+    readers: dict[str, dict[str, Replicate]] = {}
+    for replicate in _one_per_experiment(replicates):
+        if _starts_imported(replicate):
+            readers.setdefault(replicate.first_weights, {}).setdefault(_key(replicate), replicate)
+        for name in replicate.objective.first_weights.values():
+            readers.setdefault(name, {})[f"experiments.{replicate.experiment}.objective"] = replicate
     problems = []
-    for name, runs_by_key in readers.items():
-        problem = _unfetchable(name, next(iter(runs_by_key.values())))
+    for name, replicates_by_key in readers.items():
+        problem = _unfetchable(name, next(iter(replicates_by_key.values())))
         if problem:
-            problems.append(f"{first_few(runs_by_key, 3, ', ')}: the weights `{name}` are missing, and {problem}")
+            problems.append(f"{first_few(replicates_by_key, 3, ', ')}: the weights `{name}` are missing, and {problem}")
     if problems and not is_dry:
         raise combine_errors(problems)
     for problem in problems:
@@ -63,24 +63,26 @@ def _warn(problem: str) -> None:
     logger.warning(f"warning: {problem}")
 
 
-def _one_per_experiment(runs: Iterable[Run]) -> Iterable[Run]:
-    return {run.experiment: run for run in runs if isinstance(run.entry, Experiment)}.values()
+def _one_per_experiment(replicates: Iterable[Replicate]) -> Iterable[Replicate]:
+    return {
+        replicate.experiment: replicate for replicate in replicates if isinstance(replicate.entry, Experiment)
+    }.values()
 
 
-def _starts_imported(run: Run) -> bool:
-    """Return whether a run is initialized directly from imported weights."""
-    return run.first_weights.startswith(IMPORTED) and run.init_from is None
+def _starts_imported(replicate: Replicate) -> bool:
+    """Return whether a replicate is initialized directly from imported weights."""
+    return replicate.first_weights.startswith(IMPORTED) and replicate.init_from is None
 
 
-def _key(run: Run) -> str:
-    """Return the configuration key that sets a run's initial weights."""
-    by_switch = run.trained.init_from == IMAGENET and run.configuration.init_from != IMAGENET
-    return "init_from" if by_switch else f"experiments.{run.experiment}.init_from"
+def _key(replicate: Replicate) -> str:
+    """Return the configuration key that sets a replicate's initial weights."""
+    by_switch = replicate.trained.init_from == IMAGENET and replicate.configuration.init_from != IMAGENET
+    return "init_from" if by_switch else f"experiments.{replicate.experiment}.init_from"
 
 
-def _incompatibilities(run: Run) -> list[str]:
-    path = run.layout.start(run.first_weights)
-    source = SOURCES.get(run.first_weights.removeprefix(IMPORTED))
+def _incompatibilities(replicate: Replicate) -> list[str]:
+    path = replicate.layout.start(replicate.first_weights)
+    source = SOURCES.get(replicate.first_weights.removeprefix(IMPORTED))
     if path.is_file():
         metadata = read_metadata(path)
         # If the file has no config, the training job checks the tensors when it loads them.
@@ -94,30 +96,30 @@ def _incompatibilities(run: Run) -> list[str]:
         # The user has yet to import this file, and may choose different options for it.
         return []
     if config.two_dimensional:
-        return inflation_incompatibilities(run.model, config.model)
-    return incompatibilities(run.model, streams(run.trained.modality)[0], config.model, config.modality)
+        return inflation_incompatibilities(replicate.model, config.model)
+    return incompatibilities(replicate.model, streams(replicate.trained.modality)[0], config.model, config.modality)
 
 
-def _unfetchable(name: str, run: Run) -> str | None:
+def _unfetchable(name: str, replicate: Replicate) -> str | None:
     """Explain why missing imported weights cannot be downloaded and what to do; None if there is no problem."""
-    path = run.layout.start(name)
+    path = replicate.layout.start(name)
     source = SOURCES.get(name.removeprefix(IMPORTED))
     if path.is_file():
         return None
     if source is None:
         return f"you have to import them: flowdistill weights import SOURCE FILE --output {path}"
-    problem = unfetchable(name.removeprefix(IMPORTED), source, run.layout)
+    problem = unfetchable(name.removeprefix(IMPORTED), source, replicate.layout)
     if problem is None:
         return None
-    if name in run.objective.first_weights.values():
-        settings = ", ".join(f"{key}: {value}" for key, value in run.objective.random_start.items())
+    if name in replicate.objective.first_weights.values():
+        settings = ", ".join(f"{key}: {value}" for key, value in replicate.objective.random_start.items())
         return f"{problem}; copy your own weights to {path}; or set `{settings}` in the objective."
-    if run.trained.init_from == IMAGENET:
+    if replicate.trained.init_from == IMAGENET:
         imported = "--config init_from=imported/NAME"
         random = "--config init_from=random"
     else:
         imported, random = (f"`init_from: {init_from}` in the experiment" for init_from in ("imported/NAME", "random"))
-    other = f"start from random weights with {random}" if run.recipe.steps != 0 else "leave out the experiment"
+    other = f"start from random weights with {random}" if replicate.recipe.steps != 0 else "leave out the experiment"
     return f"{problem}; use your own weights with {imported}; or {other}."
 
 

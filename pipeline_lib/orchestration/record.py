@@ -45,10 +45,10 @@ def run_and_record(layout: Layout, job: ledger.Job, token: str, run: Callable[[]
     if status != 0:
         return status
 
-    # Two runs with different configurations can share an output root.
+    # Two invocations with different configurations can share an output root.
     changed = [name for name, value in describe_job()["inputs"].items() if value != description["inputs"][name]]
     if changed:
-        # The result's provenance lists the original inputs, so the next run could wrongly reuse it if it stayed.
+        # The result's provenance lists the original inputs, so the next invocation could wrongly reuse it if it stayed.
         with artifact_lock(artifact):
             ledger.set_aside(artifact)
         raise UserError(f"{changed[0]} changed while {artifact} was being computed. Retry when no other run uses it.")

@@ -1,4 +1,4 @@
-"""Describe one run of an experiment: its result paths, its job specs and the runs that it depends on."""
+"""Describe one replicate of an experiment: its result paths, its job specs and the replicates that it depends on."""
 
 import math
 from collections.abc import Callable, Iterable
@@ -26,8 +26,8 @@ def with_catalog_options(model: ModelConfig) -> ModelConfig:
 
 
 @dataclass(frozen=True)
-class Run:
-    """An experiment or ensemble with one particular split and seed. Use ``Plan.run`` to create it."""
+class Replicate:
+    """An experiment or ensemble with one particular split and seed. Use ``Plan.replicate`` to create it."""
 
     experiment: str
     split: int
@@ -86,12 +86,12 @@ class Run:
 
     # Teacher and initial weights
 
-    def _source(self, name: str) -> "Run":
-        """Return the run of experiment ``name`` that serves as this run's teacher or initialization.
+    def _source(self, name: str) -> "Replicate":
+        """Return the replicate of experiment ``name`` that serves as this replicate's teacher or initialization.
 
         If both use the same dataset, or subsets of it, the split must match: a model from another split was trained on
-        this run's validation videos. Otherwise the first split is used. The seed matches if possible, and is otherwise
-        the first.
+        this replicate's validation videos. Otherwise the first split is used. The seed matches if possible, and is
+        otherwise the first.
         """
         source = replace(self, experiment=name).trained
         split = self.split
@@ -108,29 +108,29 @@ class Run:
                 f"validation videos. Add {split} to the splits of {name}."
             )
         seed = self.seed if self.seed in source.seeds else source.seeds[0]
-        return Run(name, split, seed, self.configuration)
+        return Replicate(name, split, seed, self.configuration)
 
     @cached_property
-    def teacher(self) -> "Run | None":
-        """The teacher's run, if there is one."""
+    def teacher(self) -> "Replicate | None":
+        """The teacher's replicate, if there is one."""
         name = self.trained.teacher
         return None if name is None else self._source(name)
 
     @cached_property
-    def init_from(self) -> "Run | None":
-        """The run that provides the initial weights; None for random or imported weights."""
+    def init_from(self) -> "Replicate | None":
+        """The replicate that provides the initial weights; None for random or imported weights."""
         name = self.trained.init_from
         return self._source(name) if name in self.configuration.experiments else None
 
     @cached_property
-    def flow_init_from(self) -> "Run | None":
-        """The run that initializes the flow stream; None if there is no such stream or it starts from scratch."""
+    def flow_init_from(self) -> "Replicate | None":
+        """The replicate that initializes the flow stream; None if there is no such stream or it starts from scratch."""
         name = self.trained.flow_init_from
         return None if name is None else self._source(name)
 
     @property
     def imagenet(self) -> ImageNet | None:
-        """The ImageNet weights that this run starts from, directly or through ``init_from``."""
+        """The ImageNet weights that this replicate starts from, directly or through ``init_from``."""
         if self.init_from is not None:
             return self.init_from.imagenet
         if (self.trained.init_from, self.configuration.init_from) != (IMAGENET, IMAGENET):
@@ -139,7 +139,7 @@ class Run:
 
     @property
     def first_weights(self) -> str:
-        """The resolved value of ``init_from``: the name of a run, of imported weights, or ``random``."""
+        """The resolved value of ``init_from``: the name of a replicate, of imported weights, or ``random``."""
         if self.init_from is not None:
             return str(self.init_from)
         if self.imagenet is not None:
@@ -167,24 +167,26 @@ class Run:
         return with_catalog_options(self.named_model)
 
     @cached_property
-    def members(self) -> list["Run"]:
-        """The runs that an ensemble combines. Empty if this run is not an ensemble."""
+    def members(self) -> list["Replicate"]:
+        """The replicates that an ensemble combines. Empty if this replicate is not an ensemble."""
         if isinstance(self.entry, Experiment):
             return []
         members = map(member_name, self.entry.members)
         return [replace(self, experiment=name, seed=self.seed if seed is None else seed) for name, seed in members]
 
     @property
-    def sources(self) -> list["Run"]:
-        """The runs this one depends on: its teacher and ``init_from`` runs, or an ensemble's members."""
+    def sources(self) -> list["Replicate"]:
+        """The replicates this one depends on: its teacher and ``init_from`` replicates, or an ensemble's members."""
         if isinstance(self.entry, Ensemble):
             return self.members
-        return [run for run in (self.teacher, self.init_from, self.flow_init_from) if run is not None]
+        return [replicate for replicate in (self.teacher, self.init_from, self.flow_init_from) if replicate is not None]
 
     @property
     def source_weights(self) -> list[Path]:
         """The weights files that the training reads: the teacher's and the initial weights."""
-        return [run.weights for run in self.sources] + [self.layout.start(name) for name in self.imported_weights]
+        return [replicate.weights for replicate in self.sources] + [
+            self.layout.start(name) for name in self.imported_weights
+        ]
 
     @property
     def imported_weights(self) -> list[str]:
@@ -211,7 +213,7 @@ class Run:
 
     @property
     def shard_owner(self) -> str:
-        """The dataset whose shards this run reads."""
+        """The dataset whose shards this replicate reads."""
         return self.configuration.datasets[self.dataset].shard_owner(self.dataset)
 
     @property
@@ -233,7 +235,9 @@ class Run:
     def reads_motion(self) -> bool:
         """Whether the training reads motion, for the model, the teacher or the objective."""
         networks = filter(None, (self, self.teacher))
-        return self.trained.objective.reads_motion or any("flow" in streams(run.trained.modality) for run in networks)
+        return self.trained.objective.reads_motion or any(
+            "flow" in streams(replicate.trained.modality) for replicate in networks
+        )
 
     @property
     def training_shards(self) -> list[Path]:
@@ -290,7 +294,7 @@ class Run:
 
     @cached_property
     def training(self) -> TrainingSpec:
-        """The training spec. Raises ``UserError`` for an ensemble, or if a source run lacks this split."""
+        """The training spec. Raises ``UserError`` for an ensemble, or if a source replicate lacks this split."""
         experiment = self.trained
         dataset = self.configuration.datasets[experiment.dataset]
 
@@ -354,9 +358,9 @@ class Run:
         )
 
 
-def with_sources(runs: Iterable[Run]) -> list[Run]:
-    """Return the runs and their transitive dependencies without duplicates, nearest first."""
-    queue = list(runs)
-    for run in queue:
-        queue += run.sources
+def with_sources(replicates: Iterable[Replicate]) -> list[Replicate]:
+    """Return the replicates and their transitive dependencies without duplicates, nearest first."""
+    queue = list(replicates)
+    for replicate in queue:
+        queue += replicate.sources
     return list(dict.fromkeys(queue))

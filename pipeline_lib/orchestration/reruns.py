@@ -67,8 +67,8 @@ def describe_changes(old: Mapping[str, Any], new: Mapping[str, Any]) -> str:
     return first_few(changes, _MAX_CHANGES)
 
 
-def new_run_id() -> str:
-    """Return a unique name for a run that starts now."""
+def new_invocation_id() -> str:
+    """Return a unique name for an invocation that starts now."""
     return f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
 
 
@@ -89,7 +89,7 @@ class Reruns:
         self.layout = plan.layout
         self.jobs = Jobs(plan)
         self.flags = flags or Flags()
-        self.run_id = new_run_id()
+        self.invocation_id = new_invocation_id()
         self.requested: dict[str, None] = {}
         self.scheduled: dict[str, Path] = {}
         self.build = cache(self.jobs.build)
@@ -199,7 +199,9 @@ class Reruns:
             kind = "restore" if decision.action == "restore" else "run"
             if self.is_forced(name):
                 kind = "force"
-            self.scheduled[name] = self.layout.token(name, "+".join([f"{kind}-{self.run_id}", *self._same_flow(name)]))
+            self.scheduled[name] = self.layout.token(
+                name, "+".join([f"{kind}-{self.invocation_id}", *self._same_flow(name)])
+            )
         return str(self.scheduled[name])
 
     def _same_flow(self, name: str) -> list[str]:
@@ -352,7 +354,7 @@ class Reruns:
         return "\n".join(messages)
 
     def outdated(self) -> list[str]:
-        """Check the requested artifacts again after a run, and return the ones that are still out of date."""
+        """Check the requested artifacts again after an invocation, and return the ones that are still out of date."""
         self.flags = Flags()
         self._decisions.clear()
         return self.pending(self.requested)

@@ -14,7 +14,7 @@ import subprocess
 from pathlib import Path
 
 JOB_NAME_FILE = "FLOWDISTILL_JOB_NAME_FILE"
-"""The environment variable that names the file in which the ``sbatch`` wrapper records a run's job name."""
+"""The environment variable that names the file in which the ``sbatch`` wrapper records an invocation's job name."""
 
 _WRAPPERS = Path(__file__).absolute().with_name("slurm_wrappers")
 

@@ -1,8 +1,9 @@
-"""Freeze the code and configuration of a run, so that later edits do not affect its jobs and retries.
+"""Freeze the code and configuration of an invocation, so that later edits do not affect its jobs and retries.
 
-Each run gets a folder in ``Layout.snapshots()`` with its configuration (``config.json``), its plug-ins (``plugins/``)
-and the name of its copy of the library (``code.txt``). Runs with identical code share that copy, including Python's and
-Numba's caches. Jobs find the run's folder through the environment variable that ``SNAPSHOT`` names.
+Each invocation gets a folder in ``Layout.snapshots()`` with its configuration (``config.json``), its plug-ins
+(``plugins/``) and the name of its copy of the library (``code.txt``). Invocations with identical code share that copy,
+including Python's and Numba's caches. Jobs find the invocation's folder through the environment variable that
+``SNAPSHOT`` names.
 """
 
 import json
@@ -34,15 +35,15 @@ from pipeline_lib.utils.errors import UserError
 _PROJECT_PARTS = ("config.yaml", "rules", "workflow", "profiles", "envs")
 
 
-def take_snapshot(plan: Plan, project: Path, run_id: str) -> Path:
-    """Copy everything that a run's jobs would read from the clone, and return the run's snapshot folder.
+def take_snapshot(plan: Plan, project: Path, invocation_id: str) -> Path:
+    """Copy everything that an invocation's jobs would read from the clone, and return the invocation's snapshot folder.
 
     Args:
-        plan: The run's plan, whose plug-ins are loaded.
+        plan: The invocation's plan, whose plug-ins are loaded.
         project: The folder of the Snakefile.
-        run_id: A unique name for the run.
+        invocation_id: A unique name for the invocation.
     """
-    folder = plan.layout.snapshots().absolute() / f"run-{run_id}"
+    folder = plan.layout.snapshots().absolute() / f"run-{invocation_id}"
     folder.mkdir(parents=True)
     code = _copy_code(project, folder.parent)
     (folder / "code.txt").write_text(code.name, encoding="utf-8")
@@ -54,7 +55,7 @@ def take_snapshot(plan: Plan, project: Path, run_id: str) -> Path:
 
 
 def code_folder(folder: Path) -> Path:
-    """Return the copy of the project that belongs to a run's snapshot folder."""
+    """Return the copy of the project that belongs to an invocation's snapshot folder."""
     return folder.with_name((folder / "code.txt").read_text(encoding="utf-8"))
 
 
@@ -98,7 +99,7 @@ def _copy_code(project: Path, snapshots: Path) -> Path:
     try:
         temporary.rename(folder)
     except OSError:
-        # A concurrent run with the same code may have created the folder first.
+        # A concurrent invocation with the same code may have created the folder first.
         shutil.rmtree(temporary)
         if not folder.is_dir():
             raise
@@ -120,7 +121,7 @@ def local_plugins() -> list[str]:
 
 
 def _copy_plugins(plan: Plan, folder: Path) -> None:
-    """Copy the source and data files of the local plug-ins into a run's snapshot."""
+    """Copy the source and data files of the local plug-ins into an invocation's snapshot."""
     roots = set()
     sources: dict[str, Path] = {}
     data: set[Path] = set()

@@ -26,7 +26,7 @@ from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.job_specs import ReportSpec
 from pipeline_lib.config.stage_modules import REPORT
 from pipeline_lib.manifest.data_checks import findings_html
-from pipeline_lib.metrics.intervals import MIN_RUNS
+from pipeline_lib.metrics.intervals import MIN_REPLICATES
 from pipeline_lib.motion.color_wheel import wheel_legend
 from pipeline_lib.report import classes
 from pipeline_lib.report.collect import Comparison, Report, collect, primary_column
@@ -81,7 +81,7 @@ def _comparison_tile(entry: Comparison, inputs: Mapping[str, TrainingInputs], na
     direction = entry.verdict.split()[0]
     sign = {"better": 1, "worse": -1}.get(direction, 0)
     num_seeds = min(entry.difference.num_first, entry.difference.num_second)
-    if sign and num_seeds < MIN_RUNS:
+    if sign and num_seeds < MIN_REPLICATES:
         return SummaryTile(
             question, f"{direction.capitalize()} with {'this seed' if num_seeds == 1 else 'these seeds'}", detail
         )
@@ -97,8 +97,8 @@ def _tiles(report: Report, inputs: Mapping[str, TrainingInputs]) -> list[Summary
         detail = f"{result.name} on {result.num_videos} videos of {result.dataset}"
         if has_protocols:
             detail += f", {result.protocol}"
-        if len(result.runs) > 1:
-            detail += f"; mean of {len(result.runs)} runs"
+        if len(result.replicates) > 1:
+            detail += f"; mean of {len(result.replicates)} runs"
         elif result.interval(column.name):
             detail += "; 95% CI " + " to ".join(map(column.format, result.interval(column.name)))
         score = f"{column.format(result.mean(column.name))} {column.unit}".replace(" %", "%")

@@ -10,7 +10,7 @@ from matplotlib.figure import Figure
 from pipeline_lib.report.collect import Report
 from pipeline_lib.report.plots import Plot
 from pipeline_lib.report.plotting import COLORS, MIN_POINTS, RenderedPlot, styled
-from pipeline_lib.report.results import Result, group_by, load_presentation, runs_by_split
+from pipeline_lib.report.results import Result, group_by, load_presentation, replicates_by_split
 
 MAX_TABLE_ROWS = 40
 TOP_CLASSES = 25
@@ -58,7 +58,7 @@ def class_gains(first: Result, second: Result) -> pd.Series:
     """Return first − second in points, averaged over the common splits and indexed by ``class (examples)``."""
     presentation = load_presentation(first.task)
     rows = []
-    for split in runs_by_split(first, second):
+    for split in replicates_by_split(first, second):
         rows += presentation.class_differences(split)
     gains = {}
     for name, splits in group_by(rows, lambda row: row.name).items():

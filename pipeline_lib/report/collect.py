@@ -20,14 +20,14 @@ from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
 from pipeline_lib.datasets.schema import Finding
 from pipeline_lib.manifest.data_checks import read_findings
-from pipeline_lib.metrics.intervals import MIN_RUNS, Difference
+from pipeline_lib.metrics.intervals import MIN_REPLICATES, Difference
 from pipeline_lib.report.results import (
-    EvaluatedRun,
+    EvaluatedReplicate,
     MetricColumn,
     Result,
     group_by,
     load_presentation,
-    runs_by_split,
+    replicates_by_split,
 )
 from pipeline_lib.tasks.files import read_metrics
 from pipeline_lib.utils.errors import UserError
@@ -91,9 +91,9 @@ class Comparison:
         if self.difference.low <= 0 <= self.difference.high:
             return "not significant"
         direction = "better" if (self.difference.low > 0) == self.column.higher_is_better else "worse"
-        # With too few runs the CI omits run-to-run variance, so it says nothing about the methods in general.
-        has_few_runs = min(self.difference.num_first, self.difference.num_second) < MIN_RUNS
-        return f"{direction} in these runs" if has_few_runs else direction
+        # With too few replicates the CI omits run-to-run variance, so it says nothing about the methods in general.
+        has_few_replicates = min(self.difference.num_first, self.difference.num_second) < MIN_REPLICATES
+        return f"{direction} in these runs" if has_few_replicates else direction
 
 
 @dataclass
@@ -105,7 +105,7 @@ class Report:
     results: list[Result] = field(default_factory=list)
     datasets: dict[str, DatasetSummary] = field(default_factory=dict)
     logs: dict[str, list[TrainingLog]] = field(default_factory=dict)
-    """Experiment → the training log of each run."""
+    """Experiment → the training log of each replicate."""
     trainings: dict[str, dict[str, Any]] = field(default_factory=dict)
     """``experiment/split-seed`` → metadata of the weights file."""
     retrievals: list[Result] = field(default_factory=list)
@@ -117,9 +117,9 @@ class Report:
         """Return an experiment's result under ``protocol`` (default: its first), or None."""
         return next((item for item in self.results if item.name == name and protocol in (None, item.protocol)), None)
 
-    def first_run(self, name: str) -> str | None:
-        """Return the key in ``trainings`` of an experiment's first run, or None if it has no weights."""
-        return next((run for run in self.trainings if run.startswith(f"{name}/")), None)
+    def first_replicate(self, name: str) -> str | None:
+        """Return the key in ``trainings`` of an experiment's first replicate, or None if it has no weights."""
+        return next((replicate for replicate in self.trainings if replicate.startswith(f"{name}/")), None)
 
     @cached_property
     def comparisons(self) -> list[Comparison]:
@@ -164,7 +164,7 @@ def _compare(first: Result, second: Result, groups: dict[str, str]) -> Compariso
         return Comparison(first, second, None, f"{first.name} and {second.name} are evaluated with different tasks.")
     presentation = load_presentation(first.task)
     try:
-        per_split = [presentation.difference(split, groups) for split in runs_by_split(first, second)]
+        per_split = [presentation.difference(split, groups) for split in replicates_by_split(first, second)]
         return Comparison(first, second, Difference.of_splits(per_split))
     except UserError as error:
         return Comparison(first, second, None, str(error))
@@ -258,31 +258,35 @@ def collect(spec: ReportSpec, root: Path) -> Report:
 
 
 def _add_experiment(report: Report, experiment: ReportedExperiment) -> None:
-    """Read the evaluations, training logs and weights metadata of an experiment's runs into a report."""
+    """Read the evaluations, training logs and weights metadata of an experiment's replicates into a report."""
     layout = report.layout
     name = experiment.name
-    run_ids = list(product(experiment.splits, experiment.seeds))
+    replicate_ids = list(product(experiment.splits, experiment.seeds))
     for protocol in experiment.protocols:
-        runs = []
-        for run_id in run_ids:
-            scores = layout.scores(name, *run_id, protocol)
-            metrics = layout.metrics(name, *run_id, protocol)
-            runs.append(EvaluatedRun(*run_id, read_metrics(metrics), scores))
+        replicates = []
+        for replicate_id in replicate_ids:
+            scores = layout.scores(name, *replicate_id, protocol)
+            metrics = layout.metrics(name, *replicate_id, protocol)
+            replicates.append(EvaluatedReplicate(*replicate_id, read_metrics(metrics), scores))
             report.inputs += [scores, metrics]
         # Unlabeled subsets have no metrics.
-        if all(run.metrics["metrics"] for run in runs):
-            report.results.append(Result(experiment, protocol, runs))
+        if all(replicate.metrics["metrics"] for replicate in replicates):
+            report.results.append(Result(experiment, protocol, replicates))
     if experiment.retrieval is not None:
-        paths = {run_id: layout.retrieval(name, *run_id, experiment.retrieval) for run_id in run_ids}
-        runs = [EvaluatedRun(*run_id, read_metrics(path), path) for run_id, path in paths.items()]
-        report.retrievals.append(Result(experiment, experiment.retrieval, runs))
+        paths = {
+            replicate_id: layout.retrieval(name, *replicate_id, experiment.retrieval) for replicate_id in replicate_ids
+        }
+        replicates = [
+            EvaluatedReplicate(*replicate_id, read_metrics(path), path) for replicate_id, path in paths.items()
+        ]
+        report.retrievals.append(Result(experiment, experiment.retrieval, replicates))
         report.inputs += paths.values()
     if experiment.features is not None:
-        report.inputs.append(layout.features(name, *run_ids[0], experiment.features))
+        report.inputs.append(layout.features(name, *replicate_ids[0], experiment.features))
 
     if experiment.members:
         return
-    for split, seed in run_ids:
+    for split, seed in replicate_ids:
         log = layout.training_log(name, split, seed)
         if log.is_file():
             report.logs.setdefault(name, []).append(read_log(log))

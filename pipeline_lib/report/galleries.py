@@ -143,7 +143,7 @@ class Clip(NamedTuple):
 
 
 class MistakeGallery(NamedTuple):
-    """All mistakes of an experiment's first run, and the most confident ones with their frames from ``shards``."""
+    """All mistakes of an experiment's first replicate, and the most confident ones with frames from ``shards``."""
 
     result: Result
     mistakes: list[Mistake]
@@ -171,20 +171,20 @@ def _input_clip(path: Path, id: str, config: Mapping[str, Any]) -> Clip | None:
 
 
 def mistake_galleries(report: Report) -> list[MistakeGallery]:
-    """Build a gallery from the first run of each dataset's headline result, skipping models without mistakes.
+    """Build a gallery from the first replicate of each dataset's headline result, if it has mistakes.
 
     The shards that are read are added to ``report.inputs``.
     """
     galleries = []
     for result in report.headlines:
         experiment = result.experiment
-        mistakes = load_presentation(result.task).mistakes(result.runs[0].predictions)
+        mistakes = load_presentation(result.task).mistakes(result.replicates[0].predictions)
         clips: dict[str, Clip | None] = {mistake.id: None for mistake in mistakes[:MAX_MISTAKES]}
         if not clips:
             continue
         # An ensemble is shown with the input of its first member.
         name = member_name(experiment.members[0])[0] if experiment.members else experiment.name
-        config = report.trainings.get(report.first_run(name) or "", {}).get("config")
+        config = report.trainings.get(report.first_replicate(name) or "", {}).get("config")
         shards = []
         if config:
             paths = frames_shards(report.layout, experiment.dataset, experiment.frame_format or "", clips)

@@ -1,4 +1,4 @@
-"""Experiment results aggregated over runs, and the interface through which tasks present them."""
+"""Experiment results aggregated over replicates, and the interface through which tasks present them."""
 
 import importlib
 import math
@@ -33,8 +33,8 @@ def group_by(items: Iterable[Item], key: Callable[[Item], Key]) -> dict[Key, lis
 
 
 @dataclass(frozen=True)
-class EvaluatedRun:
-    """One run under one protocol: the contents of its ``metrics.json`` and the path of its predictions."""
+class EvaluatedReplicate:
+    """One replicate under one protocol: the contents of its ``metrics.json`` and the path of its predictions."""
 
     split: int
     seed: int
@@ -44,11 +44,11 @@ class EvaluatedRun:
 
 @dataclass
 class Result:
-    """All runs of an experiment under one protocol."""
+    """All replicates of an experiment under one protocol."""
 
     experiment: ReportedExperiment
     protocol: str
-    runs: list[EvaluatedRun]
+    replicates: list[EvaluatedReplicate]
 
     @property
     def name(self) -> str:
@@ -63,70 +63,72 @@ class Result:
     @property
     def task(self) -> str:
         """The task that the models were evaluated on."""
-        return str(self.runs[0].metrics["task"])
+        return str(self.replicates[0].metrics["task"])
 
     @property
     def splits(self) -> list[int]:
-        """The splits of the runs, ascending."""
-        return sorted({run.split for run in self.runs})
+        """The splits of the replicates, ascending."""
+        return sorted({replicate.split for replicate in self.replicates})
 
     def predictions(self, split: int) -> dict[int, Path]:
-        """Return seed → predictions file for the runs of a split, sorted by seed."""
-        return dict(sorted((run.seed, run.predictions) for run in self.runs if run.split == split))
+        """Return seed → predictions file for the replicates of a split, sorted by seed."""
+        return dict(
+            sorted((replicate.seed, replicate.predictions) for replicate in self.replicates if replicate.split == split)
+        )
 
     def values(self, metric: str) -> list[float]:
-        """Return a metric of each run, or NaN where a run lacks it."""
-        return [run.metrics["metrics"].get(metric, math.nan) for run in self.runs]
+        """Return a metric of each replicate, or NaN where a replicate lacks it."""
+        return [replicate.metrics["metrics"].get(metric, math.nan) for replicate in self.replicates]
 
     def mean(self, metric: str) -> float:
-        """Return the mean of a metric over runs."""
+        """Return the mean of a metric over replicates."""
         return fmean(self.values(metric))
 
     def spread(self, metric: str) -> float | None:
-        """Return the sample standard deviation of a metric over runs, or None for a single run."""
-        return float(np.std(self.values(metric), ddof=1)) if len(self.runs) > 1 else None
+        """Return the sample standard deviation of a metric over replicates, or None for a single replicate."""
+        return float(np.std(self.values(metric), ddof=1)) if len(self.replicates) > 1 else None
 
     def interval(self, metric: str) -> list[float]:
-        """Return the ends of a metric's 95% CI in the first run, or an empty list if it has none."""
-        metrics = self.runs[0].metrics["metrics"]
+        """Return the ends of a metric's 95% CI in the first replicate, or an empty list if it has none."""
+        metrics = self.replicates[0].metrics["metrics"]
         return [metrics[key] for key in (f"{metric}_interval_low", f"{metric}_interval_high") if key in metrics]
 
     @property
     def manifest(self) -> str:
-        """Manifest digest of the first run."""
-        return str(self.runs[0].metrics["manifest"])
+        """Manifest digest of the first replicate."""
+        return str(self.replicates[0].metrics["manifest"])
 
     @property
-    def of_splits(self) -> list[EvaluatedRun]:
-        """The first run of each split. Runs of the same split share their videos."""
-        return list({run.split: run for run in reversed(self.runs)}.values())
+    def of_splits(self) -> list[EvaluatedReplicate]:
+        """The first replicate of each split. Replicates of the same split share their videos."""
+        return list({replicate.split: replicate for replicate in reversed(self.replicates)}.values())
 
     @property
     def num_videos(self) -> int:
         """Number of evaluated videos, summed over splits."""
-        return sum(int(run.metrics["num_videos"]) for run in self.of_splits)
+        return sum(int(replicate.metrics["num_videos"]) for replicate in self.of_splits)
 
     @property
     def counts(self) -> dict[str, int]:
         """Numbers of listed, rejected, missing and evaluated videos, summed over splits."""
         totals: Counter[str] = Counter()
-        for run in self.of_splits:
-            totals.update(run.metrics.get("counts", {}))
+        for replicate in self.of_splits:
+            totals.update(replicate.metrics.get("counts", {}))
         return dict(totals)
 
 
-def per_class(runs: Iterable[EvaluatedRun]) -> pd.DataFrame:
-    """Concatenate the ``per_class`` rows in the runs' metrics."""
-    return pd.DataFrame([row for run in runs for row in run.metrics["per_class"]])
+def per_class(replicates: Iterable[EvaluatedReplicate]) -> pd.DataFrame:
+    """Concatenate the ``per_class`` rows in the replicates' metrics."""
+    return pd.DataFrame([row for replicate in replicates for row in replicate.metrics["per_class"]])
 
 
-class SplitRuns(NamedTuple):
+class SplitReplicates(NamedTuple):
     """The predictions of two experiments on one split.
 
     Attributes:
-        first: One file per run of the first experiment.
+        first: One file per replicate of the first experiment.
         second: The same for the second.
-        paired: Whether run k of both has the same seed.
+        paired: Whether replicate k of both has the same seed.
         names: What error messages call the two.
     """
 
@@ -145,7 +147,7 @@ class SplitRuns(NamedTuple):
         return values[: len(self.first)], values[len(self.first) :]
 
 
-def runs_by_split(first: Result, second: Result) -> list[SplitRuns]:
+def replicates_by_split(first: Result, second: Result) -> list[SplitReplicates]:
     """Pair up two experiments on each common split. Raise ``UserError`` if there is none."""
     splits = []
     for split in first.splits:
@@ -153,7 +155,9 @@ def runs_by_split(first: Result, second: Result) -> list[SplitRuns]:
         theirs = second.predictions(split)
         if theirs:
             paired = ours.keys() == theirs.keys()
-            splits.append(SplitRuns(list(ours.values()), list(theirs.values()), paired, (first.name, second.name)))
+            splits.append(
+                SplitReplicates(list(ours.values()), list(theirs.values()), paired, (first.name, second.name))
+            )
     if not splits:
         raise UserError(f"{first.name} and {second.name} have no split in common.")
     return splits
@@ -298,25 +302,25 @@ class Presentation(ABC):
         return []
 
     @abstractmethod
-    def difference(self, split: SplitRuns, groups: Groups) -> Difference:
-        """Compute the difference in the primary metric on the common videos, averaged over runs."""
+    def difference(self, split: SplitReplicates, groups: Groups) -> Difference:
+        """Compute the difference in the primary metric on the common videos, averaged over replicates."""
 
     def class_scores(self, result: Result) -> pd.DataFrame:
-        """Tabulate the classes that occur: their ``score`` over all runs, in [0, 1], and their number of examples."""
+        """Tabulate each class that occurs: its ``score`` over all replicates, in [0, 1], and its number of examples."""
         raise NotImplementedError
 
-    def class_differences(self, split: SplitRuns) -> list[ClassDifference]:  # noqa: ARG002
-        """Compare the per-class metric, averaged over runs."""
+    def class_differences(self, split: SplitReplicates) -> list[ClassDifference]:  # noqa: ARG002
+        """Compare the per-class metric, averaged over replicates."""
         return []
 
     def mistakes(self, predictions: Path) -> list[Mistake]:  # noqa: ARG002
-        """List a run's mistakes by descending confidence, if the task has one class per video."""
+        """List a replicate's mistakes by descending confidence, if the task has one class per video."""
         return []
 
     def comparison(self, first: Path, second: Path) -> PredictionComparison:
         """Compare two predictions files in the primary metric, overall and per class."""
         column = self.columns[0]
-        split = SplitRuns([first], [second], names=(str(first), str(second)))
+        split = SplitReplicates([first], [second], names=(str(first), str(second)))
         delta = self.difference(split, {})
         summary = f"{column.label}, first − second: {column.format_difference(delta)} on {delta.num_videos} videos"
 

@@ -1,6 +1,7 @@
 """Tables of a report's results, differences and compute cost, for the page and the terminal.
 
-Time and memory, from the sidecars, vary between runs. The page must be reproducible, so only the terminal shows them.
+Time and memory, from the sidecars, vary between replicates. The page must be reproducible, so only the terminal shows
+them.
 """
 
 import math
@@ -98,16 +99,16 @@ class ResultRow:
         return modality_label(self.result.experiment.modality)
 
     def mean(self, column: MetricColumn) -> str:
-        """Format a metric's mean over runs."""
+        """Format a metric's mean over replicates."""
         return column.format(self.result.mean(column.name))
 
     def spread(self, column: MetricColumn) -> str:
-        """Format a metric's standard deviation over runs."""
+        """Format a metric's standard deviation over replicates."""
         std = self.result.spread(column.name)
         return "" if std is None else f"± {column.format(std)}"
 
     def interval(self, column: MetricColumn) -> str:
-        """Format a metric's CI in the first run."""
+        """Format a metric's CI in the first replicate."""
         return "–".join(map(column.format, self.result.interval(column.name)))
 
     def _reported(self, paper: PrintedNumbers) -> list[str]:
@@ -164,12 +165,12 @@ def result_tables(report: Report) -> list[Table]:
 def _table(results: Sequence[Result]) -> Table:
     """Tabulate results of one dataset and protocol, with footnotes on rows that are not comparable."""
     first = results[0]
-    runs = [run for result in results for run in result.runs]
+    replicates = [replicate for result in results for replicate in result.replicates]
     papers = [reported_for(result.experiment, result.protocol) for result in results]
     reported = {name for entries in papers for entry in entries for name in entry.figures}
     columns = []
     for column in load_presentation(first.task).columns:
-        if column.name in reported or any(column.is_informative(run.metrics) for run in runs):
+        if column.name in reported or any(column.is_informative(replicate.metrics) for replicate in replicates):
             columns.append(column)
     column_names = {column.name for column in columns}
 
@@ -177,7 +178,7 @@ def _table(results: Sequence[Result]) -> Table:
     rows = []
     for result, entries in zip(results, papers, strict=True):
         row = ResultRow(result, columns, [entry for entry in entries if column_names & entry.figures.keys()])
-        for manifest in sorted({run.metrics["manifest"] for run in result.runs} - {first.manifest}):
+        for manifest in sorted({replicate.metrics["manifest"] for replicate in result.replicates} - {first.manifest}):
             text = f"another manifest ({manifest[:12]}) than the first row ({first.manifest[:12]})"
             row.marks.append(footnotes.mark(f"Evaluated on {text}, so the videos differ."))
         if result.splits != first.splits:
@@ -185,9 +186,15 @@ def _table(results: Sequence[Result]) -> Table:
             text = f"other splits ({splits}) than the first row ({first_splits})"
             row.marks.append(footnotes.mark(f"Evaluated on {text}, so the videos differ."))
 
-        num_at_chance = sum(load_presentation(first.task).is_at_chance(run.metrics) for run in result.runs)
+        num_at_chance = sum(
+            load_presentation(first.task).is_at_chance(replicate.metrics) for replicate in result.replicates
+        )
         if num_at_chance:
-            scope = "" if num_at_chance == len(result.runs) else f" in {num_at_chance} of {len(result.runs)} runs"
+            scope = (
+                ""
+                if num_at_chance == len(result.replicates)
+                else f" in {num_at_chance} of {len(result.replicates)} runs"
+            )
             text = f"At chance{scope}: not significantly better than always guessing the most frequent class (95% CI)."
             row.caveat_marks.append(footnotes.mark(text))
         for source in result.experiment.shared_sources:
@@ -204,7 +211,7 @@ def _table(results: Sequence[Result]) -> Table:
     means = pd.Series([math.nan if row.marks else row.result.mean(columns[0].name) for row in rows])
     for row, rank in zip(rows, means.rank(method="min", ascending=not columns[0].higher_is_better), strict=True):
         row.best = rank == 1 and means.count() > 1
-    manifests = list(dict.fromkeys(run.metrics["manifest"] for run in runs))
+    manifests = list(dict.fromkeys(replicate.metrics["manifest"] for replicate in replicates))
     return Table(first.dataset, first.protocol, columns, manifests, rows, footnotes)
 
 
@@ -274,25 +281,30 @@ def cost_cells(report: Report, experiment: ReportedExperiment) -> dict[str, str]
     """
     cells = {"experiment": experiment.name}
     predictions = [
-        run.predictions for result in report.results if result.name == experiment.name for run in result.runs
+        replicate.predictions
+        for result in report.results
+        if result.name == experiment.name
+        for replicate in result.replicates
     ]
     evaluations = [sidecar for sidecar in map(read_sidecar, predictions) if "seconds" in sidecar]
     if evaluations:
         cells["evaluation"] = _duration(sum(map(_evaluation_seconds, evaluations)))
 
     layout = report.layout
-    runs = []
+    replicates = []
     for split, seed in product(experiment.splits, experiment.seeds):
         phases = read_phases(layout, layout.weights(experiment.name, split, seed))
         if any(phase.steps for phase in phases):
-            runs.append([phase for phase in phases if phase.steps])
-    if not runs:
+            replicates.append([phase for phase in phases if phase.steps])
+    if not replicates:
         return cells
 
-    # Several runs can start from one pretraining, which is paid for only once.
-    statistics = {phase.weights: _statistics(phase) for phases in runs for phase in phases}
-    measured = [phases for phases in runs if all(statistics[phase.weights] for phase in phases)]
-    cells["runs"] = str(len(runs)) if len(measured) == len(runs) else f"{len(measured)} of {len(runs)}"
+    # Several replicates can start from one pretraining, which is paid for only once.
+    statistics = {phase.weights: _statistics(phase) for phases in replicates for phase in phases}
+    measured = [phases for phases in replicates if all(statistics[phase.weights] for phase in phases)]
+    cells["runs"] = (
+        str(len(replicates)) if len(measured) == len(replicates) else f"{len(measured)} of {len(replicates)}"
+    )
     if not measured:
         return cells
     trainings = list(filter(None, statistics.values()))
@@ -315,10 +327,12 @@ def _statistics(phase: Phase) -> dict[str, Any]:
     sidecar = read_sidecar(phase.weights)
     if not sidecar.get("figures"):
         return {}
-    run = {"training_seconds": sidecar["seconds"], "processes": 1, "device": "cpu", **sidecar["figures"]}
-    threads = run["processes"] * phase.spec.get("hardware", {}).get("num_threads", 1)
+    training = {"training_seconds": sidecar["seconds"], "processes": 1, "device": "cpu", **sidecar["figures"]}
+    threads = training["processes"] * phase.spec.get("hardware", {}).get("num_threads", 1)
     cpus = f"{threads} CPU threads" if threads > 1 else "1 CPU thread"
-    return run | {"machine": cpus if run["device"] == "cpu" else f"{run['processes']} × {sidecar.get('gpu', 'GPU')}"}
+    return training | {
+        "machine": cpus if training["device"] == "cpu" else f"{training['processes']} × {sidecar.get('gpu', 'GPU')}"
+    }
 
 
 def _training_seconds(phases: Iterable[Phase]) -> float:
@@ -336,21 +350,23 @@ def motion_shards(layout: Layout, phases: Iterable[Phase]) -> set[Path]:
     return shards
 
 
-def _resource_cells(runs: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Format the ``cost``, ``memory`` and ``validation`` columns from the statistics of training runs."""
+def _resource_cells(trainings: Sequence[dict[str, Any]]) -> dict[str, str]:
+    """Format the ``cost``, ``memory`` and ``validation`` columns from the statistics of trainings."""
     cells = {}
-    if all(run["device"] != "cpu" for run in runs):
-        cells["cost"] = f"{sum(run['training_seconds'] * run['processes'] for run in runs) / 3600:.3g} GPU h"
-    elif all(run["device"] == "cpu" and "cpu_seconds" in run for run in runs):
-        cells["cost"] = f"{sum(run['cpu_seconds'] for run in runs) / 3600:.3g} core h"
+    if all(training["device"] != "cpu" for training in trainings):
+        cells["cost"] = (
+            f"{sum(training['training_seconds'] * training['processes'] for training in trainings) / 3600:.3g} GPU h"
+        )
+    elif all(training["device"] == "cpu" and "cpu_seconds" in training for training in trainings):
+        cells["cost"] = f"{sum(training['cpu_seconds'] for training in trainings) / 3600:.3g} core h"
 
-    memory = [run["peak_gigabytes"] for run in runs if "peak_gigabytes" in run]
+    memory = [training["peak_gigabytes"] for training in trainings if "peak_gigabytes" in training]
     if memory:
         cells["memory"] = f"{max(memory):.1f} GiB"
 
     phases: Counter[str] = Counter()
-    for run in runs:
-        phases.update(run.get("seconds"))
+    for training in trainings:
+        phases.update(training.get("seconds"))
     if phases.total():
         cells["validation"] = f"{100 * phases['validation'] / phases.total():.1f} %"
     return cells

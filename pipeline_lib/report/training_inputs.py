@@ -125,7 +125,7 @@ def count_videos(report: Report, phase: Phase) -> VideoCounts | None:
 
 @dataclass(frozen=True)
 class TrainingInputs:
-    """What the first run of an experiment was given.
+    """What the first replicate of an experiment was given.
 
     Attributes:
         method: The name of the whole procedure, such as ``two-phase distillation``.

@@ -127,19 +127,19 @@ class PredictionsFile:
         }
 
 
-def common_ids(runs: Sequence[PredictionsFile], names: Iterable[str]) -> list[str]:
-    """Return the sorted ids of the videos in all runs, since a stage may reject a video for only some of them.
+def common_ids(replicates: Sequence[PredictionsFile], names: Iterable[str]) -> list[str]:
+    """Return the sorted ids of the videos in all replicates, since a stage may reject a video for only some of them.
 
     Raise a ``UserError`` about ``names`` if there are none, or if the manifests differ.
     """
     subject = " and ".join(dict.fromkeys(names))
-    manifests = dict.fromkeys(manifest_hash(run.record)[:12] or "unknown" for run in runs)
+    manifests = dict.fromkeys(manifest_hash(replicate.record)[:12] or "unknown" for replicate in replicates)
     if len(manifests) > 1:
         raise UserError(
             f"{subject} were evaluated on different manifests ({' and '.join(manifests)}). "
             "If they are of one dataset, evaluate them again: snakemake does so when all are targets."
         )
-    common = set.intersection(*(set(run.ids) for run in runs))
+    common = set.intersection(*(set(replicate.ids) for replicate in replicates))
     if not common:
         raise UserError(f"{subject} have no video in common.")
     return sorted(common)

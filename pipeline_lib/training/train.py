@@ -166,7 +166,7 @@ def train(
     Args:
         spec: Everything that determines the result.
         root: The output root, with the manifest, shards, teacher and initial weights.
-        output: The run's folder. It receives ``specification.json``, ``metrics.jsonl``, ``tensorboard/``, temporary
+        output: The output folder. It receives ``specification.json``, ``metrics.jsonl``, ``tensorboard/``, temporary
             ``checkpoints/`` and finally ``weights.safetensors``.
         num_workers: Data loader workers, chosen automatically if None. They do not affect the result.
         overfit: Train on only this many videos, to check that the model can memorize them. The workflow never sets it.

@@ -16,7 +16,7 @@ PACKAGE_NAMES = (PACKAGE.name, "flowdistill")
 """This library and the application next to it. Jobs need the application only if a plug-in imports it."""
 
 SNAPSHOT = "FLOWDISTILL_SNAPSHOT"
-"""The environment variable that tells a job the folder of its run's frozen code and configuration."""
+"""The environment variable that tells a job the folder of its invocation's frozen code and configuration."""
 
 
 def prepare_caches() -> None:

@@ -6,7 +6,7 @@ from typing import Any
 from pipeline_lib.config.experiments import Ensemble, Experiment
 from pipeline_lib.config.registry import TASKS
 from pipeline_lib.orchestration.plan import Plan
-from pipeline_lib.orchestration.replicate import Run, with_sources
+from pipeline_lib.orchestration.replicate import Replicate, with_sources
 from pipeline_lib.training.optimizers import learning_rate
 
 PAPERS = {"D3D": "d3d", "S3D-G": "s3dg", "R(2+1)D": "r2plus1d", "MoDist": "modist"}
@@ -23,9 +23,9 @@ def _values(values: dict[str, Any]) -> str:
     return ", ".join(f"{key} {f'{value:.4g}' if isinstance(value, float) else value}" for key, value in shown.items())
 
 
-def _rates(run: Run) -> str:
+def _rates(replicate: Replicate) -> str:
     """The rate at the first step, at the end of the warm-up, on both sides of each change, and at the last step."""
-    recipe = run.training.recipe
+    recipe = replicate.training.recipe
     schedule, steps = recipe.schedule, recipe.steps
     marks = {0, steps - 1}
     if schedule.warmup_steps:
@@ -40,20 +40,20 @@ def _rates(run: Run) -> str:
     )
 
 
-def lines(run: Run) -> Iterator[str]:
-    """One run, a fact a line."""
-    configuration = run.configuration
-    entry = run.entry
+def lines(replicate: Replicate) -> Iterator[str]:
+    """One replicate, a fact a line."""
+    configuration = replicate.configuration
+    entry = replicate.entry
     if isinstance(entry, Ensemble):
         yield f"members    {', '.join(entry.members)}"
     else:
-        training = run.training
+        training = replicate.training
         recipe = training.recipe
         optimizer = recipe.optimizer.model_dump(exclude={"beta2"} if recipe.optimizer.name == "sgd" else set())
         yield f"data       {entry.dataset}, {entry.frame_format}, {entry.modality}" + (
             f", {training.motion}" if training.motion else ""
         )
-        yield f"network    {run.named_model.name} {run.named_model.options or ''}".rstrip()
+        yield f"network    {replicate.named_model.name} {replicate.named_model.options or ''}".rstrip()
         yield f"start      {entry.init_from}" + (
             "" if training.init_from == entry.init_from else f" = {training.init_from}"
         )
@@ -67,7 +67,7 @@ def lines(run: Run) -> Iterator[str]:
         yield f"batch      {recipe.global_batch_size} clips, normalized by {recipe.micro_batch_size}" + (
             ", synchronized" if recipe.sync_bn else ""
         )
-        yield f"schedule   {recipe.schedule.name}, {recipe.steps:,} steps: {_rates(run)}"
+        yield f"schedule   {recipe.schedule.name}, {recipe.steps:,} steps: {_rates(replicate)}"
         yield f"clips      {recipe.steps * recipe.global_batch_size:,} in all"
         more = recipe.model_dump(
             mode="json",
@@ -88,7 +88,7 @@ def lines(run: Run) -> Iterator[str]:
     for name in entry.protocols:
         protocol = configuration.protocols[name]
         # What only detectors have says nothing of the others.
-        detection_keys = set() if TASKS[run.task].needs_keyframes else {"min_score", "evaluator"}
+        detection_keys = set() if TASKS[replicate.task].needs_keyframes else {"min_score", "evaluator"}
         yield f"protocol   {name}: {_values(protocol.model_dump(mode='json', exclude=detection_keys))}"
 
 
@@ -102,9 +102,11 @@ def text(plan: Plan, paper: str) -> str:
     parts = []
     done: set[str] = set()
     for name in locations:
-        for run in reversed(with_sources(plan.runs(name)[:1])):
-            if run.experiment not in done:
-                done.add(run.experiment)
-                where = "; ".join(locations.get(run.experiment, ["behind others"]))
-                parts.append("\n".join([f"{run.experiment} ({where})", *(f"  {line}" for line in lines(run))]))
+        for replicate in reversed(with_sources(plan.replicates(name)[:1])):
+            if replicate.experiment not in done:
+                done.add(replicate.experiment)
+                where = "; ".join(locations.get(replicate.experiment, ["behind others"]))
+                parts.append(
+                    "\n".join([f"{replicate.experiment} ({where})", *(f"  {line}" for line in lines(replicate))])
+                )
     return "\n\n".join(parts) + "\n"

@@ -143,23 +143,25 @@ def _recipe(changes: dict[str, Any]) -> dict[str, Any]:
 
 def overlay(plan: Plan, tables: list[str], media: Path, folder: Path) -> dict[str, Any]:
     """An overlay with which the targets of these tables run in minutes on two cores."""
-    runs = with_sources(plan.runs(*dict.fromkeys(one for name in tables for one in plan.experiments_of(name))))
+    replicates = with_sources(
+        plan.replicates(*dict.fromkeys(one for name in tables for one in plan.experiments_of(name)))
+    )
     experiments: dict[str, Any] = {}
     recipes: dict[str, Any] = {}
-    for run in runs:
-        entry = run.entry
+    for replicate in replicates:
+        entry = replicate.entry
         if not isinstance(entry, Experiment):
             continue
         recipe = plan.configuration.recipes[entry.recipe]
         recipes[entry.recipe] = _recipe({"precise_bn_batches": min(recipe.precise_bn_batches, 1)})
-        experiments[run.experiment] = {"model": {"options": _NARROW[NETWORKS[entry.model.name].options_model]}}
+        experiments[replicate.experiment] = {"model": {"options": _NARROW[NETWORKS[entry.model.name].options_model]}}
         sampling = entry.overrides.get("sampling", {})
         if "crop" in sampling or "short_side" in sampling:
-            experiments[run.experiment]["overrides"] = {
+            experiments[replicate.experiment]["overrides"] = {
                 "sampling": {"crop": 32, "short_side": None, "resize": [SIDE, SIDE]}
             }
         if entry.objective.name == "modist":
-            experiments[run.experiment]["objective"] = {"bank_size": 8, "hidden_width": 16, "dimension": 8}
+            experiments[replicate.experiment]["objective"] = {"bank_size": 8, "hidden_width": 16, "dimension": 8}
     return {
         "init_from": "random",
         "debug_scale": 0.000001,

@@ -236,7 +236,7 @@ def profiled(repository, packed, tmp_path, monkeypatch):
     benchmark = importlib.import_module("training_pass")
 
     def profile(experiment: str, world_size: int = 1, share_of: int = 32, **variables: str) -> list[dict[str, float]]:
-        spec, num_passes = load_plan(repository).run(experiment).training, 2 * world_size
+        spec, num_passes = load_plan(repository).replicate(experiment).training, 2 * world_size
         if spec.recipe.sync_bn:  # Each rank gets the share of one of `share_of` GPUs.
             plan = plan_batches(spec.recipe, share_of, synchronized=True)
             num_passes = plan.accum_steps

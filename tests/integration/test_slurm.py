@@ -22,7 +22,7 @@ from small_project import Project, Run, wait_for
 
 from flowdistill.workflow.doctor import Doctor
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.orchestration.invocations import active_runs
+from pipeline_lib.orchestration.invocations import active_invocations
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.training.checkpoints import Checkpoints
 
@@ -381,7 +381,7 @@ def test_a_training_survives_preemption_an_edit_a_second_run_and_gc(
         first.kill()
 
     # The job outlives Snakemake, and counts as an active run until it is canceled as the message says.
-    (orphaned,) = active_runs(Layout(project.output))
+    (orphaned,) = active_invocations(Layout(project.output))
     (remedy,) = re.findall("`(scancel .*)`", orphaned.describe())
     subprocess.run(remedy.split(), check=True)
-    wait_for(lambda: time.sleep(0.5) or not active_runs(Layout(project.output)))
+    wait_for(lambda: time.sleep(0.5) or not active_invocations(Layout(project.output)))

@@ -135,7 +135,7 @@ def draw_flow(report: Report) -> list[RenderedPlot]:
         by_video = defaultdict(list)
         for result in probes:
             if _probe(result).endpoint == endpoint:
-                for id, sample in FlowScores(result.runs[0].predictions).samples().items():
+                for id, sample in FlowScores(result.replicates[0].predictions).samples().items():
                     by_video[id].append(
                         PredictedFlow(result.name, endpoint, result.experiment.motion or "flow", *sample)
                     )

@@ -213,11 +213,11 @@ def draw_temporal_weights(report: Report) -> list[RenderedPlot]:
     compared = [result.name for pair in report.pairs[:1] for result in pair]
     plots: list[RenderedPlot] = []
     for name in dict.fromkeys([*compared, *(experiment.name for experiment in report.spec.experiments)]):
-        run = report.first_run(name)
-        if run is None or len(plots) == max(len(compared), 1):
+        replicate = report.first_replicate(name)
+        if replicate is None or len(plots) == max(len(compared), 1):
             continue
         try:
-            layers = select_layers(read_layers(report.layout.start(run)), None)
+            layers = select_layers(read_layers(report.layout.start(replicate)), None)
         except CorruptFileError:
             raise
         except UserError:

@@ -37,7 +37,7 @@ def _network(result: Result) -> ModelConfig:
 def _plot_line(
     axes: Axes, x: Sequence[float], results: Sequence[Result], column: MetricColumn, style: int, dash: str, label: str
 ) -> None:
-    """Plot a metric's mean over runs, with its standard deviation as error bars."""
+    """Plot a metric's mean over replicates, with its standard deviation as error bars."""
     means = [column.factor * result.mean(column.name) for result in results]
     stds = [column.factor * (result.spread(column.name) or 0) for result in results]
     axes.errorbar(x, means, stds if any(stds) else None, linestyle=dash, label=label, **series_style(style))

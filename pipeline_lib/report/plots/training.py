@@ -11,7 +11,7 @@ from pipeline_lib.report.plots import Plot
 from pipeline_lib.report.plotting import COLORS, MIN_POINTS, RenderedPlot, add_legend, panel_figure, styled
 
 Logs: TypeAlias = Mapping[str, Sequence[TrainingLog]]
-"""Experiment → the training log of each run."""
+"""Experiment → the training log of each replicate."""
 
 ACCURACIES = {
     "top1": ("training clips", ""),
@@ -30,8 +30,8 @@ NON_LOSSES = (*ACCURACIES, "lr", "grad_norm", "positive", "negative", "spread")
 VALIDATION = "validation_loss"
 DASHES = ("-", "--", ":", "-.")
 """Line styles, advanced each time the colors wrap around."""
-MIN_BAND_RUNS = 3
-"""With at least this many runs, plot the mean and range instead of overlapping lines."""
+MIN_BAND_REPLICATES = 3
+"""With at least this many replicates, plot the mean and range instead of overlapping lines."""
 MIN_SMOOTHED = 50
 """Curves of fewer points are not smoothed."""
 
@@ -41,8 +41,8 @@ def smoothed(curve: pd.Series) -> pd.Series:
     return curve.rolling(len(curve) // MIN_SMOOTHED * 2 + 1, center=True, min_periods=1).mean()
 
 
-def _plot_runs(axes: Axes, runs: Sequence[pd.Series], name: str, label: str, index: int) -> None:
-    """Plot one line per run or, with at least ``MIN_BAND_RUNS`` runs, their mean and min-max band.
+def _plot_replicates(axes: Axes, replicates: Sequence[pd.Series], name: str, label: str, index: int) -> None:
+    """Plot one line per replicate or, with at least ``MIN_BAND_REPLICATES`` replicates, their mean and min-max band.
 
     ``index`` selects the color and the line style.
     """
@@ -50,38 +50,41 @@ def _plot_runs(axes: Axes, runs: Sequence[pd.Series], name: str, label: str, ind
     style: dict[str, Any] = {"color": COLORS[index % len(COLORS)], "linestyle": dash}
     # Validation points are few and not noisy, so mark them and skip smoothing.
     is_validation = name.startswith("validation_")
-    lines = [run if is_validation else smoothed(run) for run in runs]
-    if len(runs) >= MIN_BAND_RUNS:
+    lines = [replicate if is_validation else smoothed(replicate) for replicate in replicates]
+    if len(replicates) >= MIN_BAND_REPLICATES:
         band = pd.concat(lines, axis=1, join="inner")
         axes.fill_between(band.index, band.min(axis=1), band.max(axis=1), color=style["color"], alpha=0.13, linewidth=0)
         lines = [band.mean(axis=1)]
     elif not is_validation:
-        for run in runs:
-            axes.plot(run, alpha=0.25, linewidth=0.8, **style)
+        for replicate in replicates:
+            axes.plot(replicate, alpha=0.25, linewidth=0.8, **style)
     for line in lines:
         axes.plot(line, marker="." if is_validation else "", label=label, **style)
 
 
-def _has_curve(runs: Sequence[TrainingLog], name: str) -> bool:
-    return any(len(run.get(name, ())) >= MIN_POINTS for run in runs)
+def _has_curve(replicates: Sequence[TrainingLog], name: str) -> bool:
+    return any(len(replicate.get(name, ())) >= MIN_POINTS for replicate in replicates)
 
 
-def _loss_terms(runs: Sequence[TrainingLog]) -> list[str]:
+def _loss_terms(replicates: Sequence[TrainingLog]) -> list[str]:
     """Return the losses to plot, total first and validation last, without single points or copies of the total."""
     terms = []
-    for name in {name for run in runs for name in run if name not in NON_LOSSES and "time" not in name}:
+    for name in {
+        name for replicate in replicates for name in replicate if name not in NON_LOSSES and "time" not in name
+    }:
         is_copy = name != "total" and all(
-            {name, "total"} <= run.keys() and run[name].equals(run["total"]) for run in runs
+            {name, "total"} <= replicate.keys() and replicate[name].equals(replicate["total"])
+            for replicate in replicates
         )
-        if _has_curve(runs, name) and not is_copy:
+        if _has_curve(replicates, name) and not is_copy:
             terms.append(name)
     return sorted(terms, key=lambda name: (name == VALIDATION, name != "total", name))
 
 
 @styled
 def losses(logs: Logs) -> list[RenderedPlot]:
-    """Plot the total loss, its terms and the validation loss of all runs, one panel per experiment that has a curve."""
-    terms_by_name = {name: _loss_terms(runs) for name, runs in logs.items()}
+    """Plot each replicate's total loss, loss terms and validation loss, one panel per experiment that has a curve."""
+    terms_by_name = {name: _loss_terms(replicates) for name, replicates in logs.items()}
     panels = {name: terms for name, terms in terms_by_name.items() if terms}
     if not panels:
         return []
@@ -90,7 +93,13 @@ def losses(logs: Logs) -> list[RenderedPlot]:
     for axes, (name, terms) in zip(figure.axes, panels.items(), strict=True):
         for term in terms:
             label = {"total": "loss", VALIDATION: "validation"}.get(term, term)
-            _plot_runs(axes, [run[term] for run in logs[name] if term in run], term, label, all_terms.index(term))
+            _plot_replicates(
+                axes,
+                [replicate[term] for replicate in logs[name] if term in replicate],
+                term,
+                label,
+                all_terms.index(term),
+            )
         axes.set(title=name, ylim=(0, None))
     add_legend(figure)
     caption = "The logged loss and its terms, with their moving averages. A band is the range of three or more runs."
@@ -102,21 +111,23 @@ def losses(logs: Logs) -> list[RenderedPlot]:
 @styled
 def errors(logs: Logs) -> list[RenderedPlot]:
     """Plot the top-1 error in percent, with one panel for each of the ``ACCURACIES`` that was logged."""
-    all_runs = [run for runs in logs.values() for run in runs]
-    keys = [key for key in ACCURACIES if _has_curve(all_runs, key)]
+    all_replicates = [replicate for replicates in logs.values() for replicate in replicates]
+    keys = [key for key in ACCURACIES if _has_curve(all_replicates, key)]
     if not keys:
         return []
     figure = panel_figure((4.8, 3.0), len(keys), xlabel="step", ylabel="error, %", ylim=(0, 100))
     caption = "Top-1 error during training."
     for axes, key in zip(figure.axes, keys, strict=True):
-        for index, (name, runs) in enumerate(logs.items()):
-            _plot_runs(axes, [100 * (1 - run[key]) for run in runs if key in run], key, name, index)
+        for index, (name, replicates) in enumerate(logs.items()):
+            _plot_replicates(
+                axes, [100 * (1 - replicate[key]) for replicate in replicates if key in replicate], key, name, index
+            )
         title, note = ACCURACIES[key]
         axes.set_title(title)
         caption += note
     add_legend(figure)
-    if any(len(runs) >= MIN_BAND_RUNS for runs in logs.values()):
-        caption += f" With {MIN_BAND_RUNS} or more runs: the mean and the min–max range."
+    if any(len(replicates) >= MIN_BAND_REPLICATES for replicates in logs.values()):
+        caption += f" With {MIN_BAND_REPLICATES} or more runs: the mean and the min–max range."
     return [RenderedPlot(figure, "Training and validation error", caption)]
 
 

@@ -19,7 +19,7 @@ from pipeline_lib.report.results import (
     Presentation,
     ReportSection,
     Result,
-    SplitRuns,
+    SplitReplicates,
     per_class,
 )
 from pipeline_lib.tasks.classification.metrics import ClassificationMetrics
@@ -89,11 +89,13 @@ class ClassificationPresentation(Presentation):
             return False
         return bool(low <= max(counts) / metrics["num_videos"])
 
-    def difference(self, split: SplitRuns, groups: Groups) -> Difference:
+    def difference(self, split: SplitReplicates, groups: Groups) -> Difference:
         """Compute the Video@1 difference."""
-        runs = [ScoreFile(path) for path in split.paths]
-        ids = common_ids(runs, split.names)
-        correct = np.array([ClassificationMetrics(run).videos["top1"].loc[ids] for run in runs], float)
+        replicates = [ScoreFile(path) for path in split.paths]
+        ids = common_ids(replicates, split.names)
+        correct = np.array(
+            [ClassificationMetrics(replicate).videos["top1"].loc[ids] for replicate in replicates], float
+        )
         resampled = ResampledGroups.of(ids, groups)
         difference = difference_of_videos(*split.separate(correct), split.paired, resampled)
         if difference.mean == difference.below == difference.above == 0:
@@ -102,24 +104,27 @@ class ClassificationPresentation(Presentation):
         return difference
 
     def class_scores(self, result: Result) -> pd.DataFrame:
-        """Pool each class's accuracy over the runs."""
-        totals = per_class(result.runs).groupby("class").sum(numeric_only=True)
+        """Pool each class's accuracy over the replicates."""
+        totals = per_class(result.replicates).groupby("class").sum(numeric_only=True)
         table = per_class(result.of_splits).groupby("class", sort=False).agg(videos=("num_videos", "sum"))
         return table.assign(score=totals["num_correct"] / totals["num_videos"]).dropna()
 
-    def class_differences(self, split: SplitRuns) -> list[ClassDifference]:
+    def class_differences(self, split: SplitReplicates) -> list[ClassDifference]:
         """Compare per-class accuracy, with a CI over the videos of the class."""
-        runs = [ScoreFile(path) for path in split.paths]
-        ids = common_ids(runs, split.names)
-        videos = [runs[0].videos[row] for row in runs[0].rows(ids)]
+        replicates = [ScoreFile(path) for path in split.paths]
+        ids = common_ids(replicates, split.names)
+        videos = [replicates[0].videos[row] for row in replicates[0].rows(ids)]
         # Compare class names, because the two models may index classes differently.
         predicted = np.stack(
-            [np.array(run.classes, object)[ClassificationMetrics(run).videos["prediction"].loc[ids]] for run in runs]
+            [
+                np.array(replicate.classes, object)[ClassificationMetrics(replicate).videos["prediction"].loc[ids]]
+                for replicate in replicates
+            ]
         )
         entries = []
-        for name in runs[0].classes:
+        for name in replicates[0].classes:
             rows = [row for row, video in enumerate(videos) if name in video.labels]
-            if rows and name in runs[-1].classes:
+            if rows and name in replicates[-1].classes:
                 ours, theirs = split.separate((predicted[:, rows] == name).astype(float))
                 delta = difference_of_videos(ours, theirs, paired=False)
                 entries.append(ClassDifference(name, len(rows), ours.mean(), theirs.mean(), (delta.low, delta.high)))
@@ -158,8 +163,8 @@ class ClassificationPresentation(Presentation):
 
 
 def _confusion(result: Result) -> dict[str, Any]:
-    """Build the ``rows`` of the first run's confusion matrix or, with many classes, its most confused ``pairs``."""
-    scores = ScoreFile(result.runs[0].predictions)
+    """Build the ``rows`` of the first replicate's confusion matrix or, with many classes, its top ``pairs``."""
+    scores = ScoreFile(result.replicates[0].predictions)
     classes = scores.classes
     matrix = ClassificationMetrics(scores).confusion
     totals = matrix.sum(axis=1)

@@ -20,7 +20,7 @@ from pipeline_lib.report.results import (
     Presentation,
     ReportSection,
     Result,
-    SplitRuns,
+    SplitReplicates,
     group_by,
     per_class,
 )
@@ -110,30 +110,32 @@ def _load_keyframes(
         yield {"id": video.id, "time": video.times[item.keyframe], **image, **_annotations(file, item)}
 
 
-def _compared(split: SplitRuns) -> tuple[list[DetectionMetrics], list[str], list[np.ndarray]]:
+def _compared(split: SplitReplicates) -> tuple[list[DetectionMetrics], list[str], list[np.ndarray]]:
     """Load comparable evaluations.
 
     Returns:
         The evaluations, their common video ids, and for each the index into these ids of every keyframe, or −1.
     """
-    runs = [DetectionMetrics(path) for path in split.paths]
-    ids = common_ids([run.file for run in runs], split.names)
+    replicates = [DetectionMetrics(path) for path in split.paths]
+    ids = common_ids([replicate.file for replicate in replicates], split.names)
     pair = " and ".join(split.names)
-    if any(run.names != runs[0].names for run in runs):
+    if any(replicate.names != replicates[0].names for replicate in replicates):
         raise UserError(f"{pair} are evaluated on different classes.")
-    evaluators = dict.fromkeys(f"`{run.evaluator}`" for run in runs)
+    evaluators = dict.fromkeys(f"`{replicate.evaluator}`" for replicate in replicates)
     if len(evaluators) > 1:
         raise UserError(
             f"{pair} use different evaluators, {' and '.join(evaluators)}, which alone can change frame-mAP by "
             "several points: use one protocol."
         )
     keyframe_times = set()
-    for run in runs:
-        keyframe_times.add(tuple(run.file.videos[row].times.tobytes() for row in run.file.rows(ids)))
+    for replicate in replicates:
+        keyframe_times.add(tuple(replicate.file.videos[row].times.tobytes() for row in replicate.file.rows(ids)))
     if len(keyframe_times) > 1:
         raise UserError(f"{pair} are evaluated on different keyframes: use one protocol.")
-    videos = [pd.Index(ids).get_indexer(pd.Index(run.file.ids))[run.video_of_keyframe] for run in runs]
-    return runs, ids, videos
+    videos = [
+        pd.Index(ids).get_indexer(pd.Index(replicate.file.ids))[replicate.video_of_keyframe] for replicate in replicates
+    ]
+    return replicates, ids, videos
 
 
 DATA_FILES = ("keyframes.html.j2",)
@@ -169,11 +171,11 @@ class DetectionPresentation(Presentation):
         """Also name the evaluator."""
         return f"{super().describe(metrics)}, by the rules of `{metrics['evaluator']}`"
 
-    def difference(self, split: SplitRuns, groups: Groups) -> Difference:
+    def difference(self, split: SplitReplicates, groups: Groups) -> Difference:
         """Compute the frame-mAP difference. It is not a mean over videos, so every resample recomputes it."""
-        runs, ids, videos = _compared(split)
+        replicates, ids, videos = _compared(split)
         resampled = ResampledGroups.of(ids, groups)
-        matches = [run.match(run.evaluator) for run in runs]
+        matches = [replicate.match(replicate.evaluator) for replicate in replicates]
 
         def maps(counts: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
             # Index −1 selects the appended weight 0.
@@ -183,33 +185,38 @@ class DetectionPresentation(Presentation):
         resampled_maps = (maps(counts[resampled.of_videos]) for counts in resamples(len(resampled.names)))
         draws = np.array([ours.mean() - theirs.mean() for ours, theirs in resampled_maps])
         first_maps, second_maps = maps(np.ones(len(ids), np.int64))
-        return Difference.of_runs(first_maps, second_maps, draws, len(ids), split.paired, resampled)
+        return Difference.of_replicates(first_maps, second_maps, draws, len(ids), split.paired, resampled)
 
     def class_scores(self, result: Result) -> pd.DataFrame:
-        """Average each class's AP over the runs. ``chance`` is its frequency in percent."""
+        """Average each class's AP over the replicates. ``chance`` is its frequency in percent."""
         # Splits have different ground truth, and some may lack a class.
         splits = per_class(result.of_splits).query("num_boxes > 0")
         table = splits.groupby("class", sort=False).agg(boxes=("num_boxes", "sum"), chance=("share", "mean"))
-        scores = per_class(result.runs).groupby("class")["average_precision"].mean()
+        scores = per_class(result.replicates).groupby("class")["average_precision"].mean()
         return table.assign(chance=100 * table["chance"], score=scores)
 
-    def class_differences(self, split: SplitRuns) -> list[ClassDifference]:
+    def class_differences(self, split: SplitReplicates) -> list[ClassDifference]:
         """Compare the AP of each class that has ground truth in the common videos."""
-        runs, _, videos = _compared(split)
+        replicates, _, videos = _compared(split)
         weights = [(video >= 0).astype(np.int64) for video in videos]
         aps = np.array(
-            [run.match(run.evaluator).average_precisions(weight) for run, weight in zip(runs, weights, strict=True)]
+            [
+                replicate.match(replicate.evaluator).average_precisions(weight)
+                for replicate, weight in zip(replicates, weights, strict=True)
+            ]
         )
         first_aps, second_aps = (side.mean(axis=0).tolist() for side in split.separate(aps))
-        names = runs[0].names
-        truth = runs[0].truth
+        names = replicates[0].names
+        truth = replicates[0].truth
         counts = np.bincount(truth.label[videos[0][truth.keyframe] >= 0], minlength=len(names)).tolist()
         return [ClassDifference(*row) for row in zip(names, counts, first_aps, second_aps, strict=True) if row[1]]
 
     def sections(self, results: Sequence[Result]) -> list[ReportSection]:
         """Render the best and worst keyframes, and the false positives on empty ones."""
         empties = {
-            result.name: result.runs[0].metrics["empty_keyframes"] for result in results if _predicts_boxes(result)
+            result.name: result.replicates[0].metrics["empty_keyframes"]
+            for result in results
+            if _predicts_boxes(result)
         }
         template = load_template(__package__, DATA_FILES)
         return [
@@ -219,7 +226,7 @@ class DetectionPresentation(Presentation):
 
 def _predicts_boxes(result: Result) -> bool:
     """Return whether boxes are predicted rather than annotated, so that they can occur on empty keyframes."""
-    protocol = result.runs[0].metrics["provenance"]["parameters"]["protocol"]
+    protocol = result.replicates[0].metrics["provenance"]["parameters"]["protocol"]
     objective = result.experiment.objective
     return protocol["proposals"] is not None or (objective is not None and objective.proposes_boxes)
 
@@ -231,7 +238,7 @@ def _galleries(results: Sequence[Result]) -> dict[str, list[dict[str, Any]]]:
         best = max(candidates, key=lambda result: result.mean("frame_map"))
         # An ensemble has no frame format of its own.
         frame_format = next(filter(None, (result.experiment.frame_format for result in [best, *candidates])), None)
-        file = DetectionFile(best.runs[0].predictions)
+        file = DetectionFile(best.replicates[0].predictions)
         layout = Layout.above(file.path)
         if frame_format is None or layout is None:
             continue

@@ -3,8 +3,8 @@
 from functools import partial
 
 from pipeline_lib.metrics.intervals import Difference, ResampledGroups, difference_of_videos
-from pipeline_lib.report.results import Groups, MetricColumn, Presentation, SplitRuns
-from pipeline_lib.tasks.flow_probe.metrics import errors_of_runs
+from pipeline_lib.report.results import Groups, MetricColumn, Presentation, SplitReplicates
+from pipeline_lib.tasks.flow_probe.metrics import errors_of_replicates
 
 _error = partial(MetricColumn, unit="px", higher_is_better=False)
 
@@ -40,9 +40,9 @@ class FlowPresentation(Presentation):
         _error("true_end_point_error_reference", "Reference to true flow"),
     )
 
-    def difference(self, split: SplitRuns, groups: Groups) -> Difference:
+    def difference(self, split: SplitReplicates, groups: Groups) -> Difference:
         """Compute the EPE difference in pixels."""
-        ids, errors = errors_of_runs(split.paths, split.names)
+        ids, errors = errors_of_replicates(split.paths, split.names)
         return difference_of_videos(*split.separate(errors), split.paired, ResampledGroups.of(ids, groups))
 
 

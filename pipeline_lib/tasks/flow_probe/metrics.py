@@ -18,18 +18,18 @@ EPE_METRICS = {"raw": "end_point_error", "unit": "end_point_error_unit", "zeros"
 """Prediction variant (see ``Sums``) → metric name."""
 
 
-def errors_of_runs(paths: Sequence[Path], names: Iterable[str]) -> tuple[list[str], np.ndarray]:
-    """Return the common videos (see ``common_ids``) and their EPE, float64 (num_runs, num_videos), in pixels."""
-    runs = [FlowScores(path) for path in paths]
-    ids = common_ids(runs, names)
-    return ids, np.stack([run.means["raw"].loc[ids].to_numpy() for run in runs])
+def errors_of_replicates(paths: Sequence[Path], names: Iterable[str]) -> tuple[list[str], np.ndarray]:
+    """Return the common videos (see ``common_ids``) and their EPE, float64 (num_replicates, num_videos), in pixels."""
+    replicates = [FlowScores(path) for path in paths]
+    ids = common_ids(replicates, names)
+    return ids, np.stack([replicate.means["raw"].loc[ids].to_numpy() for replicate in replicates])
 
 
-def mean_error(runs: Sequence[Sequence[Path]]) -> tuple[float, float, float]:
-    """Return the mean EPE and its 95% CI over runs and videos, in pixels. ``runs`` lists the files of each split."""
+def mean_error(replicates: Sequence[Sequence[Path]]) -> tuple[float, float, float]:
+    """Return the mean EPE and its 95% CI over replicates and videos, in pixels, given the files of each split."""
     per_split = []
-    for paths in runs:
-        _, errors = errors_of_runs(paths, map(str, paths))
+    for paths in replicates:
+        _, errors = errors_of_replicates(paths, map(str, paths))
         per_split.append(difference_of_videos(errors, np.zeros((1, errors.shape[1])), paired=False))
     error = Difference.of_splits(per_split)
     return error.mean, error.low, error.high

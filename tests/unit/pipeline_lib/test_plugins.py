@@ -93,7 +93,7 @@ def test_a_model_has_options_layers_and_a_replaceable_head(folder: Path) -> None
 
 @pytest.mark.parametrize("name", ["tiny_attention", "tiny_cosine"])
 def test_losses_reach_every_parameter_of_the_student(example: Example, name: str) -> None:
-    spec = example().run(name).training
+    spec = example().replicate(name).training
     assert TrainingSpec.model_validate_json(spec.model_dump_json()).identity == spec.identity
     objective = build_objective(spec)
     assert objective.modalities == ("rgb", "flow")
@@ -120,7 +120,7 @@ def test_an_objective_must_return_scalars_and_only_the_total_keeps_its_gradient(
 
 def test_an_objectives_options_are_part_of_the_training(example: Example) -> None:
     plans = example(), example(experiments={"tiny_attention": {"objective": {"weight": 3}}})
-    first, second = (plan.run("tiny_attention").training for plan in plans)
+    first, second = (plan.replicate("tiny_attention").training for plan in plans)
     assert first.identity != second.identity
     assert build_objective(second).options == {"layer": "stage1", "weight": 3.0}
 
@@ -178,8 +178,8 @@ def test_an_edit_changes_only_the_jobs_that_use_the_file(example: Example, folde
     (folder / "lab_helpers.py").write_text("SCALE = 1\n")
     files = [str(folder / "my_lab.py"), str(folder / "lab_distance.py")]
     jobs = Jobs(example(plugins=files, experiments={"tiny_cosine": {"objective": {"distance": "l1"}}}))
-    names = {name: jobs.plan.run(name).weights for name in ("baseline_demo", "tiny_teacher", "tiny_cosine")}
-    names["scores"] = jobs.plan.run("tiny_cosine").scores("two_clips")
+    names = {name: jobs.plan.replicate(name).weights for name in ("baseline_demo", "tiny_teacher", "tiny_cosine")}
+    names["scores"] = jobs.plan.replicate("tiny_cosine").scores("two_clips")
     planned = {name: jobs.build(jobs.name(path))[0] for name, path in names.items()}
     assert set(planned["scores"].plugins) == set(files)
 
@@ -221,7 +221,7 @@ def test_a_dataset_format_lists_and_splits_videos(example: Example, folder: Path
 
 
 def test_weights_import_nothing(example: Example, folder: Path) -> None:
-    spec, path = example().run("tiny_cosine").training, folder / "weights.safetensors"
+    spec, path = example().replicate("tiny_cosine").training, folder / "weights.safetensors"
     config = InferenceConfig.from_training(spec, ["a", "b"], {"short_side": 32})
     model = create_model("tiny_net", num_classes=2, width=8)
     save_weights(path, model.state_dict(), {"config": config.model_dump(mode="json")})

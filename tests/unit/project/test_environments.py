@@ -51,7 +51,7 @@ PROPOSALS = (TorchvisionDetector(source="torchvision"), HubDetector(source="hub"
 
 def _training() -> list[str]:
     plan = load_plan(REPOSITORY)
-    modules = {module for name in trained_names(plan) for module in training_modules(plan.runs(name)[0].training)}
+    modules = {module for name in trained_names(plan) for module in training_modules(plan.replicates(name)[0].training)}
     return [
         *modules,
         *evaluation_modules("s3dg_slim", "classification"),

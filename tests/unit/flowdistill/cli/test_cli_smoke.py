@@ -190,7 +190,7 @@ class Project:
         self.environment = os.environ | {"PYTHONPATH": str(repository), "HF_HUB_CACHE": str(folder / "hub")}
         self.environment[forkserver.REIMPORT] = "1"
         plan = load_plan(folder, [folder / "smoke.yaml"])
-        layout, run, frames = plan.layout, plan.run("rgb"), ("synthetic", "short64_native")
+        layout, replicate, frames = plan.layout, plan.replicate("rgb"), ("synthetic", "short64_native")
         specs = {
             "generate": plan.generate("synthetic"),
             "generate_boxes": plan.generate("synthetic_boxes"),
@@ -200,11 +200,11 @@ class Project:
             "frames_boxes": plan.frames("synthetic_boxes", "short64_native"),
             "motion": plan.motion(*frames, "farneback"),
             "proposals": plan.proposals("synthetic_boxes", "short64_native", "jittered"),
-            "ensemble": plan.run("both").ensemble("two_clips"),
+            "ensemble": plan.replicate("both").ensemble("two_clips"),
             "report": plan.report("rgb"),
-            "training": run.training,
-            "evaluation": run.evaluation("two_clips"),
-            "features": run.stored_features("two_clips", ["conv3_x"]),
+            "training": replicate.training,
+            "evaluation": replicate.evaluation("two_clips"),
+            "features": replicate.stored_features("two_clips", ["conv3_x"]),
         }
         self.values = {name: spec.model_dump_json() for name, spec in specs.items()} | {
             "download": json.dumps({"name": "smoke", "download": download}),
@@ -215,10 +215,10 @@ class Project:
             "shard_list": layout.shard_list("synthetic", "000"),
             "frames_shard": layout.frames(*frames, "000"),
             "motion_shard": layout.motion(*frames, "farneback", "000"),
-            "run_folder": run.folder,
-            "weights": run.weights,
-            "scores": run.scores("two_clips"),
-            "ensemble_scores": plan.run("both").scores("two_clips"),
+            "run_folder": replicate.folder,
+            "weights": replicate.weights,
+            "scores": replicate.scores("two_clips"),
+            "ensemble_scores": plan.replicate("both").scores("two_clips"),
         }
 
     def words(self, line: str) -> list[str]:

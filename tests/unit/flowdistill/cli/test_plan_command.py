@@ -50,12 +50,12 @@ def test_work_follows_from_lists_recipes_and_networks(repository: Path, overlay:
     assert frames.jobs == 8 and frames.cpu_hours == pytest.approx(1300 * 250 / (250 / (256 * 256 / (340 * 256))) / 3600)
     (motion,) = by_stage["motion"]
     assert motion.gpu_hours == pytest.approx(1300 * 250 * (256 * 256 / (340 * 256)) / 1000 / 3600)
-    runs = required_trainings(plan.runs(*plan.experiments_of("distill_k400")))
+    replicates = required_trainings(plan.replicates(*plan.experiments_of("distill_k400")))
     # Each experiment once, a teacher before its student.
-    names = [run.experiment for run in runs]
-    assert len(set(runs)) == len(runs) == len(by_stage["training"])
+    names = [replicate.experiment for replicate in replicates]
+    assert len(set(replicates)) == len(replicates) == len(by_stage["training"])
     assert names.index("teacher_k400") < names.index("d3d_k400")
-    spec = runs[names.index("d3d_k400")].training
+    spec = replicates[names.index("d3d_k400")].training
     forward = [count("s3dg_slim", 64, 224, in_channels=channels).gmacs for channels in (3, 2)]
     clips = spec.recipe.steps * spec.recipe.global_batch_size
     hours = 2e9 * (3 * forward[0] + forward[1]) * clips / 100e12 / 3600

@@ -14,13 +14,13 @@ from pipeline_lib import stages
 from pipeline_lib.config.objectives import Classification
 from pipeline_lib.orchestration.load_config import split_settings
 from pipeline_lib.orchestration.plan import load_plan
-from pipeline_lib.orchestration.replicate import Run
+from pipeline_lib.orchestration.replicate import Replicate
 from pipeline_lib.utils.errors import UserError
 
 
-def named_run(repository: Path, name: str, settings: Sequence[str]) -> Run:
+def named_replicate(repository: Path, name: str, settings: Sequence[str]) -> Replicate:
     plan, name = plan_experiment(name, repository, (), settings)
-    return plan.run(name)
+    return plan.replicate(name)
 
 
 def test_a_name_stands_for_what_the_rules_give(repository: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -30,8 +30,8 @@ def test_a_name_stands_for_what_the_rules_give(repository: Path, monkeypatch: py
     assert main(["train", "--project", str(repository), "--experiment", "baseline_demo", "--seed", "1"]) == 0
     assert main(["evaluate", "--project", str(repository), "--experiment", "d3d_demo", "--root", "elsewhere"]) == 0
     assert calls == [
-        (plan.run("baseline_demo", 1, 1).training, repository / "output"),
-        (plan.run("d3d_demo", 1, 0).evaluation("two_clips"), Path("elsewhere")),
+        (plan.replicate("baseline_demo", 1, 1).training, repository / "output"),
+        (plan.replicate("d3d_demo", 1, 0).evaluation("two_clips"), Path("elsewhere")),
     ]
 
 
@@ -39,14 +39,14 @@ def test_settings_have_the_types_of_the_configuration(repository: Path) -> None:
     settings = ["recipe.steps=20", "recipe.schedule.lr=1e-3"]
     settings += ["recipe.schedule.name=step", "recipe.schedule.milestones=[5, 10]"]
     settings += ["objective.distill_weight=7", "model.options.depth_multiplier=0.5", "description=Some words"]
-    run = named_run(repository, "d3d_demo", settings)
-    training = run.training
+    replicate = named_replicate(repository, "d3d_demo", settings)
+    training = replicate.training
     assert (training.recipe.steps, training.recipe.schedule.lr) == (20, 0.001)
     assert training.recipe.schedule.milestones == [5, 10]
     assert training.objective.distill_weight == 7.0 and training.objective.endpoint == "Mixed_4f"
     assert training.model.options["depth_multiplier"] == 0.5
     # Others start from it as it is, and its teacher stays.
-    assert training.teacher == load_plan(repository).run("d3d_demo").training.teacher
+    assert training.teacher == load_plan(repository).replicate("d3d_demo").training.teacher
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_settings_have_the_types_of_the_configuration(repository: Path) -> None:
 )
 def test_a_wrong_setting_is_answered_with_the_right_one(repository: Path, setting: str, message: str) -> None:
     with pytest.raises(UserError, match=message):
-        named_run(repository, "d3d_demo", [setting])
+        named_replicate(repository, "d3d_demo", [setting])
 
 
 @pytest.mark.parametrize(
@@ -93,7 +93,7 @@ def test_settings_of_the_whole_configuration_are_told_from_the_experiments_own()
 
 def test_a_trial_takes_settings_of_the_configuration_too(repository: Path) -> None:
     settings = ["experiments.d3d_demo.objective.distill_weight=7", "recipe.steps=20", "hardware.num_threads=3"]
-    training = named_run(repository, "d3d_demo", settings).training
+    training = named_replicate(repository, "d3d_demo", settings).training
     assert (training.objective.distill_weight, training.recipe.steps, training.hardware.num_threads) == (7.0, 20, 3)
 
 
@@ -133,14 +133,16 @@ def test_a_trial_leaves_the_runs_own_folder_alone(repository: Path, tmp_path: Pa
     assert not (root / "experiments").exists()
     # Without changes it is the rules' own run: the same spec, at its place.
     assert main(["train", *words]) == 0
-    run = load_plan(repository, [configfile]).run("squares")
-    assert json.loads((run.folder / "specification.json").read_text()) == run.training.model_dump(mode="json")
+    replicate = load_plan(repository, [configfile]).replicate("squares")
+    assert json.loads((replicate.folder / "specification.json").read_text()) == replicate.training.model_dump(
+        mode="json"
+    )
     assert main(["evaluate", *words, "--num-workers", "0"]) == 0
-    (metrics,) = run.metrics
+    (metrics,) = replicate.metrics
     assert json.loads(metrics.read_text())["num_videos"] == 8
     assert main(["train", *words, "--overfit", "0"]) == 2
 
 
 def test_a_key_of_the_default_objective_is_set_without_its_name(repository: Path) -> None:
-    run = named_run(repository, "baseline_demo", ["objective.label_smoothing=0.1"])
-    assert run.training.objective == Classification(label_smoothing=0.1)
+    replicate = named_replicate(repository, "baseline_demo", ["objective.label_smoothing=0.1"])
+    assert replicate.training.objective == Classification(label_smoothing=0.1)

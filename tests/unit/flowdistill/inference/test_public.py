@@ -15,7 +15,7 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.models.pretrained import hub as availability
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.orchestration.plan import load_plan
-from pipeline_lib.orchestration.replicate import Run
+from pipeline_lib.orchestration.replicate import Replicate
 from pipeline_lib.utils.errors import UserError
 
 NAME = "torchvision/r2plus1d_18"
@@ -102,13 +102,13 @@ def test_torchvisions_networks_are_evaluated_as_torchvision_says(repository: Pat
         name for name, source in SOURCES.items() if source.torchvision and source.clip
     }
     for name in names:
-        run = Run(name, 1, 0, plan.configuration)
-        source = SOURCES[run.first_weights.removeprefix("imported/")]
+        replicate = Replicate(name, 1, 0, plan.configuration)
+        source = SOURCES[replicate.first_weights.removeprefix("imported/")]
         assert source.clip is not None and source.torchvision is not None
-        taken = run.recipe.sampling.model_dump()
+        taken = replicate.recipe.sampling.model_dump()
         assert {key: taken[key] for key in source.clip} == source.clip
         entry = torchvision.models.get_model_weights(source.torchvision).DEFAULT.meta
-        (protocol,) = run.trained.protocols
+        (protocol,) = replicate.trained.protocols
         assert f"`clips_per_video={plan.configuration.protocols[protocol].num_clips}`" in entry["_docs"]
         printed = entry["_metrics"]["Kinetics-400"]["acc@1"]
-        assert run.trained.description.endswith(f", published with {printed:.1f} %")
+        assert replicate.trained.description.endswith(f", published with {printed:.1f} %")

@@ -16,7 +16,7 @@ from pipeline_lib.config.detection import JointDetection
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.objectives import FlowRegression
 from pipeline_lib.config.root import Hardware
-from pipeline_lib.evaluation.evaluate import load_run
+from pipeline_lib.evaluation.evaluate import load_replicate
 from pipeline_lib.models import io as weights
 from pipeline_lib.models.build import load_network
 from pipeline_lib.models.initialize import initialize
@@ -59,7 +59,7 @@ def test_training_keys_of_another_version_do_not_break_loading(tmp_path: Path) -
     model, path = make_run(layout, SPEC), layout.weights("baseline", "1", "0")
     tensors, metadata = load_weights(path)
     save_weights(path, tensors, metadata | {"specification": {"renamed": {"epochs": 3}}, "added": 1})
-    torch.testing.assert_close(load_run(layout, SPEC).network.state_dict(), model.state_dict())
+    torch.testing.assert_close(load_replicate(layout, SPEC).network.state_dict(), model.state_dict())
     assert load_model(path).classes == CLASSES
     assert initialize(model, path, CLASSES) == []
     assert main(["export", "baseline", "--root", str(tmp_path), "--no-onnx", "--no-pytorch"]) == 0

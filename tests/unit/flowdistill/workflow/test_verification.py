@@ -91,13 +91,15 @@ def make_project(root: Path) -> Project:
     path_parts = ("synthetic", "short64_native", "farneback", "000")
     extract_motion(plan.motion(*path_parts[:3]), frames, layout.motion(*path_parts), 1)
     measure_strength(layout.motion(*path_parts), layout.strength(*path_parts))
-    run = plan.run("teacher_demo")
-    train(run.training, layout.root, run.folder)
-    evaluate(run.evaluation("two_clips"), layout.root, run.scores("two_clips").parent, 1)
-    store_features(run.stored_features("two_clips", ["Mixed_5c"]), layout.root, layout.features(*RUN, "two_clips"), 0)
+    replicate = plan.replicate("teacher_demo")
+    train(replicate.training, layout.root, replicate.folder)
+    evaluate(replicate.evaluation("two_clips"), layout.root, replicate.scores("two_clips").parent, 1)
+    store_features(
+        replicate.stored_features("two_clips", ["Mixed_5c"]), layout.root, layout.features(*RUN, "two_clips"), 0
+    )
     write_report(plan.report("one"), layout.root, layout.report("one"))
     # A checkpoint, as a training leaves it that is not at its end.
-    Checkpoints(run.folder / "checkpoints", "origin", 2).save(1, {"step": 1})
+    Checkpoints(replicate.folder / "checkpoints", "origin", 2).save(1, {"step": 1})
     return Project(layout, plan)
 
 
@@ -230,13 +232,13 @@ def test_a_message_names_the_shard_the_video_and_the_command_and_the_stage_count
     assert raised.value.path == frames
     assert not motion.exists()
     # Training reads it in another process; the message is the same, without that process's traceback.
-    run = plan.run("teacher_demo")
+    replicate = plan.replicate("teacher_demo")
     shutil.copy(project.layout.motion(*PLACE), motion)
     with h5py.File(motion, "r+") as file:
         file["blob"][...] = file["blob"][...] ^ 1
     for num_workers in (0, 1):
         with pytest.raises(UserError) as told:
-            train(run.training, root, tmp_path / f"run{num_workers}", num_workers)
+            train(replicate.training, root, tmp_path / f"run{num_workers}", num_workers)
         assert isinstance(told.value.__cause__ or told.value, CorruptFileError)
         assert f"{motion} is corrupt: video " in str(told.value) and "Traceback" not in str(told.value)
     # verify tells both, and what it takes to make them again.

@@ -71,7 +71,7 @@ def test_a_demo_differs_from_kinetics_only_for_a_reason(repository, models, reas
     plan = load_plan(repository)
 
     def settings(experiment):
-        spec = plan.run(experiment).training.model_dump(mode="json", exclude={"teacher"})
+        spec = plan.replicate(experiment).training.model_dump(mode="json", exclude={"teacher"})
         return pd.json_normalize(spec).iloc[0].to_dict()
 
     differences = set()

@@ -19,7 +19,7 @@ def overlay(overrides: dict[str, Any], name: str = "baseline_demo") -> dict[str,
 @pytest.mark.parametrize("debug_scale", [1.0, 0.3, 0.001])
 def test_epochs_give_the_same_recipe_as_steps(planned: Any, debug_scale: float) -> None:
     in_epochs, in_steps = (
-        planned(overlay(overrides), {"debug_scale": debug_scale}).run("baseline_demo").training
+        planned(overlay(overrides), {"debug_scale": debug_scale}).replicate("baseline_demo").training
         for overrides in ({"epochs": 10, "schedule": SCHEDULE}, IN_STEPS)
     )
     assert in_epochs.subsets == ("train",)

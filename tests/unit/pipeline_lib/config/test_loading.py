@@ -109,6 +109,6 @@ def test_a_target_is_the_same_whatever_else_is_loaded(repository: Path, name: st
 def test_the_configuration_asks_for_experiments_too(repository: Path) -> None:
     mine = {"extends": "d3d_k400", "teacher": "teacher_k600"}
     plan = load_plan(repository, changes={"experiments": {"mine": mine}}, requested=())
-    assert plan.run("mine").training.teacher.experiment == "teacher_k600"
+    assert plan.replicate("mine").training.teacher.experiment == "teacher_k600"
     with pytest.raises(UserError, match="Did you mean `d3d_k400`"):
         load_plan(repository, changes={"experiments": {"mine": {"extends": "d3d_k40"}}}, requested=())

@@ -27,17 +27,17 @@ def test_every_variant_of_d3d_exists_on_the_other_two_data_sets(planned: Any) ->
 @pytest.mark.slow
 def test_one_switch_changes_the_start_of_every_network_of_the_inception_family(planned: Any) -> None:
     plan = planned({"init_from": "imported/inception_v1"})
-    (run,) = plan.runs("d3d_k400")
-    assert run.training.init_from == "imported/inception_v1"
-    assert run.training.teacher.init_from == "imported/inception_v1"
-    assert [path.name for path in run.source_weights] == ["weights.safetensors", "inception_v1.safetensors"]
+    (replicate,) = plan.replicates("d3d_k400")
+    assert replicate.training.init_from == "imported/inception_v1"
+    assert replicate.training.teacher.init_from == "imported/inception_v1"
+    assert [path.name for path in replicate.source_weights] == ["weights.safetensors", "inception_v1.safetensors"]
     by_default = planned()
     for name in ("d3d_k400", "baseline_k600", "i3d_something", "top_heavy_s3d_k3_mini", "teacher_mini", "nl_s3dg_k400"):
-        assert by_default.runs(name)[0].training.init_from == "imported/torchvision/googlenet", name
-        assert by_default.runs(name)[0].training.model.options["norm_scale"] is True
-        assert planned({"init_from": "random"}).runs(name)[0].training.init_from == "random"
+        assert by_default.replicates(name)[0].training.init_from == "imported/torchvision/googlenet", name
+        assert by_default.replicates(name)[0].training.model.options["norm_scale"] is True
+        assert planned({"init_from": "random"}).replicates(name)[0].training.init_from == "random"
     # What starts from a network has the options of that network's start.
-    assert by_default.runs("d3d_ucf101")[0].training.model.options["norm_scale"] is True
-    assert planned({"init_from": "random"}).runs("d3d_ucf101")[0].training.model.options["norm_scale"] is None
+    assert by_default.replicates("d3d_ucf101")[0].training.model.options["norm_scale"] is True
+    assert planned({"init_from": "random"}).replicates("d3d_ucf101")[0].training.model.options["norm_scale"] is None
     for name in ("d3d_demo", "r2plus1d_18_8f_k400", "modist_k400", "scratch_ucf101_full"):
-        assert by_default.runs(name)[0].training.init_from == "random", name
+        assert by_default.replicates(name)[0].training.init_from == "random", name

@@ -504,10 +504,10 @@ def test_the_file_that_gave_a_value_is_named_not_the_overlay(repository: Path, t
     path.write_text(path.read_text().replace("teacher: teacher_demo", "teacher: teacher_dmeo"))
     plan = load_plan(tmp_path)
     # A built-in experiment is checked when it, or one that depends on it, is asked for.
-    assert plan.run("baseline_demo")
+    assert plan.replicate("baseline_demo")
     for name in ("d3d_demo", "d3d_demo_transfer"):
         with pytest.raises(UserError, match=r"demo\.yaml: experiments\.d3d_demo\.teacher: .*`teacher_dmeo`"):
-            plan.run(name)
+            plan.replicate(name)
 
 
 @pytest.mark.parametrize(
@@ -571,7 +571,7 @@ def test_a_value_of_the_command_line_is_named_as_such(planned: Any) -> None:
 def test_a_network_and_its_start_may_differ_in_what_has_no_weights(planned: Any) -> None:
     options = {"depth_multiplier": 0.25, "dropout": 0.5, "batch_norm_momentum": 0.1, "padding": "symmetric"}
     plan = planned(one("d3d_demo_transfer", model={"options": options}))
-    spec = plan.runs("d3d_demo_transfer")[0].training
+    spec = plan.replicates("d3d_demo_transfer")[0].training
     # A spec holds every option of the family.
     assert spec.model.options == resolve("s3dg_slim")[1] | {"temporal_init": "random"} | options
     assert spec.model.options["min_depth"] == 16

@@ -36,7 +36,7 @@ def closure(modules: Iterable[str]) -> list[str]:
 
 
 def _training_roots(plan: Plan, name: str) -> list[str]:
-    return training_modules(plan.runs(name)[0].training)
+    return training_modules(plan.replicates(name)[0].training)
 
 
 def roots() -> dict[str, list[str]]:
@@ -173,10 +173,10 @@ def test_an_edit_to_one_network_leaves_the_others_trained(
 def test_every_experiment_covers_its_own_and_its_teachers_network_and_its_objective() -> None:
     plan = load_plan(REPOSITORY)
     for name in trained_names(plan):
-        run = plan.runs(name)[0]
+        replicate = plan.replicates(name)[0]
         modules = _training_roots(plan, name)
-        networks = {resolve(one.trained.model.name)[0] for one in (run, run.teacher) if one is not None}
-        objective = run.trained.objective.module
+        networks = {resolve(one.trained.model.name)[0] for one in (replicate, replicate.teacher) if one is not None}
+        objective = replicate.trained.objective.module
         assert networks | {objective} <= set(closure(modules))
 
 

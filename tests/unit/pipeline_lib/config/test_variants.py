@@ -30,11 +30,11 @@ def test_a_sweep_makes_experiments_and_a_target_that_compares_them(planned: Any)
     plan = planned({"experiments": experiments})
     names = ["lam_distill_weight_0p5", "lam_distill_weight_10", "lam_distill_weight_100"]
     assert plan.experiments_of("lam") == names
-    assert [plan.run(name).training.objective.distill_weight for name in names] == [0.5, 10, 100]
+    assert [plan.replicate(name).training.objective.distill_weight for name in names] == [0.5, 10, 100]
     assert plan.report("lam").pairs == [(names[1], names[0]), (names[2], names[0])]
     assert plan.experiments_of("single") == ["single"]
     assert plan.experiments_of("grid") == ["grid_pooled_True_lr_1em05", "grid_pooled_True_lr_0p1"]
-    assert plan.run("grid_pooled_True_lr_0p1").recipe.schedule.lr == 0.1
+    assert plan.replicate("grid_pooled_True_lr_0p1").recipe.schedule.lr == 0.1
 
 
 @pytest.mark.parametrize(

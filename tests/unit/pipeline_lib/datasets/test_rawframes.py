@@ -277,6 +277,6 @@ def experiment(**changes: Any) -> dict[str, Any]:
     ],
 )
 def test_what_cannot_be_is_refused_before_anything_runs(planned, changes, message):
-    assert planned(experiment()).runs("teacher_own")
+    assert planned(experiment()).replicates("teacher_own")
     with pytest.raises(UserError, match=message):
         planned(experiment(**changes))

@@ -86,7 +86,7 @@ def test_a_part_reads_the_frames_of_the_whole_or_its_own(planned: Any) -> None:
     def folders(**section: Any) -> set[str]:
         plan = planned({"datasets": {"mini_kinetics200": section}})
         assert {plan.configuration.datasets[name].shards for name in ("kinetics400", "mini_kinetics200")} == {256}
-        return {path.parent.parent.name for path in plan.run("i3d_mini").training_shards}
+        return {path.parent.parent.name for path in plan.replicate("i3d_mini").training_shards}
 
     assert folders() == {"kinetics400"}
     assert folders(own_shards=True) == {"mini_kinetics200"}

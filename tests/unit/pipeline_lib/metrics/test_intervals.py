@@ -16,7 +16,7 @@ from pipeline_lib.metrics.intervals import (
 
 
 def gained(gains: np.ndarray, sizes: np.ndarray | int, first: int = 0) -> Difference:
-    """The difference of one run each, in which all videos of group ``first + k`` gain ``gains[k]``."""
+    """The difference of one replicate each, in which all videos of group ``first + k`` gain ``gains[k]``."""
     numbers = np.repeat(np.arange(len(gains)), sizes)
     groups = {f"{first + number}_{index}": f"{first + number}" for index, number in enumerate(numbers)}
     values = gains[numbers][None]
@@ -142,14 +142,16 @@ def test_a_true_gain_is_found() -> None:
 
 def test_the_bootstrap_over_few_groups_gets_bessels_correction() -> None:
     groups = ResampledGroups(tuple("abcd"), np.arange(8) // 2)
-    difference = Difference.of_runs(np.array([0.6]), np.array([0.5]), np.linspace(-1, 1, 201), 8, resampled=groups)
+    difference = Difference.of_replicates(
+        np.array([0.6]), np.array([0.5]), np.linspace(-1, 1, 201), 8, resampled=groups
+    )
     assert (difference.below, difference.above) == pytest.approx(np.array([1.05, 0.85]) * (4 / 3) ** 0.5)
 
 
 def test_draws_on_one_side_of_the_difference_add_no_margin_on_the_other() -> None:
-    runs = (np.array([0.6]), np.array([0.5]))
-    assert Difference.of_runs(*runs, np.array([0.3, 0.4]), 8).low == pytest.approx(0.1)
-    assert Difference.of_runs(*runs, np.array([-0.3, -0.4]), 8).high == pytest.approx(0.1)
+    replicates = (np.array([0.6]), np.array([0.5]))
+    assert Difference.of_replicates(*replicates, np.array([0.3, 0.4]), 8).low == pytest.approx(0.1)
+    assert Difference.of_replicates(*replicates, np.array([-0.3, -0.4]), 8).high == pytest.approx(0.1)
 
 
 def test_splits_combine_their_degrees_of_freedom_as_in_welchs_test():

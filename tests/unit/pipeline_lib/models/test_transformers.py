@@ -224,8 +224,8 @@ def test_the_documents_overlay_for_an_own_folder_is_valid(repository: Path, plan
         if text.startswith("experiments:") and "d3d_mvit_mine" in text
     ]
     plan = planned(example | {"datasets": {"mine": {"videos": ["/data/mine"], "format": "folder"}}})
-    (run,) = plan.runs("d3d_mvit_mine")
-    spec = run.training
+    (replicate,) = plan.replicates("d3d_mvit_mine")
+    spec = replicate.training
     assert spec.init_from == "imported/torchvision/mvit_v2_s"
     objective = build_objective(spec)
     with torch.device("meta"):

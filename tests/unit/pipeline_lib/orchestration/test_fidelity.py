@@ -8,7 +8,7 @@ from pipeline_lib.orchestration.fidelity import as_published, differences
 
 
 def found(plan: Any, published: Any, name: str) -> list[str]:
-    return differences(plan.runs(name)[0], as_published(published.configuration))
+    return differences(plan.replicates(name)[0], as_published(published.configuration))
 
 
 def test_an_experiment_as_it_is_brought_differs_in_nothing(planned: Any) -> None:

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import nullcontext
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -15,8 +15,8 @@ from flowdistill.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.orchestration.flags import Flags
 from pipeline_lib.orchestration.invocations import (
-    RunRecord,
-    active_runs,
+    InvocationRecord,
+    active_invocations,
     registered,
     registered_command,
     workflow_record,
@@ -25,15 +25,15 @@ from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.utils.errors import UserError
 
-Planner = Callable[..., RunRecord]
+Planner = Callable[..., InvocationRecord]
 
 
 @pytest.fixture
 def planned(repository: Path, tmp_path: Path) -> Planner:
-    def record(experiment: str, *settings: str, forced: tuple[str, ...] = ()) -> RunRecord:
+    def record(experiment: str, *settings: str, forced: tuple[str, ...] = ()) -> InvocationRecord:
         plan = load_plan(repository, [], {"output": str(tmp_path)}, settings, [experiment])
         reruns = Reruns(plan, Flags(forced=frozenset(forced)))
-        reruns.request([plan.run(experiment).weights])
+        reruns.request([plan.replicate(experiment).weights])
         return workflow_record(reruns)
 
     return record
@@ -52,28 +52,28 @@ def test_only_conflicting_runs_are_refused(planned: Planner, tmp_path: Path) -> 
     with registered(layout, planned("teacher_demo")):
         for record, message in cases:
             with pytest.raises(UserError, match=message) if message else nullcontext(), registered(layout, record):
-                assert len(active_runs(layout)) == 2
+                assert len(active_invocations(layout)) == 2
     with registered(layout, edited):
-        assert len(list(layout.active_runs().glob("*.json"))) == 1
+        assert len(list(layout.active_invocations().glob("*.json"))) == 1
 
 
 def test_a_run_is_active_while_its_process_its_job_or_its_heartbeat_lasts(tmp_path: Path) -> None:
     layout = Layout(tmp_path)
-    layout.active_runs().mkdir(parents=True)
-    path = layout.active_runs() / "test.json"
+    layout.active_invocations().mkdir(parents=True)
+    path = layout.active_invocations() / "test.json"
     wait = [sys.executable, "-c", "import sys; sys.stdin.read()"]
     with subprocess.Popen([*wait, "job", f"run-{tmp_path}"], stdin=subprocess.PIPE) as job:
         with subprocess.Popen(wait, stdin=subprocess.PIPE) as snakemake:
-            record = RunRecord(str(tmp_path), {}, {}, [], [], pid=snakemake.pid)
-            path.write_text(json.dumps(asdict(record)))
-            assert f"kill -INT {snakemake.pid}" in active_runs(layout)[0].describe()
-        assert f"kill {job.pid}" in active_runs(layout)[0].describe()
-    assert not active_runs(layout)
+            record = InvocationRecord(str(tmp_path), {}, {}, [], [], pid=snakemake.pid)
+            path.write_text(json.dumps(record.to_json()))
+            assert f"kill -INT {snakemake.pid}" in active_invocations(layout)[0].describe()
+        assert f"kill {job.pid}" in active_invocations(layout)[0].describe()
+    assert not active_invocations(layout)
 
-    path.write_text(json.dumps(asdict(replace(record, host="another-login-node"))))
-    assert active_runs(layout)
+    path.write_text(json.dumps(replace(record, host="another-login-node").to_json()))
+    assert active_invocations(layout)
     os.utime(path, (0, 0))
-    assert not active_runs(layout)
+    assert not active_invocations(layout)
 
 
 def test_gc_keeps_what_an_active_run_uses(planned: Planner, repository: Path, tmp_path: Path) -> None:
@@ -92,10 +92,10 @@ def test_gc_keeps_what_an_active_run_uses(planned: Planner, repository: Path, tm
 def test_a_command_may_read_what_an_active_run_has_finished(tmp_path: Path) -> None:
     plan = load_plan(None, changes={"output": str(tmp_path)}, requested=["d3d_demo"])
     layout = plan.layout
-    teacher = plan.run("teacher_demo").weights
+    teacher = plan.replicate("teacher_demo").weights
     scores = tmp_path / "elsewhere/scores.h5"
     reruns = Reruns(plan)
-    reruns.request([plan.run("d3d_demo").weights])
+    reruns.request([plan.replicate("d3d_demo").weights])
 
     with registered(layout, workflow_record(reruns)):
         with pytest.raises(UserError, match="teacher_demo"), registered_command(layout, [teacher], scores):
@@ -106,7 +106,7 @@ def test_a_command_may_read_what_an_active_run_has_finished(tmp_path: Path) -> N
         token.parent.mkdir(parents=True)
         token.touch()
         with registered_command(layout, [teacher], scores):
-            assert len(active_runs(layout)) == 2
+            assert len(active_invocations(layout)) == 2
         with pytest.raises(UserError, match="teacher_demo"), registered_command(layout, [], teacher):
             pass
 
@@ -126,16 +126,16 @@ def test_imported_weights_are_not_replaced_while_a_run_uses_them(
 @pytest.mark.parametrize("has_ended", [False, True])
 def test_jobs_of_a_crashed_run_count_as_alive_while_slurm_is_unreachable(has_ended, tmp_path, monkeypatch) -> None:
     layout = Layout(tmp_path)
-    layout.active_runs().mkdir(parents=True)
-    record = RunRecord("crashed", {}, {}, [], [], started=0.0, has_ended=has_ended)
-    (layout.active_runs() / "crashed.json").write_text(json.dumps(asdict(record)))
-    jobs_file = layout.active_runs() / "crashed.slurm"
+    layout.active_invocations().mkdir(parents=True)
+    record = InvocationRecord("crashed", {}, {}, [], [], started=0.0, has_ended=has_ended)
+    (layout.active_invocations() / "crashed.json").write_text(json.dumps(record.to_json()))
+    jobs_file = layout.active_invocations() / "crashed.slurm"
     jobs_file.write_text("job-name")
     monkeypatch.setenv("PATH", str(tmp_path))
 
-    runs = active_runs(layout)
-    assert len(runs) == (0 if has_ended else 1)
-    assert all(str(jobs_file) in run.describe() for run in runs)
+    invocations = active_invocations(layout)
+    assert len(invocations) == (0 if has_ended else 1)
+    assert all(str(jobs_file) in run.describe() for run in invocations)
 
     jobs_file.unlink()
-    assert not active_runs(layout)
+    assert not active_invocations(layout)

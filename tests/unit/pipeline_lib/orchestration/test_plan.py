@@ -24,16 +24,16 @@ from pipeline_lib.utils.errors import UserError
 
 def trainings(plan: Plan) -> dict[str, str]:
     """The spec of every training run."""
-    return {str(run): run.training.model_dump_json() for run in plan.runs(*trained_names(plan))}
+    return {str(replicate): replicate.training.model_dump_json() for replicate in plan.replicates(*trained_names(plan))}
 
 
 def evaluations(plan: Plan) -> dict[str, str]:
     specs: dict[str, str] = {}
     for name, entry in plan.configuration.experiments.items():
-        for run in plan.runs(name):
+        for replicate in plan.replicates(name):
             for protocol in entry.protocols:
-                made = run.ensemble if isinstance(entry, Ensemble) else run.evaluation
-                specs[f"{run}/{protocol}"] = made(protocol).model_dump_json()
+                made = replicate.ensemble if isinstance(entry, Ensemble) else replicate.evaluation
+                specs[f"{replicate}/{protocol}"] = made(protocol).model_dump_json()
     return specs
 
 
@@ -65,14 +65,14 @@ def test_another_device_computes_nothing_again_that_needs_none(planned: Any) -> 
 
 def test_only_flow_to_the_next_frame_is_compared_with_the_drawn_one(planned: Any) -> None:
     name = "d3d_flow_probe_3a_demo"
-    assert planned().run(name, 1, 0).evaluation("one_clip").synthetic is not None
+    assert planned().replicate(name, 1, 0).evaluation("one_clip").synthetic is not None
     of_all_videos = {"motions": {"raft_back5": {"training_videos_only": False}}}
     changed = planned({"experiments": {name: {"motion": "raft_back5"}}} | of_all_videos)
-    assert changed.run(name, 1, 0).evaluation("one_clip").synthetic is None
+    assert changed.replicate(name, 1, 0).evaluation("one_clip").synthetic is None
 
 
 def test_a_trial_has_another_identity_and_so_does_not_replace_the_full_training(planned: Any) -> None:
-    full, trial = (planned(changes).run("d3d_demo", 1, 0) for changes in ({}, {"debug_scale": 0.1}))
+    full, trial = (planned(changes).replicate("d3d_demo", 1, 0) for changes in ({}, {"debug_scale": 0.1}))
     assert full.training.identity != trial.training.identity
 
 
@@ -83,7 +83,7 @@ def test_a_detector_is_not_evaluated_backwards(planned: Any) -> None:
 
 
 def test_the_specification_of_a_distillation_holds_all_that_shapes_it(planned: Any) -> None:
-    spec = planned().run("d3d_demo", 1, 0).training
+    spec = planned().replicate("d3d_demo", 1, 0).training
     assert spec.stage == "distill"
     assert spec.dataset == "synthetic"
     assert spec.horizontal_flip == "forbidden"
@@ -105,7 +105,7 @@ def test_one_weight_changes_its_own_distillation_alone(planned: Any) -> None:
     after = planned({"experiments": {"d3d_k400": {"objective": {"distill_weight": 10.0}}}})
     assert differing(trainings(before), trainings(after)) == {"d3d_k400/1-0"}
     # What starts from its weights has them as inputs, and runs again when they change; its own text stays.
-    assert after.run("d3d_ucf101", 1, 0).source_weights == [after.run("d3d_k400", 1, 0).weights]
+    assert after.replicate("d3d_ucf101", 1, 0).source_weights == [after.replicate("d3d_k400", 1, 0).weights]
     assert differing(evaluations(before), evaluations(after)) == {"d3d_k400/1-0/all_frames_250"}
     assert differing(shards(before), shards(after)) == set()
 
@@ -157,7 +157,7 @@ def test_a_stages_value_changes_that_stage_alone(planned: Any, overlay: dict[str
 def test_the_trial_factor_shrinks_every_recipe_in_proportion(planned: Any) -> None:
     full, trial = planned(), planned(changes={"debug_scale": 0.01})
     for name in trained_names(full):
-        whole, part = (plan.runs(name)[0].recipe for plan in (full, trial))
+        whole, part = (plan.replicates(name)[0].recipe for plan in (full, trial))
         assert part.steps == (max(1, round(whole.steps * 0.01)) if whole.steps else 0)
         assert part.schedule.milestones == [max(1, round(step * 0.01)) for step in whole.schedule.milestones]
         assert min(MIN_BATCH_SIZE, whole.global_batch_size) <= part.global_batch_size
@@ -171,7 +171,7 @@ def test_flow_is_an_input_only_where_it_is_seen(planned: Any) -> None:
     def seen(paths: list[Path]) -> set[str]:
         return {path.relative_to(plan.layout.root).parts[0] for path in paths}
 
-    student, baseline, teacher = (plan.run(name, 1, 0) for name in ("d3d_demo", "baseline_demo", "teacher_demo"))
+    student, baseline, teacher = (plan.replicate(name, 1, 0) for name in ("d3d_demo", "baseline_demo", "teacher_demo"))
     assert seen(student.training_shards) == {"frames", "motion"}
     assert seen(student.evaluation_shards) == {"frames"}
     assert seen(baseline.training_shards) == {"frames"}
@@ -189,30 +189,30 @@ def test_runs_meet_the_run_that_they_start_from(planned: Any) -> None:
             }
         }
     )
-    assert plan.run("d3d_demo", 1, 4).training.init_from == "baseline_demo/1-4"
-    assert plan.run("d3d_demo", 1, 0).training.init_from == "baseline_demo/1-3"
+    assert plan.replicate("d3d_demo", 1, 4).training.init_from == "baseline_demo/1-4"
+    assert plan.replicate("d3d_demo", 1, 0).training.init_from == "baseline_demo/1-3"
     # Another dataset: its only split, whatever the follower's.
-    assert plan.run("d3d_ucf101", 3, 0).training.init_from == "d3d_k400/1-0"
+    assert plan.replicate("d3d_ucf101", 3, 0).training.init_from == "d3d_k400/1-0"
     with pytest.raises(UserError, match=r"d3d_ucf101 has the splits"):
-        plan.run("d3d_ucf101", 4, 0)
+        plan.replicate("d3d_ucf101", 4, 0)
 
 
 def test_a_source_that_has_seen_the_validation_clips_is_refused(planned: Any) -> None:
     plan = planned({"experiments": {"d3d_k600_ucf101": {"splits": [1, 2], "init_from": "d3d_ucf101"}}})
-    assert plan.run("d3d_k600_ucf101", 1, 0).training.init_from == "d3d_ucf101/1-0"
+    assert plan.replicate("d3d_k600_ucf101", 1, 0).training.init_from == "d3d_ucf101/1-0"
     with pytest.raises(UserError, match="has no split 2"):
-        plan.run("d3d_k600_ucf101", 2, 0)
+        plan.replicate("d3d_k600_ucf101", 2, 0)
     # A part of a dataset has the lists of the whole.
     part = {"datasets": {"ucf101_small": {"subset_of": "ucf101", "filter": {"per_class": {"train": 5}}}}}
     tuned = {"dataset": "ucf101_small", "splits": [1, 2], "init_from": "d3d_ucf101"}
     with pytest.raises(UserError, match="has no split 2"):
-        planned(part | {"experiments": {"d3d_k600_ucf101": tuned}}).run("d3d_k600_ucf101", 2, 0)
+        planned(part | {"experiments": {"d3d_k600_ucf101": tuned}}).replicate("d3d_k600_ucf101", 2, 0)
 
 
 def test_a_network_on_flow_can_learn_from_one_on_rgb(planned: Any) -> None:
     student = {"modality": "flow", "motion": "tvl1_small", "teacher": "baseline_demo", "recipe": "demo_flow"}
-    run = planned({"experiments": {"d3d_demo": student}}).run("d3d_demo", 1, 0)
-    assert (run.training.motion, run.training.teacher.modality) == ("tvl1_small", "rgb")
+    replicate = planned({"experiments": {"d3d_demo": student}}).replicate("d3d_demo", 1, 0)
+    assert (replicate.training.motion, replicate.training.teacher.modality) == ("tvl1_small", "rgb")
 
 
 def test_who_has_a_teacher_is_no_baseline(planned: Any) -> None:
@@ -243,15 +243,18 @@ def test_what_is_left_of_an_ensemble_without_runs_stops_nobody_else(
 
 def test_an_ensemble_combines_the_common_runs_of_its_members(planned: Any) -> None:
     plan = planned({"experiments": {name: {"splits": [1, 2]} for name in ("d3d_ucf101", "d3d_k600_ucf101")}})
-    assert [str(run) for run in plan.runs("d3d_d3d_ucf101")] == ["d3d_d3d_ucf101/1-0", "d3d_d3d_ucf101/2-0"]
-    spec = plan.run("d3d_d3d_ucf101", 2, 0).ensemble("all_frames")
+    assert [str(replicate) for replicate in plan.replicates("d3d_d3d_ucf101")] == [
+        "d3d_d3d_ucf101/1-0",
+        "d3d_d3d_ucf101/2-0",
+    ]
+    spec = plan.replicate("d3d_d3d_ucf101", 2, 0).ensemble("all_frames")
     assert spec.members == ["d3d_ucf101/2-0", "d3d_k600_ucf101/2-0"]
-    assert planned().run("rgb_rgb_demo", 1, 0).ensemble("two_clips").members == [
+    assert planned().replicate("rgb_rgb_demo", 1, 0).ensemble("two_clips").members == [
         "baseline_demo/1-0",
         "baseline_demo/1-1",
     ]
     with pytest.raises(UserError, match="an ensemble, which has no network of its own"):
-        planned().run("rgb_rgb_demo").evaluation("two_clips")
+        planned().replicate("rgb_rgb_demo").evaluation("two_clips")
 
 
 def test_the_data_sets_behind_a_target_are_those_of_all_that_it_starts_from(planned: Any) -> None:
@@ -265,7 +268,7 @@ def test_the_intermediates_of_a_target_reach_back_to_the_teachers_shards(
     monkeypatch.setattr("pipeline_lib.orchestration.jobs.check_data", lambda *_: None)
     plan = planned()
     reruns = Reruns(plan)
-    names = reruns.closure([reruns.jobs.name(plan.run("d3d_ucf101", 1, 0).weights)])
+    names = reruns.closure([reruns.jobs.name(plan.replicate("d3d_ucf101", 1, 0).weights)])
     keys = {name for name in names if not name.startswith("manifests/")}
     keys |= {str(plan.layout.key(Path(path))) for name in keys for path in reruns.job(name).files.values()}
     weights = {name for name in keys if name.startswith("experiments/")}
@@ -282,7 +285,7 @@ def test_the_intermediates_of_a_target_reach_back_to_the_teachers_shards(
     # Nothing is listed here, so that each has the most shards.
     assert len(keys) == 3 + 256 + 256 + 256 + 1
     members = set(reruns.closure(map(reruns.jobs.name, plan.results("rgb_rgb_demo"))))
-    assert {plan.layout.key(plan.run("baseline_demo", 1, seed).weights) for seed in (0, 1)} <= members
+    assert {plan.layout.key(plan.replicate("baseline_demo", 1, seed).weights) for seed in (0, 1)} <= members
 
 
 @pytest.mark.slow
@@ -303,11 +306,11 @@ def test_how_a_training_is_looked_after_is_no_part_of_it(planned: Any) -> None:
     }
     before, after = planned(), planned({"recipes": {"demo_rgb": runtime_options}})
     assert trainings(before) == trainings(after)
-    assert after.run("d3d_demo", "1", "0").recipe.runtime_options == runtime_options
+    assert after.replicate("d3d_demo", "1", "0").recipe.runtime_options == runtime_options
     changed = planned(
         {"recipes": {"demo_rgb": runtime_options}, "experiments": {"d3d_demo": {"overrides": {"steps": 20}}}}
     )
-    assert changed.run("d3d_demo", "1", "0").recipe.runtime_options == runtime_options
+    assert changed.replicate("d3d_demo", "1", "0").recipe.runtime_options == runtime_options
 
 
 def test_the_report_reads_what_its_rule_writes(planned: Any) -> None:
@@ -321,7 +324,7 @@ def test_an_unknown_name_in_a_path_is_told_with_the_nearest(planned: Any) -> Non
     """Snakemake's rules take any name, and ask these for it."""
     plan = planned()
     with pytest.raises(UserError, match=r"There is no experiment `d3d_dmo`\. Did you mean `d3d_demo`\?"):
-        plan.run("d3d_dmo", 1, 0)
+        plan.replicate("d3d_dmo", 1, 0)
     with pytest.raises(UserError, match=r"There is no target `distil_k400`\. Did you mean `distill_k400`\?"):
         plan.datasets_behind("distil_k400")
 
@@ -329,7 +332,7 @@ def test_an_unknown_name_in_a_path_is_told_with_the_nearest(planned: Any) -> Non
 def test_public_weights_in_an_experiments_place_are_told_what_takes_them(planned: Any, tmp_path: Path) -> None:
     for name in ("torchvision/r2plus1d_18", "imported/mine"):
         with pytest.raises(UserError, match=f"`predict VIDEO --weights {name}`"):
-            planned().run(name)
+            planned().replicate(name)
         with pytest.raises(UserError, match=f"`predict VIDEO --weights {name}`"):
             find_weights(Layout(tmp_path), name, 1, 0)
 
@@ -374,20 +377,20 @@ def test_a_training_job_declares_the_subsets_and_shards_that_it_reads(
     monkeypatch.setattr(inputs, "build_index", note)
     plan = planned({"recipes": {"demo_rgb": {"val_every": 5}}})
     kinds = {}
-    for run in plan.runs(*trained_names(plan)):
-        one, recipe = run.trained, run.recipe
-        kinds[one.objective.name, one.modality, recipe.val_every, one.train_fraction, recipe.steps > 0] = run
-    for run in kinds.values():
+    for replicate in plan.replicates(*trained_names(plan)):
+        one, recipe = replicate.trained, replicate.recipe
+        kinds[one.objective.name, one.modality, recipe.val_every, one.train_fraction, recipe.steps > 0] = replicate
+    for replicate in kinds.values():
         read.clear()
         with suppress(UserError):
-            inputs.open_train_index(run.training, plan.layout, build_objective(run.training))
-        if run.training.recipe.val_every:
+            inputs.open_train_index(replicate.training, plan.layout, build_objective(replicate.training))
+        if replicate.training.recipe.val_every:
             with suppress(UserError):
-                inputs.open_val_index(run.training, plan.layout)
-        declared = Reruns(plan).job(plan.layout.key(run.weights)).inputs
+                inputs.open_val_index(replicate.training, plan.layout)
+        declared = Reruns(plan).job(plan.layout.key(replicate.weights)).inputs
         assert {source.part for source in declared if source.name.startswith("manifests/")} == {
             f"{subset} videos of split {index['split']}" for index in read for subset in index["subset"].split("+")
-        }, run
+        }, replicate
         names = {name for source in declared for name in source.names}
         for index in read:
             path_parts, motion = (index["dataset"], index["frame_format"]), index["motion"]
@@ -395,7 +398,7 @@ def test_a_training_job_declares_the_subsets_and_shards_that_it_reads(
             shards += [plan.layout.motion(*path_parts, motion, "000")] if motion else []
             shards += [plan.layout.strength(*path_parts, motion, "000")] if index["with_strengths"] else []
             shards += [plan.layout.proposals(*path_parts, index["proposals"], "000")] if index["proposals"] else []
-            assert set(map(plan.layout.key, shards)) <= names, run
+            assert set(map(plan.layout.key, shards)) <= names, replicate
 
 
 def test_a_report_reads_the_images_of_the_run_that_has_them(planned: Any) -> None:
@@ -414,7 +417,7 @@ def test_a_report_reads_the_images_of_the_run_that_has_them(planned: Any) -> Non
 def test_a_training_takes_the_gpus_that_make_it_faster(
     planned: Any, experiment: str, available: int, used: int
 ) -> None:
-    assert planned({}).run(experiment).useful_gpus(available) == used
+    assert planned({}).replicate(experiment).useful_gpus(available) == used
 
 
 def test_a_trial_shrinks_data_and_steps_but_not_the_model(planned) -> None:
@@ -422,6 +425,6 @@ def test_a_trial_shrinks_data_and_steps_but_not_the_model(planned) -> None:
     assert not trial.layout.root.is_relative_to(full.layout.root)
     assert trial.configuration.datasets["kinetics400"].filter.total["train"] == 8
 
-    expected, actual = full.run("d3d_k400").training, trial.run("d3d_k400").training
+    expected, actual = full.replicate("d3d_k400").training, trial.replicate("d3d_k400").training
     assert actual.recipe.steps == actual.teacher.recipe.steps == 3 and actual.num_shards == 2
     assert (actual.model, actual.recipe.sampling) == (expected.model, expected.recipe.sampling)

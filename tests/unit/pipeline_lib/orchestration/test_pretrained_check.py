@@ -20,7 +20,7 @@ GOOGLENET = "torchvision/googlenet"
 
 def check_fetchable(plan: Plan, target: str, *, is_dry: bool) -> None:
     """Check the trainings behind a target, as the workflow does while none has finished."""
-    starts.check_fetchable(with_sources(plan.runs(*plan.experiments_of(target))), is_dry=is_dry)
+    starts.check_fetchable(with_sources(plan.replicates(*plan.experiments_of(target))), is_dry=is_dry)
 
 
 @pytest.fixture
@@ -66,8 +66,8 @@ def test_what_starts_from_a_network_that_started_from_imagenet_has_its_scale(pla
     plan = planned(overlay)
     plan.datasets_behind("d3d_demo_transfer")
     for name in ("teacher_demo", "d3d_demo_transfer"):
-        assert plan.run(name).training.model.options["norm_scale"] is True
-    assert plan.run("teacher_demo").first_weights == f"imported/{GOOGLENET}"
+        assert plan.replicate(name).training.model.options["norm_scale"] is True
+    assert plan.replicate("teacher_demo").first_weights == f"imported/{GOOGLENET}"
 
 
 def test_a_file_that_is_there_is_evaluated_by_its_header(planned: Any, tmp_path: Path) -> None:

@@ -58,10 +58,10 @@ def test_motion_that_exists_is_not_scheduled_and_so_needs_no_weights(planned: An
     overlay = {"datasets": {"synthetic": {"synthetic": videos, "num_shards": 1}}}
     overlay |= {"experiments": {"teacher_demo": {"motion": "farneback"}}}
     plan = planned(overlay, {"output": str(tmp_path / "output")})
-    run = plan.run("teacher_demo")
-    assert any(name.startswith("motion/") for name in scheduled(plan, run.weights))
-    run_jobs(plan, run.training_shards[-1])
-    assert scheduled(plan, run.weights) == [plan.layout.key(run.weights)]
+    replicate = plan.replicate("teacher_demo")
+    assert any(name.startswith("motion/") for name in scheduled(plan, replicate.weights))
+    run_jobs(plan, replicate.training_shards[-1])
+    assert scheduled(plan, replicate.weights) == [plan.layout.key(replicate.weights)]
 
 
 def test_what_cannot_be_fetched_is_refused_with_its_key(

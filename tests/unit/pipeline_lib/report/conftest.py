@@ -17,13 +17,13 @@ from pipeline_lib.evaluation.evaluate import evaluate
 def tree(tmp_path_factory: pytest.TempPathFactory) -> Layout:
     layout = make_tree(tmp_path_factory.mktemp("report") / "output", num_videos=16, motion=True)
     teacher = training_spec("teacher", "flow", stage="train_teacher")
-    runs = [
+    replicates = [
         teacher,
         training_spec("baseline"),
         training_spec("baseline", seed=1),
         training_spec("d3d", stage="distill", teacher=teacher),
     ]
-    for training in runs:
+    for training in replicates:
         make_run(layout, training)
         folder = layout.evaluation(training.experiment, "1", str(training.seed), "two_clips")
         spec = EvaluationSpec(training=training, protocol_name="two_clips", protocol=PROTOCOL)

@@ -28,7 +28,7 @@ from pipeline_lib.report.paper_tables.complexity import count
 from pipeline_lib.report.plots import representations
 from pipeline_lib.report.plots.tradeoffs import by_length, by_number, draw_cost, families, num_clips
 from pipeline_lib.report.plotting import STYLE, svg
-from pipeline_lib.report.results import ClassDifference, EvaluatedRun, Result
+from pipeline_lib.report.results import ClassDifference, EvaluatedReplicate, Result
 from pipeline_lib.report.results_table import input_suffix
 from pipeline_lib.report.tasks import classification as of_classes
 from pipeline_lib.tasks.files import TSNE_PREFIX
@@ -37,14 +37,14 @@ PROTOCOLS = {f"clips_{n}": EvalConfig(num_clips=n) for n in (1, 5, 10)} | {"whol
 
 
 def result(one: ReportedExperiment, protocol: str, *scores: float) -> Result:
-    """Build an experiment's result with one run per top-1 accuracy."""
-    runs = [
-        EvaluatedRun(
+    """Build an experiment's result with one replicate per top-1 accuracy."""
+    replicates = [
+        EvaluatedReplicate(
             1, seed, {"task": "classification", "metrics": {"video_top1": score, "clip_top1": score / 2}}, Path()
         )
         for seed, score in enumerate(scores)
     ]
-    return Result(one, protocol, runs)
+    return Result(one, protocol, replicates)
 
 
 def report(*results: Result) -> Report:
@@ -118,18 +118,18 @@ def test_a_class_is_better_or_worse_by_more_than_a_tenth_of_a_point(monkeypatch:
 
 def per_class_result(per_class: list[dict[str, Any]], task: str = "classification", name: str = "r3d_18") -> Result:
     metrics = {"task": task, "metrics": {}, "per_class": per_class}
-    return Result(network(name), "clips_1", [EvaluatedRun(1, 0, metrics, Path())])
+    return Result(network(name), "clips_1", [EvaluatedReplicate(1, 0, metrics, Path())])
 
 
 def test_classes_gain_and_lose_over_the_videos_of_all_splits(monkeypatch: pytest.MonkeyPatch) -> None:
     rows = {1: ClassDifference("a", 9, 1.0, 0.5), 2: ClassDifference("a", 3, 0.0, 0.5)}
     monkeypatch.setattr(of_classes.PRESENTATION, "class_differences", lambda split: [rows[int(split.first[0].name)]])
     tables = {split: [{"class": "a", "num_videos": row.num_examples, "num_correct": 0}] for split, row in rows.items()}
-    runs = [
-        EvaluatedRun(split, 0, {"task": "classification", "per_class": tables[split]}, Path(str(split)))
+    replicates = [
+        EvaluatedReplicate(split, 0, {"task": "classification", "per_class": tables[split]}, Path(str(split)))
         for split in rows
     ]
-    both = Result(network("r3d_18"), "clips_1", runs)
+    both = Result(network("r3d_18"), "clips_1", replicates)
     assert class_report.class_gains(both, both).to_dict() == {"a (12)": 25.0}
     assert of_classes.PRESENTATION.class_scores(both).loc["a"].to_dict() == {"videos": 12, "score": 0.0}
 
@@ -144,9 +144,9 @@ def test_classes_gain_and_lose_over_the_videos_of_all_splits(monkeypatch: pytest
         ((5, 1), -0.2, "worse in these runs"),
     ],
 )
-def test_a_single_training_tells_no_methods_apart(runs: tuple[int, int], mean: float, expected: str) -> None:
+def test_a_single_training_tells_no_methods_apart(replicates: tuple[int, int], mean: float, expected: str) -> None:
     both = result(network("r3d_18"), "clips_1", 0.5)
-    actual = Difference(mean, 0.1, 0.1, 100, num_first=runs[0], num_second=runs[1], error=0.01, degrees=8.0)
+    actual = Difference(mean, 0.1, 0.1, 100, num_first=replicates[0], num_second=replicates[1], error=0.01, degrees=8.0)
     assert Comparison(both, both, actual).verdict == expected
 
 
@@ -159,8 +159,8 @@ def test_one_video_of_each_split_tells_nothing() -> None:
 
 def test_the_videos_of_a_result_are_those_of_all_its_splits() -> None:
     metrics = {1: {"num_videos": 59, "counts": {"listed": 60}}, 2: {"num_videos": 54, "counts": {"listed": 54}}}
-    runs = [EvaluatedRun(split, seed, metrics[split], Path()) for split in (1, 2) for seed in (0, 1)]
-    actual = Result(network("r3d_18"), "clips_1", runs)
+    replicates = [EvaluatedReplicate(split, seed, metrics[split], Path()) for split in (1, 2) for seed in (0, 1)]
+    actual = Result(network("r3d_18"), "clips_1", replicates)
     assert (actual.num_videos, actual.counts) == (113, {"listed": 114})
 
 

@@ -28,7 +28,7 @@ from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.report.build import _tiles, page, write_report
 from pipeline_lib.report.collect import Report, collect
-from pipeline_lib.report.results import EvaluatedRun, Result, SplitRuns
+from pipeline_lib.report.results import EvaluatedReplicate, Result, SplitReplicates
 from pipeline_lib.report.results_table import reported_for, result_tables, results_text
 from pipeline_lib.report.tasks import classification as classification_report
 from pipeline_lib.tasks.classification.metrics import ClassificationMetrics
@@ -138,7 +138,7 @@ def test_the_page_says_what_the_score_files_say(tree: Layout) -> None:
     assert f"{value:.1f}" in text
     assert f"{value - 75.9:+.1f}".replace("-", "−") in text
     baseline = ScoreFile(tree.scores("baseline", "1", "0", "two_clips"))
-    difference = classification_report.PRESENTATION.difference(SplitRuns([scores.path], [baseline.path]), {})
+    difference = classification_report.PRESENTATION.difference(SplitReplicates([scores.path], [baseline.path]), {})
     assert "d3d baseline two_clips " + f"{100 * difference.mean:+.1f}".replace("-", "−") in text
     # What was not used, and why.
     assert "gone" in text
@@ -159,7 +159,7 @@ def test_paper_numbers_are_marked_with_what_differs(tree: Layout) -> None:
     assert rows["d3d"].paper_marks == [table.footnotes[note]]
     # These tiny models are at chance, which is the first footnote of every table here.
     assert rows["d3d"].caveat_marks == [1]
-    assert len(rows["baseline"].result.runs) == 2
+    assert len(rows["baseline"].result.replicates) == 2
     assert rows["baseline"].spread(table.columns[0]).startswith("± ")
     assert rows["teacher"].paper_marks == []
     assert rows["rgb_flow"].modality == "RGB + Flow"
@@ -214,9 +214,9 @@ def test_every_figure_of_a_paper_is_shown(tree: Layout) -> None:
 def test_an_error_in_pixels_is_compared_with_as_many_decimals_as_the_paper_prints() -> None:
     probe = load_plan(Path()).reported("baseline_flow_probe_pwc_k400")
     metrics = {"end_point_error": 2.413, "end_point_error_zeros": 2.6}
-    run = EvaluatedRun(1, 0, {"task": "flow", "manifest": "m", "num_videos": 9, "metrics": metrics}, Path())
+    replicate = EvaluatedReplicate(1, 0, {"task": "flow", "manifest": "m", "num_videos": 9, "metrics": metrics}, Path())
     spec = ReportSpec(name="x", title="x", experiments=[probe])
-    report = Report(spec, Layout(Path()), [Result(probe, "one_clip", [run])])
+    report = Report(spec, Layout(Path()), [Result(probe, "one_clip", [replicate])])
     ((row,),) = (table.rows for table in result_tables(report))
     # Table 1 begins with the error of no motion, which is not what a probe is about.
     assert (row.reported, row.difference) == ("2.08", "+0.33")
@@ -274,9 +274,9 @@ def test_differences_follow_the_groups_of_the_manifest(tree: Layout, tmp_path: P
 def test_rows_of_other_splits_are_marked_and_not_ranked(tree: Layout) -> None:
     report = collect(SPECIFICATION, tree.root)
     student = report.results[2]
-    student.runs[0].metrics["metrics"]["video_top1"] = 1.0
+    student.replicates[0].metrics["metrics"]["video_top1"] = 1.0
     assert result_tables(report)[0].rows[2].best
-    student.runs = [dataclasses.replace(run, split=2) for run in student.runs]
+    student.replicates = [dataclasses.replace(replicate, split=2) for replicate in student.replicates]
     (table,) = result_tables(report)
     assert [row.result.name for row in table.rows if row.marks] == ["d3d"] and not table.rows[2].best
     assert "d3d [2]" in results_text(report) and "other splits (2) than the first row (1)" in results_text(report)
@@ -305,9 +305,9 @@ def test_tiles_do_not_rank_one_data_set_against_another(tree: Layout) -> None:
     names = [result.name for result in report.results]
     for result in report.results[1:]:
         result.experiment = result.experiment.model_copy(update={"dataset": "easier"})
-        result.runs[0].metrics["metrics"]["video_top1"] = 1.0
-        result.runs = result.runs[:1] * 2
-    report.results[0].runs = report.results[0].runs[:1]
+        result.replicates[0].metrics["metrics"]["video_top1"] = 1.0
+        result.replicates = result.replicates[:1] * 2
+    report.results[0].replicates = report.results[0].replicates[:1]
     detail = _tiles(report, {})[0].detail
     assert detail.startswith(f"{names[0]} ") and "easier" not in detail
 
@@ -367,20 +367,22 @@ def test_a_figure_that_no_network_can_miss_is_left_out(tree: Layout) -> None:
     # Three classes: the five most probable ones hold every label.
     assert "video_top5" not in [column.name for column in table.columns]
     assert "Video@5" not in results_text(report) + text_of(page(report))
-    (run,) = report.results[0].runs
-    report.results[0].runs = [dataclasses.replace(run, metrics={**run.metrics, "num_classes": 6})]
+    (replicate,) = report.results[0].replicates
+    report.results[0].replicates = [dataclasses.replace(replicate, metrics={**replicate.metrics, "num_classes": 6})]
     assert "video_top5" in [column.name for column in result_tables(report)[0].columns]
 
 
 def test_a_row_without_a_figure_that_others_have_shows_a_dash(tree: Layout) -> None:
     report = collect(SPECIFICATION, tree.root)
     result = next(one for one in report.results if one.name == "baseline")
-    for index, run in enumerate(result.runs):
-        metrics = {name: value for name, value in run.metrics["metrics"].items() if name != "clip_top1"}
-        result.runs[index] = dataclasses.replace(run, metrics={**run.metrics, "metrics": metrics})
+    for index, replicate in enumerate(result.replicates):
+        metrics = {name: value for name, value in replicate.metrics["metrics"].items() if name != "clip_top1"}
+        result.replicates[index] = dataclasses.replace(replicate, metrics={**replicate.metrics, "metrics": metrics})
     assert re.search(r"^baseline .* –( |$)", results_text(report), re.MULTILINE)
     # No ground truth at all, as where nobody is annotated.
-    result.runs = [dataclasses.replace(run, metrics={**run.metrics, "metrics": {}}) for run in result.runs]
+    result.replicates = [
+        dataclasses.replace(replicate, metrics={**replicate.metrics, "metrics": {}}) for replicate in result.replicates
+    ]
     assert any(row.best for row in result_tables(report)[0].rows)
     assert not re.search(r"\bnan\b", text_of(page(report)))
 

@@ -118,7 +118,7 @@ def test_costs_are_beside_the_page_and_never_in_it(tree: Layout, tmp_path: Path)
     write_report(SPECIFICATION, layout.root, output)
     report = collect(SPECIFICATION, layout.root)
     teacher, baseline, student, ensemble = (cost_cells(report, entry) for entry in SPECIFICATION.experiments)
-    # Two runs of 60 and 120 seconds on two GPUs are 360 seconds of one.
+    # Two replicates of 60 and 120 seconds on two GPUs are 360 seconds of one.
     expected = {"runs": "2", "training": "0:01:30", "on": "2 × NVIDIA H100", "cost": "0.1 GPU h"}
     assert baseline.items() >= (expected | {"memory": "4.5 GiB", "validation": "25.0 %"}).items()
     expected = {"runs": "1", "training": "0:01:30", "on": "2 CPU threads", "cost": "0.02 core h"}
@@ -170,9 +170,9 @@ def test_errors_are_what_is_missing_to_the_logged_shares() -> None:
 
 def test_many_runs_are_their_mean_and_range() -> None:
     """At the steps that all of them have logged."""
-    runs = [{"top1": pd.Series({10: n / 10, 30: n / 5})} for n in (2, 3)]
-    runs.append({"top1": pd.Series({10: 0.1, 20: 0.5, 30: 0.2})})
-    (drawn,) = errors({"three": runs})
+    replicates = [{"top1": pd.Series({10: n / 10, 30: n / 5})} for n in (2, 3)]
+    replicates.append({"top1": pd.Series({10: 0.1, 20: 0.5, 30: 0.2})})
+    (drawn,) = errors({"three": replicates})
     (axes,) = drawn.figure.axes
     (band,) = axes.collections
     np.testing.assert_allclose(axes.lines[0].get_xydata(), [[10, 80], [30, 60]])

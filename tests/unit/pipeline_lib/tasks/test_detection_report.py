@@ -13,7 +13,7 @@ from pipeline_lib.artifacts.provenance import make_record
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import ReportedExperiment
 from pipeline_lib.report.classes import class_gains
-from pipeline_lib.report.results import EvaluatedRun, Result, SplitRuns, load_presentation
+from pipeline_lib.report.results import EvaluatedReplicate, Result, SplitReplicates, load_presentation
 from pipeline_lib.report.tasks.detection import (
     PRESENTATION,
     DetectionPresentation,
@@ -175,7 +175,7 @@ def test_classes_are_shown_over_all_splits(tmp_path: Path) -> None:
         runs = []
         for split, split_scores in enumerate(scores, 1):
             path = write_videos(tmp_path / f"{name}-{split}.h5", [split_scores])
-            runs.append(EvaluatedRun(split, 0, compute_metrics(path) | {"task": "detection"}, path))
+            runs.append(EvaluatedReplicate(split, 0, compute_metrics(path) | {"task": "detection"}, path))
         experiment = ReportedExperiment(
             name=name,
             description="",
@@ -195,9 +195,9 @@ def test_classes_are_shown_over_all_splits(tmp_path: Path) -> None:
     assert table.to_dict("list") == {"boxes": [2 * FRAMES] * 2, "chance": [50, 50], "score": [1, 1]}
 
     def actions(**protocol: str) -> str:
-        metrics = first.runs[0].metrics | {"empty_keyframes": {"keyframes": 7, "detections": 0}}
+        metrics = first.replicates[0].metrics | {"empty_keyframes": {"keyframes": 7, "detections": 0}}
         metrics["provenance"] = {"parameters": {"protocol": {"proposals": None, **protocol}}}
-        evaluated = Result(first.experiment, "p", [EvaluatedRun(1, 0, metrics, first.runs[0].predictions)])
+        evaluated = Result(first.experiment, "p", [EvaluatedReplicate(1, 0, metrics, first.replicates[0].predictions)])
         return str(DetectionPresentation().sections([evaluated])[0].html)
 
     # Annotated boxes are where somebody is, so that the other keyframes were not looked at.
@@ -211,11 +211,11 @@ def test_detectors_are_compared_on_the_videos_that_both_could_use(tmp_path: Path
     write_videos(paths["part"], [right, right])
     write_videos(paths["flow"], [right, wrong])
     actual, expected = (
-        PRESENTATION.difference(SplitRuns([paths[one]], [paths["flow"]]), {}) for one in ("rgb", "part")
+        PRESENTATION.difference(SplitReplicates([paths[one]], [paths["flow"]]), {}) for one in ("rgb", "part")
     )
     assert actual == expected and actual.num_videos == 2 and actual.mean > 0
-    classes = PRESENTATION.class_differences(SplitRuns([paths["rgb"]], [paths["flow"]]))
-    assert classes == PRESENTATION.class_differences(SplitRuns([paths["part"]], [paths["flow"]]))
+    classes = PRESENTATION.class_differences(SplitReplicates([paths["rgb"]], [paths["flow"]]))
+    assert classes == PRESENTATION.class_differences(SplitReplicates([paths["part"]], [paths["flow"]]))
     assert [row.num_examples for row in classes] == [2 * FRAMES] * 2
 
 
@@ -224,7 +224,9 @@ def test_videos_of_one_group_count_as_one_in_the_interval_of_two_detectors(tmp_p
     ours = write_videos(tmp_path / "ours.h5", [right] * 12)
     theirs = write_videos(tmp_path / "theirs.h5", [right] * 8 + [wrong] * 4)
     groups = {f"video{number}": f"camera{number // 4}" for number in range(12)}
-    alone, grouped = (DetectionPresentation().difference(SplitRuns([ours], [theirs]), one) for one in ({}, groups))
+    alone, grouped = (
+        DetectionPresentation().difference(SplitReplicates([ours], [theirs]), one) for one in ({}, groups)
+    )
     # All of the gain is that of one camera.
     assert alone.mean == grouped.mean and alone.low > 0 > grouped.low
 

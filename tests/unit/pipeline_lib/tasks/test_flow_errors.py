@@ -22,7 +22,7 @@ from pipeline_lib.config.objectives import FlowRegression
 from pipeline_lib.loading.sampling import ClipRequest
 from pipeline_lib.report.collect import Report
 from pipeline_lib.report.plots.flow_probe import draw_errors
-from pipeline_lib.report.results import EvaluatedRun, Result, SplitRuns
+from pipeline_lib.report.results import EvaluatedReplicate, Result, SplitReplicates
 from pipeline_lib.report.tasks.flow import PRESENTATION
 from pipeline_lib.synthetic.videos import sample_scene
 from pipeline_lib.tasks.files import PartialPredictions
@@ -152,15 +152,15 @@ def test_figures_and_differences_are_means_over_videos(tmp_path: Path) -> None:
     assert 1.0 <= actual["metrics"]["end_point_error_interval_low"] < 2.0
     assert not any(name.startswith("true_") for name in actual["metrics"])
     assert actual["metrics"]["moving_fraction"] == 0 and "moving_end_point_error" not in actual["metrics"]
-    difference = PRESENTATION.difference(SplitRuns([first], [second]), {})
+    difference = PRESENTATION.difference(SplitReplicates([first], [second]), {})
     assert (difference.mean, difference.low, difference.high) == pytest.approx((-0.5, -0.5, -0.5))
     assert difference.num_videos == 2
     assert "−0.500 px" in PRESENTATION.comparison(first, second).text(10)
     four = write(tmp_path / "four.h5", dict.fromkeys("abcd", 1.0))
-    assert PRESENTATION.difference(SplitRuns([four], [four]), {"a": "video", "b": "video"}).group_dof == 2
+    assert PRESENTATION.difference(SplitReplicates([four], [four]), {"a": "video", "b": "video"}).group_dof == 2
     other = write(tmp_path / "other.h5", {"a": 1.0}, manifest="n")
     with pytest.raises(UserError, match="manifests"):
-        PRESENTATION.difference(SplitRuns([first], [other]), {})
+        PRESENTATION.difference(SplitReplicates([first], [other]), {})
 
 
 def test_a_clip_of_a_synthetic_video_is_cut_like_its_frames() -> None:
@@ -179,7 +179,7 @@ def probe(folder: Path, init_from: str, endpoint: str, errors: list[dict[str, fl
     runs = []
     for seed, seed_errors in enumerate(errors):
         path = write(folder / f"{name}-{seed}.h5", seed_errors)
-        runs.append(EvaluatedRun(1, seed, compute_metrics(path) | {"task": "flow"}, path))
+        runs.append(EvaluatedReplicate(1, seed, compute_metrics(path) | {"task": "flow"}, path))
     experiment = ReportedExperiment(
         name=name,
         description="",
@@ -250,7 +250,7 @@ def test_probes_of_different_flow_do_not_replace_each_other(tmp_path: Path) -> N
 def test_the_error_of_several_splits_is_the_mean_of_theirs(tmp_path: Path) -> None:
     first = probe(tmp_path, "student", "Mixed_4f", [{"a": 1.0, "b": 1.2}, {"c": 2.0, "d": 2.2}])
     # Splits evaluate different videos.
-    first.runs = [replace(run, split=split) for split, run in enumerate(first.runs, start=1)]
+    first.replicates = [replace(replicate, split=split) for split, replicate in enumerate(first.replicates, start=1)]
     other = probe(tmp_path, "student", "Mixed_3b", [{"a": 1.0, "b": 1.2}])
     (line,) = curves([first, other]).containers
     assert line.lines[0].get_ydata()[1] == pytest.approx(1.6)

@@ -16,7 +16,7 @@ from sklearn import metrics as reference
 from pipeline_lib.config.experiments import Averaged
 from pipeline_lib.metrics.classification import expected_calibration_error
 from pipeline_lib.metrics.intervals import Difference, difference_of_videos, wilson_interval
-from pipeline_lib.report.results import SplitRuns
+from pipeline_lib.report.results import SplitReplicates
 from pipeline_lib.report.tasks.classification import PRESENTATION, student_teacher_distance
 from pipeline_lib.tasks.classification import predictions
 from pipeline_lib.tasks.classification import scores as score_files
@@ -49,7 +49,9 @@ def combine(members: dict[str, ScoreFile], folder: Path, average: Averaged = "sc
 
 
 def paired_difference(first: list[ScoreFile], second: list[ScoreFile], paired: bool = True) -> Difference:
-    return PRESENTATION.difference(SplitRuns([run.path for run in first], [run.path for run in second], paired), {})
+    return PRESENTATION.difference(
+        SplitReplicates([run.path for run in first], [run.path for run in second], paired), {}
+    )
 
 
 def truth_of(scores: ScoreFile) -> np.ndarray:
@@ -257,7 +259,7 @@ def test_runs_that_differ_on_one_split_alone_tell_less_than_all_runs_together() 
     random = np.random.default_rng(0)
     splits = [random.normal(0, spread, size=5) for spread in (0.09, 0.01)]
     # Videos without chance, so that the interval is that of the runs.
-    actual = [Difference.of_runs(runs, np.zeros(5), np.full(9, runs.mean()), 100) for runs in splits]
+    actual = [Difference.of_replicates(runs, np.zeros(5), np.full(9, runs.mean()), 100) for runs in splits]
     together = Difference.of_splits(actual)
     # The mean of two splits is half the difference of the first and the mirrored second.
     expected = stats.ttest_ind(splits[0], -splits[1], equal_var=False).confidence_interval(0.95)
@@ -321,7 +323,7 @@ def test_no_common_video_is_an_error(tmp_path: Path) -> None:
 
 def test_per_class_differences_add_up() -> None:
     first, second = random_scores(1, signal=3.0), random_scores(2, signal=0.5)
-    rows = PRESENTATION.class_differences(SplitRuns([first.path], [second.path]))
+    rows = PRESENTATION.class_differences(SplitReplicates([first.path], [second.path]))
     weights = np.array([row.num_examples for row in rows])
     total = (np.array([row.difference for row in rows]) * weights).sum() / weights.sum()
     assert total == pytest.approx(

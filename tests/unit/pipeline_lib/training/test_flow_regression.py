@@ -13,7 +13,7 @@ from pipeline_lib.models.base import ClipInput, PooledHead, StagedNetwork
 from pipeline_lib.models.build import build_network
 from pipeline_lib.objectives.flow_regression import build, flow_loss
 from pipeline_lib.orchestration.plan import load_plan
-from pipeline_lib.orchestration.replicate import Run
+from pipeline_lib.orchestration.replicate import Replicate
 from pipeline_lib.tasks.flow_probe.head import FlowDecoder
 from pipeline_lib.training.optimizers import build_optimizer, learning_rate, scaled
 from pipeline_lib.utils.errors import UserError
@@ -75,7 +75,7 @@ def configuration(repository: Path) -> Config:
 
 @pytest.mark.parametrize("name", ["baseline_flow_probe_pwc_k400", "s3dg_flow_loss_k400", "flow_predictor_k400"])
 def test_the_papers_flow_losses_stay_finite_at_their_rates(configuration, name):
-    training = Run(name, 1, 0, configuration).training
+    training = Replicate(name, 1, 0, configuration).training
     objective = objective_of(training.objective, "rgb", 20.0)
     torch.manual_seed(0)
     decoder = FlowDecoder("pwc", 192)
