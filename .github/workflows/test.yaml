@@ -41,7 +41,7 @@ jobs:
       # Much of the suite needs Linux to simulate GPUs, clusters and faults. These tests cover what a laptop runs.
       - run: >-
           .venv/bin/pytest -m "not slow and not soak"
-          tests/integration/test_fit_loop.py tests/unit/models tests/unit/test_golden_outputs.py
+          tests/integration/test_fit_loop.py tests/unit/pipeline_lib/models tests/unit/test_golden_outputs.py
           tests/platforms/test_primitives.py
       - run: .venv/bin/pytest tests/platforms/test_commands.py
 

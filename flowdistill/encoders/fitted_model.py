@@ -1,6 +1,6 @@
 """Define the model that ``flowdistill fit`` trains: a weighted sum of heads on top of frozen encoders.
 
-The scores of a sample have shape (O, G, S); see ``fit.targets`` for the meaning of the axes. The weights file contains
+The scores of a sample have shape (O, G, S); see ``fitting.targets`` for their axes. The weights file contains
 the following tensors, where NAME is a ``FeatureSpec.name``:
 
 - ``NAME.weight`` (O · G · S, D), which includes the fusion weights, and one ``bias`` (O, G, S).

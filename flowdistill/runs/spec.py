@@ -27,7 +27,7 @@ BUILTIN_ENCODERS = {
 }
 """The class of each encoder. They are imported by name, because planning must not import torch."""
 CHANGED_PIXELS = "change.counts"
-"""The name of the features that ``fit.thresholds`` is applied to."""
+"""The name of the features that ``fitting.thresholds`` is applied to."""
 BACKBONE_ALIASES = {
     "none": None,
     "vjepa2": "facebook/vjepa2-vitl-fpc16-256-ssv2@4aa02df83918538fc21cfaf576382fa20e489a80",
