@@ -35,6 +35,6 @@ nav:
   - install.md
   - results.md
   - Tutorials: [fit.md, review.md, timelines.md, study.md, serving.md, cluster.md, plugins.md]
-  - How-to guides: [labels.md, sheet.md, configuration.md, using.md, reruns.md, snakemake.md, download.md, detection.md, experiments.md]
+  - How-to guides: [labels.md, sheet.md, sharing.md, configuration.md, using.md, reruns.md, snakemake.md, download.md, detection.md, experiments.md]
   - Concepts: [method.md, flow.md, training.md, architecture.md]
   - Reference: [cli.md, runs.md, review-reference.md, timelines-reference.md, cluster-reference.md, keys.md, api.md, measures.md, manifests.md, models.md, tables.md]

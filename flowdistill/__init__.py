@@ -4,6 +4,15 @@ Start with ``fit`` to train a model on your own videos, or with ``load_model`` t
 the public API and the applications that are built on the workflow's library, ``pipeline_lib``.
 """
 
+import os
+import sys
+
+# `python -m flowdistill` puts the working folder first on `sys.path`, where a file in somebody else's run could replace
+# any module. The entry is removed before the first such import, unless this package itself was found there.
+if sys.argv[:1] == ["-m"] and sys.orig_argv[-len(sys.argv)] == __name__ and not sys.flags.safe_path:  # noqa: SIM102
+    if not __file__.startswith(sys.path[0] + os.sep + __name__ + os.sep):
+        del sys.path[0]
+
 import importlib
 from typing import TYPE_CHECKING, Any
 

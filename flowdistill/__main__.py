@@ -1,5 +1,6 @@
 """Run the command line, as ``flowdistill`` or as ``python -m flowdistill``."""
 
+import os
 import sys
 from collections.abc import Sequence
 from typing import NoReturn
@@ -8,6 +9,7 @@ from pipeline_lib.__main__ import main as run_job
 from pipeline_lib.artifacts.progress import log_to_stderr
 from pipeline_lib.utils.entry_point import prepare_libraries, run_and_exit
 from pipeline_lib.utils.exit_status import report_errors
+from pipeline_lib.utils.platforms import IGNORE_WORKING_FOLDER
 
 EXCLUDE_FROM_FINGERPRINT = True
 
@@ -27,6 +29,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def script() -> NoReturn:
     """Run the ``flowdistill`` command and exit."""
+    # The working folder may be somebody else's run, so no subprocess may look for modules or programs there.
+    os.environ.update(IGNORE_WORKING_FOLDER)
     run_and_exit(main)
 
 

@@ -9,6 +9,7 @@ import traceback
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 from importlib.metadata import entry_points
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -262,8 +263,8 @@ def _import(source: str) -> None:
         path = frozen if frozen.is_file() else path
 
     if not source.endswith(".py"):
-        # Jobs start with PYTHONSAFEPATH, which leaves out the working folder.
-        if sys.flags.safe_path and "" not in sys.path:
+        # Jobs start with PYTHONSAFEPATH, which leaves out the working folder. An installed module does not need it.
+        if sys.flags.safe_path and "" not in sys.path and find_spec(source.partition(".")[0]) is None:
             sys.path.append("")
         importlib.import_module(source)
         return

@@ -79,6 +79,14 @@ def shared_prober() -> Iterator[None]:
     probe_pool._shared_pool.cache_clear()
 
 
+@pytest.fixture(scope="session", autouse=True)
+def private_approvals(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Keep the plug-ins that tests name out of the developer's own list of trusted code."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
+        yield
+
+
 @pytest.fixture
 def forked_prober(monkeypatch: pytest.MonkeyPatch) -> None:
     """Probe videos in a fork, as a Linux user's process does. The fork inherits the test's patches."""

@@ -2,8 +2,10 @@
 
 import inspect
 import json
+import logging
 import os
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import chdir, suppress
 from dataclasses import dataclass, fields, is_dataclass
 from functools import cached_property, wraps
 from pathlib import Path
@@ -12,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from typer import Argument, Option, Typer
 
 from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.utils.caches import PACKAGE
 from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError, nearest
 from pipeline_lib.utils.platforms import check_not_in_use, check_path_length
@@ -20,6 +23,8 @@ if TYPE_CHECKING:
     from flowdistill.inference.predictor import Predictor
     from pipeline_lib.orchestration.plan import Plan
     from pipeline_lib.orchestration.replicate import Replicate
+
+logger = logging.getLogger(__name__)
 
 
 def output_option(text: str) -> Any:
@@ -97,6 +102,8 @@ class ConfigOptions:
         """The plan of this configuration."""
         from pipeline_lib.orchestration.plan import load_plan
 
+        if self.project is None:
+            refuse_workflow_in_run()
         return load_plan(self.project, self.configfiles or (), settings=self.settings or ())
 
     def target(self, name: str) -> str:
@@ -187,6 +194,45 @@ class ModelOptions(WeightsOptions):
         )
 
 
+def _is_run_or_export(folder: Path) -> bool:
+    from flowdistill.runs.layout import FUSION, RunLayout
+
+    # Most commands can return here, before the slower import.
+    if not RunLayout(folder).config().exists() and not (folder / FUSION).exists():
+        return False
+    from flowdistill.runs.spec import find_model, is_run
+
+    with suppress(UserError):
+        return is_run(folder) or find_model(folder / FUSION) is not None
+    return False
+
+
+def check_working_folder() -> None:
+    """Keep the working folder, which may have come from somebody else, from taking control of a command."""
+    # Matplotlib and Numba read their settings from the working folder, and those settings can name code to run.
+    if Path("matplotlibrc").exists():
+        if "MATPLOTLIBRC" not in os.environ:
+            logger.warning("./matplotlibrc is ignored. To use it, set the variable MATPLOTLIBRC to its absolute path.")
+        with chdir(PACKAGE):
+            import matplotlib  # noqa: F401
+
+    if _is_run_or_export(Path()):
+        from flowdistill.runs.trust import check_links
+
+        check_links(Path())
+        if Path(".numba_config.yaml").exists():
+            raise UserError("./.numba_config.yaml could run code. Delete it, or run the command from another folder.")
+
+
+def refuse_workflow_in_run() -> None:
+    """Raise ``UserError`` if the working folder is a run or an export, which must not serve as a workflow's project."""
+    if _is_run_or_export(Path()):
+        raise UserError(
+            f"This command reads the workflow's configuration and code from the working folder, but {Path.cwd()} is an "
+            "output of `fit` or `export`. Run the command from another folder."
+        )
+
+
 def print_json(value: Any) -> None:
     """Print indented JSON."""
     print(json.dumps(value, indent=1, ensure_ascii=False))
@@ -216,6 +262,8 @@ def check_output(output: Path, suffixes: Sequence[str] = (), inputs: Iterable[Pa
         suffixes: The allowed suffixes, with their dot. If empty, any is allowed.
         inputs: Files that must not be overwritten.
     """
+    from flowdistill.runs.trust import check_links
+
     folder = next(parent for parent in output.absolute().parents if parent.exists())
     if not folder.is_dir() or not os.access(folder, os.W_OK):
         raise UserError(f"Cannot write {output}: {folder} is not a writable folder. Choose a different --output.")
@@ -224,6 +272,7 @@ def check_output(output: Path, suffixes: Sequence[str] = (), inputs: Iterable[Pa
     if suffixes and (output.suffix not in suffixes or output.is_dir()):
         raise UserError(f"--output {output}: expected a file, and its name must end in {' or '.join(suffixes)}.")
     # Partial results are kept in a hidden folder next to the output.
+    check_links(output.parent, [".*.part"])
     check_path_length(output, reserve=50)
     check_not_in_use(output)
 

@@ -74,15 +74,14 @@ def export(
 ) -> None:
     """Export a model and its model card for use without flowdistill."""
     from flowdistill.runs.spec import find_model
+    from flowdistill.runs.trust import check_links
 
     predictor = common.ModelOptions(**vars(options), device="cpu", plugins=plugins, backbone=backbone).load(model)
     path = Path(model)
-    if path.is_file():
-        output = output or path.parent / "export"
-    elif find_model(path):
-        output = output or path / "export"
-    else:
-        output = output or Layout(options.root).export(model, options.split, options.seed)
+    if output is None and (path.is_file() or find_model(path)):
+        output = (path.parent if path.is_file() else path) / "export"
+        check_links(output.parent, [output.name])
+    output = output or Layout(options.root).export(model, options.split, options.seed)
     names = predictor.export(output, onnx=onnx, pytorch=pytorch)
     print(f"Wrote {', '.join(names)} to {output}. README.md explains how to run the model.")
 

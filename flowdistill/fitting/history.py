@@ -14,6 +14,7 @@ from flowdistill.fitting.report import METRICS, publish
 from flowdistill.runs.layout import FUSION, FUSION_PREDICTIONS, FUSION_REPORT, FUSION_RESULTS
 from flowdistill.runs.options import path_resolver
 from flowdistill.runs.spec import run_layout
+from flowdistill.runs.trust import check_links
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import CorruptFileError
 from pipeline_lib.artifacts.locks import artifact_lock
@@ -80,6 +81,7 @@ def add_model(run: Path, weights: Path) -> Path:
 
 def restore_model(run: Path, number: int) -> None:
     """Make an earlier model the current one until the next fit."""
+    check_links(run)
     models = saved_models(run)
     if number not in models:
         raise UserError(f"{run} has no model {number}. Its models are: {', '.join(map(str, models)) or 'none'}.")

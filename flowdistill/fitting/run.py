@@ -22,7 +22,7 @@ from flowdistill.labels.inventory import DATASET_NAME, build_inventory
 from flowdistill.labels.listing import listed_recordings, recording_id
 from flowdistill.labels.scan import scan_dataset
 from flowdistill.runs.dataset import FitDataset
-from flowdistill.runs.layout import FUSION, FUSION_PREDICTIONS, VIDEO_LIST, RunLayout
+from flowdistill.runs.layout import FUSION, FUSION_PREDICTIONS, RunLayout
 from flowdistill.runs.options import FitOptions, absolute_path, read_options
 from flowdistill.runs.spec import EncoderRecord, FeatureRequest, FitSpec, Footage
 from flowdistill.runs.timeline_table import read_timelines
@@ -180,6 +180,13 @@ def current_encoders(run: Path) -> dict[str, EncoderRecord]:
     return {name: EncoderRecord(**record) for name, record in read_metadata(run / FUSION)["config"]["encoders"].items()}
 
 
+def _inside(run: Path, options: FitOptions, spec: FitSpec) -> FitSpec:
+    """Point a cached spec at the files of this run. The cache never decides where a command writes."""
+    dataset = spec.dataset.model_copy(update=editable_files(run, options, bool(spec.window)))
+    manifest = RunLayout(run).manifests() / spec.manifest.name
+    return spec.model_copy(update={"run": run, "manifest": manifest, "dataset": dataset})
+
+
 def open_run(folder: str | Path) -> FitSpec:
     """Describe the videos, labels and features of a run as of its latest ``fit``.
 
@@ -194,17 +201,16 @@ def open_run(folder: str | Path) -> FitSpec:
         raise UserError(f"{folder} is not an output folder of `fit`. Run `flowdistill fit VIDEOS -o {folder}` first.")
     state = RunState.read(run)
     if state and state.spec.run == run and state.spec.video_list.is_file():
-        return state.spec
+        return _inside(run, options, state.spec)
 
     try:
         spec = make_spec(run, options, infer_dataset(run, options), cpu.cores())
     except UserError:
         # A run that was copied without its videos can still show its results.
-        manifest = state and RunLayout(run).manifests() / state.spec.manifest.name
-        if not state or not manifest or not (manifest / VIDEO_LIST).is_file():
+        cached = state and _inside(run, options, state.spec)
+        if not cached or not cached.video_list.is_file():
             raise
-        dataset = state.spec.dataset.model_copy(update=editable_files(run, options, bool(state.spec.window)))
-        return state.spec.model_copy(update={"run": run, "manifest": manifest, "dataset": dataset})
+        return cached
 
     if state:
         kept = {name: getattr(state.spec, name) for name in ("encoders", "rejected", "labels_digest")}

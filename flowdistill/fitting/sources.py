@@ -17,6 +17,7 @@ from flowdistill.fitting.history import MODELS
 from flowdistill.fitting.relink import known_videos, relink
 from flowdistill.fitting.report import HELD_OUT
 from flowdistill.fitting.run import RunState, infer_dataset, make_spec
+from flowdistill.runs import trust
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import FUSION, FUSION_REPORT, RunLayout
 from flowdistill.runs.options import (
@@ -46,6 +47,7 @@ def check_output(run: Path) -> None:
     """Raise ``UserError`` if ``run`` is not a run and holds files that ``fit`` would replace."""
     if run_layout(run):
         return
+    trust.check_links(run)
     if run.is_file() or RunLayout(run).config().exists():
         raise UserError(
             f"--output {run} was not created by `fit`. Choose a different folder. If it is a run, restore the first "
@@ -153,6 +155,7 @@ class PendingSources:
             if has_own_videos and not dataframe:
                 values.update(videos=self._given.get("videos"), renamed=None)
         self.options = FitOptions.parse(values).map_paths(absolute_path)
+        self._update_trust()
         if "videos" in self._given:
             self.options = relink(run, self.options)
 
@@ -168,6 +171,20 @@ class PendingSources:
     def __exit__(self, *_: object) -> None:
         for path in (*self._uncommitted_files, self._layout.staged_regions()):
             path.unlink(missing_ok=True)
+
+    def _update_trust(self) -> None:
+        """Trust the plug-ins and files that this call names, and refuse stored plug-ins that are not trusted."""
+        plugins = self.options.available_plugins
+        if "plugins" in self._given:
+            for source in plugins:
+                trust.trust_own_plugin(self._run, source)
+        else:
+            trust.check_plugins(self._run, plugins)
+            trust.refresh_own_plugins(plugins)
+
+        for name, path in {"sheet": self.options.sheet, "regions": self.options.regions}.items():
+            if path and name in self._given:
+                trust.trust_file(self._run, path)
 
     def _reset(self, values: dict[str, Any], name: str) -> None:
         names = FitOptions.model_fields.keys() - {"labels"}

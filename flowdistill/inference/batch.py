@@ -25,7 +25,7 @@ from pipeline_lib.artifacts.journal import Journal
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.orchestration.estimate import Limits
-from pipeline_lib.orchestration.load_config import find_project
+from pipeline_lib.orchestration.load_config import library_project
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import StorageError, as_path
 from pipeline_lib.video.content import printable
@@ -258,9 +258,10 @@ def submit(snakefile: str, folder: Path, targets: Sequence[str], profile: Path) 
         targets: The files to create in that folder.
         profile: The Snakemake profile that sets the executor and the resources.
     """
-    project = find_project().absolute()
+    # The working folder may be somebody else's run, so neither the rules nor a default profile come from there.
+    project = library_project()
     profile = find_profile(project, profile).absolute()
-    options = ["--profile", str(profile), "--directory", str(folder.absolute())]
+    options = ["--profile", str(profile), "--workflow-profile", "none", "--directory", str(folder.absolute())]
     if Limits.of_profile(profile).jobs is None:
         options += ["--cores", "all"]
     if run_workflow(project, targets, options, snakefile, name=str(folder)):

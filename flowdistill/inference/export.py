@@ -31,7 +31,7 @@ from flowdistill.inference import hmm
 from flowdistill.inference.adapters import Adapter, ClipAdapter, EventAdapter, ViewAdapter
 from flowdistill.inference.native import LIBRARIES, NativeExport, export_native, run_script
 from flowdistill.runs.options import stored_path
-from pipeline_lib.artifacts.atomic import publish, write_bytes
+from pipeline_lib.artifacts.atomic import publish, unshare, write_bytes
 from pipeline_lib.artifacts.layout import SCORES, Layout
 from pipeline_lib.artifacts.provenance import code_label, read_record
 from pipeline_lib.config.registry import streams
@@ -172,6 +172,7 @@ def export_model(adapter: Adapter, weights: LoadedWeights, folder: Path, onnx: b
         names = _replace_export(staging, folder)
 
     if isinstance(adapter, ViewAdapter) and adapter.layout and can_be_written(adapter.layout.root):
+        unshare(adapter.layout.export_log())
         with adapter.layout.export_log().open("ab") as log:
             log.write(os.fsencode(stored_path(folder, adapter.layout.run)) + b"\n")
     return names
@@ -207,7 +208,7 @@ def _replace_export(staging: Path, folder: Path) -> list[str]:
     """Move a finished export into ``folder``. Old files are deleted first, so an interruption cannot mix two models."""
     # The model card marks the folder as an export, so it is not deleted, and it is the first file to be replaced.
     for path in (folder / name for name in _FILES if name != "README.md"):
-        if path.is_dir():
+        if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)
         else:
             path.unlink(missing_ok=True)

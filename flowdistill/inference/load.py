@@ -56,7 +56,8 @@ def load_model(
         device: ``auto``, ``cpu`` or ``cuda``.
         num_threads: CPU threads for video decoding and optical flow.
         plugins: Plug-in files or modules to import first. A weights file only names its model and imports nothing.
-            For an output folder of ``fit``, the plug-ins in its config are imported, so load only folders you trust.
+            For an output folder of ``fit``, the plug-ins in its config are imported instead, but only if you
+            have named or approved them on this machine (docs/sharing.md).
         backbone: For a model from ``fit``, the new path of its backbone if that has moved since training.
 
     Raises:

@@ -44,6 +44,7 @@ from flowdistill.review.recordings import Recordings
 from flowdistill.review.videos import ReviewVideo
 from flowdistill.runs.layout import FUSION, RunLayout
 from flowdistill.runs.spec import run_layout
+from flowdistill.runs.trust import check_editable
 from flowdistill.study.regions import (
     ALL_VIDEOS,
     Region,
@@ -53,12 +54,13 @@ from flowdistill.study.regions import (
     regions_for,
     write_regions,
 )
-from pipeline_lib.artifacts.atomic import write_bytes, write_json
+from pipeline_lib.artifacts.atomic import unshare, write_bytes, write_json
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.provenance import artifact_digest
 from pipeline_lib.datasets.label_tables import NO_CLASS, split_labels
 from pipeline_lib.datasets.matching import FileIndex
 from pipeline_lib.datasets.reserved_labels import ANNOTATED, BACKGROUND, MARKERS
+from pipeline_lib.utils.caches import python_environment
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.process_tree import stop_process_tree
 from pipeline_lib.utils.storage import as_path
@@ -294,6 +296,7 @@ class Session:
 
     def _replace_source(self, path: Path, write: Callable[[], None]) -> None:
         """Rewrite the sheet or the regions and reload the run. If the new file is invalid, restore the old one."""
+        check_editable(self.run, path)
         with self._lock:
             if self._fit and self._fit.poll() is None:
                 raise UserError(f"{path.name} cannot be changed during training. Wait for the training, or cancel it.")
@@ -419,8 +422,11 @@ class Session:
                 self._is_canceled = False
                 clear_status(self.run)
                 command = [sys.executable, "-X", "utf8", "-m", "flowdistill", "fit", str(self.run)]
+                unshare(self._fit_log)
                 with self._fit_log.open("wb") as log:
-                    self._fit = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+                    self._fit = subprocess.Popen(
+                        command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=python_environment()
+                    )
         return self.training()
 
     def cancel(self) -> dict[str, Any]:

@@ -11,6 +11,8 @@ FUSION = "model.safetensors"
 FUSION_RESULTS = "results.json"
 FUSION_REPORT = "report.html"
 FUSION_PREDICTIONS = "predictions.parquet"
+FOLDERS = ("cache", "export", "models", "review", ".*.part", ".flowdistill")
+"""The patterns of the folders in a run that commands write to. A link in one of them needs the user's approval."""
 
 
 @dataclass(frozen=True)

@@ -17,6 +17,7 @@ from pydantic import Field, ValidationError
 
 from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.spec import HEADER, run_layout
+from flowdistill.runs.trust import check_plugins
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.config.base import Section
 from pipeline_lib.config.merge import read_yaml
@@ -98,6 +99,11 @@ class FitOptions(Section):
             raise UserError(f"{origin}dataset.{name} cannot be set for `fit`. {nearest(name, DATASET_KEYS)}")
         return options
 
+    @property
+    def available_plugins(self) -> list[str]:
+        """The plug-ins without the files that are missing, for which the user can name a new location."""
+        return [source for source in self.plugins if not source.endswith(".py") or Path(source).is_file()]
+
     def map_paths(self, convert: Callable[[str], str]) -> Self:
         """Return a copy in which ``convert`` has been applied to every path."""
         paths = self.model_dump(include={"labels", "videos", "regions", "sheet"}, exclude_none=True)
@@ -165,9 +171,12 @@ def path_resolver(run: Path) -> Callable[[str], str]:
 
 def read_options(run: Path) -> FitOptions | None:
     """Read the options of a run, with absolute paths. Return None if the folder is not a run."""
-    layout = run_layout(run)
-    if layout is None:
-        return None
+    return parse_options(run) if run_layout(run) else None
+
+
+def parse_options(run: Path) -> FitOptions:
+    """Read the options of a run without checking its links. Use ``read_options`` unless you write nothing."""
+    layout = RunLayout(run.absolute())
     values = read_yaml(layout.config())
     if "fusions" in values:
         values = _from_workflow_config(run, values)
@@ -244,7 +253,8 @@ def locate_backbone(backbone: str, weights: Path) -> str:
 
 
 def run_plugins(run: Path) -> list[str]:
-    """List the plug-ins of a run. Missing files are omitted, so that the user can name their new location."""
+    """List the available plug-ins of a run. Raise ``UserError`` if the user has not named or approved one of them."""
     options = read_options(run)
-    sources = options.plugins if options else []
-    return [source for source in sources if not source.endswith(".py") or Path(source).is_file()]
+    sources = options.available_plugins if options else []
+    check_plugins(run, sources)
+    return sources

@@ -5,6 +5,7 @@ from typing import Any
 
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import FUSION, VIDEO_LIST, RunLayout
+from flowdistill.runs.trust import check_links
 from flowdistill.study.held_out_error import HeldOutError
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.provenance import read_metadata
@@ -35,12 +36,25 @@ BACKBONE_ALIASES = {
 }
 
 
-def run_layout(run: Path) -> RunLayout | None:
-    """Return the layout of an output folder of ``flowdistill fit``, or None if ``run`` is any other path."""
-    layout = RunLayout(run.absolute())
+def is_run(path: Path) -> bool:
+    """Return whether a path is an output folder of ``flowdistill fit``."""
+    config = RunLayout(path).config()
     # Editors on Windows may add a byte order mark.
-    is_run = layout.config().is_file() and layout.config().read_text("utf-8-sig", "replace").startswith(HEADER)
-    return layout if is_run else None
+    return config.is_file() and config.read_text("utf-8-sig", "replace").startswith(HEADER)
+
+
+def run_layout(run: Path) -> RunLayout | None:
+    """Open an output folder of ``flowdistill fit``, and return its layout. Return None if ``run`` is any other path.
+
+    Every command opens a run through this function, which makes sure that no link can redirect a write.
+
+    Raises:
+        UserError: If the run contains a link that the user has not approved.
+    """
+    if not is_run(run):
+        return None
+    check_links(run)
+    return RunLayout(run.absolute())
 
 
 def find_model(path: Path) -> Path | None:

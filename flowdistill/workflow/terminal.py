@@ -44,8 +44,14 @@ def runs_jobs(options: Sequence[str]) -> bool:
 
 
 def find_profile(project: Path, name: Path) -> Path:
-    """Resolve a name such as ``slurm`` to a built-in profile, unless a local folder has that name."""
+    """Resolve a name such as ``slurm`` to a built-in profile. Any other name is the path of a folder.
+
+    Raises:
+        UserError: If the name of a built-in profile is also the name of an entry in the working folder.
+    """
     shipped = project / "profiles" / name.name
+    if name == Path(name.name) and name.exists() and shipped.is_dir() and not name.samefile(shipped):
+        raise UserError(f"--profile {name} is ambiguous. Pass either {shipped.absolute()} or {name.absolute()}.")
     return shipped if not name.exists() and shipped.is_dir() and str(name.parent) in (".", "profiles") else name
 
 

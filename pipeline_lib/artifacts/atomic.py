@@ -3,6 +3,7 @@
 import json
 import os
 import secrets
+import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -53,6 +54,19 @@ def atomic_path(final: Path) -> Iterator[Path]:
             publish(temporary, final)
     finally:
         temporary.unlink(missing_ok=True)
+
+
+def unshare(path: Path) -> None:
+    """Prepare a log for writing in place, so that no other file changes with it.
+
+    A file with several hard links, as in a backup made with ``cp -al``, is replaced by a copy. A symbolic link is
+    removed. Atomic writes need no such preparation, because they replace the name and leave the old file alone.
+    """
+    if path.is_symlink():
+        path.unlink()
+    elif path.exists() and path.stat().st_nlink > 1:
+        with atomic_path(path) as temporary:
+            shutil.copyfile(path, temporary)
 
 
 def write_bytes(path: Path, content: bytes | bytearray) -> None:

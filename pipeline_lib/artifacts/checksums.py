@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artifacts.atomic import named_faults, write_bytes, write_json
+from pipeline_lib.artifacts.atomic import named_faults, unshare, write_bytes, write_json
 from pipeline_lib.utils.caches import private_folder
 from pipeline_lib.utils.errors import UserError, error_number, machine_fault
 from pipeline_lib.utils.platforms import change_time_ns
@@ -153,6 +153,7 @@ def read_checked_json(path: Path, hint: str = _NOT_MADE) -> dict[str, Any]:
 
 def append_checked_line(path: Path, value: Mapping[str, Any]) -> None:
     """Append a mapping with a checksum to a JSON Lines log. It survives a killed process once this returns."""
+    unshare(path)
     with named_faults(path), open(path, "a", encoding="utf-8") as file:
         # The previous line may be truncated.
         file.write(f"\n{json.dumps(with_checksum(value))}\n")

@@ -18,7 +18,7 @@ from typing import Any, ClassVar, NamedTuple, Self
 import h5py
 import numpy as np
 
-from pipeline_lib.artifacts.atomic import named_faults, write_bytes
+from pipeline_lib.artifacts.atomic import named_faults, unshare, write_bytes
 from pipeline_lib.artifacts.checksums import canonical_json, corruption_named
 from pipeline_lib.artifacts.ledger import claim
 
@@ -128,8 +128,9 @@ class Journal:
         self.blob = self.folder / "blob"
         self._lines = self.folder / "journal"
         claim(self.folder, origin)
-        self.blob.touch()
-        self._lines.touch()
+        for path in (self.blob, self._lines):
+            unshare(path)
+            path.touch()
         self.num_bytes = 0
         self.entries: list[JournalEntry] = []
         self._origin = self._last = origin.encode()

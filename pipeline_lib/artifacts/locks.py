@@ -40,6 +40,9 @@ def _open_lock(path: Path) -> tuple[IO[str], bool]:
     If the file system has no locks, a file in the local temporary folder stands in for it. If that cannot be locked
     either, the caller proceeds without protection.
     """
+    # We never create a link under this name, and following one would overwrite its target.
+    if path.is_symlink():
+        path.unlink(missing_ok=True)
     file = open(path, "a+", encoding="utf-8")
     with _if_locks_are_supported():
         return file, try_lock(file)
@@ -114,8 +117,10 @@ def artifact_lock(artifact: Path, wait_seconds: float = 600.0) -> Iterator[None]
             may_proceed = try_lock(file)
 
         # The holder's name only serves error messages, so the lock still works if the disk is too full to write it.
+        # A file with further hard links is not ours to change, and replacing it would let two processes hold the lock.
         with suppress(OSError):
-            os.ftruncate(file.fileno(), 0)
-            owner = {"pid": os.getpid(), "host": socket.gethostname(), "user": user_name()}
-            os.write(file.fileno(), json.dumps(owner).encode())
+            if os.fstat(file.fileno()).st_nlink <= 1:
+                os.ftruncate(file.fileno(), 0)
+                owner = {"pid": os.getpid(), "host": socket.gethostname(), "user": user_name()}
+                os.write(file.fileno(), json.dumps(owner).encode())
         yield

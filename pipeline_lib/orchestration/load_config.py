@@ -209,9 +209,14 @@ def expand_variants(sources: Sources) -> None:
 CONFIGURATION_FILE = Path("config.yaml")
 
 
+def library_project() -> Path:
+    """Return the folder of the Snakefile that ships with this library, either in its wheel or in its clone."""
+    return PACKAGE / "project" if (PACKAGE / "project").is_dir() else PACKAGE.parent
+
+
 def find_project() -> Path:
     """Find the Snakefile and config.yaml: in the current folder if it is a clone, else with this library."""
-    candidates = (Path(), PACKAGE / "project", PACKAGE.parent)
+    candidates = (Path(), library_project())
     return next((folder for folder in candidates if (folder / "workflow" / "targets.yaml").is_file()), Path())
 
 

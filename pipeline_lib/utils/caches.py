@@ -6,7 +6,7 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
-from pipeline_lib.utils.platforms import is_private, user_id, user_name
+from pipeline_lib.utils.platforms import IGNORE_WORKING_FOLDER, is_private, user_id, user_name
 
 EXCLUDE_FROM_FINGERPRINT = True
 
@@ -41,6 +41,12 @@ def prepare_caches() -> None:
         folder = private_folder() or Path(tempfile.mkdtemp(prefix="pipeline-caches-"))
         for name in unwritable:
             os.environ[name] = str(folder / name.lower())
+
+
+def python_environment() -> dict[str, str]:
+    """Return the environment for a Python subprocess, which imports this library and nothing of the working folder."""
+    search_path = os.pathsep.join(filter(None, [str(PACKAGE.parent), os.environ.get("PYTHONPATH")]))
+    return os.environ | {"PYTHONPATH": search_path} | IGNORE_WORKING_FOLDER
 
 
 def linked_package(package: Path = PACKAGE) -> Path:

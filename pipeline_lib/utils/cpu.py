@@ -11,7 +11,7 @@ from multiprocessing.context import BaseContext
 from pathlib import Path
 from types import ModuleType
 
-from pipeline_lib.utils.platforms import CAN_FORK
+from pipeline_lib.utils.platforms import CAN_FORK, IGNORE_WORKING_FOLDER
 
 # The hardware that a job runs on is not part of its cache key.
 EXCLUDE_FROM_FINGERPRINT = True
@@ -54,19 +54,24 @@ def worker_context(preload: Sequence[str] = ()) -> BaseContext:
 
 
 @contextmanager
-def without_main_module() -> Iterator[None]:
-    """Keep the worker processes that start inside this block from importing the user's script.
+def isolated_workers() -> Iterator[None]:
+    """Keep the workers that start inside this block from importing the user's script or searching the working folder.
 
     By default, ``multiprocessing`` runs the main module again in each worker, which breaks any script that lacks an
     ``if __name__ == "__main__"`` guard. The workers cannot receive functions or classes that the script defines.
+    A worker also starts with the working folder on ``sys.path``, where a file could replace a standard module.
     """
     with _MAIN_MODULE_LOCK:
         main_module = sys.modules["__main__"]
         sys.modules["__main__"] = ModuleType("__main__")
+        added = {name: value for name, value in IGNORE_WORKING_FOLDER.items() if name not in os.environ}
+        os.environ.update(added)
         try:
             yield
         finally:
             sys.modules["__main__"] = main_module
+            for name in added:
+                del os.environ[name]
 
 
 def _container_quota() -> int | None:

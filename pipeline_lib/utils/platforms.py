@@ -44,6 +44,9 @@ CAN_FORK = sys.platform == "linux" and hasattr(os, "fork")
 STOP_SIGNALS = tuple(getattr(signal, name) for name in ("SIGTERM", "SIGINT", "SIGUSR1") if hasattr(signal, name))
 """The signals that ask a training job to stop. SLURM sends SIGUSR1, which Windows lacks, before a time limit."""
 
+IGNORE_WORKING_FOLDER = {"PYTHONSAFEPATH": "1", "NoDefaultCurrentDirectoryInExePath": "1"}
+"""The environment variables that keep Python from importing, and Windows from running, files in the working folder."""
+
 StrPath = str | os.PathLike[str]
 
 # Windows locks are mandatory. Locking a byte far beyond the end of the file keeps the file's content readable.
@@ -121,6 +124,17 @@ def check_path_length(path: StrPath, reserve: int = 0) -> None:
 
 
 # Files
+
+
+def is_link(path: Path) -> bool:
+    """Return whether a path is a symbolic link or, on Windows, a junction."""
+    try:
+        status = path.lstat()
+    except FileNotFoundError:
+        return False
+    if sys.platform == "win32" and status.st_reparse_tag == stat.IO_REPARSE_TAG_MOUNT_POINT:
+        return True
+    return stat.S_ISLNK(status.st_mode)
 
 
 def fsync_path(path: Path) -> None:
@@ -248,6 +262,12 @@ def user_name() -> str | None:
     # Python 3.13 raises OSError where earlier versions raise KeyError or ImportError.
     except (KeyError, OSError, ImportError):
         return None
+
+
+def state_folder() -> Path:
+    """Return the folder in which programs keep the current user's state. Unlike a cache, it is not cleared."""
+    configured = os.environ.get("XDG_STATE_HOME") or (IS_WINDOWS and os.environ.get("LOCALAPPDATA"))
+    return Path(configured or os.path.expanduser("~/.local/state"))  # noqa: PTH111 (Path fails without a home folder)
 
 
 def is_private(folder: Path) -> bool:

@@ -9,7 +9,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wai
 from multiprocessing.connection import Connection
 from typing import TypeVar
 
-from pipeline_lib.utils.cpu import without_main_module
+from pipeline_lib.utils.cpu import isolated_workers
 from pipeline_lib.utils.platforms import keep_freed_memory
 
 EXCLUDE_FROM_FINGERPRINT = True
@@ -60,11 +60,15 @@ def map_unordered(
     waiting = list(reversed(tasks))
     running: dict[Future[Result], Task] = {}
 
-    with lifeline, ProcessPoolExecutor(num_workers, context, _start_worker, (lifeline,)) as pool, parent_end:
+    # Creating the pool starts a helper process of multiprocessing.
+    with isolated_workers():
+        pool = ProcessPoolExecutor(num_workers, context, _start_worker, (lifeline,))
+
+    with lifeline, pool, parent_end:
         while waiting or running:
             while waiting and len(running) < num_workers:
                 task = waiting.pop()
-                with without_main_module():
+                with isolated_workers():
                     running[pool.submit(function, task)] = task
             for future in wait(running, _POLL_SECONDS, FIRST_COMPLETED).done:
                 yield running.pop(future), future.result()

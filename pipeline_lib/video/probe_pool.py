@@ -3,7 +3,6 @@
 import gc
 import math
 import multiprocessing
-import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -16,8 +15,8 @@ from threading import Lock
 from typing import Any, cast
 
 from pipeline_lib.artifacts.checksums import append_checked_line, digest, read_checked_lines
-from pipeline_lib.utils.caches import PACKAGE
-from pipeline_lib.utils.cpu import without_main_module, worker_context
+from pipeline_lib.utils.caches import python_environment
+from pipeline_lib.utils.cpu import isolated_workers, worker_context
 from pipeline_lib.utils.platforms import CAN_FORK, address_space_bytes, exit_after, has_timed_out, limit_resources
 from pipeline_lib.utils.storage import as_path, local_copy
 from pipeline_lib.video.content import digest_as, read_through
@@ -104,7 +103,7 @@ class _Worker:
         self.probe = probe
         self.pipe, other_end = context.Pipe()
         self.process = context.Process(target=_answer_requests, args=(other_end, decode, seconds, probe), daemon=True)
-        with _LOCK, other_end, without_main_module():
+        with _LOCK, other_end, isolated_workers():
             self.process.start()
 
     def ask(self, path: str) -> Probe:
@@ -251,10 +250,8 @@ def run_in_subprocess(script: str, arguments: Sequence[str], seconds: float) -> 
         arguments: Its ``sys.argv[1:]``.
         seconds: The timeout, after which ``TimeoutExpired`` is raised.
     """
-    python_path = [str(PACKAGE.parent), os.environ.get("PYTHONPATH")]
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, python_path))}
     command = [sys.executable, "-c", script, *arguments]
-    return subprocess.run(command, capture_output=True, timeout=seconds, env=environment, check=False)
+    return subprocess.run(command, capture_output=True, timeout=seconds, env=python_environment(), check=False)
 
 
 def _crashed(status: int) -> Probe:

@@ -183,6 +183,18 @@ def _missing_file(folder: Path) -> str | None:
     return _PROCESSORS[0]
 
 
+def _hub_kernels(value: object, is_implementation: bool = False) -> Iterator[str]:
+    """Yield the Hub repositories that a config names as the implementation of a layer, such as its attention.
+
+    transformers would download and import their code, regardless of ``trust_remote_code``.
+    """
+    if isinstance(value, dict):
+        for key, child in value.items():
+            yield from _hub_kernels(child, is_implementation or "_implementation" in key)
+    elif is_implementation and "/" in str(value):
+        yield str(value)
+
+
 def _check_files(model: str, folder: Path) -> None:
     """Raise ``UserError`` if a model's folder is incomplete, or a weights file is truncated or of another format."""
     if not folder.is_dir():
@@ -192,6 +204,8 @@ def _check_files(model: str, folder: Path) -> None:
     missing = _missing_file(folder)
     if missing:
         raise UserError(f"{model} has no {missing}. Name a timm or transformers vision model with safetensors weights.")
+    for kernel in _hub_kernels(_read_config(folder / "config.json")):
+        raise UserError(f"{model} asks to run the kernel {kernel!r} from the Hub. Remove it from its config.json.")
     for name in _PROCESSORS:
         if (folder / name).is_file():
             _read_config(folder / name)

@@ -1,0 +1,54 @@
+"""Approve the plug-ins, files and links with which a run reaches beyond its own folder."""
+
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from pipeline_lib.utils.errors import UserError, first_few
+
+
+def trust(
+    run: Annotated[Path, typer.Argument(help="An output folder of `fit`.")],
+    yes: Annotated[bool, typer.Option("--yes", help="Approve the listed items without asking.")] = False,
+) -> None:
+    """Allow a run from somebody else to execute its plug-ins and to change files outside its folder.
+
+    The command lists what the run asks for. An approval applies only on this machine, and ends if the code changes.
+    """
+    from flowdistill.runs import trust as permissions
+    from flowdistill.runs.options import FitOptions, parse_options
+    from flowdistill.runs.spec import is_run
+
+    if not run.is_dir():
+        raise UserError(f"{run} is not a folder.")
+    options = parse_options(run) if is_run(run) else FitOptions(labels="")
+    plugins = [source for source in options.available_plugins if not permissions.may_import(source)]
+    files = [path for path in (options.sheet, options.regions) if path and not permissions.may_edit(run, path)]
+    links = permissions.untrusted_links(run)
+    if not (plugins or files or links):
+        print(f"{run} needs no approval.")
+        return
+
+    # The names are quoted with escapes, because control characters could hide a line in the terminal.
+    print(f"{run} asks for permission to:")
+    for source in plugins:
+        print(f"- run the plug-in {source!r}, which can do anything that you can")
+        neighbors = [repr(str(file)) for file in permissions.plugin_code(source) if not file.samefile(source)]
+        if neighbors:
+            print(f"  and run the code next to it: {first_few(neighbors, 20)}")
+    for path in files:
+        print(f"- replace {path!r} when you edit it in `review`")
+    for link, target in links.items():
+        print(f"- write and delete files in {str(target)!r}, through the link {str(link)!r}")
+
+    if not yes and not (sys.stdin.isatty() and input("Allow this? [y/N] ").strip().lower() in ("y", "yes")):
+        raise UserError("Nothing was approved. To approve these items, run the same command with --yes.")
+    for source in plugins:
+        permissions.trust_code(source)
+    for path in files:
+        permissions.trust_file(run, path)
+    for link in links:
+        permissions.trust_link(link)
+    print("Approved.")
