@@ -200,14 +200,14 @@ def open_run(folder: str | Path) -> FitSpec:
     if options is None:
         raise UserError(f"{folder} is not an output folder of `fit`. Run `flowdistill fit VIDEOS -o {folder}` first.")
     state = RunState.read(run)
-    if state and state.spec.run == run and state.spec.video_list.is_file():
-        return _inside(run, options, state.spec)
+    cached = state and _inside(run, options, state.spec)
+    if state and cached and state.spec.run == run and cached.video_list.is_file():
+        return cached
 
     try:
         spec = make_spec(run, options, infer_dataset(run, options), cpu.cores())
     except UserError:
         # A run that was copied without its videos can still show its results.
-        cached = state and _inside(run, options, state.spec)
         if not cached or not cached.video_list.is_file():
             raise
         return cached

@@ -35,7 +35,6 @@ COMMANDS = (
     "export model.safetensors --no-onnx",
     "data check .",
     "gc . --yes",
-    "provenance model.safetensors",
 )
 """Every command that accepts a run, with paths relative to the run."""
 
