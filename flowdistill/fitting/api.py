@@ -218,7 +218,7 @@ def _show_checks(spec: FitSpec, options: FitOptions, show: Callable[[str], None]
     Unless ``in_full`` is set, a refit shows only the classes, warnings and findings that have changed.
     """
     scan = read_dataset(spec.dataset)
-    if not scan.recordings and spec.layout.edits().exists():
+    if not scan.recordings and spec.layout.codings().exists():
         scan = with_edits(scan, spec.manifest)
     labels = describe_labels(scan, as_path(options.labels))
     findings = read_findings(spec.manifest)

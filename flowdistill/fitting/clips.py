@@ -2,7 +2,6 @@
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -20,7 +19,6 @@ from flowdistill.fitting.cross_validation import FeatureSource, SplitModel, cros
 from flowdistill.fitting.evaluation import FitEvaluation
 from flowdistill.fitting.report import clips_report
 from flowdistill.fitting.targets import NO_FOLD, Split, Splits, Targets
-from flowdistill.labels.edits import accepted_clips, read_log, without_undone
 from flowdistill.runs.spec import FeatureSpec, FitSpec
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
@@ -146,18 +144,6 @@ class Predictions(NamedTuple):
         return cls(*map(np.concatenate, zip(*parts, strict=True)))
 
 
-def _accepted_ids(spec: FitSpec) -> list[str]:
-    """Return the ids of the clips whose labels are suggestions that the user accepted in ``review``."""
-    edits = without_undone(read_log(Path(spec.dataset.edits))) if spec.dataset.edits else []
-    accepted = {(key.content, key.start or 0.0, key.end) for key in accepted_clips(edits)}
-    ids = []
-    for id, footage in spec.footage.items():
-        digests = [*footage.contents, footage.probe.get("sampled_digest")]
-        if any((digest, footage.start, footage.end) in accepted for digest in digests):
-            ids.append(id)
-    return ids
-
-
 def split_videos(spec: FitSpec, videos: LabeledVideos) -> Splits:
     """Read the splits of the manifest.
 
@@ -169,7 +155,7 @@ def split_videos(spec: FitSpec, videos: LabeledVideos) -> Splits:
 
     # An accepted suggestion agrees with the model by construction, so it is trained on but never evaluated.
     # Edits do not apply to the user's own test set.
-    accepted = np.flatnonzero(videos.table["id"].isin(_accepted_ids(spec)))
+    accepted = np.flatnonzero(videos.table["id"].isin(spec.accepted_suggestions))
 
     def held_out(number: int) -> np.ndarray:
         rows = videos.rows(number, "validation")

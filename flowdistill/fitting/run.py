@@ -2,7 +2,7 @@
 
 A run's folder holds three kinds of files (docs/runs.md):
 
-- The user's inputs cannot be recomputed: ``config.yaml``, ``edits.csv``, ``regions.csv`` and ``sheet.csv``.
+- The user's inputs cannot be recomputed: ``config.yaml``, ``codings/``, ``regions.csv`` and ``sheet.csv``.
 - Everything in ``cache/`` is safe to delete, and is recomputed when needed.
 - The models in ``models/`` are never modified.
 """
@@ -18,9 +18,11 @@ from typing import Any
 from pydantic import ValidationError
 
 from flowdistill.encoders.store import clip_footage, observed_footage
-from flowdistill.labels.inventory import DATASET_NAME, build_inventory
+from flowdistill.labels.inventory import DATASET_NAME, build_inventory, convert_edit_log
 from flowdistill.labels.listing import listed_recordings, recording_id
+from flowdistill.labels.old_log import needs_conversion
 from flowdistill.labels.scan import scan_dataset
+from flowdistill.labels.store import CodingStore
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import FUSION, FUSION_PREDICTIONS, RunLayout
 from flowdistill.runs.options import FitOptions, absolute_path, read_options
@@ -81,20 +83,18 @@ def locked(run: Path) -> Iterator[None]:
 def editable_files(run: Path, options: FitOptions, has_recordings: bool) -> dict[str, str]:
     """Return the files that ``review`` writes, by their key in ``FitDataset``. They need not exist yet."""
     layout = RunLayout(run)
-    files = {"edits": layout.edits().as_posix()}
+    files = {"codings": layout.codings().as_posix()}
     if has_recordings:
         files["regions"] = options.regions or layout.regions().as_posix()
         files["sheet"] = options.sheet or layout.sheet().as_posix()
     return files
 
 
-def label_files(dataset: FitDataset) -> list[str]:
-    """List the files that the labels are read from, including those that do not exist yet."""
-    return list(filter(None, [*dataset.annotations.values(), dataset.edits, dataset.regions, dataset.sheet]))
-
-
-def _labels_digest(dataset: FitDataset) -> str:
-    return digest([path.is_file() and file_digest(path) for path in map(as_path, label_files(dataset))])
+def _labels_digest(dataset: FitDataset, store: CodingStore | None = None) -> str:
+    """Digest everything that the labels are read from. ``store`` saves reading the run's codings again."""
+    paths = [as_path(path) for path in [*dataset.annotations.values(), dataset.regions, dataset.sheet] if path]
+    store = store or CodingStore(dataset.codings)
+    return digest([store.digest, *(path.is_file() and file_digest(path) for path in paths)])
 
 
 def infer_dataset(run: Path, options: FitOptions) -> FitDataset:
@@ -115,6 +115,7 @@ def infer_dataset(run: Path, options: FitOptions) -> FitDataset:
         sheet=existing.get("sheet"),
         videos=options.videos,
         renamed=options.renamed,
+        codings=files["codings"],
     )
     if options.window and not scan.recordings:
         raise UserError("--window applies to recordings, but these videos are read as clips. Pass `--reset window`.")
@@ -131,6 +132,13 @@ def infer_dataset(run: Path, options: FitOptions) -> FitDataset:
         settings |= {"window": options.window or scan.dataset.window, "probe": "headers"}
     settings |= editable_files(run, options, bool(scan.recordings)) | options.dataset
     return parsed(FitDataset, scan.dataset.model_dump() | settings, f"{RunLayout(run).config()}: dataset")
+
+
+def convert_old_edits(run: Path, options: FitOptions) -> None:
+    """Convert the ``edits.csv`` of a run from an earlier version, unless that has been done."""
+    layout = RunLayout(run)
+    if needs_conversion(layout.old_edit_log(), layout.codings()):
+        convert_edit_log(layout.old_edit_log(), infer_dataset(run, options), layout.probes(), cpu.cores())
 
 
 def make_spec(run: Path, options: FitOptions, dataset: FitDataset, num_cores: int) -> FitSpec:
@@ -168,9 +176,12 @@ def make_spec(run: Path, options: FitOptions, dataset: FitDataset, num_cores: in
     if dataset.window:
         for id, recording in listed_recordings(spec.manifest).items():
             footage[id] = observed_footage(recording.observation, recording.seconds - recording.start)
-    else:
-        footage = {entry["id"]: clip_footage(entry) for entry in read_shard_list(spec.video_list)}
-    return spec.model_copy(update={"footage": footage})
+        return spec.model_copy(update={"footage": footage})
+
+    entries = read_shard_list(spec.video_list)
+    footage = {entry["id"]: clip_footage(entry) for entry in entries}
+    accepted = [entry["id"] for entry in entries if entry["is_accepted"]]
+    return spec.model_copy(update={"footage": footage, "accepted_suggestions": accepted})
 
 
 def current_encoders(run: Path) -> dict[str, EncoderRecord]:
@@ -199,6 +210,7 @@ def open_run(folder: str | Path) -> FitSpec:
     options = read_options(run)
     if options is None:
         raise UserError(f"{folder} is not an output folder of `fit`. Run `flowdistill fit VIDEOS -o {folder}` first.")
+    convert_old_edits(run, options)
     state = RunState.read(run)
     cached = state and _inside(run, options, state.spec)
     if state and cached and state.spec.run == run and cached.video_list.is_file():
@@ -222,12 +234,13 @@ def open_run(folder: str | Path) -> FitSpec:
     return state.spec
 
 
-def is_up_to_date(run: Path) -> bool:
-    """Return whether a run's current model was trained on the current versions of the label files and edits."""
+def is_up_to_date(run: Path, store: CodingStore | None = None) -> bool:
+    """Return whether a run's current model was trained on the current labels. Pass its ``store`` if it is open."""
     state = RunState.read(run)
     if state is None or not (run / FUSION).is_file():
         return False
-    return state.spec.labels_digest == _labels_digest(state.spec.dataset) and state.model == file_digest(run / FUSION)
+    has_same_labels = state.spec.labels_digest == _labels_digest(state.spec.dataset, store)
+    return has_same_labels and state.model == file_digest(run / FUSION)
 
 
 def held_out_timelines(spec: FitSpec, weights: Path | None, recordings: Sequence[Recording]) -> list[Timeline | None]:

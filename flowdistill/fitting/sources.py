@@ -16,7 +16,8 @@ from flowdistill.encoders.backbones import pin_backbone
 from flowdistill.fitting.history import MODELS
 from flowdistill.fitting.relink import known_videos, relink
 from flowdistill.fitting.report import HELD_OUT
-from flowdistill.fitting.run import RunState, infer_dataset, make_spec
+from flowdistill.fitting.run import RunState, convert_old_edits, infer_dataset, make_spec
+from flowdistill.labels.codings import BLOCKING_CHECK
 from flowdistill.runs import trust
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import FUSION, FUSION_REPORT, RunLayout
@@ -32,6 +33,7 @@ from flowdistill.runs.options import (
 from flowdistill.runs.spec import BACKBONE_ALIASES, HEADER, FitSpec, run_layout
 from flowdistill.study.regions import parse_regions, write_regions
 from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.manifest.data_checks import read_findings
 from pipeline_lib.utils.errors import UserError, nearest
 from pipeline_lib.utils.platforms import relative_path, shell_command
 from pipeline_lib.utils.storage import as_path, is_remote
@@ -126,6 +128,7 @@ class PendingSources:
         self._given = {name: value for name, value in given.items() if value is not None}
         stored = read_options(run)
         self.is_new = stored is None
+        self._stored = stored
 
         values = stored.model_dump() if stored else {}
         for name in reset:
@@ -244,6 +247,10 @@ class PendingSources:
     def check(self, num_cores: int) -> FitSpec:
         """Read the labels and check the videos. Return a spec without encoders."""
         try:
+            # An old log belongs to the labels that it was written for, if they can still be read.
+            with suppress(UserError):
+                convert_old_edits(self._run, self._stored or self.options)
+            convert_old_edits(self._run, self.options)
             dataset = infer_dataset(self._run, self.options)
             self._compare_with_last_fit(dataset)
             spec = make_spec(self._run, self.options, dataset, num_cores)
@@ -252,6 +259,9 @@ class PendingSources:
                 raise
             command = shell_command(["flowdistill", "fit", str(self._run), "--videos", "FOLDER"])
             raise UserError(f"{error}\nIf you have moved or renamed videos, find them with `{command}`.") from None
+        conflicts = [finding.found for finding in read_findings(spec.manifest) if finding.check == BLOCKING_CHECK]
+        if conflicts:
+            raise UserError("\n".join(conflicts))
         self._videos = known_videos(spec)
         return spec
 

@@ -1,12 +1,26 @@
-"""Assign the rows of label files to coders, so that the labels of different people are never merged."""
+"""Assign the rows of label files to coders, and choose whose labels are used at each time."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from flowdistill.study.events import Recording, Row, Span
-from pipeline_lib.datasets.reserved_labels import ANNOTATED
+from flowdistill.study.events import (
+    Coding,
+    Event,
+    Recording,
+    Row,
+    Span,
+    class_spans,
+    intersect_spans,
+    merge_spans,
+    subtract_spans,
+    total_seconds,
+)
+from pipeline_lib.datasets.reserved_labels import ANNOTATED, UNSCORED
 from pipeline_lib.datasets.schema import LabelNotes
+
+# Coders who split a recording stop and start at slightly different times.
+_MAX_HANDOVER_SECONDS = 1.0
 
 
 def _extents(rows: Sequence[Row]) -> dict[tuple[str, str], Span]:
@@ -108,7 +122,116 @@ def warn_of_divided_classes(recordings: Sequence[Recording], notes: LabelNotes) 
         marked = {event.label for coding in recording.codings.values() for event in coding.events}
         for label in sorted(marked - classes[recording.coder]):
             notes.warn(
-                "Only one coder's labels are used for each recording, and its first coder never marked some classes: "
+                "Only one coder's labels are used at each time, and the first coder never marked some classes: "
                 "{}. If the coders divided the classes between them, give their rows the same coder.",
                 f"{label} in {recording.title}",
             )
+
+
+def _finished(coding: Coding) -> list[Span]:
+    """Return the annotated time without the isolated bouts, which say nothing about the time around them."""
+    bouts = set(merge_spans(Span(event.start, event.end) for event in coding.events))
+    return [span for span in coding.annotated if span not in bouts or span in coding.reviewed]
+
+
+def _split_off_isolated(coding: Coding) -> tuple[Coding, Coding]:
+    """Divide a coding into its finished time and its isolated bouts."""
+    finished = _finished(coding)
+    events: dict[bool, list[Event]] = {True: [], False: []}
+    for event in coding.events:
+        events[any(start <= event.start <= end for start, end in finished)].append(event)
+    isolated = subtract_spans(coding.annotated, finished)
+    return replace(coding, events=events[True], annotated=finished), replace(
+        coding, events=events[False], annotated=isolated
+    )
+
+
+def _known(coding: Coding, label: str) -> list[Span]:
+    scored = subtract_spans(coding.annotated, coding.unscored.get(label, []))
+    return merge_spans([*scored, *(span for span in class_spans(coding.events, label) if span.start < span.end)])
+
+
+def _touches(event: Event, others: Iterable[Event]) -> list[Event]:
+    return [one for one in others if one.label == event.label and one.start <= event.end and event.start <= one.end]
+
+
+def _fill(first: Coding, second: Coding, classes: Iterable[str]) -> Coding:
+    """Complete a coding with a second one, which applies to each class only where the first leaves it unknown."""
+    filled = Coding(annotated=merge_spans([*first.annotated, *second.annotated]))
+    for label in classes:
+        known = _known(first, label)
+        gaps = subtract_spans(_known(second, label), known)
+        coded = class_spans(first.events, label)
+        bouts = list(coded)
+        for bout in class_spans(second.events, label):
+            if bout.start == bout.end:
+                bouts += [] if any(start <= bout.start <= end for start, end in known) else [bout]
+                continue
+            parts = intersect_spans([bout], gaps)
+            # A bout that both coders saw, such as one that runs across their handover, counts once.
+            same = [other for other in coded if other.start <= bout.end and bout.start <= other.end]
+            if parts and same:
+                parts = [Span(min(same[0].start, parts[0].start), max(same[-1].end, parts[-1].end))]
+            bouts += parts
+        filled.events += [Event(label, *bout) for bout in merge_spans(set(bouts), join_adjacent=False)]
+
+        for prefix, spans_by_class in filled.markers.items():
+            if prefix == UNSCORED:
+                spans = subtract_spans(filled.annotated, [*known, *gaps])
+            else:
+                taken = subtract_spans(second.markers[prefix].get(label, []), known)
+                spans = merge_spans([*first.markers[prefix].get(label, []), *taken])
+            if spans:
+                spans_by_class[label] = spans
+    filled.events.sort(key=lambda event: event.start)
+    return filled
+
+
+def combine_coders(recording: Recording, codings: Mapping[str, Coding], preferred: str | None) -> Recording:
+    """Give a recording the labels that training and results use. At each time, a class is taken from one coder.
+
+    The preferred coder comes first. The others follow by the share of the trial that they have finished, and in their
+    given order if that is equal. Their isolated bouts count only in time that nobody has finished.
+
+    Args:
+        recording: The recording, with the color of every class of the study.
+        codings: The labels of each coder.
+        preferred: The coder whom the user has chosen, if any.
+    """
+    codings = {coder: coding for coder, coding in codings.items() if coding.annotated or coding.events}
+    recording = replace(recording, codings=codings)
+    if len(codings) < 2:
+        return recording.coded_by(next(iter(codings), ""))
+
+    def rank(coder: str) -> tuple[bool, float]:
+        coding = codings[coder]
+        finished = _finished(coding)
+        unknown = [total_seconds(intersect_spans(spans, finished)) for spans in coding.unscored.values()]
+        seconds = total_seconds(finished) - sum(unknown) / max(1, len(recording.colors))
+        return coder != preferred, -round(seconds / recording.duration, 2)
+
+    ranked = sorted(codings, key=rank)
+    halves = [_split_off_isolated(codings[coder]) for coder in ranked if coder != preferred]
+    combined = codings[ranked[0]] if ranked[0] == preferred else Coding()
+    for finished, _ in halves:
+        combined = _fill(combined, finished, recording.colors)
+    for _, isolated in halves:
+        # Another coder has marked these bouts already, with slightly different ends.
+        repeated = [event for event in isolated.events if _touches(event, combined.events)]
+        events = [event for event in isolated.events if event not in repeated]
+        annotated = subtract_spans(isolated.annotated, [Span(event.start, event.end) for event in repeated])
+        combined = _fill(combined, replace(isolated, events=events, annotated=annotated), recording.colors)
+    return recording.with_labels(combined, ranked[0])
+
+
+def overruled_coders(recording: Recording) -> list[str]:
+    """List the coders of a combined recording who have a bout that is not used, or who repeated others' work."""
+    overruled = []
+    for coder, coding in recording.codings.items():
+        if coder == recording.coder:
+            continue
+        repeated = intersect_spans(_finished(coding), recording.codings[recording.coder].annotated)
+        has_unused_bout = not all(_touches(event, recording.events) for event in coding.events)
+        if has_unused_bout or total_seconds(repeated) > _MAX_HANDOVER_SECONDS:
+            overruled.append(coder)
+    return overruled

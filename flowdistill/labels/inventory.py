@@ -8,11 +8,17 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
+from typing import NamedTuple
 
 import pyarrow as pa
 
-from flowdistill.labels.edits import edit_clips
+from flowdistill.labels.clip_codings import ClipCodings
 from flowdistill.labels.listing import RecordingListing, write_recordings
+from flowdistill.labels.old_log import convert_log
+from flowdistill.labels.recording_codings import RecordingCodings
+from flowdistill.labels.recordings import read_label_files
+from flowdistill.labels.records import CodedVideo
+from flowdistill.labels.store import CodingStore
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import VIDEO_LIST
 from pipeline_lib.artifacts.checksums import write_checked_json
@@ -25,7 +31,7 @@ from pipeline_lib.datasets.schema import TEST, Finding, ListedVideo, Listing, ma
 from pipeline_lib.manifest import steps
 from pipeline_lib.manifest.checks import SplitOrigin, footage_findings, manifest_findings
 from pipeline_lib.manifest.data_checks import check_fraction, count_by_subset, rows_by_reason
-from pipeline_lib.video.content import write_shard_list
+from pipeline_lib.video.content import printable, write_shard_list
 from pipeline_lib.video.probe import Probe
 
 DATASET_NAME = "videos"
@@ -81,6 +87,50 @@ def _assign_folds(
     return [video._replace(subsets=all_subsets(video)) for video in videos], origin, findings
 
 
+class _Probed(NamedTuple):
+    """The listed videos, matched to their files. ``probed`` lacks the paths that could not be probed."""
+
+    listing: Listing
+    videos: list[ListedVideo]
+    files: FileIndex
+    probed: dict[str, Probe]
+    probes: dict[str, Probe]
+
+    def coded_video(self, video: ListedVideo) -> CodedVideo | None:
+        """Describe the file of a video as the records of ``review`` do, unless it is missing."""
+        probe = self.probes[video.path]
+        content = probe.sampled_digest or probe.content_digest
+        if not content:
+            return None
+        return CodedVideo(name=printable(self.files.relative(video.path)), content=content, seconds=probe.seconds)
+
+    def clip_codings(self, dataset: FitDataset) -> ClipCodings:
+        """Combine the labels of clips with the records of ``review``."""
+        return ClipCodings(CodingStore(dataset.codings), self.videos, list(map(self.coded_video, self.videos)))
+
+
+def _probe_videos(dataset: FitDataset, probe_cache: Path, num_workers: int) -> _Probed:
+    listing, videos = list_videos(dataset)
+    index = FileIndex(dataset.videos, renamed=dataset.renamed)
+    videos = steps.match_files(videos, index, dataset)
+    probed, _ = steps.probe_all(videos, index, dataset, probe_cache, num_workers)
+    probes = dict.fromkeys((video.path for video in videos), Probe()) | probed
+    videos = steps.resolve_segments(videos, probes)
+    if _filter_needs_files(dataset.filter):
+        videos = apply_filter(videos, dataset.filter, steps.rejection_reasons(videos, probes, dataset).keys())
+    return _Probed(listing, videos, index, probed, probes)
+
+
+def convert_edit_log(log: Path, dataset: FitDataset, probe_cache: Path, num_workers: int) -> None:
+    """Convert the edit log of an earlier version into records. See ``build_inventory`` for the other arguments."""
+    if dataset.window:
+        convert_log(log, RecordingCodings(CodingStore(dataset.codings), read_label_files(dataset)), {})
+        return
+    found = _probe_videos(dataset, probe_cache, num_workers)
+    aliases = {probe.content_digest: probe.sampled_digest for probe in found.probed.values() if probe.sampled_digest}
+    convert_log(log, found.clip_codings(dataset), aliases)
+
+
 def build_inventory(dataset: FitDataset, folder: Path, probe_cache: Path, num_workers: int) -> None:
     """Write the table of a run's videos, the list of the usable ones, and a summary with the data checks.
 
@@ -94,19 +144,17 @@ def build_inventory(dataset: FitDataset, folder: Path, probe_cache: Path, num_wo
         UserError: If the labels are malformed, or too many videos are unusable.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    listing, videos = list_videos(dataset)
-    index = FileIndex(dataset.videos, renamed=dataset.renamed)
-    videos = steps.match_files(videos, index, dataset)
-    probed, _ = steps.probe_all(videos, index, dataset, probe_cache, num_workers)
-    probes = dict.fromkeys((video.path for video in videos), Probe()) | probed
-    videos = steps.resolve_segments(videos, probes)
-    if _filter_needs_files(dataset.filter):
-        videos = apply_filter(videos, dataset.filter, steps.rejection_reasons(videos, probes, dataset).keys())
+    found = _probe_videos(dataset, probe_cache, num_workers)
+    listing, videos, index, probed, probes = found
 
-    edit_findings: list[Finding] = []
-    # Recordings are edited as they are read.
-    if dataset.edits and not dataset.window:
-        videos, edit_findings = edit_clips(videos, probes, dataset.edits)
+    accepted_suggestions = set()
+    if isinstance(listing, RecordingListing):
+        edit_findings = listing.conflicts
+    else:
+        codings = found.clip_codings(dataset)
+        videos = codings.videos()
+        edit_findings = codings.findings()
+        accepted_suggestions = {video.id for target, video in enumerate(videos) if codings.is_accepted(target)}
 
     videos, origin, split_findings = _assign_folds(listing, videos, probes, dataset, folder)
     if dataset.max_seconds is not None:
@@ -133,7 +181,11 @@ def build_inventory(dataset: FitDataset, folder: Path, probe_cache: Path, num_wo
     if isinstance(listing, RecordingListing):
         identity.append(write_recordings(folder, listing.recordings))
     write_table(folder / MANIFEST, pa.table(columns, schema=manifest_schema(num_splits)))
-    entries = [steps.shard_entry(video, probes[video.path], dataset) for video in accepted]
+    entries = []
+    for video in accepted:
+        file = found.coded_video(video)
+        for_review = {"coded_video": file and file.model_dump(), "is_accepted": video.id in accepted_suggestions}
+        entries.append(steps.shard_entry(video, probes[video.path], dataset) | for_review)
     write_shard_list(folder / VIDEO_LIST, DATASET_NAME, "all", entries)
 
     summary = {

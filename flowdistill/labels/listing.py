@@ -9,7 +9,9 @@ import pyarrow as pa
 from pydantic import TypeAdapter
 
 from flowdistill.labels.formats import read_rows
-from flowdistill.labels.recordings import find_file, read_recordings
+from flowdistill.labels.recording_codings import RecordingCodings
+from flowdistill.labels.recordings import find_file, read_label_files
+from flowdistill.labels.store import CodingStore
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import EVENTS
 from flowdistill.study.events import Recording
@@ -19,7 +21,7 @@ from pipeline_lib.datasets.annotation_files import CsvRow, all_sources, composed
 from pipeline_lib.datasets.custom import in_all_splits, read_table
 from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, FileIndex, split_suffix
 from pipeline_lib.datasets.reserved_labels import BACKGROUND
-from pipeline_lib.datasets.schema import ACCEPTED, UNLABELED, Crop, LabelNotes, ListedVideo, Listing
+from pipeline_lib.datasets.schema import ACCEPTED, UNLABELED, Crop, Finding, LabelNotes, ListedVideo, Listing
 
 _JSON = TypeAdapter(list[Recording], config={"ser_json_inf_nan": "constants"})
 
@@ -73,17 +75,20 @@ def listed_video(recording: Recording, dataset: FitDataset) -> ListedVideo:
 
 @dataclass
 class RecordingListing(Listing):
-    """A listing that also holds the observation and the labels of each of its videos."""
+    """A listing that also holds the observation and the labels of each of its videos, and their conflicts."""
 
     recordings: list[Recording] = field(default_factory=list)
+    conflicts: list[Finding] = field(default_factory=list)
 
 
 def read_events(dataset: FitDataset) -> RecordingListing:
     """List the recordings of a dataset."""
-    recordings = read_recordings(dataset)
+    codings = RecordingCodings(CodingStore(dataset.codings), read_label_files(dataset))
+    recordings = codings.recordings()
     videos = [listed_video(recording, dataset) for recording in recordings]
     classes = {BACKGROUND, *(label for video in videos for label in video.labels)}
-    return RecordingListing(videos, all_sources(dataset), sorted(classes), recordings=recordings)
+    sources = all_sources(dataset)
+    return RecordingListing(videos, sources, sorted(classes), recordings=recordings, conflicts=codings.findings())
 
 
 def write_recordings(folder: Path, recordings: Sequence[Recording]) -> str:

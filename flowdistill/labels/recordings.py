@@ -3,7 +3,7 @@
 import math
 import os
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path, PureWindowsPath
@@ -13,12 +13,14 @@ import numpy as np
 
 from flowdistill.frames.durations import END_TOLERANCE_SECONDS, probe_durations
 from flowdistill.labels.coders import number_coders, rows_by_coder, warn_of_divided_classes, with_first_coder
+from flowdistill.labels.codings import MISSING_CLASS_WARNING
 from flowdistill.labels.formats import read_rows
 from flowdistill.labels.pieces import join_rows
-from flowdistill.labels.recording_edits import edit_recordings
+from flowdistill.labels.recording_codings import RecordingCodings
 from flowdistill.labels.sheet import NOT_IN_SHEET, Entry, entry_warnings, read_sheet, real_path, sheet_entries
+from flowdistill.labels.store import CodingStore
 from flowdistill.runs.dataset import FitDataset
-from flowdistill.study.events import Event, Recording, Row, Span, merge_spans, subtract_spans
+from flowdistill.study.events import Event, Recording, Row, Span, VideoFile, merge_spans, subtract_spans
 from flowdistill.study.observation import Observation
 from flowdistill.study.regions import Region, Regions, names_video, read_regions, regions_for
 from pipeline_lib.datasets.annotation_files import SUBSET_ALIASES, annotation_paths, raise_bad_rows
@@ -31,6 +33,7 @@ from pipeline_lib.datasets.schema import UNLABELED, LabelNotes
 from pipeline_lib.datasets.times import UNITS_HINT
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import StorageError, as_path, is_remote, local_copy
+from pipeline_lib.video.content import printable
 from pipeline_lib.video.probe import READING_OPTIONS, Probe
 from pipeline_lib.video.timing import main_stream
 
@@ -411,6 +414,11 @@ def _is_in_trial(row: Row, observation: Observation) -> bool:
     return start < (observation.end or math.inf) and (end > observation.start or start == observation.start)
 
 
+def _sheet_subset(entry: Entry) -> str:
+    cells = [cell for column, cell in entry.observation.columns.items() if column.lower() == "subset"]
+    return parse_subset(cells[0], f"{entry.origin}: subset") if cells else ""
+
+
 def _trial_rows(rows: Sequence[Row], entry: Entry) -> list[Row]:
     """Select the rows that concern one trial, and add the subset that the sheet gives it."""
     selected = []
@@ -422,9 +430,8 @@ def _trial_rows(rows: Sequence[Row], entry: Entry) -> list[Row]:
             selected.append(row._replace(span=None, group="", subset=""))
     selected = selected or [rows[0]._replace(label="", span=None)]
 
-    for column, cell in entry.observation.columns.items():
-        if column.lower() == "subset" and selected[0].subset != UNLABELED:
-            selected.insert(0, selected[0]._replace(origin=entry.origin, label="", span=None, subset=cell))
+    if _sheet_subset(entry) and selected[0].subset != UNLABELED:
+        selected.insert(0, selected[0]._replace(origin=entry.origin, label="", span=None, subset=_sheet_subset(entry)))
     return selected
 
 
@@ -455,6 +462,9 @@ def _label_trials(
         observation = entry.observation
         recording = Recording(observation, group="", subset="", seconds=min(observation.end or total, total))
         _annotate(recording, _trial_rows(rows_by_region[observation.region], entry), ethogram, notes)
+        if recording.subset == UNLABELED:
+            # The labels may yet come from the page.
+            recording.subset = _sheet_subset(entry) or UNLABELED
         yield recording
 
 
@@ -555,8 +565,34 @@ def _read_study(dataset: FitDataset, index: FileIndex, notes: LabelNotes) -> tup
     return regions, entries
 
 
+def _video_files(probes: Mapping[str, Probe], index: FileIndex) -> dict[str, VideoFile]:
+    """Describe the usable files. Identical copies are numbered, so that each can have labels of its own."""
+    files = {}
+    counts: Counter[str] = Counter()
+    for file, probe in sorted(probes.items()):
+        if probe.usable and probe.seconds:
+            content = probe.sampled_digest or probe.content_digest
+            counts[content] += 1
+            content += f"#{counts[content]}" if counts[content] > 1 else ""
+            files[file] = VideoFile(
+                printable(index.relative(file)), content, round(probe.start_offset + probe.seconds, 6)
+            )
+    return files
+
+
 def read_recordings(dataset: FitDataset, notes: LabelNotes | None = None) -> list[Recording]:
-    """Read the annotations of a dataset in the format ``events``.
+    """Read the recordings of a dataset with their current labels. See ``read_label_files`` for the arguments."""
+    notes = notes or LabelNotes()
+    codings = RecordingCodings(CodingStore(dataset.codings), read_label_files(dataset, notes))
+    for warning in codings.warnings():
+        notes.warn("{}", warning)
+    for label in codings.missing_classes():
+        notes.warn(MISSING_CLASS_WARNING, label)
+    return codings.recordings()
+
+
+def read_label_files(dataset: FitDataset, notes: LabelNotes | None = None) -> list[Recording]:
+    """Read the annotations of a dataset in the format ``events``, without the work that was done in ``review``.
 
     Args:
         dataset: Its ``annotations`` are files in any format of docs/labels.md. A key such as ``test`` or
@@ -594,20 +630,20 @@ def read_recordings(dataset: FitDataset, notes: LabelNotes | None = None) -> lis
             notes.warn("There are regions for videos that are not among the recordings: {}.", path)
 
     listed: list[Recording] = []
+    video_files = _video_files(probes, index)
     unlisted = _unlisted_entries(unlisted_rows, probes, index, notes, problems)
     for group in _group_by_files(entries, unlisted, regions, notes):
         try:
             for position, entry in enumerate(group):
                 group[position], total = entry.measure([probes[file] for file in entry.observation.files])
             group_rows = _rows_of_files(group[0], total, rows_by_file, probes, ethogram, notes, problems)
-            files = list(group[0].observation.files)
-            contents = tuple(probes[file].sampled_digest or probes[file].content_digest for file in files)
+            videos = tuple(video_files[file] for file in group[0].observation.files)
             trials = _label_trials(group, total, group_rows, ethogram, notes)
-            listed += [replace(recording, contents=contents) for recording in trials]
+            listed += [replace(recording, videos=videos) for recording in trials]
         except UserError as error:
             problems.append(str(error))
     listed = with_first_coder(listed, rows)
     warn_of_divided_classes(listed, notes)
     _warn_of_split_subjects(listed, notes)
     raise_bad_rows(problems or _check_unstated_units(rows_by_file, probes))
-    return edit_recordings(listed, dataset.edits, notes)
+    return listed

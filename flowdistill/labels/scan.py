@@ -64,6 +64,7 @@ class _Options:
     sheet: Path | None
     videos: str | None
     renamed: dict[str, str] | None
+    codings: Path | None
 
     def open_table(self, path: Path, notes: LabelNotes | None = None) -> LabelTable:
         """Open a table with the user's columns and classes."""
@@ -309,6 +310,7 @@ def _scan_files(files: Mapping[str, Path], roots: list[str], options: _Options, 
         classes=list(options.classes),
         regions=str(options.regions) if events and options.regions else None,
         sheet=str(options.sheet) if events and options.sheet else None,
+        codings=str(options.codings) if events and options.codings else None,
         window=1 if events else None,
     )
     scan = read_dataset(dataset)
@@ -417,6 +419,7 @@ def scan_dataset(
     sheet: Path | None = None,
     videos: str | None = None,
     renamed: dict[str, str] | None = None,
+    codings: Path | None = None,
 ) -> DatasetScan:
     """Infer the configuration of a dataset, and read its labels. Videos without labels are in the subset ``unlabeled``.
 
@@ -430,6 +433,7 @@ def scan_dataset(
         sheet: The study sheet (docs/sheet.md), which need not exist yet.
         videos: The folder that the paths in a label file are relative to. Defaults to the folder of that file.
         renamed: ``FitDataset.renamed``, if the videos were moved to that folder.
+        codings: The folder with the labels from ``review``. Those of recordings count like those in a label file.
 
     Raises:
         UserError: If the labels cannot be read, or could be read in more than one way.
@@ -443,7 +447,9 @@ def scan_dataset(
     if has_sheet and kind == "clips":
         raise UserError(f"The sheet {sheet} describes recordings, so it cannot be combined with --kind clips.")
 
-    options = _Options("recordings" if has_sheet else kind, columns or {}, classes, regions, sheet, videos, renamed)
+    options = _Options(
+        "recordings" if has_sheet else kind, columns or {}, classes, regions, sheet, videos, renamed, codings
+    )
     if path.is_dir():
         scan = _scan_folder(path, options)
     elif path.suffix.lower() in VIDEO_SUFFIXES:

@@ -62,7 +62,7 @@ def _normalized(column: str) -> str:
     return re.sub(r"\W+", "_", column.lower()).strip("_")
 
 
-def _role(column: str) -> str:
+def column_role(column: str) -> str:
     """Return the meaning of a column, or an empty string if it is one of the user's own."""
     return next((role for role, names in _SPELLINGS.items() if _normalized(column) in names), "")
 
@@ -88,7 +88,7 @@ class Sheet:
     @property
     def own_columns(self) -> list[str]:
         """The columns that are only copied to the results, such as the treatment."""
-        return [column for column in self.columns if not _role(column)]
+        return [column for column in self.columns if not column_role(column)]
 
 
 class Entry(NamedTuple):
@@ -114,14 +114,14 @@ class Entry(NamedTuple):
 
 
 def _check_columns(path: Path, columns: Sequence[str]) -> None:
-    meanings = [_role(column) or column.lower() for column in columns]
+    meanings = [column_role(column) or column.lower() for column in columns]
     if "file" not in meanings:
         raise UserError(f"{path}:1: the sheet needs a column `file`, but has {', '.join(columns) or 'no header'}.")
 
     for column, meaning in zip(columns, meanings, strict=True):
         if meanings.count(meaning) > 1:
             raise UserError(f"{path}:1: more than one column gives the {meaning}. Rename or delete `{column}`.")
-        if _role(column):
+        if column_role(column):
             continue
         if _RESERVED.fullmatch(meaning):
             raise UserError(f"{path}:1: the results have their own column `{meaning}`. Rename yours.")
@@ -375,7 +375,7 @@ def _rows_by_observation(sheet: Sheet) -> list[list[CsvRow]]:
     """Key the cells of each row by role, and group the rows that name the same observation and region."""
     groups: dict[object, list[CsvRow]] = defaultdict(list)
     for cells, line in zip(sheet.rows, sheet.lines or itertools.count(2), strict=False):
-        by_role = {_role(column) or column: cells.get(column, "") for column in sheet.columns}
+        by_role = {column_role(column) or column: cells.get(column, "") for column in sheet.columns}
         # R writes an empty cell as NA, which must not become one subject or join unrelated files.
         empty_cells = {role: "" for role in _SPELLINGS if by_role.get(role, "NA") == "NA"}
         row = CsvRow(by_role | empty_cells, sheet.path, line)
@@ -519,7 +519,7 @@ def set_subject(
         UserError: If the observation shares its row with other regions.
     """
     finder = _VideoFinder(sheet.path.absolute().parent, (file for one in observations for file in one.files), moved)
-    column = next(column for column in sheet.columns if _role(column) == "subject")
+    column = next(column for column in sheet.columns if column_role(column) == "subject")
     for group in _rows_by_observation(sheet):
         first = group[0]
         start = parse_time(first, "start") if first["start"] else 0.0
@@ -548,7 +548,7 @@ def complete_sheet(path: Path, observations: Sequence[Observation], moved: Moved
         listed.add((first_file, group[0]["region"]))
         spellings[first_file] = "|".join(row["file"] for row in group)
 
-    columns = sheet.columns + [role for role in DEFAULT_COLUMNS if role not in map(_role, sheet.columns)]
+    columns = sheet.columns + [role for role in DEFAULT_COLUMNS if role not in map(column_role, sheet.columns)]
     rows = [dict.fromkeys(columns, "") | row for row in sheet.rows]
     for observation in observations:
         first_file = observation.files[0]
@@ -557,5 +557,5 @@ def complete_sheet(path: Path, observations: Sequence[Observation], moved: Moved
             if file == first_file and not is_remote(file):
                 file = relative_path(file, path.absolute().parent)
             cells = {"file": file, "region": observation.region_name, "subject": observation.subject}
-            rows.append({column: cells.get(_role(column), "") for column in columns})
+            rows.append({column: cells.get(column_role(column), "") for column in columns})
     return Sheet(path, columns, rows)

@@ -195,7 +195,7 @@ def describe_labels(scan: DatasetScan, source: Path) -> str:
     regions = dict.fromkeys(video.region.name for video in scan.videos if video.region)
     index = FileIndex(scan.dataset.videos, renamed=scan.dataset.renamed)
     origin = scan.notes.format
-    if origin == "no labels" and scan.dataset.edits and Path(scan.dataset.edits).exists():
+    if origin == "no labels" and scan.dataset.codings and Path(scan.dataset.codings).exists():
         origin = "labeled in review"
 
     lines = [
@@ -212,8 +212,8 @@ def describe_labels(scan: DatasetScan, source: Path) -> str:
         ("Annotated", _annotated_time(scan) if scan.recordings else ""),
         ("Multi-label", scan.multi_label_reason),
     ]
-    if scan.dataset.edits and not scan.recordings and Path(scan.dataset.edits).exists():
-        lines.append(("Edits", f"applied from {scan.dataset.edits}"))
+    if scan.dataset.codings and not scan.recordings and Path(scan.dataset.codings).exists():
+        lines.append(("Edits", f"applied from {scan.dataset.codings}"))
     lines += [("Warning", warning) for warning in label_warnings(scan, source)]
     wrapper = textwrap.TextWrapper(shutil.get_terminal_size().columns, break_on_hyphens=False, break_long_words=False)
     wrapper.subsequent_indent = " " * 13

@@ -43,7 +43,14 @@ class Blinding:
         """Filter the result of ``Session.state``."""
         summaries = {summary["video"]: summary for summary in state["recordings"]}
         recordings = [self._summary(summaries[handle]) for handle in self._names]
-        hidden = {"run": "", "recordings": recordings, "curve": [], "warnings": [], "missing_classes": []}
+        hidden: dict[str, Any] = {
+            "run": "",
+            "recordings": recordings,
+            "curve": [],
+            "warnings": [],
+            "missing_classes": [],
+        }
+        hidden["conflicts"] = []
         return {name: state[name] for name in _STATE_FIELDS} | hidden
 
     def recording(self, recording: Mapping[str, Any]) -> dict[str, Any]:

@@ -2,7 +2,7 @@
 
 import logging
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from itertools import chain, compress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -14,23 +14,13 @@ from sklearn.preprocessing import MultiLabelBinarizer
 from flowdistill.encoders.fitted_model import FusedHeads
 from flowdistill.encoders.rows import write_arrays
 from flowdistill.encoders.store import FeatureStore
-from flowdistill.labels.edits import (
-    CLIP_ACTIONS,
-    Edit,
-    VideoKey,
-    accepted_clips,
-    current_names,
-    edit_clip,
-    edits_by_video,
-    follow_renames,
-    held_out_subset,
-    latest_labels,
-    logged_renames,
-    unapplied_edits,
-)
+from flowdistill.labels.clip_codings import ClipCodings
+from flowdistill.labels.edits import CLIP_ACTIONS, held_out_subset
 from flowdistill.labels.inventory import list_videos
+from flowdistill.labels.records import ClipRecord, CodedVideo
+from flowdistill.labels.store import CodingStore
 from flowdistill.review.selection import choose_batch, decisions, label_margins, leave_one_out, project
-from flowdistill.review.videos import read_or_recall, usable_videos
+from flowdistill.review.videos import ReviewVideo, read_or_recall, usable_videos
 from flowdistill.runs.layout import FUSION_PREDICTIONS
 from flowdistill.runs.spec import FitSpec, FusedConfig
 from pipeline_lib.artifacts.checksums import digest
@@ -38,7 +28,8 @@ from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.datasets.label_tables import NO_CLASS
 from pipeline_lib.datasets.schema import TEST, UNLABELED, ListedVideo
 from pipeline_lib.models.io import load_weights
-from pipeline_lib.utils.errors import UserError, first_few
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.content import read_shard_list
 
 logger = logging.getLogger(__name__)
 
@@ -64,30 +55,29 @@ class _Labeled(NamedTuple):
 class Clips:
     """The clips of a run.
 
-    Each method takes the edits that are in effect, and applies them over the user's labels.
-
     Attributes:
         videos: The clips that may be edited, by handle. Held-out clips are excluded.
-        classes: The classes in the user's label files.
+        codings: The current labels.
     """
 
     kind = "clips"
     actions = CLIP_ACTIONS
 
-    def __init__(self, spec: FitSpec, weights: Path | None) -> None:
+    def __init__(self, spec: FitSpec, weights: Path | None, coding_store: CodingStore) -> None:
         usable = usable_videos(spec)
         listed = read_or_recall(spec.run, lambda: list_videos(spec.dataset)[1], list[ListedVideo], usable.values())
         self._listed = {video.id: video for video in listed}
-        self.classes = sorted({name for video in listed for name in video.labels})
+        files = {entry["id"]: CodedVideo(**entry["coded_video"]) for entry in read_shard_list(spec.video_list)}
+        self.codings = ClipCodings(coding_store, listed, [files.get(video.id) for video in listed])
+        self._targets = {video.id: target for target, video in enumerate(listed)}
         self._held_out_subset = held_out_subset({video.subsets[0] for video in listed})
         self._held_out_groups = {video.group for video in listed if video.subsets[0] == self._held_out_subset} - {""}
 
         self._usable = {}
         for id, video in usable.items():
             if id in self._listed:
-                original = self._listed[id]
-                key = VideoKey(video.key.content, original.start, original.end)
-                self._usable[id] = video._replace(name=original.names[0], key=key)
+                key = self.codings.keys[self._targets[id]].video
+                self._usable[id] = video._replace(name=self._listed[id].names[0], key=key)
         if len(self._usable) < len(listed):
             logger.warning(
                 f"{len(listed) - len(self._usable)} videos are not shown because they are unusable or were added "
@@ -129,48 +119,45 @@ class Clips:
             return video.group not in self._held_out_groups and Path(video.names[0]).parent.name.lower() != TEST
         return video.subsets[0] != self._held_out_subset
 
-    def _labels(self, edits: Sequence[Edit]) -> dict[str, Labels]:
+    def target(self, video: ReviewVideo) -> int:
+        """Return the position of a clip in ``codings``."""
+        return self._targets[video.id]
+
+    def _labels(self) -> dict[str, Labels]:
         """Return the current labels of the labeled clips, by id."""
-        histories = edits_by_video(edits, (video.key for video in self._usable.values()))
-        labels = {}
-        for id, video in self._usable.items():
-            edited = edit_clip(self._listed[id], histories[video.key], self._held_out_subset)
-            if edited.subsets[0] != UNLABELED:
-                labels[id] = edited.labels
-        return labels
+        labels = {id: self.codings.labels(self._targets[id]) for id in self._usable}
+        return {id: names for id, names in labels.items() if names is not None}
 
-    def match_classes(self, edits: Sequence[Edit]) -> list[Edit]:
-        """Rewrite the edits of classes that the user has since renamed in the label files."""
-        return follow_renames(edits, logged_renames(self.classes, edits))
+    def _records(self) -> dict[str, ClipRecord]:
+        """Return the records of the clips that have been shown, by id."""
+        records = {id: self.codings.record(self._targets[id]) for id in self._usable}
+        return {id: record for id, record in records.items() if record and record.was_shown}
 
-    def state(self, edits: Sequence[Edit]) -> dict[str, Any]:
-        """Count the labels, and warn about edits that have no effect."""
-        labels = self._labels(edits)
+    def state(self) -> dict[str, Any]:
+        """Count the labels."""
+        labels = self._labels()
         num_labeled = len(labels.keys() & self._ids)
-        unapplied = unapplied_edits(edits, {video.key for video in self.videos.values()}, CLIP_ACTIONS)
-        warning = f"Edits of missing, changed or held-out clips are not applied: {first_few(unapplied, 3)}."
         return {
-            "warnings": [warning] if unapplied else [],
             "counts": Counter(chain(*labels.values())),
             "multi_label": _is_multi_label(labels),
             "num_unlabeled": len(self.videos) - num_labeled,
             "progress": f"{num_labeled:,} of {len(self.videos):,} labeled",
         }
 
-    def _labeled(self, edits: Sequence[Edit]) -> _Labeled:
-        labels = self._labels(edits)
+    def _labeled(self) -> _Labeled:
+        labels = self._labels()
         by_row = {row: labels[id] for row, id in enumerate(self._ids) if id in labels}
         binarizer = MultiLabelBinarizer()
         targets = binarizer.fit_transform(by_row.values()).astype(bool)
         return _Labeled(np.array(list(by_row), int), targets, list(binarizer.classes_), _is_multi_label(labels))
 
-    def batch(self, edits: Sequence[Edit], size: int) -> list[dict[str, Any]]:
+    def batch(self, size: int) -> list[dict[str, Any]]:
         """Choose the clips to label next. Skipped clips come back only when nothing else is left."""
-        labeled = self._labeled(edits)
+        labeled = self._labeled()
         videos = list(self.videos.values())
-        skipped = {edit.key for edit in edits}
+        skipped = self._records()
         unlabeled = np.delete(np.arange(len(videos)), labeled.rows)
-        pool = np.array([row for row in unlabeled if videos[row].key not in skipped] or unlabeled)
+        pool = np.array([row for row in unlabeled if videos[row].id not in skipped] or unlabeled)
 
         clips = []
         for choice in choose_batch(self._points, labeled.rows, labeled.targets, pool, size, labeled.multi_label):
@@ -181,35 +168,36 @@ class Clips:
             clips.append(videos[choice.row].describe(reason=choice.reason, prediction=prediction))
         return clips
 
-    def suspects(self, edits: Sequence[Edit]) -> list[dict[str, Any]]:
+    def suspects(self) -> list[dict[str, Any]]:
         """Rank the labeled clips by how likely their labels are to be wrong. Checked clips come last."""
-        labeled = self._labeled(edits)
+        labeled = self._labeled()
         if len(labeled.classes) < 2:
             return []
 
         videos = list(self.videos.values())
         scores = leave_one_out(self._points[labeled.rows], labeled.targets, labeled.multi_label)
         predictions = decisions(scores, labeled.multi_label)
-        checked = {key for key, edit in latest_labels(edits).items() if edit.reason == "check"}
+        checked = {id for id, record in self._records().items() if record.reason == "check"}
 
         clips = []
         for index in np.argsort(label_margins(scores, labeled.targets, labeled.multi_label)):
             video = videos[labeled.rows[index]]
             labels = labeled.names(labeled.targets[index])
             prediction = labeled.names(predictions[index])
-            clips.append(
-                video.describe(labels=labels, prediction=prediction, reason="check", done=video.key in checked)
-            )
+            clips.append(video.describe(labels=labels, prediction=prediction, reason="check", done=video.id in checked))
         return sorted(clips, key=lambda clip: clip["done"])
 
-    def curve_point(self, edits: Sequence[Edit]) -> dict[str, Any]:
+    def curve_point(self) -> dict[str, Any]:
         """Count the training labels, the model-assisted ones, and the correct predictions on the random sample."""
-        random = {edit.key for edit in edits if edit.reason == "random"}
+        records = self._records().values()
+        random = {record.key.video for record in records if record.was_random}
+        accepted = {record.key.video for record in records if record.is_accepted}
+        edited = {record.key.video for record in records if record.has_labels}
         trained = [video for video in self.videos.values() if video.id in self._is_correct]
         random_hits = [self._is_correct[video.id] for video in trained if video.key in random]
         return {
-            "num_labels": len({video.key for video in trained} | accepted_clips(edits)),
-            "num_chosen": len(latest_labels(edits).keys() - random),
+            "num_labels": len({video.key for video in trained} | accepted),
+            "num_chosen": len(edited - random),
             "num_random": len(random_hits),
             "num_random_correct": sum(random_hits),
         }
@@ -231,33 +219,31 @@ class Clips:
             is_present = scores >= np.array(config.thresholds or scores.max())
             self._predictions[id] = tuple(compress(config.classes, is_present))
 
-    def results(self, edits: Sequence[Edit]) -> pd.DataFrame:
+    def results(self) -> pd.DataFrame:
         """Return one row per clip, whose ``source`` is ``hand``, ``accepted``, ``predicted`` or ``unknown``."""
-        labels = self._labels(edits)
+        labels = self._labels()
         self._predict(self._usable.keys() - labels.keys())
-        names = current_names(set(chain(*self._predictions.values())), self.classes, edits)
+        names = self.codings.current_names(set(chain(*self._predictions.values())))
         predictions = {}
         for id, predicted in self._predictions.items():
             if names.keys() >= set(predicted):
                 predictions[id] = sorted({names[label] for label in predicted})
 
-        accepted = accepted_clips(edits)
+        accepted = {id for id, record in self._records().items() if record.is_accepted}
         rows = []
         for id, video in sorted(self._usable.items()):
             row = video.describe(subject=self._listed[id].group, clip=video.name, label="", source="unknown")
             if id in labels:
-                row.update(
-                    label="|".join(labels[id]) or NO_CLASS, source="accepted" if video.key in accepted else "hand"
-                )
+                row.update(label="|".join(labels[id]) or NO_CLASS, source="accepted" if id in accepted else "hand")
             elif id in predictions:
                 row.update(label="|".join(predictions[id]) or NO_CLASS, source="predicted")
             rows.append(row)
         table = pd.DataFrame(rows, columns=["subject", "clip", "start", "end", "label", "source"])
         return table.dropna(axis="columns", how="all")
 
-    def rows(self, edits: Sequence[Edit]) -> Iterator[dict[str, Any]]:
+    def rows(self) -> Iterator[dict[str, Any]]:
         """Yield the merged labels as rows of a CSV that ``fit`` reads."""
-        labels = self._labels(edits)
+        labels = self._labels()
         for id, video in sorted(self._usable.items()):
             row = video.describe(group=self._listed[id].group, subset=UNLABELED)
             if id in labels:

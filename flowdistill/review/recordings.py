@@ -7,7 +7,7 @@ from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from random import Random
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 
@@ -15,41 +15,26 @@ from flowdistill.fitting.evaluation import read_results
 from flowdistill.fitting.report import describe_model
 from flowdistill.fitting.run import held_out_timelines
 from flowdistill.frames.durations import probe_duration
-from flowdistill.labels.edit_anchors import EditAnchors
-from flowdistill.labels.edits import (
-    RECORDING_ACTIONS,
-    Edit,
-    VideoKey,
-    current_names,
-    edit_classes,
-    edits_by_video,
-    held_out_subset,
-)
-from flowdistill.labels.recording_edits import (
-    apply_edits,
-    coded_classes,
-    edit_recording,
-    match_classes,
-    recording_key,
-    training_coder,
-)
-from flowdistill.labels.recordings import read_recordings
+from flowdistill.labels.edits import RECORDING_ACTIONS, VideoKey, held_out_subset
+from flowdistill.labels.recording_codings import RecordingCodings
+from flowdistill.labels.recordings import read_label_files
+from flowdistill.labels.store import CodingStore
 from flowdistill.measures.ethogram import Ethogram
 from flowdistill.measures.study import StudyResults, combine_results
 from flowdistill.measures.suggestions import suggest
 from flowdistill.review.selection import label_margins, margins
 from flowdistill.review.videos import ReviewVideo, decoding_options, read_or_recall, usable_videos
-from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.spec import FitSpec
 from flowdistill.study.events import (
+    Coding,
     Event,
+    OverlapSummary,
     Recording,
     Span,
     active,
-    is_multi_label,
+    classes_overlap,
     is_within,
     merge_spans,
-    point_classes,
     subtract_spans,
     total_seconds,
 )
@@ -58,7 +43,7 @@ from flowdistill.study.timeline import Timeline
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.datasets.reserved_labels import BACKGROUND
-from pipeline_lib.datasets.schema import UNLABELED, LabelNotes
+from pipeline_lib.datasets.schema import UNLABELED
 from pipeline_lib.utils.errors import UserError
 
 WINDOWS_PER_SPAN = 5
@@ -144,8 +129,8 @@ def _skipped(recording: Recording) -> list[Event]:
 
 
 def _summary(video: ReviewVideo, recording: Recording, coder: str | None) -> dict[str, Any]:
-    """Describe the progress of ``coder``, or else of the training coder, as a row of the overview."""
-    shown = recording.coded_by(coder or recording.coder)
+    """Describe the progress of ``coder``, or else of all coders together, as a row of the overview."""
+    shown = recording.coded_by(coder) if coder else recording
     coders = []
     for name in recording.codings:
         done = _done_fraction(recording.coded_by(name))
@@ -169,50 +154,73 @@ def _with_sources(recording: Recording) -> Iterator[dict[str, Any]]:
             yield event._asdict() | {"is_accepted": bool(is_accepted)}
 
 
-def _read_originals(dataset: FitDataset) -> list[tuple[VideoKey, Recording]]:
-    recordings = read_recordings(dataset.model_copy(update={"edits": None}))
-    return [(recording_key(recording), recording) for recording in recordings]
+class _Progress(NamedTuple):
+    """What the page's state needs from one recording. It is computed again only when ``recording`` changes."""
+
+    recording: Recording
+    summary: dict[str, Any]
+    counts: Counter[str]
+    overlaps: OverlapSummary
+    unscored_seconds: dict[str, float]
+    annotated_seconds: float
+    event_seconds: float
+
+    @classmethod
+    def of(cls, video: ReviewVideo, recording: Recording, coder: str | None) -> "_Progress":
+        shown = recording.coded_by(coder) if coder else recording
+        unscored_seconds: dict[str, float] = defaultdict(float)
+        for part in _skipped(recording.coded_by(coder or recording.coder)):
+            unscored_seconds[part.label] += part.end - part.start
+        return cls(
+            recording,
+            _summary(video, recording, coder),
+            Counter(event.label for event in shown.events),
+            OverlapSummary.of(recording.events),
+            unscored_seconds,
+            total_seconds(recording.annotated),
+            total_seconds(Span(event.start, event.end) for event in recording.events),
+        )
 
 
 class Recordings:
-    """The recordings of a run. Each method applies the given edits on top of the events in the user's label files.
+    """The recordings of a run.
 
     Attributes:
-        videos: The recordings that may be edited, by handle. Held-out recordings are excluded.
-        classes: The classes in the user's label files.
-        anchors: Converts the times of edits between observation time and file time.
+        videos: The recordings that may be coded, by handle.
+        codings: The current labels.
     """
 
     kind = "recordings"
     actions = RECORDING_ACTIONS
 
-    def __init__(self, spec: FitSpec, weights: Path | None) -> None:
+    def __init__(self, spec: FitSpec, weights: Path | None, store: CodingStore) -> None:
         self._window = spec.window or 0.0
         usable = {video.file: video for video in usable_videos(spec).values()}
         manifest = read_table(spec.manifest / MANIFEST, ["path", "width", "height"])
         self._sizes = {row["path"]: (row["width"], row["height"]) for row in manifest.to_pylist()}
-        schema = list[tuple[VideoKey, Recording]]
-        self._originals = read_or_recall(spec.run, lambda: _read_originals(spec.dataset), schema, usable.values())
-        recordings = [recording for _, recording in self._originals]
-        self.classes = coded_classes(recordings)
-        self.anchors = EditAnchors(recordings)
+        recordings = read_or_recall(spec.run, lambda: read_label_files(spec.dataset), list[Recording], usable.values())
+        self.codings = RecordingCodings(store, recordings)
+        self._progress: dict[tuple[str, str | None], _Progress] = {}
         # The sheet may have gained files since the last fit.
-        for key, recording in self._originals:
+        for recording in recordings:
             if recording.file in self._sizes:
                 continue
             probe = probe_duration(recording.file)
             if probe.usable:
                 self._sizes[recording.file] = (probe.width, probe.height)
                 decoding = decoding_options(recording.file)
+                key = VideoKey(recording.videos[0].content)
                 usable[recording.file] = ReviewVideo(recording.name, recording.name, recording.file, key, decoding)
 
         self._held_out_subset = held_out_subset({recording.subset for recording in recordings})
         held_out_groups = {one.group or one.title for one in recordings if one.subset == self._held_out_subset}
         self.videos: dict[str, ReviewVideo] = {}
         self._indices: dict[str, int] = {}
-        for index, (key, original) in sorted(enumerate(self._originals), key=lambda entry: entry[1][1].title):
-            if original.file in usable and (original.group or original.title) not in held_out_groups:
-                video = usable[original.file].of_recording(original, key)
+        for index, original in sorted(enumerate(recordings), key=lambda entry: entry[1].title):
+            # Coding such a recording would put a held-out subject into the training set.
+            would_leak = original.subset == UNLABELED and (original.group or original.title) in held_out_groups
+            if original.file in usable and not would_leak:
+                video = usable[original.file].of_recording(original)
                 self.videos[video.handle] = video
                 self._indices[video.handle] = index
 
@@ -231,96 +239,94 @@ class Recordings:
     @property
     def observations(self) -> list[Observation]:
         """All observations of the run, including held-out ones."""
-        return [recording.observation for _, recording in self._originals]
+        return [recording.observation for recording in self.codings.listed]
 
-    def match_classes(self, edits: Sequence[Edit]) -> list[Edit]:
-        """Rewrite the edits of classes that the user has since renamed in the label files."""
-        return match_classes(self._originals, edits, LabelNotes())
+    def target(self, video: ReviewVideo) -> int:
+        """Return the position of a recording in ``codings``."""
+        return self._indices[video.handle]
 
-    def _edited(self, edits: Sequence[Edit]) -> list[Recording]:
-        return apply_edits(self._originals, edits, LabelNotes())
+    def edited(self, video: ReviewVideo) -> Recording:
+        """Return one recording with its current labels."""
+        return self.codings.recording(self.target(video))
 
-    def edited(self, edits: Sequence[Edit], video: ReviewVideo) -> Recording:
-        """Return one recording with the edits applied."""
-        key, original = self._originals[self._indices[video.handle]]
-        return edit_recording(original, edits_by_video(edits, [key])[key], self._held_out_subset, self.classes)
+    def is_held_out(self, video: ReviewVideo) -> bool:
+        """Return whether a recording evaluates the model. It can be coded, but its predictions are never shown."""
+        return self.codings.listed[self.target(video)].subset == self._held_out_subset
 
-    def coders(self, edits: Sequence[Edit]) -> list[str]:
-        """Return the sorted names of everybody who has coded a recording."""
-        return sorted({coder for recording in self._edited(edits) for coder in recording.codings})
+    def coders(self) -> list[str]:
+        """Return the sorted names of everybody who has worked on a recording."""
+        return sorted({coder for index in range(len(self.codings.listed)) for coder in self.codings.codings(index)})
 
-    def unscored(self, edits: Sequence[Edit], label: str, coder: str | None) -> Iterator[dict[str, Any]]:
+    def unscored(self, label: str, coder: str | None) -> Iterator[dict[str, Any]]:
         """Yield the spans that a coder has finished, but in which the class ``label`` is still unknown."""
         for video in self.videos.values():
-            recording = self.edited(edits, video)
+            recording = self.edited(video)
             for part in _skipped(recording.coded_by(coder or recording.coder)):
                 if part.label == label:
                     yield {"video": video.handle, "start": part.start, "end": part.end}
 
-    def _model_classes(self, index: int, edits: Sequence[Edit]) -> dict[str, str]:
-        """Map the classes that were predicted for a recording to their current names, except deleted ones."""
-        timeline = self._timelines[index]
-        return current_names(timeline.event_classes if timeline else [], self.classes, edits)
-
-    def _suggest(self, index: int, recording: Recording, edits: Sequence[Edit]) -> tuple[list[Event], list[Event]]:
+    def _suggest(self, video: ReviewVideo, recording: Recording, coder: str | None) -> tuple[list[Event], list[Event]]:
         """Return a recording's predicted events and its pending suggestions, using the current class names."""
-        names = self._model_classes(index, edits)
+        index = self.target(video)
+        timeline = self._timelines[index]
+        if timeline is None or self.is_held_out(video):
+            return [], []
+        names = self.codings.current_names(timeline.event_classes)
         predictions = [Event(names[one.label], *one[1:]) for one in self._predictions[index] if one.label in names]
-        return predictions, suggest(recording, predictions, self._dismissed(index, recording, edits))
+        return predictions, suggest(recording, predictions, self._dismissed(index, coder))
 
-    def _dismissed(self, index: int, recording: Recording, edits: Sequence[Edit]) -> list[Event]:
-        """Return the events that the recording's coder has rejected or deleted, under the current class names."""
-        key, _ = self._originals[index]
-        dismissed: list[Event] = []
-        for edit in edits:
-            if edit.action == "rename":
-                dismissed = [one._replace(label=edit.name) if one.label == edit.label else one for one in dismissed]
-            elif edit.action in ("reject", "delete") and edit.key == key and edit.coder in (recording.coder, ""):
-                dismissed.append(Event(edit.label, *edit.span))
-        return dismissed
+    def _dismissed(self, index: int, coder: str | None = None) -> list[Event]:
+        """Return the events that ``coder``, or else anybody, has rejected or deleted."""
+        codings = self.codings.codings(index)
+        return [event for name in codings if coder in (None, name) for event in codings[name].dismissed]
 
-    def state(self, edits: Sequence[Edit], coder: str | None = None) -> dict[str, Any]:
+    def _progress_of(self, handle: str, coder: str | None) -> _Progress:
+        recording = self.codings.recording(self._indices[handle])
+        progress = self._progress.get((handle, coder))
+        if progress is None or progress.recording is not recording:
+            progress = self._progress[handle, coder] = _Progress.of(self.videos[handle], recording, coder)
+        return progress
+
+    def state(self, coder: str | None = None) -> dict[str, Any]:
         """Summarize the progress of ``coder``, or by default the labels that are used for training."""
-        notes = LabelNotes()
-        recordings = apply_edits(self._originals, edits, notes)
-        shown = [recording.coded_by(coder or recording.coder) for recording in recordings]
-
-        summaries = []
+        progress = [self._progress_of(handle, coder) for handle in self.videos]
+        counts: Counter[str] = Counter()
+        class_seconds: dict[str, float] = defaultdict(float)
         unscored_seconds: dict[str, float] = defaultdict(float)
-        annotated_seconds = event_seconds = 0.0
-        for video in self.videos.values():
-            index = self._indices[video.handle]
-            summaries.append(_summary(video, recordings[index], coder))
-            annotated_seconds += total_seconds(recordings[index].annotated)
-            event_seconds += total_seconds(Span(event.start, event.end) for event in recordings[index].events)
-            for part in _skipped(shown[index]):
-                unscored_seconds[part.label] += part.end - part.start
+        for one in progress:
+            counts.update(one.counts)
+            for label, seconds in one.overlaps.seconds.items():
+                class_seconds[label] += seconds
+            for label, seconds in one.unscored_seconds.items():
+                unscored_seconds[label] += seconds
 
+        summaries = [one.summary for one in progress]
         seconds = sum(summary["duration"] for summary in summaries)
         done_seconds = sum(summary["done"] * summary["duration"] for summary in summaries)
+        annotated_seconds = sum(one.annotated_seconds for one in progress)
+        event_seconds = sum(one.event_seconds for one in progress)
         background_seconds = annotated_seconds - event_seconds
         # Recordings that are coded to their end may really have no background.
         lacks_background = background_seconds < MIN_BACKGROUND_RATIO * min(
             event_seconds, seconds - annotated_seconds - 1
         )
         return {
-            "counts": Counter(event.label for recording in shown for event in recording.events),
-            "point_classes": point_classes(recordings),
-            "multi_label": is_multi_label(replace(recording, unscored={}) for recording in recordings),
+            "counts": counts,
+            "point_classes": sorted(label for label, total in class_seconds.items() if not total),
+            "multi_label": classes_overlap([one.overlaps for one in progress]),
             "recordings": summaries,
             "unscored_seconds": unscored_seconds,
-            "training_coder": training_coder(edits),
-            "warnings": notes.messages(),
+            "training_coder": self.codings.store.settings.training_coder,
             "progress": f"{done_seconds / 60:,.1f} of {seconds / 60:,.1f} min done",
             "background_seconds": background_seconds,
             "lacks_background": lacks_background,
         }
 
-    def recording(self, edits: Sequence[Edit], video: ReviewVideo, coder: str | None = None) -> dict[str, Any]:
-        """Describe a recording for the editor, with the labels of ``coder`` or else those used for training."""
-        edited = self.edited(edits, video)
+    def recording(self, video: ReviewVideo, coder: str | None = None) -> dict[str, Any]:
+        """Describe a recording for the editor, with the labels of ``coder`` or else of its primary coder."""
+        edited = self.edited(video)
         recording = edited.coded_by(coder or edited.coder)
-        predictions, suggestions = self._suggest(self._indices[video.handle], recording, edits)
+        predictions, suggestions = self._suggest(video, recording if coder else edited, coder)
         unscored = [Event(label, *span) for label, spans in recording.unscored.items() for span in spans]
         return _summary(video, edited, coder) | {
             "start": recording.start,
@@ -336,29 +342,27 @@ class Recordings:
             "suggestions": [event._asdict() for event in suggestions],
         }
 
-    def batch(self, edits: Sequence[Edit], size: int, coder: str | None = None) -> list[dict[str, Any]]:
-        """Choose the spans that ``coder``, or else the training coder, should look at next."""
-        edited = [recording.coded_by(coder or recording.coder) for recording in self._edited(edits)]
-        recordings = [edited[index] for index in self._indices.values()]
-        timelines = [self._timelines[index] for index in self._indices.values()]
-        by_key = edits_by_video(edits, (video.key for video in self.videos.values()))
+    def batch(self, size: int, coder: str | None = None) -> list[dict[str, Any]]:
+        """Choose the spans that ``coder``, or else anybody, should look at next. Held-out recordings are left out."""
+        videos = [video for video in self.videos.values() if not self.is_held_out(video)]
+        recordings = [self.edited(video).coded_by(coder) if coder else self.edited(video) for video in videos]
+        timelines = [self._timelines[self.target(video)] for video in videos]
         reviewed = []
-        for video, recording in zip(self.videos.values(), recordings, strict=True):
-            history = [edit for edit in by_key[video.key] if edit.coder == recording.coder]
-            reviewed.append(merge_spans(edit.span for edit in history if edit.action == "reviewed"))
+        for recording in recordings:
+            codings = [recording.codings.get(coder, Coding())] if coder else recording.codings.values()
+            reviewed.append(merge_spans(span for coding in codings for span in coding.reviewed))
 
-        videos = list(self.videos.values())
         ranked = rank_spans(recordings, timelines, reviewed, self._window)
         return [videos[index].describe(**span._asdict()) for index, span in ranked[:size]]
 
-    def results(self, edits: Sequence[Edit]) -> StudyResults:
+    def results(self) -> StudyResults:
         """Return the results of all recordings, from hand labels where they exist and from predictions elsewhere."""
         evaluation = self._evaluation
-        names = current_names(evaluation.classes[1:] if evaluation else [], self.classes, edits)
-        recordings = self._edited(edits)
+        names = self.codings.current_names(evaluation.classes[1:] if evaluation else [])
+        recordings = self.codings.recordings()
         predictions = [ethogram.rename_predictions(names) if ethogram else None for ethogram in self._ethograms]
-        dismissed = [self._dismissed(index, recording, edits) for index, recording in enumerate(recordings)]
-        results = combine_results(recordings, edit_classes(self.classes, edits), predictions, dismissed)
+        dismissed = [self._dismissed(index) for index in range(len(recordings))]
+        results = combine_results(recordings, self.codings.classes, predictions, dismissed)
         if evaluation is None:
             return results
 
@@ -370,20 +374,21 @@ class Recordings:
                 errors.append(replace(error, label=names[error.label]))
         return replace(results, errors=errors, model_description=describe_model(evaluation))
 
-    def suspects(self, _: Sequence[Edit]) -> NoReturn:
+    def suspects(self) -> NoReturn:
         """Raise ``UserError``, because label error ranking is available only for clips."""
         raise UserError("--check applies to clips. For recordings, use --select, which also lists doubtful spans.")
 
-    def curve_point(self, edits: Sequence[Edit]) -> dict[str, Any]:
+    def curve_point(self) -> dict[str, Any]:
         """Count the events that are trained on, and the spans that the model chose for review."""
-        recordings = self._edited(edits)
-        num_events = sum(len(recordings[index].events) for index in self._indices.values())
-        return {"num_labels": num_events, "num_chosen": sum(edit.reason == "uncertain" for edit in edits)}
+        trained = [video for video in self.videos.values() if not self.is_held_out(video)]
+        records = {record.key: record for video in trained for record in self.codings.records(self.target(video))}
+        num_events = sum(len(self.edited(video).events) for video in trained)
+        return {"num_labels": num_events, "num_chosen": sum(record.num_chosen for record in records.values())}
 
-    def rows(self, edits: Sequence[Edit]) -> Iterator[dict[str, Any]]:
+    def rows(self) -> Iterator[dict[str, Any]]:
         """Yield the merged events and annotated spans as rows of a CSV that ``fit`` reads."""
-        preferred = training_coder(edits)
-        recordings = self._edited(edits)
+        preferred = self.codings.store.settings.training_coder
+        recordings = self.codings.recordings()
         annotated_videos = {(recording.file, recording.region) for recording in recordings if recording.annotated}
         for recording in sorted(recordings, key=lambda recording: recording.coder != preferred):
             subset = (recording.subset or "train") if recording.annotated else UNLABELED
@@ -394,7 +399,7 @@ class Recordings:
                 row["group"] = ""
             if (recording.file, recording.region) not in annotated_videos:
                 yield row
-            # `fit` trains on the coder who comes first.
+            # Of equally complete codings, `fit` uses the one that comes first.
             for coder in sorted(recording.codings, key=lambda name: name != recording.coder):
                 for label, start, end, _ in recording.codings[coder].rows():
                     times = recording.observation.in_file(start, min(end, recording.seconds))

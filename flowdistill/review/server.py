@@ -19,7 +19,6 @@ from flask import Blueprint, Flask, Response, abort, request, send_file
 from werkzeug.exceptions import HTTPException
 from werkzeug.serving import make_server
 
-from flowdistill.labels.edits import Edit
 from flowdistill.review import blind
 from flowdistill.review.results import add_result_routes
 from flowdistill.review.session import Session
@@ -77,9 +76,10 @@ def _explain_errors(app: Flask, is_blind: bool) -> None:
 
         message = str(error)
         # Errors about reading a video or a label file contain file names.
-        if is_blind and request.method == "GET" and not isinstance(error, HTTPException):
+        may_name_files = request.method == "GET" or isinstance(error, OSError | FileInUseError)
+        if is_blind and may_name_files and not isinstance(error, HTTPException):
             logger.error(message)
-            message = "This could not be loaded. The terminal that runs `flowdistill review` shows the reason."
+            message = "This could not be loaded or saved. The terminal that runs `flowdistill review` shows the reason."
         return Response(message, status, mimetype="text/plain")
 
 
@@ -105,10 +105,6 @@ def _video(session: Session, key: str) -> ReviewVideo:
 def _add_label_routes(api: Blueprint, session: Session) -> None:
     """Add the routes that read and edit labels."""
 
-    def with_revisions(videos: list[dict[str, Any]], edits: list[Edit]) -> list[dict[str, Any]]:
-        latest = session.revisions(edits)
-        return [video | {"revision": latest.get(_video(session, video["video"]).key, 0)} for video in videos]
-
     @api.get("/state")
     def state() -> Any:
         session.refresh()
@@ -123,19 +119,23 @@ def _add_label_routes(api: Blueprint, session: Session) -> None:
         session.undo(id, action)
         return session.state()
 
+    @api.post("/resolve")
+    def resolve() -> Any:
+        body = request.get_json()
+        return {"id": session.resolve(body["keep"], body["titles"]), "state": session.state()}
+
     @api.get("/labels.csv")
     def export() -> Any:
         return session.merged_labels(), {"Content-Type": "text/csv"}
 
     @api.get("/batch")
     def batch() -> Any:
-        edits = session.edits
-        return with_revisions(session.batch(request.args.get("size", 12, int)), edits)
+        return session.with_revisions(session.batch(request.args.get("size", 12, int)))
 
     @api.get("/check")
     def check() -> Any:
-        edits = session.edits
-        return with_revisions(session.labels.suspects(edits), edits)
+        session.store.refresh()
+        return session.with_revisions(session.labels.suspects())
 
 
 def _add_recording_routes(api: Blueprint, session: Session) -> None:
@@ -147,7 +147,7 @@ def _add_recording_routes(api: Blueprint, session: Session) -> None:
 
     @api.get("/unscored")
     def unscored() -> Any:
-        return list(session.recordings.unscored(session.edits, request.args["label"], session.coder))
+        return list(session.recordings.unscored(request.args["label"], session.coder))
 
     @api.get("/sheet")
     def sheet() -> Any:
@@ -252,7 +252,7 @@ def serve(session: Session, port: int, open_browser: bool) -> None:
     url = f"http://{LOOPBACK}:{port}/{token}/"
     print(f"Open {url}")
     print(f"From another machine, first run: ssh -L {port}:{LOOPBACK}:{port} {socket.gethostname()}")
-    print(f"Every edit is saved immediately to {session.log.path}. Press Ctrl-C to stop the server.", flush=True)
+    print(f"Every edit is saved immediately to {session.store.folder}. Press Ctrl-C to stop the server.", flush=True)
 
     # Other users can read the browser's command line, so the token is passed in a private redirect file, as in Jupyter.
     with tempfile.TemporaryDirectory(dir=session.run / "review") as folder:

@@ -18,28 +18,16 @@ from flowdistill.fitting.evaluation import read_results
 from flowdistill.fitting.history import current_model
 from flowdistill.fitting.run import is_up_to_date, open_run
 from flowdistill.fitting.status import FitStatus, clear_status, read_status
-from flowdistill.labels.edits import (
-    MISSING_CLASS_WARNING,
-    STUDY_ACTIONS,
-    Edit,
-    VideoKey,
-    class_styles,
-    content_aliases,
-    edit_classes,
-    missing_classes,
-    parse_edit,
-    resolve_aliases,
-    to_csv,
-    without_undone,
-)
-from flowdistill.labels.recording_edits import UNNAMED
+from flowdistill.labels.codings import MISSING_CLASS_WARNING, Codings
+from flowdistill.labels.edits import CONFLICT_ACTIONS, STUDY_ACTIONS, Edit, to_csv
+from flowdistill.labels.recording_codings import UNNAMED
 from flowdistill.labels.recordings import follow_videos
 from flowdistill.labels.scan import EXPORT_COLUMN
 from flowdistill.labels.sheet import Sheet, complete_sheet, set_subject, write_sheet
+from flowdistill.labels.store import CodingStore
 from flowdistill.measures.study import StudyResults
 from flowdistill.review import blind
 from flowdistill.review.clips import Clips
-from flowdistill.review.edit_log import EditLog, file_version
 from flowdistill.review.recordings import Recordings
 from flowdistill.review.videos import ReviewVideo
 from flowdistill.runs.layout import FUSION, RunLayout
@@ -57,13 +45,14 @@ from flowdistill.study.regions import (
 from pipeline_lib.artifacts.atomic import unshare, write_bytes, write_json
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.provenance import artifact_digest
-from pipeline_lib.datasets.label_tables import NO_CLASS, split_labels
+from pipeline_lib.datasets.label_tables import split_labels
 from pipeline_lib.datasets.matching import FileIndex
 from pipeline_lib.datasets.reserved_labels import ANNOTATED, BACKGROUND, MARKERS
 from pipeline_lib.utils.caches import python_environment
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.process_tree import stop_process_tree
 from pipeline_lib.utils.storage import as_path
+from pipeline_lib.video.content import file_identity
 
 # A spreadsheet runs a cell that begins with one of these as a formula.
 _FORMULA_PREFIXES = ("=", "+", "-", "@")
@@ -77,10 +66,9 @@ def check_name(name: str) -> None:
         raise UserError(f"{name!r} would be read as a list. Write it without ; or | and without brackets around it.")
 
 
-def _as_text(cell: Any) -> Any:
-    """Keep a spreadsheet from running a cell as a formula."""
-    is_formula = isinstance(cell, str) and cell != NO_CLASS and cell.startswith(_FORMULA_PREFIXES)
-    return f"'{cell}" if is_formula else cell
+def _file_version(path: Path) -> tuple[int, int]:
+    """Return when a file was last changed, in nanoseconds, and its size. Both are 0 if it does not exist."""
+    return file_identity(path)[::-1] if path.exists() else (0, 0)
 
 
 def _table(rows: Sequence[Mapping[str, Any]], other_columns: Sequence[str]) -> bytes:
@@ -106,8 +94,8 @@ class Session:
         is_blind: Whether to hide names, treatments, predictions and other coders' labels from ``coder``.
 
     Attributes:
-        labels: The run's videos, with the labels from the user's own files.
-        log: The edits that apply on top of those labels.
+        labels: The run's videos with their labels.
+        store: The work that has been done on the page.
     """
 
     def __init__(self, run: Path, coder: str | None = None, is_blind: bool = False) -> None:
@@ -119,6 +107,7 @@ class Session:
         self._fit_log = self.run / "review" / "retrain.log"
         self._fit_log.parent.mkdir(exist_ok=True)
         self._is_canceled = False
+        self.store = CodingStore(RunLayout(self.run).codings())
         self._load()
 
         self.coder = None if coder is None else self._coder_name(coder)
@@ -131,7 +120,7 @@ class Session:
         if not name.strip():
             raise UserError("The name of a coder cannot be empty.")
         check_name(name.strip())
-        known = self.labels.coders(self.edits) if isinstance(self.labels, Recordings) else []
+        known = self.labels.coders() if isinstance(self.labels, Recordings) else []
         return next((coder for coder in known if coder.casefold() == name.strip().casefold()), name.strip())
 
     def _load(self) -> None:
@@ -140,12 +129,10 @@ class Session:
         dataset = spec.dataset
         self._dataset = dataset
         self._loaded_version = self._results_version()
-        self.log = EditLog(spec.layout.edits())
+        self.store.refresh()
         weights = current_model(self.run)
-        self.labels = (Recordings if spec.window else Clips)(spec, weights)
+        self.labels = (Recordings if spec.window else Clips)(spec, weights, self.store)
 
-        digests = {video.file: video.key.content for video in self.labels.videos.values()}
-        self._aliases = content_aliases(self.log.rows(), digests)
         self._regions = self.run / dataset.regions if dataset.regions else None
         self._sheet = self.run / dataset.sheet if dataset.sheet else None
         self._update_curve(weights)
@@ -161,140 +148,171 @@ class Session:
         if not self._curve or self._curve[-1]["model"] != model:
             results = read_results(weights)
             point = {"model": model, "metric": results.metric, "accuracy": results.score, "held_out": results.held_out}
-            self._curve.append(point | self.labels.curve_point(self.edits))
+            self._curve.append(point | self.labels.curve_point())
             write_json(curve_file, self._curve)
 
     def _results_version(self) -> tuple[int, int]:
-        return max(file_version(RunLayout(self.run).state()), file_version(self.run / FUSION))
+        return max(_file_version(RunLayout(self.run).state()), _file_version(self.run / FUSION))
 
     @property
     def recordings(self) -> Recordings:
         """The run's recordings. Raises ``UserError`` if the run has clips instead."""
         if not isinstance(self.labels, Recordings):
             raise UserError(f"This feature needs recordings, but {self.run.name} is a run on clips.")
+        self.store.refresh()
         return self.labels
 
     @property
-    def edits(self) -> list[Edit]:
-        """The edits in effect, with the class names that the user's label files have now."""
-        edits = resolve_aliases(without_undone(self.log.rows()), self._aliases)
-        if isinstance(self.labels, Recordings):
-            edits = self.labels.anchors.to_observations(edits)
-        return self.labels.match_classes(edits)
+    def codings(self) -> Codings:
+        """The current labels, including the edits that other processes have saved."""
+        self.store.refresh()
+        return self.labels.codings
 
-    def revisions(self, edits: Sequence[Edit]) -> dict[VideoKey, int]:
-        """Return the id of each video's latest edit. The page sends this id back so that stale edits are detected."""
-        return {edit.key: edit.id for edit in edits if self.coder is None or edit.coder in (self.coder, "")}
+    def revision(self, video: ReviewVideo) -> int:
+        """Return the version of a video's labels. The page sends it back, so that stale edits are detected."""
+        return self.labels.codings.revision(self.labels.target(video), self.coder)
+
+    def with_revisions(self, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Add the ``revision`` to rows that name a ``video``."""
+        return [row | {"revision": self.revision(self.labels.videos[row["video"]])} for row in rows]
 
     def _blinding(self) -> blind.Blinding:
         return blind.Blinding(self.coder or "", self.labels.videos)
 
     def state(self) -> dict[str, Any]:
         """Summarize the run for the page, as described by ``State`` in ``static/types.d.ts``."""
-        edits = self.edits
-        styles = class_styles(self.labels.classes, edits)
-        state = self.labels.state(edits) if isinstance(self.labels, Clips) else self.labels.state(edits, self.coder)
-        state |= {
-            "run": self.run.name,
-            "kind": self.labels.kind,
-            "coder": self.coder,
-            "is_blind": self.is_blind,
-            "classes": list(styles),
-            "styles": {name: style._asdict() for name, style in styles.items()},
-            "missing_classes": missing_classes(self.labels.classes, edits),
-            "has_report": (self.run / "report.html").is_file(),
-            "curve": self._curve,
-            "is_stale": bool(edits or self._curve) and not is_up_to_date(self.run),
-        }
+        with self.store.lock:
+            codings = self.codings
+            state = self.labels.state() if isinstance(self.labels, Clips) else self.labels.state(self.coder)
+            state |= {
+                "run": self.run.name,
+                "kind": self.labels.kind,
+                "coder": self.coder,
+                "is_blind": self.is_blind,
+                "classes": codings.classes,
+                "styles": {name: style.model_dump() for name, style in codings.styles.items()},
+                "missing_classes": codings.missing_classes(),
+                "warnings": [*codings.replacement_errors(), *codings.warnings()],
+                "conflicts": [{"title": one.title, "difference": one.difference} for one in codings.conflicts()],
+                "has_report": (self.run / "report.html").is_file(),
+                "curve": self._curve,
+                "is_stale": bool(self.store.records or self._curve) and not is_up_to_date(self.run, self.store),
+            }
         return self._blinding().state(state) if self.is_blind else state
 
     def warnings(self) -> list[str]:
-        """Describe the edits that have no effect."""
-        state = self.state()
-        return [*state["warnings"], *map(MISSING_CLASS_WARNING.format, state["missing_classes"])]
+        """Describe the stored labels that have no effect."""
+        codings = self.codings
+        return [*codings.warnings(), *map(MISSING_CLASS_WARNING.format, codings.missing_classes())]
+
+    def check_conflicts(self) -> None:
+        """Raise ``UserError`` if the user has to make a choice before the labels can be used."""
+        errors = self.codings.errors()
+        if errors:
+            raise UserError("\n".join(errors))
 
     def batch(self, size: int) -> list[dict[str, Any]]:
         """Choose up to ``size`` clips or spans to label next."""
+        self.store.refresh()
         if isinstance(self.labels, Recordings):
-            return self.labels.batch(self.edits, size, self.coder)
-        return self.labels.batch(self.edits, size)
+            return self.labels.batch(size, self.coder)
+        return self.labels.batch(size)
 
     def recording(self, video: ReviewVideo) -> dict[str, Any]:
         """Return a recording's data for the editor, in the format of ``Recording`` in ``static/types.d.ts``."""
-        edits = self.edits
-        recording = self.recordings.recording(edits, video, self.coder)
-        recording |= {"revision": self.revisions(edits).get(video.key, 0), "regions": self.regions(video)}
+        with self.store.lock:
+            self.store.refresh()
+            recording = self.recordings.recording(video, self.coder) | {"revision": self.revision(video)}
+        recording["regions"] = self.regions(video)
         return self._blinding().recording(recording) if self.is_blind else recording
 
-    def _parse(self, request: Mapping[str, Any], edits: Sequence[Edit]) -> Edit:
-        """Convert a request to a row of the edit log. The author and coder are set here, never taken from the page."""
+    @property
+    def author(self) -> str:
+        """The name under which edits are saved: the coder, or else the login name."""
+        return self.coder or _login_name()
+
+    def _parse(self, request: Mapping[str, Any]) -> tuple[ReviewVideo | None, Edit]:
+        """Validate a request, and return its video and its edit. The coder is set here, never taken from the page."""
         action = request.get("action")
-        row = {**request, "author": self.coder or _login_name(), "coder": ""}
+        row = {**request, "coder": ""}
         if self.is_blind:
             if action not in blind.ACTIONS:
                 raise UserError("This edit is not available in blind mode.")
             row["source"] = "blind"
         if action in STUDY_ACTIONS:
-            return parse_edit(row, "Invalid edit")
+            return None, Edit.parse(row, "Invalid edit")
 
         video = self.labels.videos.get(request.get("video", ""))
         if video is None or action not in self.labels.actions:
             raise UserError("This edit does not belong to any video of the run. Reload the page.")
-        row |= {column: value for column, value in video.key._asdict().items() if value is not None}
-        row["path"] = _as_text(video.name)
+        if request.get("revision") not in (None, self.revision(video)):
+            raise UserError("This video was edited in another tab. Reload the page to see those edits.")
         if isinstance(self.labels, Recordings):
-            row["coder"] = self.coder or self.labels.edited(edits, video).coder
-        return parse_edit(row, "Invalid edit")
+            row["coder"] = self.coder or self.labels.edited(video).coder
+        return video, Edit.parse(row, "Invalid edit")
+
+    def _check_class_name(self, name: str) -> None:
+        check_name(name)
+        is_reserved = name.lower() in (ANNOTATED, BACKGROUND) or name.startswith(MARKERS)
+        if is_reserved and isinstance(self.labels, Recordings):
+            raise UserError(f"The name `{name}` is reserved in label files. Choose a different one.")
 
     def save(self, requests: Sequence[Mapping[str, Any]]) -> int:
-        """Validate and save the edits of one step, and return the step's id.
+        """Validate and save the edits of one step, and return the step's id once it is on disk.
 
         Args:
             requests: Fields of ``Edit``, the handle of the ``video``, and optionally the ``revision`` that was shown.
 
         Raises:
-            UserError: If an edit or a new name is invalid, or if the video has since been edited in another tab.
+            UserError: If an edit or a new name is invalid, if the video has since been edited in another tab, or if
+                its labels are in conflict with the label file.
         """
-        earlier = self.edits
-        edits = [self._parse(request, earlier) for request in requests]
-        classes = edit_classes(self.labels.classes, earlier)
-        for name in set(edit_classes(classes, edits)).difference(classes):
-            check_name(name)
-            is_reserved = name.lower() in (ANNOTATED, BACKGROUND) or name.startswith(MARKERS)
-            if is_reserved and isinstance(self.labels, Recordings):
-                raise UserError(f"The name `{name}` is reserved in label files. Choose a different one.")
+        with self.store.transaction(self.author) as step:
+            labels = self.labels
+            classes = labels.codings.classes
+            edits = []
+            for video, edit in map(self._parse, requests):
+                edits.append((labels.target(video) if video else None, edit))
+                step.notes.append(({"video": video.name} if video else {}) | edit.model_dump(exclude_defaults=True))
+            labels.codings.apply([edits])
+            for name in set(labels.codings.classes).difference(classes):
+                self._check_class_name(name)
+        return step.id
 
-        # Every new class gets a definition, which distinguishes it from one that was removed from the label file.
-        used = {label for edit in edits if edit.action in ("label", "add") for label in edit.labels}
-        undefined = sorted(used.difference(classes))
-        definitions = [self._parse({"action": "define", "label": label}, earlier) for label in undefined]
+    def resolve(self, keep: str, titles: Sequence[str]) -> int:
+        """Resolve conflicts between the page and the label file, and return the step's id.
 
-        def check_revisions() -> None:
-            latest = self.revisions(self.edits)
-            for request, edit in zip(requests, edits, strict=True):
-                if request.get("revision") not in (None, latest.get(edit.key, 0)):
-                    raise UserError("This video was edited in another tab. Reload the page to see those edits.")
-
-        rows = self.labels.anchors.to_files(edits) if isinstance(self.labels, Recordings) else edits
-        return self.log.append([*definitions, *rows], check=check_revisions)
+        Args:
+            keep: ``page`` or ``file``. The page's version is copied to the history before it is discarded.
+            titles: The titles of the conflicts.
+        """
+        if f"keep_{keep}" not in CONFLICT_ACTIONS:
+            raise UserError("Keep either the labels of the `page` or those of the `file`.")
+        with self.store.transaction(self.author) as step:
+            codings = self.labels.codings
+            conflicts = [conflict for conflict in codings.conflicts() if conflict.title in titles]
+            if {conflict.title for conflict in conflicts} != set(titles):
+                raise UserError("This conflict no longer exists. Reload the page.")
+            for conflict in conflicts:
+                edit = Edit.parse({"action": f"keep_{keep}", "coder": conflict.coder}, "Invalid edit")
+                codings.apply([[(conflict.target, edit)]])
+                step.notes.append({"video": conflict.name} | edit.model_dump(exclude_defaults=True))
+        return step.id
 
     def undo(self, id: int, action: Literal["undo", "redo"] = "undo") -> None:
-        """Undo or redo one of the current user's own steps."""
-        author = self.coder or _login_name()
-        if not any(row.id == id and row.author == author for row in self.log.rows()):
-            raise UserError(f"Step {id} of the edit log is not one of yours.")
-        self.log.append([Edit(action=action, author=author)], id)
+        """Undo or redo one of the steps that were saved in this session."""
+        self.store.revert(id, self.author, action)
 
     def train_on(self, name: str) -> None:
         """Use a coder's labels for training and results, in all recordings that this person has coded."""
         coder = "" if name in ("", UNNAMED) else self._coder_name(name)
-        known = self.recordings.coders(self.edits)
+        known = self.recordings.coders()
         if coder not in known:
             names = ", ".join(other or UNNAMED for other in known) or "none"
             raise UserError(f"--train-on: {name} has not coded any recording. The coders of this run are: {names}.")
         self.save([{"action": "train", "name": coder}])
 
-    def _replace_source(self, path: Path, write: Callable[[], None]) -> None:
+    def replace_source(self, path: Path, write: Callable[[], None]) -> None:
         """Rewrite the sheet or the regions and reload the run. If the new file is invalid, restore the old one."""
         check_editable(self.run, path)
         with self._lock:
@@ -338,7 +356,7 @@ class Session:
         if version != self.sheet()["version"]:
             raise UserError(f"{path.name} has changed since you opened it. Click Discard to load the new version.")
         sheet = Sheet(path, columns, [dict(zip(columns, row, strict=True)) for row in rows])
-        self._replace_source(path, lambda: write_sheet(sheet))
+        self.replace_source(path, lambda: write_sheet(sheet))
 
     def set_subject(self, video: ReviewVideo, subject: str) -> None:
         """Enter the subject of a recording in the study sheet."""
@@ -347,12 +365,12 @@ class Session:
         sheet = self._complete_sheet()
         set_subject(
             sheet,
-            self.recordings.edited([], video).observation,
+            self.recordings.edited(video).observation,
             subject,
             self.recordings.observations,
             self._index().moved,
         )
-        self._replace_source(sheet.path, lambda: write_sheet(sheet))
+        self.replace_source(sheet.path, lambda: write_sheet(sheet))
 
     def _index(self) -> FileIndex:
         """Index the videos, which the sheet and the regions may still name by their former paths."""
@@ -390,24 +408,26 @@ class Session:
                 regions[path] = saved
         drawn = [make_region(name, box, "Region") for name, box in boxes.items()]
         regions[ALL_VIDEOS if for_all else self._portable_path(video.file)] = drawn
-        self._replace_source(self._regions, partial(write_regions, self._regions, regions))
+        self.replace_source(self._regions, partial(write_regions, self._regions, regions))
 
     def results(self) -> StudyResults | pd.DataFrame:
         """Return the results of a study of recordings, or a table with one row per clip."""
-        results = self.labels.results(self.edits)
+        self.check_conflicts()
+        results = self.labels.results()
         if isinstance(results, StudyResults) and results.model_description:
-            return replace(results, is_outdated=not is_up_to_date(self.run))
+            return replace(results, is_outdated=not is_up_to_date(self.run, self.store))
         return results
 
     def merged_labels(self) -> bytes:
         """Return the user's labels with the edits applied, as a CSV that ``fit`` reads."""
-        rows = [row | {EXPORT_COLUMN: _as_text(self.run.name)} for row in self.labels.rows(self.edits)]
+        self.check_conflicts()
+        rows = [row | {EXPORT_COLUMN: self.run.name} for row in self.labels.rows()]
         coder = ["coder"] if any(row.get("coder") for row in rows) else []
         return _table(rows, ["group", "subset", *coder, EXPORT_COLUMN])
 
     def selection(self, num_next: int | None, num_doubtful: int | None) -> bytes:
         """Return a CSV of the ``num_next`` videos to label next, or else of the ``num_doubtful`` labels to check."""
-        rows = self.batch(num_next) if num_next else self.labels.suspects(self.edits)[:num_doubtful]
+        rows = self.batch(num_next) if num_next else self.labels.suspects()[:num_doubtful]
         if not rows:
             raise UserError(f"{self.run} has nothing to select: everything is labeled, or too few labels exist.")
         for row in rows:

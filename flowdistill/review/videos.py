@@ -1,4 +1,4 @@
-"""List the videos of a run, identify them for the page and the edit log, and transcode them for the browser."""
+"""List the videos of a run, identify them for the page, and transcode them for the browser."""
 
 import io
 import itertools
@@ -65,7 +65,7 @@ class ReviewVideo(NamedTuple):
         id: The id in the manifest.
         name: The name that the page shows.
         file: The absolute path or URL.
-        key: The identifier in the edit log.
+        key: The content, times and region by which its labels are stored.
         decoding: The options with which the pipeline decodes the file.
         trial: The recording, if it is only a part of the file or continues in further files.
     """
@@ -80,11 +80,13 @@ class ReviewVideo(NamedTuple):
     @property
     def handle(self) -> str:
         """The identifier in URLs. It is a content digest, so an outdated tab cannot edit the wrong video."""
-        return digest([self.key, self.trial.contents, self.trial.start] if self.trial else self.key)[:16]
+        trial = [[file.content for file in self.trial.videos], self.trial.start] if self.trial else []
+        return digest([self.key, *trial] if trial else self.key)[:16]
 
-    def of_recording(self, recording: Recording, key: VideoKey) -> "ReviewVideo":
+    def of_recording(self, recording: Recording) -> "ReviewVideo":
         """Return a copy for a recording that begins with this file. Times are relative to the file, not the trial."""
         decoding = replace(self.decoding, start=None, end=None, max_frames=None)
+        key = VideoKey(recording.videos[0].content, region=recording.observation.region_name)
         trial = None if recording.observation.is_whole_file else recording
         return self._replace(name=recording.title, key=key, decoding=decoding, trial=trial)
 

@@ -24,9 +24,8 @@ class FitDataset(DatasetConfig):
     renamed: dict[str, str] | None = Field(default=None, exclude_if=lambda renamed: renamed is None)
     """Set by ``flowdistill fit --videos`` for videos that were moved to the first directory. Annotated paths are then
     matched by their end, and this mapping gives the new relative path of each renamed video."""
-    edits: PathText | None = Field(default=None, exclude_if=lambda path: path is None)
-    """The log of label edits that ``flowdistill review`` writes, which is applied over the annotations. It need not
-    exist yet."""
+    codings: PathText | None = Field(default=None, exclude_if=lambda path: path is None)
+    """The folder in which ``flowdistill review`` stores labels. It need not exist yet."""
     regions: PathText | None = Field(default=None, exclude_if=lambda path: path is None)
     """For the format ``events``: a CSV of named rectangles, each of which is a recording of its own (docs/labels.md).
     It need not exist yet."""
@@ -51,8 +50,10 @@ class FitDataset(DatasetConfig):
             raise ValueError("window: recordings need it, and clips do not take it")
         if has_recordings and self.max_seconds is not None:
             raise ValueError("max_seconds: events may lie outside the middle of a recording; remove the key")
-        if self.edits and self.probe == "none":
-            raise ValueError("probe: edits identify a video by its content, so videos must be probed; remove the key")
+        if self.codings and self.probe == "none":
+            raise ValueError(
+                "probe: `review` identifies a video by its content, so videos must be probed; remove the key"
+            )
         return self
 
     @property

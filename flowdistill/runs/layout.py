@@ -11,7 +11,7 @@ FUSION = "model.safetensors"
 FUSION_RESULTS = "results.json"
 FUSION_REPORT = "report.html"
 FUSION_PREDICTIONS = "predictions.parquet"
-FOLDERS = ("cache", "export", "models", "review", ".*.part", ".flowdistill")
+FOLDERS = ("cache", "codings", "export", "models", "review", ".*.part", ".flowdistill")
 """The patterns of the folders in a run that commands write to. A link in one of them needs the user's approval."""
 
 
@@ -30,8 +30,12 @@ class RunLayout:
         """Return the file that stores the options."""
         return self.run / "config.yaml"
 
-    def edits(self) -> Path:
-        """Return the log of the edits that were made in ``review``."""
+    def codings(self) -> Path:
+        """Return the folder with the labels that were made in ``review``."""
+        return self.run / "codings"
+
+    def old_edit_log(self) -> Path:
+        """Return the file in which earlier versions logged the edits that were made in ``review``."""
         return self.run / "edits.csv"
 
     def regions(self) -> Path:

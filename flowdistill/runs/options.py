@@ -237,7 +237,8 @@ def annotation_files(run: Path) -> list[Path]:
         return []
     layout = RunLayout(run)
     files: list[str | Path] = [options.labels, *map(path_resolver(run), LastFit.read(run).label_files)]
-    files += [layout.edits(), options.regions or layout.regions(), options.sheet or layout.sheet()]
+    files += [layout.old_edit_log(), *layout.codings().glob("*.json")]
+    files += [options.regions or layout.regions(), options.sheet or layout.sheet()]
     return [Path(file) for file in files if Path(file).is_file()]
 
 

@@ -187,6 +187,8 @@ class FitSpec(Section):
     """Where the labels and videos are, and how they are read."""
     manifest: Path
     """The folder of the manifest, which holds the labels, groups and folds."""
+    accepted_suggestions: list[str] = []
+    """The ids of the clips whose labels are suggestions that the user accepted in ``review``."""
     labels_digest: str = ""
     """The digest of the label files, the edits, the regions and the sheet."""
     footage: dict[str, Footage] = {}

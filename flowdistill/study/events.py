@@ -42,6 +42,14 @@ class Span(NamedTuple):
     end: float
 
 
+class VideoFile(NamedTuple):
+    """One file of a recording: its path below the folder of videos, a digest of its content, and its duration."""
+
+    name: str
+    content: str
+    seconds: float
+
+
 class Row(NamedTuple):
     """One entry of a label file, in a form that all formats share. Without a label, it only lists a recording.
 
@@ -94,6 +102,8 @@ class Coding:
         accepted: For each class, the time that is known only because a model's suggestion was accepted.
         assisted: For each class, the accepted time and the surrounding spans that were marked as done.
         is_blind: Whether all of these labels were made in blind mode.
+        dismissed: The suggestions that the coder rejected, and the bouts that the coder deleted.
+        reviewed: The time that was marked as done on the review page.
     """
 
     events: list[Event] = field(default_factory=list)
@@ -102,6 +112,8 @@ class Coding:
     accepted: dict[str, list[Span]] = field(default_factory=dict)
     assisted: dict[str, list[Span]] = field(default_factory=dict)
     is_blind: bool = False
+    dismissed: list[Event] = field(default_factory=list)
+    reviewed: list[Span] = field(default_factory=list)
 
     @property
     def markers(self) -> dict[str, dict[str, list[Span]]]:
@@ -145,10 +157,11 @@ class Recording:
         unscored: For each class that was skipped somewhere, the sorted, disjoint spans in which it is unknown.
         accepted: For each class, the time that is known only from accepted suggestions (see ``Coding``).
         assisted: For each class, the time that must not be used to validate a model (see ``unassisted``).
-        coder: The coder of the labels above, which are the ones used for training. An unnamed coder is "".
+        coder: The primary coder. The labels above are that person's, and those of other coders for the time that the
+            primary coder has not coded. An unnamed coder is "".
         codings: The labels of every coder of this recording, by name.
         colors: The color of every class in the study, as ``#rrggbb``.
-        contents: The content digest of each file, by which the edit log refers to it.
+        videos: The name, content and duration of each file.
     """
 
     observation: Observation
@@ -163,7 +176,7 @@ class Recording:
     coder: str = ""
     codings: dict[str, Coding] = field(default_factory=dict)
     colors: dict[str, str] = field(default_factory=dict)
-    contents: tuple[str, ...] = ()
+    videos: tuple[VideoFile, ...] = ()
 
     @property
     def coding(self) -> Coding:
@@ -172,7 +185,10 @@ class Recording:
 
     def coded_by(self, coder: str) -> "Recording":
         """Return a copy with the labels of ``coder``, which are empty if that person has not coded this recording."""
-        coding = self.codings.get(coder, Coding())
+        return self.with_labels(self.codings.get(coder, Coding()), coder)
+
+    def with_labels(self, coding: Coding, coder: str) -> "Recording":
+        """Return a copy that has the labels of ``coding``, and ``coder`` as its primary coder."""
         return replace(
             self,
             coder=coder,
@@ -310,6 +326,40 @@ def overlaps(events: Iterable[Event]) -> Iterator[tuple[Event, Event]]:
         running.append(event)
 
 
+class OverlapSummary(NamedTuple):
+    """The statistics of one recording that decide whether a model must be multi-label.
+
+    Attributes:
+        seconds: The total duration of each class.
+        shared: For each class, the duration of each overlap with a different class.
+    """
+
+    seconds: dict[str, float]
+    shared: dict[str, list[float]]
+
+    @classmethod
+    def of(cls, events: Sequence[Event]) -> "OverlapSummary":
+        """Summarize the events of a recording."""
+        summary = cls(defaultdict(float), defaultdict(list))
+        for event in events:
+            summary.seconds[event.label] += event.end - event.start
+        for first, second in overlaps(events):
+            for label in (first.label, second.label):
+                summary.shared[label].append(min(first.end, second.end) - second.start)
+        return summary
+
+
+def classes_overlap(summaries: Sequence[OverlapSummary]) -> bool:
+    """Return whether a class shares more than a tenth of its time with others, ignoring one overlap of up to 1 s."""
+    for label in {label for summary in summaries for label in summary.shared}:
+        seconds = sum(summary.seconds.get(label, 0.0) for summary in summaries)
+        durations = [duration for summary in summaries for duration in summary.shared.get(label, ())]
+        is_slip = len(durations) == 1 and durations[0] <= _SLIP_SECONDS
+        if not is_slip and sum(durations) > _MAX_OVERLAP_FRACTION * seconds:
+            return True
+    return False
+
+
 def is_partly_scored(recordings: Sequence[Recording]) -> bool:
     """Return whether the classes that have events are unscored in more than a tenth of the annotated time."""
     labels = {event.label for recording in recordings for event in recording.events}
@@ -322,27 +372,11 @@ def is_partly_scored(recordings: Sequence[Recording]) -> bool:
 def is_multi_label(recordings: Iterable[Recording]) -> bool:
     """Return whether a model must predict several classes at once. Pass only recordings that are trained on.
 
-    This is the case if a class shares more than a tenth of its time with other classes, not counting a single overlap
-    of up to 1 s. Partly scored recordings also need it, because a softmax cannot leave one class unknown.
+    This is the case if ``classes_overlap``. Partly scored recordings also need it, because a softmax cannot leave one
+    class unknown.
     """
     recordings = list(recordings)
-    if is_partly_scored(recordings):
-        return True
-
-    seconds: dict[str, float] = defaultdict(float)
-    shared: dict[str, list[float]] = defaultdict(list)
-    for recording in recordings:
-        for event in recording.events:
-            seconds[event.label] += event.end - event.start
-        for first, second in overlaps(recording.events):
-            for label in (first.label, second.label):
-                shared[label].append(min(first.end, second.end) - second.start)
-
-    for label, durations in shared.items():
-        is_slip = len(durations) == 1 and durations[0] <= _SLIP_SECONDS
-        if not is_slip and sum(durations) > _MAX_OVERLAP_FRACTION * seconds[label]:
-            return True
-    return False
+    return is_partly_scored(recordings) or classes_overlap([OverlapSummary.of(one.events) for one in recordings])
 
 
 def point_classes(recordings: Iterable[Recording]) -> list[str]:

@@ -207,7 +207,7 @@ class Project(RuleBasedStateMachine):
         self.write_sources(folder, plugin)
         (folder / "run").mkdir()
         with suppress(FileNotFoundError):
-            shutil.copy(self.run / "edits.csv", folder / "run")
+            shutil.copytree(self.run / "codings", folder / "run/codings")
         files = {"plugins": folder / f"{plugin}.py", "sheet": folder / "sheet.csv" if self.has_sheet else None}
         return fit(folder / "labels.csv", folder / "run", cores=1, **files, **self.options)
 
@@ -378,7 +378,7 @@ class Project(RuleBasedStateMachine):
             return
         session = Session(self.run, coder)
         video = list(session.labels.videos.values())[index % len(session.labels.videos)]
-        start = session.recordings.edited([], video).start
+        start = session.recordings.edited(video).start
         session.save([{"video": video.handle, "action": "add", "label": "red", "start": start + 1, "end": start + 2}])
         if trains:
             session.train_on(coder)

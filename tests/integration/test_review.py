@@ -25,8 +25,9 @@ from flowdistill import fit, load_results
 from flowdistill.__main__ import main
 from flowdistill.fitting.evaluation import read_results
 from flowdistill.fitting.run import open_run
-from flowdistill.labels.edits import Edit, VideoKey
+from flowdistill.labels.edits import VideoKey
 from flowdistill.labels.listing import listed_recordings
+from flowdistill.labels.records import ClipRecord, CodedVideo
 from flowdistill.review.server import create_app
 from flowdistill.review.session import Session
 from flowdistill.review.videos import (
@@ -76,8 +77,13 @@ def shared_session(embedded: Path, tmp_path_factory: pytest.TempPathFactory) -> 
 @pytest.fixture
 def session(shared_session: Session) -> Session:
     """The 12 clips, without any edits."""
-    shared_session.log.path.unlink(missing_ok=True)
+    shutil.rmtree(shared_session.store.folder, ignore_errors=True)
     return shared_session
+
+
+def history(run: Path) -> pd.DataFrame:
+    """Read the audit trails of all sessions."""
+    return pd.concat(pd.read_json(path, lines=True) for path in run.glob("codings/history/*.jsonl"))
 
 
 def label_clips(session: Session, labels: dict[str, str], **fields: str) -> None:
@@ -130,10 +136,10 @@ def test_keys_label_skip_and_undo_and_nobody_else_gets_in(browser: Browser, fold
         part = fetch(f"{url}videos/{video['video']}", Range="bytes=100-199")
         assert part == (206, Path(video["path"]).read_bytes()[100:200])
 
-    log = pd.read_csv(folder / "run/edits.csv")
-    assert list(log["action"]) == ["define", "label", "skip", "label", "label", "undo"]
-    assert list(log["path"][1:5]) == names[:4]
-    assert list(log["id"]) == [1, 1, 2, 3, 4, 4]
+    log = history(folder / "run")
+    assert list(log["action"]) == ["label", "skip", "label", "label", "undo"]
+    assert list(log["video"][:4]) == names[:4]
+    assert log["of_step"][4] == log["step"][3]
 
 
 @pytest.mark.slow
@@ -182,9 +188,8 @@ def test_two_servers_with_many_tabs_lose_no_edit(folder: Path) -> None:
             return fetch(f"{(first, second)[number % 2]}edits", [edit])[0]
 
         assert set(pool.map(save, range(30))) == {200}
-    log = pd.read_csv(folder / "run/edits.csv")
-    assert set(log["label"]) == {f"class {number}" for number in range(30)}
-    assert log.query("action == 'label'")["id"].is_unique
+    assert set(Session(folder / "run").state()["classes"]) == {f"class {number}" for number in range(30)}
+    assert history(folder / "run")["step"].nunique() == 30
 
 
 def test_test_clips_are_never_offered_and_accepted_clips_are_never_evaluated(folder: Path) -> None:
@@ -431,7 +436,7 @@ def test_a_blind_coder_sees_no_name_and_no_other_labels(uncoded: Path) -> None:
         response.close()
 
     def training_events() -> list[Event]:
-        return ann.recordings.edited(ann.edits, ann.labels.videos[video]).events
+        return ann.codings.recording(ann.labels.target(ann.labels.videos[video])).events
 
     assert training_events() == [Event("groom", 1.234, 2)]
     assert main(["review", str(run), "--train-on", "Eve"]) == 2
@@ -708,7 +713,8 @@ def test_labels_of_clips_are_counted_and_exported(session: Session, label: str, 
 
 
 def test_an_edit_of_a_missing_clip_gives_a_warning(session: Session) -> None:
-    session.log.append([Edit(action="label", content="gone", path="gone.mp4", label="fall")])
+    with session.store.transaction("Ann"):
+        session.store.put(ClipRecord(video=CodedVideo(name="gone.mp4", content="gone"), labels=(), copied=(None,)))
     [warning] = session.warnings()
     assert "gone.mp4" in warning
 
@@ -753,11 +759,11 @@ def test_the_saved_copy_of_the_labels_is_used_only_if_videos_are_missing(
         read_or_recall(tmp_path, fail, list[str], videos)
 
 
-def test_saved_paths_are_relative_are_never_formulas_and_follow_a_renamed_video(uncoded: Path) -> None:
+def test_saved_paths_are_relative_and_follow_a_renamed_video(uncoded: Path) -> None:
     session = Session(uncoded / "run")
     videos = list(session.labels.videos.values())
     session.save([{"action": "reviewed", "video": video.handle, "end": 2} for video in videos])
-    assert list(pd.read_csv(session.log.path)["path"]) == ["'=a.mp4", "b.avi"]
+    assert sorted(record.video.name for record in session.store.video_records) == ["=a.mp4", "b.avi"]
 
     session.set_regions(videos[1], {"nest": [1, 2, 20, 24]}, for_all=False)
     assert list(pd.read_csv(uncoded / "run/regions.csv")["path"]) == ["b.avi"]

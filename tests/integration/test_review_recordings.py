@@ -76,7 +76,7 @@ def columns(rows: list[dict[str, Any]], *names: str) -> list[tuple]:
 
 @pytest.fixture(scope="module")
 def study(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A run without features on recordings at 2 fps. Only `a` and `b` may be edited."""
+    """A run without features on recordings at 2 fps. `same_rat` is hidden, because its subject is held out."""
     folder = tmp_path_factory.mktemp("recordings")
     rng = np.random.default_rng(0)
     for name, seconds in SECONDS.items():
@@ -107,31 +107,28 @@ def shared_client(study: Path) -> Client:
 
 @pytest.fixture
 def client(shared_client: Client) -> Iterator[Client]:
-    """A client for tests that change only the edit log. Other tests open their own copy of the ``run``."""
+    """A client for tests that change only the codings. Other tests open their own copy of the ``run``."""
     yield shared_client
-    shared_client.session.log.path.unlink(missing_ok=True)
+    shutil.rmtree(shared_client.session.store.folder, ignore_errors=True)
 
 
-def test_progress_covers_the_trials_of_subjects_that_are_not_held_out(client: Client) -> None:
+def test_progress_covers_the_trials_that_may_be_coded(client: Client) -> None:
     assert not client.get("state")["is_stale"]
     state = client.edit("reviewed", "b", "", 30, 240)["state"]
 
     rows = columns(state["recordings"], "subject", "duration", "done", "num_events")
-    assert rows == [("rat1", 120, 0.25, 2), ("rat3", 240, 0.875, 0)]
-    assert re.findall(r"[\d.]+", state["progress"]) == ["4.0", "6.0"]
-    assert state["background_seconds"] == 240 - 9
+    assert rows == [("rat1", 120, 0.25, 2), ("rat3", 240, 0.875, 0), ("rat2", 20, 1, 1)]
+    assert re.findall(r"[\d.]+", state["progress"]) == ["4.3", "6.3"]
+    assert state["background_seconds"] == 260 - 12
     assert state["counts"] == {"walk": 2, "rear": 1}
     assert state["is_stale"]
     assert not client.session.warnings()
 
 
 def test_background_is_lacking_if_it_is_short_compared_with_both_events_and_uncoded_time(client: Client) -> None:
-    # The label file has 21 s of background, which suffices for 84 s, and 9 s of events.
-    for end, is_lacking in [(40, False), (105, False), (105.5, True), (270, True)]:
+    # The label file has 38 s of background, which suffices for 152 s, and 12 s of events.
+    for end, is_lacking in [(40, False), (170, False), (170.5, True), (270, False)]:
         assert client.edit("add", "b", "walk", 30, end)["state"]["lacks_background"] == is_lacking
-    # Now 90 s are uncoded, of which one second is attributed to rounding.
-    for end, is_lacking in [(34.5, True), (35, False), (120, False)]:
-        assert client.edit("add", "a", "walk", 30, end)["state"]["lacks_background"] == is_lacking
 
 
 def test_the_editor_gets_the_events_in_order_and_knows_which_were_accepted(client: Client) -> None:
@@ -152,9 +149,9 @@ def test_a_new_class_is_skipped_in_finished_time_but_not_during_unfinished_bouts
     client.edit("add", "b", "walk", 90, 95, multi_label=True)
     state = client.edit("add", "b", "sniff", 100, 103)["state"]
 
-    assert state["unscored_seconds"] == {"sniff": 30 + 12}
-    assert [recording["done"] for recording in state["recordings"]] == [0, 3 / 240]
-    assert columns(client.get("unscored?label=sniff"), "start", "end") == [(0, 30), (60, 72)]
+    assert state["unscored_seconds"] == {"sniff": 30 + 12 + 20}
+    assert [recording["done"] for recording in state["recordings"]] == [0, 3 / 240, 0]
+    assert columns(client.get("unscored?label=sniff"), "start", "end") == [(0, 30), (60, 72), (0, 20)]
     assert client.get("unscored?label=rear") == client.get("unscored?label=walk") == []
 
     client.edit("add", "a", "walk", 50, 55)
@@ -163,24 +160,24 @@ def test_a_new_class_is_skipped_in_finished_time_but_not_during_unfinished_bouts
 
 def test_each_coder_has_separate_labels_progress_and_revisions(client: Client) -> None:
     ann = Client(client.session.run, " Ann ")
-    client.edit("reviewed", "a", "", 30, 60, revision=0, reason="uncertain")
-    ann.edit("reviewed", "a", "walk", 60, 90, revision=0)
+    kims_step = client.edit("reviewed", "a", "", 30, 60, revision=0, reason="uncertain")["id"]
+    anns_step = ann.edit("reviewed", "a", "walk", 60, 90, revision=0)["id"]
     ann.edit("add", "a", "walk", 100, 115)
-    assert [(edit.coder, edit.author) for edit in ann.session.edits[:2]] == [("Kim", getpass.getuser()), ("Ann", "Ann")]
+    authors = {record.coder: record.authors for record in ann.session.store.video_records}
+    assert authors == {"Kim": (getpass.getuser(),), "Ann": ("Ann",)}
 
-    for coder, starts, open_starts, skipped in [(client, [4, 14], [0, 60, 90], []), (ann, [100], [0, 30, 90], [60])]:
+    for coder, starts, open_starts, skipped in [(client, [4, 14], [0, 90], []), (ann, [100], [0, 30, 90], [60])]:
         recording = coder.get("recordings/{a}")
         assert [event["start"] for event in recording["events"]] == starts
-        assert recording["num_events"] == len(starts)
         assert columns(recording["coders"], "name", "done", "trains") == [("Kim", 0.5, True), ("Ann", 0.125, False)]
         assert [span["start"] for span in coder.get("unscored?label=rear")] == skipped
         spans = [span for span in coder.get("batch") if span["video"] == coder.handles["a"]]
         assert sorted(span["start"] for span in spans) == open_starts
     assert ann.get("state")["counts"] == {"walk": 1}
-    assert ann.session.labels.curve_point(ann.session.edits) == {"num_labels": 2, "num_chosen": 1}
+    assert ann.session.labels.curve_point() == {"num_labels": 3, "num_chosen": 1}
 
-    client.post("undo/2", status=400)
-    ann.post("undo/1", status=400)
+    client.post(f"undo/{anns_step}", status=400)
+    ann.post(f"undo/{kims_step}", status=400)
     client.session.train_on("ann")
     assert columns(client.get("recordings/{a}")["coders"], "name", "trains") == [("Kim", False), ("Ann", True)]
     with pytest.raises(UserError, match="Ann, Kim"):
@@ -219,10 +216,12 @@ def test_an_edit_from_an_outdated_tab_is_refused_and_steps_can_be_undone(client:
     revisions = dict(columns(client.get("batch"), "video", "revision"))
     assert revisions == {client.handles["a"]: step, client.handles["b"]: revision}
 
-    client.edit("add", "a", "rear", 50, 55, revision=step)
-    assert client.post(f"undo/{step}")["counts"] == {"walk": 2, "rear": 2}
-    assert client.post(f"redo/{step}")["counts"] == {"walk": 3, "rear": 2}
-    assert [edit.id for edit in client.session.log.rows()] == [1, 2, 1, 1]
+    later = client.edit("add", "a", "rear", 50, 55, revision=step)["id"]
+    client.post(f"undo/{step}", status=400)
+    assert client.post(f"undo/{later}")["counts"] == {"walk": 3, "rear": 1}
+    assert client.get("recordings/{a}")["revision"] == step
+    assert client.post(f"undo/{step}")["counts"] == {"walk": 2, "rear": 1}
+    assert client.post(f"redo/{step}")["counts"] == {"walk": 3, "rear": 1}
     client.post("undo/3", status=400)
 
 
@@ -231,19 +230,21 @@ def test_invalid_edits_leave_no_trace(client: Client) -> None:
         client.edit("add", "a", label, 40, 45, status=400)
     assert "@" in client.edit("add", "a", "@home", 40, 45, status=400)
     client.edit("label", "a", "walk", 40, 45, status=400)
-    client.edit("add", "held_out", "walk", 7, 9, status=400)
-    assert not client.session.log.path.exists()
+    client.edit("add", "same_rat", "walk", 7, 9, status=400)
+    client.edit("add", "b", "walk", 7, 9, status=400)
+    assert not client.session.store.folder.exists()
+    assert client.get("state")["classes"] == ["rear", "walk"]
 
 
-def test_a_locked_log_has_its_own_status_so_that_the_page_can_retry(
+def test_a_locked_file_has_its_own_status_so_that_the_page_can_retry(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(path: Path, _content: bytes) -> None:
         raise FileInUseError(path)
 
-    monkeypatch.setattr("flowdistill.review.edit_log.write_bytes", refuse)
-    assert "edits.csv" in client.edit("add", "a", "walk", 40, 45, status=423)
-    assert not client.session.edits
+    monkeypatch.setattr("flowdistill.labels.store.write_bytes", refuse)
+    assert "codings" in client.edit("add", "a", "walk", 40, 45, status=423)
+    assert not client.session.store.records
 
 
 def test_a_blind_coder_gets_numbered_recordings_and_unnamed_regions(run: Path) -> None:
@@ -253,9 +254,9 @@ def test_a_blind_coder_gets_numbered_recordings_and_unnamed_regions(run: Path) -
     blind = Client(run, "Ann", is_blind=True)
 
     summaries = blind.get("state")["recordings"]
-    assert [summary["name"].split()[-1] for summary in summaries] == ["1", "2", "3"]
+    assert [summary["name"].split()[-1] for summary in summaries] == ["1", "2", "3", "4"]
     regions = [blind.get(f"recordings/{handle}")["regions"] for handle in blind.session.labels.videos]
-    assert regions == [[], [["", *boxes["drug"]]], [["", *boxes["saline"]]]]
+    assert regions == [[], [["", *boxes["drug"]]], [["", *boxes["saline"]]], []]
 
     response = blind.http.get(f"/token/videos/{blind.handles['a']}", buffered=True)
     assert not {"Last-Modified", "ETag"} & set(response.headers.keys())
@@ -263,7 +264,7 @@ def test_a_blind_coder_gets_numbered_recordings_and_unnamed_regions(run: Path) -
     blind.get("sheet", status=403)
     blind.post("edits", [{"action": "rename", "label": "walk", "name": "run"}], status=400)
     blind.edit("add", "a", "walk", 3, 5)
-    assert [edit.source for edit in blind.session.edits] == ["blind"]
+    assert [record.is_blind for record in blind.session.store.video_records] == [True]
 
 
 @pytest.mark.parametrize("coder", [None, " "])
@@ -295,7 +296,7 @@ def test_a_valid_sheet_applies_at_once_and_any_other_leaves_the_file_unchanged(r
     assert (run / "sheet.csv").read_text() == SHEET
 
     state = client.post("subject/{a}", {"subject": "rat9"})
-    assert [recording["subject"] for recording in state["recordings"]] == ["rat9", "rat3"]
+    assert [recording["subject"] for recording in state["recordings"]] == ["rat9", "rat3", "rat2"]
 
     rows = [["../b.mp4", "x", "5", "50"], ["../b.mp4", "y", "50", "70"], ["../unlisted.mp4", "z", "2", ""]]
     state = client.post("sheet", client.get("sheet") | {"columns": header, "rows": rows})
@@ -313,10 +314,10 @@ def test_the_regions_of_one_video_take_precedence_over_those_for_all(run: Path) 
     client.post("regions/{b}", {"boxes": {"outside": [40, 2, 20, 24]}, "for_all": False}, status=400)
     assert not (run / "regions.csv").exists()
 
-    assert draw("b", "nest", for_all=False) == ["", "nest"]
+    assert draw("b", "nest", for_all=False) == ["", "nest", ""]
     assert {row["region"] for row in client.table("labels.csv")} == {"", "nest"}
-    assert draw("a", "cage", for_all=True) == ["cage", "nest"]
-    assert draw("b", "arena", for_all=True) == ["arena", "arena"]
+    assert draw("a", "cage", for_all=True) == ["cage", "nest", "cage"]
+    assert draw("b", "arena", for_all=True) == ["arena"] * 3
 
 
 def test_only_the_page_itself_can_reach_the_server(client: Client) -> None:

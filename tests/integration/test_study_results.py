@@ -14,7 +14,6 @@ from small_fit import write_video
 import flowdistill
 from flowdistill.__main__ import main
 from flowdistill.fitting.history import restore_model
-from flowdistill.labels.edits import Edit
 from flowdistill.measures.notes import OUTDATED_WARNING
 from flowdistill.review.server import create_app
 from flowdistill.review.session import Session
@@ -93,7 +92,7 @@ def test_the_error_follows_a_renamed_class_but_not_a_different_threshold() -> No
     assert list(summary["bouts_verdict"]) == ["not validated"]
     assert summary["bouts_low"].isna().all()
 
-    Session(Path("run")).log.append([Edit(action="rename", label="run", name="walk")])
+    Session(Path("run")).save([{"action": "rename", "label": "run", "name": "walk"}])
     wide = written("review run --results --show wide --measure bouts --group-by dose -o wide.csv")
     assert list(wide.loc[3, ["label", "subject", "high", "verdict"]]) == ["walk", "dan", 2, "reliable"]
 
@@ -139,7 +138,7 @@ def test_a_rejected_suggestion_is_hidden_only_from_its_coder_even_after_a_rename
     *others, video = session.labels.videos.values()
 
     def suggestions(coder: str) -> list[tuple[str, int]]:
-        events = session.recordings.recording(session.edits, video, coder)["suggestions"]
+        events = session.recordings.recording(video, coder)["suggestions"]
         return [(event["label"], round(event["start"])) for event in events]
 
     first, second = session.recording(video)["suggestions"]

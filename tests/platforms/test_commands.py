@@ -146,13 +146,14 @@ def test_no_label_is_lost_while_the_edits_are_open_in_excel(project: Path) -> No
     edits = [{"action": "label", "video": video, "label": "跳ぶ"} for video in session.labels.videos]
 
     assert client.post("/token/edits", json=edits[:1]).status_code == 200
-    saved = session.edits
-    with open_in_excel(project / "run/edits.csv"):
-        refused = client.post("/token/edits", json=edits[1:2])
-        assert refused.status_code == 423 and "edits.csv" in refused.text
-        assert Session(project / "run").edits == saved
+    assert client.post("/token/edits", json=[{"action": "label", "video": edits[1]["video"], "label": "x"}]).json
+    saved = session.store.records
+    with open_in_excel(project / "run/codings/study.json"):
+        refused = client.post("/token/edits", json=[{"action": "rename", "label": "x", "name": "跳ぶ"}])
+        assert refused.status_code == 423 and "study.json" in refused.text
+        assert Session(project / "run").store.records == saved
     assert client.post("/token/edits", json=edits[1:2]).status_code == 200
-    assert [edit.label for edit in Session(project / "run").edits if edit.action == "label"] == ["跳ぶ", "跳ぶ"]
+    assert [record.labels for record in Session(project / "run").store.video_records] == [("跳ぶ",), ("跳ぶ",)]
 
 
 def test_clips_with_a_backbone_are_exported(project: Path) -> None:

@@ -102,7 +102,7 @@ def test_windows_finds_the_same_bouts_as_linux(media: Path, tmp_path: Path, monk
     # Linux computes everything from scratch, and only takes over the edit.
     monkeypatch.chdir(linux)
     flowdistill.fit("events.csv", "run", dry_run=True)
-    shutil.copy(windows / "run/edits.csv", "run")
+    shutil.copytree(windows / "run/codings", "run/codings")
     flowdistill.fit("run")
     assert not Session(linux / "run").warnings()
     assert main(predict.split()) == 0

@@ -2,7 +2,7 @@
 
 import { button, byId, clock, colored, element, enqueue, get, NO_CLASS, state } from "./common.js";
 import { ask } from "./dialog.js";
-import { save } from "./edits.js";
+import { save, saveStep } from "./edits.js";
 import { openView, view } from "./views.js";
 
 // Ignoring case keeps a different spelling from silently becoming a second class.
@@ -105,8 +105,29 @@ async function markAbsent(label) {
   }
 }
 
+async function resolveConflict({ title, difference }) {
+  const choices = ["Keep the page's labels", "Keep the label file's labels"];
+  const text = `Of the two versions of ${title}, ${difference}.`;
+  const answer = await ask({ title: "Which labels do you want to keep?", text, choices });
+  if (!answer) {
+    return;
+  }
+
+  const keep = answer.choice === choices[0] ? "page" : "file";
+  await view.close?.();
+  try {
+    await saveStep("resolve", { keep, titles: [title] }, `${title} keeps the labels of the ${keep}`, openView);
+  } finally {
+    await openView();
+  }
+}
+
 function drawNotices() {
   const notices = state.warnings.map((text) => element("p", "", text));
+  for (const conflict of state.conflicts) {
+    const action = button("Choose", () => enqueue(() => resolveConflict(conflict)));
+    notices.push(element("p", "", `${conflict.title} was changed both here and in your label file. `, action));
+  }
   for (const label of state.missing_classes) {
     const action = button("Resolve", () => enqueue(() => resolveMissingClass(label)));
     notices.push(element("p", "", `Your edits use “${label}”, which is not in your label file. `, action));

@@ -6,7 +6,7 @@ import { ask } from "./dialog.js";
 const undoable = [];
 const redoable = [];
 
-/** Send a change to the server. If it cannot be written, as when Excel has the file open, offer to try again. */
+/** Send a change to the server. If it cannot be written, as when another program has the file open, offer to try again. */
 export async function write(url, body) {
   while (true) {
     try {
@@ -27,9 +27,14 @@ export async function write(url, body) {
  * @param {() => unknown} [afterUndo] Updates the view after the step is undone.
  * @param {() => unknown} [afterRedo]
  */
-export async function save(edits, description, afterUndo, afterRedo = afterUndo) {
+export function save(edits, description, afterUndo, afterRedo = afterUndo) {
+  return saveStep("edits", edits, description, afterUndo, afterRedo);
+}
+
+/** Send a request that the server saves as one step. See `save` for the other arguments. */
+export async function saveStep(url, body, description, afterUndo, afterRedo = afterUndo) {
   showStatus("Saving…");
-  const { id, state } = await write("edits", edits);
+  const { id, state } = await write(url, body);
   undoable.push({ id, description, afterUndo, afterRedo });
   redoable.length = 0;
   setState(state);

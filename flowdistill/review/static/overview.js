@@ -40,7 +40,7 @@ function open() {
   const rows = state.recordings.map((entry) => cellsOf(entry, coders));
   fillTable(byId("overview-table"), [...headings, ...coders.map(coderName)], rows);
 
-  const placeholder = new Option("each recording's first coder");
+  const placeholder = new Option("the most complete coding");
   placeholder.disabled = true;
   trainingCoder.replaceChildren(placeholder, ...coders.map((name) => new Option(coderName(name), name)));
   trainingCoder.selectedIndex = 1 + coders.indexOf(state.training_coder);

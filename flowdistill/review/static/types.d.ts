@@ -64,6 +64,8 @@ export interface State {
   counts: Map<string, number>;
   missing_classes: string[];
   warnings: string[];
+  /** The labels that have changed both on the page and in the label file. */
+  conflicts: { title: string; difference: string }[];
   multi_label: boolean;
   progress: string;
   curve: CurvePoint[];

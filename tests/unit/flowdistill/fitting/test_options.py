@@ -222,7 +222,7 @@ def test_a_run_that_was_copied_without_its_videos_opens_from_its_cache() -> None
     shutil.rmtree("clips")
     moved = Path("run").rename("moved").absolute()
     opened = open_run(moved)
-    assert (opened.footage, opened.run, Path(opened.dataset.edits)) == (spec.footage, moved, moved / "edits.csv")
+    assert (opened.footage, opened.run, Path(opened.dataset.codings)) == (spec.footage, moved, moved / "codings")
 
     for folder in (opened.manifest, moved / "cache"):
         shutil.rmtree(folder)

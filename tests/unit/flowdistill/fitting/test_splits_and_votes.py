@@ -18,7 +18,7 @@ from flowdistill.fitting.clips import inner_folds, split_videos
 from flowdistill.fitting.cross_validation import HeadKey, SplitModel, cross_validate, group_folds, view_weights
 from flowdistill.fitting.familiarity import fit_detectors, fit_neighbors
 from flowdistill.fitting.targets import NO_FOLD, UNKNOWN, Split, Targets, evenly_spaced
-from flowdistill.runs.spec import Footage, HeadOptions
+from flowdistill.runs.spec import HeadOptions
 from pipeline_lib.utils.errors import TooFewLabels
 
 
@@ -269,15 +269,8 @@ def test_clips_without_a_class_are_spread_over_the_folds_like_a_class():
     assert list(inner_folds(np.array([0, 1, 2, *[0] * 6]), present)[3:]) == [0, 0, 1, 1, 2, 2]
 
 
-def test_an_accepted_clip_is_trained_on_but_evaluated_only_in_the_test_set(tmp_path):
-    log = tmp_path / "edits.csv"
-    log.write_text("id,action,label,source,content,start,end\n1,label,a,accepted,x,,\n2,label,a,accepted,y,2,5\n")
-    parts = [("x", 0, None), ("y", 2, 5), ("y", 3, 5)]
-    footage = {
-        str(id): Footage(contents=(name,), files=(name,), start=start, end=end)
-        for id, (name, start, end) in enumerate(parts)
-    }
-    spec = SPEC.model_copy(update={"footage": footage, "dataset": SPEC.dataset.model_copy(update={"edits": str(log)})})
+def test_an_accepted_clip_is_trained_on_but_evaluated_only_in_the_test_set():
+    spec = SPEC.model_copy(update={"accepted_suggestions": ["0", "1"]})
     videos = labeled_videos(classes([0, 1] * 6))
     videos.table.loc[0, f"subset_{SPEC.final_split}"] = "validation"
 

@@ -1,6 +1,5 @@
 """Cutting a recording into files, padding it outside the trial, or repeating its frames changes nothing."""
 
-import itertools
 import tempfile
 from pathlib import Path
 
@@ -15,8 +14,6 @@ from small_fit import write_video
 
 from flowdistill.frames.playlist import ObservationReader
 from flowdistill.frames.repeats import fill_repeats
-from flowdistill.labels.edit_anchors import EditAnchors
-from flowdistill.labels.edits import Edit
 from flowdistill.labels.hints import likely_pieces
 from flowdistill.labels.scan import scan_dataset
 from flowdistill.labels.sheet import (
@@ -30,7 +27,7 @@ from flowdistill.labels.sheet import (
     sheet_entries,
     write_sheet,
 )
-from flowdistill.study.events import Event, Recording
+from flowdistill.study.events import Event
 from flowdistill.study.observation import Observation
 from flowdistill.study.regions import Region
 from pipeline_lib.config.data import FrameFormat
@@ -161,22 +158,6 @@ def test_a_piece_without_its_own_label_file_is_not_background(study: Path) -> No
     (recording,) = scan_dataset(study / "cam", sheet=write_lines(study / "sheet.csv", "file", "cam")).recordings
 
     assert (recording.events, recording.annotated) == ([Event("walk", 1, 3)], [(0, 4)])
-
-
-@given(st.integers(0, 29), st.integers(0, 30), st.permutations("abc"))
-def test_an_edit_stays_on_its_frames_when_files_are_reordered(start: int, length: int, order: list[str]) -> None:
-    def anchors(contents: tuple[str, ...]) -> EditAnchors:
-        return EditAnchors([Recording(Observation(contents, offsets=(0, 10, 20)), "", "", 30, contents=contents)])
-
-    def frames(edits: list[Edit], contents: list[str]) -> set[tuple[str, int]]:
-        seconds = itertools.chain.from_iterable(range(round(edit.start), round(edit.end)) for edit in edits)
-        return {(contents[second // 10], second % 10) for second in seconds}
-
-    edits = [Edit(action="add", label="walk", content="a", start=start, end=min(30, start + length))]
-    logged = anchors(tuple("abc")).to_files(edits)
-
-    assert anchors(tuple("abc")).to_observations(logged) == edits
-    assert frames(anchors(tuple(order)).to_observations(logged), order) == frames(edits, list("abc"))
 
 
 def moving_square(positions: np.ndarray) -> np.ndarray:

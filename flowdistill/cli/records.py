@@ -1,0 +1,102 @@
+"""Keep the labels of a run in order: combine copies, resolve conflicts, and find videos again."""
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Annotated, TypeVar
+
+from typer import Argument, Option
+
+from pipeline_lib.utils.errors import UserError, counted
+
+Choice = TypeVar("Choice", bound=str)
+
+_Run = Annotated[Path, Argument(help="An output folder of `fit`.")]
+
+
+def _parse_choices(options: Mapping[Choice, str | None], num_conflicts: int) -> dict[int, Choice]:
+    """Return the side to keep for each conflict that an option names, by its number or by ``all``."""
+    numbers = {str(number): number for number in range(1, num_conflicts + 1)}
+    choices: dict[int, Choice] = {}
+    for side, value in options.items():
+        for word in numbers if value == "all" else filter(None, map(str.strip, (value or "").split(","))):
+            if word not in numbers:
+                raise UserError(f"--{side} {word}: this is not one of the {counted(num_conflicts, 'conflict')}.")
+            if choices.setdefault(numbers[word], side) != side:
+                raise UserError(f"Conflict {word} is named by both {' and '.join(f'--{name}' for name in options)}.")
+    return choices
+
+
+def _numbered(conflicts: Sequence[str]) -> str:
+    return "\n".join(f"{number:3}. {conflict}" for number, conflict in enumerate(conflicts, 1))
+
+
+def merge(
+    run: _Run,
+    other: Annotated[Path, Argument(help="Another copy of that run. It is only read.")],
+    ours: Annotated[
+        str | None, Option(metavar="N,…|all", help="The conflicts in which to keep the version of RUN.")
+    ] = None,
+    theirs: Annotated[
+        str | None, Option(metavar="N,…|all", help="The conflicts in which to take the version of OTHER.")
+    ] = None,
+) -> None:
+    """Add the work that somebody has done in another copy of a run.
+
+    If both copies have changed the same labels, nothing is merged until you have chosen a version of each.
+
+    flowdistill merge run run_from_ben
+    flowdistill merge run run_from_ben --ours 1,3 --theirs 2
+    """
+    from flowdistill.review.merge import Side, merge_copy
+    from flowdistill.review.session import Session
+
+    session = Session(run)
+    options: dict[Side, str | None] = {"ours": ours, "theirs": theirs}
+    report = merge_copy(session, other, lambda num_conflicts: _parse_choices(options, num_conflicts))
+    if not report.is_saved:
+        raise UserError(
+            f"Nothing was merged, because both copies have changed the same things:\n{_numbered(report.conflicts)}\n"
+            "Choose a version of each with --ours and --theirs, as in `--ours 1,3 --theirs 2` or `--theirs all`. "
+            "Labels that you do not choose are kept in codings/history."
+        )
+    print("\n".join(report.changes) or f"{run} already has all the work in {other}.")
+    for message in [*session.codings.errors(), *session.warnings()]:
+        print(message)
+    if report.changes:
+        print(f"To retrain, run: flowdistill fit {run}")
+
+
+def resolve(
+    run: _Run,
+    page: Annotated[
+        str | None, Option(metavar="N,…|all", help="The conflicts in which to keep the labels from `review`.")
+    ] = None,
+    file: Annotated[
+        str | None, Option(metavar="N,…|all", help="The conflicts in which to keep the labels in your label file.")
+    ] = None,
+) -> None:
+    """List the labels that have changed both in your label file and in `review`, and choose which to keep.
+
+    flowdistill resolve run
+    flowdistill resolve run --page 1,3 --file 2
+    """
+    from flowdistill.review.session import Session
+
+    session = Session(run)
+    conflicts = session.codings.conflicts()
+    for number, side in sorted(_parse_choices({"page": page, "file": file}, len(conflicts)).items()):
+        conflict = conflicts[number - 1]
+        # Copies of a clip share their labels, so one choice can resolve several conflicts.
+        if conflict in session.codings.conflicts():
+            session.resolve(side, [conflict.title])
+        print(f"{conflict.title} keeps the labels of the {side}.")
+
+    remaining = [f"{conflict.title}: {conflict.difference}" for conflict in session.codings.conflicts()]
+    if not remaining:
+        print("There are no conflicts between your label files and the labels from `review`.")
+        return
+    print(f"These labels have changed both in your label file and in `review`:\n{_numbered(remaining)}")
+    print(
+        "Choose with --page and --file, as in `--page 1,3 --file 2` or `--page all`. Your label file is not changed, "
+        "and labels from `review` that you do not choose are kept in codings/history."
+    )

@@ -1,0 +1,104 @@
+"""Combine two versions of a record that were edited in different copies of a run, or find that they conflict."""
+
+import math
+from collections.abc import Iterable
+
+from flowdistill.labels.clip_codings import describe_labels
+from flowdistill.labels.marks import ROUNDING_SECONDS, Mark, Marks
+from flowdistill.labels.recording_codings import describe_difference
+from flowdistill.labels.records import ClipRecord, CodingRecord, VideoRecord
+from flowdistill.study.events import Span, intersect_spans, merge_spans, subtract_spans, total_seconds
+
+
+def with_both_histories(chosen: VideoRecord, ours: VideoRecord, theirs: VideoRecord) -> VideoRecord:
+    """Make ``chosen`` descend from both versions, so that merging either of them again changes nothing."""
+    sessions = sorted({*ours.versions, *theirs.versions})
+    versions = {name: max(ours.versions.get(name, 0), theirs.versions.get(name, 0)) for name in sessions}
+    history = {
+        "video": ours.video,
+        "versions": versions,
+        "authors": tuple(dict.fromkeys([*ours.authors, *theirs.authors])),
+        "created": min(ours.created, theirs.created),
+    }
+    return chosen.model_copy(update=history)
+
+
+def _changed_time(marks: Marks, base: Marks) -> list[Span]:
+    """Return the time in which a coder has changed anything. A changed bout counts as a whole."""
+    changed = []
+    for kind, label, start, end in set(marks.rows()) ^ set(base.rows()):
+        if kind == "bout" or start == end:
+            changed.append(Span(start, max(end, start + ROUNDING_SECONDS)))
+        else:
+            changed += subtract_spans([Span(start, end)], intersect_spans(marks[kind, label], base[kind, label]))
+    return merge_spans(changed)
+
+
+def _marks_for(record: CodingRecord, classes: Iterable[str]) -> Marks:
+    """Return the marks of a record, in which each class that its coder did not know is unscored."""
+    marks = Marks(record.marks)
+    unknown = set(classes).difference(record.classes)
+    return Marks([*record.marks, *(Mark("unscored", label, *span) for label in unknown for span in marks["done", ""])])
+
+
+def _combine_codings(ours: CodingRecord, theirs: CodingRecord) -> CodingRecord | None:
+    """Combine two versions that began as the same copy of the label file, if they changed different times."""
+    if ours.versions.keys() & theirs.versions.keys():
+        return None
+    if not ours.trials or not theirs.trials:
+        return ours if ours.trials else theirs
+    shared = intersect_spans(ours.periods, theirs.periods)
+    if Marks(ours.copied).crop(shared).rows() != Marks(theirs.copied).crop(shared).rows():
+        return None
+    our_changes, their_changes = (_changed_time(Marks(one.marks), Marks(one.copied)) for one in (ours, theirs))
+    if total_seconds(intersect_spans(our_changes, their_changes)) >= ROUNDING_SECONDS / 2:
+        return None
+
+    only_theirs = subtract_spans(theirs.periods, ours.periods)
+    taken = merge_spans([*their_changes, *only_theirs])
+    seams = [second for span in taken for second in span]
+    classes = tuple(dict.fromkeys([*ours.classes, *theirs.classes]))
+    kept = _marks_for(ours, classes).crop(subtract_spans([Span(0.0, math.inf)], taken))
+    marks = Marks.join([kept, _marks_for(theirs, classes).crop(taken)], seams)
+    copied = Marks.join([Marks(ours.copied), Marks(theirs.copied).crop(only_theirs)], seams)
+
+    combined = ours.with_marks(merge_spans([*ours.periods, *theirs.periods]), marks, copied)
+    is_blind = ours.is_blind and theirs.is_blind
+    num_chosen = ours.num_chosen + theirs.num_chosen
+    return combined.model_copy(update={"classes": classes, "is_blind": is_blind, "num_chosen": num_chosen})
+
+
+def _combine_clips(ours: ClipRecord, theirs: ClipRecord) -> ClipRecord | None:
+    if not ours.has_labels or not theirs.has_labels:
+        return theirs if theirs.has_labels else ours
+    if ours.labels != theirs.labels:
+        return None
+    return theirs if ours.is_accepted else ours
+
+
+def reconcile(ours: VideoRecord, theirs: VideoRecord) -> VideoRecord | None:
+    """Return the record that includes the work in both versions, or None if the user has to choose."""
+    is_newer = ours.descends_from(theirs)
+    is_older = theirs.descends_from(ours)
+    combined: VideoRecord | None = None
+    if ours.has_same_content(theirs) or (is_newer and not is_older):
+        combined = ours
+    elif is_older and not is_newer:
+        combined = theirs
+    elif isinstance(ours, ClipRecord) and isinstance(theirs, ClipRecord):
+        combined = _combine_clips(ours, theirs)
+    elif isinstance(ours, CodingRecord) and isinstance(theirs, CodingRecord):
+        combined = _combine_codings(ours, theirs)
+        is_equivalent = ours.trials == theirs.trials and not describe_versions(ours, theirs)
+        if combined is None and is_equivalent and (is_newer or ours.marks == theirs.marks):
+            combined = ours
+    return combined and with_both_histories(combined, ours, theirs)
+
+
+def describe_versions(ours: VideoRecord, theirs: VideoRecord) -> str:
+    """Describe how the labels in this copy and in the other copy differ. It is empty if they agree."""
+    if isinstance(ours, ClipRecord) and isinstance(theirs, ClipRecord):
+        return f"this copy has {describe_labels(ours.labels)}; the other copy has {describe_labels(theirs.labels)}"
+    assert isinstance(ours, CodingRecord) and isinstance(theirs, CodingRecord)
+    versions = {"this copy": Marks(ours.marks), "the other copy": Marks(theirs.marks)}
+    return describe_difference(versions, ours.video.seconds or math.inf)

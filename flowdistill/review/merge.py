@@ -1,0 +1,259 @@
+"""Add the work that was done in another copy of a run (``flowdistill merge``).
+
+The other copy is only read. If there is a conflict that the user has not decided, nothing is changed.
+"""
+
+import tempfile
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Literal
+
+from flowdistill.fitting.run import open_run
+from flowdistill.labels.codings import Codings, assign_styles
+from flowdistill.labels.edits import Edit, rename_labels
+from flowdistill.labels.inventory import convert_edit_log
+from flowdistill.labels.old_log import needs_conversion
+from flowdistill.labels.reconcile import describe_versions, reconcile, with_both_histories
+from flowdistill.labels.records import CodedVideo, Settings, VideoRecord
+from flowdistill.labels.sheet import Sheet, column_role, read_sheet, write_sheet
+from flowdistill.labels.store import CodingStore
+from flowdistill.review.session import Session
+from flowdistill.runs.layout import RunLayout
+from flowdistill.runs.options import parse_options
+from flowdistill.study.regions import Region, read_regions, write_regions
+from pipeline_lib.utils.errors import UserError
+
+Side = Literal["ours", "theirs"]
+
+
+@dataclass
+class MergeReport:
+    """What a merge has found.
+
+    Attributes:
+        choices: The side to keep in each conflict, by its number, which counts from 1.
+        changes: A description of each change to this copy.
+        conflicts: A description of each conflict.
+        is_saved: Whether the changes were made, which requires a choice for every conflict.
+    """
+
+    choices: Mapping[int, Side] = field(default_factory=dict)
+    changes: list[str] = field(default_factory=list)
+    conflicts: list[str] = field(default_factory=list)
+    is_saved: bool = False
+
+    def takes_theirs(self, description: str) -> bool:
+        """Record a conflict, and return whether the user has chosen the other copy's version."""
+        self.conflicts.append(description)
+        return self.choices.get(len(self.conflicts)) == "theirs"
+
+
+def _read_other(session: Session, other: Path) -> CodingStore:
+    layout = RunLayout(other)
+    if not needs_conversion(layout.old_edit_log(), layout.codings()):
+        return CodingStore(layout.codings())
+    spec = open_run(session.run)
+    with tempfile.TemporaryDirectory() as folder:
+        codings = Path(folder, "codings")
+        dataset = spec.dataset.model_copy(update={"codings": str(codings)})
+        convert_edit_log(layout.old_edit_log(), dataset, spec.layout.probes(), num_workers=1)
+        return CodingStore(codings)
+
+
+def _align_classes(codings: Codings, other: CodingStore, report: MergeReport) -> dict[str, str]:
+    """Repeat the other copy's renames in this copy, and return this copy's renames that the other one lacks."""
+    ours, theirs = codings.store.settings, other.settings
+    their_classes = {*theirs.styles, *(label for record in other.video_records for label in record.used_classes)}
+    for_theirs = {old: new for old, new in ours.former_names.items() if old in their_classes - set(codings.classes)}
+    for_ours = {old: new for old, new in theirs.former_names.items() if old in set(codings.classes) - their_classes}
+    if ours.descends_from(theirs):
+        for_ours = {}
+    elif theirs.descends_from(ours):
+        for_theirs = {}
+
+    for old in sorted(ours.former_names.keys() & theirs.former_names.keys()):
+        names = {ours.former_names[old], theirs.former_names[old]}
+        if len(names) > 1 and names.isdisjoint([*for_ours, *for_theirs]) and old not in codings.classes:
+            raise UserError(f"The class {old} was renamed differently in the two copies. Give it one name in both.")
+    for old, new in (for_ours | for_theirs).items():
+        if not new or new in for_ours or new in for_theirs:
+            raise UserError(
+                f"The class {old} was {'renamed' if new else 'deleted'} in one copy, but the other copy still uses it. "
+                "Give both copies the same classes in `flowdistill review`, and merge again."
+            )
+
+    for old, new in for_ours.items():
+        codings.apply([[(None, Edit(action="rename", label=old, name=new))]])
+        report.changes.append(f"The class {old} is now called {new}, as in the other copy.")
+    return for_theirs
+
+
+def _merge_settings(codings: Codings, theirs: Settings, names: Mapping[str, str], report: MergeReport) -> None:
+    ours = codings.store.settings
+    styles = dict(codings.styles)
+    new_classes = [label for label in rename_labels(theirs.defined, names) if label not in styles]
+    for label in new_classes:
+        style = theirs.styles.get(label)
+        if style and all(style.color != one.color and style.key != one.key for one in styles.values()):
+            styles[label] = style
+        report.changes.append(f"The class {label} was added. It is unknown in the time that was coded without it.")
+
+    coder = ours.training_coder
+    if theirs.training_coder not in (None, coder) and not ours.descends_from(theirs):
+        description = f"the coder to train on: this copy has {coder}; the other copy has {theirs.training_coder}"
+        if coder is None or theirs.descends_from(ours) or report.takes_theirs(description):
+            coder = theirs.training_coder
+            report.changes.append(f"The labels of {coder} are now preferred for training and results.")
+
+    versions = {name: max(count, ours.versions.get(name, 0)) for name, count in theirs.versions.items()}
+    changes = {
+        "styles": assign_styles([*styles, *new_classes], styles),
+        "defined": (*ours.defined, *new_classes),
+        "former_names": theirs.former_names | ours.former_names,
+        "training_coder": coder,
+        "versions": ours.versions | versions,
+    }
+    if not ours.descends_from(theirs):
+        codings.store.put(ours.model_copy(update=changes))
+
+
+def _merge_records(store: CodingStore, other: CodingStore, names: Mapping[str, str], report: MergeReport) -> None:
+    # Either copy may have been relinked to compressed videos.
+    our_videos: dict[str, CodedVideo] = {}
+    for video in (record.video for record in store.video_records):
+        our_videos |= dict.fromkeys([*video.former_contents, video.content], video)
+
+    merged = {}
+    for theirs in sorted(other.video_records, key=lambda record: record.title):
+        contents = [theirs.video.content, *theirs.video.former_contents]
+        video = next((our_videos[content] for content in contents if content in our_videos), theirs.video)
+        theirs = theirs.renamed(names).attached_to(video)
+        ours = store.records.get(theirs.key)
+        assert not isinstance(ours, Settings)
+
+        record: VideoRecord | None = reconcile(ours, theirs) if ours else theirs
+        if record is None:
+            assert ours is not None
+            difference = describe_versions(ours, theirs) or "the bouts agree, but not their sources or unknown classes"
+            takes_theirs = report.takes_theirs(f"{ours.title}: {difference}")
+            store.archive([ours if takes_theirs else theirs])
+            # A decision is a change of its own, so that it prevails when it is merged back.
+            store.put(with_both_histories(theirs if takes_theirs else ours, ours, theirs))
+            report.changes.append(f"{ours.title} has the version of {'the other' if takes_theirs else 'this'} copy.")
+        elif record != ours:
+            merged[record.key] = record
+            if not record.has_same_content(ours or record.emptied()):
+                report.changes.append(f"{record.title} was {'updated' if ours else 'added'}.")
+    store.replace(merged)
+
+
+def _keyed_rows(sheet: Sheet) -> dict[tuple[str, str, int], dict[str, str]]:
+    """Key the rows by their file and region. The trials of one video are numbered in order."""
+    rows = {}
+    counts: Counter[tuple[str, str]] = Counter()
+    for row in sheet.rows:
+        cells = {column_role(column): cell for column, cell in row.items()}
+        place = (cells["file"], cells.get("region", ""))
+        counts[place] += 1
+        rows[*place, counts[place]] = row
+    return rows
+
+
+def _merge_sheets(ours: Sheet, theirs: Sheet, report: MergeReport) -> Sheet:
+    """Add the rows, columns and cells that only the other sheet has."""
+    columns = {column_role(column) or column.lower(): column for column in ours.columns}
+    spellings = {name: columns.setdefault(column_role(name) or name.lower(), name) for name in theirs.columns}
+    empty = dict.fromkeys(columns.values(), "")
+    merged = Sheet(ours.path, list(empty), [empty | row for row in ours.rows])
+
+    rows = _keyed_rows(merged)
+    for key, their_row in _keyed_rows(theirs).items():
+        name = " ".join(filter(None, key[:2]))
+        if key not in rows:
+            merged.rows.append(empty | {spellings[column]: cell for column, cell in their_row.items()})
+            report.changes.append(f"The sheet has a new row for {name}.")
+            continue
+        for column, cell in their_row.items():
+            own = rows[key][spellings[column]]
+            description = f"the {column} of {name} in the sheet: this copy has {own}; the other copy has {cell}"
+            if cell not in ("", own) and (not own or report.takes_theirs(description)):
+                rows[key][spellings[column]] = cell
+                report.changes.append(f"The {column} of {name} in the sheet is now {cell}.")
+    return merged
+
+
+def _merge_regions(
+    ours: Mapping[str, list[Region]], theirs: Mapping[str, list[Region]], report: MergeReport
+) -> dict[str, list[Region]]:
+    def describe(regions: list[Region]) -> str:
+        return " and ".join(f"{region.name}={','.join(map(str, region.box))}" for region in regions)
+
+    merged = dict(ours)
+    for path, regions in theirs.items():
+        name = f"regions of {path or 'all videos'}"
+        own = ours.get(path, [])
+        description = f"the {name}: this copy has {describe(own)}; the other copy has {describe(regions)}"
+        if set(own) != set(regions) and (not own or report.takes_theirs(description)):
+            merged[path] = regions
+            report.changes.append(f"The {name} are now {describe(regions)}.")
+    return merged
+
+
+def _merge_study_files(session: Session, other: Path, report: MergeReport) -> dict[Path, Callable[[], None]]:
+    """Merge the regions and the sheets, and return a function that writes each file that has to change."""
+    dataset = open_run(session.run).dataset
+    options = parse_options(other) if RunLayout(other).config().is_file() else None
+    if not dataset.regions or not dataset.sheet:
+        return {}
+    writers: dict[Path, Callable[[], None]] = {}
+
+    path = Path(dataset.regions)
+    their_path = Path(options.regions) if options and options.regions else RunLayout(other).regions()
+    ours, theirs = (read_regions(file) if file.is_file() else {} for file in (path, their_path))
+    regions = _merge_regions(ours, theirs, report)
+    if regions != ours:
+        writers[path] = lambda: write_regions(path, regions)
+
+    num_changes = len(report.changes)
+    their_sheet = read_sheet(Path(options.sheet) if options and options.sheet else RunLayout(other).sheet())
+    sheet = _merge_sheets(read_sheet(Path(dataset.sheet)), their_sheet, report)
+    if len(report.changes) > num_changes:
+        writers[sheet.path] = lambda: write_sheet(sheet)
+    return writers
+
+
+def merge_copy(
+    session: Session, other: Path, choose: Callable[[int], Mapping[int, Side]] = lambda _: {}
+) -> MergeReport:
+    """Add the codings, classes, regions and sheet of another copy of a run. Merging twice changes nothing.
+
+    Args:
+        session: The run that receives the work.
+        other: The folder of the other copy. It needs neither videos nor a cache.
+        choose: Takes the number of conflicts, and returns the user's ``MergeReport.choices``.
+
+    Raises:
+        UserError: If the other folder holds no work, or if the copies disagree about the classes.
+    """
+    layout = RunLayout(other.absolute())
+    if not any(path.exists() for path in (layout.config(), layout.codings(), layout.old_edit_log())):
+        raise UserError(f"{other} is not a copy of a run. Give the folder that contains `codings`.")
+    theirs = _read_other(session, layout.run)
+
+    def run_pass(report: MergeReport) -> MergeReport:
+        for path, write in _merge_study_files(session, layout.run, report).items():
+            if report.is_saved:
+                session.replace_source(path, write)
+        with session.store.transaction(session.author, dry_run=not report.is_saved) as step:
+            codings = session.labels.codings
+            names = _align_classes(codings, theirs, report)
+            _merge_settings(codings, theirs.settings, names, report)
+            _merge_records(session.store, theirs, names, report)
+            step.notes += [{"action": "merge", "change": change} for change in report.changes]
+        return report
+
+    report = run_pass(MergeReport())
+    choices = choose(len(report.conflicts))
+    return run_pass(MergeReport(choices, is_saved=True)) if len(choices) == len(report.conflicts) else report
