@@ -28,14 +28,18 @@ def to_device(module: Module, device: torch.device) -> Module:
     return module
 
 
-def autocast(device: torch.device, precision: str) -> torch.autocast:
-    """Return an autocast context for ``precision``, falling back to float32 without native bfloat16 support.
+def supports_bfloat16(device: torch.device) -> bool:
+    """Return whether a device runs bfloat16 natively, which CPUs and pre-Ampere NVIDIA GPUs do not.
 
-    The fallback applies to CPUs and pre-Ampere NVIDIA GPUs, where cuDNN has no bfloat16 convolutions and torch's native
-    ones are many times slower.
+    cuDNN has no bfloat16 convolutions for those GPUs, and torch's native ones are many times slower.
     """
-    supports_bf16 = device.type == "cuda" and torch.cuda.is_bf16_supported(including_emulation=False)
-    return torch.autocast(device.type, dtype=torch.bfloat16, enabled=supports_bf16 and precision == "bfloat16")
+    return device.type == "cuda" and torch.cuda.is_bf16_supported(including_emulation=False)
+
+
+def autocast(device: torch.device, precision: str) -> torch.autocast:
+    """Return an autocast context for ``precision``, falling back to float32 without native bfloat16 support."""
+    enabled = precision == "bfloat16" and supports_bfloat16(device)
+    return torch.autocast(device.type, dtype=torch.bfloat16, enabled=enabled)
 
 
 def build_network(model: ModelConfig, num_classes: int, modality: str, dropout: float = 0.0) -> VideoNetwork:

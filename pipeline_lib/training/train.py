@@ -46,7 +46,7 @@ from pipeline_lib.loading.index import ClipIndex
 from pipeline_lib.loading.sampling import INITIALIZATION, generator
 from pipeline_lib.models import batch_norm
 from pipeline_lib.models.base import LOGITS, TwoStreams, VideoNetwork
-from pipeline_lib.models.build import autocast, build_network, load_network, to_device
+from pipeline_lib.models.build import autocast, build_network, load_network, supports_bfloat16, to_device
 from pipeline_lib.models.initialize import initialize, match_classes, same_classes, summarize_keys
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.objectives.base import Outputs, TrainingObjective, TrainModule
@@ -229,6 +229,20 @@ def _pretrained_classes(spec: TrainingSpec, layout: Layout, classes: Sequence[st
     return list(classes)
 
 
+def _log_precision(precision: str, device: torch.device) -> None:
+    """Say in which precision a GPU trains, and warn if it is not the recipe's."""
+    name = torch.cuda.get_device_name(device)
+    if precision == "bfloat16" and not supports_bfloat16(device):
+        logger.warning(
+            f"warning: training in float32, because {name} has no native bfloat16 (it needs Ampere or newer). Expect "
+            "slower steps and about twice the activation memory."
+        )
+    elif precision == "float32" and supports_bfloat16(device):
+        logger.info(f"training in float32 on {name}; the recipe's `precision: bfloat16` is faster and uses less memory")
+    else:
+        logger.info(f"training in {precision} on {name}")
+
+
 def _build_trainer(
     objective: TrainingObjective,
     stage: Stage,
@@ -250,6 +264,8 @@ def _build_trainer(
         ranks.log(
             f"warning: the warm-up takes all {recipe.steps} steps, so the learning rate never reaches its base value"
         )
+    if device.type == "cuda" and ranks.is_main:
+        _log_precision(recipe.precision, device)
 
     # Build the model, the teacher and the data loaders.
     module = to_device(_build_module(objective, layout, index.classes, ranks), device)

@@ -4,11 +4,14 @@ Local jobs would otherwise all use the first GPU. This wrapper waits until ``COU
 ``CUDA_VISIBLE_DEVICES`` and execs the command. Each GPU is locked by a named socket, which the kernel releases when the
 command and all its children have exited. A range such as ``1-8`` takes one to eight GPUs, as many as are idle.
 On a cluster the scheduler allocates GPUs instead.
+
+GPUs are selected by UUID, because nvidia-smi numbers them by PCI bus while CUDA puts the fastest first.
 """
 
 import ctypes
 import errno
 import os
+import random
 import re
 import socket
 import subprocess
@@ -17,7 +20,7 @@ import time
 from collections.abc import Mapping
 from importlib.metadata import PackageNotFoundError, version
 from itertools import takewhile
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 from pipeline_lib.utils.errors import UserError
 
@@ -41,10 +44,34 @@ def _query_gpus(columns: str) -> str:
         return ""
 
 
-def idle_gpus(gpus: Mapping[str, str]) -> dict[str, str]:
-    """Return the entries of ``visible_gpus`` whose memory is nearly empty."""
-    used_mib = dict(re.findall(r"^(\S+), (\d+) MiB$", _query_gpus("uuid,memory.used"), re.MULTILINE))
-    return {name: uuid for name, uuid in gpus.items() if int(used_mib.get(uuid, 0)) < _IDLE_MIB}
+class GpuMemory(NamedTuple):
+    """A GPU's memory in MiB. Both values are 0 if the driver does not report them, as for a MIG instance."""
+
+    used: int
+    total: int
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no other program seems to compute on the GPU."""
+        return self.used < _IDLE_MIB
+
+    @property
+    def is_full(self) -> bool:
+        """Whether so much memory is in use that a job would probably not fit."""
+        return not self.is_idle and 2 * self.used > self.total
+
+
+def _query_mib(column: str) -> dict[str, int]:
+    rows = re.findall(r"^(\S+), (\d+) MiB$", _query_gpus(f"uuid,{column}"), re.MULTILINE)
+    return {uuid: int(mib) for uuid, mib in rows}
+
+
+def gpu_memory(gpus: Mapping[str, str]) -> dict[str, GpuMemory]:
+    """Return the memory of each entry of ``visible_gpus``, starting with the GPU that has the least in use."""
+    used = _query_mib("memory.used")
+    total = _query_mib("memory.total")
+    names = sorted(gpus, key=lambda name: used.get(gpus[name], 0))
+    return {name: GpuMemory(used.get(gpus[name], 0), total.get(gpus[name], 0)) for name in names}
 
 
 def visible_gpus() -> dict[str, str]:
@@ -55,8 +82,12 @@ def visible_gpus() -> dict[str, str]:
         return installed
     # Like CUDA, ignore everything from the first invalid name on. Examples are -1, and the NoDevFiles that SLURM sets
     # for a job without GPUs.
-    names = variable.replace(",", " ").split()
-    return {name: installed.get(name, name) for name in takewhile(re.compile(r"\d|GPU-|MIG-").match, names)}
+    gpus = {}
+    for name in takewhile(re.compile(r"\d|GPU-|MIG-").match, variable.replace(",", " ").split()):
+        # CUDA also accepts the start of a UUID.
+        uuids = [uuid for index, uuid in installed.items() if name == index or uuid.startswith(name)]
+        gpus[name] = uuids[0] if len(uuids) == 1 else name
+    return gpus
 
 
 def installed_driver() -> str:
@@ -104,14 +135,15 @@ def _lock(uuid: str) -> int | None:
 
 
 def hold(count: int, gpus: Mapping[str, str], max_count: int = 0) -> list[str]:
-    """Wait for free GPUs, and lock them until this process and its children exit.
+    """Wait for free GPUs, and lock the emptiest ones until this process and its children exit.
 
-    GPUs are locked by UUID, because two cluster jobs on one machine may each call a different GPU 0.
+    GPUs are locked by UUID, because two cluster jobs on one machine may each call a different GPU 0. A GPU that another
+    program has filled is taken only if waiting for our other jobs would not free enough GPUs either.
 
     Args:
         count: Number of GPUs to wait for.
         gpus: The UUID of each GPU, as ``visible_gpus`` returns them.
-        max_count: Lock up to this many if more are free.
+        max_count: Lock up to this many if more are idle.
 
     Returns:
         The keys of the locked GPUs in ``gpus``.
@@ -124,27 +156,37 @@ def hold(count: int, gpus: Mapping[str, str], max_count: int = 0) -> list[str]:
 
     start = time.monotonic()
     has_logged = False
+    had_no_choice = False
     while True:
-        locks: dict[str, int] = {}
-        for gpu, uuid in gpus.items():
-            if len(locks) == max(count, max_count):
-                break
-            descriptor = _lock(uuid)
-            if descriptor is not None:
-                locks[gpu] = descriptor
+        memory = gpu_memory(gpus)
+        locks = {name: descriptor for name in memory if (descriptor := _lock(gpus[name])) is not None}
+        candidates = [name for name in locks if not memory[name].is_full]
+        num_held_by_others = len(gpus) - len(locks)
+        has_no_choice = len(candidates) + num_held_by_others < count
+        # Look twice, because the memory may be that of a job that has just ended.
+        if has_no_choice and had_no_choice:
+            candidates += [name for name in locks if memory[name].is_full]
+        had_no_choice = has_no_choice
 
-        if len(locks) >= count:
-            for descriptor in locks.values():
+        num_idle = sum(memory[name].is_idle for name in candidates)
+        # Take all or nothing, because two jobs that each hold a part of what they need would deadlock.
+        chosen = candidates[: max(count, min(num_idle, max_count))] if len(candidates) >= count else []
+        for name, descriptor in locks.items():
+            if name in chosen:
                 os.set_inheritable(descriptor, True)
-            return list(locks)
-        # Release everything, because two jobs that each hold a part of what they need would deadlock.
-        for descriptor in locks.values():
-            os.close(descriptor)
+            else:
+                os.close(descriptor)
+        if chosen:
+            for name in chosen:
+                if memory[name].is_full:
+                    print(f"warning: other programs use {memory[name].used} MiB of GPU {name}", file=sys.stderr)
+            return [name for name in gpus if name in chosen]
 
         if not has_logged and time.monotonic() - start > 10:
             has_logged = True
             print(f"waiting for {count} of the GPUs {', '.join(gpus)}, which are in use", file=sys.stderr, flush=True)
-        time.sleep(0.5)
+        # The delay varies, so that two waiting jobs do not keep trying the locks at the same moment.
+        time.sleep(random.uniform(0.3, 0.7))
 
 
 def main(words: list[str]) -> NoReturn:
@@ -156,13 +198,12 @@ def main(words: list[str]) -> NoReturn:
     count = int(counts[1])
     max_count = int(counts[2] or 0)
     visible = visible_gpus()
-    idle = idle_gpus(visible) if max_count else {}
     try:
-        held = hold(count, idle, max_count=max_count) if len(idle) >= count else hold(count, visible)
+        held = hold(count, visible, max_count)
     except UserError as error:
         print(f"error: {error}", file=sys.stderr)
         sys.exit(2)
-    os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(held)
+    os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(visible[name] for name in held)
     # torchrun's default for --nproc-per-node.
     os.environ["PET_NPROC_PER_NODE"] = str(len(held))
     print(f"GPU {', '.join(held)} of {', '.join(visible)}", file=sys.stderr, flush=True)

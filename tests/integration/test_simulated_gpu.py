@@ -128,6 +128,28 @@ def test_distillation_is_captured_on_two_gpus(packed, tmp_path):
         assert result["captures"] == 1 and not result["warnings"]
 
 
+def logged_precision(*arguments) -> tuple[list[tuple[int, str]], set[torch.dtype]]:
+    records = []
+    logging.getLogger(train.__module__).setLevel(logging.INFO)
+    logging.getLogger(train.__module__).addFilter(records.append)
+    dtypes = training(*arguments)["dtypes"]
+    return [(record.levelno, record.getMessage()) for record in records if "float32" in record.getMessage()], dtypes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("major", "precision", "levels"),
+    [("9", "bfloat16", []), ("9", "float32", [logging.INFO]), ("7", "bfloat16", [logging.WARNING])],
+)
+def test_a_gpu_says_when_it_trains_in_float32(major, precision, levels, packed, tmp_path):
+    spec = on_cuda(specified(packed, steps=1, precision=precision))
+    ((messages, dtypes),) = on_gpus(
+        logged_precision, spec, packed.root, tmp_path, values=False, SIMULATED_GPU_MAJOR=major
+    )
+    assert [level for level, _ in messages] == levels
+    assert dtypes == {torch.float32 if levels else torch.bfloat16}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("world_size", [1, 2, 8])
 @pytest.mark.parametrize("objective", BUILTIN_OBJECTIVES)
@@ -427,6 +449,39 @@ def test_the_flow_stage_writes_nothing_if_a_replay_ignores_its_input(tmp_path):
     with pytest.raises(UserError, match="from the CPU's"):
         on_gpus(extracted_with_stale_graph, motion, frames, tmp_path / "gpu.h5", "cuda")
     assert not (tmp_path / "gpu.h5").exists()
+
+
+def extracted_with_failing_capture(failure: str, *arguments):
+    from pipeline_lib.motion.tvl1.gpu import BatchedTVL1
+
+    def solve(self, solve=BatchedTVL1._solve):
+        flow = solve(self)
+        if torch.cuda.is_current_stream_capturing():
+            if failure == "memory":
+                torch.empty(100 << 30, dtype=torch.uint8, device="cuda")
+            torch.cuda.current_stream().synchronize()
+        return flow
+
+    BatchedTVL1._solve = solve
+    images, replays = extracted(*arguments)
+    # The stage does this whenever it runs out of memory.
+    torch.cuda.empty_cache()
+    assert torch.cuda.current_stream() == torch.cuda.default_stream()
+    return images, replays, counters()["captures"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("failure", ["synchronization", "memory"])
+def test_tvl1_runs_eagerly_if_its_graph_cannot_be_captured(failure, tmp_path):
+    frames = make_packed_set(tmp_path, "squares", 6, 0, 1, lengths=(2,)).layout.frames("squares", "short36", "000")
+    motion = Motion(method="tvl1", bound=4.0, parameters={"num_scales": 1, "num_warps": 1, "iterations": 4})
+    expected, _ = extracted(motion, frames, tmp_path / "cpu.h5", "cpu")
+    ((actual, replays, captures),) = on_gpus(
+        extracted_with_failing_capture, failure, motion, frames, tmp_path / "gpu.h5", "cuda"
+    )
+    assert expected.std() > 1 and np.abs(actual - expected.astype(float)).mean() < 0.5
+    # Only a lack of memory depends on the shape, of which the self-test has one and the videos have another.
+    assert replays == 0 and captures == (2 if failure == "memory" else 1)
 
 
 class NumberedClips(torch.utils.data.Dataset):

@@ -35,9 +35,17 @@ CREATES(cuModuleLoadData) CREATES(cuModuleLoad) CREATES(cuModuleGetFunction) CRE
 CREATES(cublasCreate_v2) CREATES(cublasLtMatmulDescCreate) CREATES(cublasLtMatmulPreferenceCreate)
 CREATES(cublasLtMatrixLayoutCreate) CREATES(cudnnCreate) CREATES(cudnnCreateTensorDescriptor)
 
-/* Devices: as many as CUDA_VISIBLE_DEVICES names, with SIMULATED_GPU_MIB of memory each. */
+/* Devices: as many as CUDA_VISIBLE_DEVICES names, by index or as GPU-0 to GPU-7, with SIMULATED_GPU_MIB of memory each.
+   SIMULATED_GPU_MAJOR sets their compute capability. */
+static int major_version(void) { return atoi(getenv("SIMULATED_GPU_MAJOR") ?: "9"); }
 static size_t total_bytes(void) { return (size_t)atol(getenv("SIMULATED_GPU_MIB")) << 20; }
-int cudaGetDeviceCount(int *count) { *count = (strlen(getenv("CUDA_VISIBLE_DEVICES")) + 1) / 2; return 0; }
+int cudaGetDeviceCount(int *count) {
+  const char *names = getenv("CUDA_VISIBLE_DEVICES");
+  for (*count = *names != 0; *names; names++) *count += *names == ',';
+  return 0;
+}
+int nvmlDeviceGetHandleByIndex_v2(int index, Handle *handle) { *handle = (Handle)(long)index; return 0; }
+int nvmlDeviceGetUUID(Handle handle, char *uuid) { return sprintf(uuid, "GPU-%ld", (long)handle) < 0; }
 int nvmlDeviceGetCount_v2(int *count) { *count = 8; return 0; }
 int cudaGetDevice(int *index) { *index = device; return 0; }
 int cudaSetDevice(int index) { device = index; return 0; }
@@ -45,7 +53,8 @@ int cudaSetDevice(int index) { device = index; return 0; }
 VERSION(cudaDriverGetVersion) VERSION(cuDriverGetVersion) VERSION(cudaRuntimeGetVersion)
 int cudaGetDeviceProperties(struct cudaDeviceProp *properties) {
   *properties = (struct cudaDeviceProp){
-      .name = "Simulated GPU", .major = 9, .totalGlobalMem = total_bytes(), .multiProcessorCount = 132, .warpSize = 32,
+      .name = "Simulated GPU", .major = major_version(),
+      .minor = major_version() == 7 ? 5 : 0, .totalGlobalMem = total_bytes(), .multiProcessorCount = 132, .warpSize = 32,
       .maxThreadsPerBlock = 1024, .maxThreadsPerMultiProcessor = 2048, .maxBlocksPerMultiProcessor = 32,
       .maxThreadsDim = {1024, 1024, 64}, .maxGridSize = {INT32_MAX, 65535, 65535}, .regsPerBlock = 65536,
       .regsPerMultiprocessor = 65536, .sharedMemPerBlock = 49152, .sharedMemPerBlockOptin = 232448,

@@ -1,7 +1,7 @@
 """Batched TV-L1 in ``fixed`` mode on the GPU: Triton kernels, captured in a CUDA graph.
 
 Each call copies the frames into a static buffer. The first calls launch the kernels one by one, and later ones replay a
-graph. Pyramids and gradients are computed once per frame, and pairs index them by offset.
+graph if one can be captured. Pyramids and gradients are computed once per frame, and pairs index them by offset.
 
 ``iterate_tiles`` keeps a tile and its halo in registers for several iterations, reading neighbors with ``tl.gather``.
 Boundary errors spread by one pixel per iteration, so after n iterations the outer n pixels are discarded.
@@ -15,6 +15,7 @@ Boundary errors spread by one pixel per iteration, so after n iterations the out
 """
 # mypy: disable-error-code="untyped-decorator,no-untyped-def"
 
+import logging
 from dataclasses import dataclass
 from functools import cache
 
@@ -30,6 +31,9 @@ from pipeline_lib.motion.tvl1.pyramid import (
     pyramid,
     upsample_flow,
 )
+from pipeline_lib.utils.errors import gpu_is_full
+
+logger = logging.getLogger(__name__)
 
 
 @triton.jit
@@ -316,6 +320,8 @@ BLOCK = 256
 # Capturing costs the host more than a call without a graph, so it pays only for a shape that keeps coming back. These
 # calls also compile the kernels, which is not allowed during capture.
 CALLS_BEFORE_CAPTURE = 4
+# The devices on which a capture has failed. It would fail again for any other shape.
+_eager_devices: set[torch.device] = set()
 
 
 def iterate(
@@ -414,7 +420,8 @@ class BatchedTVL1:
         """Compute float32 (num_pairs, 2, H, W) flow, in a new tensor, from (num_frames, 1, H, W) frames in [0, 255]."""
         self._frames.copy_(frames)
         self._num_calls += 1
-        if self._graph is None and self._frames.is_cuda and self._num_calls > CALLS_BEFORE_CAPTURE:
+        can_capture = self._frames.is_cuda and self._frames.device not in _eager_devices
+        if can_capture and self._num_calls == CALLS_BEFORE_CAPTURE + 1:
             self._capture()
         if self._graph is None:
             return self._solve()
@@ -422,16 +429,26 @@ class BatchedTVL1:
         return self._flow.clone()
 
     def _capture(self) -> None:
-        self._graph = torch.cuda.CUDAGraph()
+        """Try to capture the solver in a graph. Eager mode launches the same kernels, so a failure only costs speed."""
+        graph = torch.cuda.CUDAGraph()
         try:
-            # Let other threads keep allocating during capture.
-            with torch.cuda.graph(self._graph, capture_error_mode="thread_local"):
-                self._flow = self._solve()
+            # torch does not switch back from its capture stream after a failure, so the outer context does.
+            # `thread_local` lets other threads keep allocating during capture.
+            with (
+                torch.cuda.stream(torch.cuda.current_stream()),
+                torch.cuda.graph(graph, capture_error_mode="thread_local"),
+            ):
+                flow = self._solve()
         except RuntimeError as error:
-            # After an OOM, ending the capture can raise a second error that masks it.
-            if isinstance(error.__context__, torch.OutOfMemoryError):
-                raise torch.OutOfMemoryError(str(error.__context__)) from error
-            raise
+            # Ending a failed capture raises a second error, which hides the cause.
+            cause = error.__context__ or error
+            if not gpu_is_full(cause):
+                _eager_devices.add(self._frames.device)
+            reason = str(cause).partition("\n")[0]
+            logger.warning(f"warning: TV-L1 runs in eager mode, because its CUDA graph cannot be captured ({reason})")
+        else:
+            self._graph = graph
+            self._flow = flow
 
     def _solve(self) -> torch.Tensor:
         """Solve coarse to fine on the frames in the static buffer."""

@@ -24,6 +24,19 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
+def uuids(letters: str) -> list[str]:
+    return [f"GPU-{letter}-{os.getpid()}" for letter in letters]
+
+
+def use_memory(machine: Path, used_gib: list[int]) -> None:
+    """Let other programs use this much of each GPU's 40 GiB."""
+    with (machine / "bin" / "nvidia-smi").open("a") as program:
+        for uuid, used in zip(uuids("abc"), used_gib, strict=True):
+            program.write(
+                f'case "$1" in *used) echo {uuid}, {used << 10} MiB;; *total) echo {uuid}, 40960 MiB;; esac\n'
+            )
+
+
 def start(count: int | str, command: str) -> subprocess.Popen[str]:
     words = [sys.executable, "-m", "pipeline_lib.utils.gpu", str(count), "sh", "-c", command]
     return subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
@@ -40,6 +53,8 @@ def test_the_driver_or_the_user_says_which_gpus_there_are(machine: Path, monkeyp
     ):
         monkeypatch.setenv("CUDA_VISIBLE_DEVICES", named)
         assert list(gpu.visible_gpus()) == visible
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "GPU-b,0")
+    assert list(gpu.visible_gpus().values()) == uuids("ba")
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES")
     monkeypatch.setenv("PATH", str(machine))
     assert gpu.visible_gpus() == {}
@@ -68,10 +83,10 @@ def test_no_two_jobs_have_a_gpu_at_the_same_time(machine: Path) -> None:
         text, errors = job.communicate(timeout=60)
         assert job.returncode == 0, errors
         (names, begin), (_, end) = (line.split() for line in text.splitlines())
-        assert len(names.split(",")) == count and f"GPU {names.replace(',', ', ')} of 0, 1, 2" in errors
+        assert len(names.split(",")) == count
         for name in names.split(","):
             spans.setdefault(name, []).append((int(begin), int(end)))
-    assert spans.keys() == {"0", "1", "2"} and sum(map(len, spans.values())) == 11
+    assert spans.keys() == set(uuids("abc")) and sum(map(len, spans.values())) == 11
     for taken in spans.values():
         ordered = sorted(taken)
         assert all(first[1] <= second[0] for first, second in zip(ordered, ordered[1:], strict=False))
@@ -98,7 +113,7 @@ def test_two_jobs_of_a_cluster_have_different_gpus_of_one_name(machine: Path, mo
     finally:
         first.kill()
         first.communicate()
-    assert text == "0\n"
+    assert text.split() == uuids("d")
 
 
 def test_jobs_with_folders_for_temporary_files_of_their_own_see_the_same_gpus(
@@ -185,8 +200,29 @@ def test_a_machine_without_a_gpu_hears_nothing(
     assert choose_device("auto").type == "cpu" and not capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("busy", "taken"), [("", "0,1,2 3"), ("b", "0,2 2"), ("abc", "0 1")])
-def test_a_range_takes_the_gpus_that_other_programs_leave_idle(machine: Path, busy: str, taken: str) -> None:
-    with (machine / "bin" / "nvidia-smi").open("a") as program:
-        program.writelines(f"echo GPU-{name}-{os.getpid()}, {30000 if name in busy else 300} MiB\n" for name in "abc")
-    assert start("1-8", "echo $CUDA_VISIBLE_DEVICES $PET_NPROC_PER_NODE").communicate()[0].strip() == taken
+@pytest.mark.parametrize(
+    ("count", "used_gib", "taken"),
+    [
+        ("1", [39, 0, 1], "b"),
+        ("1", [10, 30, 5], "c"),
+        ("1", [39, 25, 30], "b"),
+        ("2", [39, 30, 0], "bc"),
+        ("1-8", [1, 0, 0], "abc"),
+        ("1-2", [1, 0, 0], "bc"),
+        ("1-8", [0, 5, 0], "ac"),
+        ("1-8", [30, 30, 30], "a"),
+    ],
+)
+def test_a_job_gets_the_emptiest_gpus_by_uuid(machine: Path, count: str, used_gib: list[int], taken: str) -> None:
+    use_memory(machine, used_gib)
+    text, errors = start(count, "echo $CUDA_VISIBLE_DEVICES $PET_NPROC_PER_NODE").communicate()
+    assert text.split() == [",".join(uuids(taken)), str(len(taken))]
+    assert ("warning" in errors) == any(used_gib["abc".index(letter)] > 20 for letter in taken)
+
+
+def test_a_job_waits_for_another_job_instead_of_taking_a_full_gpu(machine: Path) -> None:
+    use_memory(machine, [39, 0, 39])
+    with start(1, "echo begun; exec sleep 2") as first:
+        assert first.stdout is not None and first.stdout.readline() == "begun\n"
+        text, _ = start(1, "echo $CUDA_VISIBLE_DEVICES").communicate(timeout=60)
+    assert text.split() == uuids("b")
