@@ -121,8 +121,8 @@ soak: $(STAMP) ## the same tests with larger counts (many kills, many seeds); ho
 
 # The others train on whole datasets, for up to an hour each (docs/results.md): accuracy, detection on JHMDB,
 # familiarity, labeling and timeline.
-BENCHMARKS := camera checksums dag flow_stage frames heads loader loader_memory manifest \
-	predict probes raft scenes scores training_loader training_pass training_step tvl1
+BENCHMARKS := camera checksums dag flow_command flow_stage frames heads loader loader_memory \
+	manifest predict probes raft scenes scores training_loader training_pass training_step tvl1
 
 .PHONY: benchmarks
 benchmarks: $(STAMP) ## the benchmarks that need no whole dataset, a line of JSON each

@@ -107,16 +107,6 @@ def retrieval(options: common.ReplicateOptions, protocol: common.Protocol = None
     stages.retrieve(spec, options.layout.root, options.output, options.num_workers)
 
 
-def _parse_parameters(text: str) -> dict[str, Any]:
-    try:
-        parameters = json.loads(text)
-    except ValueError as error:
-        raise UserError(f"--parameters is not JSON: {error}") from error
-    if not isinstance(parameters, dict):
-        raise UserError('--parameters must be a JSON object, such as {"iterations": 30}.')
-    return parameters
-
-
 @dataclass(kw_only=True)
 class FlowOptions:
     """Options of the commands that compute a video's motion."""
@@ -146,17 +136,11 @@ class FlowOptions:
             frames: The decoded video, as ``video_motion`` takes it.
         """
         from pipeline_lib.config.data import Motion
-        from pipeline_lib.config.motions import METHODS
         from pipeline_lib.motion.base import create_method
         from pipeline_lib.motion.visualize import video_motion
         from pipeline_lib.utils.device import choose_device
 
-        valid = [key for key, method in METHODS.items() if not method.reads_files]
-        if name not in valid:
-            raise UserError(f"{option} {name}: expected one of {', '.join(valid)}.")
-        if self.frame_offset == 0:
-            raise UserError("--frame-offset must not be 0.")
-
+        common.check_motion(option, name, self.frame_offset)
         config = Motion(method=name, frame_offset=self.frame_offset, parameters=parameters)
         method = create_method(config, choose_device(self.device, without_gpu="warn"), self.threads or cores())
         return method, video_motion(method, frames, self.frame_offset)
@@ -176,7 +160,7 @@ def flow(
 
     common.check_output(output, (".mp4", ".h5"), [video])
     frames, fps = options.read(video)
-    estimator, fields = options.compute("--method", method, _parse_parameters(parameters), frames)
+    estimator, fields = options.compute("--method", method, common.parse_parameters(parameters), frames)
     if output.suffix == ".mp4":
         write_video(output, side_by_side(frames, fields, options.frame_offset), fps)
     else:
@@ -215,7 +199,7 @@ def compare_flow(
     if output is not None:
         common.check_output(output, (".png",), [video])
     names = [name.strip() for name in methods.split(",")]
-    by_method = _parse_parameters(parameters)
+    by_method = common.parse_parameters(parameters)
     if len(names) < 2:
         raise UserError(f"--methods {methods}: expected at least two, separated by commas.")
     keys = {*names, *(name.partition(":")[0] for name in names)}

@@ -5,7 +5,7 @@ from typing import Annotated, Any
 
 import typer
 
-from flowdistill.cli import analysis, common, fit, listing, maintenance, models, predict, records, trust, workflow
+from flowdistill.cli import analysis, common, fit, flow, listing, maintenance, models, predict, records, trust, workflow
 from pipeline_lib import __version__
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import require_posix
@@ -15,6 +15,7 @@ app = common.App(add_completion=False, no_args_is_help=True, context_settings={"
 _PANELS: dict[str, list[Any]] = {
     "Train on your own videos": [fit.fit, fit.review, fit.history, records.merge, records.resolve, trust.trust],
     "Use a model": [predict.predict, predict.features, models.export],
+    "Extract optical flow": [flow.flow],
     "Run the papers' experiments": [workflow.run, workflow.estimate, workflow.results, listing.app, maintenance.data],
     "Develop and analyze networks": [
         models.train,

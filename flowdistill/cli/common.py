@@ -247,6 +247,34 @@ def parse_clips(text: str) -> int | Literal["all_frames"]:
     return int(text)
 
 
+def parse_parameters(text: str) -> dict[str, Any]:
+    """Parse the value of ``--parameters``."""
+    try:
+        parameters = json.loads(text)
+    except ValueError as error:
+        raise UserError(f"--parameters is not JSON: {error}") from error
+    if not isinstance(parameters, dict):
+        raise UserError('--parameters must be a JSON object, such as {"iterations": 30}.')
+    return parameters
+
+
+def check_motion(option: str, method: str, frame_offset: int) -> None:
+    """Raise ``UserError`` unless a motion method can be computed from frames.
+
+    Args:
+        option: The flag that named the method.
+        method: Its value.
+        frame_offset: The value of ``--frame-offset``.
+    """
+    from pipeline_lib.config.motions import METHODS
+
+    valid = [name for name, entry in METHODS.items() if not entry.reads_files]
+    if method not in valid:
+        raise UserError(f"{option} {method}: expected one of {', '.join(valid)}.")
+    if frame_offset == 0:
+        raise UserError("--frame-offset must not be 0.")
+
+
 def reject_options(mode: str, **options: object) -> None:
     """Raise ``UserError`` if any of ``options`` was given, because they have no effect in ``mode``."""
     for name, value in options.items():

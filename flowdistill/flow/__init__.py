@@ -1,4 +1,4 @@
 """Compute optical flow outside the workflow, with the code of its motion stage.
 
-Start with ``in_memory``, which implements ``flowdistill.compute_flow``.
+Start with ``folder``, which implements ``flowdistill flow``, or ``in_memory``, which implements ``compute_flow``.
 """

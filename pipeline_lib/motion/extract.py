@@ -11,7 +11,7 @@ the nearest valid row. The provenance parameter ``boundary`` says which rows do.
 import logging
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
@@ -118,17 +118,29 @@ def _chunks(shard: Shard, positions: list[int], targets: Sequence[_Target], pool
             yield _Chunk(video, frames, pairs.scales[start:stop], is_last=stop >= len(pairs.scales))
 
 
-def _quantized_motion(
-    methods: Sequence[MotionMethod], frames: np.ndarray, frame_offset: int, scales: np.ndarray
+Conversion = Callable[[MotionMethod, torch.Tensor], torch.Tensor]
+"""Converts a method's float32 (N, C, H, W) motion to what is stored, before it is copied from the device."""
+
+
+def _stacked_images(method: MotionMethod, motion: torch.Tensor) -> torch.Tensor:
+    return stack_channels(method.quantization.quantize(motion))
+
+
+def _converted_motion(
+    methods: Sequence[MotionMethod], frames: np.ndarray, frame_offset: int, scales: np.ndarray, convert: Conversion
 ) -> list[np.ndarray]:
     flow = methods[0].source.motion(frames, frame_offset)
     if (scales != 1).any():
         flow = flow * torch.from_numpy(scales).to(flow)[:, None, None, None]
-    return [stack_channels(method.quantization.quantize(method.from_source(flow))).cpu().numpy() for method in methods]
+    return [convert(method, method.from_source(flow)).cpu().numpy() for method in methods]
 
 
 def motion_images(
-    methods: Sequence[MotionMethod], frames: np.ndarray, frame_offset: int, scales: np.ndarray | None = None
+    methods: Sequence[MotionMethod],
+    frames: np.ndarray,
+    frame_offset: int,
+    scales: np.ndarray | None = None,
+    convert: Conversion = _stacked_images,
 ) -> list[np.ndarray]:
     """Compute quantized motion as grayscale images, halving the batch if the device runs out of memory.
 
@@ -137,9 +149,10 @@ def motion_images(
         frames: uint8 (N, H, W) or (N, H, W, 3).
         frame_offset: Motion is computed from frame t to t + frame_offset.
         scales: (N − abs(frame_offset),) factor for the motion of each pair (see ``FramePairs``).
+        convert: Replaces the quantization of shards.
 
     Returns:
-        One uint8 array (N − abs(frame_offset), C · padded(H), W) per method.
+        One array per method, by default uint8 (N − abs(frame_offset), C · padded(H), W).
 
     Raises:
         ValueError: If the frames are unusable or the motion is not finite.
@@ -148,7 +161,7 @@ def motion_images(
     num_pairs = len(frames) - abs(frame_offset)
     scales = np.ones(num_pairs) if scales is None else scales
     try:
-        return _quantized_motion(methods, frames, frame_offset, scales)
+        return _converted_motion(methods, frames, frame_offset, scales, convert)
     except RuntimeError as error:
         if num_pairs == 1 or not gpu_is_full(error):
             raise
@@ -156,17 +169,30 @@ def motion_images(
     torch.cuda.empty_cache()
     half = num_pairs // 2
     logger.info(f"out of device memory with {num_pairs} pairs: retrying with {half}")
-    first_half = motion_images(methods, frames[: half + abs(frame_offset)], frame_offset, scales[:half])
-    second_half = motion_images(methods, frames[half:], frame_offset, scales[half:])
+    first_half = motion_images(methods, frames[: half + abs(frame_offset)], frame_offset, scales[:half], convert)
+    second_half = motion_images(methods, frames[half:], frame_offset, scales[half:], convert)
     return [np.concatenate(halves) for halves in zip(first_half, second_half, strict=True)]
 
 
-def _motion_images_with_retry(targets: Sequence[_Target], chunk: _Chunk) -> list[np.ndarray]:
-    """Call ``motion_images``, waiting for GPU memory that another process may hold. That rejects no video."""
-    kind = targets[0].kind
+def motion_images_with_retry(
+    kind: Motion,
+    methods: Sequence[MotionMethod],
+    frames: np.ndarray,
+    scales: np.ndarray | None = None,
+    convert: Conversion = _stacked_images,
+) -> list[np.ndarray]:
+    """Call ``motion_images``, waiting for GPU memory that another process may hold. That rejects no video.
+
+    Args:
+        kind: Gives the frame offset, and the method's name for the error message.
+        methods: Motion methods that share one flow.
+        frames: uint8 (N, H, W) or (N, H, W, 3).
+        scales: As in ``motion_images``.
+        convert: As in ``motion_images``.
+    """
     for seconds in (*_WAITS, None):
         try:
-            return motion_images([target.method for target in targets], chunk.frames, kind.frame_offset, chunk.scales)
+            return motion_images(methods, frames, kind.frame_offset, scales, convert)
         except RuntimeError as error:
             if not gpu_is_full(error):
                 raise
@@ -175,7 +201,7 @@ def _motion_images_with_retry(targets: Sequence[_Target], chunk: _Chunk) -> list
         if seconds is not None:
             logger.info(f"out of device memory with one pair: waiting {seconds} s")
             time.sleep(seconds)
-    height, width = chunk.frames.shape[1:3]
+    height, width = frames.shape[1:3]
     raise UserError(
         f"{kind.method}: out of device memory for one pair of {width}×{height} px ({reason}). Another process may be "
         "using the GPU (see nvidia-smi). Finished videos are kept, and the same command resumes."
@@ -296,6 +322,7 @@ def extract_motion(
 def _run(shard: Shard, targets: Sequence[_Target], spec: MotionSpec, num_threads: int) -> dict[str, Any]:
     """Compute and store the remaining videos, and return the throughput. The first target is the job's own."""
     kind, method, _, part, _ = targets[0]
+    methods = [target.method for target in targets]
     done = set.intersection(*(target.done for target in targets))
     positions = [position for position, video in enumerate(shard.videos) if video.id not in done]
     total_pairs = sum(max(shard.videos[i].num_frames - abs(kind.frame_offset), 0) for i in positions)
@@ -337,7 +364,7 @@ def _run(shard: Shard, targets: Sequence[_Target], spec: MotionSpec, num_threads
             if video.error is None:
                 try:
                     with timed("device"):
-                        images = _motion_images_with_retry(targets, chunk)
+                        images = motion_images_with_retry(kind, methods, chunk.frames, chunk.scales)
                 except ValueError as error:
                     video.error = str(error)
                 else:

@@ -51,7 +51,7 @@ class _UnusableError(Exception):
     """A video's flow is unusable. The message is stored in the shard as the rejection reason."""
 
 
-def _flow_files(entry: Mapping[str, Any], num_expected: int) -> list[tuple[Path, Path]]:
+def _flow_files(entry: Mapping[str, Any], num_expected: int, frame_offset: int) -> list[tuple[Path, Path]]:
     """Return the (u, v) image paths of the video in a shard list's ``entry``, and check their number."""
     path = Path(entry["path"])
     if not path.is_dir():
@@ -64,6 +64,10 @@ def _flow_files(entry: Mapping[str, Any], num_expected: int) -> list[tuple[Path,
     if not folder.flow_x:
         raise _UnusableError(
             "missing flow: the folder holds no flow_x_ and flow_y_ images (nor x_ and y_, nor u and v)"
+        )
+    if folder.frame_offset not in (None, frame_offset):
+        raise _UnusableError(
+            f"offsets disagree: {folder.flow_x[0].name} needs `frame_offset: {folder.frame_offset}`, not {frame_offset}"
         )
     if len(folder.flow_x) != num_expected:
         raise _UnusableError(
@@ -164,7 +168,7 @@ def pack_motion(
                 if video.id in done:
                     continue
                 try:
-                    files = _flow_files(by_id[video.id], video.num_frames - num_repeated)
+                    files = _flow_files(by_id[video.id], video.num_frames - num_repeated, kind.frame_offset)
                     rows = list(pool.map(row, files, repeat(video)))
                 except _UnusableError as reason:
                     part.reject(video.id, str(reason))

@@ -4,8 +4,9 @@ import multiprocessing
 import os
 import signal
 import threading
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
+from contextlib import contextmanager
 from multiprocessing.connection import Connection
 from typing import TypeVar
 
@@ -37,6 +38,20 @@ def _start_worker(lifeline: Connection) -> None:
     keep_freed_memory()
 
 
+@contextmanager
+def spawned_pool(num_workers: int) -> Iterator[ProcessPoolExecutor]:
+    """Yield a pool of spawned processes, which are stopped immediately if the block raises or the caller is killed."""
+    context = multiprocessing.get_context("spawn")
+    lifeline, parent_end = context.Pipe(duplex=False)
+    # Creating the pool starts a helper process of multiprocessing.
+    with isolated_workers():
+        pool = ProcessPoolExecutor(num_workers, context, _start_worker, (lifeline,))
+
+    with lifeline, pool, parent_end:
+        yield pool
+        pool.shutdown()
+
+
 def map_unordered(
     function: Callable[[Task], Result], tasks: Sequence[Task], num_workers: int, on_wait: Callable[[], None]
 ) -> Generator[tuple[Task, Result], None, None]:
@@ -54,17 +69,11 @@ def map_unordered(
     Raises:
         BrokenExecutor: If a worker process dies.
     """
-    context = multiprocessing.get_context("spawn")
-    lifeline, parent_end = context.Pipe(duplex=False)
     num_workers = min(num_workers, _MAX_WORKERS)
     waiting = list(reversed(tasks))
     running: dict[Future[Result], Task] = {}
 
-    # Creating the pool starts a helper process of multiprocessing.
-    with isolated_workers():
-        pool = ProcessPoolExecutor(num_workers, context, _start_worker, (lifeline,))
-
-    with lifeline, pool, parent_end:
+    with spawned_pool(num_workers) as pool:
         while waiting or running:
             while waiting and len(running) < num_workers:
                 task = waiting.pop()
@@ -73,4 +82,3 @@ def map_unordered(
             for future in wait(running, _POLL_SECONDS, FIRST_COMPLETED).done:
                 yield running.pop(future), future.result()
             on_wait()
-        pool.shutdown()

@@ -4,7 +4,8 @@ This module imports no decoder, because it is part of the frames stage's fingerp
 
 Layouts of a folder of frames: ``img_00001.jpg`` with ``flow_x_00001.jpg`` and ``flow_y_00001.jpg`` (denseflow,
 MMAction2 rawframes); ``x_00001.jpg`` and ``y_00001.jpg``, or subdirectories ``u`` and ``v`` (older TSN layouts); and
-``00001.jpg`` (Something-Something).
+``00001.jpg`` (Something-Something). denseflow names the flow to frame t + 2 ``flow_x_p2_00001.jpg``, and the flow to
+frame t − 2 ``flow_x_m2_00003.jpg``.
 """
 
 import hashlib
@@ -160,20 +161,24 @@ def digest_as(recorded: str, path: Path) -> str:
     return hash_file(path, whole=not recorded.startswith(_SAMPLED))
 
 
-_NAME = re.compile(r"(?:(img|image|frame|flow_x|flow_y|x|y)_?)?(\d+)", re.IGNORECASE)
+_NAME = re.compile(
+    r"(?:(?P<prefix>img|image|frame|flow_x|flow_y|x|y)_?)?(?:(?<=[xy]_)(?P<step>[pm]\d+)_)?(?P<number>\d+)",
+    re.IGNORECASE,
+)
 
 
 class FrameFolder(NamedTuple):
     """The image paths of one video, in frame order.
 
     ``flow_x`` and ``flow_y`` have equal length and are empty if there is no flow. If the directory is unusable,
-    ``problem`` is ``reason: detail`` and the paths must be ignored.
+    ``problem`` is ``reason: detail`` and the paths must be ignored. ``frame_offset`` is None unless the names state it.
     """
 
     frames: Sequence[Path] = ()
     flow_x: Sequence[Path] = ()
     flow_y: Sequence[Path] = ()
     problem: str = ""
+    frame_offset: int | None = None
 
 
 def read_frame_folder(folder: Path) -> FrameFolder:
@@ -182,12 +187,15 @@ def read_frame_folder(folder: Path) -> FrameFolder:
     flow_x: dict[int, Path] = {}
     flow_y: dict[int, Path] = {}
     by_prefix = {"flow_x": flow_x, "x": flow_x, "u": flow_x, "flow_y": flow_y, "y": flow_y, "v": flow_y}
+    frame_offset = None
     for image in image_files(folder):
         match = _NAME.fullmatch(image.stem)
         if match is None:
             return FrameFolder(problem=f"unnumbered images: {image.name} is named as no frame of a video")
-        prefix = (match[1] or "").lower() if image.parent == folder else image.parent.name
-        duplicate = by_prefix.get(prefix, frames).setdefault(int(match[2]), image)
+        prefix = (match["prefix"] or "").lower() if image.parent == folder else image.parent.name
+        if match["step"]:
+            frame_offset = int(match["step"].lower().replace("p", "+").replace("m", "-"))
+        duplicate = by_prefix.get(prefix, frames).setdefault(int(match["number"]), image)
         if duplicate != image:
             return FrameFolder(problem=f"unnumbered images: {duplicate.name} and {image.name} have the same number")
 
@@ -202,11 +210,11 @@ def read_frame_folder(folder: Path) -> FrameFolder:
         for number, successor in pairwise(sorted(images)):
             if successor != number + 1:
                 return FrameFolder(problem=f"missing {description}: there is no number {number + 1}")
-    if flow_x and min(flow_x) != min(frames):
+    if flow_x and min(flow_x) != min(frames) - min(frame_offset or 0, 0):
         first = frames[min(frames)].name
         first_flow = flow_x[min(flow_x)].name
         return FrameFolder(problem=f"unmatched flow: it begins with {first_flow}, the frames with {first}")
-    return FrameFolder(_in_order(frames), _in_order(flow_x), _in_order(flow_y))
+    return FrameFolder(_in_order(frames), _in_order(flow_x), _in_order(flow_y), frame_offset=frame_offset)
 
 
 def _in_order(images: Mapping[int, Path]) -> list[Path]:

@@ -85,6 +85,7 @@ class DecodingOptions:
         stall_seconds, total_seconds: Timeouts per frame and for the whole video.
         max_frames: Stop after this many frames.
         square: Resize to exactly ``short_side`` × ``short_side`` instead.
+        size: Resize to exactly this width and height instead.
         normalize_contrast: Whether to stretch the levels to the full range.
         show_errors: Whether ffmpeg prints its errors to standard error.
         source_fps: Frame rate of the video or image folder, or None if unknown.
@@ -101,6 +102,7 @@ class DecodingOptions:
     total_seconds: float = 3600.0
     max_frames: int | None = None
     square: bool = False
+    size: tuple[int, int] | None = None
     normalize_contrast: bool = False
     show_errors: bool = False
     source_fps: float | None = None
@@ -165,8 +167,9 @@ def image_filters(options: DecodingOptions) -> list[Filter]:
     height = f"(ih/min({aspect},1))"
     short = f"max(min({width},{height}),{side})"
     size = {"w": f"round({width}*{side}/{short})", "h": f"round({height}*{side}/{short})"}
-    if options.square:
-        size = {"w": str(side), "h": str(side)}
+    exact_size = (side, side) if options.square else options.size
+    if exact_size:
+        size = {"w": str(exact_size[0]), "h": str(exact_size[1])}
     flags = {"flags": "bicubic" if side >= _SMALL_SIDE else "bicubic+accurate_rnd+full_chroma_int"}
 
     filters: list[Filter] = []

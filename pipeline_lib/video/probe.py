@@ -138,9 +138,10 @@ class Probe:
 
 
 class _FrameStats:
-    """Statistics of a video's decoded frames."""
+    """Statistics of a video's decoded frames. Without ``describe_content``, only their bit depth is measured."""
 
-    def __init__(self) -> None:
+    def __init__(self, describe_content: bool = True) -> None:
+        self._describe_content = describe_content
         self._reformatter = VideoReformatter()
         self._signature = SignatureBuilder()
         self._previous: np.ndarray | None = None
@@ -160,6 +161,9 @@ class _FrameStats:
                 samples = np.frombuffer(plane, dtype).reshape(plane.height, -1)  # type: ignore[call-overload]
                 width = plane.width * len(components) // len(frame.planes)
                 self._largest_sample = max(self._largest_sample, int(samples[:, :width].max()))
+
+        if not self._describe_content:
+            return
 
         side = THUMBNAIL_SIDE
         try:
@@ -278,10 +282,13 @@ def _probe_frames(path: Path, decode: bool) -> Probe:
     return Probe(len(folder.frames), None, *size, usable=True, num_flows=len(folder.flow_x) or None, **summary)
 
 
-def probe_file(path: Path, decode: bool) -> Probe:
+def probe_file(path: Path, decode: bool, describe_content: bool = True) -> Probe:
     """Probe a video file or a frame directory. A bad file sets ``problem``; only an unreadable one raises ``OSError``.
 
-    With ``decode``, all frames are decoded instead of only the first. 16-bit video always is, to find the bits it uses.
+    Args:
+        path: The file or directory.
+        decode: Decode all frames instead of only the first. 16-bit video always is, to find the bits it uses.
+        describe_content: Compute a file's contrast, repeats and signature, which takes a kilobyte of memory per frame.
     """
     av.logging.set_level(None)
     if path.is_dir():
@@ -292,10 +299,10 @@ def probe_file(path: Path, decode: bool) -> Probe:
     if path.stat().st_size == 0:
         return Probe(problem="empty: the file has 0 bytes")
     digest = hash_file(path, whole=decode)
-    return replace(_probe_video(path, decode), content_digest=digest)
+    return replace(_probe_video(path, decode, _FrameStats(describe_content)), content_digest=digest)
 
 
-def _probe_video(path: Path, decode: bool) -> Probe:
+def _probe_video(path: Path, decode: bool, stats: _FrameStats) -> Probe:
     with open(path, "rb") as file:
         head = file.read(HEAD_BYTES)
     try:
@@ -306,7 +313,7 @@ def _probe_video(path: Path, decode: bool) -> Probe:
     with container:
         if _NO_VIDEO_FORMATS & set(container.format.name.split(",")):
             return Probe(problem=_why_unopened(path, head, ValueError(container.format.name)))
-        return _probe_container(container, path, head, decode)
+        return _probe_container(container, path, head, decode, stats)
 
 
 class _Header(NamedTuple):
@@ -332,10 +339,10 @@ class _StreamScan:
 
     clock: str
     decodes_all: bool
+    stats: _FrameStats
     first_frame: av.VideoFrame | None = None
     num_frames: int = 0
     num_packets: int = 0
-    stats: _FrameStats = field(default_factory=_FrameStats)
     sizes: set[tuple[int, int]] = field(default_factory=set)
     frame_ticks: list[int | None] = field(default_factory=list)
     packet_ticks: list[int | None] = field(default_factory=list)
@@ -383,7 +390,7 @@ class _StreamScan:
             self.num_frames += 1
 
 
-def _probe_container(container: InputContainer, path: Path, head: bytes, decode: bool) -> Probe:
+def _probe_container(container: InputContainer, path: Path, head: bytes, decode: bool, stats: _FrameStats) -> Probe:
     """Probe the main video stream of an open file, whose first bytes are ``head``."""
     streams = video_streams(container)
     if not streams:
@@ -396,7 +403,7 @@ def _probe_container(container: InputContainer, path: Path, head: bytes, decode:
 
     # Decoding updates the stream's properties, so the header is read first.
     header = _read_header(container, stream, head)
-    scan = _read_packets(container, stream, path, head, decode)
+    scan = _read_packets(container, stream, path, head, decode, stats)
     frame = scan.first_frame
     if frame is None:
         detail = scan.problem.partition(": ")[2] or "no frame could be decoded"
@@ -460,13 +467,13 @@ def _has_clock_jumps(container: InputContainer) -> bool:
 
 
 def _read_packets(
-    container: InputContainer, stream: av.VideoStream, path: Path, head: bytes, decode: bool
+    container: InputContainer, stream: av.VideoStream, path: Path, head: bytes, decode: bool, stats: _FrameStats
 ) -> _StreamScan:
     """Decode all of a stream or, without ``decode``, decode its first frame and time its first packets."""
     stream.codec_context.thread_count = 1
     # AVI stores no presentation times, and MPEG only some.
     clock = "dts" if is_avi(head) or _has_clock_jumps(container) else "pts"
-    scan = _StreamScan(clock, decodes_all=decode)
+    scan = _StreamScan(clock, decodes_all=decode, stats=stats)
 
     try:
         for packet in container.demux():

@@ -18,10 +18,12 @@ import pytest
 import torch
 from packed_boxes import make_packed_boxes, tiny_detector
 from packed_set import PackedSet, make_packed_set, measure_strengths, tiny_modist, tiny_teacher, tiny_training
-from simulated_gpu import counters, environment, on_gpus, server
+from simulated_gpu import HERE, counters, environment, on_gpus, server
+from small_fit import write_video
 from tiny_backbones import FAMILIES, tiny_backbone
 
 from flowdistill import load_model
+from flowdistill.__main__ import main
 from flowdistill.fitting.run import open_run
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.job_specs import EvaluationSpec, MotionSpec, TrainingSpec
@@ -31,6 +33,7 @@ from pipeline_lib.loading.dataset import clip_loader
 from pipeline_lib.loading.transport import empty_clips
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.motion.extract import decode_frame, extract_motion
+from pipeline_lib.motion.self_test import moving_texture
 from pipeline_lib.objectives import classification
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.training.inputs import plan_batches
@@ -528,6 +531,47 @@ def test_doctor_checks_two_gpus_and_writes_their_rates(repository, tmp_path):
     assert "refused: tvl1" in done.stdout and "over 2 GPUs" in done.stdout
     rates = json.loads((tmp_path / "speeds.json").read_text())["rates"]
     assert set(rates) == {"gpu_pairs", "gpu_teraflops", "core_frames"} and all(rates.values())
+
+
+# It runs in every process of the command. Triton's interpreter would need minutes to tune tiles and for the self-test.
+SMALL_TILES = """
+import os, sys
+exec(open({sitecustomize!r}).read())
+if "--multiprocessing-fork" in sys.orig_argv:
+    from flowdistill.flow import estimators
+    from pipeline_lib.motion.tvl1 import gpu, method
+
+    def fastest_tile(_):
+        open(os.environ["CUDA_VISIBLE_DEVICES"], "a").write("shape\\n")
+        return gpu.Tile(64, 64, 4, 4)
+
+    gpu.fastest_tile, gpu.BLOCK, estimators._TEST_SIZE = fastest_tile, 2048, (32, 32)
+    method.TVL1OnGPU.pairs_per_call = lambda *_: 2
+"""
+
+
+@pytest.mark.slow
+def test_flow_spreads_one_video_over_the_gpus_that_are_not_full(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_video(tmp_path / "a.mp4", moving_texture(17, 32, 40))
+    words = ["flow", "a.mp4", "--format", "npy", "--parameters", '{"num_scales": 1, "num_warps": 1, "iterations": 4}']
+    assert main([*words, "-o", "cpu", "--device", "cpu"]) == 0
+
+    program = tmp_path / "nvidia-smi"
+    rows = {"index,uuid": "0, GPU-0\n1, GPU-1\n2, GPU-2", "used": "GPU-1, 80000 MiB", "total": "GPU-1, 81920 MiB"}
+    program.write_text("#!/bin/sh\n" + "".join(f'case "$1" in *{key}) echo "{rows[key]}";; esac\n' for key in rows))
+    program.chmod(0o755)
+    customize = SMALL_TILES.format(sitecustomize=str(HERE / "sitecustomize.py"))
+    (tmp_path / "sitecustomize.py").write_text(customize)
+    variables = os.environ | environment(3)
+    variables |= {name: f"{tmp_path}:{variables[name]}" for name in ("PATH", "PYTHONPATH")}
+    subprocess.run([sys.executable, "-m", "flowdistill", *words, "-o", "gpu"], env=variables, check=True)
+
+    expected = np.load("cpu/a/flow.npy")
+    assert expected.std() > 0.05
+    np.testing.assert_allclose(np.load("gpu/a/flow.npy"), expected, atol=0.01)
+    # Each GPU has made one solver for the self-test, and one for the video.
+    assert {path.name: path.read_text().count("shape") for path in tmp_path.glob("GPU-*")} == {"GPU-0": 2, "GPU-2": 2}
 
 
 @pytest.fixture

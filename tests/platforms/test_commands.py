@@ -1,4 +1,4 @@
-"""`fit`, `review`, `predict` and `export` in the conditions of a Windows laptop. The tests run on any platform."""
+"""`fit`, `review`, `predict`, `export` and `flow` as on a Windows laptop. The tests run on any platform."""
 
 import json
 import os
@@ -216,6 +216,29 @@ def test_ctrl_c_stops_fit_with_its_workers_and_a_script_resumes(project: Path) -
     subprocess.run([sys.executable, "script.py"], stdout=subprocess.PIPE, check=True)
     assert len(flowdistill.FitResult.load("run").predictions) == len(list(project.glob("clips/*/*")))
     assert finished.items() <= feature_files(project / "run").items()
+
+
+def test_flow_stops_with_ctrl_c_resumes_and_replaces_a_changed_video(tmp_path: Path) -> None:
+    videos, output = tmp_path / PROJECT / "videos", tmp_path / PROJECT / "flow"
+    write_recording(videos / LABELS["rise"] / "long 鼠.mp4", 0)
+    folder = output / LABELS["rise"] / "long 鼠"
+
+    with in_terminal([FLOWDISTILL, "flow", videos, "-o", output, "--frames", "--threads", "1"], tmp_path) as process:
+        wait_until(lambda: any(output.rglob("flow_x_00010.jpg")) or process.poll() is not None)
+        children = psutil.Process(process.pid).children(recursive=True)
+        press_ctrl_c(process)
+        text = process.communicate(timeout=300)[0]
+        wait_until(lambda: all(map(has_exited, children)), 60)
+    assert process.returncode != 0 and "Traceback" not in text and not folder.exists(), text
+
+    run("flow", videos, "-o", output, "--frames")
+    assert len(list(folder.iterdir())) == 3 * 15 * 28 - 2
+    # Windows can rename neither an open file nor onto an existing folder, and its shells do not expand patterns.
+    write_video(videos / LABELS["rise"] / "long 鼠.mp4", square_frames("rise", 0))
+    run("flow", videos / "*" / "*.mp4", "-o", output, "--class-folder", "--format", "npy", "--overwrite")
+    assert list(folder.parent.rglob("*")) == [folder, folder / "flow.npy"]
+    vertical = np.load(folder / "flow.npy")[:, 1]
+    assert vertical.shape == (11, 72, 96) and np.quantile(vertical, 0.01) == pytest.approx(-2, abs=0.5)
 
 
 def test_review_cancels_and_retrains_and_ends_with_ctrl_c(project: Path) -> None:

@@ -13,12 +13,11 @@ import multiprocessing
 import os
 import re
 import subprocess
-import sysconfig
 import tempfile
 from concurrent.futures import FIRST_EXCEPTION, ProcessPoolExecutor, wait
 from contextlib import suppress
 from functools import cache
-from importlib.metadata import version
+from importlib.metadata import distribution, version
 from pathlib import Path
 from unittest.mock import patch
 
@@ -33,7 +32,7 @@ def build() -> Path:
     key = hashlib.sha256((HERE / "driver.c").read_bytes() + Path(__file__).read_bytes()).hexdigest()[:16]
     folder = private_folder() / f"simulated-gpu-{version('torch')}-{key}"
     if not folder.exists():
-        site = Path(sysconfig.get_path("purelib"))
+        site = Path(distribution("torch").locate_file(""))
         symbols = subprocess.check_output(["nm", "-Du", *site.glob("torch/lib/lib*.so"), site / "torchvision/_C.so"])
         symbols += (site / "triton/backends/nvidia/driver.c").read_bytes() + b" cuInit nvmlInit "
         symbols += b" ".join(re.findall(rb"nvml[A-Z]\w+", (site / "torch/lib/libc10_cuda.so").read_bytes()))

@@ -108,14 +108,14 @@ def _start_triton() -> None:
         from triton.runtime import driver
     except ImportError as error:
         raise UserError(
-            "TV-L1 on a GPU needs Triton. Run `pip install triton`, or set hardware.device: cpu."
+            "TV-L1 on a GPU needs Triton. Run `pip install triton`, or set hardware.device: cpu (or --device cpu)."
         ) from error
     try:
         driver.active.get_current_device()
     except (RuntimeError, CalledProcessError) as error:
         raise UserError(
             f"TV-L1 on a GPU needs a C compiler and Python's headers, with which Triton starts its kernels ({error}). "
-            "Install them (on Debian: gcc and python3-dev), or set hardware.device: cpu."
+            "Install them (on Debian: gcc and python3-dev), or set hardware.device: cpu (or --device cpu)."
         ) from error
 
 

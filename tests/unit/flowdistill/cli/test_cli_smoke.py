@@ -143,6 +143,7 @@ CASES = {
     "analyze export-predictions": Case("{scores} -o predictions.csv", EVALUATED, "predictions.csv"),
     "analyze features": Case(f"{RUN} --endpoint conv3_x -o features.parquet", TRAINED, "features.parquet"),
     "analyze retrieval": Case(f"{RUN} --protocol two_clips -o retrieval.json", TRAINED, "retrieval.json"),
+    "flow": Case("{video} --method farneback -o flow", SYNTHETIC, "flow/*/flow_x_00000.jpg"),
     "visualize flow": Case("{video} --method farneback --max-frames 3 -o flow.mp4", SYNTHETIC, "flow.mp4"),
     "visualize compare-flow": Case(
         "{video} --methods farneback,frame_difference --max-frames 3 -o methods.png", SYNTHETIC, "methods.png"

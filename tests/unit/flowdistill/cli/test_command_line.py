@@ -45,6 +45,7 @@ def commands(path: str) -> Iterator[list[str]]:
     yield ["data", "check", path]
     yield ["visualize", "flow", path, "--output", "o.mp4"]
     yield ["visualize", "compare-flow", path]
+    yield ["flow", path, "--output", "flow", "--method", "dis"]
     yield ["weights", "import", "torchvision/s3d", path, "--output", "o.safetensors"]
     yield ["predict", path, "--weights", path]
     yield ["predict", path, "--experiment", "x", "--root", path]

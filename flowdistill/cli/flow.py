@@ -1,0 +1,227 @@
+"""Define `flow`, which writes the optical flow of videos as denseflow does."""
+
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+from typer import Argument, Option
+
+from flowdistill.cli import common
+from pipeline_lib.utils.cpu import cores
+from pipeline_lib.utils.errors import UserError, counted, first_few
+
+if TYPE_CHECKING:
+    from flowdistill.flow.files import FileFormat
+    from pipeline_lib.config.data import Motion
+
+# Flow is clipped as in MMAction2's scripts and denseflow's examples, and the other motions as in the workflow.
+_DEFAULT_BOUND = 20.0
+_OTHER_BOUNDS = {"flow_edges": 10.0, "frame_difference": 255.0}
+
+
+def _motion_option(*names: str, **settings: Any) -> Any:
+    return Option(*names, rich_help_panel="Computing the flow", **settings)
+
+
+def _file_option(*names: str, **settings: Any) -> Any:
+    return Option(*names, rich_help_panel="Files", **settings)
+
+
+@dataclass(kw_only=True)
+class MotionOptions:
+    """Options that apply only to video files. They default to None, so that they can be rejected for shards."""
+
+    method: Annotated[
+        str | None,
+        _motion_option(help="tvl1, farneback, dis, raft, flow_edges or frame_difference.", show_default="tvl1"),
+    ] = None
+    parameters: Annotated[str | None, _motion_option(help="The method's parameters as JSON.")] = None
+    frame_offset: Annotated[
+        int | None, _motion_option(help="Compute the flow from frame t to frame t + offset.", show_default="1")
+    ] = None
+    short_side: Annotated[int | None, _motion_option(min=16, help="Downscale frames to this short side.")] = None
+    size: Annotated[str | None, _motion_option(help="Resize frames to exactly this size.", metavar="WxH")] = None
+    fps: Annotated[float | None, _motion_option(min=0.001, help="Drop frames to reach this frame rate.")] = None
+    normalize_contrast: Annotated[bool, _motion_option("--normalize-contrast", help="Enhance low-contrast video.")] = (
+        False
+    )
+    on_decode_error: Annotated[
+        Literal["reject", "keep"] | None,
+        _motion_option(help="Skip a damaged video, or keep the frames that decode.", show_default="reject"),
+    ] = None
+    device: Annotated[
+        Literal["auto", "cpu", "cuda"] | None, _motion_option(help="Device to run on.", show_default="auto")
+    ] = None
+
+    def motion(self) -> "Motion":
+        """Validate the method and its parameters."""
+        from pipeline_lib.config.data import Motion
+
+        method = self.method or "tvl1"
+        frame_offset = 1 if self.frame_offset is None else self.frame_offset
+        common.check_motion("--method", method, frame_offset)
+        bound = _OTHER_BOUNDS.get(method, _DEFAULT_BOUND)
+        parameters = common.parse_parameters(self.parameters or "{}")
+        return Motion(method=method, frame_offset=frame_offset, bound=bound, parameters=parameters)
+
+    def parsed_size(self) -> tuple[int, int] | None:
+        """Parse ``--size`` as a width and a height."""
+        if self.size is None:
+            return None
+        common.reject_options("frames of a fixed --size", short_side=self.short_side)
+        match = re.fullmatch(r"([1-9]\d{0,3})[x×]([1-9]\d{0,3})", self.size)
+        if match is None:
+            raise UserError(f"--size {self.size}: expected a width and a height in pixels, such as 340x256.")
+        return int(match[1]), int(match[2])
+
+
+@dataclass(kw_only=True)
+class FileOptions:
+    """Options that choose the files to write."""
+
+    format: Annotated[
+        Literal["jpg", "npy"], _file_option(help="denseflow's 8-bit images, or one float32 array per video.")
+    ] = "jpg"
+    frames: Annotated[bool, _file_option("--frames", help="Also write the RGB frames, as img_00000.jpg.")] = False
+    bound: Annotated[
+        float | None, _file_option(min=0.001, help="Clip images at ±bound pixels.", show_default="20, or the shard's")
+    ] = None
+    quality: Annotated[int | None, _file_option(min=1, max=100, help="JPEG quality.", show_default="95")] = None
+    start_index: Annotated[
+        int | None, _file_option(min=0, max=1, help="Number of the first image.", show_default="0")
+    ] = None
+    class_folder: Annotated[
+        bool, _file_option("--class-folder", help="Name each output folder PARENT/VIDEO, after the video's own folder.")
+    ] = False
+    overwrite: Annotated[
+        bool, _file_option("--overwrite", help="Replace results that have other options or come from other videos.")
+    ] = False
+
+    def file_format(self, kind: "Motion") -> "FileFormat":
+        """Return the format in which to store a motion."""
+        from flowdistill.flow.files import FileFormat
+
+        if self.format == "npy":
+            common.reject_options("--format npy, whose values are not clipped", bound=self.bound)
+            if not self.frames:
+                common.reject_options("--format npy", quality=self.quality, start_index=self.start_index)
+        file_format = FileFormat(kind.channels, kind.frame_offset, self.bound or kind.bound, self.format)
+        return replace(file_format, quality=self.quality or file_format.quality, start_index=self.start_index or 0)
+
+
+def _find_shards(patterns: Sequence[str]) -> list[Path]:
+    """Return the shards that the arguments name, or an empty list if they name videos."""
+    from pipeline_lib.datasets.matching import VIDEO_SUFFIXES
+
+    groups = []
+    for path in map(Path, patterns):
+        if path.suffix == ".h5" and not path.is_dir():
+            # The shells of Windows do not expand patterns.
+            groups.append(sorted(path.parent.glob(path.name)) or [path])
+        elif path.is_dir() and all(
+            child.is_file() and child.suffix.lower() not in VIDEO_SUFFIXES for child in _visible(path)
+        ):
+            groups.append([child for child in _visible(path) if child.suffix == ".h5"])
+        else:
+            groups.append([])
+    if any(groups) and not all(groups):
+        raise UserError("Pass either videos or shards, and write them to different output folders.")
+    return list(dict.fromkeys(shard.absolute() for group in groups for shard in group))
+
+
+def _visible(folder: Path) -> list[Path]:
+    return sorted(child for child in folder.iterdir() if not child.name.startswith("."))
+
+
+def _find_videos(patterns: Sequence[str], class_folder: bool) -> dict[Path, str]:
+    """Map the absolute path of each video to its name: the path below the folder that was passed, or the file name."""
+    from flowdistill.cli.batch import expand_videos
+    from pipeline_lib.utils.storage import is_remote
+
+    videos: dict[Path, str] = {}
+    for pattern in patterns:
+        is_folder = Path(pattern).is_dir()
+        if not is_remote(pattern) and not os.path.lexists(pattern) and not re.search(r"[*?[]", pattern):
+            raise UserError(f"{pattern}: there is no such file or folder.")
+        for video, problem in ({pattern: ""} if is_remote(pattern) else expand_videos([pattern])).items():
+            if problem:
+                raise UserError(f"{video}: {problem}.")
+            if is_remote(video):
+                raise UserError(f"{video}: `flow` reads only local files. Download the videos or mount their bucket.")
+            # Links are not resolved, because their own names and folders are the ones that the user has chosen.
+            path = Path(os.path.normpath(Path(video).absolute()))
+            if class_folder:
+                name = Path(path.parent.name, path.name)
+            else:
+                name = Path(video).relative_to(pattern) if is_folder else Path(path.name)
+            videos.setdefault(path, name.as_posix())
+    return videos
+
+
+def flow(
+    videos: Annotated[
+        list[str], Argument(help="Videos, folders, patterns or .txt lists of videos, or the workflow's motion shards.")
+    ],
+    output: Annotated[Path, common.output_option("The folder to write, which gets one subfolder per video.")],
+    *,
+    files: FileOptions,
+    options: MotionOptions,
+    threads: common.Threads = None,
+) -> int:
+    """Compute the optical flow of videos, and write it as denseflow does or as float arrays.
+
+    It uses all cores or GPUs, and needs no configuration file. Run the same command again to resume or to add new
+    videos. Bad videos are skipped and reported, and the exit status is then 1.
+    """
+    common.check_output(output / ".flowdistill")
+    shards = _find_shards(videos)
+    if shards:
+        common.reject_options("shards, whose motion is already computed", **asdict(options))
+        common.reject_options("shards, whose videos are named by their ID", class_folder=files.class_folder)
+        kind = _motion_of_shards(shards)
+    else:
+        kind = options.motion()
+        size = options.parsed_size()
+        paths = _find_videos(videos, files.class_folder)
+
+    from flowdistill.flow.folder import Destination, export_shards, write_motion
+    from flowdistill.flow.sources import FrameOptions
+
+    destination = Destination(output, files.file_format(kind), files.frames, files.overwrite)
+    if shards:
+        summary = export_shards(shards, kind, destination, threads or cores())
+    else:
+        summary = write_motion(
+            paths,
+            kind,
+            FrameOptions(options.short_side, size, options.fps, options.normalize_contrast),
+            destination,
+            device=options.device or "auto",
+            num_threads=threads or cores(),
+            keep_corrupt=options.on_decode_error == "keep",
+        )
+
+    counts = f"{counted(summary.num_written, 'video')} written, {summary.num_up_to_date} up to date"
+    details = f", bound {destination.file_format.bound:g}" if files.format == "jpg" else ""
+    print(f"{output}: {counts}, {len(summary.problems)} failed ({kind.method}{details})")
+    if summary.problems:
+        problems = (f"{video}: {problem}" for video, problem in summary.problems.items())
+        print("  " + first_few(problems, separator="\n  "))
+        print(f"The failed videos are listed in {summary.report}.")
+    return 1 if summary.problems else 0
+
+
+def _motion_of_shards(shards: Sequence[Path]) -> "Motion":
+    """Return the motion that all shards hold."""
+    from flowdistill.flow.sources import motion_settings
+    from pipeline_lib.config.data import Motion
+    from pipeline_lib.config.errors import parsed
+
+    settings = motion_settings(shards[0])
+    for shard in shards[1:]:
+        if motion_settings(shard) != settings:
+            raise UserError(f"{shards[0]} and {shard} hold different motions. Write them to different output folders.")
+    return parsed(Motion, settings, str(shards[0]))

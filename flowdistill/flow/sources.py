@@ -1,0 +1,334 @@
+"""Read the videos whose motion is written: video files, whose motion is computed, and the workflow's motion shards."""
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path, PurePosixPath
+from typing import Any, Protocol
+
+import av
+import cv2
+import numpy as np
+import simplejpeg
+import torch
+
+from flowdistill.flow.estimators import Estimator
+from flowdistill.flow.files import FileFormat, VideoInfo
+from pipeline_lib import __version__
+from pipeline_lib.artifacts.checksums import CorruptFileError
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.artifacts.provenance import read_record
+from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.motion.quantize import Quantization, decode_image
+from pipeline_lib.utils.errors import UserError, counted
+from pipeline_lib.video.content import file_identity, hash_file, printable
+from pipeline_lib.video.decode import DecodingError, DecodingOptions, decode_video
+from pipeline_lib.video.probe import Probe, probe_file, unreadable
+from pipeline_lib.video.probe_pool import ProbeCache, probe_each
+from pipeline_lib.video.shards import Shard, ShardVideo
+
+logger = logging.getLogger(__name__)
+
+# Frames are never upscaled, and JPEG allows no longer side.
+_ORIGINAL_SIZE = 65_500
+_PROBE_SECONDS = 120.0
+# The decoder waits for the flow, so only a stall is a timeout. This is about the longest wait that poll accepts.
+_DECODING_SECONDS = 2e6
+_SHARD_CHUNK_PAIRS = 16
+
+
+class Sink(Protocol):
+    """Receives the frames and the motion of one video, in order.
+
+    Attributes:
+        file_format: How they are stored.
+        wants_frames: Whether to call ``add_frame``.
+        first_pair: The pairs before this one are finished already, and must be skipped.
+        num_threads: The number of threads that a decoder should use.
+    """
+
+    file_format: FileFormat
+    wants_frames: bool
+    first_pair: int
+    num_threads: int
+
+    def add_frame(self, frame: int, jpeg: bytes | memoryview) -> None:
+        """Write an RGB frame."""
+
+    def add_motion(self, compute: Callable[[], np.ndarray], num_pairs: int) -> None:
+        """Have another thread compute and write the next pairs. This blocks while all threads are busy."""
+
+    def check_running(self) -> None:
+        """Raise an exception if the command is being stopped."""
+
+
+class Source(Protocol):
+    """A video whose motion can be written."""
+
+    @property
+    def origin(self) -> str:
+        """Where the video is, independent of the working directory."""
+
+    @property
+    def digest(self) -> str:
+        """The SHA-256 of its content."""
+
+    @property
+    def problem(self) -> str:
+        """Why it cannot be used, or an empty string."""
+
+    @property
+    def num_frames(self) -> int:
+        """The expected number of frames."""
+
+    def write(self, sink: Sink) -> VideoInfo:
+        """Send the video to a sink. Raise ``DecodingError`` if it turns out to be unusable."""
+
+
+@dataclass(frozen=True)
+class FrameOptions:
+    """How the frames of a video file are prepared. By default, they keep their size and rate.
+
+    Attributes:
+        short_side: Larger frames are downscaled to this short side, in pixels.
+        size: The exact width and height to resize to instead.
+        fps: The highest frame rate.
+        normalize_contrast: Whether to stretch the gray levels to the full range.
+    """
+
+    short_side: int | None = None
+    size: tuple[int, int] | None = None
+    fps: float | None = None
+    normalize_contrast: bool = False
+
+    def decoding(self, probe: Probe, keep_corrupt: bool) -> DecodingOptions:
+        """Return the options with which the frames stage would decode a video."""
+        frame_format = FrameFormat(
+            short_side=self.short_side or _ORIGINAL_SIZE, fps=self.fps, normalize_contrast=self.normalize_contrast
+        )
+        return DecodingOptions.of(
+            probe.to_json(), frame_format, size=self.size, keep_corrupt=keep_corrupt, total_seconds=_DECODING_SECONDS
+        )
+
+
+def probe_videos(paths: Sequence[Path], cache_file: Path, num_workers: int) -> dict[Path, Probe]:
+    """Decode each new or changed video once, to count its frames and to find damage before any motion is computed."""
+    cache = ProbeCache(cache_file, f"{__version__} {av.__version__}")
+    probes = {}
+    pending = {}
+    for path in paths:
+        if printable(str(path)) != str(path):
+            probes[path] = Probe(problem="the path is not valid UTF-8; rename it")
+            continue
+        try:
+            identity = file_identity(path)
+            cached = cache.find(str(path), identity)
+        except OSError as error:
+            cached = Probe(problem=unreadable(error))
+        if cached is None:
+            pending[str(path)] = identity
+        else:
+            probes[path] = cached
+
+    if pending:
+        probe_frames = partial(probe_file, describe_content=False)
+        with Progress("checking", len(pending), "videos") as progress:
+            for name, probe in probe_each(pending, num_workers, True, _PROBE_SECONDS, probe_frames):
+                probes[Path(name)] = probe
+                if not probe.transient:
+                    cache.store(name, pending[name], probe)
+                progress.advance()
+    return probes
+
+
+def _to_rgb(luma: np.ndarray, u: np.ndarray, v: np.ndarray) -> np.ndarray:
+    """Convert full-range YUV 4:2:0 planes to uint8 (H, W, 3) RGB."""
+    height, width = luma.shape
+    chroma = [cv2.resize(plane, None, fx=2, fy=2)[:height, :width] for plane in (v, u)]
+    return cv2.cvtColor(np.dstack([luma, *chroma]), cv2.COLOR_YCrCb2RGB)
+
+
+@dataclass(frozen=True)
+class VideoFile:
+    """A video file, whose motion is computed between all of its frames, as in denseflow."""
+
+    path: Path
+    probe: Probe
+    options: DecodingOptions
+    estimator: Estimator
+
+    @property
+    def origin(self) -> str:
+        """The absolute path."""
+        return printable(self.path.as_posix())
+
+    @property
+    def digest(self) -> str:
+        """The SHA-256 of the file."""
+        return self.probe.content_digest
+
+    @property
+    def problem(self) -> str:
+        """Why the video cannot be used, or an empty string."""
+        if not self.probe.problem or not self.probe.usable:
+            return self.probe.problem
+        if self.options.keep_corrupt:
+            # Resampling would fill a gap in the timestamps with copies of one frame.
+            return self.probe.problem if self.options.fps and self.probe.problem.startswith("clock gap") else ""
+        return f"{self.probe.problem} (--on-decode-error keep uses the frames that decode)"
+
+    @property
+    def num_frames(self) -> int:
+        """The expected number of frames after resampling."""
+        fraction = (self.options.output_fps or 1) / (self.options.source_fps or self.options.output_fps or 1)
+        return round((self.probe.num_frames or 0) * fraction)
+
+    def write(self, sink: Sink) -> VideoInfo:
+        """Decode the video, and send it to a sink in chunks that overlap by the frame offset."""
+        if self.probe.problem:
+            logger.warning(f"warning: {self.path}: {self.probe.problem}. Using the frames that decode.")
+        reach = abs(sink.file_format.frame_offset)
+        frames: list[np.ndarray] = []
+        num_frames = 0
+
+        def send_chunk() -> None:
+            sink.add_motion(partial(self._compute, np.stack(frames)), len(frames) - reach)
+            del frames[:-reach]
+
+        with decode_video(self.path, replace(self.options, num_threads=sink.num_threads)) as raw:
+            chunk_size = self.estimator.pairs_per_call(raw.height, raw.width)
+            for planes in raw:
+                sink.check_running()
+                if sink.wants_frames:
+                    sink.add_frame(num_frames, simplejpeg.encode_jpeg_yuv_planes(*planes, sink.file_format.quality))
+                # Decoding the finished part again is exact in any container, and much faster than the flow.
+                if num_frames >= sink.first_pair:
+                    frames.append(_to_rgb(*planes) if self.estimator.color else planes[0].copy())
+                if len(frames) == chunk_size + reach:
+                    send_chunk()
+                num_frames += 1
+        if len(frames) > reach:
+            send_chunk()
+
+        if num_frames <= reach:
+            raise DecodingError(f"too short: {counted(num_frames, 'frame')}, but a pair needs {reach + 1}")
+        if not self.path.is_file() or hash_file(self.path, whole=False) != self.probe.sampled_digest:
+            raise DecodingError("changed: the file was written while it was read; run the same command again")
+        return VideoInfo(num_frames, raw.height, raw.width, self.options.output_fps or raw.fps)
+
+    def _compute(self, frames: np.ndarray) -> np.ndarray:
+        try:
+            return self.estimator(frames)
+        except ValueError as error:
+            raise DecodingError(str(error)) from error
+
+
+def motion_settings(shard: Path) -> dict[str, Any]:
+    """Return the ``Motion`` of a motion shard as a dict, or raise ``UserError`` for any other file."""
+    if not shard.is_file():
+        raise UserError(f"{shard}: there is no such file.")
+    motion = ((read_record(shard) or {}).get("parameters") or {}).get("motion")
+    if not isinstance(motion, dict):
+        raise UserError(
+            f"{shard} is not a motion shard. The workflow writes them to output/motion/DATASET/FRAME_FORMAT/MOTION, "
+            "and --frames exports their frames too."
+        )
+    return motion
+
+
+def frames_of(motion: Shard) -> Shard:
+    """Find the frame shard from which a motion shard was computed."""
+    layout = Layout.above(motion.path)
+    if layout is not None:
+        for key, content in motion.record["inputs"].items():
+            path = layout.root / key
+            if path.suffix == ".h5" and path.is_file() and Shard(path).record.get("content") == content:
+                return Shard(path)
+    raise UserError(
+        f"The frames from which {motion.path} was computed are no longer in its output folder. Run the workflow to "
+        "extract them again, or remove --frames."
+    )
+
+
+def shard_video_name(video_id: str) -> str:
+    """Turn a video's ID, which can be any path from a table, into a relative path that stays in the output folder."""
+    parts = PurePosixPath(video_id.replace("\\", "/").replace(":", "_")).parts
+    return "/".join(part for part in parts if part.strip("./"))
+
+
+@dataclass(frozen=True)
+class StoredVideo:
+    """A video in a motion shard, and optionally in its frame shard. If ``video`` is None, the stage rejected it."""
+
+    id: str
+    video: ShardVideo | None
+    motion: Shard
+    frames: Shard | None
+
+    @property
+    def origin(self) -> str:
+        """The folder of the shard and the video's ID. A video can move to another shard of that folder."""
+        return f"{self.motion.path.parent.as_posix()}: {self.id}"
+
+    @property
+    def digest(self) -> str:
+        """The SHA-256 of the stored motion."""
+        return self.video.sha256 if self.video else ""
+
+    @property
+    def problem(self) -> str:
+        """Why the workflow rejected the video, or an empty string."""
+        return "" if self.video else self.motion.rejected[self.id]
+
+    @property
+    def num_frames(self) -> int:
+        """The number of frames."""
+        return self.video.num_frames if self.video else 0
+
+    def write(self, sink: Sink) -> VideoInfo:
+        """Send the stored frames, and the motion without the rows that only pad it to the video's length."""
+        video = self.video
+        assert video is not None
+        offset = sink.file_format.frame_offset
+        num_pairs = video.num_frames - abs(offset)
+
+        if sink.wants_frames:
+            assert self.frames is not None
+            first_frame = self.frames.videos[self.frames.index[self.id]].first_frame
+            for start in range(0, video.num_frames, _SHARD_CHUNK_PAIRS):
+                sink.check_running()
+                positions = range(video.num_frames)[start : start + _SHARD_CHUNK_PAIRS]
+                for frame, jpeg in zip(positions, _read(self.frames, first_frame, positions), strict=True):
+                    sink.add_frame(frame, jpeg)
+
+        quantization = Quantization.from_record(self.motion.record)
+        for start in range(sink.first_pair, num_pairs, _SHARD_CHUNK_PAIRS):
+            pairs = range(num_pairs)[start : start + _SHARD_CHUNK_PAIRS]
+            jpegs = _read(self.motion, video.first_frame + max(-offset, 0), pairs)
+            sink.add_motion(partial(_requantize, jpegs, video.height, quantization, sink.file_format), len(pairs))
+        return VideoInfo(video.num_frames, video.height, video.width, video.fps)
+
+
+def _read(shard: Shard, first_row: int, rows: range) -> list[memoryview]:
+    """Read rows of a shard, counted from ``first_row``. Corruption only fails the video that it affects."""
+    try:
+        return shard.read_frames([first_row + row for row in rows])
+    except CorruptFileError as error:
+        raise DecodingError(str(error)) from error
+
+
+def _requantize(
+    jpegs: Sequence[memoryview], height: int, quantization: Quantization, file_format: FileFormat
+) -> np.ndarray:
+    motion = quantization.dequantize(np.stack([decode_image(jpeg, height) for jpeg in jpegs]))
+    return file_format.convert(torch.from_numpy(motion)).numpy()
+
+
+def stored_videos(path: Path, with_frames: bool) -> Mapping[str, StoredVideo]:
+    """List the videos of a motion shard by their ID, including the rejected ones."""
+    motion = Shard(path)
+    frames = frames_of(motion) if with_frames else None
+    videos = {video.id: StoredVideo(video.id, video, motion, frames) for video in motion.videos}
+    return videos | {video_id: StoredVideo(video_id, None, motion, None) for video_id in motion.rejected}

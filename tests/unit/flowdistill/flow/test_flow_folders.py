@@ -1,0 +1,340 @@
+"""`flowdistill flow`, compared with denseflow's rules, OpenCV's decoder and flow, and the workflow's own readers."""
+
+import csv
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+from pathlib import Path
+
+import cv2
+import numpy as np
+import pytest
+import torch
+from desktop import wait_until
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from rawframes import denseflow_bytes
+from small_fit import write_video
+
+from flowdistill.__main__ import main
+from flowdistill.flow.estimators import CpuEstimator
+from flowdistill.flow.files import FileFormat
+from flowdistill.flow.sources import shard_video_name
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.config.data import DatasetConfig, FrameFormat, Motion
+from pipeline_lib.config.job_specs import FramesSpec, MotionSpec
+from pipeline_lib.datasets.custom import read_rawframes
+from pipeline_lib.motion.extract import extract_motion
+from pipeline_lib.motion.precomputed import pack_motion
+from pipeline_lib.motion.quantize import Quantization, decode_image
+from pipeline_lib.motion.self_test import SHIFT, moving_texture
+from pipeline_lib.video.content import write_shard_list
+from pipeline_lib.video.extract_frames import extract_frames
+from pipeline_lib.video.shards import Shard
+
+CHEAP = ("--method", "frame_difference")
+
+
+@pytest.fixture(autouse=True)
+def in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def flow(*words: str | Path) -> int:
+    return main(["flow", *map(str, words), "--threads", "2"])
+
+
+def texture_video(path: str | Path, num_frames: int = 6) -> Path:
+    """Write a texture that moves by ``SHIFT`` pixels to the right."""
+    return write_video(Path(path), moving_texture(num_frames, 48, 64))
+
+
+def noise_video(path: str | Path, num_frames: int = 4, seed: int = 0) -> Path:
+    return write_video(Path(path), np.random.default_rng(seed).integers(0, 256, (num_frames, 16, 16, 3), np.uint8))
+
+
+def contents(root: str | Path) -> dict[str, bytes]:
+    """Read every file of an output folder except its bookkeeping, so including any unfinished files."""
+    files = (path for path in Path(root).rglob("*") if path.is_file() and ".flowdistill" not in path.parts)
+    return {path.relative_to(root).as_posix(): path.read_bytes() for path in files}
+
+
+def opencv_frames(video: Path) -> list[np.ndarray]:
+    capture = cv2.VideoCapture(str(video))
+    frames = []
+    while (frame := capture.read()[1]) is not None:
+        frames.append(frame)
+    return frames
+
+
+def read_like_mmaction2(folder: Path, index: int, template: str = "flow_{}_{:05d}.jpg") -> np.ndarray:
+    """Read (H, W, 2) bytes as ``RawFrameDecode`` does for the modality ``Flow``."""
+    return np.dstack([cv2.imread(str(folder / template.format(axis, index)), cv2.IMREAD_GRAYSCALE) for axis in "xy"])
+
+
+@given(st.floats(-100, 100, width=32), st.sampled_from([1, 15, 20, 32]))
+def test_bytes_are_those_of_denseflows_cast(value: float, bound: int) -> None:
+    # Python's round, like cvRound, rounds ties to even.
+    expected = 255 if value > bound else 0 if value < -bound else round(255 * (value + bound) / (2 * bound))
+    assert FileFormat(("u", "v"), 1, bound).convert(torch.tensor(value)).item() == expected
+
+
+@given(st.text("ab./\\:", min_size=1))
+def test_no_id_leads_out_of_the_output_folder(video_id: str) -> None:
+    assert Path("out", shard_video_name(video_id)).resolve().is_relative_to(Path("out").resolve())
+
+
+def test_nested_videos_get_denseflows_files_with_opencvs_flow() -> None:
+    # The pairs span several chunks, and the motion changes from one pair to the next.
+    frames = moving_texture(40, 48, 64)[np.cumsum([0, 1, 2] * 7)]
+    video = write_video(Path("videos/train/jump/a.b.mp4"), frames)
+    assert flow("videos", "-o", "out", "--method", "farneback", "--frames") == 0
+
+    folder = Path("out/train/jump/a.b")
+    names = [f"img_{t:05d}.jpg" for t in range(21)] + [f"flow_{axis}_{t:05d}.jpg" for axis in "xy" for t in range(20)]
+    assert sorted(contents("out")) == sorted(f"train/jump/a.b/{name}" for name in names)
+    frames = opencv_frames(video)
+    gray = [cv2.cvtColor(frame, cv2.COLOR_BGR2GRAY) for frame in frames]
+    for t in range(20):
+        field = cv2.calcOpticalFlowFarneback(gray[t], gray[t + 1], None, 0.5**0.5, 5, 10, 2, 7, 1.5, 256)
+        assert np.abs(read_like_mmaction2(folder, t) - denseflow_bytes(field).astype(float)).mean() < 0.5
+        # The two decoders interpolate the chroma of this colorful texture differently.
+        image = cv2.imread(str(folder / f"img_{t:05d}.jpg"))
+        assert cv2.absdiff(image, frames[t]).mean() < 10
+        assert cv2.absdiff(cv2.cvtColor(image, cv2.COLOR_BGR2GRAY), gray[t]).mean() < 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "template", "numbers", "pixels"),
+    [
+        ("--frame-offset 2", "flow_{}_p2_{:05d}.jpg", range(4), 2 * SHIFT),
+        ("--frame-offset -2", "flow_{}_m2_{:05d}.jpg", range(2, 6), -2 * SHIFT),
+        ("--frame-offset -1", "flow_{}_m1_{:05d}.jpg", range(1, 6), -SHIFT),
+        ("--start-index 1 --method dis", "flow_{}_{:05d}.jpg", range(1, 6), SHIFT),
+        ("--size 128x48", "flow_{}_{:05d}.jpg", range(5), 2 * SHIFT),
+        ("--short-side 24", "flow_{}_{:05d}.jpg", range(5), SHIFT / 2),
+        ("--fps 7.5", "flow_{}_{:05d}.jpg", range(2), 2 * SHIFT),
+    ],
+)
+def test_names_and_values_follow_the_options(options: str, template: str, numbers: range, pixels: float) -> None:
+    assert flow(texture_video("a.mp4"), "-o", "out", "--bound", "8", *options.split()) == 0
+    assert sorted(contents("out/a")) == [template.format(axis, number) for axis in "xy" for number in numbers]
+    for number in numbers:
+        motion = read_like_mmaction2(Path("out/a"), number, template) / 255 * 16 - 8
+        assert np.median(motion, axis=(0, 1)) == pytest.approx([pixels, 0], abs=0.2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["tvl1", pytest.param("raft", marks=pytest.mark.media), "flow_edges"])
+def test_arrays_hold_the_unquantized_motion(method: str, weights: Path) -> None:
+    parameters = {
+        "tvl1": "{}",
+        "raft": f'{{"model": "small", "iterations": 6, "weights": "{weights / "raft-small.pth"}"}}',
+        "flow_edges": '{"source": "dis"}',
+    }
+    video = write_video(Path("a.mp4"), moving_texture(3, 128, 130))
+    assert flow(video, "-o", "out", "--format", "npy", "--method", method, "--parameters", parameters[method]) == 0
+    (file,) = Path("out/a").iterdir()
+    motion = np.load(file, mmap_mode="r")
+    expected = [0] if method == "flow_edges" else [SHIFT, 0]
+    assert motion.dtype == np.float32 and motion.shape == (2, len(expected), 128, 130)
+    assert np.median(motion, axis=(0, 2, 3)) == pytest.approx(expected, abs=0.3)
+    assert len(np.unique(motion)) > 256
+
+
+def test_bad_videos_are_reported_and_do_not_stop_the_others() -> None:
+    noise_video("videos/good.mp4")
+    noise_video("videos/still.mp4", num_frames=1)
+    whole = noise_video("videos/cut.mkv", num_frames=30).read_bytes()
+    Path("videos/cut.mkv").write_bytes(whole[: len(whole) // 2])
+    Path("videos/page.mp4").write_text("<html>")
+    assert flow("videos", "-o", "out", *CHEAP) == 1
+    assert sorted(path.name for path in Path("out").iterdir()) == [".flowdistill", "good"]
+    with open("out/.flowdistill/failed.csv", encoding="utf-8") as file:
+        problems = {Path(row["video"]).stem: row["problem"].partition(":")[0] for row in csv.DictReader(file)}
+    assert problems == {"still": "too short", "cut": "truncated", "page": "not a video"}
+
+    assert flow("videos/cut.mkv", "-o", "out", *CHEAP, "--on-decode-error", "keep") == 0
+    assert 5 < len(contents("out/cut")) < 20 and not Path("out/.flowdistill/failed.csv").exists()
+
+
+@pytest.mark.slow
+def test_videos_with_the_same_name_never_share_a_folder() -> None:
+    for seed, name in enumerate(["x/a.mp4", "x/a.mkv", "x/b.mp4", "x/b/a.mp4", "y/b.mp4"]):
+        noise_video(f"videos/{name}", 3 + seed)
+    assert flow("videos", "-o", "out", *CHEAP) == 0
+    lengths = {name: len(contents(f"out/{name}")) for name in ["x/a.mp4", "x/a.mkv", "x/b.mp4", "x/b/a", "y/b"]}
+    assert list(lengths.values()) == [2, 3, 4, 5, 6]
+
+    # A new video does not take the name of a finished one.
+    noise_video("videos/y/b.mkv", 9)
+    assert flow("videos", "-o", "out", *CHEAP) == 0
+    assert {path.name: len(contents(path)) for path in Path("out/y").iterdir()} == {"b": 6, "b.mkv": 8}
+
+    assert flow("videos/x/b.mp4", "videos/y/b.mp4", "-o", "flat", *CHEAP) == 2
+    assert flow("videos/x/b.mp4", "-o", "flat", *CHEAP) == 0
+    assert flow("videos/y/b.mp4", "-o", "flat", *CHEAP) == 2 and len(contents("flat")) == 4
+    assert flow("videos/*/b.mp4", "-o", "classes", "--class-folder", *CHEAP) == 0
+    assert [len(contents(f"classes/{name}/b")) for name in "xy"] == [4, 6]
+
+
+@pytest.mark.slow
+def test_nothing_is_replaced_without_consent() -> None:
+    noise_video("videos/a.mp4")
+    assert flow("videos", "-o", "out", *CHEAP, "--frames") == 0
+    before = contents("out")
+    assert flow("videos", "-o", "out", *CHEAP, "--bound", "9") == 2
+    assert flow(noise_video("b.mp4"), "-o", "out", *CHEAP, "--bound", "9") == 2
+    noise_video("videos/a.mp4", seed=1)
+    assert flow("videos", "-o", "out", *CHEAP) == 2
+    assert contents("out") == before
+
+    Path("out/a/notes.txt").write_text("mine")
+    assert flow("videos", "-o", "out", *CHEAP, "--overwrite") == 2 and Path("out/a/notes.txt").exists()
+    Path("out/a/notes.txt").unlink()
+    shutil.rmtree("out/.flowdistill")
+    assert flow("videos", "-o", "out", *CHEAP, "--frames") == 2
+    assert flow("videos", "-o", "out", *CHEAP, "--frames", "--overwrite") == 0
+
+
+@pytest.mark.slow
+def test_finished_motion_is_not_computed_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    noise_video("videos/a.mp4")
+    assert flow("videos", "-o", "expected", *CHEAP, "--frames") == flow("videos", "-o", "out", *CHEAP) == 0
+    monkeypatch.setattr(CpuEstimator, "__call__", None)
+    shutil.copytree("videos", "moved")
+    Path("out").rename("moved out")
+    assert flow("moved", "-o", "moved out", *CHEAP) == flow("moved", "-o", "moved out", *CHEAP, "--frames") == 0
+    assert contents("moved out") == contents("expected")
+
+
+class Interruption(Exception):  # noqa: N818
+    pass
+
+
+STEPS = st.one_of(
+    st.tuples(st.just("replace"), st.integers(2, 30)),
+    st.tuples(st.just("interrupt"), st.integers(0, 4)),
+    st.tuples(st.just("options"), st.sampled_from(["--format npy", "--frame-offset -1", "--bound 99"])),
+    st.tuples(st.just("delete"), st.integers(0, 99)),
+    st.tuples(st.just("run"), st.just(0)),
+)
+
+
+@pytest.mark.slow
+@settings(max_examples=25)
+@given(st.lists(STEPS, min_size=2, max_size=6))
+def test_any_history_ends_like_a_fresh_run(steps: list[tuple[str, int | str]]) -> None:
+    root = Path(tempfile.mkdtemp(dir="."))
+    noise_video(root / "videos/c/a.mp4", 30)
+    noise_video(root / "videos/c/b.mp4", 12)
+    options = ""
+
+    def run(output: str) -> int:
+        return flow(root / "videos", "-o", root / output, *CHEAP, "--frames", "--overwrite", *options.split())
+
+    for step, value in steps:
+        if step == "replace":
+            noise_video(root / "videos/c/a.mp4", value, seed=value)
+        elif step == "options":
+            options = value
+        elif step == "delete" and (files := sorted(root.glob("out/c/[ab]/*"))):
+            files[value % len(files)].unlink()
+        elif step == "run":
+            assert run("out") == 0
+        elif step == "interrupt":
+            calls = iter(range(value))
+
+            def compute(self, frames, calls=calls, compute=CpuEstimator.__call__):
+                if next(calls, None) is None:
+                    raise Interruption
+                return compute(self, frames)
+
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(CpuEstimator, "__call__", compute)
+                try:
+                    run("out")
+                except Interruption:
+                    continue
+
+    assert run("out") == run("fresh") == 0
+    assert contents(root / "out") == contents(root / "fresh")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("file_format", ["jpg", "npy"])
+def test_a_killed_run_resumes_within_a_video(file_format: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    words = [str(texture_video("long.mp4", 600)), "--method", "dis", "--format", file_format, "-o"]
+    with subprocess.Popen([sys.executable, "-m", "flowdistill", "flow", *words, "out", "--threads", "1"]) as process:
+        wait_until(lambda: any(file.stat().st_size > 20 for file in Path("out").glob(".long.part/*.pairs")), 300)
+        process.kill()
+    assert not Path("out/long").exists()
+    assert flow(*words, "fresh") == 0
+
+    num_pairs = []
+    compute = CpuEstimator.__call__
+    monkeypatch.setattr(CpuEstimator, "__call__", lambda *call: num_pairs.append(len(call[1]) - 1) or compute(*call))
+    assert flow(*words, "out") == 0
+    assert contents("out") == contents("fresh") and 0 < sum(num_pairs) < 580
+
+
+@pytest.mark.slow
+def test_one_video_uses_all_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    all_busy = threading.Barrier(6, timeout=60)
+    compute = CpuEstimator.__call__
+    monkeypatch.setattr(CpuEstimator, "__call__", lambda *call: (all_busy.wait(), compute(*call))[1])
+    assert main(["flow", str(noise_video("a.mp4", 6 * 8 + 1)), "-o", "out", *CHEAP, "--threads", "6"]) == 0
+
+
+def frame_shard(layout: Layout, videos: dict[str, Path]) -> Path:
+    entries = [{"id": name, "path": os.fspath(path.absolute())} for name, path in videos.items()]
+    write_shard_list(Path("list.json"), "d", "000", entries)
+    spec = FramesSpec(dataset="d", frame_format="f", frames=FrameFormat(jpeg_quality=95), on_decode_error="reject")
+    extract_frames(spec, Path("list.json"), layout.frames("d", "f", "000"), 1)
+    return layout.frames("d", "f", "000")
+
+
+def motion_spec(**motion) -> MotionSpec:
+    return MotionSpec(dataset="d", frame_format="f", motion="m", motion_kind=Motion(**motion), device="cpu")
+
+
+def stored_motion(path: Path) -> np.ndarray:
+    shard = Shard(path)
+    (video,) = shard.videos
+    images = [decode_image(jpeg, video.height) for jpeg in shard.read(0, 0, video.num_frames)]
+    return Quantization.from_record(shard.record).dequantize(np.stack(images))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("offset", [1, 2, -2])
+def test_shards_survive_an_export_and_an_import(offset: int) -> None:
+    video = write_video(Path("a.mp4"), moving_texture(12, 48, 64)[[0, 1, 3, 4, 7, 8, 9]])
+    layout = Layout(Path("output"))
+    motion = layout.motion("d", "f", "m", "000")
+    spec = motion_spec(method="farneback", frame_offset=offset, bound=12.0)
+    extract_motion(spec, frame_shard(layout, {"jump/a": video}), motion, 1)
+    expected = stored_motion(motion)
+
+    assert flow(motion.parent, "-o", "arrays", "--format", "npy") == 0
+    np.testing.assert_array_equal(np.load("arrays/jump/a/flow.npy"), expected[:-offset] if offset > 0 else expected[2:])
+    assert flow(motion, "-o", "out", "--method", "tvl1") == flow(layout.frames("d", "f", "000"), "-o", "out") == 2
+    assert flow(motion, "-o", "out", "--frames") == 0
+    assert flow(video, "-o", "direct", "--method", "farneback", "--frame-offset", str(offset), "--frames") == 0
+    assert contents("out/jump/a").keys() == contents("direct/a").keys()
+
+    (listed,) = read_rawframes(DatasetConfig(format="rawframes", videos=["out"])).videos
+    assert (listed.id, listed.labels) == ("jump/a", ("jump",))
+    imported = Layout(Path("imported"))
+    frames = frame_shard(imported, {listed.id: Path("out", listed.id)})
+    for name, frame_offset in (("right", offset), ("wrong", -offset)):
+        spec = motion_spec(
+            method="precomputed", frame_offset=frame_offset, bound=12.0, parameters={"written_bound": 12}
+        )
+        pack_motion(spec, frames, Path("list.json"), imported.motion("d", "f", name, "000"), 1)
+    assert np.abs(stored_motion(imported.motion("d", "f", "right", "000")) - expected).mean() < 0.1
+    # Names without a step do not state their offset, since other tools use them for any.
+    assert offset == 1 or Shard(imported.motion("d", "f", "wrong", "000")).rejected
