@@ -1,17 +1,14 @@
-"""Check the error estimates of predicted measures on subjects that neither the model nor the estimate has seen.
+"""Check the verdicts and the intervals of measures on subjects that neither the rater nor the estimate has seen.
 
-    python benchmarks/calibration.py RUN... [--coded 0.1 0.3 1] [--output FOLDER]
+    python benchmarks/calibration.py [RUN...] [--coded 0.1 0.3 1] [--raters EVENTS.csv] [--output FOLDER]
 
 Each RUN is an output folder of `fit` on fully labeled recordings with at least four groups, such as those that
 timeline.py writes. Its features are reused. The groups are divided into outer folds. The labels of each fold are hidden
 in turn, a simulated user codes a fraction of the other groups' time in randomly chosen stretches, and `fit` runs as
-usual. The results for the hidden groups are then compared with their labels:
+usual. Coverage is the fraction of 90% intervals that contain the true value, per recording and per subject. If the
+benchmark is interrupted, run it again to resume. Delete the output folder after changing the model.
 
-- Coverage is the fraction of 90% intervals that contain the true value, per recording and per subject.
-- A measure is one class's bout count, duration or latency in one fit. It is off if its total over the hidden groups
-  differs from the true total by more than 20%.
-
-If the benchmark is interrupted, run it again to resume. Delete the output folder after changing the model.
+EVENTS.csv holds several people's codings of the same videos, and needs no video. See raters.py for what is measured.
 """
 
 import argparse
@@ -26,12 +23,13 @@ from random import Random
 import numpy as np
 import pandas as pd
 from common import emit, log
+from raters import calibrate_raters
 
 from flowdistill import StudyResults, fit, load_results
 from flowdistill.fitting.run import open_run
 from flowdistill.labels.listing import listed_recordings
+from flowdistill.measures.bouts import MEASURES
 from flowdistill.measures.ethogram import Ethogram
-from flowdistill.measures.validation import MEASURES, TOLERANCE
 from flowdistill.runs.spec import FitSpec
 from flowdistill.study.events import Recording, Span, merge_spans
 from pipeline_lib.datasets.reserved_labels import ANNOTATED
@@ -85,7 +83,7 @@ def fit_study(spec: FitSpec, labels: pd.DataFrame, folder: Path) -> StudyResults
 def check(results: StudyResults, hidden: Sequence[Recording]) -> list[dict]:
     """Compare the results for the hidden recordings with their labels, and return a row per class and measure."""
     by_file = {Path(ethogram.observation.files[0]).resolve(): ethogram for ethogram in results.ethograms}
-    predicted = StudyResults([by_file[Path(recording.file).resolve()] for recording in hidden], results.errors)
+    predicted = StudyResults([by_file[Path(recording.file).resolve()] for recording in hidden], results.comparisons)
     truth = StudyResults([Ethogram.from_recording(recording, results.classes) for recording in hidden])
     tables = {
         "recordings": (predicted.table(), truth.table()),
@@ -93,17 +91,14 @@ def check(results: StudyResults, hidden: Sequence[Recording]) -> list[dict]:
     }
 
     rows = []
-    for error in results.errors:
+    for error in results.agreements("predicted"):
         column = MEASURES[error.measure]
-        row = {"label": error.label, "measure": error.measure, "measures": 1, "reliable": error.verdict == "reliable"}
+        row = {"label": error.label, "measure": error.measure}
         for unit, pair in tables.items():
             ours, theirs = (table[table["label"] == error.label] for table in pair)
             low = ours[f"{error.measure}_low"]
             row[unit] = low.notna().sum()
             row[f"covered_{unit}"] = theirs[column].astype(float).between(low, ours[f"{error.measure}_high"]).sum()
-
-        row["off"] = abs(ours[column].sum() - theirs[column].sum()) > TOLERANCE * theirs[column].sum()
-        row["reliable_but_off"] = row["reliable"] and row["off"]
         rows.append(row)
     return rows
 
@@ -131,7 +126,7 @@ def calibrate(run: Path, fraction: float, output: Path) -> list[dict]:
 
 
 def summarize(rows: pd.DataFrame, by: str) -> pd.DataFrame:
-    """Count intervals and verdicts by one column, and compute the coverage in percent."""
+    """Count the intervals by one column, and compute the coverage in percent."""
     sums = rows.groupby(by, sort=False).sum(numeric_only=True)
     for unit in ("recordings", "subjects"):
         sums[f"{unit}_coverage"] = (100 * sums.pop(f"covered_{unit}") / sums[unit]).round(1)
@@ -140,10 +135,17 @@ def summarize(rows: pd.DataFrame, by: str) -> pd.DataFrame:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("runs", nargs="+", type=Path)
+    parser.add_argument("runs", nargs="*", type=Path)
+    parser.add_argument("--raters", type=Path, help="a CSV with the columns video, rater, label, start and end")
     parser.add_argument("--coded", nargs="+", type=float, default=[0.1, 0.3, 1], help="the fractions of time to code")
     parser.add_argument("--output", type=Path, default=Path("output/calibration"))
     arguments = parser.parse_args()
+    if not arguments.runs and not arguments.raters:
+        parser.error("give at least one RUN, or --raters")
+    if arguments.raters:
+        calibrate_raters(arguments.raters)
+    if not arguments.runs:
+        return
 
     rows = []
     for run in arguments.runs:

@@ -391,7 +391,7 @@ def infer_shard(shard: str, log: Path, threads: Annotated[int, Option()]) -> Non
 def _write_summary(
     predictor: "Predictor", bin_seconds: float | None, file: TextIO, timelines: Sequence["Timeline"], _: Path
 ) -> None:
-    """Write the table of bouts with the model's held-out errors, and warn about measures that are not reliable."""
+    """Write the table of bouts with the model's held-out errors, and warn about values that may be wrong."""
     from flowdistill.measures.export import csv_text
     from flowdistill.measures.study import StudyResults
 

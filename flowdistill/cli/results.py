@@ -25,11 +25,12 @@ class StudyOptions:
     """The options that select a table or a plot."""
 
     show: Annotated[
-        Literal["tidy", "wide", "plot", "events", "validation", "agreement", "methods"] | None,
+        Literal["tidy", "wide", "plot", "events", "agreement", "methods"] | None,
         _option(
             metavar="PART",
             help="What to print or write: `tidy` (a table for R or pandas), `wide` (a table for Prism), `plot`, "
-            "`events`, `validation` (the model's held-out error), `agreement` (kappa and ICC) or `methods`.",
+            "`events`, `agreement` (ICC, kappa and bias of the model and of second coders, as a table or a plot) or "
+            "`methods`.",
             show_default="plot for an .svg or .png file, otherwise tidy",
         ),
     ] = None
@@ -67,7 +68,7 @@ def _compact(table: "pd.DataFrame", is_binned: bool) -> "pd.DataFrame":
     """Fit the tidy table into a terminal by joining each measure with its interval and its verdict."""
     import pandas as pd
 
-    from flowdistill.measures.validation import MEASURES
+    from flowdistill.measures.bouts import MEASURES
 
     compact = table.loc[:, : "bin_end" if is_binned else "label"]  # type: ignore[misc]
     compact = compact.loc[:, (compact != "").any()].copy()

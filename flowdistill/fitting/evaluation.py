@@ -9,7 +9,7 @@ from typing import Any, Literal
 from pydantic import TypeAdapter
 
 from flowdistill.runs.layout import FUSION_RESULTS
-from flowdistill.study.held_out_error import HeldOutError
+from flowdistill.study.agreement import Agreement
 from pipeline_lib.artifacts.provenance import check_companion
 
 
@@ -29,7 +29,9 @@ class FitEvaluation:
         classes: The class names.
         per_class: The metrics of each class. None for single-label clip classification.
         thresholds: The event recall and the false alarm rate at several probability thresholds.
-        errors: The held-out error of the bout count, the duration and the latency of each class of events.
+        agreement: How well the held-out bout count, duration and latency of each class agree with hand coding.
+        folds: For the title of each recording, the index of the split that holds it out.
+        trained_on: The titles of the recordings whose labels were trained on.
         gain: The improvement from adding motion to appearance, as a ``mean`` and a paired confidence ``interval``. None
             unless both encoders were evaluated.
         weights: The fusion weight of each view, which is 0 if it is not used.
@@ -51,7 +53,9 @@ class FitEvaluation:
     classes: Sequence[str] = ()
     per_class: Mapping[str, Mapping[str, float]] | None = None
     thresholds: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
-    errors: tuple[HeldOutError, ...] = ()
+    agreement: tuple[Agreement, ...] = ()
+    folds: Mapping[str, int] = field(default_factory=dict)
+    trained_on: Sequence[str] = ()
     gain: Mapping[str, Any] | None = None
     weights: Mapping[str, float] = field(default_factory=dict)
     backbone: str | None = None
@@ -88,5 +92,7 @@ def read_results(model: Path) -> FitEvaluation:
     content = path.read_bytes()
     check_companion(model, path, content)
     fields = json.loads(content)
-    fields["errors"] = TypeAdapter(tuple[HeldOutError, ...]).validate_python(fields.get("errors", ()))
+    # Saved models are never modified, so a run may hold one with the error estimates of an earlier version.
+    fields.pop("errors", None)
+    fields["agreement"] = TypeAdapter(tuple[Agreement, ...]).validate_python(fields.get("agreement", ()))
     return FitEvaluation(**fields)

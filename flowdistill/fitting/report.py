@@ -13,10 +13,11 @@ import pandas as pd
 from markupsafe import Markup
 
 from flowdistill.fitting.evaluation import FitEvaluation, read_results
+from flowdistill.measures.intervals import VERDICTS
 from flowdistill.measures.notes import list_measures
 from flowdistill.runs.layout import FUSION_PREDICTIONS, FUSION_REPORT
 from flowdistill.runs.options import path_resolver
-from flowdistill.study.held_out_error import HeldOutError
+from flowdistill.study.agreement import Agreement
 from pipeline_lib.artifacts.atomic import atomic_path, write_bytes
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.manifest.data_checks import findings_html, read_findings
@@ -125,36 +126,37 @@ def _views_sentence(results: FitEvaluation) -> str:
     return sentence
 
 
-def measures_verdict(errors: Sequence[HeldOutError]) -> SummaryTile:
-    """Summarize which predicted bout counts, durations and latencies are reliable."""
+def measures_verdict(agreements: Sequence[Agreement]) -> SummaryTile:
+    """Summarize how well the predicted bout counts, durations and latencies agree with hand coding."""
     parts = []
-    for verdict in ("reliable", "unreliable", "not validated"):
-        matching = [error for error in errors if error.verdict == verdict]
+    for verdict in VERDICTS:
+        matching = [agreement for agreement in agreements if agreement.verdict == verdict]
         if matching:
             parts.append(f"{verdict.capitalize()}: {list_measures(matching)}.")
 
-    question = "Can I report predicted measures?"
+    question = "Do predicted measures agree with my coding?"
     detail = " ".join(parts)
-    verdicts = {error.verdict for error in errors}
-    if verdicts == {"reliable"}:
-        return SummaryTile(question, "Yes", detail, "good")
-    if "reliable" in verdicts:
-        return SummaryTile(question, "Some of them", detail)
-    if "unreliable" in verdicts:
+    verdicts = {agreement.verdict for agreement in agreements}
+    good = verdicts & {"good", "excellent"}
+    if good:
+        return (
+            SummaryTile(question, "Yes", detail, "good")
+            if good == verdicts
+            else SummaryTile(question, "Some do", detail)
+        )
+    if verdicts & {"poor", "moderate"}:
         return SummaryTile(question, "No", detail, "bad")
-    return SummaryTile(question, "Not validated", detail)
+    return SummaryTile(question, "Not rated", detail)
 
 
 def describe_model(results: FitEvaluation) -> str:
     """Describe an event detector and its evaluation for the methods section of a paper."""
-    evaluated = counted(results.num_evaluated, "observation")
+    evaluated = counted(results.num_evaluated, "recording")
     protocol = f"In {results.num_folds}-fold cross-validation on {evaluated}"
     if results.held_out != "folds":
         protocol = f"On a separate {results.held_out} set of {evaluated}"
     elif results.is_split_by_time:
         protocol += ", with folds that were parts of the same recordings"
-    else:
-        protocol += ", with each subject or group of recordings confined to one fold"
 
     method = "ridge regression on frozen video features, decoded by a hidden Markov model"
     for label, share in results.threshold_shares.items():
@@ -163,7 +165,7 @@ def describe_model(results: FitEvaluation) -> str:
 
     low, high = results.interval
     return (
-        f"The model ({method}) was trained on the coded time of {counted(results.num_train, 'observation')}. "
+        f"The model ({method}) was trained on labels from {counted(results.num_train, 'recording')}. "
         f"{protocol}, its segmental F1 score at an overlap of 0.5 was {results.score:.2f} "
         f"(95% CI {low:.2f} to {high:.2f})."
     )
@@ -174,7 +176,7 @@ def sentences(results: FitEvaluation) -> dict[str, str]:
 
     Returns:
         The text for each topic. ``evaluation`` describes the protocol, and ``final`` describes the saved model. The
-        optional topics are ``motion`` (whether it helped), ``measures`` (which are reliable) and ``warning``.
+        optional topics are ``motion`` (whether it helped), ``measures`` (their verdicts) and ``warning``.
     """
     evaluated = _count(results, results.num_evaluated)
     trained = _count(results, results.num_train)
@@ -182,8 +184,9 @@ def sentences(results: FitEvaluation) -> dict[str, str]:
     text = {}
     if results.gain:
         text["motion"] = _motion_sentence(results.gain)
-    if results.errors:
-        text["measures"] = f"{measures_verdict(results.errors).detail} The report shows the error of each measure."
+    if results.agreement:
+        verdicts = measures_verdict(results.agreement).detail
+        text["measures"] = f"Agreement of the measures with your coding (ICC): {verdicts} The report has the details."
 
     if results.is_split_by_time:
         text["evaluation"] = (
@@ -259,7 +262,7 @@ def page_context(results: FitEvaluation, manifest: Path) -> dict[str, Any]:
         low, high = results.gain["interval"]
         tiles.append(verdict_tile("Did motion help?", low, high, text["motion"]))
     if results.finds_events:
-        tiles.append(measures_verdict(results.errors))
+        tiles.append(measures_verdict(results.agreement))
     tiles.append(split_tile(findings))
 
     header, rows = table(results)

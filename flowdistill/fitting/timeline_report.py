@@ -7,15 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from markupsafe import Markup
-from matplotlib.figure import Figure
 
 from flowdistill.fitting.evaluation import FitEvaluation
 from flowdistill.fitting.report import describe_model, page_context
 from flowdistill.inference.timeline_files import ethogram
-from flowdistill.measures.plot import QUANTITIES
+from flowdistill.measures.combine import Training
 from flowdistill.measures.study import StudyResults
-from flowdistill.measures.validation import MEASURES, compare_measures
 from flowdistill.study.segmentation import (
     OVERLAPS,
     Matches,
@@ -27,7 +24,7 @@ from flowdistill.study.segmentation import (
 from flowdistill.study.timeline import Timeline
 from pipeline_lib.datasets.reserved_labels import BACKGROUND
 from pipeline_lib.metrics.intervals import bootstrap
-from pipeline_lib.report.plotting import add_legend, series_style, styled, svg
+from pipeline_lib.report.plotting import svg
 from pipeline_lib.utils.errors import TooFewLabels
 from pipeline_lib.utils.text import load_template
 
@@ -187,37 +184,11 @@ def summarize(comparisons: Sequence[HeldOutSpan], changed_pixels: Sequence[HeldO
     )
 
 
-@styled
-def _agreement_plot(study: StudyResults) -> Markup:
-    """Plot predicted against hand-coded measures for each observation, with Bland-Altman plots below."""
-    table = compare_measures([pair.shared() for pair in study.held_out])
-    if table.empty:
-        return Markup()
-
-    # Fixed margins render much faster than a constrained layout, and this plot is drawn at every refit.
-    figure = Figure(figsize=(10, 5.4))
-    figure.set_layout_engine("none")
-    margins = {"left": 0.07, "right": 1, "bottom": 0.09, "top": 0.95, "wspace": 0.3, "hspace": 0.3}
-    panels = figure.subplots(2, len(MEASURES), gridspec_kw=margins)
-    limits = study.validation().set_index(["label", "measure"])[["loa_low", "loa_high"]].to_dict("index")
-    for (measure, column), (top, bottom) in zip(MEASURES.items(), panels.T, strict=True):
-        for index, (label, rows) in enumerate(table.groupby("label", sort=False)):
-            if measure == "latency":
-                # Two censored latencies are equal by definition.
-                rows = rows[rows["bouts"] + rows["other_bouts"] > 0]
-            coded = rows[column]
-            predicted = rows[f"other_{column}"]
-            style = series_style(index) | {"color": study.color(str(label)), "s": 14, "alpha": 0.7}
-            top.scatter(coded, predicted, label=label, **style)
-            bottom.scatter((predicted + coded) / 2, predicted - coded, **style)
-            for level in filter(np.isfinite, limits[label, measure].values()):
-                bottom.axhline(level, color=style["color"], linewidth=0.6, linestyle="--")
-        top.axline((0, 0), slope=1, color="gray", linewidth=0.6)
-        top.set(title=QUANTITIES[column].title, xlabel="hand-coded", ylabel="predicted")
-        bottom.axhline(0, color="gray", linewidth=0.6)
-        bottom.set(xlabel="mean of both", ylabel="predicted − hand-coded")
-    add_legend(figure, num_columns=6)
-    return svg(figure, "agreement", "Predicted against hand-coded bout counts, durations and latencies")
+def training_of(results: FitEvaluation) -> Training:
+    """Extract what the results of a study need to know about the training of its model."""
+    return Training(
+        results.folds, results.trained_on, results.is_split_by_time, describe_model(results), results.agreement
+    )
 
 
 def timelines_report(
@@ -228,7 +199,7 @@ def timelines_report(
     Args:
         results: The evaluation of the fit.
         comparisons: The held-out spans.
-        study: The labels and predictions of all recordings, with the model's held-out errors.
+        study: The labels and predictions of all recordings, with their agreement.
         manifest: The folder with the data checks.
     """
     comparisons = [one for one in comparisons if one.is_scored.any()]
@@ -241,13 +212,16 @@ def timelines_report(
         rank = f"{shown[index]}: " if len(order) > 1 else ""
         ethograms[f"{rank}{one.id}, F1@0.5 {100 * scores[index]:.1f}"] = ethogram(one.predicted, one.truth)
 
+    agreement = study.agreement()
+    plot = None
+    if agreement["bias"].notna().any():
+        plot = svg(study.agreement_plot(), "agreement", "Bout counts, durations and latencies against hand coding")
     return load_template(__package__, DATA_FILES).render(
         **page_context(results, manifest),
         ethograms=ethograms,
-        validation=study.validation().to_dict("records"),
-        agreement=study.agreement().to_dict("records"),
+        agreement=agreement.to_dict("records"),
         warnings=study.warnings(),
-        methods=replace(study, model_description=describe_model(results)).methods(),
+        methods=study.methods(),
         tolerance=POINT_TOLERANCE_SECONDS if comparisons[0].point_classes else None,
-        plot=_agreement_plot(study),
+        plot=plot,
     )

@@ -7,6 +7,7 @@ chooses how to decode their scores (``decoding``), and scores the held-out predi
 import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -21,12 +22,13 @@ from flowdistill.fitting.decoding import Decoder, choose_decoder
 from flowdistill.fitting.familiarity import fit_detectors
 from flowdistill.fitting.steps import Steps, split_steps
 from flowdistill.fitting.targets import Split, Splits
-from flowdistill.fitting.timeline_report import HeldOutSpan, summarize, timelines_report
+from flowdistill.fitting.timeline_report import HeldOutSpan, summarize, timelines_report, training_of
 from flowdistill.frames.views import PAIRS_PER_STEP
 from flowdistill.inference import hmm
+from flowdistill.labels.listing import listed_recordings
+from flowdistill.measures.combine import Training, combine_results
 from flowdistill.measures.ethogram import Ethogram
-from flowdistill.measures.study import StudyResults, combine_results
-from flowdistill.measures.validation import estimate_errors
+from flowdistill.measures.study import StudyResults
 from flowdistill.runs.options import stored_path
 from flowdistill.runs.spec import CHANGED_PIXELS, FitSpec
 from flowdistill.runs.timeline_table import timelines_table
@@ -145,8 +147,14 @@ def _comparisons(steps: Steps, splits: Splits, timelines: Mapping[str, Timeline]
     return comparisons
 
 
-def _study_results(steps: Steps, timelines: Mapping[str, Timeline], is_split_by_time: bool) -> StudyResults:
-    """Combine the labels with the held-out predictions, and estimate the error of each predicted measure."""
+def _folds(steps: Steps, splits: Splits) -> dict[str, int]:
+    """Return the index of the split that holds out each recording, by the recording's title."""
+    is_held_out = np.array([split.held_out for split in splits.all])
+    return {one.title: int(is_held_out[:, steps.rows[id]].any(axis=1).argmax()) for id, one in steps.recordings.items()}
+
+
+def _study_results(steps: Steps, timelines: Mapping[str, Timeline], training: Training, manifest: Path) -> StudyResults:
+    """Combine the labels with the held-out predictions, and compare the two."""
     predictions: list[Ethogram | None] = []
     for id, recording in steps.originals.items():
         if id in timelines:
@@ -155,11 +163,12 @@ def _study_results(steps: Steps, timelines: Mapping[str, Timeline], is_split_by_
         else:
             predictions.append(None)
 
-    recordings = list(steps.originals.values())
+    # The groups that the data checks have assigned are guesses, which must not be reported as subjects.
+    recordings = list(listed_recordings(manifest, assign_groups=False).values())
     # The colors list the user's classes in the order of the review page, including those without any event.
     classes = list(dict.fromkeys([*recordings[0].colors, *steps.classes[1:]]))
-    study = combine_results(recordings, classes, predictions)
-    return replace(study, errors=estimate_errors(study.held_out, steps.classes[1:], is_split_by_time))
+    study = combine_results(recordings, classes, predictions, training)
+    return replace(study, is_outdated=False)
 
 
 def fit_timelines(spec: FitSpec) -> Fitted:
@@ -183,12 +192,15 @@ def fit_timelines(spec: FitSpec) -> Fitted:
     tensors |= decoder.tensors()
 
     comparisons = _comparisons(steps, splits, timelines)
+    trained_on = [one.title for id, one in steps.recordings.items() if splits.final.train[steps.rows[id]].any()]
     results = replace(
         summarize(comparisons, _comparisons(steps, splits, baselines)),
         held_out=splits.held_out,
         num_folds=len(splits.folds),
         is_split_by_time=is_split_by_time and splits.held_out == "folds",
-        num_train=len(set(steps.targets.videos[splits.final.train])),
+        num_train=len(trained_on),
+        trained_on=trained_on,
+        folds=_folds(steps, splits),
         classes=steps.classes,
         backbone=spec.backbone,
         rejected=store.rejected,
@@ -197,9 +209,10 @@ def fit_timelines(spec: FitSpec) -> Fitted:
         learns_order=decoder.learns_order,
         threshold_shares=dict(zip(steps.classes[1:], decoder.shares.tolist(), strict=True)),
     )
-    study = _study_results(steps, timelines, results.is_split_by_time)
-    results = replace(results, errors=tuple(study.errors))
-    config = config.model_copy(update={"errors": results.errors})
+    study = _study_results(steps, timelines, training_of(results), spec.manifest)
+    agreement = [one for one in study.agreements("predicted") if one.label in steps.classes]
+    results = replace(results, agreement=tuple(agreement))
+    config = config.model_copy(update={"agreement": results.agreement})
     report = timelines_report(results, comparisons, study, spec.manifest)
 
     stored = []

@@ -98,8 +98,8 @@ def write_recordings(folder: Path, recordings: Sequence[Recording]) -> str:
     return tables.write_table(folder / EVENTS, table)
 
 
-def listed_recordings(folder: Path) -> dict[str, Recording]:
-    """Read the usable recordings of a manifest by id, with the groups that the data checks assigned to them."""
+def listed_recordings(folder: Path, assign_groups: bool = True) -> dict[str, Recording]:
+    """Read the usable recordings of a manifest by id, by default with the groups that the data checks assigned."""
     documents = {row["id"]: row["recording"] for row in tables.read_table(folder / EVENTS).to_pylist()}
     recordings = {}
     for row in tables.read_table(folder / MANIFEST, ["id", "status", "group"]).to_pylist():
@@ -108,5 +108,6 @@ def listed_recordings(folder: Path) -> dict[str, Recording]:
             # Class names are Unicode-normalized for comparison, but paths must stay as they are on disk.
             (original,) = _JSON.validate_json(documents[id])
             (normalized,) = _JSON.validate_json(composed(documents[id]))
-            recordings[id] = replace(normalized, observation=original.observation, group=row["group"] or id)
+            group = (row["group"] or id) if assign_groups else normalized.group
+            recordings[id] = replace(normalized, observation=original.observation, group=group)
     return recordings

@@ -1,11 +1,12 @@
 """Record when each class is present, absent or unknown in an observation, and where that knowledge comes from."""
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
+from functools import cached_property
 from typing import NamedTuple, Self
 
-import numpy as np
-
+from flowdistill.study.agreement import Unit
 from flowdistill.study.events import (
     Event,
     Recording,
@@ -19,24 +20,36 @@ from flowdistill.study.events import (
 from flowdistill.study.observation import Observation
 from flowdistill.study.timeline import Timeline
 
+TOUCHING_SECONDS = 0.002
+"""Spans that are closer than this touch. The page saves milliseconds, whereas label files can be more precise."""
+
 
 def _bouts_of(events: Iterable[Event], label: str) -> list[Span]:
     """Return the sorted bouts of one class. Overlapping events are one bout, but adjacent events stay separate."""
     return merge_spans(set(class_spans(events, label)), join_adjacent=False)
 
 
-def _clip_bouts(bouts: Iterable[Span], spans: Sequence[Span]) -> list[Span]:
-    """Intersect bouts with sorted, disjoint spans. Point events within the spans are kept."""
-    starts, ends = np.reshape(spans, (-1, 2)).T
+def _clip_bouts(bouts: Sequence[Span], spans: Sequence[Span]) -> list[Span]:
+    """Intersect sorted bouts with sorted, disjoint spans. Point events within the spans are kept."""
+    starts = [span.start for span in spans]
+    ends = [span.end for span in spans]
     parts = []
     for bout in bouts:
-        first = int(np.searchsorted(ends, bout.start, side="left"))
-        last = int(np.searchsorted(starts, bout.end, side="right"))
-        for span in spans[first:last]:
-            part = Span(max(bout.start, span.start), min(bout.end, span.end))
-            if part.start < part.end or bout.start == bout.end:
-                parts.append(part)
+        for start, end in spans[bisect_left(ends, bout.start) : bisect_right(starts, bout.end)]:
+            if start <= bout.start and bout.end <= end:
+                parts.append(bout)
+            elif start < bout.end and bout.start < end:
+                parts.append(Span(max(bout.start, start), min(bout.end, end)))
     return parts
+
+
+def overlapping(spans: Sequence[Span], span: Span) -> Sequence[Span]:
+    """Return the sorted, disjoint ``spans`` that share time with ``span``, or that contain it if it is a point."""
+    if span.start == span.end:
+        first = bisect_left(spans, span.start, key=lambda other: other.end)
+        return spans[first : bisect_right(spans, span.end, key=lambda other: other.start)]
+    first = bisect_right(spans, span.start, key=lambda other: other.end)
+    return spans[first : bisect_left(spans, span.end, key=lambda other: other.start)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,7 +62,8 @@ class Track:
         coded_bouts: The bouts that a person coded or accepted.
         predicted_bouts: The bouts that the model predicted and that nobody has checked.
         hand: The time that a person coded.
-        accepted: The time in which a person accepted the model's suggestion.
+        accepted: The time in which a person accepted the model's suggestion, unless it is ``checked``.
+        checked: The time in which a person decided on all of the model's suggestions, but watched nothing else.
         predicted: The time for which there is only the model's prediction.
     """
 
@@ -57,21 +71,52 @@ class Track:
     predicted_bouts: Sequence[Span] = ()
     hand: Sequence[Span] = ()
     accepted: Sequence[Span] = ()
+    checked: Sequence[Span] = ()
     predicted: Sequence[Span] = ()
 
-    @property
+    @cached_property
     def bouts(self) -> list[Span]:
-        """All bouts in the order of their onsets."""
-        return sorted([*self.coded_bouts, *self.predicted_bouts])
+        """All bouts in the order of their onsets. A bout that continues in the time of another source is one bout."""
+        bouts: list[Span] = []
+        previous = Span(0, 0)
+        for part in sorted([*self.coded_bouts, *self.predicted_bouts]):
+            if part.start - previous.end < TOUCHING_SECONDS and self._continues(previous, part):
+                bouts[-1] = Span(bouts[-1].start, part.end)
+            else:
+                bouts.append(part)
+            previous = part
+        return bouts
 
-    @property
+    def _continues(self, first: Span, second: Span) -> bool:
+        """Return whether two touching parts are one bout. Only a coder or the model alone can declare them separate."""
+        if first.start == first.end or second.start == second.end:
+            return False
+        return {self.source_of(first), self.source_of(second)} not in ({"hand"}, {"predicted"})
+
+    def source_of(self, bout: Span) -> str:
+        """Return the least certain source of a bout: ``hand``, ``accepted``, ``checked`` or ``predicted``."""
+        if bout.end - bout.start > 2 * TOUCHING_SECONDS:
+            bout = Span(bout.start + TOUCHING_SECONDS, bout.end - TOUCHING_SECONDS)
+        sources = {"predicted": self.predicted_bouts, "checked": self.checked, "accepted": self.accepted}
+        return next((source for source, spans in sources.items() if overlapping(spans, bout)), "hand")
+
+    @cached_property
+    def checked_bouts(self) -> list[Span]:
+        """The parts of the coded bouts that lie in checked time."""
+        return _clip_bouts(self.coded_bouts, self.checked) if self.checked else []
+
+    @cached_property
     def known(self) -> list[Span]:
         """The time in which any source says whether the class is present."""
-        return merge_spans([*self.hand, *self.accepted, *self.predicted])
+        return merge_spans([*self.hand, *self.accepted, *self.checked, *self.predicted])
+
+    def unknown(self, trial: Span) -> list[Span]:
+        """Return the time of a trial in which no source says whether the class is present."""
+        return subtract_spans([trial], self.known)
 
     def within(self, spans: Sequence[Span]) -> Self:
         """Return a copy in which the class is unknown outside the given sorted, disjoint spans."""
-        return replace(self, **{name: _clip_bouts(values, spans) for name, values in vars(self).items()})
+        return replace(self, **{field.name: _clip_bouts(getattr(self, field.name), spans) for field in fields(self)})
 
 
 @dataclass(frozen=True)
@@ -106,13 +151,17 @@ class Ethogram:
 
     @classmethod
     def from_recording(cls, recording: Recording, classes: Iterable[str]) -> Self:
-        """Build the ethogram of a recording's hand-coded and accepted labels."""
+        """Build the ethogram of a recording's hand-coded, accepted and checked labels."""
         span = Span(round(recording.span.start, 3), round(recording.span.end, 3))
         tracks = {}
         for label in classes:
             accepted = merge_spans(recording.accepted.get(label, []))
             hand = subtract_spans(scored_spans(recording, label), accepted)
-            track = Track(coded_bouts=_bouts_of(recording.events, label), hand=hand, accepted=accepted)
+            # Once a person has coded all the time around an accepted bout, nothing there can have been missed.
+            checked = subtract_spans(recording.checked.get(label, []), hand)
+            checked = [part for part in checked if subtract_spans([part], overlapping(accepted, part))]
+            accepted = subtract_spans(accepted, checked)
+            track = Track(coded_bouts=_bouts_of(recording.events, label), hand=hand, accepted=accepted, checked=checked)
             tracks[label] = track.within([span])
         return cls(recording.observation, span, tracks, recording.group)
 
@@ -156,19 +205,38 @@ class Ethogram:
             tracks[name] = replace(track, predicted_bouts=merge_spans(merged, join_adjacent=False))
         return replace(self, tracks=tracks)
 
+    def without_time(self, missing: Sequence[Span]) -> Self:
+        """Make every class unknown while frames are ``missing``, except during the bouts that a person coded."""
+        if not missing:
+            return self
+        observed = subtract_spans([self.span], missing)
+        tracks = {}
+        for label, track in self.tracks.items():
+            tracks[label] = track.within(merge_spans([*observed, *track.coded_bouts]))
+        return replace(self, tracks=tracks, missing=missing)
+
     def fill_in(self, prediction: "Ethogram", suggestions: Sequence[Event]) -> Self:
-        """Complete coded labels with a prediction, which only applies to the time that nobody has coded.
+        """Complete coded labels with a prediction, which only applies to the time that nobody has coded or checked.
 
         Args:
             prediction: The model's ethogram of the same observation.
             suggestions: The predicted events that nobody has accepted, corrected or rejected.
         """
         tracks = {}
-        for label, track in self.tracks.items():
+        for label, track in self.without_time(prediction.missing).tracks.items():
             predicted = subtract_spans(prediction.tracks.get(label, Track()).known, track.known)
-            filled = replace(track, predicted_bouts=_bouts_of(suggestions, label), predicted=predicted)
-            tracks[label] = filled.within([self.span])
+            predicted = intersect_spans(predicted, [self.span])
+            predicted_bouts = _clip_bouts(_bouts_of(suggestions, label), predicted)
+            tracks[label] = replace(track, predicted_bouts=predicted_bouts, predicted=predicted)
         return replace(self, tracks=tracks, missing=prediction.missing, unfamiliar=prediction.unfamiliar)
+
+
+def unit_of(ethograms: Iterable[Ethogram]) -> Unit:
+    """Return what ``Ethogram.subject`` stands for: a subject or a group only if the user has named all of them."""
+    ethograms = list(ethograms)
+    if all(ethogram.observation.subject for ethogram in ethograms):
+        return "subject"
+    return "group" if all(ethogram.observation.subject or ethogram.group for ethogram in ethograms) else "recording"
 
 
 class RaterPair(NamedTuple):
@@ -177,18 +245,26 @@ class RaterPair(NamedTuple):
     reference: Ethogram
     other: Ethogram
 
+    def aligned(self) -> "RaterPair":
+        """Give both ethograms the reference's observation and trial, and only the classes that both of them have."""
+        reference = self.reference.without_time(self.other.missing)
+        labels = [label for label in reference.tracks if label in self.other.tracks]
+        other_tracks = {label: self.other.tracks[label] for label in labels}
+        if self.other.span != reference.span:
+            other_tracks = {label: track.within([reference.span]) for label, track in other_tracks.items()}
+        reference = replace(reference, tracks={label: reference.tracks[label] for label in labels})
+        return RaterPair(reference, replace(reference, tracks=other_tracks))
+
     def shared(self) -> "RaterPair":
         """Restrict both ethograms to the classes and the time that both raters have scored."""
+        reference, other = self.aligned()
         reference_tracks = {}
         other_tracks = {}
-        for label, track in self.reference.tracks.items():
-            if label in self.other.tracks:
-                spans = intersect_spans(_watched(self.reference, label), _watched(self.other, label))
-                reference_tracks[label] = track.within(spans)
-                other_tracks[label] = self.other.tracks[label].within(spans)
-
-        base = replace(self.reference, missing=self.other.missing)
-        return RaterPair(replace(base, tracks=reference_tracks), replace(base, tracks=other_tracks))
+        for label in reference.tracks:
+            spans = intersect_spans(_watched(self.reference, label), _watched(self.other, label))
+            reference_tracks[label] = reference.tracks[label].within(spans)
+            other_tracks[label] = other.tracks[label].within(spans)
+        return RaterPair(replace(reference, tracks=reference_tracks), replace(other, tracks=other_tracks))
 
 
 def _watched(ethogram: Ethogram, label: str) -> list[Span]:
@@ -196,6 +272,8 @@ def _watched(ethogram: Ethogram, label: str) -> list[Span]:
 
     Such bouts cannot reveal a false alarm, so a model that always answers "present" would agree with them perfectly.
     """
+    if ethogram.tracks[label].known == [ethogram.span]:
+        return [ethogram.span]
     coded_bouts = merge_spans(ethogram.tracks[label].coded_bouts)
     isolated = set(coded_bouts).union(*(track.coded_bouts for track in ethogram.tracks.values()))
-    return [span for span in ethogram.tracks[label].known if span not in isolated or span == ethogram.span]
+    return [span for span in ethogram.tracks[label].known if span not in isolated]

@@ -1,7 +1,6 @@
 """Format the results of a study as files, for both the review page and the command line."""
 
 from dataclasses import dataclass
-from typing import Any
 
 import pandas as pd
 
@@ -12,8 +11,7 @@ SUFFIXES = {
     "tidy": (".csv",),
     "wide": (".csv",),
     "events": (".csv",),
-    "validation": (".csv",),
-    "agreement": (".csv",),
+    "agreement": (".csv", ".svg", ".png"),
     "plot": (".svg", ".png"),
     "methods": (".txt",),
 }
@@ -31,21 +29,14 @@ class Selection:
     bin_seconds: float | None = None
 
 
-def _defuse_formula(cell: Any) -> Any:
-    """Keep a spreadsheet from running a cell as a formula. Values such as ``-5`` or the genotype ``+/-`` are safe."""
-    is_formula = isinstance(cell, str) and cell.startswith(("=", "+", "-", "@")) and any(map(str.isalpha, cell))
-    return f"'{cell}" if is_formula else cell
-
-
 def csv_text(table: pd.DataFrame) -> str:
-    """Format a table as a CSV that R reads with the right types and that is safe to open in a spreadsheet."""
+    """Format a table as a CSV that R and pandas read with the right types. Text is quoted if needed, never altered."""
     table = table.copy()
-    for name, column in table.items():
-        if pd.api.types.is_bool_dtype(column):
-            table[name] = column.map({True: "TRUE", False: "FALSE"})
-        elif not pd.api.types.is_numeric_dtype(column):
-            table[name] = column.map(_defuse_formula)
-    text = table.rename(columns=_defuse_formula).to_csv(index=False, lineterminator="\n")
+    for position, dtype in enumerate(table.dtypes):
+        if pd.api.types.is_bool_dtype(dtype):
+            table.isetitem(position, table.iloc[:, position].map({True: "TRUE", False: "FALSE"}).to_numpy(object))
+    # With any other line ending than that of RFC 4180, a carriage return within a cell might not be quoted.
+    text = table.to_csv(index=False, lineterminator="\r\n")
 
     # Without a byte order mark, Excel would garble a treatment such as "5 µg".
     return text if text.isascii() else f"\N{BYTE ORDER MARK}{text}"
@@ -58,8 +49,7 @@ def select_table(results: StudyResults, part: str, selection: Selection) -> pd.D
         return results.table(by_subject=selection.by_subject, group_by=group_by, bin_seconds=selection.bin_seconds)
     if part == "wide":
         return results.wide(selection.measure, group_by=group_by, bin_seconds=selection.bin_seconds)
-    tables = {"events": results.events, "validation": results.validation, "agreement": results.agreement}
-    return tables[part]()
+    return results.events() if part == "events" else results.agreement()
 
 
 def export(results: StudyResults, part: str, suffix: str, selection: Selection) -> bytes:
@@ -67,6 +57,8 @@ def export(results: StudyResults, part: str, suffix: str, selection: Selection) 
     if part == "plot":
         figure = results.plot(selection.measure, group_by=selection.group_by, bin_seconds=selection.bin_seconds)
         return figure_bytes(figure, suffix, PRINT_DPI)
+    if part == "agreement" and suffix != ".csv":
+        return figure_bytes(results.agreement_plot(), suffix, PRINT_DPI)
     if part == "methods":
         return f"{results.methods()}\n".encode()
     return csv_text(select_table(results, part, selection)).encode()

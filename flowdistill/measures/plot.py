@@ -1,4 +1,4 @@
-"""Plot a measure by group, with one panel per class and one dot per subject."""
+"""Plot a measure by group or over time, and plot the agreement of raters with hand coding."""
 
 import math
 import textwrap
@@ -7,23 +7,32 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
+from matplotlib.artist import Artist
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
+from matplotlib.patches import Patch
 from matplotlib.ticker import MaxNLocator
-from matplotlib.typing import FillStyleType
 
+from flowdistill.measures.agreement import Comparison
+from flowdistill.measures.bouts import MEASURES, MODEL_SOURCES, SOURCES
+from flowdistill.measures.intervals import VERDICTS
 from flowdistill.measures.notes import format_error
-from flowdistill.measures.validation import VERDICTS
-from flowdistill.study.held_out_error import Measure
-from pipeline_lib.report.plotting import INK, natural_key, styled
+from flowdistill.study.agreement import Agreement, Measure
+from pipeline_lib.report.plotting import COLORS, INK, natural_key, series_style, styled
 
 NO_GROUP = "(empty)"
-_GROUP_MARKERS = "osDvPX"
 _GROUP_LINES = ("-", "--", ":", "-.")
 _GRAY = "#5c6675"
-_VERDICT_COLORS = {"not validated": "#9a5b00", "unreliable": "#b3261e", "incomplete": "#9a5b00"}
-_PREDICTED = ("reliable", "not validated", "unreliable")
+_AMBER = "#9a5b00"
+_VERDICT_COLORS = dict.fromkeys(("hand-coded", "accepted", "excellent", "good"), _GRAY) | {"poor": "#b3261e"}
+_SOURCE_NAMES = {
+    "hand": "hand-coded",
+    "accepted": "includes accepted suggestions",
+    "checked": "includes checked suggestions",
+    "predicted": "includes predictions",
+}
+_GOLDEN_RATIO = (1 + math.sqrt(5)) / 2
 
 
 class Quantity(NamedTuple):
@@ -44,11 +53,16 @@ class Quantity(NamedTuple):
     def select(self, table: pd.DataFrame) -> pd.DataFrame:
         """Extract each row's value, verdict and error from ``StudyResults.table``, in the unit of this quantity."""
         verdicts = table[[f"{measure}_verdict" for measure in self.measures]].to_numpy()
-        cells = table[["label", "subject", "bin_start"]].assign(
+        sources = table[[f"{measure}_source" for measure in self.measures]].to_numpy()
+        cells = table[["label", "subject", "bin_start", "bin_end"]].assign(
             value=table[self.column].astype(float),
             verdict=[max(names, key=VERDICTS.index) for names in verdicts],
+            source=[max(names, key=SOURCES.index) for names in sources],
             censored=table["latency_censored"].fillna(False).astype(bool) & (self.measures == ("latency",)),
         )
+        # A total or a latency from a partly observed trial is too low, so it is left out of a mean. A rate is not.
+        is_rate = self.per_seconds is not None or len(self.measures) > 1
+        cells["averaged"] = cells["value"].where(is_rate | (cells["verdict"] != "incomplete"))
 
         scale = self.per_seconds / table["observed_seconds"] if self.per_seconds else 1.0
         for name in ("bias", "loa_low", "loa_high", "low", "high"):
@@ -70,53 +84,59 @@ QUANTITIES = {
 }
 
 
-def _fill_style(verdict: str) -> FillStyleType:
-    """Return the marker fill: full for hand-coded values, half for accepted ones, and hollow otherwise."""
-    styles: dict[str, FillStyleType] = {"hand-coded": "full", "accepted": "left"}
-    return styles.get(verdict, "none")
+def _group_color(index: int) -> str:
+    return COLORS[index % len(COLORS)]
 
 
-def _draw_dots(axes: Axes, cells: pd.DataFrame, color: str, marker: str, size: float) -> None:
-    """Draw each cell at its position ``x``, with the interval of a predicted value behind it."""
-    axes.vlines(cells["x"], cells["low"], cells["high"], color=color, alpha=0.4, linewidth=1)
-    for (verdict, is_censored), dots in cells.groupby(["verdict", "censored"]):
-        shape = "^" if is_censored else marker
-        axes.plot(
-            dots["x"],
-            dots["value"],
-            linestyle="",
-            marker="x" if verdict == "incomplete" else shape,
-            markersize=size,
-            markeredgewidth=1.1,
-            fillstyle=_fill_style(str(verdict)),
-            color=color,
-            clip_on=False,
-            zorder=3,
-            label="_subjects",
-        )
+def _dot_style(source: str, color: str, is_censored: bool = False, is_incomplete: bool = False) -> dict[str, Any]:
+    """Return the marker of a value: filled if hand-coded, half-filled if accepted or checked, and otherwise hollow."""
+    marker = "^" if is_censored else "s" if source == "checked" else "o"
+    return {
+        "linestyle": "",
+        "marker": "x" if is_incomplete else marker,
+        "color": color,
+        "fillstyle": "left" if source in ("accepted", "checked") and not is_incomplete else "full",
+        # A white face hides the interval and the neighbors behind a hollow dot, which would make it look filled.
+        "markerfacecolor": "white" if source == "predicted" else color,
+        "markerfacecoloralt": "white",
+        "markeredgewidth": 0.8,
+    }
 
 
-def _spread(cells: pd.DataFrame) -> pd.Series:
-    """Space the subjects of each time bin evenly between -0.5 and 0.5, so that equal values stay visible."""
-    bins = cells.groupby("bin_start")["value"]
-    return (bins.cumcount() + 0.5) / bins.transform("size") - 0.5
+def _spread(values: pd.Series) -> np.ndarray:
+    """Place the dots of a group between -0.5 and 0.5, so that similar values end up far apart."""
+    ranks = values.rank(method="first").to_numpy()
+    slots = np.argsort(np.argsort(ranks * _GOLDEN_RATIO % 1))
+    return np.asarray((slots + 0.5) / max(len(values), 1) - 0.5)
 
 
-def _draw_groups(axes: Axes, cells: pd.DataFrame, groups: Sequence[str], color: str) -> None:
+def _draw_dots(axes: Axes, cells: pd.DataFrame, color: str, size: float) -> None:
+    """Draw each cell at its position ``x``, with its interval behind it."""
+    intervals = cells.dropna(subset="low")
+    axes.vlines(intervals["x"], intervals["low"], intervals["high"], color=color, alpha=0.35, linewidth=size / 7)
+    for key, dots in cells.groupby(["source", "censored", cells["verdict"] == "incomplete"]):
+        source, is_censored, is_incomplete = key
+        style = _dot_style(str(source), color, bool(is_censored), bool(is_incomplete))
+        axes.plot(dots["x"], dots["value"], markersize=size, clip_on=False, zorder=3, label="_subjects", **style)
+
+
+def _draw_groups(axes: Axes, cells: pd.DataFrame, groups: Sequence[str], largest_group: int) -> None:
     """Draw the groups side by side. Each tick label counts the subjects that are shown, censored or left out."""
     is_crowded = len(groups) > 4
+    width, size = (0.45, 6.5) if largest_group <= 12 else (0.68, 4.5)
     tick_labels = []
     for position, group in enumerate(groups):
         members = cells[cells["group"] == group]
         shown = members.dropna(subset="value")
-        _draw_dots(axes, shown.assign(x=position - 0.08 + 0.5 * _spread(shown)), color, "o", size=6)
-        if len(shown) > 1:
-            values = shown["value"]
-            bar_style: dict[str, Any] = {"marker": "_", "markersize": 12, "linewidth": 1, "capsize": 2.5, "color": INK}
-            axes.errorbar(position + 0.28, values.mean(), np.asarray(values.sem()), **bar_style)
+        positions = position - 0.09 + width * _spread(shown["value"])
+        _draw_dots(axes, shown.assign(x=positions), _group_color(position), size)
+        values = members["averaged"].dropna()
+        if len(values) > 1:
+            bar_style: dict[str, Any] = {"marker": "_", "markersize": 10, "linewidth": 1, "capsize": 2.5, "color": INK}
+            axes.errorbar(position + width / 2 + 0.03, values.mean(), np.asarray(values.sem()), **bar_style)
 
-        lines = [textwrap.fill(group, 30 if is_crowded else 12), f"n = {len(shown)}"]
-        if len(shown) < len(members):
+        lines = [textwrap.fill(group, 30 if is_crowded else 12), f"n = {len(values)}"]
+        if len(values) < len(members):
             lines[-1] += f" of {len(members)}"
         if shown["censored"].any():
             lines.append(f"{shown['censored'].sum()} censored")
@@ -124,73 +144,89 @@ def _draw_groups(axes: Axes, cells: pd.DataFrame, groups: Sequence[str], color: 
 
     axes.set_xticks(range(len(groups)), tick_labels, rotation=90 if is_crowded else 0)
     axes.set_xlim(-0.55, len(groups) - 0.45)
+    highest = cells[["value", "high"]].max().max()
+    axes.set_ylim(0, 1.08 * highest if highest > 0 else 1)
 
 
-def _group_style(index: int) -> dict:
-    """Return the marker and line style of a group. Color is reserved for the class."""
-    marker = _GROUP_MARKERS[index % len(_GROUP_MARKERS)]
-    return {"marker": marker, "markersize": 3.5, "linestyle": _GROUP_LINES[index % len(_GROUP_LINES)], "color": INK}
+def _line_style(index: int) -> dict[str, Any]:
+    """Return the style of a group's time course. The dashes tell groups apart in print."""
+    return {"color": _group_color(index), "linestyle": _GROUP_LINES[index % len(_GROUP_LINES)], "linewidth": 1.5}
 
 
-def _draw_time_course(axes: Axes, cells: pd.DataFrame, groups: Sequence[str], color: str, bin_seconds: float) -> None:
-    """Draw a line through the means of each group. Groups are offset horizontally within each time bin."""
-    width = 0.7 * bin_seconds / len(groups)
+def _draw_time_course(axes: Axes, cells: pd.DataFrame, groups: Sequence[str]) -> None:
+    """Draw a line through the means of each group, with a band of one standard error."""
+    bin_ends = cells.groupby("bin_start")["bin_end"].max()
+    centers = (bin_ends.index.to_numpy() + bin_ends.to_numpy()) / 2
     for index, group in enumerate(groups):
-        shown = cells[cells["group"] == group].dropna(subset="value")
-        offset = bin_seconds / 2 + width * (index - (len(groups) - 1) / 2)
-        style = _group_style(index)
-        positions = shown["bin_start"] + offset + 0.7 * width * _spread(shown)
-        _draw_dots(axes, shown.assign(x=positions), color, style["marker"], size=4)
+        values = cells[cells["group"] == group].groupby("bin_start")["averaged"]
+        means, errors = values.agg(["mean", "sem"]).reindex(bin_ends.index).to_numpy().T
+        axes.fill_between(centers, means - errors, means + errors, color=_group_color(index), alpha=0.2, linewidth=0)
+        marker = "o" if len(centers) <= 30 else ""
+        axes.plot(centers, means, marker=marker, markersize=3, label="_means", **_line_style(index))
 
-        bins = shown.groupby("bin_start")["value"].agg(["mean", "sem"])
-        axes.errorbar(bins.index + offset, bins["mean"], bins["sem"].fillna(0), linewidth=1, zorder=4, **style)
-
-    num_bins = cells["bin_start"].nunique()
-    axes.set_xticks(bin_seconds * np.arange(0, num_bins + 1, math.ceil(num_bins / 6)))
-    axes.set(xlim=(0, num_bins * bin_seconds), xlabel="Time in trial (s)")
+    axes.xaxis.set_major_locator(MaxNLocator(6, steps=[1, 1.2, 1.5, 2, 3, 6, 10]))
+    axes.set(xlim=(0, bin_ends.max()), xlabel="Time in trial (s)")
+    axes.set_ylim(0, 1.08 * axes.dataLim.ymax if axes.dataLim.ymax > 0 else 1)
 
 
-def _add_heading(axes: Axes, label: str, cells: pd.DataFrame, errors: pd.DataFrame) -> None:
-    """Add a panel title with the class, the verdict and the held-out error, so that a saved figure includes them."""
-    verdict = max(cells["verdict"], key=VERDICTS.index)
-    lines = [{"accepted": "Hand-coded or accepted", "incomplete": "Partly unscored"}.get(verdict, "Hand-coded"), ""]
-    predicted = cells[cells["verdict"].isin(_PREDICTED)]
-    if len(predicted):
-        verdict = max(predicted["verdict"], key=VERDICTS.index)
-        lines[0] = f"Predictions: {verdict}"
-    if predicted["bias"].notna().any():
-        lines[1] = format_error(*errors[["measure", "bias", "loa_low", "loa_high"]].iloc[0]) + " per trial"
+def _heading_lines(cells: pd.DataFrame, agreements: Mapping[str, Sequence[Agreement]]) -> list[tuple[str, str]]:
+    """Return the text and the color of each line below a panel's title: the verdict and the error of each source."""
+    lines = []
+    complete = cells[cells["verdict"] != "incomplete"]
+    for source in MODEL_SOURCES:
+        members = complete[complete["source"] == source]
+        if len(members):
+            verdict = max(members["verdict"], key=VERDICTS.index)
+            color = _VERDICT_COLORS.get(verdict, _AMBER)
+            agreement = agreements[source][0]
+            has_error = members["low"].notna().any()
+            text = f"{source.capitalize()}: {verdict}"
+            if has_error and verdict in ("poor", "moderate", "good", "excellent") and agreement.icc_low is not None:
+                text += f", ICC {agreement.icc:z.2f} ({agreement.icc_low:z.2f} to {agreement.icc_high:z.2f})"
+            lines.append((text.replace("-", "−"), color))
+            lines += [(f"{format_error(agreement)} per trial", color)] if has_error else []
 
-    axes.set_title(textwrap.fill(label, 26), pad=32)
-    color = _VERDICT_COLORS.get(verdict, _GRAY)
-    placement: dict[str, Any] = {"xycoords": "axes fraction", "textcoords": "offset points", "verticalalignment": "top"}
-    axes.annotate("\n".join(lines), (0, 1), (0, 27), fontsize=7.5, color=color, **placement)
+    if len(complete) < len(cells):
+        lines.append(("Partly unobserved", _AMBER))
+    return lines or [("Hand-coded or accepted" if (cells["source"] == "accepted").any() else "Hand-coded", _GRAY)]
 
 
-def _legend_entries(cells: pd.DataFrame, time_courses: Sequence[str]) -> dict[str, Line2D]:
-    """Build a legend entry for each symbol that appears in the figure."""
+def _add_heading(axes: Axes, label: str, lines: Sequence[tuple[str, str]], num_lines: int) -> None:
+    """Add a title and the lines below it, so that a saved figure includes the verdicts."""
+    line_height = 10
+    axes.set_title(textwrap.fill(label, 26), pad=num_lines * line_height + 10)
+    for index, (text, color) in enumerate(lines):
+        offset = (0, (num_lines - index - 1) * line_height + 7)
+        axes.annotate(text, (0, 1), offset, xycoords="axes fraction", textcoords="offset points", size=7.5, color=color)
 
-    def symbol(marker: str, verdict: str = "") -> Line2D:
-        return Line2D([], [], linestyle="", marker=marker, fillstyle=_fill_style(verdict), color=_GRAY)
 
-    verdicts = set(cells.dropna(subset="value")["verdict"])
-    entries = {}
-    if "hand-coded" in verdicts:
-        entries["hand-coded"] = symbol("o", "hand-coded")
-    if "accepted" in verdicts:
-        entries["includes accepted suggestions"] = symbol("o", "accepted")
-    if verdicts.intersection(_PREDICTED):
-        interval = " (line: 90% interval)" if cells["low"].notna().any() else ""
-        entries[f"includes predictions{interval}"] = symbol("o")
-    if "incomplete" in verdicts:
-        entries["partly unscored"] = symbol("x")
-    if cells["censored"].any():
-        entries["censored (a trial or bin without a bout)"] = symbol("^")
-
-    for index, group in enumerate(time_courses):
-        entries[f"{group}: mean ± SEM"] = Line2D([], [], linewidth=1, **_group_style(index))
-    if not time_courses and cells.groupby(["label", "group"])["value"].count().max() > 1:
+def _dot_legend(cells: pd.DataFrame) -> dict[str, Artist]:
+    """Build a legend entry for each symbol that appears in a plot of groups."""
+    shown = cells.dropna(subset="value")
+    is_incomplete = shown["verdict"] == "incomplete"
+    entries: dict[str, Artist] = {}
+    for source, name in _SOURCE_NAMES.items():
+        members = shown[~is_incomplete & (shown["source"] == source)]
+        if len(members):
+            interval = " (line: 90% interval)" if members["low"].notna().any() else ""
+            entries[name + interval] = Line2D([], [], **_dot_style(source, _GRAY))
+    if is_incomplete.any():
+        entries["partly unobserved"] = Line2D([], [], **_dot_style("hand", _GRAY, is_incomplete=True))
+    if shown.loc[~is_incomplete, "censored"].any():
+        entries["censored (a trial without a bout)"] = Line2D([], [], **_dot_style("predicted", _GRAY, True))
+    if cells.groupby(["label", "group"])["averaged"].count().max() > 1:
         entries["mean ± SEM"] = Line2D([], [], linestyle="", marker="+", markersize=10, color=INK)
+    return entries
+
+
+def _line_legend(cells: pd.DataFrame, groups: Sequence[str]) -> dict[str, Artist]:
+    """Build the legend of a time course."""
+    sizes = cells.dropna(subset="averaged").groupby("group")["subject"].nunique()
+    entries: dict[str, Artist] = {}
+    for index, group in enumerate(groups):
+        entries[f"{group} (n = {sizes.get(group, 0)})"] = Line2D([], [], **_line_style(index))
+    censoring = ", with a bin without a bout counted in full" if cells["censored"].any() else ""
+    entries[f"mean ± SEM{censoring}"] = Patch(color=_GRAY, alpha=0.2, linewidth=0)
     return entries
 
 
@@ -200,8 +236,7 @@ def plot_subjects(
     quantity: Quantity,
     group_by: str | None,
     bin_seconds: float | None,
-    colors: Mapping[str, str],
-    validation: pd.DataFrame,
+    agreements: Mapping[str, Sequence[Agreement]],
 ) -> Figure:
     """Draw the figure of ``StudyResults.plot``.
 
@@ -210,39 +245,84 @@ def plot_subjects(
         quantity: What to plot.
         group_by: The column that defines the groups, or None for a single group.
         bin_seconds: The length of the table's time bins, if it has any.
-        colors: The color of each class.
-        validation: The result of ``StudyResults.validation``.
+        agreements: For each of the ``MODEL_SOURCES``, the agreement of each class and measure.
     """
     cells = quantity.select(table)
-    cells["group"] = table[group_by].replace("", NO_GROUP) if group_by else "all subjects"
+    cells["group"] = table[group_by].replace("", NO_GROUP) if group_by else "all"
     groups = sorted(set(cells["group"]), key=natural_key)
-    labels = cells["label"].unique()
+    largest_group = int(cells.groupby("group")["subject"].nunique().max())
+    panels = {str(label): panel for label, panel in cells.groupby("label", sort=False)}
 
-    panel_width = 3.4 if bin_seconds else max(2.9, min(1.0 * len(groups), 3.9), 0.3 * len(groups))
-    num_rows = math.ceil(len(labels) / max(1, int(11.8 / panel_width)))
-    num_columns = math.ceil(len(labels) / num_rows)
-    panel_height = 4.4 if len(groups) > 4 and not bin_seconds else 2.9
+    headings = {}
+    for label, panel in panels.items():
+        plotted = {}
+        for source, candidates in agreements.items():
+            plotted[source] = [one for one in candidates if one.label == label and one.measure in quantity.measures]
+        headings[label] = _heading_lines(panel, plotted)
+    num_lines = max(map(len, headings.values()))
+
+    group_width = 1.0 if largest_group <= 12 else 1.8
+    panel_width = 3.6 if bin_seconds else max(3.1, min(group_width * len(groups), 3.9 * group_width), 0.3 * len(groups))
+    num_rows = math.ceil(len(panels) / max(1, int(11.8 / panel_width)))
+    num_columns = math.ceil(len(panels) / num_rows)
+    panel_height = (4.2 if len(groups) > 4 and not bin_seconds else 2.9) + 0.14 * num_lines
     figure = Figure(figsize=(max(3.6, panel_width * num_columns), panel_height * num_rows + 0.5))
 
-    for index, label in enumerate(labels):
+    for index, (label, panel) in enumerate(panels.items()):
         axes = figure.add_subplot(num_rows, num_columns, index + 1)
-        panel = cells[cells["label"] == label]
         if bin_seconds:
-            _draw_time_course(axes, panel, groups, colors[label], bin_seconds)
+            _draw_time_course(axes, panel, groups)
         else:
-            _draw_groups(axes, panel, groups, colors[label])
+            _draw_groups(axes, panel, groups, largest_group)
             axes.set_xlabel(group_by or "")
 
-        is_plotted = (validation["label"] == label) & validation["measure"].isin(quantity.measures)
-        _add_heading(axes, label, panel, validation[is_plotted])
-        highest = panel[["value", "high"]].max().max()
-        axes.set_ylim(0, 1.08 * highest if highest > 0 else 1)
-        axes.yaxis.set_major_locator(MaxNLocator(5, steps=[1, 2, 5, 10], integer=quantity.column == "bouts"))
+        _add_heading(axes, label, headings[label], num_lines)
+        is_whole = quantity.column == "bouts" and not bin_seconds
+        axes.yaxis.set_major_locator(MaxNLocator(5, steps=[1, 2, 5, 10], integer=is_whole))
         axes.tick_params(labelsize=9)
         if index % num_columns == 0:
             axes.set_ylabel(quantity.title)
 
-    entries = _legend_entries(cells, groups if bin_seconds else ())
+    entries = _line_legend(cells, groups) if bin_seconds else _dot_legend(cells)
     if entries:
         figure.legend(entries.values(), entries.keys(), loc="outside lower center", ncols=num_columns, fontsize=8)
+    return figure
+
+
+@styled
+def plot_agreement(comparisons: Sequence[Comparison], colors: Mapping[str, str]) -> Figure:
+    """Draw the figure of ``StudyResults.agreement_plot``, with a row per rater and a column per measure.
+
+    Args:
+        comparisons: The raters, each of which has ``points``.
+        colors: The color of each class.
+    """
+    all_points = [comparison.points for comparison in comparisons if comparison.points is not None]
+    highest = pd.concat(all_points).groupby("measure")[["reference", "other"]].max().max(axis=1)
+
+    # Fixed margins render much faster than a constrained layout, and this plot is drawn at every refit.
+    height = 2.9 * len(comparisons)
+    figure = Figure(figsize=(9.6, height))
+    figure.set_layout_engine("none")
+    margins = {"left": 0.06, "right": 1, "bottom": 0.5 / height, "top": 1 - 0.25 / height, "hspace": 0.36}
+    panels = figure.subplots(len(comparisons), len(MEASURES), squeeze=False, gridspec_kw=margins)
+
+    styles = {label: series_style(index) | {"color": color} for index, (label, color) in enumerate(colors.items())}
+    for comparison, points, row in zip(comparisons, all_points, panels, strict=True):
+        for (measure, column), axes in zip(MEASURES.items(), row, strict=True):
+            axes.axline((0, 0), slope=1, color="gray", linewidth=0.6)
+            size = 5 if points["subject"].nunique() <= 24 else 3
+            for label, dots in points[points["measure"] == measure].groupby("label", sort=False):
+                style = styles[str(label)] | {"linestyle": "", "markersize": size, "markeredgewidth": 0, "alpha": 0.7}
+                axes.plot(dots["reference"], dots["other"], clip_on=False, label="_subjects", **style)
+
+            # The raters share their axes, so that the scatter of the model can be compared with that of a coder.
+            limits = (0, 1.05 * highest.get(measure, 0) or 1)
+            axes.set(xlim=limits, ylim=limits, aspect=1, title=QUANTITIES[column].title)
+            axes.set(xlabel=comparison.raters.reference, ylabel=comparison.raters.other)
+            axes.locator_params(nbins=4)
+            axes.tick_params(labelsize=9)
+
+    handles = [Line2D([], [], linestyle="", **style) for style in styles.values()]
+    figure.legend(handles, list(styles), loc="upper center", bbox_to_anchor=(0.5, 0), ncols=6)
     return figure

@@ -1,31 +1,38 @@
 """Provide the results of a study to the review page, the command line, the report and the Python API."""
 
-from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import TYPE_CHECKING, Self
 
 import numpy as np
 import pandas as pd
 from matplotlib.figure import Figure
 
-from flowdistill.measures import notes
-from flowdistill.measures.agreement import Raters, agreement_table, pair_coders
-from flowdistill.measures.bouts import COLUMNS, EVENT_COLUMNS, describe, measure_bouts
-from flowdistill.measures.ethogram import Ethogram, RaterPair, Track
-from flowdistill.measures.plot import NO_GROUP, QUANTITIES, plot_subjects
-from flowdistill.measures.suggestions import suggest
-from flowdistill.measures.validation import MEASURES, VERDICTS, compare_measures, error_columns, limits_of_agreement
+from flowdistill.measures import methods, notes
+from flowdistill.measures.agreement import HAND_CODING, Comparison, Raters
+from flowdistill.measures.bouts import COLUMNS, EVENT_COLUMNS, MEASURES, MODEL_SOURCES, describe, measure_bouts
+from flowdistill.measures.checking import Checking
+from flowdistill.measures.ethogram import Ethogram, unit_of
+from flowdistill.measures.icc import rating_range
+from flowdistill.measures.intervals import VERDICTS, error_columns
+from flowdistill.measures.plot import NO_GROUP, QUANTITIES, plot_agreement, plot_subjects
 from flowdistill.runs.spec import FusedConfig
+from flowdistill.study.agreement import Agreement, Unit
 from flowdistill.study.colors import class_colors
-from flowdistill.study.events import Event, Recording, Span, unassisted
-from flowdistill.study.held_out_error import HeldOutError
 from flowdistill.study.timeline import Timeline
 from pipeline_lib.report.plotting import natural_key
 from pipeline_lib.utils.errors import UserError, nearest
 
 if TYPE_CHECKING:
     from flowdistill.inference.predictor import Predictor
+
+_STATISTICS = ("kappa", "icc", "icc_low", "icc_high", "coded_mean", "bias", "loa_low", "loa_high")
+_AGREEMENT_COLUMNS = (
+    *("label", "measure", "raters", "verdict", "icc_rating", "unit", "subjects", "observations", "coded_bouts"),
+    *("compared_seconds", *_STATISTICS, "advice"),
+)
+_MAX_CACHED_TABLES = 8
 
 
 @dataclass(frozen=True, repr=False)
@@ -37,22 +44,21 @@ class StudyResults:
 
     Attributes:
         ethograms: The coded and predicted bouts of each observation.
-        errors: The model's held-out error for each class and measure.
-        held_out: The hand coding of each observation, paired with its held-out prediction.
-        coders: The pairs of coders who have coded the same observations.
+        comparisons: How well second coders, the model and the checking of its suggestions agree with hand coding.
+        checking: How the model's suggestions were checked, if they were.
         colors: The color of each class in plots.
         model_description: Sentences for the methods paragraph on how the model was trained and evaluated.
-        is_outdated: Whether the labels may have changed since the model was trained. If so, :meth:`warnings` says that
-            the validation can refer to different labels than the tables do.
+        is_outdated: Whether the hand coding has changed since the model was trained. If so, :meth:`warnings` says so.
     """
 
     ethograms: Sequence[Ethogram]
-    errors: Sequence[HeldOutError] = ()
-    held_out: Sequence[RaterPair] = ()
-    coders: Sequence[Raters] = ()
+    comparisons: Sequence[Comparison] = ()
+    checking: Checking | None = None
     colors: Mapping[str, str] = field(default_factory=dict)
     model_description: str = ""
     is_outdated: bool = False
+    # The page, its plot and its warnings all ask for the same few tables.
+    _tables: dict[tuple, pd.DataFrame] = field(default_factory=dict, init=False, compare=False)
 
     def __repr__(self) -> str:
         return f"StudyResults(num_observations={len(self.ethograms)}, classes={self.classes})"
@@ -75,39 +81,51 @@ class StudyResults:
         if not isinstance(model.config, FusedConfig):
             return cls(ethograms)
 
-        errors = model.config.errors
+        agreements = model.config.agreement
         if any(np.any(np.not_equal(timeline.threshold, Timeline.threshold)) for timeline in timelines):
             advice = "The held-out error was measured at the default threshold, so it does not apply to this one."
-            errors = tuple(HeldOutError(label=error.label, measure=error.measure, advice=advice) for error in errors)
+            agreements = tuple(Agreement(one.label, one.measure, advice=advice) for one in agreements)
+        # If there are statistics without a verdict, the advice says why they do not apply to new subjects.
+        obstacles = [one.advice for one in agreements if one.verdict == "not validated" and one.bias is not None]
+        raters = Raters(HAND_CODING, "model", (), "predicted", obstacle=obstacles[0] if obstacles else "")
+
         colors: dict[str, str] = {}
         for timeline in timelines:
             colors.update(zip(timeline.event_classes, timeline.colors, strict=False))
-        return cls(ethograms, errors, colors=colors)
+        return cls(ethograms, [Comparison(raters, agreements)], colors=colors)
 
-    @property
+    @cached_property
     def classes(self) -> list[str]:
         """The names of the classes."""
         return list(dict.fromkeys(label for ethogram in self.ethograms for label in ethogram.tracks))
 
-    @property
+    @cached_property
     def columns(self) -> list[str]:
         """The columns that results can be grouped by: ``observation``, ``region``, ``subject`` and the sheet's own."""
         return list(dict.fromkeys(name for ethogram in self.ethograms for name in describe(ethogram)))
+
+    @property
+    def unit(self) -> Unit:
+        """What the column ``subject`` holds: a ``subject`` or a ``group`` that you have named, or a ``recording``."""
+        return unit_of(self.ethograms)
 
     def color(self, label: str) -> str:
         """Return the color of a class as ``#rrggbb``. It is the same as on the review page."""
         return self.colors.get(label) or class_colors(self.classes)[label]
 
-    def _all_errors(self) -> list[HeldOutError]:
-        """Return an error for each class and measure, including those for which the model has no estimate."""
-        estimates = {(error.label, error.measure): error for error in self.errors}
+    def _comparison(self, source: str) -> Comparison | None:
+        return next((comparison for comparison in self.comparisons if comparison.raters.kind == source), None)
+
+    def agreements(self, source: str) -> list[Agreement]:
+        """Return the agreement of the ``predicted`` or the ``checked`` values for each class and measure."""
+        comparison = self._comparison(source)
+        estimates = {(one.label, one.measure): one for one in comparison.agreements} if comparison else {}
         advice = "The model has no error estimate for this class. Hand-code it in whole recordings, then retrain."
-        errors = []
+        agreements = []
         for label in self.classes:
             for measure in MEASURES:
-                placeholder = HeldOutError(label=label, measure=measure, advice=advice)
-                errors.append(estimates.get((label, measure), placeholder))
-        return errors
+                agreements.append(estimates.get((label, measure)) or Agreement(label, measure, advice=advice))
+        return agreements
 
     def _check_column(self, name: str | None) -> None:
         if name is not None and name not in self.columns:
@@ -126,8 +144,8 @@ class StudyResults:
             bin_seconds: The length of a time bin. By default, the whole trial is one bin.
 
         Returns:
-            The sheet's columns, the measures, the fraction of time from each source, and a verdict with the held-out
-            error for ``bouts``, ``duration`` and ``latency``. Times are in seconds, rounded to milliseconds.
+            The sheet's columns, the measures, the fraction of time from each source, and a verdict with an interval
+            for ``bouts``, ``duration`` and ``latency``. Times are in seconds, rounded to milliseconds.
 
         Raises:
             UserError: If ``group_by`` is not a column, or if ``bin_seconds`` is not positive.
@@ -137,10 +155,18 @@ class StudyResults:
         if group_by and group_by != "subject":
             pool_by.append(group_by)
 
-        table = measure_bouts(self.ethograms, bin_seconds, pool_by).reset_index(drop=True)
-        errors = error_columns(table, self._all_errors(), is_binned=bin_seconds is not None)
-        leading = [name for name in self.columns if name in table]
-        return pd.concat([table[[*leading, *COLUMNS]], errors], axis=1).round(3).astype({"bouts": "Int64"})
+        key = (*pool_by, bin_seconds)
+        table = self._tables.get(key)
+        if table is None:
+            bouts = measure_bouts(self.ethograms, bin_seconds, pool_by).reset_index(drop=True)
+            agreements = {source: self.agreements(source) for source in MODEL_SOURCES}
+            errors = error_columns(bouts, agreements, is_binned=bin_seconds is not None)
+            leading = [name for name in self.columns if name in bouts]
+            table = pd.concat([bouts[[*leading, *COLUMNS]], errors], axis=1).round(3).astype({"bouts": "Int64"})
+            if len(self._tables) >= _MAX_CACHED_TABLES:
+                self._tables.clear()
+            self._tables[key] = table
+        return table.copy()
 
     def _subject_table(self, measure: str, group_by: str | None, bin_seconds: float | None) -> pd.DataFrame:
         """Validate the arguments of a plot or a wide table, and return the rows that it shows."""
@@ -191,18 +217,20 @@ class StudyResults:
     ) -> Figure:
         """Plot one measure with a panel per class, a dot per subject, and the mean and standard error of each group.
 
-        Dots that depend on predictions are hollow and have a 90% interval. See :meth:`wide` for the arguments.
+        Dots that depend on predictions are hollow, and those from checked suggestions are squares. Both have a 90%
+        interval. With ``bin_seconds``, each group is a line with a band instead. See :meth:`wide` for the arguments.
 
         Returns:
             A Matplotlib figure, which you can restyle and then save with ``savefig``.
         """
         table = self._subject_table(measure, group_by, bin_seconds)
-        colors = {label: self.color(label) for label in self.classes}
-        return plot_subjects(table, QUANTITIES[measure], group_by, bin_seconds, colors, self.validation())
+        agreements = {source: self.agreements(source) for source in MODEL_SOURCES}
+        return plot_subjects(table, QUANTITIES[measure], group_by, bin_seconds, agreements)
 
     def events(self) -> pd.DataFrame:
-        """Return the bouts behind all measures, one per row, with their ``source``: hand, accepted or predicted.
+        """Return the bouts behind all measures, one per row.
 
+        The ``source`` of a bout is ``hand``, ``accepted``, ``checked`` or ``predicted``, whichever is least certain.
         ``start``, ``end``, ``trial_start`` and ``trial_end`` are the seconds that a video player shows. An observation
         without any bout has one row with an empty label, so that it does not drop out of an analysis.
         """
@@ -211,52 +239,55 @@ class StudyResults:
             trial = {**describe(ethogram), "trial_start": ethogram.span.start, "trial_end": ethogram.span.end}
             bouts = []
             for label, track in ethogram.tracks.items():
-                bouts += [(bout, label, _coded_source(bout, track)) for bout in track.coded_bouts]
-                bouts += [(bout, label, "predicted") for bout in track.predicted_bouts]
+                bouts += [(bout, label, track.source_of(bout)) for bout in track.bouts]
             for bout, label, source in sorted(bouts):
                 rows.append(trial | {"label": label, "start": bout.start, "end": bout.end, "source": source})
             if not bouts:
                 rows.append(trial)
         return pd.DataFrame(rows, columns=[*self.columns, *EVENT_COLUMNS])
 
-    def validation(self) -> pd.DataFrame:
-        """Return the held-out error of each class and measure, with its verdict and advice on what to code next.
+    def agreement(self) -> pd.DataFrame:
+        """Return how well second coders, the model and checked suggestions agree with hand coding.
 
-        ``coded_mean``, ``bias``, ``loa_low`` and ``loa_high`` describe an average held-out observation, in bouts or
-        seconds. :meth:`table` scales the error to each of its rows.
+        Returns:
+            One row per class, measure and pair of ``raters``, with Cohen's ``kappa``, the ``icc`` across subjects and
+            its 95% interval, their names according to Koo and Li (``verdict`` and ``icc_rating``), the ``bias`` with
+            its 90% limits of agreement in bouts or seconds per observation, and ``advice`` on what to do next.
         """
         rows = []
-        for error in self._all_errors():
-            count = error.num_observations or np.nan
-            seconds = np.array([error.coded_seconds / count])
-            limits = limits_of_agreement(error, seconds, np.array([error.predicted_total / count]))
-            rows.append(
-                {
-                    "label": error.label,
-                    "measure": error.measure,
-                    "verdict": error.verdict,
-                    "subjects": error.num_subjects,
-                    "observations": error.num_observations,
-                    "coded_bouts": error.num_bouts,
-                    "coded_mean": error.coded_total / count,
-                    "bias": limits.bias.item(),
-                    "loa_low": limits.low.item(),
-                    "loa_high": limits.high.item(),
-                    "advice": error.advice,
+        for comparison in self.comparisons:
+            if not any(agreement.num_observations for agreement in comparison.agreements):
+                continue
+            for agreement in comparison.agreements:
+                is_rated = agreement.verdict in ("poor", "moderate", "good", "excellent")
+                names = {
+                    "raters": comparison.name,
+                    "icc_rating": rating_range(agreement.icc_low, agreement.icc_high) if is_rated else "",
+                    "subjects": agreement.num_subjects,
+                    "observations": agreement.num_observations,
+                    "coded_bouts": agreement.num_bouts,
+                    "compared_seconds": agreement.seconds,
                 }
-            )
-        return pd.DataFrame(rows).round(3)
+                rows.append(vars(agreement) | names)
 
-    def agreement(self) -> pd.DataFrame:
-        """Return Cohen's kappa and ICC(2, 1) per class, between coders and between hand coding and the model.
+        # The raters of one class and measure are listed together, so that the model can be compared with a coder.
+        order = {(label, measure): None for label in self.classes for measure in MEASURES}
+        rows = [row for key in order for row in rows if (row["label"], row["measure"]) == key]
+        return pd.DataFrame(rows, columns=list(_AGREEMENT_COLUMNS)).astype(dict.fromkeys(_STATISTICS, float)).round(3)
 
-        Kappa compares the presence of a class moment by moment. The ICCs compare the bout count, the duration and the
-        latency across observations, and are NaN for fewer than three observations.
+    def agreement_plot(self) -> Figure:
+        """Plot each rater's measures against the hand coding, with a dot for each value behind :meth:`agreement`.
+
+        Raises:
+            UserError: If nothing has been compared with hand coding.
         """
-        return agreement_table([*self.coders, Raters("hand coding", "model", self.held_out)])
+        comparisons = [one for one in self.comparisons if one.points is not None and len(one.points)]
+        if not comparisons:
+            raise UserError("There is no agreement to plot. Train a model on hand coding, or add a second coder.")
+        return plot_agreement(comparisons, {label: self.color(label) for label in self.classes})
 
     def warnings(self, group_by: str | None = None) -> list[str]:
-        """Return warnings about an outdated model, unreliable measures, and groups that were scored differently.
+        """Return warnings about values that may be wrong, unobserved time, and groups that were scored differently.
 
         Args:
             group_by: The column whose groups are compared. By default, all of the sheet's own columns are checked.
@@ -267,11 +298,19 @@ class StudyResults:
 
         table = self.table()
         messages = [notes.OUTDATED_WARNING] if self.is_outdated else []
-        messages += notes.verdict_warnings(table, self._all_errors())
-        held_out = compare_measures([pair.shared() for pair in self.held_out])
+        if self.checking and self.checking.num_open:
+            messages.append(
+                "The model has new suggestions in time that was checked. They are not counted, but the intervals "
+                "assume that you have seen them. Open the Check view of `flowdistill review` to decide on them."
+            )
+        for source in MODEL_SOURCES:
+            messages += notes.verdict_warnings(table, source, self.agreements(source))
+        messages += notes.coverage_warnings(table)
+
+        model = self._comparison("predicted")
         for column in [group_by] if group_by else notes.factor_columns(table, self.columns):
-            messages += notes.group_warnings(table, held_out, column)
-        return messages
+            messages += notes.group_warnings(table, model.blocks if model else None, column)
+        return messages + notes.formula_warnings([*self.columns, *table[[*self.columns, "label"]].to_numpy().ravel()])
 
     def methods(self) -> str:
         """Return a methods paragraph that describes the software, the data, the coding and the validation."""
@@ -279,47 +318,22 @@ class StudyResults:
             raise UserError("There are no results yet. Name a class and code a few bouts first.")
 
         table = self.table()
-        sentences = [notes.describe_data(self.ethograms, table)]
-        if table["predicted_fraction"].any() or self.model_description:
-            agreement = agreement_table([Raters("hand coding", "model", self.held_out)])
-            sentences += [self.model_description, notes.describe_validation(self.validation(), agreement)]
-        sentences += [notes.describe_coders(self.coders), notes.CITATION]
+        sources = [source for source in MODEL_SOURCES if table[f"{source}_fraction"].any()]
+        sentences = [methods.describe_data(self.ethograms, table), self.model_description]
+        if self.checking:
+            sentences.append(methods.describe_checking(self.checking))
+
+        # The model's own agreement is beside the point if all of its suggestions were checked.
+        compared = list(filter(None, map(self._comparison, sources or ["predicted"])))
+        if compared:
+            sentences.append(methods.describe_independence(compared[0]))
+        elif sources:
+            sentences.append(methods.NOT_ASSESSED)
+
+        coders = [comparison for comparison in self.comparisons if comparison.raters.kind == "coder"]
+        of_model = list(filter(None, map(methods.describe_comparison, compared)))
+        of_coders = list(filter(None, map(methods.describe_comparison, coders)))
+        if of_model or of_coders:
+            sentences.append(methods.STATISTICS)
+        sentences += [*of_model, *(of_coders or ["Agreement between human coders was not assessed."]), methods.CITATION]
         return " ".join(filter(None, sentences))
-
-
-def _coded_source(bout: Span, track: Track) -> str:
-    """Return whether a coded bout is an accepted suggestion or was coded by hand."""
-    middle = (bout.start + bout.end) / 2
-    index = bisect_right(track.accepted, middle, key=lambda span: span.start) - 1
-    return "accepted" if index >= 0 and middle <= track.accepted[index].end else "hand"
-
-
-def combine_results(
-    recordings: Sequence[Recording],
-    classes: Sequence[str],
-    predictions: Sequence[Ethogram | None],
-    dismissed: Sequence[Sequence[Event]] | None = None,
-) -> StudyResults:
-    """Combine the labels of a run with its predictions. The caller adds the model's errors and description.
-
-    Args:
-        recordings: The labels of all coders.
-        classes: The current names of the classes.
-        predictions: The held-out prediction for each recording, or None if it has none.
-        dismissed: The events of each recording that the user has rejected or deleted.
-    """
-    ethograms = []
-    held_out = []
-    colors: dict[str, str] = {}
-    for index, (recording, prediction) in enumerate(zip(recordings, predictions, strict=True)):
-        ethogram = Ethogram.from_recording(recording, classes)
-        if prediction is not None:
-            suggestions = suggest(recording, prediction.events, dismissed[index] if dismissed else ())
-            ethogram = ethogram.fill_in(prediction, suggestions)
-            if recording.annotated:
-                held_out.append(RaterPair(Ethogram.from_recording(unassisted(recording), classes), prediction))
-        ethograms.append(ethogram)
-        colors |= recording.colors
-
-    ethograms.sort(key=lambda ethogram: natural_key(ethogram.observation.title))
-    return StudyResults(ethograms, held_out=held_out, coders=pair_coders(recordings, classes), colors=colors)

@@ -1,52 +1,71 @@
 """Select the predicted events that the review page suggests, and that count as predicted bouts in the results."""
 
+from bisect import bisect_left
 from collections.abc import Sequence
 
-import numpy as np
+from flowdistill.measures.ethogram import TOUCHING_SECONDS, overlapping
+from flowdistill.study.events import Event, Recording, Span, class_spans, merge_spans, scored_spans, subtract_spans
 
-from flowdistill.study.events import (
-    Event,
-    Recording,
-    Span,
-    class_spans,
-    merge_spans,
-    scored_spans,
-    subtract_spans,
-)
+POINT_TOLERANCE_SECONDS = 1.0
+"""A predicted and a coded point event that are at most this far apart are the same event."""
+MIN_CONTINUATION_SECONDS = 1.0
+"""The page does not suggest a shorter continuation of a coded bout, because most coded bouts would have one."""
 
 
-def _is_mostly_within(span: Span, others: np.ndarray) -> bool:
-    """Return whether disjoint spans (N, 2) cover more than half of ``span``."""
-    overlaps = np.diff(others.clip(span.start, span.end))
-    return bool(overlaps.sum() > (span.end - span.start) / 2)
+def _length(spans: Sequence[Span]) -> float:
+    return sum(end - start for start, end in spans)
 
 
-def suggest(recording: Recording, predictions: Sequence[Event], dismissed: Sequence[Event] = ()) -> list[Event]:
-    """Return the predicted events that nobody has decided on yet, ordered by their start.
+def _touching(spans: Sequence[Span], span: Span) -> Sequence[Span]:
+    return overlapping(spans, Span(span.start - TOUCHING_SECONDS, span.end + TOUCHING_SECONDS))
 
-    A prediction that touches a coded bout of its class is taken to be that bout, so no part of it is suggested. A
-    prediction that was mostly dismissed is also dropped as a whole. Otherwise, retraining would shift its boundaries
-    slightly and bring back both ends as new bouts.
+
+def _new_points(points: Sequence[Span], decided_points: Sequence[Span], decided: Sequence[Span]) -> list[Span]:
+    """Return the predicted points that lie outside ``decided`` time and are not the nearest to a decided point."""
+    points = sorted(points)
+    taken = set()
+    for decided_point in decided_points:
+        index = bisect_left(points, decided_point)
+        distances = {point: abs(point.start - decided_point.start) for point in points[max(index - 1, 0) : index + 1]}
+        if distances and min(distances.values()) <= POINT_TOLERANCE_SECONDS:
+            taken.add(min(distances, key=distances.__getitem__))
+    return [point for point in points if point not in taken and not overlapping(decided, point)]
+
+
+def suggest(
+    recording: Recording, predictions: Sequence[Event], dismissed: Sequence[Event] = (), min_continuation: float = 0.0
+) -> list[Event]:
+    """Return the parts of the predicted events that nobody has decided on yet, ordered by their start.
+
+    A prediction that extends beyond the coded time remains a suggestion there, since the coder may have stopped in the
+    middle of the bout. Retraining shifts the boundaries of predictions slightly, which must not bring back the ends of
+    a suggestion that was decided on. A part is therefore dropped if most of it was dismissed, or if it is the shorter
+    neighbor of an accepted bout.
 
     Args:
         recording: The hand labels. Suggestions never overlap time in which their class has been coded.
         predictions: The model's events.
         dismissed: The events that were rejected or deleted.
+        min_continuation: A part that touches a coded bout of its class must last at least this many seconds.
     """
     suggestions = []
     for label in sorted({event.label for event in predictions}):
-        bouts = np.reshape(merge_spans(class_spans(recording.events, label)), (-1, 2))
-        predicted = np.array(class_spans(predictions, label))
-        num_begun = np.searchsorted(bouts[:, 0], predicted[:, 1], side="right")
-        num_ended = np.searchsorted(bouts[:, 1], predicted[:, 0], side="left")
-        new = [Span(*span) for span in predicted[num_begun == num_ended].tolist()]
+        predicted = class_spans(predictions, label)
+        bouts = merge_spans(class_spans(recording.events, label), join_adjacent=False)
+        accepted = [bout for bout in bouts if overlapping(recording.accepted.get(label, []), bout)]
+        rejected = merge_spans(class_spans(dismissed, label))
+        scored = merge_spans([*scored_spans(recording, label), *bouts])
 
-        rejected = np.reshape(merge_spans(class_spans(dismissed, label)), (-1, 2))
-        new = [span for span in new if not _is_mostly_within(span, rejected)]
+        for part in subtract_spans(predicted, scored):
+            seconds = part.end - part.start
+            remainders = subtract_spans([part], overlapping(rejected, part))
+            is_rejected = _length(remainders) < seconds / 2
+            is_too_short = seconds < max(TOUCHING_SECONDS, min_continuation if _touching(bouts, part) else 0)
+            if not (is_rejected or is_too_short or seconds < _length(_touching(accepted, part))):
+                suggestions += [Event(label, *remainder) for remainder in remainders]
 
-        decided = [*scored_spans(recording, label), *class_spans(dismissed, label)]
-        suggestions += [Event(label, *span) for span in subtract_spans(new, decided)]
-        for point in (span for span in new if span.start == span.end):
-            if not any(start <= point.start <= end for start, end in decided):
-                suggestions.append(Event(label, *point))
+        points = [span for span in predicted if span.start == span.end]
+        decided_points = [span for span in (*bouts, *rejected) if span.start == span.end]
+        decided = merge_spans([*scored, *rejected])
+        suggestions += [Event(label, *point) for point in _new_points(points, decided_points, decided)]
     return sorted(suggestions, key=lambda event: event.start)

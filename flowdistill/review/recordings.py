@@ -12,16 +12,17 @@ from typing import Any, NamedTuple, NoReturn
 import numpy as np
 
 from flowdistill.fitting.evaluation import read_results
-from flowdistill.fitting.report import describe_model
 from flowdistill.fitting.run import held_out_timelines
+from flowdistill.fitting.timeline_report import training_of
 from flowdistill.frames.durations import probe_duration
 from flowdistill.labels.edits import RECORDING_ACTIONS, VideoKey, held_out_subset
 from flowdistill.labels.recording_codings import RecordingCodings
 from flowdistill.labels.recordings import read_label_files
 from flowdistill.labels.store import CodingStore
+from flowdistill.measures.combine import combine_results
 from flowdistill.measures.ethogram import Ethogram
-from flowdistill.measures.study import StudyResults, combine_results
-from flowdistill.measures.suggestions import suggest
+from flowdistill.measures.study import StudyResults
+from flowdistill.measures.suggestions import MIN_CONTINUATION_SECONDS, suggest
 from flowdistill.review.selection import label_margins, margins
 from flowdistill.review.videos import ReviewVideo, decoding_options, read_or_recall, usable_videos
 from flowdistill.runs.spec import FitSpec
@@ -273,7 +274,7 @@ class Recordings:
             return [], []
         names = self.codings.current_names(timeline.event_classes)
         predictions = [Event(names[one.label], *one[1:]) for one in self._predictions[index] if one.label in names]
-        return predictions, suggest(recording, predictions, self._dismissed(index, coder))
+        return predictions, suggest(recording, predictions, self._dismissed(index, coder), MIN_CONTINUATION_SECONDS)
 
     def _dismissed(self, index: int, coder: str | None = None) -> list[Event]:
         """Return the events that ``coder``, or else anybody, has rejected or deleted."""
@@ -362,17 +363,8 @@ class Recordings:
         recordings = self.codings.recordings()
         predictions = [ethogram.rename_predictions(names) if ethogram else None for ethogram in self._ethograms]
         dismissed = [self._dismissed(index) for index in range(len(recordings))]
-        results = combine_results(recordings, self.codings.classes, predictions, dismissed)
-        if evaluation is None:
-            return results
-
-        # An error estimate follows a renamed class, but does not apply to classes that have been merged.
-        num_merged = Counter(names.values())
-        errors = []
-        for error in evaluation.errors:
-            if error.label in names and num_merged[names[error.label]] == 1:
-                errors.append(replace(error, label=names[error.label]))
-        return replace(results, errors=errors, model_description=describe_model(evaluation))
+        training = training_of(evaluation) if evaluation else None
+        return combine_results(recordings, self.codings.classes, predictions, training, dismissed)
 
     def suspects(self) -> NoReturn:
         """Raise ``UserError``, because label error ranking is available only for clips."""

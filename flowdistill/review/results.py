@@ -82,7 +82,7 @@ def _describe_study(results: StudyResults, selection: Selection) -> dict[str, An
         "num_rows": len(table),
         "fractions": {source: source_fraction(table, source) for source in SOURCES},
         "warnings": results.warnings(selection.group_by),
-        "validation": _records(results.validation()) if results.errors else [],
+        "unit": results.unit,
         "agreement": _records(results.agreement()),
         "methods": results.methods(),
     }

@@ -414,8 +414,8 @@ class Session:
         """Return the results of a study of recordings, or a table with one row per clip."""
         self.check_conflicts()
         results = self.labels.results()
-        if isinstance(results, StudyResults) and results.model_description:
-            return replace(results, is_outdated=not is_up_to_date(self.run, self.store))
+        if isinstance(results, StudyResults) and results.is_outdated and is_up_to_date(self.run, self.store):
+            return replace(results, is_outdated=False)
         return results
 
     def merged_labels(self) -> bytes:

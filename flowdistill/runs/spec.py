@@ -3,10 +3,12 @@
 from pathlib import Path
 from typing import Any
 
+from pydantic import model_validator
+
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import FUSION, VIDEO_LIST, RunLayout
 from flowdistill.runs.trust import check_links
-from flowdistill.study.held_out_error import HeldOutError
+from flowdistill.study.agreement import Agreement
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.base import Section
@@ -261,8 +263,8 @@ class FusedConfig(Section):
     """The median frame rate of the training videos, after resampling."""
     point_classes: tuple[str, ...] = ()
     """The classes whose events have no duration."""
-    errors: tuple[HeldOutError, ...] = ()
-    """The held-out error of the bout count, the duration and the latency of each class of events."""
+    agreement: tuple[Agreement, ...] = ()
+    """How well the held-out bout count, duration and latency of each class of events agree with hand coding."""
     colors: tuple[str, ...] = ()
     """The color that each class of events has in ``flowdistill review``."""
     aspect_ratios: tuple[float, ...] = ()
@@ -271,6 +273,14 @@ class FusedConfig(Section):
     """Whether the model is an event detector, which was trained on recordings and scores sliding windows."""
     thresholds: tuple[float, ...] | None = None
     """The decision threshold of each class. None if the classes are mutually exclusive."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _drop_errors(cls, fields: Any) -> Any:
+        """Ignore the error estimates of format 3, whose verdicts were not trustworthy."""
+        return (
+            {name: value for name, value in fields.items() if name != "errors"} if isinstance(fields, dict) else fields
+        )
 
     @property
     def multi_label(self) -> bool:

@@ -157,6 +157,7 @@ class Recording:
         unscored: For each class that was skipped somewhere, the sorted, disjoint spans in which it is unknown.
         accepted: For each class, the time that is known only from accepted suggestions (see ``Coding``).
         assisted: For each class, the time that must not be used to validate a model (see ``unassisted``).
+        checked: For each class, the time in which all of a model's suggestions were accepted or rejected.
         coder: The primary coder. The labels above are that person's, and those of other coders for the time that the
             primary coder has not coded. An unnamed coder is "".
         codings: The labels of every coder of this recording, by name.
@@ -173,6 +174,7 @@ class Recording:
     unscored: dict[str, list[Span]] = field(default_factory=dict)
     accepted: dict[str, list[Span]] = field(default_factory=dict)
     assisted: dict[str, list[Span]] = field(default_factory=dict)
+    checked: dict[str, list[Span]] = field(default_factory=dict)
     coder: str = ""
     codings: dict[str, Coding] = field(default_factory=dict)
     colors: dict[str, str] = field(default_factory=dict)
@@ -263,11 +265,21 @@ def is_within(spans: Sequence[Span], times: np.ndarray) -> np.ndarray:
 
 def subtract_spans(spans: Iterable[Span], removed: Iterable[Span]) -> list[Span]:
     """Return the time of ``spans`` that is not in ``removed``, as sorted, disjoint spans."""
-    kept = merge_spans(spans)
-    holes = merge_spans(removed)
-    edges = np.unique([*kept, *holes])
-    remains = is_within(kept, edges[:-1]) & ~is_within(holes, edges[:-1])
-    return merge_spans(map(Span, edges[:-1][remains].tolist(), edges[1:][remains].tolist()))
+    holes = [hole for hole in merge_spans(removed) if hole.start < hole.end]
+    remains = []
+    first = 0
+    for start, end in merge_spans(spans):
+        while first < len(holes) and holes[first].end <= start:
+            first += 1
+        for index in range(first, len(holes)):
+            if holes[index].start >= end:
+                break
+            if start < holes[index].start:
+                remains.append(Span(start, holes[index].start))
+            start = holes[index].end
+        if start < end:
+            remains.append(Span(start, end))
+    return remains
 
 
 def intersect_spans(spans: Sequence[Span], others: Iterable[Span]) -> list[Span]:
@@ -294,7 +306,7 @@ def unassisted(recording: Recording) -> Recording:
     An accepted suggestion agrees with the model by construction. So does the background between accepted suggestions,
     where a comparison would find 0 s on both sides. A class therefore becomes unknown in all of its assisted time.
     """
-    if not recording.assisted:
+    if not recording.assisted and not recording.checked:
         return recording
 
     events = []
@@ -312,7 +324,9 @@ def unassisted(recording: Recording) -> Recording:
         annotated += subtract_spans(recording.annotated, unscored[label])
     annotated = merge_spans(annotated)
     unscored = {label: intersect_spans(spans, annotated) for label, spans in unscored.items()}
-    return replace(recording, events=events, annotated=annotated, unscored=unscored, accepted={}, assisted={})
+    return replace(
+        recording, events=events, annotated=annotated, unscored=unscored, accepted={}, assisted={}, checked={}
+    )
 
 
 def overlaps(events: Iterable[Event]) -> Iterator[tuple[Event, Event]]:

@@ -160,26 +160,3 @@ def cohen_kappa(confusion: np.ndarray) -> float:
     observed = np.trace(joint)
     by_chance = joint.sum(axis=0) @ joint.sum(axis=1)
     return math.nan if math.isclose(by_chance, 1) else float((observed - by_chance) / (1 - by_chance))
-
-
-def intraclass_correlation(first: np.ndarray, second: np.ndarray) -> float:
-    """Compute ICC(2, 1), the absolute agreement of two raters' measurements (N,) (Shrout and Fleiss 1979).
-
-    Pairs that contain a NaN are ignored. The result is NaN with fewer than three pairs, or if all values are equal.
-
-    Examples:
-        >>> round(intraclass_correlation(np.array([2.0, 3.0, 4.0]), np.array([1.0, 2.0, 3.0])), 3)
-        0.667
-    """
-    is_known = ~np.isnan(first + second)
-    differences = (first - second)[is_known]
-    count = len(differences)
-    if count < 3:
-        return math.nan
-
-    # With two raters, the mean squares of the two-way ANOVA follow from the sums and the differences.
-    subjects = (first + second)[is_known].var(ddof=1) / 2
-    raters = count * differences.mean() ** 2 / 2
-    error = differences.var(ddof=1) / 2
-    total = subjects + error + 2 * (raters - error) / count
-    return float((subjects - error) / total) if total > 1e-12 else math.nan

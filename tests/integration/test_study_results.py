@@ -67,7 +67,7 @@ def test_every_interface_gives_the_true_measures_with_the_same_errors() -> None:
     table = written("review run --results --bin 12 -o results.csv")
     new = table.query("subject == 'dan'").reset_index(drop=True)
     np.testing.assert_allclose(new[["bouts", "total_seconds", "latency_seconds"]], [[1, 3, 5], [1, 3, 3]], atol=0.6)
-    assert list(table["bouts_verdict"]) == ["hand-coded"] * 9 + ["reliable"] * 2
+    assert list(table["bouts_verdict"]) == ["hand-coded"] * 9 + ["too similar"] * 2
     assert set(new["latency_verdict"]) == {"not validated"}
     assert (new["duration_low"] <= new["duration_high"]).all()
 
@@ -94,7 +94,7 @@ def test_the_error_follows_a_renamed_class_but_not_a_different_threshold() -> No
 
     Session(Path("run")).save([{"action": "rename", "label": "run", "name": "walk"}])
     wide = written("review run --results --show wide --measure bouts --group-by dose -o wide.csv")
-    assert list(wide.loc[3, ["label", "subject", "high", "verdict"]]) == ["walk", "dan", 2, "reliable"]
+    assert list(wide.loc[3, ["label", "subject", "high", "verdict"]]) == ["walk", "dan", 2, "too similar"]
 
 
 def test_every_interface_warns_while_the_labels_differ_from_the_trained_ones(capsys, caplog) -> None:
@@ -121,16 +121,16 @@ def test_every_interface_warns_while_the_labels_differ_from_the_trained_ones(cap
 def test_an_open_page_shows_the_validation_of_a_model_that_arrives_later() -> None:
     Path("run/model.safetensors").unlink()
     client = create_app(Session(Path("run")), "token").test_client()
-    assert not client.get("/token/results").json["validation"]
+    assert not client.get("/token/results").json["agreement"]
 
     restore_model(Path("run"), 1)
     assert len(client.get("/token/state").json["curve"]) == 1
-    assert client.get("/token/results").json["validation"]
+    assert client.get("/token/results").json["agreement"]
 
 
 def test_a_model_that_saw_none_of_the_trials_does_not_validate_them() -> None:
     Path("sheet.csv").write_text(SHEET.replace(",,", ",1,").replace(",2,", ",1,"))
-    assert not flowdistill.load_results("run").errors
+    assert flowdistill.load_results("run").agreement().empty
 
 
 def test_a_rejected_suggestion_is_hidden_only_from_its_coder_even_after_a_rename() -> None:
@@ -152,4 +152,4 @@ def test_a_rejected_suggestion_is_hidden_only_from_its_coder_even_after_a_rename
 
     session.save([{"action": "rename", "label": "walk", "name": ""}])
     assert suggestions("Bob") == []
-    assert not session.results().errors
+    assert session.results().agreement().empty

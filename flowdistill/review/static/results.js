@@ -19,7 +19,7 @@ import {
 /** @typedef {{title: string, className: string, content: (row: Row) => string | Node}} Column */
 
 const MAX_CLIP_ROWS = 2000;
-const SOURCES = { hand: "hand-coded", accepted: "accepted", predicted: "predicted", unknown: "unknown" };
+const SOURCES = { hand: "hand-coded", accepted: "accepted", checked: "checked", predicted: "predicted", unknown: "unknown" };
 
 const measureSelect = byId("measure", HTMLSelectElement);
 const groupSelect = byId("group-by", HTMLSelectElement);
@@ -28,6 +28,7 @@ const binInput = byId("bin-seconds", HTMLInputElement);
 
 // Until the user picks a column, the server chooses one, so a column that is added to the sheet is used at once.
 let hasChosenGroup = false;
+let plottedAgreement = "";
 
 /** @type {(value: number | null, digits: number) => string} */
 const fixed = (value, digits) => value === null ? "–" : value.toFixed(digits).replace("-", "−");
@@ -55,7 +56,7 @@ const classColumn = {
 
 /** @type {(tag: "small" | "b", verdict: string, text?: string) => HTMLElement} */
 function verdictElement(tag, verdict, text = verdict) {
-  const node = element(tag, "", text.replace("not validated", "not\u00a0validated"));
+  const node = element(tag, "", text.replace(verdict, verdict.replaceAll(" ", "\u00a0")));
   node.dataset.verdict = verdict;
   return node;
 }
@@ -134,39 +135,53 @@ function drawBouts(results) {
   byId("table-note").textContent = isCut ? `${note} Only the CSV has all ${counted(results.num_rows, "row")}.` : note;
 }
 
-/** @param {Row[]} rows */
-function drawValidation(rows) {
+/** @type {(title: string, key: string, low: string, high: string) => Column} */
+function intervalColumn(title, key, low, high) {
+  /** @param {Row} row */
+  function content(row) {
+    const interval = row[low] === null ? "" : `${fixed(row[low], 2)}\u00a0to\u00a0${fixed(row[high], 2)}`;
+    return element("div", "", fixed(row[key], 2), element("small", "", interval));
+  }
+  return { title, className: "number", content };
+}
+
+/**
+ * List the raters of each class and measure below each other, so that the model can be compared with a second coder.
+ * @param {Row[]} rows
+ */
+function drawAgreement(rows) {
+  /** @param {Row} row */
+  const verdict = (row) => element("div", "", verdictElement("b", row.verdict), element("small", "", row.icc_rating));
+  /** @param {Row} row */
+  const measure = (row) => element("span", "", row.measure === "bouts" ? "bouts" : `${row.measure} (s)`);
   /** @type {Column[]} */
   const columns = [
     classColumn,
-    { title: "measure", className: "", content: (row) => row.measure === "bouts" ? "bouts" : `${row.measure} (s)` },
-    { title: "verdict", className: "", content: (row) => verdictElement("b", row.verdict) },
-    numberColumn("subjects", "subjects", 0),
-    numberColumn("coded mean", "coded_mean", 2),
-    numberColumn("bias", "bias", 2),
-    {
-      title: "90% limits of agreement",
-      className: "number",
-      content: (row) => row.loa_low === null ? "–" : `${fixed(row.loa_low, 2)} to ${fixed(row.loa_high, 2)}`,
-    },
-    textColumn("what to do next", "advice", "prose"),
+    { title: "measure", className: "", content: measure },
+    { title: "rater", className: "", content: (row) => row.raters.replace("hand coding vs. ", "") },
+    { title: "n", className: "number", content: (row) => counted(row.subjects, row.unit) },
+    numberColumn("kappa", "kappa", 2),
+    intervalColumn("ICC (95% CI)", "icc", "icc_low", "icc_high"),
+    { title: "verdict", className: "", content: verdict },
+    numberColumn("mean", "coded_mean", 2),
+    intervalColumn("bias (90% LoA)", "bias", "loa_low", "loa_high"),
+    { title: "what to do next", className: "prose", content: (row) => element("small", "", row.advice) },
   ];
-  drawTable("validation", columns, rows, "Train a model to see its error.");
+  const hint = "Train a model, or add a second coder with `flowdistill review --coder NAME --blind`.";
+  drawTable("agreement", columns, rows, hint);
+
+  byId("agreement").querySelectorAll("tbody tr").forEach((node, index) => {
+    const [previous, row] = [rows[index - 1], rows[index]];
+    node.classList.toggle("repeated", previous?.label === row.label && previous.measure === row.measure);
+  });
 }
 
-/** @param {Row[]} rows */
-function drawAgreement(rows) {
-  const columns = [
-    textColumn("raters"),
-    classColumn,
-    numberColumn("observations", "observations", 0),
-    numberColumn("compared (s)", "compared_seconds", 0),
-    numberColumn("Cohen’s kappa", "kappa", 2),
-    numberColumn("ICC of bouts", "bouts_icc", 2),
-    numberColumn("ICC of duration", "duration_icc", 2),
-    numberColumn("ICC of latency", "latency_icc", 2),
-  ];
-  drawTable("agreement", columns, rows, "To add a second coder, start `flowdistill review` with --coder NAME --blind.");
+/** @type {(id: string, url: string) => Promise<void>} */
+function loadImage(id, url) {
+  // Browsers reuse an image whose address is unchanged, even though the labels may have changed.
+  const image = byId(id, HTMLImageElement);
+  image.src = `${url}&time=${Date.now()}`;
+  return image.decode();
 }
 
 /**
@@ -207,15 +222,25 @@ async function showStudy(results) {
     ...results.warnings.map((/** @type {string} */ text) => element("li", "", text)),
   );
   drawBouts(results);
-  drawValidation(results.validation);
   drawAgreement(results.agreement);
   byId("methods").textContent = results.methods;
 
-  // Browsers reuse an image whose address is unchanged, even though the labels may have changed.
-  const image = byId("plot-image", HTMLImageElement);
-  image.src = `${fileUrl("plot.svg")}&time=${Date.now()}`;
-  image.alt = `${measureSelect.selectedOptions[0].text} of each subject and class`;
-  await image.decode();
+  byId("plot-note").textContent = binInput.value
+    ? `Each line is the mean of a group's ${results.unit}s.`
+    : `Each dot is one ${results.unit}.`;
+  byId("plot-image", HTMLImageElement).alt = `${measureSelect.selectedOptions[0].text} of each class`;
+  await loadImage("plot-image", fileUrl("plot.svg"));
+
+  const hasScatter = results.agreement.some((/** @type {Row} */ row) => row.bias !== null);
+  for (const node of byId("results").querySelectorAll(".scatter")) {
+    node.toggleAttribute("hidden", !hasScatter);
+  }
+  // The scatter plot does not depend on the controls, and the rest of the view need not wait for it.
+  const agreement = JSON.stringify(results.agreement);
+  if (hasScatter && agreement !== plottedAgreement) {
+    plottedAgreement = agreement;
+    loadImage("scatter-image", fileUrl("agreement.svg")).catch(() => (plottedAgreement = ""));
+  }
 }
 
 /** @type {(columns: string[], rows: Row[]) => void} */

@@ -37,7 +37,7 @@ from flowdistill.fitting.run import infer_dataset, is_up_to_date, open_run
 from flowdistill.fitting.status import clear_status, read_status
 from flowdistill.runs.options import FitOptions
 from flowdistill.runs.spec import FeatureRequest
-from flowdistill.study.held_out_error import HeldOutError
+from flowdistill.study.agreement import Agreement
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import SUMMARY
 from pipeline_lib.artifacts.provenance import artifact_digest, read_metadata
@@ -246,23 +246,23 @@ def test_a_missing_input_is_reported_with_the_flag_that_sets_it(name, flag, tmp_
 
 @pytest.mark.parametrize(
     ("verdicts", "answer"),
-    [(["reliable"], "Yes"), (["reliable", "unreliable"], "Some"), (["unreliable", "not validated"], "No"), ([], "Not")],
+    [(["excellent", "good"], "Yes"), (["good", "poor"], "Some"), (["not validated", "moderate"], "No"), ([], "Not")],
 )
-def test_measures_can_be_reported_only_as_far_as_they_are_reliable(verdicts, answer):
-    tile = measures_verdict([HeldOutError(f"class{index}", "bouts", one) for index, one in enumerate(verdicts)])
+def test_measures_can_be_reported_only_as_far_as_they_agree(verdicts, answer):
+    tile = measures_verdict([Agreement(f"class{index}", "bouts", one) for index, one in enumerate(verdicts)])
     assert tile.answer.split()[0] == answer
     assert re.findall(r"(\w[\w ]+):", tile.detail.lower()) == verdicts
     assert re.findall(r"class(\d)", tile.detail) == list("01"[: len(verdicts)])
 
 
 def test_the_methods_text_states_what_was_held_out():
-    assert re.search(r"52.*3-fold.*41.*subject.*0\.75.*0\.60.*0\.90", describe_model(RESULTS))
-    assert "subject" not in describe_model(replace(RESULTS, is_split_by_time=True))
+    assert re.search(r"52.*3-fold.*41.*0\.75.*0\.60.*0\.90", describe_model(RESULTS))
+    assert "same recordings" in describe_model(replace(RESULTS, is_split_by_time=True))
     assert "fold" not in describe_model(replace(RESULTS, held_out="test"))
 
 
 def test_the_summary_names_thresholds_and_measures():
-    results = replace(RESULTS, threshold_shares={"freeze": 0.5, "groom": 0}, errors=(HeldOutError("rear", "bouts"),))
+    results = replace(RESULTS, threshold_shares={"freeze": 0.5, "groom": 0}, agreement=(Agreement("rear", "bouts"),))
     assert [name in results_text(results) for name in ("freeze", "groom", "rear")] == [True, False, True]
 
 

@@ -96,11 +96,9 @@ def test_the_model_carries_its_classes_and_their_held_out_errors(fitted: Fitted)
     assert (fitted.results.score, fitted.results.threshold_shares) == (1, {"a": 0, "b": 0})
     assert (fitted.config.features, fitted.config.thresholds, fitted.config.aspect_ratios) == ((FEATURE,), None, ())
     assert fitted.config.colors == PALETTE[:2]
-    bouts = {
-        one.label: (one.coded_total, one.predicted_total) for one in fitted.config.errors if one.measure == "bouts"
-    }
-    assert bouts.keys() == {"a", "b"}
-    assert all(coded == 6 and predicted >= 3 for coded, predicted in bouts.values())
+    bouts = [agreement for agreement in fitted.config.agreement if agreement.measure == "bouts"]
+    assert [(agreement.label, agreement.num_bouts) for agreement in bouts] == [("a", 6), ("b", 6)]
+    assert all(agreement.kappa > 0.5 for agreement in bouts)
 
 
 @pytest.mark.usefixtures("no_report")

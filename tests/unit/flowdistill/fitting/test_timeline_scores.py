@@ -11,9 +11,9 @@ from scipy.optimize import linear_sum_assignment
 from flowdistill.fitting import timeline_report
 from flowdistill.fitting.report import table
 from flowdistill.fitting.timeline_report import HeldOutSpan, summarize
+from flowdistill.measures.agreement import Raters, compare_raters
 from flowdistill.measures.ethogram import Ethogram, RaterPair
 from flowdistill.measures.study import StudyResults
-from flowdistill.measures.validation import estimate_errors
 from flowdistill.study.events import Span
 from flowdistill.study.segmentation import match_points, segmentation_metrics
 from flowdistill.study.timeline import Timeline
@@ -103,23 +103,22 @@ def test_the_report_shows_the_error_of_each_measure_and_the_worst_recording(tmp_
     for one in comparisons:
         truth = replace(Ethogram.from_timeline(one.truth), group=one.id)
         pairs.append(RaterPair(truth, Ethogram.from_timeline(one.predicted)))
-    errors = estimate_errors(pairs, ["a", "b"])
-    study = StudyResults([pair.other for pair in pairs], errors, pairs)
-    results = replace(summarize(comparisons), errors=errors, classes=("background", "a", "b"))
+    comparison = compare_raters(Raters("hand coding", "model", pairs, "predicted"), ["a", "b"])
+    study = StudyResults([pair.other for pair in pairs], [comparison])
+    results = replace(summarize(comparisons), agreement=comparison.agreements, classes=("background", "a", "b"))
 
     page = timeline_report.timelines_report(results, comparisons, study, tmp_path)
     assert "2 classes" in page
-    assert "unreliable (bias +1.0 s" in page
+    assert "good, bias +1.00 s" in page
     assert f"Median: video{num_recordings // 2 + 1}," in page
     assert "Worst: video1, F1@0.5 0.0" in page
     assert f"Best: video{num_recordings}, F1@0.5 100.0" in page
 
-    totals, differences = figures[0].axes[1::3]
+    _, durations, latencies = (axes.lines[1:] for axes in figures[0].axes)
     seconds = np.arange(1, num_recordings + 1) / 2
-    np.testing.assert_allclose(totals.collections[0].get_offsets().T, [seconds, seconds + 1])
-    np.testing.assert_allclose(differences.collections[0].get_offsets().T, [seconds + 0.5, np.ones_like(seconds)])
+    np.testing.assert_allclose(np.sort(durations[0].get_data()), [seconds, seconds + 1])
     # A class that never occurs has no latencies to compare.
-    assert sum(len(points.get_offsets()) for points in figures[0].axes[2].collections) == num_recordings
+    assert [len(dots.get_xdata()) for dots in latencies] == [num_recordings]
 
 
 def test_finding_nothing_where_nothing_happens_is_correct() -> None:

@@ -1,65 +1,46 @@
-"""Tables of bouts, held-out errors and agreement, checked against frame counts, simulations and other libraries."""
+"""Tables of bouts, their exports and their plots, checked against counts of seconds and other programs."""
 
 import codecs
 import io
+import re
+import shutil
+import subprocess
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pandas as pd
 import pytest
-from hypothesis import given, settings
+from documents import REPOSITORY, blocks
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from scipy import stats
-from sklearn.metrics import cohen_kappa_score
+from small_study import BOUTS, coded, ethogram, predicted, runs
 
 from flowdistill.measures.bouts import measure_bouts
-from flowdistill.measures.ethogram import Ethogram, RaterPair, Track
+from flowdistill.measures.ethogram import Ethogram, Track
 from flowdistill.measures.export import Selection, csv_text, export
-from flowdistill.measures.study import StudyResults, combine_results
-from flowdistill.measures.validation import estimate_errors
-from flowdistill.study.events import Coding, Event, Recording, Span, is_within
+from flowdistill.measures.study import StudyResults
+from flowdistill.study.events import Event, Recording, Span, is_within
 from flowdistill.study.observation import Observation
-from flowdistill.study.segmentation import segments
 from flowdistill.study.timeline import Timeline
 from pipeline_lib.utils.errors import UserError
 
-BOUTS = [Span(10, 14), Span(30, 36)]
-
-
-def ethogram(name: object, track: Track, seconds: float = 60, subject: str = "", **columns: str) -> Ethogram:
-    return Ethogram(Observation((f"{name}.mp4",), subject=subject, columns=columns), Span(0, seconds), {"fall": track})
-
-
-def coded(name: object, bouts: list[Span], seconds: float = 60, **columns: str) -> Ethogram:
-    return ethogram(name, Track(coded_bouts=bouts, hand=[Span(0, seconds)]), seconds, **columns)
-
-
-def predicted(name: object, bouts: list[Span], seconds: float = 60, **columns: str) -> Ethogram:
-    return ethogram(name, Track(predicted_bouts=bouts, predicted=[Span(0, seconds)]), seconds, **columns)
-
-
-def held_out(predictions: list[list[Span]], **columns: str) -> list[RaterPair]:
-    """Pair each prediction with a recording in which ``BOUTS`` were coded."""
-    return [RaterPair(coded(name, BOUTS, **columns), predicted(name, bouts)) for name, bouts in enumerate(predictions)]
-
-
-def verdicts(pairs: list[RaterPair], **options: bool) -> list[str]:
-    return [error.verdict for error in estimate_errors(pairs, ["fall"], **options)]
-
 
 @settings(max_examples=30, deadline=None)
-@given(st.text("HhAaPp?", min_size=1, max_size=25), st.integers(1, 30), st.sampled_from([0, 7.5]))
+@given(st.text("HhAaCcPp?", min_size=1, max_size=25), st.integers(1, 30), st.sampled_from([0, 7.5]))
+@example("pp??PP", 30, 0)
 def test_measures_equal_a_count_of_seconds(moments: str, bin_seconds: int, start: float) -> None:
-    """Each letter is one second that is hand-coded, accepted, predicted or unknown. Capitals mean "present"."""
+    """Each letter is a second that is hand-coded, accepted, checked, predicted or unknown. Capitals mean "present"."""
 
     def spans(letters: str) -> list[Span]:
-        runs = segments(np.isin(list(moments), list(letters))[:, None])
-        return [Span(start + first, start + end) for first, end, _ in runs.tolist()]
+        return runs([letter in letters for letter in moments], start)
 
-    sources = {"hand": "Hh", "accepted": "Aa", "predicted": "Pp"}
+    sources = {"hand": "Hh", "accepted": "Aa", "checked": "Cc", "predicted": "Pp"}
     known = {source: spans(letters) for source, letters in sources.items()}
-    track = Track(coded_bouts=sorted(spans("H") + spans("A")), predicted_bouts=spans("P"), **known)
-    table = measure_bouts([replace(ethogram("a", track), span=Span(start, start + len(moments)))], bin_seconds)
+    track = Track(coded_bouts=sorted(spans("H") + spans("A") + spans("C")), predicted_bouts=spans("P"), **known)
+    trial = replace(ethogram("a", track), span=Span(start, start + len(moments)))
+    # Its neighbors in the table must not leak into it.
+    table = measure_bouts([coded("before", [Span(59, 60)]), trial, coded("after", [Span(0, 0)])], bin_seconds).loc[[1]]
 
     for row, first in zip(table.to_dict("records"), range(0, len(moments), bin_seconds), strict=True):
         part = moments[first : first + bin_seconds]
@@ -69,24 +50,24 @@ def test_measures_equal_a_count_of_seconds(moments: str, bin_seconds: int, start
             assert np.isnan([row["bouts"], row["total_seconds"], row["latency_seconds"]]).all()
             continue
 
-        onsets = [i for i, letter in enumerate(part) if letter.isupper() and letter != f" {moments}"[first + i]]
-        latency = min(onsets, default=len(part))
+        onsets = [i for i, letter in enumerate(part) if letter.isupper() and not f" {moments}"[first + i].isupper()]
         assert (row["bouts"], row["total_seconds"]) == (len(onsets), sum(map(str.isupper, part)))
         assert row["bouts_per_minute"] == pytest.approx(60 * len(onsets) / len(part.replace("?", "")))
-        if "?" in part[:latency]:
+        latency = min([*onsets, f"{part}?".index("?")])
+        if part[0] == "?":
             assert np.isnan(row["latency_seconds"])
         else:
-            assert (row["latency_seconds"], row["latency_censored"]) == (latency, not onsets)
+            assert (row["latency_seconds"], row["latency_censored"]) == (latency, latency not in onsets)
 
 
-@pytest.mark.parametrize(("trial_start", "first_frame"), [(0, 0), (0, 2), (1.9, 2)])
+@pytest.mark.parametrize(("trial_start", "first_frame"), [(0, 0), (0, 0.125), (1.9, 2)])
 def test_predictions_and_labels_measure_latency_from_the_same_moment(trial_start: float, first_frame: float) -> None:
     observation = Observation(("a.mp4",), start=trial_start)
-    times = np.arange(first_frame, 60, 0.5)
+    times = np.arange(first_frame, 60, 0.125)
     falls = is_within(BOUTS, times)
     probabilities = np.column_stack([~falls, falls]).astype(np.float32)
     timeline = Timeline(
-        "a.mp4", ("background", "fall"), probabilities, times < 0, 2, first_frame, observation=observation
+        "a.mp4", ("background", "fall"), probabilities, times < 0, 8, first_frame, observation=observation
     )
     recording = Recording(observation, "", "", 60, [Event("fall", *bout) for bout in BOUTS], [Span(0, 60)])
 
@@ -106,135 +87,29 @@ def test_a_subject_without_a_bout_stays_in_the_tables_and_the_plot() -> None:
     assert pooled.to_numpy().tolist() == [["+/-|=no", 3, 15, False], ["=no", 0, 60, True]]
 
     wide = pd.read_csv(io.BytesIO(export(results, "wide", ".csv", Selection("latency_seconds", group_by="drug"))))
-    np.testing.assert_array_equal(wide[["+/-", "'=no"]], [[10, 20], [np.nan, 60]])
-    assert list(wide["'=no censored"]) == [False, True]
+    np.testing.assert_array_equal(wide[["+/-", "=no"]], [[10, 20], [np.nan, 60]])
+    assert list(wide["=no censored"]) == [False, True]
     assert list(wide["verdict"]) == ["hand-coded", "not validated"]
 
     [axes] = results.plot("latency_seconds", group_by="drug").axes
     dots = [line for line in axes.lines if line.get_label() == "_subjects"]
-    drawn = [(*dot.get_ydata(), dot.get_marker(), dot.get_fillstyle()) for dot in dots]
-    assert drawn == [(10, "o", "full"), (20, "o", "full"), (60, "^", "none")]
+    drawn = [(*dot.get_ydata(), dot.get_marker(), dot.get_markerfacecolor() == "white") for dot in dots]
+    assert drawn == [(10, "o", False), (20, "o", False), (60, "^", True)]
+    assert dots[0].get_color() != dots[1].get_color() == dots[2].get_color()
     assert list(axes.containers[0][0].get_ydata()) == [40]
     with pytest.raises(UserError, match="drug"):
         results.table(group_by="drugs")
 
 
-def test_verdicts_need_enough_subjects_and_small_errors_that_do_not_cancel() -> None:
-    close = [Span(10.2, 14), Span(30, 36.5)]
-    assert verdicts(held_out([close] * 10)) == ["reliable"] * 3
-    assert verdicts(held_out([close] * 7)) == ["reliable", "reliable", "not validated"]
-    assert verdicts(held_out([close] * 10, subject="ann")) == ["not validated"] * 3
-    assert verdicts(held_out([close] * 10), is_split_by_time=True) == ["not validated"] * 3
-    assert verdicts(held_out([close] * 4 + [BOUTS[:1]]))[0] == "not validated"
+def test_a_time_course_is_a_line_and_a_band_per_group_without_partly_observed_bins() -> None:
+    ethograms = [coded(name, [Span(0, name), Span(30, 30 + 2 * name)], dose=str(name % 2)) for name in range(1, 7)]
+    ethograms.append(ethogram(7, Track(hand=[Span(0, 5)]), dose="1"))
+    [axes] = StudyResults(ethograms).plot(group_by="dose", bin_seconds=30).axes
 
-    too_long = [Span(10, 14), Span(30, 41)]
-    too_short = [Span(10, 14), Span(30, 31)]
-    assert verdicts(held_out([too_long, too_short] * 5)) == ["reliable", "unreliable", "reliable"]
-
-
-def test_bouts_without_coded_background_cannot_validate_a_model_that_always_says_yes() -> None:
-    track = Track(coded_bouts=BOUTS, hand=BOUTS)
-    pairs = [RaterPair(ethogram(name, track), predicted(name, [Span(0, 60)])) for name in range(10)]
-    assert verdicts(pairs) == ["not validated"] * 3
-
-
-def test_accepted_suggestions_are_counted_apart_and_validate_nothing() -> None:
-    events = [Event("fall", *bout) for bout in BOUTS]
-    whole = [Span(0, 60)]
-    recordings = []
-    for name in range(10):
-        recording = Recording(Observation((f"{name}.mp4",)), "", "", 60, events, whole, unscored={"late": whole})
-        recordings.append(replace(recording, accepted={"fall": BOUTS[1:]}, assisted={"fall": whole}))
-    results = combine_results(recordings, ["fall", "late"], [predicted("a", BOUTS)] * 10)
-
-    fall, late = results.table().head(2).to_dict("records")
-    assert (fall["hand_fraction"], fall["accepted_fraction"], fall["bouts_verdict"]) == (0.9, 0.1, "accepted")
-    assert (late["unknown_fraction"], pd.isna(late["bouts"]), late["bouts_verdict"]) == (1, True, "incomplete")
-    assert list(results.events()["source"][:2]) == ["hand", "accepted"]
-    assert verdicts(list(results.held_out)) == ["not validated"] * 3
-    assert results.agreement().empty
-
-
-def test_equal_recordings_give_the_textbook_prediction_interval() -> None:
-    differences = np.random.default_rng(0).normal(0.3, 0.5, 12).round(3)
-    pairs = []
-    for name, difference in enumerate(differences):
-        pairs.append(RaterPair(coded(name, [Span(10 + difference, 20)]), predicted(name, [Span(10, 20)])))
-    new = predicted("new", [Span(30, 40)])
-    rows = [new, pairs[0].reference, replace(new, unfamiliar=[Span(0, 50)])]
-    table = StudyResults(rows, estimate_errors(pairs, ["fall"])).table()
-
-    low, high = stats.t.interval(0.9, 11, differences.mean(), differences.std(ddof=1) * np.sqrt(1 + 1 / 12))
-    expected = [differences.mean(), low, high, 10 - high, 10 - low]
-    np.testing.assert_allclose(table.loc[0, "duration_bias":"duration_high"].astype(float), expected, atol=1e-3)
-    assert table["latency_high"][0] == pytest.approx(30 + abs(differences).max())
-    assert list(table["duration_verdict"]) == ["reliable", "hand-coded", "not validated"]
-    assert table["duration_low"][1:].isna().all()
-
-
-@pytest.mark.parametrize("minutes", [1, 20])
-def test_intervals_cover_new_subjects_whose_recordings_have_another_length(minutes: int) -> None:
-    random = np.random.default_rng(0)
-
-    def simulate(name: int, minutes: int) -> RaterPair:
-        starts = 60.0 * np.arange(minutes)
-        durations = 20 + random.normal(0, 1) + random.normal(0, 2, minutes)
-        truth = coded(name, list(map(Span, starts, starts + durations)), 60 * minutes)
-        return RaterPair(truth, predicted(name, list(map(Span, starts, starts + 21)), 60 * minutes))
-
-    errors = estimate_errors([simulate(name, 4) for name in range(60)], ["fall"])
-    truth, predictions = zip(*(simulate(name, minutes) for name in range(150)), strict=True)
-    table = StudyResults(predictions, errors).table()
-    is_covered = measure_bouts(truth)["total_seconds"].between(table["duration_low"], table["duration_high"])
-    assert 0.82 < is_covered.mean() < 0.97
-
-
-def test_groups_that_were_scored_differently_get_a_warning() -> None:
-    def warnings(drug_prediction: list[Span], num_coded: int) -> list[str]:
-        pairs = held_out([BOUTS] * 2, dose="saline") + held_out([drug_prediction] * num_coded, dose="drug")
-        uncoded = [predicted(dose, BOUTS, dose=dose) for dose in ("saline", "drug")]
-        results = StudyResults([pair.reference for pair in pairs] + uncoded, held_out=pairs)
-        return [message for message in results.warnings() if "dose" in message]
-
-    assert warnings(BOUTS, 2) == []
-    [unequal_error] = warnings([Span(10, 14), Span(30, 41)], 2)
-    assert "+5.00" in unequal_error
-    [warning] = warnings(BOUTS, 9)
-    assert "90%" in warning
-    assert "67%" in warning
-
-
-@pytest.fixture
-def two_coders() -> tuple[pd.Series, np.ndarray]:
-    """Return the agreement of two coders, and their labels (coder, recording, second) in the 40 s that both coded."""
-    random = np.random.default_rng(0)
-    first = random.random((8, 60)) < random.uniform(0.1, 0.5, (8, 1))
-    labels = np.stack([first, first ^ (random.random((8, 60)) < 0.1)])
-    recordings = []
-    for index in range(8):
-        codings = {}
-        for coder, seconds, frames in zip(("ann", "bob"), (60, 40), labels[:, index], strict=True):
-            events = [Event("fall", start, end) for start, end, _ in segments(frames[:seconds, None]).tolist()]
-            codings[coder] = Coding(events, [Span(0, seconds)])
-        recordings.append(Recording(Observation((f"{index}.mp4",)), "", "", 60, codings=codings).coded_by("ann"))
-    return combine_results(recordings, ["fall"], [None] * 8).agreement().loc[0], labels[:, :, :40]
-
-
-def test_kappa_equals_that_of_scikit_learn(two_coders: tuple[pd.Series, np.ndarray]) -> None:
-    agreement, labels = two_coders
-    assert agreement["kappa"] == pytest.approx(cohen_kappa_score(*labels.reshape(2, -1)), abs=5e-4)
-
-
-@pytest.mark.slow
-def test_the_iccs_equal_those_of_pingouin(two_coders: tuple[pd.Series, np.ndarray]) -> None:
-    import pingouin
-
-    agreement, labels = two_coders
-    onsets = np.diff(labels.astype(int), prepend=0) == 1
-    for measure, values in {"bouts": onsets.sum(2), "duration": labels.sum(2), "latency": labels.argmax(2)}.items():
-        ratings = pd.DataFrame(values).stack().rename_axis(["coder", "recording"]).reset_index(name="value")
-        iccs = pingouin.intraclass_corr(ratings, "recording", "coder", "value").set_index("Type")["ICC"]
-        assert agreement[f"{measure}_icc"] == pytest.approx(iccs["ICC(A,1)"], abs=5e-4)
+    np.testing.assert_allclose([line.get_xydata() for line in axes.lines], [[[15, 4], [45, 8]], [[15, 3], [45, 6]]])
+    band = axes.collections[0].get_paths()[0].vertices
+    error = 2 / np.sqrt(3)
+    np.testing.assert_allclose(np.unique(band[band[:, 0] == 15, 1]), [4 - error, 4 + error])
 
 
 @pytest.mark.parametrize(("seconds", "bin_ends"), [(60.04, [30, 60.04]), (59.96, [30, 59.96]), (62, [30, 60, 62])])
@@ -244,10 +119,52 @@ def test_a_few_extra_frames_get_no_time_bin_of_their_own(seconds: float, bin_end
     assert table["total_seconds"].sum() == pytest.approx(seconds - 50)
 
 
-def test_a_small_bias_is_not_enough_if_a_new_group_could_be_far_off() -> None:
-    # The duration is 10% too long on average, but all of that error comes from one subject in ten.
-    predictions = [BOUTS] * 36 + [[Span(10, 14), Span(30, 46)]] * 4
-    assert verdicts(held_out(predictions))[1] == "not validated"
+def read_text(content: bytes) -> pd.DataFrame:
+    return pd.read_csv(io.BytesIO(content), dtype=str, keep_default_na=False)
+
+
+NAMES = st.text(st.sampled_from("+-=@'\",;\t\r\n \\#µ0aN"), min_size=1, max_size=5)
+
+
+@settings(max_examples=12, deadline=None)
+@given(NAMES, NAMES, NAMES, NAMES)
+@example("+Dox", "-/-", "@home", "=1+A1")
+def test_exports_read_back_unchanged(treatment: str, subject: str, column: str, label: str) -> None:
+    trial = coded("a", BOUTS, subject=subject, **{column: treatment})
+    results = StudyResults([replace(trial, tracks={label: trial.tracks["fall"]})])
+    for part in ("tidy", "events"):
+        row = read_text(export(results, part, ".csv", Selection())).loc[0]
+        assert (row[column], row["subject"], row["label"]) == (treatment, subject, label)
+    row = read_text(export(results, "wide", ".csv", Selection(group_by=column))).loc[0]
+    assert (row[treatment], row["subject"], row["label"]) == ("10.0", subject, label)
+
+
+def test_text_that_a_spreadsheet_would_run_gets_a_warning() -> None:
+    assert not StudyResults([coded("a", BOUTS, drug="+Dox", genotype="-/-")]).warnings()
+    [warning] = StudyResults([coded("a", BOUTS, drug='+HYPERLINK("x")')]).warnings()
+    assert "HYPERLINK" in warning
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("Rscript"), reason="needs R with the package survival")
+def test_r_runs_the_documented_survival_analysis(tmp_path: Path) -> None:
+    onsets = {"+Dox": [10, 20, 30, None], "5 µg": [5, 15, None, None]}
+    ethograms = []
+    for treatment, seconds in onsets.items():
+        for onset in seconds:
+            bouts = [Span(onset, onset + 1)] if onset else []
+            ethograms.append(coded(len(ethograms), bouts, subject=f"00{len(ethograms)}", treatment=treatment))
+    (tmp_path / "tidy.csv").write_bytes(export(StudyResults(ethograms), "tidy", ".csv", Selection()))
+
+    [script] = [block.text for block in blocks(REPOSITORY / "docs" / "measures.md") if "survfit" in block.text]
+    script += (
+        '\ncat("RESULT", names(tidy)[1], tidy$subject[1], unique(tidy$treatment), summary(curves)$surv, sep = "|")'
+    )
+    (tmp_path / "analysis.R").write_text(script, encoding="utf-8")
+    command = ["env", "LC_ALL=C.UTF-8", "Rscript", "analysis.R"]
+    output = subprocess.run(command, cwd=tmp_path, capture_output=True, encoding="utf-8", check=True).stdout
+    # These are the Kaplan-Meier estimates after each onset.
+    assert re.search(r"RESULT\|(.*)", output)[1] == "observation|000|+Dox|5 µg|0.75|0.5|0.25|0.75|0.5"
 
 
 def test_excel_and_pandas_recognize_the_encoding_of_a_table() -> None:

@@ -7,7 +7,7 @@ import pytest
 from scipy.stats import nbinom
 
 from flowdistill.inference.hmm import posterior
-from flowdistill.study.segmentation import intraclass_correlation, segmentation_metrics
+from flowdistill.study.segmentation import segmentation_metrics
 
 
 def runs(labels: np.ndarray) -> list[tuple[int, set[int]]]:
@@ -57,16 +57,6 @@ def test_the_posterior_is_the_sum_over_all_paths() -> None:
         expected[range(5), path] += prior * np.exp(logits[range(5), path].sum())
     expected /= expected.sum(axis=1, keepdims=True)
     np.testing.assert_allclose(posterior(logits[:, None], transitions[None], initial[None])[:, 0], expected)
-
-
-def test_the_icc_is_that_of_a_two_way_anova() -> None:
-    ratings = np.array([[9.0, 2], [6, 1], [8, 4], [7, 1], [10, 5], [6, 2]])
-    subjects = 2 * ratings.mean(axis=1).var(ddof=1)
-    raters = 6 * ratings.mean(axis=0).var(ddof=1)
-    error = (ratings.var() * 12 - 5 * subjects - raters) / 5
-    assert intraclass_correlation(*ratings.T) == pytest.approx(
-        (subjects - error) / (subjects + error + (raters - error) / 3)
-    )
 
 
 @pytest.mark.parametrize("count", [1, 2, 3])
