@@ -136,11 +136,11 @@ def _compare_latencies(pairs: Sequence[RaterPair]) -> pd.DataFrame:
 
 def _present(track: Track) -> list[Span]:
     """Return the time in which a class is present, with point events widened to ``POINT_SECONDS``."""
-    spans = []
-    for start, end in track.bouts:
-        padding = POINT_SECONDS / 2 if start == end else 0.0
-        spans.append(Span(start - padding, end + padding))
-    return intersect_spans(spans, track.known)
+    points = [bout.start for bout in track.bouts if bout.start == bout.end]
+    if not points:
+        return track.bouts
+    widened = [Span(time - POINT_SECONDS / 2, time + POINT_SECONDS / 2) for time in points]
+    return intersect_spans([*track.bouts, *widened], track.known)
 
 
 def _kappa(pairs: Iterable[RaterPair], label: str) -> float:

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from flowdistill.measures.ethogram import TOUCHING_SECONDS, Ethogram, RaterPair, Track, overlapping
-from flowdistill.study.events import Event, Span, merge_spans
+from flowdistill.measures.ethogram import TOUCHING_SECONDS, Ethogram, RaterPair, Track
+from flowdistill.study.events import Event, Span, merge_spans, overlapping
 
 CONTEXT_SECONDS = 0.5
 """How much is played before and after a suggestion."""

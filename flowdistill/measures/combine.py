@@ -8,12 +8,12 @@ import numpy as np
 
 from flowdistill.measures.agreement import HAND_CODING, Raters, compare_raters, pair_coders
 from flowdistill.measures.checking import Checking, checking_recall, count_adjusted, simulate_checking
-from flowdistill.measures.ethogram import Ethogram, RaterPair, overlapping, unit_of
+from flowdistill.measures.ethogram import Ethogram, RaterPair, unit_of
 from flowdistill.measures.notes import NAME_SUBJECTS
 from flowdistill.measures.study import StudyResults
 from flowdistill.measures.suggestions import MIN_CONTINUATION_SECONDS, suggest
 from flowdistill.study.agreement import Agreement
-from flowdistill.study.events import Event, Recording, Span, unassisted
+from flowdistill.study.events import Event, Recording, Span, overlapping, unassisted
 from pipeline_lib.report.plotting import natural_key
 from pipeline_lib.utils.errors import first_few
 
@@ -114,7 +114,9 @@ def combine_results(
         rejected = dismissed[index] if dismissed else ()
         ethogram = Ethogram.from_recording(recording, classes)
         if prediction is not None:
-            events = [event for event in prediction.events if event.label in ethogram.tracks]
+            # A class that was coded throughout has no use for suggestions.
+            labels = {label for label, track in ethogram.tracks.items() if track.hand != [ethogram.span]}
+            events = [event for event in prediction.events if event.label in labels] if labels else []
             ethogram = ethogram.fill_in(prediction, suggest(recording, events, rejected))
             if recording.checked:
                 num_open += _count_open(ethogram, suggest(recording, events, rejected, MIN_CONTINUATION_SECONDS))

@@ -14,6 +14,7 @@ from flowdistill.study.events import (
     class_spans,
     intersect_spans,
     merge_spans,
+    overlapping,
     scored_spans,
     subtract_spans,
 )
@@ -31,6 +32,9 @@ def _bouts_of(events: Iterable[Event], label: str) -> list[Span]:
 
 def _clip_bouts(bouts: Sequence[Span], spans: Sequence[Span]) -> list[Span]:
     """Intersect sorted bouts with sorted, disjoint spans. Point events within the spans are kept."""
+    if not bouts or (len(spans) == 1 and spans[0].start <= bouts[0].start and bouts[-1].end <= spans[0].end):
+        return list(bouts)
+
     starts = [span.start for span in spans]
     ends = [span.end for span in spans]
     parts = []
@@ -41,15 +45,6 @@ def _clip_bouts(bouts: Sequence[Span], spans: Sequence[Span]) -> list[Span]:
             elif start < bout.end and bout.start < end:
                 parts.append(Span(max(bout.start, start), min(bout.end, end)))
     return parts
-
-
-def overlapping(spans: Sequence[Span], span: Span) -> Sequence[Span]:
-    """Return the sorted, disjoint ``spans`` that share time with ``span``, or that contain it if it is a point."""
-    if span.start == span.end:
-        first = bisect_left(spans, span.start, key=lambda other: other.end)
-        return spans[first : bisect_right(spans, span.end, key=lambda other: other.start)]
-    first = bisect_right(spans, span.start, key=lambda other: other.end)
-    return spans[first : bisect_left(spans, span.end, key=lambda other: other.start)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -274,6 +269,6 @@ def _watched(ethogram: Ethogram, label: str) -> list[Span]:
     """
     if ethogram.tracks[label].known == [ethogram.span]:
         return [ethogram.span]
-    coded_bouts = merge_spans(ethogram.tracks[label].coded_bouts)
-    isolated = set(coded_bouts).union(*(track.coded_bouts for track in ethogram.tracks.values()))
+    all_bouts = [bout for track in ethogram.tracks.values() for bout in track.coded_bouts]
+    isolated = {*all_bouts, *merge_spans(all_bouts), *merge_spans(ethogram.tracks[label].coded_bouts)}
     return [span for span in ethogram.tracks[label].known if span not in isolated]

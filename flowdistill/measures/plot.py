@@ -32,6 +32,7 @@ _SOURCE_NAMES = {
     "checked": "includes checked suggestions",
     "predicted": "includes predictions",
 }
+_TITLE_WIDTH = 26
 _GOLDEN_RATIO = (1 + math.sqrt(5)) / 2
 
 
@@ -194,7 +195,7 @@ def _heading_lines(cells: pd.DataFrame, agreements: Mapping[str, Sequence[Agreem
 def _add_heading(axes: Axes, label: str, lines: Sequence[tuple[str, str]], num_lines: int) -> None:
     """Add a title and the lines below it, so that a saved figure includes the verdicts."""
     line_height = 10
-    axes.set_title(textwrap.fill(label, 26), pad=num_lines * line_height + 10)
+    axes.set_title(textwrap.fill(label, _TITLE_WIDTH), pad=num_lines * line_height + 10)
     for index, (text, color) in enumerate(lines):
         offset = (0, (num_lines - index - 1) * line_height + 7)
         axes.annotate(text, (0, 1), offset, xycoords="axes fraction", textcoords="offset points", size=7.5, color=color)
@@ -230,6 +231,39 @@ def _line_legend(cells: pd.DataFrame, groups: Sequence[str]) -> dict[str, Artist
     return entries
 
 
+def _panel_grid(num_rows: int, num_columns: int, width: float, above: float, below: float) -> tuple[Figure, list[Axes]]:
+    """Create panels of a ``width`` with space ``above`` and ``below`` each, all in inches.
+
+    A constrained layout would triple the time to draw the figure, and the page draws it at every change of a control.
+    """
+    left = 0.62
+    height = 2.1
+    figure = Figure(figsize=(num_columns * width, num_rows * (above + height + below)))
+    figure.set_layout_engine("none")
+    total_width, total_height = figure.get_size_inches()
+    margins = {
+        "left": left / total_width,
+        "right": 1 - 0.1 / total_width,
+        "top": 1 - above / total_height,
+        "bottom": below / total_height,
+        "wspace": left / (width - left),
+        "hspace": (above + below) / height,
+    }
+    return figure, list(figure.subplots(num_rows, num_columns, squeeze=False, gridspec_kw=margins).flat)
+
+
+def _add_legend(figure: Figure, entries: Mapping[str, Artist], num_columns: int) -> None:
+    """Extend a figure at the bottom, and put a legend there."""
+    legend_height = 0.2 * math.ceil(len(entries) / num_columns) + 0.1
+    height = figure.get_figheight()
+    figure.set_figheight(height + legend_height)
+    for axes in figure.axes:
+        left, bottom, width, axes_height = axes.get_position(original=True).bounds
+        bottom = (bottom * height + legend_height) / figure.get_figheight()
+        axes.set_position((left, bottom, width, axes_height * height / figure.get_figheight()))
+    figure.legend(entries.values(), entries.keys(), loc="lower center", ncols=num_columns, fontsize=8)
+
+
 @styled
 def plot_subjects(
     table: pd.DataFrame,
@@ -262,14 +296,20 @@ def plot_subjects(
     num_lines = max(map(len, headings.values()))
 
     group_width = 1.0 if largest_group <= 12 else 1.8
-    panel_width = 3.6 if bin_seconds else max(3.1, min(group_width * len(groups), 3.9 * group_width), 0.3 * len(groups))
+    panel_width = 3.6 if bin_seconds else max(3.3, min(group_width * len(groups), 3.9 * group_width), 0.3 * len(groups))
     num_rows = math.ceil(len(panels) / max(1, int(11.8 / panel_width)))
     num_columns = math.ceil(len(panels) / num_rows)
-    panel_height = (4.2 if len(groups) > 4 and not bin_seconds else 2.9) + 0.14 * num_lines
-    figure = Figure(figsize=(max(3.6, panel_width * num_columns), panel_height * num_rows + 0.5))
+    above = 0.2 + 0.14 * num_lines + 0.17 * max(len(textwrap.wrap(label, _TITLE_WIDTH)) for label in panels)
+    below = 0.55
+    if not bin_seconds and len(groups) > 4:
+        below += 0.07 * (min(30, max(map(len, groups))) + 20)
+    elif not bin_seconds:
+        below += 0.16 * max(len(textwrap.wrap(group, 12)) for group in groups) + 0.16 * cells["censored"].any()
+    figure, all_axes = _panel_grid(num_rows, num_columns, panel_width, above, below)
+    for axes in all_axes[len(panels) :]:
+        axes.remove()
 
-    for index, (label, panel) in enumerate(panels.items()):
-        axes = figure.add_subplot(num_rows, num_columns, index + 1)
+    for index, (axes, (label, panel)) in enumerate(zip(all_axes, panels.items(), strict=False)):
         if bin_seconds:
             _draw_time_course(axes, panel, groups)
         else:
@@ -285,7 +325,7 @@ def plot_subjects(
 
     entries = _line_legend(cells, groups) if bin_seconds else _dot_legend(cells)
     if entries:
-        figure.legend(entries.values(), entries.keys(), loc="outside lower center", ncols=num_columns, fontsize=8)
+        _add_legend(figure, entries, num_columns)
     return figure
 
 
@@ -300,12 +340,8 @@ def plot_agreement(comparisons: Sequence[Comparison], colors: Mapping[str, str])
     all_points = [comparison.points for comparison in comparisons if comparison.points is not None]
     highest = pd.concat(all_points).groupby("measure")[["reference", "other"]].max().max(axis=1)
 
-    # Fixed margins render much faster than a constrained layout, and this plot is drawn at every refit.
-    height = 2.9 * len(comparisons)
-    figure = Figure(figsize=(9.6, height))
-    figure.set_layout_engine("none")
-    margins = {"left": 0.06, "right": 1, "bottom": 0.5 / height, "top": 1 - 0.25 / height, "hspace": 0.36}
-    panels = figure.subplots(len(comparisons), len(MEASURES), squeeze=False, gridspec_kw=margins)
+    figure, all_axes = _panel_grid(len(comparisons), len(MEASURES), 3.0, above=0.35, below=0.55)
+    panels = [all_axes[first : first + len(MEASURES)] for first in range(0, len(all_axes), len(MEASURES))]
 
     styles = {label: series_style(index) | {"color": color} for index, (label, color) in enumerate(colors.items())}
     for comparison, points, row in zip(comparisons, all_points, panels, strict=True):
@@ -323,6 +359,5 @@ def plot_agreement(comparisons: Sequence[Comparison], colors: Mapping[str, str])
             axes.locator_params(nbins=4)
             axes.tick_params(labelsize=9)
 
-    handles = [Line2D([], [], linestyle="", **style) for style in styles.values()]
-    figure.legend(handles, list(styles), loc="upper center", bbox_to_anchor=(0.5, 0), ncols=6)
+    _add_legend(figure, {label: Line2D([], [], linestyle="", **style) for label, style in styles.items()}, 5)
     return figure

@@ -3,8 +3,17 @@
 from bisect import bisect_left
 from collections.abc import Sequence
 
-from flowdistill.measures.ethogram import TOUCHING_SECONDS, overlapping
-from flowdistill.study.events import Event, Recording, Span, class_spans, merge_spans, scored_spans, subtract_spans
+from flowdistill.measures.ethogram import TOUCHING_SECONDS
+from flowdistill.study.events import (
+    Event,
+    Recording,
+    Span,
+    class_spans,
+    merge_spans,
+    overlapping,
+    scored_spans,
+    subtract_spans,
+)
 
 POINT_TOLERANCE_SECONDS = 1.0
 """A predicted and a coded point event that are at most this far apart are the same event."""
@@ -57,6 +66,9 @@ def suggest(
         scored = merge_spans([*scored_spans(recording, label), *bouts])
 
         for part in subtract_spans(predicted, scored):
+            if not bouts and not rejected:
+                suggestions.append(Event(label, *part))
+                continue
             seconds = part.end - part.start
             remainders = subtract_spans([part], overlapping(rejected, part))
             is_rejected = _length(remainders) < seconds / 2
@@ -65,6 +77,8 @@ def suggest(
                 suggestions += [Event(label, *remainder) for remainder in remainders]
 
         points = [span for span in predicted if span.start == span.end]
+        if not points:
+            continue
         decided_points = [span for span in (*bouts, *rejected) if span.start == span.end]
         decided = merge_spans([*scored, *rejected])
         suggestions += [Event(label, *point) for point in _new_points(points, decided_points, decided)]

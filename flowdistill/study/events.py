@@ -4,6 +4,8 @@ All times are seconds on the clock of a video player, which starts with the firs
 starts before the video, the first frame is later than 0.
 """
 
+import math
+from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -245,11 +247,14 @@ class Recording:
 def merge_spans(spans: Iterable[Span], join_adjacent: bool = True) -> list[Span]:
     """Return the union of ``spans`` as sorted, disjoint spans."""
     merged: list[Span] = []
+    end = -math.inf
     for span in sorted(spans):
-        if merged and (span.start < merged[-1].end or (join_adjacent and span.start == merged[-1].end)):
-            merged[-1] = Span(merged[-1].start, max(span.end, merged[-1].end))
-        else:
+        if span.start > end or (span.start == end and not join_adjacent):
             merged.append(span)
+            end = span.end
+        elif span.end > end:
+            end = span.end
+            merged[-1] = Span(merged[-1].start, end)
     return merged
 
 
@@ -284,7 +289,28 @@ def subtract_spans(spans: Iterable[Span], removed: Iterable[Span]) -> list[Span]
 
 def intersect_spans(spans: Sequence[Span], others: Iterable[Span]) -> list[Span]:
     """Return the time that is in both ``spans`` and ``others``, as sorted, disjoint spans."""
-    return subtract_spans(spans, subtract_spans(spans, others))
+    first = merge_spans(spans)
+    second = merge_spans(others)
+    shared = []
+    first_index = second_index = 0
+    while first_index < len(first) and second_index < len(second):
+        (start, end), (other_start, other_end) = first[first_index], second[second_index]
+        if max(start, other_start) < min(end, other_end):
+            shared.append(Span(max(start, other_start), min(end, other_end)))
+        if end < other_end:
+            first_index += 1
+        else:
+            second_index += 1
+    return shared
+
+
+def overlapping(spans: Sequence[Span], span: Span) -> Sequence[Span]:
+    """Return the sorted, disjoint ``spans`` that share time with ``span``, or that contain it if it is a point."""
+    if span.start == span.end:
+        first = bisect_left(spans, span.start, key=lambda other: other.end)
+        return spans[first : bisect_right(spans, span.end, key=lambda other: other.start)]
+    first = bisect_right(spans, span.start, key=lambda other: other.end)
+    return spans[first : bisect_left(spans, span.end, key=lambda other: other.start)]
 
 
 def class_spans(events: Iterable[Event], label: str) -> list[Span]:
@@ -311,11 +337,12 @@ def unassisted(recording: Recording) -> Recording:
 
     events = []
     for event in recording.events:
-        assisted = recording.assisted.get(event.label, [])
-        if event.start < event.end:
-            events += [Event(event.label, *part) for part in subtract_spans([Span(event.start, event.end)], assisted)]
-        elif not any(start <= event.start <= end for start, end in assisted):
+        bout = Span(event.start, event.end)
+        assisted = overlapping(recording.assisted.get(event.label, []), bout)
+        if not assisted:
             events.append(event)
+        elif assisted[0].start > bout.start or assisted[0].end < bout.end:
+            events += [Event(event.label, *part) for part in subtract_spans([bout], assisted)]
 
     unscored = {}
     annotated = [Span(event.start, event.end) for event in events if event.start < event.end]
