@@ -249,7 +249,7 @@ def merge_spans(spans: Iterable[Span], join_adjacent: bool = True) -> list[Span]
     merged: list[Span] = []
     end = -math.inf
     for span in sorted(spans):
-        if span.start > end or (span.start == end and not join_adjacent):
+        if span.start > end or not merged or (span.start == end and not join_adjacent):
             merged.append(span)
             end = span.end
         elif span.end > end:

@@ -19,7 +19,13 @@ import {
 /** @typedef {{title: string, className: string, content: (row: Row) => string | Node}} Column */
 
 const MAX_CLIP_ROWS = 2000;
-const SOURCES = { hand: "hand-coded", accepted: "accepted", checked: "checked", predicted: "predicted", unknown: "unknown" };
+const SOURCES = {
+  hand: "hand-coded",
+  accepted: "accepted",
+  checked: "checked",
+  predicted: "predicted",
+  unknown: "unknown",
+};
 
 const measureSelect = byId("measure", HTMLSelectElement);
 const groupSelect = byId("group-by", HTMLSelectElement);

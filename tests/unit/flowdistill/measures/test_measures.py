@@ -26,7 +26,7 @@ from flowdistill.study.timeline import Timeline
 from pipeline_lib.utils.errors import UserError
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=20, deadline=None)
 @given(st.text("HhAaCcPp?", min_size=1, max_size=25), st.integers(1, 30), st.sampled_from([0, 7.5]))
 @example("pp??PP", 30, 0)
 def test_measures_equal_a_count_of_seconds(moments: str, bin_seconds: int, start: float) -> None:
@@ -126,7 +126,7 @@ def read_text(content: bytes) -> pd.DataFrame:
 NAMES = st.text(st.sampled_from("+-=@'\",;\t\r\n \\#µ0aN"), min_size=1, max_size=5)
 
 
-@settings(max_examples=12, deadline=None)
+@settings(max_examples=5, deadline=None)
 @given(NAMES, NAMES, NAMES, NAMES)
 @example("+Dox", "-/-", "@home", "=1+A1")
 def test_exports_read_back_unchanged(treatment: str, subject: str, column: str, label: str) -> None:

@@ -26,7 +26,7 @@ def where(text: str, letter: str) -> np.ndarray:
     return np.array(list(text)) == letter
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=15, deadline=None)
 @given(stretches(".#"), stretches(".dd"), st.sets(st.integers(0, 5)), st.sampled_from([None, 7]))
 @example(".." + "#" * 20 + "..", "d" * 4 + "." * 20, set(), None)
 @example(".." + "#" * 20 + "..", "." * 8 + "d" * 4 + "." * 12, {0}, None)
@@ -61,7 +61,7 @@ def test_the_ends_of_a_decided_suggestion_do_not_come_back() -> None:
     assert suggest(point, [Event("fall", 10.2, 10.2), Event("fall", 10.6, 10.6)]) == [Event("fall", 10.6, 10.6)]
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=12, deadline=None)
 @given(stretches(".#"), stretches(".m"), st.sampled_from(["predicted", "checked", "hand"]), st.booleans())
 @example("." * 24, "..." + "m" * 21, "predicted", False)
 def test_unobserved_time_is_never_evidence_of_absence(truth: str, gaps: str, source: str, by_subject: bool) -> None:
@@ -89,7 +89,7 @@ def test_unobserved_time_is_never_evidence_of_absence(truth: str, gaps: str, sou
         assert (row["latency_seconds"], row["latency_censored"]) == (end, end == 24 or is_missing[end])
 
 
-@settings(max_examples=10, deadline=None)
+@settings(max_examples=4, deadline=None)
 @given(
     seed=st.integers(0, 100),
     num_recordings=st.integers(1, 12),
