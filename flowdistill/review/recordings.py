@@ -3,7 +3,6 @@
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from random import Random
@@ -201,6 +200,7 @@ class Recordings:
         self._sizes = {row["path"]: (row["width"], row["height"]) for row in manifest.to_pylist()}
         recordings = read_or_recall(spec.run, lambda: read_label_files(spec.dataset), list[Recording], usable.values())
         self.codings = RecordingCodings(store, recordings)
+        self._results: tuple[str, StudyResults] | None = None
         self._progress: dict[tuple[str, str | None], _Progress] = {}
         # The sheet may have gained files since the last fit.
         for recording in recordings:
@@ -356,15 +356,26 @@ class Recordings:
         ranked = rank_spans(recordings, timelines, reviewed, self._window)
         return [videos[index].describe(**span._asdict()) for index, span in ranked[:size]]
 
+    def _model_ethograms(self) -> list[Ethogram | None]:
+        """Return the prediction for each recording under the current class names."""
+        names = self.codings.current_names(self._evaluation.classes[1:] if self._evaluation else [])
+        if all(names.get(label) == label for one in filter(None, self._ethograms) for label in one.tracks):
+            return self._ethograms
+        return [ethogram.rename_predictions(names) if ethogram else None for ethogram in self._ethograms]
+
     def results(self) -> StudyResults:
         """Return the results of all recordings, from hand labels where they exist and from predictions elsewhere."""
-        evaluation = self._evaluation
-        names = self.codings.current_names(evaluation.classes[1:] if evaluation else [])
-        recordings = self.codings.recordings()
-        predictions = [ethogram.rename_predictions(names) if ethogram else None for ethogram in self._ethograms]
-        dismissed = [self._dismissed(index) for index in range(len(recordings))]
-        training = training_of(evaluation) if evaluation else None
-        return combine_results(recordings, self.codings.classes, predictions, training, dismissed)
+        with self.codings.store.lock:
+            version = self.codings.store.digest
+            if self._results is None or self._results[0] != version:
+                recordings = self.codings.recordings()
+                dismissed = [self._dismissed(index) for index in range(len(recordings))]
+                training = training_of(self._evaluation) if self._evaluation else None
+                results = combine_results(
+                    recordings, self.codings.classes, self._model_ethograms(), training, dismissed
+                )
+                self._results = (version, results)
+            return self._results[1]
 
     def suspects(self) -> NoReturn:
         """Raise ``UserError``, because label error ranking is available only for clips."""

@@ -33,6 +33,7 @@ from flowdistill.review.videos import ReviewVideo
 from flowdistill.runs.layout import FUSION, RunLayout
 from flowdistill.runs.spec import run_layout
 from flowdistill.runs.trust import check_editable
+from flowdistill.study.formulas import is_formula
 from flowdistill.study.regions import (
     ALL_VIDEOS,
     Region,
@@ -54,14 +55,11 @@ from pipeline_lib.utils.process_tree import stop_process_tree
 from pipeline_lib.utils.storage import as_path
 from pipeline_lib.video.content import file_identity
 
-# A spreadsheet runs a cell that begins with one of these as a formula.
-_FORMULA_PREFIXES = ("=", "+", "-", "@")
-
 
 def check_name(name: str) -> None:
     """Raise ``UserError`` if the name of a class or subject would not survive a round trip through a CSV file."""
-    if name.startswith(_FORMULA_PREFIXES):
-        raise UserError(f"A name cannot begin with {name[0]}, because spreadsheets would run it as a formula.")
+    if is_formula(name):
+        raise UserError(f"Spreadsheets would run {name!r} as a formula. Choose a name with a different beginning.")
     if split_labels(name) != [name]:
         raise UserError(f"{name!r} would be read as a list. Write it without ; or | and without brackets around it.")
 
