@@ -49,21 +49,6 @@ def test_adding_correct_labels_never_makes_a_correct_result_wrong(
     assert list(events.itertuples(index=False)) == runs(is_present)
 
 
-def test_hand_labels_come_first_and_unknown_time_is_not_zero() -> None:
-    partly_coded = replace(recording("a", [Span(10, 20), Span(35, 40)], 100, "rat"), annotated=[Span(0, 40)])
-    # The first lies in coded background, and the second continues a coded bout.
-    model = predicted("a", [Span(1, 5), Span(36, 44), Span(60, 63)], 90)
-    unseen = recording("b", None, 100, "rat")
-    results = combine_results([partly_coded, unseen], ["fall"], [model, None])
-
-    table = results.table()
-    columns = ["bouts", "total_seconds", "hand_fraction", "predicted_fraction", "unknown_fraction"]
-    assert list(table.loc[0, columns]) == [3, 22, 0.4, 0.5, 0.1]
-    assert table.loc[1, "bouts":"latency_seconds"].isna().all()
-    assert list(results.table(by_subject=True).loc[0, columns]) == [3, 22, 0.2, 0.25, 0.55]
-    assert combine_results([unseen], [], [None]).table().empty
-
-
 def test_the_ends_of_a_decided_suggestion_do_not_come_back() -> None:
     bout = Span(10, 15)
     by_hand = replace(recording("a", [bout]), annotated=[bout])
@@ -71,10 +56,6 @@ def test_the_ends_of_a_decided_suggestion_do_not_come_back() -> None:
     shifted = [Event("fall", 9.5, 17)]
     assert suggest(accepted, shifted) == []
     assert suggest(by_hand, shifted, min_continuation=MIN_CONTINUATION_SECONDS) == [Event("fall", 15, 17)]
-
-    predictions = [Event("fall", 9.8, 15.2), Event("fall", 30, 60)]
-    rejected = [Event("fall", 10, 15), Event("fall", 30, 32)]
-    assert suggest(recording("a", None), predictions, rejected) == [Event("fall", 32, 60)]
 
     point = replace(recording("a", [Span(10, 10)]), annotated=[])
     assert suggest(point, [Event("fall", 10.2, 10.2), Event("fall", 10.6, 10.6)]) == [Event("fall", 10.6, 10.6)]

@@ -2,8 +2,8 @@
 
 import numpy as np
 
+from flowdistill.measures.combine import combine_results
 from flowdistill.measures.ethogram import Ethogram, Track
-from flowdistill.measures.study import combine_results
 from flowdistill.measures.suggestions import suggest
 from flowdistill.review.recordings import rank_spans
 from flowdistill.study.events import Event, Recording, Span
@@ -26,14 +26,14 @@ def test_uncertain_spans_come_first_then_events_then_background() -> None:
 
 def test_results_take_hand_labels_first_and_never_count_unknown_time_as_zero() -> None:
     coded = Recording(Observation(("1",)), "rat", "train", 100, [Event("a", 10, 20), Event("a", 35, 40)], [Span(0, 40)])
-    # The first is in coded background, and the second is a bout that was coded.
+    # The first is in coded background, and the second continues a bout that was coded.
     track = Track(predicted_bouts=[Span(1, 5), Span(36, 44), Span(60, 63)], predicted=[Span(0, 90)])
     unseen = Recording(Observation(("2",)), "rat", "unlabeled", 100)
     results = combine_results([coded, unseen], ["a"], [Ethogram(coded.observation, coded.span, {"a": track}), None])
 
     table = results.table()
     columns = ["bouts", "total_seconds", "hand_fraction", "predicted_fraction", "unknown_fraction"]
-    assert list(table.loc[0, columns]) == [3, 18, 0.4, 0.5, 0.1]
+    assert list(table.loc[0, columns]) == [3, 22, 0.4, 0.5, 0.1]
     assert table.loc[1, "bouts":"latency_seconds"].isna().all()
-    assert list(results.table(by_subject=True).loc[0, columns]) == [3, 18, 0.2, 0.25, 0.55]
+    assert list(results.table(by_subject=True).loc[0, columns]) == [3, 22, 0.2, 0.25, 0.55]
     assert combine_results([unseen], [], [None]).table().empty
