@@ -3,17 +3,12 @@
 This is a separate workflow. It runs in the folder of shards that `flowdistill/inference/batch.py` has prepared.
 """
 
-import signal
 import sys
 
-from pipeline_lib.orchestration.interrupts import end_jobs_on_interrupt, interrupt_with_watcher
-from pipeline_lib.orchestration.slurm import prepare_slurm
+from pipeline_lib.orchestration.process import prepare_process, supervise_jobs
 from pipeline_lib.utils.gpu import visible_gpus
 
-prepare_slurm()
-
-# The profiles send this signal before the time limit. These jobs save each video as it finishes, so they can ignore it.
-signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+prepare_process()
 
 
 resource_scopes:
@@ -39,6 +34,4 @@ rule infer:
 
 
 onstart:
-    prepare_slurm()
-    end_jobs_on_interrupt()
-    interrupt_with_watcher()
+    supervise_jobs()

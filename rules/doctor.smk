@@ -1,15 +1,11 @@
 """Run the test job of `flowdistill doctor --profile`. This is a separate workflow."""
 
-import os
-import sys
 from pathlib import Path
 
-from pipeline_lib.orchestration.slurm import prepare_slurm
+from pipeline_lib.orchestration.process import prepare_process, supervise_jobs
 
 FOLDER = Path(config["folder"])
-SEARCH_PATH = [str(Path(sys.executable).parent), config["launchers"], *os.get_exec_path()]
-os.environ.update(PATH=os.pathsep.join(SEARCH_PATH))
-prepare_slurm()
+prepare_process(Path(config["launchers"]))
 
 
 # The rule is called `distill` so that the profile gives it the same nodes, GPUs and launcher as a real distillation.
@@ -28,4 +24,4 @@ rule distill:
 
 
 onstart:
-    prepare_slurm()
+    supervise_jobs()

@@ -1,5 +1,7 @@
 """Define the targets that users request by name or by path. A named target builds its report and all results in it."""
 
+import sys
+
 STORED = Artifact(LAYOUT.root / "{artifact}", "restore", "{artifact}")
 
 
@@ -52,7 +54,7 @@ if str(rules.file.output[0]) != str(LAYOUT.root / "{file}"):
 rule download:
     """Download the videos that are listed under `downloads` in the configuration."""
     input:
-        combine_errors()(lambda wildcards: PLAN.downloads()),
+        exit_on_user_error()(lambda wildcards: PLAN.downloads()),
 
 
 rule evaluate:

@@ -1,5 +1,7 @@
 """Train the models. All stages share one trainer, but each has its own rule so that it can be configured by name."""
 
+from pipeline_lib.config.experiments import PUBLISHERS
+
 WEIGHTS = Artifact(LAYOUT.weights("{experiment}", "{split}", "{seed}"), "train", "{experiment}", "{split}-{seed}")
 
 

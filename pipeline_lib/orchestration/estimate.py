@@ -377,7 +377,7 @@ def _evaluation(plan: Plan, replicate: Replicate, num_replicates: int, speeds: S
 
 
 _SHARE_CORES = ("manifest", "extract_frames", "extract_motion", "extract_motion_on_cpu")
-"""Rules whose jobs share the machine's cores, each using at most half (``cpu_threads`` in rules/common.smk)."""
+"""Rules whose jobs share the machine's cores, each using at most half (``cpu_threads`` in rules/resources.smk)."""
 
 
 @dataclass(frozen=True)

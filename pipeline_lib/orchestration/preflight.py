@@ -1,6 +1,6 @@
 """Detect at plan time the errors that a job would otherwise raise hours or days into an invocation.
 
-``config_loader`` validates the configuration on its own. The checks here also need the machine, the manifests or the
+``check_config`` validates the configuration on its own. The checks here also need the machine, the manifests or the
 models, and they cover only the jobs that are about to run.
 """
 
@@ -26,7 +26,7 @@ from pipeline_lib.manifest.data_checks import UNMATCHED, read_findings
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.orchestration.check_config import check_experiments
 from pipeline_lib.orchestration.invocations import active_invocations, check_conflicts, workflow_record
-from pipeline_lib.orchestration.pretrained import check_starts
+from pipeline_lib.orchestration.pretrained import check_starts, fetch_named_weights, unfetchable_weights
 from pipeline_lib.orchestration.replicate import Replicate
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.utils.caches import PACKAGE
@@ -69,11 +69,11 @@ class Preflight:
 
     def check(self) -> None:
         """Raise one ``UserError`` that lists every problem that the pending jobs are known to have."""
-        names = [name for name, rule in self.reruns.planned_jobs().items() if rule != "restore"]
+        names = self._pending()
         jobs = list(self._network_jobs(names))
         if self.reruns.flags.is_dry_run or not self.has_run:
             # A target that is given as a file has not been through these two checks yet.
-            trainings = [job.replicate for job in jobs if job.protocol is None]
+            trainings = self._trainings()
             experiments = dict.fromkeys(replicate.experiment for replicate in trainings)
             check_experiments(self.config, self.reruns.plan.sources, experiments, compatibility=True)
             check_starts(trainings)
@@ -85,6 +85,18 @@ class Preflight:
         problems += self._model_problems(self._model_requests(names, jobs))
         if problems:
             raise combine_errors(problems)
+
+    def warn_about_missing_weights(self) -> None:
+        """Warn about the initial weights that ``fetch_weights`` will not be able to download."""
+        for problem in unfetchable_weights(self._trainings()):
+            self._warn(problem)
+
+    def fetch_weights(self) -> None:
+        """Download pretrained weights before the first job, because compute nodes are often offline."""
+        problems = unfetchable_weights(self._trainings())
+        if problems:
+            raise combine_errors(problems)
+        fetch_named_weights(self.config, self.reruns.scheduled)
 
     def report_unmatched_videos(self) -> None:
         """Warn about datasets that have both missing videos and unlisted files, which suggests a naming mismatch."""
@@ -106,6 +118,13 @@ class Preflight:
         if not self.reruns.flags.is_dry_run:
             raise UserError(message)
         self._warn(message)
+
+    def _pending(self) -> list[str]:
+        """List the artifacts that have to be computed."""
+        return [name for name, rule in self.reruns.planned_jobs().items() if rule != "restore"]
+
+    def _trainings(self) -> list[Replicate]:
+        return [job.replicate for job in self._network_jobs(self._pending()) if job.protocol is None]
 
     def _network_jobs(self, names: Sequence[str]) -> Iterator[_NetworkJob]:
         for name in names:

@@ -4,8 +4,6 @@ Frame extraction can take days before a training job loads its initial weights, 
 The checks need only the file's header or, if the file has not been downloaded, the table of public sources.
 """
 
-import functools
-import logging
 from collections.abc import Iterable
 
 from pipeline_lib.artifacts.provenance import read_metadata
@@ -22,8 +20,6 @@ from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.orchestration.replicate import Replicate
 from pipeline_lib.utils.errors import UserError, first_few
 
-logger = logging.getLogger(__name__)
-
 
 def check_starts(replicates: Iterable[Replicate]) -> None:
     """Raise one ``UserError`` that lists every replicate whose imported weights do not fit its model."""
@@ -39,8 +35,8 @@ def check_starts(replicates: Iterable[Replicate]) -> None:
         raise combine_errors(problems)
 
 
-def check_fetchable(replicates: Iterable[Replicate], *, is_dry: bool) -> None:
-    """Raise one ``UserError`` that lists all missing weights that cannot be downloaded. A dry run only warns."""
+def unfetchable_weights(replicates: Iterable[Replicate]) -> list[str]:
+    """Return a message for each of the replicates' initial weights that are missing and cannot be downloaded."""
     readers: dict[str, dict[str, Replicate]] = {}
     for replicate in _one_per_experiment(replicates):
         if _starts_imported(replicate):
@@ -52,15 +48,7 @@ def check_fetchable(replicates: Iterable[Replicate], *, is_dry: bool) -> None:
         problem = _unfetchable(name, next(iter(replicates_by_key.values())))
         if problem:
             problems.append(f"{first_few(replicates_by_key, 3, ', ')}: the weights `{name}` are missing, and {problem}")
-    if problems and not is_dry:
-        raise combine_errors(problems)
-    for problem in problems:
-        _warn(problem)
-
-
-@functools.cache
-def _warn(problem: str) -> None:
-    logger.warning(f"warning: {problem}")
+    return problems
 
 
 def _one_per_experiment(replicates: Iterable[Replicate]) -> Iterable[Replicate]:

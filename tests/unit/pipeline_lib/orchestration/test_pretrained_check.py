@@ -9,24 +9,25 @@ import torch
 
 from pipeline_lib.models.io import save_weights
 from pipeline_lib.models.pretrained import hub as availability
-from pipeline_lib.orchestration import pretrained as starts
 from pipeline_lib.orchestration.plan import Plan
-from pipeline_lib.orchestration.replicate import with_sources
+from pipeline_lib.orchestration.preflight import Preflight
+from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.network import _unreachable, unreachable
 
 GOOGLENET = "torchvision/googlenet"
 
 
-def check_fetchable(plan: Plan, target: str, *, is_dry: bool) -> None:
-    """Check the trainings behind a target, as the workflow does while none has finished."""
-    starts.check_fetchable(with_sources(plan.replicates(*plan.experiments_of(target))), is_dry=is_dry)
+def preflight(plan: Plan, target: str) -> Preflight:
+    """Plan a target, as the workflow does while none of its jobs has finished."""
+    reruns = Reruns(plan)
+    reruns.request([plan.layout.report(target)])
+    return Preflight(reruns, print)
 
 
 @pytest.fixture
 def offline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(availability, "unreachable", lambda host: "no network")
-    starts._warn.cache_clear()
 
 
 def starting(init_from: str, name: str = "baseline_demo", **more: Any) -> dict[str, Any]:
@@ -107,7 +108,7 @@ def test_without_a_network_a_real_run_is_refused_with_three_ways_out(
 ) -> None:
     plan = planned(starting("imagenet", model=full()) | {"output": str(tmp_path)})
     with pytest.raises(UserError) as caught:
-        check_fetchable(plan, "baseline_demo", is_dry=False)
+        preflight(plan, "baseline_demo").fetch_weights()
     text = str(caught.value)
     for words in (
         "experiments.baseline_demo.init_from",
@@ -118,18 +119,19 @@ def test_without_a_network_a_real_run_is_refused_with_three_ways_out(
         "--config init_from=random",
     ):
         assert words in text
+    checks = preflight(plan, "baseline_demo")
     for _ in range(2):
-        check_fetchable(plan, "baseline_demo", is_dry=True)
-    assert capsys.readouterr().err.count("warning: experiments.baseline_demo.init_from") == 1
+        checks.warn_about_missing_weights()
+    assert capsys.readouterr().out.count("warning: experiments.baseline_demo.init_from") == 1
     # A target that does not need the file, a file that lies where it would be downloaded, and an imported one.
-    check_fetchable(plan, "teacher_demo", is_dry=False)
+    preflight(plan, "teacher_demo").fetch_weights()
     path = plan.layout.public_checkpoints() / "googlenet-1378be20.pth"
     path.parent.mkdir(parents=True)
     path.touch()
-    check_fetchable(plan, "baseline_demo", is_dry=False)
+    preflight(plan, "baseline_demo").fetch_weights()
     path.unlink()
     imported(plan, GOOGLENET, model={"name": "i2d", "options": {"norm_scale": True}}, two_dimensional=True)
-    check_fetchable(plan, "baseline_demo", is_dry=False)
+    preflight(plan, "baseline_demo").fetch_weights()
 
 
 def test_a_file_that_no_address_leads_to_is_said_to_be_absent(planned: Any, tmp_path: Path, offline: None) -> None:
@@ -142,14 +144,14 @@ def test_a_file_that_no_address_leads_to_is_said_to_be_absent(planned: Any, tmp_
     ):
         plan = planned(starting(init_from, model=full()) | {"output": str(tmp_path)})
         with pytest.raises(UserError, match=words):
-            check_fetchable(plan, "baseline_demo", is_dry=False)
+            preflight(plan, "baseline_demo").fetch_weights()
 
 
 def test_who_trains_nothing_is_not_told_to_start_from_random_weights(
     planned: Any, tmp_path: Path, offline: None
 ) -> None:
     with pytest.raises(UserError, match="or leave out the experiment") as caught:
-        check_fetchable(planned({"output": str(tmp_path)}), "public_s3d", is_dry=False)
+        preflight(planned({"output": str(tmp_path)}), "public_s3d").fetch_weights()
     assert "random" not in str(caught.value)
 
 
@@ -158,7 +160,7 @@ def test_one_message_names_all_that_read_an_absent_file(planned: Any, tmp_path: 
     both["experiments"] |= starting("imagenet", "teacher_demo", model=full())["experiments"]
     plan = planned(both | {"output": str(tmp_path)})
     with pytest.raises(UserError) as caught:
-        check_fetchable(plan, "rgb_flow_demo", is_dry=False)
+        preflight(plan, "rgb_flow_demo").fetch_weights()
     assert "experiments.baseline_demo.init_from, experiments.teacher_demo.init_from: the weights" in str(caught.value)
     assert str(caught.value).count("three options") == 1
 

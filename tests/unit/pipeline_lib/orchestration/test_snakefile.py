@@ -5,10 +5,12 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import forkserver
 import pytest
+from small_project import copy_sources
 
 
 def snakemake(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -131,3 +133,54 @@ def test_jobs_in_conda_environments_find_the_library_from_any_folder(
     snakemake(tmp_path, "--sdm", "conda", "--snakefile", snakefile, "--", "output/media/synthetic/train.csv")
     library = Path((tmp_path / "found").read_text().strip().split(os.pathsep)[0])
     assert (library / "pipeline_lib/__main__.py").read_bytes() == (repository / "pipeline_lib/__main__.py").read_bytes()
+
+
+WRAPPER = """
+include: "Snakefile"
+
+rule save_environment:
+    output: "environment"
+    shell: "env -0 > {output}"
+"""
+# The public names of `flowdistill` are imported on first use, which is here inside the job.
+READER = """
+import sys
+from pathlib import Path
+import flowdistill
+
+@flowdistill.register_dataset("mine")
+def read(config):
+    for name in flowdistill.__all__:
+        getattr(flowdistill, name)
+    modules = [module for name, module in sys.modules.items() if name.startswith(("flowdistill", "pipeline_lib"))]
+    Path("imported").write_text("\\n".join(module.__file__ for module in modules))
+    return [flowdistill.Video(f"{index}.mp4", ["class"]) for index in range(5)]
+"""
+
+
+@pytest.mark.slow
+def test_a_cluster_job_and_its_plugin_use_only_the_snapshot(repository: Path, tmp_path: Path) -> None:
+    copy_sources(repository, tmp_path / "clone")
+    clone = tmp_path / "clone"
+    (clone / "wrapper.smk").write_text(WRAPPER)
+    (clone / "my_reader.py").write_text(READER)
+    config = {"plugins": ["my_reader.py"], "datasets": {"mine": {"format": "mine", "probe": "none"}}}
+    (clone / "my.json").write_text(json.dumps(config))
+    command = [sys.executable, "-m", "snakemake", "--cores", "1", "-s", "wrapper.smk", "--configfile", "my.json"]
+    subprocess.run([*command, "--", "save_environment"], cwd=clone, check=True)
+    # A cluster job inherits the variables of Snakemake itself, which lack the PYTHONPATH of the shell prefix.
+    variables = dict(line.split("=", 1) for line in (clone / "environment").read_text().split("\0") if line)
+    del variables["PYTHONPATH"]
+
+    for name in ("pipeline_lib", "flowdistill", "rules", "workflow"):
+        shutil.rmtree(clone / name)
+        (clone / name).mkdir()
+        (clone / name / "__init__.py").write_text("half an edit")
+    (clone / "my_reader.py").write_text("half an edit")
+    job = ["--target-jobs", "manifest:dataset=mine,token=run-node", "--allowed-rules", "manifest", "--mode", "remote"]
+    subprocess.run([*command, *job, "--no-hooks"], cwd=clone, env=variables, check=True)
+
+    assert (clone / "output/manifests/mine/summary.json").is_file()
+    files = list(map(Path, (clone / "imported").read_text().splitlines()))
+    assert all(file.is_relative_to(clone / "output/.jobs/.snapshots") for file in files)
+    assert any(file.match("flowdistill/inference/predictor.py") for file in files)

@@ -1,0 +1,68 @@
+"""Share this machine's cores and GPUs among jobs. On a cluster, the profile sets these resources instead."""
+
+from snakemake.exceptions import WorkflowError
+
+from pipeline_lib.orchestration.lifecycle import exit_on_user_error
+from pipeline_lib.utils.cpu import cores, visible_cores
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.gpu import CORES_PER_GPU, outdated_driver, visible_gpus
+
+try:
+    PROVIDED_CORES = workflow.cores
+except WorkflowError:
+    PROVIDED_CORES = 1
+
+# In a container with a CPU quota, `--cores all` counts the host's cores, and that many jobs would not fit into memory.
+CORES_PER_THREAD = PROVIDED_CORES // cores() if PROVIDED_CORES == visible_cores() >= cores() else 1
+NUM_GPUS = 0 if CONFIG.hardware.device == "cpu" else len(visible_gpus())
+if NUM_GPUS and outdated_driver():
+    # Small targets fall back to the CPU. The preflight checks stop large ones.
+    NUM_GPUS = 0
+
+
+# The default profile cannot know how many GPUs there are, so jobs reserve GPUs in thousandths of the machine's total.
+resource_scopes:
+    gpu_permille="local",
+
+
+def gpu_permille(num_gpus):
+    return 1000 * num_gpus // NUM_GPUS if NUM_GPUS else 0
+
+
+@exit_on_user_error()
+def training_gpus(wildcards):
+    replicate = PLAN.replicate(wildcards.experiment, wildcards.split, wildcards.seed)
+    return CONFIG.hardware.gpus_per_training or replicate.useful_gpus(NUM_GPUS)
+
+
+@exit_on_user_error()
+def launcher(num_gpus):
+    """Return the command that starts a job. If the machine has GPUs, the command first reserves `num_gpus` of them."""
+    if not NUM_GPUS:
+        return "python"
+    if num_gpus > NUM_GPUS:
+        raise UserError(f"hardware.gpus_per_training: {num_gpus}, but only {NUM_GPUS} GPUs are available. Reduce it.")
+    hold = f"env PIPELINE_CORES={gpu_threads(num_gpus) // CORES_PER_THREAD} python -m pipeline_lib.utils.gpu"
+    count = num_gpus if CONFIG.hardware.gpus_per_training else f"1-{num_gpus}"
+    return f"{hold} 1 python" if num_gpus == 1 else f"{hold} {count} torchrun --standalone"
+
+
+def gpu_threads(num_gpus, otherwise=CORES_PER_THREAD):
+    """Return the cores that a job with GPUs reserves for decoding."""
+    most = CORES_PER_GPU * num_gpus * CORES_PER_THREAD
+    return max(CORES_PER_THREAD, min(PROVIDED_CORES * num_gpus // NUM_GPUS, most)) if NUM_GPUS else otherwise
+
+
+def cpu_threads(num_jobs, least=1):
+    """Return the cores that each of `num_jobs` CPU jobs reserves.
+
+    A job can start only when all of its cores are free, so no job reserves more than half of the machine. On a machine
+    with GPUs, CPU jobs reserve as many cores as GPU jobs do, so that neither kind of job can starve the other.
+    """
+    if NUM_GPUS:
+        return PROVIDED_CORES // max(1, PROVIDED_CORES // gpu_threads(CONFIG.hardware.gpus_per_training or 1))
+    return max(least * CORES_PER_THREAD, PROVIDED_CORES // max(2, num_jobs))
+
+
+def shard_threads(wildcards):
+    return cpu_threads(CONFIG.datasets[wildcards.dataset].shards)
