@@ -16,7 +16,8 @@ from typing import Any, NamedTuple, TypeVar
 from pydantic import create_model
 
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
-from pipeline_lib.artifacts.plugin_files import frozen_path, use_frozen_plugins
+from pipeline_lib.artifacts.plugin_edits import RESTART, check_unedited, record_import
+from pipeline_lib.artifacts.plugin_files import frozen_path, module_name, source_files, use_frozen_plugins
 from pipeline_lib.config.base import Section
 from pipeline_lib.config.model_options import PluginOptions
 from pipeline_lib.config.model_registry import NETWORKS, ModelEntry
@@ -183,7 +184,9 @@ def add_plugin(kind: str, name: str, taken: Iterable[str], plugin: Plugin) -> No
     # A module may register a name again, as when a notebook cell is rerun.
     is_repeated = previous is not None and previous.module == plugin.module
     if (previous or name in taken) and not is_repeated:
-        raise UserError(f"the {kind} `{name}` is already registered. Choose another name.")
+        restart = f" {RESTART} if it replaces an earlier plug-in." if previous else ""
+        raise UserError(f"the {kind} `{name}` is already registered. Choose another name.{restart}")
+    record_import(plugin.module.removeprefix(PLUGIN_PREFIX))
     PLUGINS[kind][name] = plugin
 
 
@@ -211,19 +214,21 @@ def _installed() -> list[str]:
     return sorted(entry.module for entry in entry_points(group="flowdistill.plugins"))
 
 
-def load_plugins(sources: Iterable[str | Path] = (), *, installed: bool = True) -> None:
+def load_plugins(sources: Iterable[str | Path] = (), *, installed: bool = True, allow_edits: bool = False) -> None:
     """Import plug-ins, each once.
 
     Args:
         sources: Paths of ``.py`` files, or names of importable modules.
         installed: Also import the entry points of the group ``flowdistill.plugins``.
+        allow_edits: Keep using a plug-in that has been edited since this process imported it.
 
     Raises:
-        UserError: If a plug-in is missing or fails to import.
+        UserError: If a plug-in is missing, fails to import, or has been edited.
     """
     if installed:
         sources = [*_installed(), *sources]
     for source in map(str, sources):
+        earlier_modules = _registering_modules()
         try:
             _import(source)
         except Exception as error:
@@ -231,9 +236,30 @@ def load_plugins(sources: Iterable[str | Path] = (), *, installed: bool = True) 
             location = f"{frames[-1].filename}:{frames[-1].lineno}" if frames else source
             reason = error if isinstance(error, UserError) else f"{type(error).__name__}: {error}"
             raise UserError(f"cannot load the plug-in {location}: {reason}") from error
-        for plugins in PLUGINS.values():
-            for plugin in plugins.values():
-                SOURCES.setdefault(plugin.module, source)
+
+        record_import(_main_module(source))
+        if not allow_edits:
+            check_unedited(_main_module(source))
+        # The user may have imported this plug-in, or an unrelated one, before the call.
+        for module in sorted(_registering_modules() - SOURCES.keys()):
+            if module not in earlier_modules or module in modules_of(source):
+                SOURCES[module] = source
+
+
+def modules_of(source: str) -> set[str]:
+    """Return the modules of a loaded plug-in, including its local imports, in the form of ``Plugin.module``."""
+    main = _main_module(source)
+    # A namespace package has no file.
+    files = source_files(main) if sys.modules[main].__file__ else {}
+    return {PLUGIN_PREFIX + module_name(file) for file in files}
+
+
+def _main_module(source: str) -> str:
+    return Path(source).stem if source.endswith(".py") else source
+
+
+def _registering_modules() -> set[str]:
+    return {plugin.module for plugins in PLUGINS.values() for plugin in plugins.values()}
 
 
 def list_models(pattern: str = "*", *, pretrained: bool = False) -> list[str]:
@@ -276,4 +302,6 @@ def _import(source: str) -> None:
     importlib.invalidate_caches()
     module = importlib.import_module(path.stem)
     if Path(getattr(module, "__file__", None) or "").resolve() != path.resolve():
-        raise UserError(f"its name is taken by {module!r}. Rename the file.")
+        is_plugin = PLUGIN_PREFIX + path.stem in _registering_modules()
+        restart = f" {RESTART} if it replaces that plug-in." if is_plugin else ""
+        raise UserError(f"its name is taken by {module!r}. Rename the file.{restart}")

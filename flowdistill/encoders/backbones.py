@@ -6,6 +6,7 @@ from flowdistill.runs.spec import find_model
 from pipeline_lib.artifacts.checksums import cached_file_digest, digest
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX, plugin_hashes
 from pipeline_lib.artifacts.layout import WEIGHTS, Layout
+from pipeline_lib.artifacts.plugin_edits import check_unedited
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.registry import plugin_modules
@@ -94,5 +95,6 @@ def backbone_digest(backbone: str) -> str:
         return hub.weights_digest(path)
     hashes = [cached_file_digest(path)]
     for module in backbone_plugins(str(path)):
+        check_unedited(module.removeprefix(PLUGIN_PREFIX))
         hashes += sorted(plugin_hashes(module.removeprefix(PLUGIN_PREFIX)).values())
     return digest(hashes)

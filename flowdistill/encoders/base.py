@@ -13,10 +13,12 @@ import torch
 from threadpoolctl import threadpool_limits
 from torch import Tensor, nn
 
+from flowdistill.encoders.registry import check_encoder_unedited
 from flowdistill.frames.views import View
 from flowdistill.runs.spec import BUILTIN_ENCODERS, EncoderOptions, EncoderRecord, FeatureSpec, HeadOptions
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX, code_identity, plugin_hashes
+from pipeline_lib.artifacts.plugin_reads import recording_reads, undeclared_reads
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.registry import PLUGINS, plugin_modules
 from pipeline_lib.utils.errors import UserError
@@ -95,10 +97,26 @@ def _options_for(name: str, options: EncoderOptions) -> EncoderOptions:
     return options if name in BUILTIN_ENCODERS else EncoderOptions(window=options.window)
 
 
+def _build_encoder(name: str, options: EncoderOptions) -> FrozenEncoder:
+    """Build an encoder. Raise ``UserError`` if it reads a file that neither ``DATA_FILES`` nor ``identity`` covers."""
+    cls = encoder_class(name)
+    options = _options_for(name, options)
+    if name in BUILTIN_ENCODERS or cls.identity(options):
+        return cls(options)
+
+    with recording_reads():
+        encoder = cls(options)
+    modules = [module.removeprefix(PLUGIN_PREFIX) for module in plugin_modules("encoder", name)]
+    for problem in undeclared_reads(modules):
+        raise UserError(problem)
+    return encoder
+
+
 def plugin_source(name: str) -> list[str]:
     """Return the hashes of the Python files of an encoder's plug-in. A built-in encoder has none."""
     hashes: dict[str, str] = {}
     for module in plugin_modules("encoder", name):
+        check_encoder_unedited(name)
         hashes |= plugin_hashes(module.removeprefix(PLUGIN_PREFIX))
     return sorted(value for file, value in hashes.items() if file.endswith(".py"))
 
@@ -112,6 +130,7 @@ def encoder_identity(name: str, options: EncoderOptions) -> dict[str, Any]:
                 f"The encoder `{name}` is defined in a script or notebook, from which `predict` could not load it. "
                 "Move it to its own .py file (in a notebook, with %%writefile), and pass that file as `plugins`."
             )
+        check_encoder_unedited(name)
         # File names are left out, so that moving or renaming a plug-in does not invalidate its features.
         hashes = sorted(plugin_hashes(module.removeprefix(PLUGIN_PREFIX)).values())
         identity = {**identity, "code": [identity["code"], *hashes] if "code" in identity else hashes}
@@ -197,7 +216,7 @@ class Encoders:
         # Randomly initialized weights have to be the same in every process, and at inference.
         with torch.random.fork_rng(devices=[]):
             torch.default_generator.manual_seed(0)
-            encoder = encoder_class(name)(_options_for(name, options))
+            encoder = _build_encoder(name, options)
         encoder.eval().requires_grad_(False).to(self._device_of(encoder))
         if not getattr(encoder, "views", None) or not getattr(encoder, "outputs", None):
             raise UserError(f"The encoder `{name}` must set `views` and `outputs` (docs/plugins.md).")

@@ -1,13 +1,21 @@
 """Register encoders for ``flowdistill fit`` from outside the package (docs/plugins.md)."""
 
+import json
 from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
 
-from flowdistill.runs.spec import BUILTIN_ENCODERS
-from pipeline_lib.config.registry import Plugin
+from flowdistill.runs.spec import BUILTIN_ENCODERS, EncoderOptions
+from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
+from pipeline_lib.artifacts.plugin_edits import RESTART, check_unedited
+from pipeline_lib.config.registry import PLUGINS, Plugin
 from pipeline_lib.plugins import Function, add_plugin, calling_module
 from pipeline_lib.utils.errors import UserError
 
 EXCLUDE_FROM_FINGERPRINT = True
+
+_IDENTITIES: dict[Any, str] = {}
+"""The first ``identity`` of each registered class. It can describe weights that were read during the import."""
 
 
 def register_encoder(name: str) -> Callable[[Function], Function]:
@@ -37,3 +45,20 @@ def register_encoder(name: str) -> Callable[[Function], Function]:
         return encoder
 
     return register
+
+
+def check_encoder_unedited(name: str) -> None:
+    """Raise ``UserError`` if a registered encoder's files or ``identity`` have changed since it was loaded."""
+    plugin = PLUGINS["encoder"][name]
+    check_unedited(plugin.module.removeprefix(PLUGIN_PREFIX))
+
+    encoder: Any = plugin.function
+    identity = None
+    # `identity` may fail without a run's options. A real bug is reported later, when it is called with them.
+    with suppress(Exception):
+        identity = json.dumps(encoder.identity(EncoderOptions()))
+    if identity is not None and _IDENTITIES.setdefault(encoder, identity) != identity:
+        raise UserError(
+            f"The `identity` of the encoder `{name}` has changed since Python imported it. {RESTART}, or restart the "
+            "command, to load the new version."
+        )

@@ -15,11 +15,14 @@ from flowdistill.inference.predictor import Predictor
 from flowdistill.runs.layout import FUSION
 from flowdistill.runs.options import locate_backbone, run_plugins
 from flowdistill.runs.spec import FusedConfig, find_model, run_layout
+from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
 from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.plugin_edits import check_unedited
 from pipeline_lib.artifacts.provenance import read_metadata, read_weights_file
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, check_not_imported
 from pipeline_lib.config.models import ModelConfig
+from pipeline_lib.config.registry import plugin_modules
 from pipeline_lib.evaluation.evaluate import load_trained
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.build import build_model
@@ -112,7 +115,14 @@ def load_model(
         raise UserError(f"{path} was replaced while it was being loaded. Try again.")
     if trained.config.frame_format is None:
         raise UserError(f"{path} does not record its frame format. Train the model again.")
+    _check_model_plugin(trained.config.model.name)
     return Predictor(ClipAdapter(trained, num_threads), num_threads, weights)
+
+
+def _check_model_plugin(name: str) -> None:
+    """Raise ``UserError`` if a model comes from a plug-in that has been edited since this process imported it."""
+    for module in plugin_modules("model", name):
+        check_unedited(module.removeprefix(PLUGIN_PREFIX))
 
 
 def _load_fused_model(weights: LoadedWeights, backbone: str | Path | None, device: str) -> FusedModel:
@@ -178,6 +188,7 @@ def create_model(
         torch.Size([2, 10])
     """
     load_plugins()
+    _check_model_plugin(name)
     model = build_model(ModelConfig(name=name, options=options), num_classes, in_channels)
     if pretrained:
         available = list_models(pretrained=True)

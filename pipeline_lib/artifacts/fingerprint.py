@@ -180,10 +180,10 @@ def source_hashes(modules: Iterable[str]) -> dict[str, str]:
     return {name: hashes[name][:_HASH_LENGTH] for name in sorted(hashes)}
 
 
-def plugin_hashes(module: str, settings: Mapping[str, Any] | None = None) -> dict[str, str]:
-    """Hash the source and data files of an imported plug-in, including the files that ``settings`` pass to it."""
+def plugin_hashes(module: str) -> dict[str, str]:
+    """Hash the source files and the declared data files of an imported plug-in."""
     hashes = {name: digest(_canonical(tree)) for name, tree in source_files(module).items()}
-    hashes |= {name: data_digest(path) for name, path in data_files(module, settings).items()}
+    hashes |= {name: data_digest(path) for name, path in data_files(module).items()}
     return {name: value[:_HASH_LENGTH] for name, value in hashes.items()}
 
 
@@ -231,7 +231,7 @@ def code_identity(stage: str, modules: Iterable[str], parameters: Mapping[str, A
     hashes = source_hashes(module for module in modules if not module.startswith(PLUGIN_PREFIX))
     for module in modules:
         if module.startswith(PLUGIN_PREFIX):
-            hashes |= plugin_hashes(module.removeprefix(PLUGIN_PREFIX), parameters)
+            hashes |= plugin_hashes(module.removeprefix(PLUGIN_PREFIX))
     edits = {name: value for name, value in hashes.items() if lock["sources"].get(name) != value}
 
     version = 0

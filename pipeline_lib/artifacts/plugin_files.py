@@ -1,19 +1,17 @@
 """Find the source files and data files of a plug-in.
 
-Cache keys have to be known before a job runs, so the files are found by static analysis:
+Cache keys have to be known before a job runs, so both are read from the syntax tree:
 
 - Source files are the plug-in's module and the modules that it imports from its own folder or package.
-- Data files are the existing files that a string literal in the source names, such as ``"weights.json"``, except for
-  files that the code writes. A module can replace this detection with a list of glob patterns called ``DATA_FILES``.
-- A file that is named by an option of the model or objective is a data file too.
+- Data files are the matches of the glob patterns that a source file lists in ``DATA_FILES``.
 """
 
 import ast
+import glob
 import json
 import os
-import re
 import sys
-from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
 from functools import cache, lru_cache
 from importlib.util import resolve_name
 from pathlib import Path
@@ -28,9 +26,6 @@ EXCLUDE_FROM_FINGERPRINT = True
 
 FROZEN_INDEX = "plugins.json"
 """The file in a snapshot that lists the original ``roots`` and ``data_files`` of the invocation's plug-ins."""
-
-_WRITE_FUNCTIONS = re.compile(r"write_text|write_bytes|touch|save\w*|to_csv|to_json|FileHandler|basicConfig")
-_WRITE_MODES = re.compile(r"[wax][bt+]*")
 
 
 def plugin_root(module: str) -> Path:
@@ -71,12 +66,13 @@ def source_files(module: str) -> dict[str, ast.Module]:
     return trees
 
 
-def data_files(module: str, settings: Mapping[str, Any] | None = None) -> dict[str, Path]:
-    """Find the data files of an imported plug-in.
+def module_name(source: str) -> str:
+    """Convert a key of ``source_files`` to the name under which the file is imported."""
+    return source.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
 
-    Args:
-        module: The name of the plug-in's module.
-        settings: Configuration values. Strings below the keys ``model`` and ``objective`` may name further files.
+
+def data_files(module: str) -> dict[str, Path]:
+    """Find the data files that an imported plug-in and its local imports declare.
 
     Returns:
         The files by a label that does not depend on the plug-in's location, such as ``my_lab.py:weights.json``.
@@ -85,15 +81,17 @@ def data_files(module: str, settings: Mapping[str, Any] | None = None) -> dict[s
         UserError: If ``DATA_FILES`` is malformed, or if one of its patterns matches no file.
     """
     root = plugin_root(module).absolute()
-    option_values = set(_option_values(settings))
     files = {}
     for source, tree in source_files(module).items():
-        path = root / source
-        declared = _declared_files(tree, path)
-        names = _string_literals(tree) - _written_names(tree) if declared is None else set()
-        for name, file in (_named_files(names | option_values, path) | (declared or {})).items():
-            files[f"{source}:{name}"] = file
+        for pattern in _declared_patterns(tree, root / source):
+            for name, path in _matching_files(pattern, root / source).items():
+                files[f"{source}:{name}"] = path
     return files
+
+
+def normalized(path: str | Path) -> Path:
+    """Make a path absolute without following links, because a snapshot stores a file by the name it is opened with."""
+    return Path(os.path.normpath(Path(path).absolute()))
 
 
 def frozen_path(path: Path, snapshot: str | Path) -> Path:
@@ -103,25 +101,29 @@ def frozen_path(path: Path, snapshot: str | Path) -> Path:
     plug-ins never collide.
     """
     mirror = Path(snapshot, "plugins")
-    path = Path(os.path.normpath(path.absolute()))
+    path = normalized(path)
     return path if path.is_relative_to(mirror) else mirror.joinpath(*path.parts[1:])
 
 
 @cache
 def use_frozen_plugins(snapshot: str) -> None:
-    """Make this process import plug-ins from a snapshot, and refuse to read data files that were edited since.
+    """Make this process import plug-ins from a snapshot, and refuse to read files that the snapshot does not cover.
 
     A plug-in that opens a file by an absolute path, or relative to the working folder, bypasses the snapshot. Such a
-    read cannot be redirected, so an audit hook (PEP 578) checks that the original still equals the copy.
+    read cannot be redirected, so an audit hook (PEP 578) checks that the original still equals the copy. The hook also
+    explains why a file that the plug-in has not declared is missing from the snapshot.
     """
     index = json.loads(Path(snapshot, FROZEN_INDEX).read_bytes())
     sys.path[:0] = [str(frozen_path(Path(root), snapshot)) for root in index["roots"]]
     unchecked = set(index["data_files"])
+    mirror = os.path.join(snapshot, "plugins", "")  # noqa: PTH118
 
     def check_open(event: str, arguments: tuple[Any, ...]) -> None:
         if event != "open" or isinstance(arguments[0], int):
             return
         name = os.path.abspath(os.fsdecode(arguments[0]))  # noqa: PTH100
+        if name.startswith(mirror) and not arguments[2] & (os.O_WRONLY | os.O_RDWR):
+            _check_declared(Path(name), Path(os.sep, name.removeprefix(mirror)))
         if name not in unchecked:
             return
         copy = frozen_path(Path(name), snapshot)
@@ -137,8 +139,13 @@ def use_frozen_plugins(snapshot: str) -> None:
                 f"from {copy} to resume. Edits do not affect a run if the plug-in opens the file relative to __file__."
             )
 
-    if unchecked:
+    if index["roots"]:
         sys.addaudithook(check_open)
+
+
+def _check_declared(copy: Path, original: Path) -> None:
+    if copy.suffix != ".pyc" and not copy.exists() and original.is_file():
+        raise UserError(f"A plug-in reads {original} without declaring it. List it in `DATA_FILES` (docs/plugins.md).")
 
 
 def data_digest(path: Path) -> str:
@@ -155,96 +162,43 @@ def _cached_digest(path: Path, _status: tuple[int, ...]) -> str:
     return file_digest(path)
 
 
-def _option_values(value: Any, is_option: bool = False) -> Iterator[str]:
-    if isinstance(value, Mapping):
-        for key, child in value.items():
-            yield from _option_values(child, is_option or key in ("model", "objective"))
-    elif isinstance(value, list | tuple):
-        for child in value:
-            yield from _option_values(child, is_option)
-    elif is_option and isinstance(value, str):
-        yield value
+def _declared_patterns(tree: ast.Module, source: Path) -> list[str]:
+    """Return the value of a module's ``DATA_FILES``, without running the module."""
+    targets = [node for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)]
+    targets = [node for node in targets if node.id == "DATA_FILES"]
+    if not targets:
+        return []
+
+    for statement in tree.body:
+        if isinstance(statement, ast.Assign | ast.AnnAssign) and targets == _targets(statement) and statement.value:
+            with suppress(ValueError, TypeError):
+                patterns = ast.literal_eval(statement.value)
+                if isinstance(patterns, list | tuple) and all(isinstance(pattern, str) for pattern in patterns):
+                    return sorted(patterns)
+    raise UserError(
+        f"{source}: DATA_FILES must be assigned once, at the top level, as a list of plain strings such as "
+        '["data/*.json"].'
+    )
 
 
-def _string_literals(tree: ast.AST) -> set[str]:
-    return {node.value for node in ast.walk(tree) if isinstance(node, ast.Constant) and isinstance(node.value, str)}
+def _targets(statement: ast.Assign | ast.AnnAssign) -> list[ast.expr]:
+    return statement.targets if isinstance(statement, ast.Assign) else [statement.target]
 
 
-def _assignments(tree: ast.Module) -> dict[str, ast.expr]:
-    """Map each assignment target, such as ``LOG`` or ``self.log``, to the assigned expression."""
-    values = {}
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Assign | ast.AnnAssign) and node.value is not None:
-            target = node.targets[0] if isinstance(node, ast.Assign) else node.target
-            values[ast.unparse(target)] = node.value
-    return values
-
-
-def _written_names(tree: ast.Module) -> set[str]:
-    """Return the file names that a module writes to. Hashing a log file would make every finished job outdated."""
-    assignments = _assignments(tree)
-    names = set()
-    for call in ast.walk(tree):
-        if not isinstance(call, ast.Call):
-            continue
-        function = ast.unparse(call.func).rpartition(".")[2]
-        opens_for_writing = function == "open" and any(map(_WRITE_MODES.fullmatch, _string_literals(call)))
-        if not opens_for_writing and not _WRITE_FUNCTIONS.fullmatch(function):
-            continue
-
-        operands = [call.func.value] if isinstance(call.func, ast.Attribute) else []
-        if not function.startswith("write_"):
-            operands += [*call.args, *(keyword.value for keyword in call.keywords)]
-        for operand in operands:
-            value = assignments.get(ast.unparse(operand), operand)
-            # In `save(load("a.pt"), "b.pt")`, the first argument is the data and not the destination.
-            if not re.search(r"\b(load|read)\w*\(", ast.unparse(value)):
-                names |= {name for name in _string_literals(value) if Path(name).suffix}
-    return names
-
-
-def _declared_files(tree: ast.Module, source: Path) -> dict[str, Path] | None:
-    """Expand the patterns in a module's ``DATA_FILES``. Return None if the module does not define that name."""
-    patterns = _assignments(tree).get("DATA_FILES")
-    if patterns is None:
-        return None
-    if not isinstance(patterns, ast.List | ast.Tuple) or any(map(os.path.isabs, _string_literals(patterns))):
-        raise UserError(f'{source}: DATA_FILES must be a list of paths relative to this file, such as ["data/*.json"].')
+def _matching_files(pattern: str, source: Path) -> dict[str, Path]:
+    """Expand an entry of ``DATA_FILES``, which is absolute or relative to ``source``. A folder stands for its files."""
+    path = Path(pattern).expanduser()
+    folder = Path(path.anchor) if path.is_absolute() else source.parent
+    snapshot = os.environ.get(SNAPSHOT)
+    if snapshot and source.is_relative_to(snapshot):
+        folder = frozen_path(folder, snapshot)
 
     files = {}
-    for pattern in sorted(_string_literals(patterns)):
-        matches = [*source.parent.glob(pattern), *source.parent.glob(f"{pattern}/**/*")]
-        if not matches:
-            raise UserError(f"{source}: no file matches {pattern!r}. Correct or remove that entry of DATA_FILES.")
-        for path in sorted(filter(Path.is_file, matches)):
-            if not {".git", "__pycache__"} & set(path.parts):
-                files[path.relative_to(source.parent).as_posix()] = path
-    return files
-
-
-def _named_files(names: Collection[str], source: Path) -> dict[str, Path]:
-    """Find the files that strings name, relative to a source file's folder, its parent or the working folder."""
-    snapshot = os.environ.get(SNAPSHOT)
-
-    def locate(path: Path) -> Path:
-        return frozen_path(path, snapshot) if snapshot and source.is_relative_to(snapshot) else path
-
-    # The literal part of f"{folder}/weights.json" starts with a slash.
-    names = sorted({*names, *(name.lstrip("/") for name in names)})
-    names = [name for name in names if name.strip("./\\") and name.isprintable() and not name.endswith(".py")]
-
-    files: dict[str, Path] = {}
-    for base in (source.parent, source.parent.parent, Path.cwd()):
-        # Code often joins several strings, as in `folder / "assets" / "weights.json"`.
-        prefixes = [Path()]
-        for prefix in prefixes:
-            for name in names:
-                if prefix.parts and name.startswith(("/", "~", "..")):
-                    continue
-                # Unlike the methods of Path, these functions accept any string without raising an error.
-                path = locate(base / prefix / os.path.expanduser(name))  # noqa: PTH111
-                if os.path.isfile(path) and path.suffix:  # noqa: PTH113
-                    files.setdefault((prefix / name).as_posix(), path)
-                elif os.path.isdir(path):  # noqa: PTH112
-                    prefixes.append(prefix / name)
-    return files
+    for match in glob.glob(str(path.relative_to(path.anchor)), root_dir=folder, recursive=True, include_hidden=True):  # noqa: PTH207
+        for file in (folder / match, *(folder / match).rglob("*")):
+            name = Path(path.anchor) / file.relative_to(folder)
+            if file.is_file() and not {".git", "__pycache__"} & set(name.parts):
+                files[name.as_posix()] = file
+    if not files:
+        raise UserError(f"{source}: no file matches {pattern!r}. Correct or remove that entry of DATA_FILES.")
+    return dict(sorted(files.items()))

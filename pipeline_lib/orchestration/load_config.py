@@ -265,7 +265,8 @@ def validate(sources: Sources, base: Path) -> Config:
     try:
         if not isinstance(plugins, list):
             raise UserError(f"expected a list of files, not {plugins!r}.")
-        load_plugins(plugins)
+        # An edit must not stop an invocation that is under way. Its jobs import the plug-ins from its snapshot.
+        load_plugins(plugins, allow_edits=True)
     except UserError as error:
         raise UserError(f"{sources.origin(('plugins',))}: plugins: {error}") from error
     try:

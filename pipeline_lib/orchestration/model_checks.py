@@ -4,20 +4,16 @@ Networks run on PyTorch's meta device, which computes only shapes, so the checks
 """
 
 import json
-import os
-import re
 import sys
 import traceback
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from importlib.util import source_from_cache
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 
-from pipeline_lib.artifacts.plugin_files import data_files, plugin_root, source_files
+from pipeline_lib.artifacts.plugin_reads import recording_reads, undeclared_reads
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import MotionSpec, ProposalsSpec, TrainingSpec
 from pipeline_lib.config.proposals import HubDetector, PersonDetector
@@ -29,15 +25,12 @@ from pipeline_lib.objectives.base import Outputs, TrainingObjective
 from pipeline_lib.orchestration.snapshot import local_plugins
 from pipeline_lib.plugins import load_plugins
 from pipeline_lib.training.train import build_objective
-from pipeline_lib.utils.caches import PACKAGE, PACKAGE_NAMES
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
 
 # These errors do not depend on the input. Any other error may be due to the dummy data or to the missing GPU.
 _CERTAIN_ERRORS = (UserError, NameError, FileNotFoundError)
 _BATCH_SIZE = 2
-# These packages open the files that their caller names. Other libraries also have files of their own, such as caches.
-_FILE_READERS = sys.stdlib_module_names | {"numpy", "pandas", "scipy", "torch.serialization", "PIL"}
 
 
 class _NotDownloadedError(Exception):
@@ -171,98 +164,11 @@ def _check(request: Mapping[str, Any]) -> None:
         load_detector(detector, "cpu")
 
 
-class _Read(NamedTuple):
-    """A file that was opened, and the source files on the call stack: innermost first, without ``_FILE_READERS``."""
-
-    path: Path
-    callers: tuple[str, ...]
-
-
-def _normalized(path: str | Path) -> Path:
-    """Make a path absolute without following links, because a snapshot stores a file by the name it is opened with."""
-    return Path(os.path.normpath(Path(path).absolute()))
-
-
-def _record_reads() -> set[_Read]:
-    """Start recording the files that are opened for reading, including imported modules."""
-    reads = set()
-
-    def record(event: str, arguments: tuple[Any, ...]) -> None:
-        if event != "open" or isinstance(arguments[0], int) or arguments[2] & (os.O_WRONLY | os.O_RDWR):
-            return
-        path = _normalized(os.fsdecode(arguments[0]))
-        if any(map(path.is_relative_to, (Path(sys.prefix), *map(PACKAGE.with_name, PACKAGE_NAMES)))):
-            return
-        with suppress(ValueError):
-            path = Path(source_from_cache(path))
-
-        callers = []
-        for frame, _ in traceback.walk_stack(sys._getframe().f_back):
-            module = str(frame.f_globals.get("__name__"))
-            if module not in _FILE_READERS and module.partition(".")[0] not in _FILE_READERS:
-                callers.append(frame.f_code.co_filename)
-        reads.add(_Read(path, tuple(callers)))
-
-    sys.addaudithook(record)
-    return reads
-
-
-def _files_read_by(module: str, reads: Iterable[_Read], search_path: Sequence[str]) -> Iterator[Path]:
-    """Yield the files that a plug-in has read in or next to its folder, without the files of its libraries.
-
-    Args:
-        module: The name of the plug-in's module.
-        reads: The result of ``_record_reads``.
-        search_path: ``sys.path`` before the plug-ins were loaded. Modules on it belong to the environment.
-    """
-    root = plugin_root(module).absolute()
-    sources = {str(root / name) for name in source_files(module)}
-    root = _normalized(root)
-    import_folders = set(map(_normalized, sys.path))
-    environment = set(map(_normalized, search_path))
-
-    for path, callers in reads:
-        if sources.isdisjoint(callers) or not path.is_relative_to(root.parent) or not path.is_file():
-            continue
-        is_inside = path.is_relative_to(root)
-        # Hidden folders and package metadata belong to the libraries that the plug-in imports.
-        if re.search(r"(^|/)\.\w|-info/|-packages/", path.relative_to(root if is_inside else root.parent).as_posix()):
-            continue
-        if path.suffix == ".py":
-            import_folder = next((folder for folder in path.parents if folder in import_folders), None)
-            if import_folder and import_folder not in environment:
-                yield path
-        elif is_inside or (path.suffix and callers[0] in sources):
-            yield path
-
-
-def _untracked_files(reads: Sequence[_Read], search_path: Sequence[str], specs: Sequence[Any]) -> Iterator[str]:
-    """Yield an error for each plug-in that has read files that are neither hashed nor frozen."""
-    modules = local_plugins()
-    code = {(plugin_root(module) / name).resolve() for module in modules for name in source_files(module)}
-    for module in modules:
-        source = Path(str(sys.modules[module].__file__))
-        tracked = set(data_files(module, {"specs": specs}).values())
-        known = code | {path.resolve() for path in tracked}
-        untracked = {path for path in _files_read_by(module, reads, search_path) if path.resolve() not in known}
-        if untracked:
-            names = sorted(os.path.relpath(path, source.parent) for path in untracked | tracked)
-            yield (
-                f"{source} reads {min(untracked)}, which cannot be detected automatically, so the file would be "
-                f"neither hashed nor frozen. Add `DATA_FILES = {json.dumps(names)}` to the plug-in (docs/plugins.md)."
-            )
-
-
-def main() -> None:
-    """Read the plug-ins and requests from standard input, and write the findings to the file named by the argument."""
-    message = json.load(sys.stdin)
-    reads = _record_reads()
-    search_path = list(sys.path)
-    load_plugins(message["plugins"])
-
+def _findings(requests: Sequence[Mapping[str, Any]]) -> tuple[list[str], list[str]]:
+    """Check each request, and return the errors and the warnings."""
     errors = []
     warnings = []
-    for request in message["requests"]:
+    for request in requests:
         try:
             _check(request)
         except _NotDownloadedError as error:
@@ -274,9 +180,16 @@ def main() -> None:
                 errors.append(f"{request['key']}: {error if isinstance(error, UserError) else reason}")
             elif request.get("num_classes", 0) is not None:
                 warnings.append(f"{request['key']} failed on dummy inputs, so its job may fail too. {reason}")
+    return errors, warnings
 
-    specs = [json.loads(request["spec"]) for request in message["requests"]]
-    errors += _untracked_files(list(reads), search_path, specs)
+
+def main() -> None:
+    """Read the plug-ins and requests from standard input, and write the findings to the file named by the argument."""
+    message = json.load(sys.stdin)
+    with recording_reads():
+        load_plugins(message["plugins"])
+        errors, warnings = _findings(message["requests"])
+    errors += undeclared_reads(local_plugins())
     Path(sys.argv[1]).write_text(json.dumps({"errors": errors, "warnings": warnings}), encoding="utf-8")
 
 

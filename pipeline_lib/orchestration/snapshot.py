@@ -47,7 +47,7 @@ def take_snapshot(plan: Plan, project: Path, invocation_id: str) -> Path:
     folder.mkdir(parents=True)
     code = _copy_code(project, folder.parent)
     (folder / "code.txt").write_text(code.name, encoding="utf-8")
-    _copy_plugins(plan, folder)
+    _copy_plugins(folder)
 
     stored = {"values": plan.sources.values, "base": str(plan.base)}
     (folder / "config.json").write_text(json.dumps(stored, default=str), encoding="utf-8")
@@ -120,7 +120,7 @@ def local_plugins() -> list[str]:
     return sorted(module for module in modules if not is_installed(plugin_root(module)))
 
 
-def _copy_plugins(plan: Plan, folder: Path) -> None:
+def _copy_plugins(folder: Path) -> None:
     """Copy the source and data files of the local plug-ins into an invocation's snapshot."""
     roots = set()
     sources: dict[str, Path] = {}
@@ -128,7 +128,7 @@ def _copy_plugins(plan: Plan, folder: Path) -> None:
     for module in local_plugins():
         root = plugin_root(module).absolute()
         roots.add(str(root))
-        data.update(data_files(module, plan.sources.values).values())
+        data.update(data_files(module).values())
         for name in source_files(module):
             if not sources.setdefault(name, root / name).samefile(root / name):
                 raise UserError(

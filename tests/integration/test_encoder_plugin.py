@@ -10,10 +10,10 @@ import onnxruntime
 import pandas as pd
 import pytest
 from documents import REPOSITORY, blocks
+from plugin_state import forget_plugins
 from small_fit import flowdistill, square_frames, write_video
 
 from flowdistill import UserError, load_model
-from flowdistill.inference.encoder_plugins import load_encoder_plugins
 from pipeline_lib.config.registry import PLUGINS, SOURCES
 
 pytestmark = pytest.mark.slow
@@ -30,9 +30,7 @@ def plugin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     (tmp_path / "color.py").write_text(code)
     with patch.dict(SOURCES):
         yield tmp_path / "color.py"
-    # A plug-in whose file is gone is unloaded.
-    (tmp_path / "color.py").unlink()
-    load_encoder_plugins([])
+        forget_plugins(tmp_path)
 
 
 def tinted(label: str, seed: int) -> np.ndarray:
@@ -64,6 +62,9 @@ def test_clips(plugin: Path, tmp_path: Path) -> None:
     assert traces and traces == {path: path.stat().st_mtime_ns for path in Path("run").rglob("*.onnx")}
 
     plugin.write_text(plugin.read_text().replace("255", "128"))
+    with pytest.raises(UserError, match="Restart"):
+        load_model("run", plugins=[plugin])
+    forget_plugins(tmp_path)
     with pytest.raises(UserError, match="color"):
         load_model("run", plugins=[plugin])
 

@@ -31,6 +31,7 @@ from hypothesis.stateful import (
     rule,
     run_state_machine_as_test,
 )
+from plugin_state import forget_plugins
 from safetensors.numpy import load_file
 from small_fit import write_video
 
@@ -38,7 +39,6 @@ from flowdistill import FitResult, RunFeatures, UserError, fit, load_model
 from flowdistill.__main__ import main
 from flowdistill.encoders import rows
 from flowdistill.fitting import api, embed, history, sources, timelines, train
-from flowdistill.inference.encoder_plugins import load_encoder_plugins
 from flowdistill.review.session import Session
 from flowdistill.runs.spec import encoder_names
 from flowdistill.study.regions import parse_regions
@@ -140,8 +140,8 @@ class Project(RuleBasedStateMachine):
         self.num_unchecked = 0
 
     def teardown(self) -> None:
+        forget_plugins(self.root)
         shutil.rmtree(self.root)
-        load_encoder_plugins([])
 
     def new_number(self) -> int:
         self.num_names += 1
@@ -182,6 +182,11 @@ class Project(RuleBasedStateMachine):
             trials.to_csv(folder / "sheet.csv", index=False)
         (folder / f"{plugin}.py").write_text(PLUGIN.format(shift=self.shift))
         (folder / f"{plugin}.json").write_text(json.dumps([self.gain, 1, 1]))
+        self.restart_python()
+
+    def restart_python(self) -> None:
+        """Do what a user does after editing, moving or replacing the plug-in."""
+        forget_plugins(self.root)
 
     @property
     def has_sheet(self) -> bool:
@@ -243,6 +248,7 @@ class Project(RuleBasedStateMachine):
         assert bool(result.needs) == bool(fresh.needs)
         STEPS["too few labels" if result.needs else f"comparisons of {self.kind}"] += 1
         if result.needs:
+            self.restart_python()
             return
 
         features, fresh_features = RunFeatures(self.run), RunFeatures(fresh.run)
@@ -257,6 +263,7 @@ class Project(RuleBasedStateMachine):
         # The fresh model decodes the video, whereas the run looks up its stored features.
         video = self.video_folder / self.videos[self.pick(0)].file
         expected = self.predict(fresh.model, video)
+        self.restart_python()
         np.testing.assert_allclose(self.predict(load_model(self.run), video), expected, atol=1e-3)
         shutil.rmtree(fresh.run.parent)
 
@@ -351,6 +358,7 @@ class Project(RuleBasedStateMachine):
         if self.video_folder.is_relative_to(self.folder):
             self.video_folder = target / self.video_folder.relative_to(self.folder)
         self.folder = target
+        self.restart_python()
 
     @rule()
     def move_run(self) -> None:
@@ -514,7 +522,7 @@ def test_each_region_and_each_box_has_its_own_features(project: Project) -> None
 
 
 @pytest.mark.slow
-def test_an_edited_plugin_is_loaded_again_and_leaves_loaded_models_alone(project: Project) -> None:
+def test_an_edited_plugin_is_used_after_a_restart_and_leaves_loaded_models_alone(project: Project) -> None:
     project.start("clips", uses_dataframe=True)
     first = load_model(project.run)
     project.add_video("day0")
@@ -624,20 +632,10 @@ def test_review_gives_a_restored_model_the_features_of_its_own_encoders(project:
 
     # The new features have the same name and size, but red is in another column.
     (project.folder / "tint.py").write_text(PLUGIN.format(shift=1))
+    project.restart_python()
     assert fit(project.run, cores=1).weights != first
     history.restore_model(project.run, int(first.parent.name))
     project.collect_garbage()
 
     predicted = Session(project.run).results().query("source == 'predicted'")
     assert list(predicted["label"]) == ["gray", "red"]
-
-
-def test_a_plugin_that_was_removed_from_the_imported_modules_is_loaded_again(project: Project) -> None:
-    plugin = project.root / "forgotten.py"
-    plugin.write_text(PLUGIN.format(shift=0))
-    plugin.with_suffix(".json").write_text("[1, 1, 1]")
-    load_encoder_plugins([plugin])
-
-    del sys.modules[plugin.stem]
-    assert load_encoder_plugins([plugin]) == ["tint"]
-    assert plugin.stem in sys.modules

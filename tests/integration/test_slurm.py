@@ -337,6 +337,8 @@ import time
 from pathlib import Path
 from flowdistill import register_objective
 
+DATA_FILES = ["weight.txt"]
+
 @register_objective("weighted")
 def weighted(batch, student):
     weight = float(Path(__file__).with_name("weight.txt").read_text())

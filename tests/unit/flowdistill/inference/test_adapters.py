@@ -10,6 +10,7 @@ import onnxruntime
 import pytest
 import torch
 from known_models import FORMAT, FPS, clock_frames, record
+from plugin_state import forget_plugins
 from scipy.special import expit, logit
 
 from flowdistill import HeadOptions, Observation, Region, UserError, load_model
@@ -345,13 +346,17 @@ def test_a_second_export_of_a_detector_reuses_the_traced_encoder(clock_model, tm
 
 
 @pytest.mark.parametrize("is_saved", [False, True])
-def test_editing_an_encoder_invalidates_saved_models_but_not_loaded_ones(clock_model, write_plugin, is_saved):
+def test_editing_an_encoder_invalidates_saved_models_but_not_loaded_ones(clock_model, write_plugin, tmp_path, is_saved):
     code = f"{PLUGIN}    is_saved_with_model = {is_saved}\n"
+    forget_plugins(tmp_path)
     load_encoder_plugins([write_plugin("clock_encoder.py", code)])
     model = clock_model()
-    write_plugin("clock_encoder.py", code.replace("30", "60"))
-    with pytest.raises(UserError, match="probe"):
+    plugin = write_plugin("clock_encoder.py", code.replace("30", "60"))
+    with pytest.raises(UserError, match="Restart"):
         load_model(model.path)
+    forget_plugins(tmp_path)
+    with pytest.raises(UserError, match="probe"):
+        load_model(model.path, plugins=[plugin])
     assert_shows(model.predict(FRAMES[:16]).probabilities, 0.8)
 
 

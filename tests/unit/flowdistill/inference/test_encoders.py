@@ -1,8 +1,9 @@
-"""Test the built-in encoders, the checks on plug-in encoders, and the reloading of edited plug-ins."""
+"""Test the built-in encoders, the checks on plug-in encoders, and the refusal of edited plug-ins."""
 
 import hashlib
 import importlib
 import math
+import re
 import sys
 
 import cv2
@@ -10,8 +11,9 @@ import numpy as np
 import pytest
 import torch
 from known_models import FORMAT
+from plugin_state import forget_plugins
 
-from flowdistill import HeadOptions, UserError, create_model, list_models
+from flowdistill import HeadOptions, UserError, create_model
 from flowdistill.encoders.base import Encoders, encoder_class, encoder_identity, encoder_record, limited_threads
 from flowdistill.encoders.fitted_model import Familiarity, fourier_features
 from flowdistill.encoders.store import clip_footage
@@ -104,66 +106,126 @@ def test_an_encoder_from_a_notebook_is_refused():
         encoder_identity("probe", CLIPS)
 
 
-def test_a_plugin_is_reloaded_only_after_an_edit_to_itself_or_its_imports(write_plugin, monkeypatch):
-    monkeypatch.setattr(sys, "dont_write_bytecode", False)
-    write_plugin("level_gain.py", "GAIN = 2")
-    path = write_plugin("level.py", "from level_gain import GAIN" + PLUGIN.replace("2 *", "GAIN *"))
-    assert load_encoder_plugins([path]) == ["probe"]
-    assert encoder_sources(["motion", "probe"]) == [str(path.resolve())]
-    assert not list(path.parent.rglob("*.pyc")) and not sys.dont_write_bytecode
-    original = encoder_class("probe")
-    identity = encoder_identity("probe", CLIPS)
-    assert "v1" in identity["code"]
-    for sources in ([], [path]):
-        load_encoder_plugins(sources)
-        assert encoder_class("probe") is original
+WITH_FILES = """
+from pathlib import Path
+from level_gain import GAIN
+DATA_FILES = ["offset.txt"]
+OFFSET = int(Path(__file__).with_name("offset.txt").read_text())
+""" + PLUGIN.replace("2 *", "OFFSET + GAIN *")
 
-    write_plugin("level_gain.py", "GAIN = 3")
-    load_encoder_plugins([])
-    assert encode_level() == 21 and encoder_identity("probe", CLIPS) != identity
-    write_plugin("level.py", "def (")
-    with pytest.raises(UserError, match="SyntaxError"):
+
+@pytest.mark.parametrize("is_imported_by_user", [False, True])
+@pytest.mark.parametrize(
+    ("name", "text", "level"),
+    [
+        ("level.py", WITH_FILES.replace("OFFSET +", "OFFSET -"), -13),
+        ("level_gain.py", "GAIN = 3", 22),
+        ("offset.txt", "5", 19),
+    ],
+    ids=["code", "import", "data"],
+)
+def test_an_edit_takes_a_restart(write_plugin, tmp_path, monkeypatch, name, text, level, is_imported_by_user):
+    write_plugin("level_gain.py", "GAIN = 2")
+    write_plugin("offset.txt", "1")
+    path = write_plugin("level.py", WITH_FILES)
+    if is_imported_by_user:
+        monkeypatch.syspath_prepend(tmp_path)
+        importlib.import_module("level")
+        assert load_encoder_plugins([write_plugin("no_encoders.py", "")]) == []
+        assert encoder_sources(["probe"]) == ["level"]
+    else:
+        assert load_encoder_plugins([path]) == ["probe"]
+        assert encoder_sources(["motion", "probe"]) == [str(path.resolve())]
+    identity = encoder_identity("probe", CLIPS)
+    write_plugin("level.py", WITH_FILES + "# A comment is not an edit.")
+    assert encoder_identity("probe", CLIPS) == identity and encode_level() == 15
+
+    write_plugin(name, text)
+    with pytest.raises(UserError, match="Restart"):
+        encoder_identity("probe", CLIPS)
+    with pytest.raises(UserError, match="Restart"):
         load_encoder_plugins([path])
+
+    forget_plugins(tmp_path)
+    load_encoder_plugins([path])
+    assert encode_level() == level and encoder_identity("probe", CLIPS) != identity
+
+
+def test_a_module_that_was_edited_before_the_plugin_imports_it_takes_a_restart(write_plugin, tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "dont_write_bytecode", False)
+    monkeypatch.syspath_prepend(write_plugin("level_gain.py", "GAIN = 2").parent)
+    importlib.import_module("level_gain")
+    write_plugin("level_gain.py", "GAIN = 10")
+    write_plugin("offset.txt", "1")
+    path = write_plugin("level.py", WITH_FILES)
+    for _ in range(2):
+        with pytest.raises(UserError, match="Restart"):
+            load_encoder_plugins([path])
+    forget_plugins(tmp_path)
+    load_encoder_plugins([path])
+    assert encode_level() == 71
+
+
+def test_a_new_identity_takes_a_restart(write_plugin):
+    weights = write_plugin("weights.txt", "1")
+    path = write_plugin("level.py", PLUGIN.replace('"v1"', f"open({str(weights)!r}).read()"))
+    load_encoder_plugins([path])
+    weights.write_text("2")
+    with pytest.raises(UserError, match="Restart"):
+        encoder_identity("probe", CLIPS)
 
 
 @pytest.mark.parametrize("name", ["moved/level.py", "renamed_level.py"])
-def test_a_copy_of_a_plugin_replaces_the_original_and_keeps_its_cache_key(write_plugin, name):
+def test_a_copy_of_a_plugin_takes_a_restart_and_keeps_its_cache_key(write_plugin, tmp_path, name):
     load_encoder_plugins([write_plugin("level.py", PLUGIN)])
     key = encoder_record("probe", CLIPS, FORMAT).key
     copy = write_plugin(name, PLUGIN)
+    with pytest.raises(UserError, match="Restart"):
+        load_encoder_plugins([copy])
+
+    forget_plugins(tmp_path)
     assert load_encoder_plugins([copy]) == ["probe"]
     assert encoder_record("probe", CLIPS, FORMAT).key == key
 
-    copy.unlink()
-    load_encoder_plugins([])
-    with pytest.raises(UserError, match="--plugin"):
-        encoder_class("probe")
 
-
-def test_a_plugin_that_the_user_imported_before_an_edit_runs_the_new_code(write_plugin, monkeypatch):
-    monkeypatch.syspath_prepend(write_plugin("level.py", PLUGIN).parent)
-    importlib.import_module("level")
-    write_plugin("level.py", PLUGIN.replace("2 *", "3 *"))
-    assert load_encoder_plugins([write_plugin("no_encoders.py", "")]) == []
-    assert encode_level() == 21 and encoder_sources(["probe"]) == ["level"]
-
-
-def test_a_plugin_that_defines_only_a_backbone_is_reloaded_too(write_plugin):
+def test_an_edited_model_takes_a_restart(write_plugin):
     code = """
 from torch import nn
 from flowdistill import register_model
 
 @register_model("one_layer", layers=["0"])
 def one_layer(num_classes, in_channels):
-    return nn.Sequential(nn.Conv3d(in_channels, WIDTH, 1))
+    return nn.Sequential(nn.Conv3d(in_channels, 4, 1))
 """
-    for width in (4, 6):
-        path = write_plugin("one_layer.py", code.replace("WIDTH", str(width)))
+    load_encoder_plugins([write_plugin("one_layer.py", code)])
+    assert create_model("one_layer").body[0].out_channels == 4
+    write_plugin("one_layer.py", code.replace("4", "6"))
+    with pytest.raises(UserError, match="Restart"):
+        create_model("one_layer")
+
+
+@pytest.mark.parametrize("place", ["import torch", "self.layer = torch.nn.Linear(1, 4)"])
+@pytest.mark.parametrize("name", ["a/lab/w[1].txt", "a/w.txt", "w.txt"])
+def test_an_encoder_is_told_to_declare_the_file_that_it_reads(write_plugin, tmp_path, name, place):
+    (tmp_path / "a/lab").mkdir(parents=True)
+    weights = write_plugin(name, "1")
+    code = PLUGIN.replace('{"code": "v1"}', "{}").replace(place, f"{place}; open({str(weights)!r}).close()")
+    path = write_plugin("a/lab/level.py", code)
+    for _ in range(2):
         load_encoder_plugins([path])
-        assert create_model("one_layer").body[0].out_channels == width
-    path.unlink()
-    load_encoder_plugins([])
-    assert "one_layer" not in list_models()
+        with pytest.raises(UserError, match="DATA_FILES") as refusal:
+            encode_level()
+
+    (remedy,) = re.findall("`(DATA_FILES = .*?)`", str(refusal.value))
+    write_plugin("a/lab/level.py", code + remedy)
+    identities = []
+    for content in "12":
+        weights.write_text(content)
+        forget_plugins(tmp_path)
+        load_encoder_plugins([path])
+        assert encode_level() == 14
+        identities.append(encoder_identity("probe", CLIPS))
+    assert identities[0] != identities[1]
 
 
 def test_thread_limits_are_temporary():

@@ -212,13 +212,13 @@ import sys
 from pathlib import Path
 from flowdistill import register_objective
 
-sys.path.append(str(Path(__file__).parents[2] / "src"))
+sys.path.append(str(Path(__file__).parents[1] / "src"))
 from lab_units import SCALE
 
 @register_objective("weighted")
 def weighted(batch, student, layer: str, prior: int = 1):
     weight = float(Path(__file__).with_name(f"prior{prior}.txt").read_text())
-    weight *= float((Path(__file__).parents[2] / f"data/factor{prior}.txt").read_text())
+    weight *= float((Path(__file__).parents[1] / f"data/factor{prior}.txt").read_text())
     return SCALE * weight * student(batch, layer)[layer].mean()
 """
 SNAPSHOT = """

@@ -11,6 +11,7 @@ from pipeline_lib.models.io import save_weights
 from pipeline_lib.models.pretrained import hub as availability
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.preflight import Preflight
+from pipeline_lib.orchestration.pretrained import unfetchable_weights
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.network import _unreachable, unreachable
@@ -150,9 +151,9 @@ def test_a_file_that_no_address_leads_to_is_said_to_be_absent(planned: Any, tmp_
 def test_who_trains_nothing_is_not_told_to_start_from_random_weights(
     planned: Any, tmp_path: Path, offline: None
 ) -> None:
-    with pytest.raises(UserError, match="or leave out the experiment") as caught:
-        preflight(planned({"output": str(tmp_path)}), "public_s3d").fetch_weights()
-    assert "random" not in str(caught.value)
+    plan = planned({"output": str(tmp_path)})
+    (problem,) = unfetchable_weights(plan.replicates(*plan.experiments_of("public_s3d")))
+    assert "or leave out the experiment" in problem and "random" not in problem
 
 
 def test_one_message_names_all_that_read_an_absent_file(planned: Any, tmp_path: Path, offline: None) -> None:
@@ -161,7 +162,7 @@ def test_one_message_names_all_that_read_an_absent_file(planned: Any, tmp_path: 
     plan = planned(both | {"output": str(tmp_path)})
     with pytest.raises(UserError) as caught:
         preflight(plan, "rgb_flow_demo").fetch_weights()
-    assert "experiments.baseline_demo.init_from, experiments.teacher_demo.init_from: the weights" in str(caught.value)
+    assert all(f"experiments.{name}.init_from" in str(caught.value) for name in ("baseline_demo", "teacher_demo"))
     assert str(caught.value).count("three options") == 1
 
 

@@ -1,4 +1,4 @@
-"""A run's jobs see the configuration and the plug-ins that it started with."""
+"""An invocation's jobs see the configuration and the plug-ins that it started with."""
 
 import os
 import subprocess
@@ -14,6 +14,7 @@ from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.snapshot import code_folder, load_snapshot_plan, take_snapshot
 from pipeline_lib.utils.caches import SNAPSHOT
+from pipeline_lib.utils.errors import UserError
 
 
 def test_a_node_builds_the_planned_jobs_after_an_edit(repository: Path, tmp_path: Path) -> None:
@@ -37,6 +38,7 @@ PLUGIN = """
 from pathlib import Path
 from flowdistill import register_distance
 from neighbor_{name} import VALUE
+DATA_FILES = ["data.txt", "../shared.txt", "{folder}/absolute.txt"]
 register_distance("{name}")(lambda student, teacher: VALUE)
 print(VALUE, Path(__file__).with_name("data.txt").read_text(), open("shared.txt").read())
 """
@@ -52,9 +54,12 @@ IDENTITY = "\nfrom pipeline_lib.artifacts.fingerprint import plugin_hashes; prin
 @pytest.mark.slow
 def test_a_job_sees_the_plug_in_files_that_its_run_started_with(tmp_path: Path) -> None:
     (tmp_path / "shared.txt").write_text("shared")
+    (tmp_path / "absolute.txt").write_text("absolute")
+    (tmp_path / "a/undeclared.txt").parent.mkdir()
+    (tmp_path / "a/undeclared.txt").touch()
     for name in "ab":
         (tmp_path / name / ".git").mkdir(parents=True)
-        (tmp_path / name / f"lab_{name}.py").write_text(PLUGIN.format(name=name))
+        (tmp_path / name / f"lab_{name}.py").write_text(PLUGIN.format(name=name, folder=tmp_path))
         (tmp_path / name / f"neighbor_{name}.py").write_text("VALUE = 1")
         (tmp_path / name / "data.txt").write_text(name)
     planned = subprocess.check_output([sys.executable, "-c", PLAN + IDENTITY], cwd=tmp_path)
@@ -64,9 +69,14 @@ def test_a_job_sees_the_plug_in_files_that_its_run_started_with(tmp_path: Path) 
     (tmp_path / "a/lab_a.py").unlink()
     (tmp_path / "b/neighbor_b.py").write_text("VALUE = 22")
     (tmp_path / "b/data.txt").write_text("edited")
+    (tmp_path / "absolute.txt").write_text("edited")
     variables = os.environ | {SNAPSHOT: str(tmp_path / "output/.jobs/.snapshots/run-first")}
     job = [sys.executable, "-c", JOB + IDENTITY]
     assert subprocess.check_output(job, cwd=tmp_path, env=variables) == planned
+
+    read = "; import lab_a; open(lab_a.__file__.replace('lab_a.py', 'undeclared.txt'))"
+    refused = subprocess.run([sys.executable, "-c", JOB + read], cwd=tmp_path, env=variables, capture_output=True)
+    assert refused.returncode and b"DATA_FILES" in refused.stderr
 
     # A path relative to the working folder bypasses the copy.
     (tmp_path / "shared.txt").write_text("edited")
@@ -74,32 +84,46 @@ def test_a_job_sees_the_plug_in_files_that_its_run_started_with(tmp_path: Path) 
     assert refused.returncode and b"shared.txt" in refused.stderr and b"edited" not in refused.stdout
 
 
+def key_of(code: str, folder: Path, monkeypatch: pytest.MonkeyPatch, content: str = "") -> object:
+    """Return the code identity of a plug-in that has the file assets/w.json beside it, and in its options."""
+    (folder / "lab/assets").mkdir(parents=True, exist_ok=True)
+    (folder / "lab/assets/w.json").write_text(content)
+    (folder / "lab/my_lab.py").write_text(code.replace("FOLDER", str(folder)))
+    monkeypatch.setitem(sys.modules, "my_lab", SimpleNamespace(__file__=folder / "lab/my_lab.py"))
+    return code_identity("train", ["plugin/my_lab"], {"objective": {"option": "assets/w.json"}})
+
+
 @pytest.mark.parametrize(
-    ("code", "option", "is_tracked"),
+    ("code", "is_tracked"),
     [
-        ('load(HERE / "assets" / "w.json")', "", True),
-        ('load(f"{HERE}/assets/w.json")', "", True),
-        ('load(HERE.parent / "lab/assets/w.json")', "", True),
-        ('save(load("assets/w.json"), "copy.json")', "", True),
-        ('load(HERE / "assets" / option)', "w.json", True),
-        ('DATA_FILES = ["assets"]', "", True),
-        ('DATA_FILES = ["*/*.json"]', "", True),
-        ('DATA_FILES = []; print("assets/w.json")', "", False),
-        ('LOG = HERE / "assets" / "w.json"; LOG.open("a")', "", False),
-        ('print("assets")', "", False),
+        ('DATA_FILES = ["assets"]', True),
+        ('DATA_FILES: tuple[str] = ("*/*.json",)', True),
+        ('DATA_FILES = ["../lab/**/w.json"]', True),
+        ('DATA_FILES = ["FOLDER/lab/assets/*"]', True),
+        ('DATA_FILES = []; load("assets/w.json")', False),
+        ('load(HERE / "assets" / "w.json")', False),
     ],
 )
-def test_a_data_file_is_part_of_the_key_if_the_plug_in_reads_it(
-    code: str, option: str, is_tracked: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_only_declared_data_files_are_part_of_the_key(
+    code: str, is_tracked: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "lab/assets").mkdir(parents=True)
-    (tmp_path / "lab/my_lab.py").write_text(code)
-    monkeypatch.setitem(sys.modules, "my_lab", SimpleNamespace(__file__=tmp_path / "lab/my_lab.py"))
-    identities = []
-    for content in "12":
-        (tmp_path / "lab/assets/w.json").write_text(content)
-        identities.append(code_identity("train", ["plugin/my_lab"], {"objective": {"option": option}}))
-    assert (identities[0] != identities[1]) == is_tracked
+    first, second = (key_of(code, tmp_path, monkeypatch, content) for content in "12")
+    assert (first != second) == is_tracked
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        'DATA_FILES = "assets"',
+        'DATA_FILES = [HERE / "assets"]',
+        'DATA_FILES = []; DATA_FILES += ["assets"]',
+        'if True: DATA_FILES = ["assets"]',
+        'DATA_FILES = ["asets"]',
+    ],
+)
+def test_a_declaration_is_never_ignored(code: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(UserError, match="DATA_FILES"):
+        key_of(code, tmp_path, monkeypatch)
 
 
 def test_the_package_of_an_imported_module_is_part_of_the_plug_in(
