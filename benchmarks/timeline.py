@@ -35,7 +35,7 @@ from flowdistill.runs.layout import FUSION_PREDICTIONS, RunLayout
 from flowdistill.runs.options import path_resolver
 from flowdistill.runs.timeline_table import read_timelines
 from flowdistill.study.events import Event, Span, active, merge_spans, subtract_spans
-from flowdistill.study.segmentation import segmentation_metrics
+from flowdistill.study.segmentation import OVERLAPS, edit_score, segmental_f1, segments
 from flowdistill.study.timeline import Timeline
 from pipeline_lib.datasets.reserved_labels import ANNOTATED, BACKGROUND
 
@@ -130,7 +130,12 @@ def score(timelines: list[Timeline], labels: dict[str, Timeline], videos: set[st
             frames = timeline.resample(expected.fps, expected.seconds - expected.start)
             predicted.append(frames.active[~expected.is_missing])
             truth.append(expected.active[~expected.is_missing])
-    return {name: round(100 * value, 1) for name, value in segmentation_metrics(predicted, truth).items()}
+
+    metrics = {name: segmental_f1(predicted, truth, overlap) for name, overlap in OVERLAPS.items()}
+    pairs = zip(predicted, truth, strict=True)
+    metrics["edit"] = float(np.mean([edit_score(segments(ours)[:, 2], segments(true)[:, 2]) for ours, true in pairs]))
+    metrics["accuracy"] = float((np.concatenate(predicted) == np.concatenate(truth)).all(axis=1).mean())
+    return {name: round(100 * value, 1) for name, value in metrics.items()}
 
 
 def run_folder(folder: Path, backbone: str) -> Path:

@@ -7,7 +7,6 @@ A run's folder holds three kinds of files (docs/runs.md):
 - The models in ``models/`` are never modified.
 """
 
-import logging
 import secrets
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -42,8 +41,6 @@ from pipeline_lib.utils import cpu
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path
 from pipeline_lib.video.content import read_shard_list
-
-logger = logging.getLogger(__name__)
 
 EXCLUDE_FROM_FINGERPRINT = True
 

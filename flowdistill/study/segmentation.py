@@ -127,26 +127,6 @@ def edit_score(predicted: np.ndarray, truth: np.ndarray) -> float:
     return float(1 - distances[-1] / max(len(predicted), len(truth), 1))
 
 
-def segmentation_metrics(predicted: Sequence[np.ndarray], truth: Sequence[np.ndarray]) -> dict[str, float]:
-    """Compute the segmentation metrics of a set of recordings, each in [0, 1].
-
-    Returns:
-        ``f1_10``, ``f1_25`` and ``f1_50``: segmental F1 at these IoUs, over all segments. ``edit``: the mean over
-        recordings. ``accuracy``: of frames, with background as a class.
-
-    Examples:
-        >>> truth = np.repeat(np.eye(2, dtype=bool), 4, axis=0)
-        >>> metrics = segmentation_metrics([np.roll(truth, 1, axis=0)], [truth])
-        >>> metrics["accuracy"], metrics["f1_50"]
-        (0.75, 0.8)
-    """
-    metrics = {name: segmental_f1(predicted, truth, overlap) for name, overlap in OVERLAPS.items()}
-    pairs = zip(predicted, truth, strict=True)
-    edit_scores = [edit_score(segments(first)[:, 2], segments(second)[:, 2]) for first, second in pairs]
-    is_right = (np.concatenate(predicted) == np.concatenate(truth)).all(axis=1)
-    return metrics | {"edit": float(np.mean(edit_scores)), "accuracy": float(is_right.mean())}
-
-
 def cohen_kappa(confusion: np.ndarray) -> float:
     """Compute Cohen's kappa (Cohen 1960) from a confusion matrix (C, C) of counts or durations.
 

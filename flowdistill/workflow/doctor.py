@@ -2,8 +2,8 @@
 
 import itertools
 import logging
-import multiprocessing
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -15,7 +15,6 @@ from typing import Literal
 import cv2
 import numpy as np
 import torch
-import torch.distributed as dist
 
 from flowdistill.flow.in_memory import JpegFlow, memory_index
 from flowdistill.frames.in_memory import encode_frames
@@ -34,6 +33,7 @@ from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.report.paper_tables.complexity import count
 from pipeline_lib.training.cuda_graphs import CHECKED_STEPS, GraphedPass
 from pipeline_lib.training.train import prepare_torch
+from pipeline_lib.utils.caches import python_environment
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.gpu import outdated_driver, visible_gpus
@@ -41,7 +41,7 @@ from pipeline_lib.video.ffmpeg import ffmpeg_version
 
 logger = logging.getLogger(__name__)
 
-NCCL_SECONDS = 90
+NCCL_SECONDS = 180
 
 
 class SkippedError(Exception):
@@ -57,16 +57,6 @@ def calls_per_second(function: Callable[[], object], seconds: float) -> float:
         function()
         calls += 1
     return calls / (time.perf_counter() - start)
-
-
-def _all_reduce(rank: int, world_size: int, folder: str) -> None:
-    torch.cuda.set_device(rank)
-    dist.init_process_group("nccl", f"file://{folder}/store", rank=rank, world_size=world_size)
-    # The tensor is as large as S3D-G's gradients, because NCCL uses a different protocol for small messages.
-    values = torch.full((9_000_000,), rank + 1.0, device="cuda")
-    dist.all_reduce(values)
-    assert bool((values == world_size * (world_size + 1) / 2).all()), "NCCL computed a wrong sum"
-    dist.destroy_process_group()
 
 
 class Doctor:
@@ -199,24 +189,25 @@ class Doctor:
         return f"the CUDA graph matches eager mode; D3D trains at {rate:,.0f} clips/s per GPU ({teraflops:.0f} TFLOP/s)"
 
     def nccl(self) -> str:
-        """Sum a tensor over all GPUs, with one process each."""
-        if self.device.type == "cpu":
-            raise SkippedError("it needs a GPU")
+        """Check that the GPUs of this machine can communicate, with one process each, as in training."""
+        world_size = torch.cuda.device_count() if self.device.type == "cuda" else 0
+        if world_size < 2:
+            raise SkippedError("training uses it only with two or more GPUs")
         torch.cuda.empty_cache()
-        world_size = torch.cuda.device_count()
-        deadline = time.monotonic() + NCCL_SECONDS
+
+        torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={world_size}"]
         with tempfile.TemporaryDirectory() as folder:
-            spawn = multiprocessing.get_context("spawn")
-            ranks = [spawn.Process(target=_all_reduce, args=(rank, world_size, folder)) for rank in range(world_size)]
-            for rank in ranks:
-                rank.start()
-            for rank in ranks:
-                rank.join(max(0.0, deadline - time.monotonic()))
-                rank.kill()
-        if any(rank.exitcode != 0 for rank in ranks):
-            raise UserError(f"an all-reduce failed or took over {NCCL_SECONDS} s. NCCL_DEBUG=INFO shows why.")
-        gpus = "1 GPU" if world_size == 1 else f"{world_size} GPUs"
-        return f"an all-reduce over {gpus} gives the correct sum"
+            result = Path(folder, "result.txt")
+            command = [*torchrun, "-m", "flowdistill.workflow.collectives", "cuda", str(result)]
+            with subprocess.Popen(command, env=python_environment() | {"OMP_NUM_THREADS": "1"}) as process:
+                try:
+                    process.wait(NCCL_SECONDS)
+                except subprocess.TimeoutExpired:
+                    # Unlike SIGKILL, this lets torchrun stop its ranks.
+                    process.terminate()
+            if process.returncode:
+                raise UserError(f"a collective failed or took over {NCCL_SECONDS} s. NCCL_DEBUG=INFO shows why.")
+            return result.read_text(encoding="utf-8")
 
     def collectives(self) -> str:
         """Submit a job with the resources of the rule ``distill``, and check that its ranks can communicate."""

@@ -190,7 +190,7 @@ def _matching_files(pattern: str, source: Path) -> dict[str, Path]:
     path = Path(pattern).expanduser()
     folder = Path(path.anchor) if path.is_absolute() else source.parent
     snapshot = os.environ.get(SNAPSHOT)
-    if snapshot and source.is_relative_to(snapshot):
+    if path.is_absolute() and snapshot and source.is_relative_to(snapshot):
         folder = frozen_path(folder, snapshot)
 
     files = {}

@@ -325,6 +325,17 @@ class Recipe(Section):
                 raise ValueError(f"{name}: with frozen_batch_norm the statistics do not change; leave one of them out")
         return self
 
+    def sync_bn_problem(self, world_size: int) -> str | None:
+        """Explain why ``world_size`` ranks cannot share each batch of SyncBatchNorm, or return None if they can."""
+        size = self.micro_batch_size or self.global_batch_size
+        smallest = self.global_batch_size % size or size
+        if smallest >= world_size:
+            return None
+        return (
+            f"with sync_bn, a batch of {smallest} clips cannot be split across {world_size} GPUs or processes. Use at "
+            f"most {smallest} GPUs, or a larger micro_batch_size that divides global_batch_size."
+        )
+
     def with_overrides(self, overrides: dict[str, Any]) -> dict[str, Any]:
         """Return the values with ``overrides`` merged in, where ``steps`` and ``epochs`` replace each other."""
         length = {"steps": None, "epochs": None} if overrides.keys() & {"steps", "epochs"} else {}

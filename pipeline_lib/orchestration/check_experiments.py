@@ -15,6 +15,7 @@ from pipeline_lib.config.motions import METHODS
 from pipeline_lib.config.registry import FORMATS, PLUGINS, TASKS, eval_modalities, streams
 from pipeline_lib.config.root import Config
 from pipeline_lib.config.training import Recipe
+from pipeline_lib.orchestration.check_clips import InputSize
 from pipeline_lib.utils.errors import nearest
 
 Problems = Iterator[tuple[str, str]]
@@ -53,6 +54,11 @@ def invalid_values(key: str, model: type[Checked], values: Any) -> Problems:
     except ValidationError as error:
         for subkey, text in problems_of(error, model, values):
             yield ".".join((key, *subkey)), text
+
+
+def _at(key: str, problem: str | None) -> Problems:
+    if problem is not None:
+        yield key, problem
 
 
 def trained_experiments(config: Config) -> dict[str, Experiment]:
@@ -103,6 +109,7 @@ class _Checks:
         self.motion = config.motions.get(experiment.motion or "")
         self.model_name = experiment.model.name
         self.options = experiment.model.parsed_options
+        self.input_size = InputSize.of_model(experiment.model)
         self.streams = streams(experiment.modality)
         self.teacher = self._source(experiment.teacher)
         self.teacher_motion = config.motions.get(self.teacher.motion or "") if self.teacher else None
@@ -276,30 +283,20 @@ class _Checks:
         if sampling.crop < MIN_SIDE:
             yield "overrides.sampling.crop", f"{sampling.crop} pixels are too few; set it to at least {MIN_SIDE}."
         for key, model in experiment.networks.items():
-            frames = model.parsed_options.clip_frames
-            side = model.parsed_options.clip_side
+            size = InputSize.of_model(model)
             length = self.objective.clip_lengths.get(key.removeprefix("objective."), sampling.num_frames)
-            if frames not in (None, length):
-                yield f"{key}.options.num_frames", f"{model.name} takes {frames} frames, but the clips have {length}."
-            if side not in (None, sampling.crop):
-                yield (
-                    f"{key}.options.side",
-                    f"{model.name} takes {side} pixels, but `sampling.crop` is {sampling.crop}.",
-                )
+            clips = sampling.model_copy(update={"num_frames": length})
+            option = "num_frames" if "num_frames" in size.required_changes(clips) else "side"
+            yield from _at(f"{key}.options.{option}", size.sampling_problem(clips, suggest_overrides=key == "model"))
 
-        frames = self.options.clip_frames
-        side = self.options.clip_side
         for key, names in (("protocols", experiment.protocols), ("retrieval", [experiment.retrieval])):
             for name in filter(None, names):
                 protocol = self.config.protocols[name]
-                if frames and (protocol.num_clips == "all_frames" or protocol.num_frames not in (None, frames)):
-                    yield key, f"`{name}` does not use clips of {frames} frames, which {self.model_name} needs."
+                yield from _at(key, self.input_size.protocol_problem(name, protocol))
                 if protocol.crop and protocol.crop < MIN_SIDE:
                     yield key, f"`{name}` crops {protocol.crop} pixels; set its `crop` to at least {MIN_SIDE}."
                 if sampling.frame_offset and protocol.num_clips == "all_frames":
                     yield key, f"`{name}` uses all frames, but the recipe samples frame pairs. Use `ten_clips` instead."
-                if side and protocol.crop not in (None, side):
-                    yield key, f"`{name}` crops {protocol.crop} pixels, but {self.model_name} supports only {side}."
 
     def teacher_fits(self) -> Problems:
         experiment = self.experiment
@@ -309,9 +306,8 @@ class _Checks:
             return
 
         options = teacher.model.parsed_options
-        if options.clip_frames not in (None, sampling.num_frames) or options.clip_side not in (None, sampling.crop):
-            size = f"{sampling.num_frames} frames, crop size {sampling.crop}"
-            yield "teacher", f"{experiment.teacher} gets the student's clips ({size}), but needs another input size."
+        size = InputSize.of_model(teacher.model)._replace(name=f"{experiment.teacher}, which sees the student's clips,")
+        yield from _at("teacher", size.sampling_problem(sampling))
 
         if options.takes_pairs and teacher.modality == "rgb" and not sampling.frame_offset:
             hint = "Choose a student that also takes pairs, or a different teacher."
@@ -334,7 +330,6 @@ class _Checks:
 
     def detection(self) -> Problems:
         objective = self.objective
-        side = self.options.clip_side
         if not objective.needs_keyframes:
             return
 
@@ -351,11 +346,7 @@ class _Checks:
                 changed = "reverse" if protocol.reverse else "num_crops"
                 yield "protocols", f"`{name}` sets `{changed}`, but detectors are evaluated on whole frames in order."
 
-        if side is not None:
-            yield (
-                "model",
-                f"{self.model_name} takes only {side}×{side} pixels; a detector is evaluated on whole frames.",
-            )
+        yield from _at("model", self.input_size.detection_problem())
         proposals = objective.learned_boxes.proposals
         yield from unknown_name("objective.training_boxes.proposals", "proposals", proposals, self.config.proposals)
 

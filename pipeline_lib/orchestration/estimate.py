@@ -11,9 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import Any, Self
-
-import yaml
+from typing import Self
 
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.config.data import missing_data
@@ -27,12 +25,12 @@ from pipeline_lib.datasets.annotation_files import annotation_paths, read_listin
 from pipeline_lib.datasets.matching import apply_filter
 from pipeline_lib.datasets.schema import all_keyframes
 from pipeline_lib.orchestration.plan import Plan
+from pipeline_lib.orchestration.profiles import find_profile_file, gpus_by_rule, open_profile
 from pipeline_lib.orchestration.replicate import Replicate
 from pipeline_lib.synthetic.videos import KEYFRAME_GAP
 from pipeline_lib.utils.cpu import cores as cores_here
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.gpu import CORES_PER_GPU, visible_gpus
-from pipeline_lib.utils.safe_load import parse_yaml
 
 PROBED_PER_CORE = 600.0
 """Probing throughput in 340×256 frames per second per core, measured on a server CPU."""
@@ -414,14 +412,11 @@ class Limits:
     @classmethod
     def of_profile(cls, folder: Path) -> Self:
         """Read the limits from a Snakemake profile. Raise ``UserError`` if it is unreadable."""
-        path = folder / "config.yaml" if folder.is_dir() else folder
-        try:
-            content: dict[str, Any] = parse_yaml(path.read_text(encoding="utf-8")) or {}
-            gpus = {rule: _gpus(resources) for rule, resources in (content.get("set-resources") or {}).items()}
-            jobs = content.get("jobs")
-            threads = {rule: int(value) for rule, value in (content.get("set-threads") or {}).items()}
-        except (OSError, ValueError, TypeError, AttributeError, OverflowError, yaml.YAMLError) as error:
-            raise UserError(f"--profile {folder}: {path} cannot be read as a profile ({error})") from error
+        gpus = gpus_by_rule(folder)
+        with open_profile(folder) as options:
+            jobs = options.get("jobs")
+            threads = {rule: int(value) for rule, value in (options.get("set_threads") or {}).items()}
+        path = find_profile_file(folder)
         if isinstance(jobs, int):
             return cls(jobs, None, threads, gpus, 0, f"{path} ({jobs} jobs at a time)")
         return cls(None, cores_here(), threads, gpus, len(visible_gpus()), f"{path} (no job limit)")
@@ -444,13 +439,3 @@ class Limits:
             cores = min(self.cores, CORES_PER_GPU * gpus * gpu_jobs)
         # In GPU jobs the cores load data concurrently, so the slower of the two sets the time.
         return max(stage.cpu_hours / cores, stage.gpu_hours / (gpus * gpu_jobs)) / 24
-
-
-def _gpus(resources: Mapping[str, Any]) -> int:
-    """Return the GPUs per job, from ``gpu`` or from ``gres: gpu[:TYPE][:N]`` times the number of nodes."""
-    if "gpu" in resources:
-        return int(resources["gpu"])
-    resource, *rest = str(resources.get("gres", "")).split(":")
-    # Only the last field is the count: the type can be numeric too, as in `gpu:4090:8`.
-    per_node = int(rest[-1]) if rest and rest[-1].isdecimal() else 1
-    return per_node * int(resources.get("nodes", 1)) if resource == "gpu" else 0

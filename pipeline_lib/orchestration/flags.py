@@ -12,8 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-import yaml
-
+from pipeline_lib.orchestration.profiles import find_profile_file, open_profile
 from pipeline_lib.utils.errors import UserError
 
 _UNSUPPORTED = {
@@ -43,7 +42,7 @@ class Flags:
         lists_rules: Whether Snakemake only lists the rules.
         is_dry_run: Whether ``--dry-run`` is given.
         is_local: Whether the jobs are known to run on this machine rather than on a cluster.
-        profile: The folder that ``--profile`` names, if it is given as a path.
+        profile: The file of the profile that ``--profile`` names, if it can be found.
     """
 
     words: tuple[str, ...] = ()
@@ -71,7 +70,11 @@ def read_flags(argv: Sequence[str]) -> Flags:
     parser = _parser()
     separate_words = _split_short_options(words)
     profile = parser.parse_known_args(separate_words)[0].profile
-    profile_options = _read_profile(profile)
+    profile_file = find_profile_file(profile) if profile else None
+    profile_options = {}
+    if profile_file:
+        with open_profile(profile_file) as values:
+            profile_options = values
     parser.set_defaults(**profile_options)
     options, others = parser.parse_known_args(separate_words)
 
@@ -95,7 +98,7 @@ def read_flags(argv: Sequence[str]) -> Flags:
         lists_rules=any(re.fullmatch(r"-l|--lt|--list.*", word) for word in words),
         is_dry_run=options.dry_run,
         is_local=options.executor == "local" and not has_unread_profile,
-        profile=Path(profile) if profile and Path(profile, "config.yaml").is_file() else None,
+        profile=profile_file,
     )
 
 
@@ -127,18 +130,6 @@ def _parser() -> argparse.ArgumentParser:
     # Without this, argparse would treat `--list` as an abbreviation of `--list-changes`.
     parser.add_argument("--list", action="store_true")
     return parser
-
-
-def _read_profile(profile: str | None) -> dict:
-    """Return the options in a profile, which is a file, a folder, or the name of a folder in the user's config."""
-    if profile is None:
-        return {}
-    installed = Path(os.environ.get("XDG_CONFIG_HOME", "~/.config"), "snakemake", profile).expanduser()
-    for path in (Path(profile), Path(profile, "config.yaml"), installed / "config.yaml"):
-        if path.is_file():
-            options = yaml.safe_load(path.read_bytes()) or {}
-            return {str(key).replace("-", "_"): value for key, value in options.items()}
-    return {}
 
 
 def _check_repeated_options(words: Sequence[str]) -> None:

@@ -6,7 +6,7 @@ Networks run on PyTorch's meta device, which computes only shapes, so the checks
 import json
 import sys
 import traceback
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,10 +18,11 @@ from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import MotionSpec, ProposalsSpec, TrainingSpec
 from pipeline_lib.config.proposals import HubDetector, PersonDetector
 from pipeline_lib.config.registry import CHANNELS, PLUGINS
-from pipeline_lib.models.base import ClipInput, VideoNetwork
+from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.build import build_network
 from pipeline_lib.models.pretrained.hub import fetch
 from pipeline_lib.objectives.base import Outputs, TrainingObjective
+from pipeline_lib.orchestration.check_clips import InputSize
 from pipeline_lib.orchestration.snapshot import local_plugins
 from pipeline_lib.plugins import load_plugins
 from pipeline_lib.training.train import build_objective
@@ -50,11 +51,7 @@ def check_training(spec: TrainingSpec, protocols: Mapping[str, EvalConfig], num_
     """
     student = _build(spec, num_classes or 2)
     teacher = _build(spec.teacher, num_classes or 2) if spec.teacher else None
-    problems = [*_clip_problems("the model", student.input, spec), *_protocol_problems(student.input, spec, protocols)]
-    if teacher is not None:
-        problems += _clip_problems("the teacher, which sees the student's clips,", teacher.input, spec)
-    if problems:
-        raise UserError("; ".join(problems) + ".")
+    _check_input_sizes(spec, protocols, student, teacher)
 
     sampling = spec.recipe.sampling
     try:
@@ -87,34 +84,21 @@ def _build(spec: TrainingSpec, num_classes: int) -> VideoNetwork:
     return build_network(spec.model, num_classes, spec.modality)
 
 
-def _clip_problems(subject: str, required: ClipInput, spec: TrainingSpec) -> Iterator[str]:
+def _check_input_sizes(
+    spec: TrainingSpec, protocols: Mapping[str, EvalConfig], student: VideoNetwork, teacher: VideoNetwork | None
+) -> None:
     sampling = spec.recipe.sampling
-    changes: dict[str, Any] = {}
-    if required.num_frames not in (None, sampling.num_frames):
-        changes["num_frames"] = required.num_frames
-    if required.side and required.side != sampling.crop:
-        changes["crop"] = required.side
-        # The frames must be at least as large as the crop.
-        for key, sides in (("resize", sampling.resize), ("short_side", sampling.short_side)):
-            if sides and min(sides) < required.side:
-                changes[key] = [round(side * required.side / sampling.crop) for side in sides]
-    if changes:
-        values = ", ".join(f"{key}: {value}" for key, value in changes.items())
-        yield (
-            f"{subject} does not accept clips of {sampling.num_frames} frames and {sampling.crop}×{sampling.crop} "
-            f"pixels, so set `overrides: {{sampling: {{{values}}}}}` in this experiment"
-        )
-
-
-def _protocol_problems(required: ClipInput, spec: TrainingSpec, protocols: Mapping[str, EvalConfig]) -> Iterator[str]:
+    size = InputSize("the model", student.input.num_frames, student.input.side)
+    problems = [size.sampling_problem(sampling)]
     if spec.objective.needs_keyframes:
-        if required.side:
-            yield "detection uses whole frames, so choose a model that accepts any input size"
-        return
-    for name, protocol in protocols.items():
-        has_other_length = protocol.num_clips == "all_frames" or protocol.num_frames not in (None, required.num_frames)
-        if (required.num_frames and has_other_length) or (required.side and protocol.crop not in (None, required.side)):
-            yield f"the model does not accept the clips of the protocol `{name}`, so replace it with `ten_clips`"
+        problems.append(size.detection_problem())
+    else:
+        problems += [size.protocol_problem(name, protocol) for name, protocol in protocols.items()]
+    if teacher is not None:
+        size = InputSize("the teacher, which sees the student's clips,", teacher.input.num_frames, teacher.input.side)
+        problems.append(size.sampling_problem(sampling))
+    if any(problems):
+        raise UserError(" ".join(filter(None, problems)))
 
 
 def _try_loss(objective: TrainingObjective, student: VideoNetwork, teacher: VideoNetwork | None) -> None:

@@ -5,7 +5,6 @@ models, and they cover only the jobs that are about to run.
 """
 
 import json
-import os
 import subprocess
 import sys
 import tempfile
@@ -27,9 +26,10 @@ from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.orchestration.check_config import check_experiments
 from pipeline_lib.orchestration.invocations import active_invocations, check_conflicts, workflow_record
 from pipeline_lib.orchestration.pretrained import check_starts, fetch_named_weights, unfetchable_weights
+from pipeline_lib.orchestration.profiles import gpus_by_rule
 from pipeline_lib.orchestration.replicate import Replicate
 from pipeline_lib.orchestration.reruns import Reruns
-from pipeline_lib.utils.caches import PACKAGE
+from pipeline_lib.utils.caches import local_disk_folder, python_environment
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.gpu import outdated_driver, visible_gpus
 
@@ -150,11 +150,11 @@ class Preflight:
             return
 
         hardware = self.config.hardware
-        if trainings and hardware.local_disk and not Path(os.path.expandvars(hardware.local_disk)).is_dir():
-            self._refuse_to_start(
-                f"hardware.local_disk: {hardware.local_disk} is not a folder on this machine. Create the folder, or "
-                "remove the key."
-            )
+        try:
+            if trainings and hardware.local_disk:
+                local_disk_folder(hardware.local_disk)
+        except UserError as error:
+            self._refuse_to_start(str(error))
         if hardware.device != "cpu":
             self._check_gpus(names, jobs, trainings)
 
@@ -167,18 +167,12 @@ class Preflight:
         num_gpus = self.config.hardware.gpus_per_training or 1
         setting = "hardware.gpus_per_training"
         if flags.profile and not flags.is_local:
-            from pipeline_lib.orchestration.estimate import Limits
-
-            num_gpus = Limits.of_profile(flags.profile).gpus.get(replicate.trained.stage, 1)
+            num_gpus = gpus_by_rule(flags.profile).get(replicate.trained.stage, 1)
             setting = f"the rule {replicate.trained.stage} in {flags.profile}"
 
-        size = recipe.micro_batch_size or recipe.global_batch_size
-        smallest = recipe.global_batch_size % size or size
-        if smallest < num_gpus:
-            raise UserError(
-                f"experiments.{replicate.experiment}: with sync_bn, a batch of {smallest} clips cannot be split across "
-                f"{num_gpus} GPUs. Use at most {smallest} GPUs for {setting}."
-            )
+        problem = recipe.sync_bn_problem(num_gpus)
+        if problem:
+            raise UserError(f"experiments.{replicate.experiment}: {problem} The number of GPUs comes from {setting}.")
 
     def _check_gpus(self, names: Sequence[str], jobs: Sequence[_NetworkJob], trainings: Sequence[Replicate]) -> None:
         """Raise ``UserError`` if paper-scale jobs would silently fall back to the CPU."""
@@ -388,8 +382,7 @@ class Preflight:
             return []
         self._checked_models += requests
 
-        search_path = os.pathsep.join(filter(None, [str(PACKAGE.parent), os.environ.get("PYTHONPATH")]))
-        variables = os.environ | {"PYTHONPATH": search_path, "PYTHONSAFEPATH": "1"}
+        variables = python_environment()
         if self.reruns.flags.is_dry_run:
             variables["HF_HUB_OFFLINE"] = "1"
         with tempfile.TemporaryDirectory() as folder:

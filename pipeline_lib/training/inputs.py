@@ -2,14 +2,12 @@
 
 import logging
 import math
-import os
 import random
 import shutil
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate
-from pathlib import Path
 from typing import Any
 
 from torch.utils.data import Dataset
@@ -32,6 +30,7 @@ from pipeline_lib.loading.dataset import (
 from pipeline_lib.loading.index import ClipIndex, build_index
 from pipeline_lib.objectives.base import TrainingObjective
 from pipeline_lib.training.validation import curve_videos
+from pipeline_lib.utils.caches import local_disk_folder
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
@@ -130,12 +129,9 @@ def plan_batches(recipe: Recipe, world_size: int, synchronized: bool = False) ->
         groups = [total] if synchronized else _even(total, min(world_size, total))
     else:
         groups = [min(size, total - first) for first in range(0, total, size)]
-    if synchronized and min(groups) < world_size:
-        raise UserError(
-            f"recipe.sync_bn: {world_size} processes cannot share a batch normalization of "
-            f"{min(groups)} clips (recipe.micro_batch_size: {size}, recipe.global_batch_size: {total}). Use at most "
-            f"{min(groups)} processes, or a larger micro_batch_size that divides global_batch_size."
-        )
+    problem = recipe.sync_bn_problem(world_size) if synchronized else None
+    if problem:
+        raise UserError(f"recipe.sync_bn: {problem}")
 
     parts: list[list[Part]] = [[] for _ in range(world_size)]
     offset = 0
@@ -221,10 +217,7 @@ def stage_shards(index: ClipIndex, modalities: Sequence[str], local_disk: str) -
         modalities: Whose shards to copy: ``rgb``, ``flow`` or both.
         local_disk: An existing folder on this node. Environment variables are expanded.
     """
-    folder = Path(os.path.expandvars(local_disk))
-    if not folder.is_dir():
-        raise UserError(f"hardware.local_disk: {folder} is not a folder on this node. Create it, or remove the key.")
-
+    folder = local_disk_folder(local_disk)
     by_modality = {"rgb": index.frames_paths, "flow": index.motion_paths}
     shards = [by_modality[name][shard] for name in modalities for shard in set(index.shards.tolist())]
     logger.info(f"staging {len(shards)} shards in {folder}")

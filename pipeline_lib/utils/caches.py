@@ -6,6 +6,7 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
+from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import IGNORE_WORKING_FOLDER, is_private, user_id, user_name
 
 EXCLUDE_FROM_FINGERPRINT = True
@@ -56,6 +57,14 @@ def linked_package(package: Path = PACKAGE) -> Path:
     for name in PACKAGE_NAMES:
         with suppress(FileExistsError):
             (folder / name).symlink_to(package.with_name(name))
+    return folder
+
+
+def local_disk_folder(local_disk: str) -> Path:
+    """Expand the environment variables in ``hardware.local_disk``. Raise ``UserError`` if it is not a folder."""
+    folder = Path(os.path.expandvars(local_disk))
+    if not folder.is_dir():
+        raise UserError(f"hardware.local_disk: {folder} is not a folder on this machine. Create it, or remove the key.")
     return folder
 
 

@@ -528,7 +528,7 @@ def test_doctor_checks_two_gpus_and_writes_their_rates(repository, tmp_path):
     command, variables = [sys.executable, "-c", DOCTOR.format(output=tmp_path)], os.environ | environment(2, False)
     done = subprocess.run(command, cwd=repository, env=variables, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "refused: tvl1" in done.stdout and "over 2 GPUs" in done.stdout
+    assert "refused: tvl1" in done.stdout and "× 2 rank(s) (cuda)" in done.stdout
     rates = json.loads((tmp_path / "speeds.json").read_text())["rates"]
     assert set(rates) == {"gpu_pairs", "gpu_teraflops", "core_frames"} and all(rates.values())
 

@@ -15,7 +15,7 @@ from flowdistill.measures.agreement import Raters, compare_raters
 from flowdistill.measures.ethogram import Ethogram, RaterPair
 from flowdistill.measures.study import StudyResults
 from flowdistill.study.events import Span
-from flowdistill.study.segmentation import match_points, segmentation_metrics
+from flowdistill.study.segmentation import OVERLAPS, edit_score, match_points, segmental_f1, segments
 from flowdistill.study.timeline import Timeline
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import SUMMARY
@@ -53,7 +53,10 @@ def test_scores_are_those_of_ms_tcn_and_ignore_unknown_time(seed: int) -> None:
     predicted, truth = map("".join, np.random.default_rng(seed).choice(list(".ab"), (2, 60)))
     head = compare(predicted[:40], truth[:40])
     expected = scores(head)
-    assert segmentation_metrics([head.predicted.active], [head.truth.active]).items() <= expected.items()
+    first, second = head.predicted.active, head.truth.active
+    assert all(expected[name] == segmental_f1([first], [second], overlap) for name, overlap in OVERLAPS.items())
+    assert expected["edit"] == edit_score(segments(first)[:, 2], segments(second)[:, 2])
+    assert expected["accuracy"] == (first == second).all(axis=1).mean()
 
     whole = compare(predicted, truth)
     assert scores(whole) != expected

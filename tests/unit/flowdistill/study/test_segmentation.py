@@ -7,7 +7,7 @@ import pytest
 from scipy.stats import nbinom
 
 from flowdistill.inference.hmm import posterior
-from flowdistill.study.segmentation import segmentation_metrics
+from flowdistill.study.segmentation import edit_score, segmental_f1, segments
 
 
 def runs(labels: np.ndarray) -> list[tuple[int, set[int]]]:
@@ -29,21 +29,18 @@ def test_the_metrics_follow_the_definitions_of_ms_tcn() -> None:
         truth = np.repeat(rng.integers(4, size=30), rng.integers(1, 20, size=30))
         noise = np.repeat(rng.integers(4, size=len(truth)), 4)[: len(truth)]
         recordings.append((np.where(np.repeat(rng.random(len(truth)) < 0.3, 4)[: len(truth)], noise, truth), truth))
-    ours = segmentation_metrics(
-        *([labels[:, None] == [1, 2, 3] for labels in side] for side in zip(*recordings, strict=True))
-    )
+    one_hot = [[labels[:, None] == [1, 2, 3] for labels in side] for side in zip(*recordings, strict=True)]
     pairs = [(runs(predicted), runs(truth)) for predicted, truth in recordings]
-    for key, overlap in (("f1_10", 0.1), ("f1_25", 0.25), ("f1_50", 0.5)):
+    for overlap in (0.1, 0.25, 0.5):
         hits = 0
         for predicted, truth in pairs:
             ious = np.array([[(a == b) * len(x & y) / len(x | y) for b, y in truth] for a, x in predicted])
             hits += len({row.argmax() for row in ious if row.max() >= overlap})
         precision, recall = (hits / sum(map(len, side)) for side in zip(*pairs, strict=True))
-        assert ours[key] == pytest.approx(2 * precision * recall / (precision + recall))
+        assert segmental_f1(*one_hot, overlap) == pytest.approx(2 * precision * recall / (precision + recall))
     edits = [1 - levenshtein(*([label for label, _ in side] for side in pair)) / max(map(len, pair)) for pair in pairs]
-    predicted, truth = map(np.concatenate, zip(*recordings, strict=True))
-    assert ours["edit"] == pytest.approx(np.mean(edits))
-    assert ours["accuracy"] == pytest.approx((predicted == truth).mean())
+    ours = [edit_score(segments(first)[:, 2], segments(second)[:, 2]) for first, second in zip(*one_hot, strict=True)]
+    assert ours == pytest.approx(edits)
 
 
 def test_the_posterior_is_the_sum_over_all_paths() -> None:

@@ -152,5 +152,5 @@ def test_the_papers_batches_are_said_where_they_do_not_divide(changes, world_siz
 def test_only_what_means_nothing_is_refused():
     with pytest.raises(ValueError, match=r"micro_batch_size: 512.*global_batch_size.*336"):
         recipe(micro_batch_size=512)
-    with pytest.raises(UserError, match=r"8 processes.*6 clips"):
+    with pytest.raises(UserError, match=r"6 clips.*8 GPUs"):
         plan_batches(recipe(), 8, synchronized=True)
