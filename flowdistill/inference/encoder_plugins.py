@@ -5,6 +5,7 @@ from pathlib import Path
 
 from flowdistill.encoders.registry import check_encoder_unedited
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
+from pipeline_lib.artifacts.plugin_edits import without_bytecode
 from pipeline_lib.artifacts.plugin_reads import recording_reads
 from pipeline_lib.config.registry import PLUGINS, SOURCES, plugin_modules
 from pipeline_lib.plugins import load_plugins, modules_of
@@ -25,7 +26,8 @@ def load_encoder_plugins(sources: Iterable[str | Path]) -> list[str]:
     modules = set()
     for source in map(str, sources):
         location = str(Path(source).expanduser().resolve()) if source.endswith(".py") else source
-        with recording_reads():
+        # A new bytecode file would count as code that the user has not approved (see `runs.trust`).
+        with without_bytecode(), recording_reads():
             load_plugins([location], installed=False)
         modules |= modules_of(location)
 

@@ -7,7 +7,8 @@ those same files, which Python does not guarantee in a notebook or a server.
 import struct
 import sys
 from collections import defaultdict
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from importlib.util import cache_from_source
 from pathlib import Path
 from types import ModuleType
@@ -29,6 +30,21 @@ _PLUGINS: WeakKeyDictionary[ModuleType, dict[str, _Hashes]] = WeakKeyDictionary(
 """The source files of each plug-in at the time of its import."""
 _MODULES: WeakKeyDictionary[ModuleType, _Hashes] = WeakKeyDictionary()
 """The first hashes of each local module. Python imports a module only once, even if several plug-ins share it."""
+_CACHED_MODULES: list[set[str]] = []
+"""The modules that were imported with bytecode before each active ``without_bytecode`` context."""
+
+
+@contextmanager
+def without_bytecode() -> Iterator[None]:
+    """Import plug-ins without adding bytecode files to their folder."""
+    was_disabled = sys.dont_write_bytecode
+    _CACHED_MODULES.append(set() if was_disabled else set(sys.modules))
+    sys.dont_write_bytecode = True
+    try:
+        yield
+    finally:
+        sys.dont_write_bytecode = was_disabled
+        _CACHED_MODULES.pop()
 
 
 def record_import(name: str) -> None:
@@ -41,7 +57,8 @@ def record_import(name: str) -> None:
     for source, hashes in sources.items():
         module = sys.modules.get(module_name(source))
         if module is not None:
-            is_outdated = _has_outdated_bytecode(plugin_root(name) / source)
+            is_cached = module_name(source) in _CACHED_MODULES[-1] if _CACHED_MODULES else not sys.dont_write_bytecode
+            is_outdated = is_cached and _has_outdated_bytecode(plugin_root(name) / source)
             sources[source] = _MODULES.setdefault(module, {} if is_outdated else hashes)
     _PLUGINS[plugin] = sources
 
@@ -77,7 +94,7 @@ def _has_outdated_bytecode(source: Path) -> bool:
     The only trace of that import is the header of the bytecode file, with the source's time and size (PEP 552).
     """
     bytecode = Path(cache_from_source(str(source)))
-    if sys.dont_write_bytecode or not can_be_written(bytecode.parent):
+    if not can_be_written(bytecode.parent):
         return False
     try:
         flags, seconds, size = struct.unpack_from("<4xIII", bytecode.read_bytes())

@@ -125,6 +125,7 @@ OFFSET = int(Path(__file__).with_name("offset.txt").read_text())
     ids=["code", "import", "data"],
 )
 def test_an_edit_takes_a_restart(write_plugin, tmp_path, monkeypatch, name, text, level, is_imported_by_user):
+    monkeypatch.setattr(sys, "dont_write_bytecode", False)
     write_plugin("level_gain.py", "GAIN = 2")
     write_plugin("offset.txt", "1")
     path = write_plugin("level.py", WITH_FILES)
@@ -136,6 +137,7 @@ def test_an_edit_takes_a_restart(write_plugin, tmp_path, monkeypatch, name, text
     else:
         assert load_encoder_plugins([path]) == ["probe"]
         assert encoder_sources(["motion", "probe"]) == [str(path.resolve())]
+        assert not list(tmp_path.rglob("*.pyc"))
     identity = encoder_identity("probe", CLIPS)
     write_plugin("level.py", WITH_FILES + "# A comment is not an edit.")
     assert encoder_identity("probe", CLIPS) == identity and encode_level() == 15
