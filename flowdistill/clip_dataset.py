@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import torch
 from torch.utils.data import Dataset
@@ -21,12 +21,16 @@ from pipeline_lib.loading.sampling import num_uniform, random_request, video_req
 from pipeline_lib.utils.errors import UserError
 
 
-class ClipDataset(Dataset[tuple[torch.Tensor, int]]):
+class ClipDataset(Dataset[dict[str, Any]]):
     """One clip per video, read from the frames and flow that the workflow has extracted.
 
-    An item is ``(clip, label)``. The clip is float32 of shape (C, num_frames, crop, crop) in [-1, 1]. C is 3 for RGB,
-    2 for flow (u and v, divided by the motion's bound), and 5 for both. The label indexes ``classes``: the first one
-    if a video has several, and -1 if it has none. Videos shorter than a clip are looped.
+    An item is a dict that PyTorch's default ``collate_fn`` can batch:
+
+    - ``clip``: float32 (C, num_frames, crop, crop) in [-1, 1]. C is 3 for RGB, 2 for flow (u and v, divided by the
+        motion's bound), and 5 for both. Videos shorter than a clip are looped.
+    - ``label``: the index of the video's first label in ``classes``, or -1 if it has none.
+    - ``labels``: float32 (num_classes,), which is 1 for each of the video's labels, as ``BCEWithLogitsLoss`` expects.
+    - ``id``: the video's ID in the manifest.
 
     Args:
         name: The name of the dataset in the configuration.
@@ -56,9 +60,9 @@ class ClipDataset(Dataset[tuple[torch.Tensor, int]]):
         >>> from torch.utils.data import DataLoader
         >>> from flowdistill import ClipDataset
         >>> dataset = ClipDataset("synthetic", modality="flow", num_frames=8, short_side=64, crop=56)
-        >>> clips, labels = next(iter(DataLoader(dataset, batch_size=4, shuffle=True)))
-        >>> clips.shape, labels.shape
-        (torch.Size([4, 2, 8, 56, 56]), torch.Size([4]))
+        >>> batch = next(iter(DataLoader(dataset, batch_size=4, shuffle=True)))
+        >>> batch["clip"].shape, batch["label"].shape, len(batch["id"])
+        (torch.Size([4, 2, 8, 56, 56]), torch.Size([4]), 4)
     """
 
     def __init__(
@@ -107,7 +111,7 @@ class ClipDataset(Dataset[tuple[torch.Tensor, int]]):
     def __len__(self) -> int:
         return len(self._reader.index)
 
-    def __getitem__(self, index: int) -> tuple[torch.Tensor, int]:
+    def __getitem__(self, index: int) -> dict[str, Any]:
         row = range(len(self))[index]
         video = self._reader.index.video(row)
         labels = self._reader.index.labels[row]
@@ -119,7 +123,11 @@ class ClipDataset(Dataset[tuple[torch.Tensor, int]]):
         clip = input_clip(to_model_input(self._reader.read([request]), torch.device("cpu")), self.modality)[0]
         if self.transform is not None:
             clip = self.transform(clip)
-        return clip, labels[0] if labels else -1
+
+        multi_hot = torch.zeros(len(self.classes))
+        multi_hot[labels] = 1
+        label = labels[0] if labels else -1
+        return {"clip": clip, "label": label, "labels": multi_hot, "id": self._reader.index.ids[row]}
 
 
 def _only_match(argument: str, pattern: Path) -> str:

@@ -110,7 +110,8 @@ class InferenceConfig(Section):
         return cls(
             model=spec.model,
             modality=spec.modality,
-            task=objective.task,
+            # Inference treats both kinds of classification alike, except for the activation.
+            task="classification" if objective.predicts_logits else objective.task,
             has_classifier=objective.has_classifier,
             multi_label=getattr(objective, "multi_label", False),
             head=head,

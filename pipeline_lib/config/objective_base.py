@@ -11,6 +11,7 @@ from pydantic import SerializerFunctionWrapHandler, model_serializer
 from pipeline_lib.config.base import Section
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.proposals import TrainingBoxes
+from pipeline_lib.config.registry import TASKS
 from pipeline_lib.config.training import Recipe
 
 
@@ -45,9 +46,9 @@ class ObjectiveSettings(Section):
         return "classification"
 
     @property
-    def supports_validation(self) -> bool:
-        """Whether the task's loss and metric apply to the model, so that it can be validated during training."""
-        return self.task is not None
+    def predicts_logits(self) -> bool:
+        """Whether the trained model outputs one logit per class for a whole clip."""
+        return self.task is not None and TASKS[self.task].has_logits
 
     @property
     def aux_head(self) -> str | None:
@@ -146,8 +147,8 @@ class ObjectiveSettings(Section):
 
     def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
         """Yield ``(key, reason)`` for each recipe setting that is incompatible with this objective."""
-        if recipe.val_every and not self.supports_validation:
-            yield "val_every", f"the objective `{self.name}` trains no softmax classifier to validate; set 0"
+        if recipe.val_every and self.task is None:
+            yield "val_every", f"the objective `{self.name}` trains no classifier to validate; set 0"
         if recipe.epochs is not None and self.needs_keyframes:
             yield "epochs", f"the objective `{self.name}` samples keyframes, and epochs count videos; set steps"
         if recipe.precise_bn_batches and self.is_frozen:

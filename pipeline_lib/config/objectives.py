@@ -49,7 +49,7 @@ class Classification(ObjectiveSettings):
     class_weights: bool = False
     """Weight each class by the inverse of its number of training videos."""
     multi_label: bool = False
-    """Train a sigmoid per class with binary cross-entropy. The model supports inference, but not evaluation."""
+    """Train a sigmoid per class with binary cross-entropy, and evaluate the model by its mAP."""
     freeze_backbone: bool = False
     """Linear probing: freeze the backbone in eval mode and train only the classifier."""
     normalize_features: bool = False
@@ -69,9 +69,8 @@ class Classification(ObjectiveSettings):
         return self.freeze_backbone
 
     @property
-    def supports_validation(self) -> bool:
-        # The validation loss takes a softmax over the classes, which would rank sigmoid models incorrectly.
-        return not self.multi_label
+    def task(self) -> str:
+        return "multi_label" if self.multi_label else "classification"
 
     def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
         yield from super().recipe_problems(recipe)
@@ -118,6 +117,8 @@ class Distillation(ObjectiveSettings):
     unlabeled: bool = False
     """Also distill on videos without labels: the dataset's ``unlabeled`` subset, and the training videos that
     ``train_fraction`` leaves out. The cross-entropy is still averaged over the labeled videos only."""
+    multi_label: bool = Field(default=False, exclude_if=lambda value: not value)
+    """Give each class its own sigmoid, in the cross-entropy and in ``kl`` on logits, and evaluate by mAP."""
 
     @model_validator(mode="after")
     def _check_options(self) -> "Distillation":
@@ -145,8 +146,15 @@ class Distillation(ObjectiveSettings):
 
     @property
     def task(self) -> str | None:
-        """Classification, or None if neither the labels nor the teacher's logits train the classifier."""
-        return super().task if self.ce_weight or self.distills_logits else None
+        """The kind of classification, or None if neither the labels nor the teacher's logits train the classifier."""
+        if not self.ce_weight and not self.distills_logits:
+            return None
+        return "multi_label" if self.multi_label else "classification"
+
+    def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
+        yield from super().recipe_problems(recipe)
+        if self.multi_label and recipe.mixup is not None:
+            yield "mixup", "it does not apply to `multi_label`; set it to null"
 
 
 class StemDistillation(ObjectiveSettings):

@@ -145,10 +145,13 @@ class TaskEntry(NamedTuple):
     """Whether the task reads a synthetic dataset's rendering parameters to derive ground-truth motion."""
     exports: tuple[str, ...] = ()
     """The values that a protocol's ``export`` can have."""
+    has_logits: bool = False
+    """Whether the model outputs one logit per class for a whole clip."""
 
 
 TASKS: dict[str, TaskEntry] = {
-    "classification": TaskEntry(exports=("csv", "something")),
+    "classification": TaskEntry(exports=("csv", "something"), has_logits=True),
+    "multi_label": TaskEntry(exports=("csv",), has_logits=True),
     "detection": TaskEntry(needs_keyframes=True, exports=("csv",)),
     "flow": TaskEntry(compares_with=("flow",), averages=False, needs_render_parameters=True),
 }

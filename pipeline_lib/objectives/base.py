@@ -4,6 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TypeAlias
 
+import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.data import Dataset
@@ -150,6 +151,18 @@ def masked_cross_entropy(logits: Tensor, batch: Outputs, label_smoothing: float 
         return losses.mean()
 
     return _mixed(mean_loss, batch)
+
+
+def binary_cross_entropy(logits: Tensor, batch: Outputs, label_smoothing: float = 0.0) -> Tensor:
+    """Compute each clip's binary cross-entropy (B,), summed over the classes to keep the scale of the cross-entropy.
+
+    Args:
+        logits: float32 (B, num_classes).
+        batch: Holds float32 ``targets`` (B, num_classes), which are 1 for each of a video's labels.
+        label_smoothing: How far the targets are moved toward 0.5, as a fraction.
+    """
+    targets = torch.lerp(batch["targets"], logits.new_full((), 0.5), label_smoothing)
+    return F.binary_cross_entropy_with_logits(logits, targets, reduction="none").sum(dim=1)
 
 
 def batch_top1(logits: Tensor, batch: Outputs) -> Tensor:

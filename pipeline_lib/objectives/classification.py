@@ -13,7 +13,7 @@ from pipeline_lib.config.objectives import Classification
 from pipeline_lib.loading.batches import input_clip
 from pipeline_lib.loading.dataset import ClipReader, TrainingClips
 from pipeline_lib.models.base import LOGITS, PooledHead, VideoNetwork
-from pipeline_lib.objectives.base import Forward, Outputs, TrainingObjective, TrainModule, batch_top1, cross_entropy
+from pipeline_lib.objectives.base import Forward, Outputs, TrainingObjective, TrainModule, batch_top1, binary_cross_entropy, cross_entropy
 
 
 class LinearProbe(TrainModule):
@@ -90,9 +90,7 @@ class ClassificationObjective(TrainingObjective):
         assert teacher is None
         logits = student(input_clip(batch, self.modality), (LOGITS,))[LOGITS].float()
         if self.settings.multi_label:
-            targets = torch.lerp(batch["targets"], logits.new_full((), 0.5), self.settings.label_smoothing)
-            # Summed over the classes, which keeps the scale of the cross-entropy.
-            return {"total": F.binary_cross_entropy_with_logits(logits, targets, reduction="sum") / len(logits)}
+            return {"total": binary_cross_entropy(logits, batch, self.settings.label_smoothing).mean()}
         loss = cross_entropy(logits, batch, self.settings.label_smoothing)
         return {"total": loss, "top1": batch_top1(logits, batch)}
 

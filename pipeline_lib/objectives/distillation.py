@@ -14,7 +14,7 @@ from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.objectives import Distillation
 from pipeline_lib.config.registry import PLUGINS
 from pipeline_lib.loading.batches import input_clip
-from pipeline_lib.loading.dataset import Batch, ClipReader
+from pipeline_lib.loading.dataset import ClipReader, TrainingClips
 from pipeline_lib.models.base import LOGITS, VideoNetwork
 from pipeline_lib.models.build import build_network
 from pipeline_lib.objectives.base import (
@@ -23,6 +23,7 @@ from pipeline_lib.objectives.base import (
     TrainingObjective,
     TrainModule,
     batch_top1,
+    binary_cross_entropy,
     cross_entropy,
     masked_cross_entropy,
 )
@@ -61,6 +62,14 @@ def distance(
     log_teacher = F.log_softmax(teacher / temperature, dim=1)
     divergence = (log_teacher.exp() * (log_teacher - log_student)).sum(dim=1)
     return temperature**2 * divergence.mean()
+
+
+def binary_kl(student: Tensor, teacher: Tensor, temperature: float = 1.0) -> Tensor:
+    """Compute T² · KL(teacher ‖ student) between the sigmoids of (B, num_classes) logits, summed over the classes."""
+    # A sigmoid is the softmax over its logit and 0.
+    student_pairs = torch.stack([student, torch.zeros_like(student)], dim=1)
+    teacher_pairs = torch.stack([teacher, torch.zeros_like(teacher)], dim=1)
+    return student.shape[1] * distance("kl", student_pairs, teacher_pairs, temperature)
 
 
 def resampling(size: int, target: int) -> Tensor:
@@ -150,12 +159,15 @@ class DistillationObjective(TrainingObjective):
             return TrainModule(network)
         return AdaptedModule(network, settings.endpoint, FeatureAdapter(shape, target))
 
-    def training_clips(self, reader: ClipReader, flip: bool, no_flip_labels: frozenset[int]) -> Dataset[Batch]:
+    def training_clips(self, reader: ClipReader, flip: bool, no_flip_labels: frozenset[int]) -> TrainingClips:
         """Build the training dataset, and record which fraction of the videos is labeled."""
         if self.settings.unlabeled:
             num_labeled = sum(1 for labels in reader.index.labels if labels)
             self.labeled_fraction = max(num_labeled, 1) / len(reader.index)
-        return super().training_clips(reader, flip, no_flip_labels)
+        clips = super().training_clips(reader, flip, no_flip_labels)
+        assert isinstance(clips, TrainingClips)
+        clips.multi_label = self.settings.multi_label
+        return clips
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
         """Return ``total``, ``action`` (cross-entropy), ``distillation`` (before weighting by λ) and ``top1``.
@@ -163,6 +175,7 @@ class DistillationObjective(TrainingObjective):
         Args:
             student: The model to train, with its adapter if it has one.
             batch: ``labels`` (B,), and the same clips (B, C, T, H, W) in the student's and the teacher's modality.
+                With ``multi_label`` it also holds ``targets`` (B, num_classes), and there is no ``top1``.
             teacher: The frozen teacher.
 
         Raises:
@@ -187,22 +200,30 @@ class DistillationObjective(TrainingObjective):
             )
 
         logits = outputs[LOGITS].float()
-        top1 = batch_top1(logits, batch)
-        if settings.unlabeled:
-            # Rescaling estimates the means over the labeled videos, so adding unlabeled ones does not change λ's role.
-            ce_loss = masked_cross_entropy(logits, batch, settings.label_smoothing) / self.labeled_fraction
-            top1 = top1 / self.labeled_fraction
+        if settings.multi_label:
+            is_labeled = batch["labels"] >= 0
+            ce_loss = (is_labeled * binary_cross_entropy(logits, batch, settings.label_smoothing)).mean()
+        elif settings.unlabeled:
+            ce_loss = masked_cross_entropy(logits, batch, settings.label_smoothing)
         else:
             ce_loss = cross_entropy(logits, batch, settings.label_smoothing)
+        metrics = {} if settings.multi_label else {"top1": batch_top1(logits, batch)}
+        if settings.unlabeled:
+            # Rescaling estimates the means over the labeled videos, so adding unlabeled ones does not change λ's role.
+            ce_loss = ce_loss / self.labeled_fraction
+            metrics = {name: value / self.labeled_fraction for name, value in metrics.items()}
 
-        distill_loss = distance(
-            settings.distance, features, target, settings.temperature, self.spec.recipe.global_batch_size
-        )
+        if settings.multi_label and settings.distills_logits and settings.distance == "kl":
+            distill_loss = binary_kl(features, target, settings.temperature)
+        else:
+            distill_loss = distance(
+                settings.distance, features, target, settings.temperature, self.spec.recipe.global_batch_size
+            )
         return {
             "total": settings.ce_weight * ce_loss + settings.distill_weight * distill_loss,
             "action": ce_loss.detach(),
             "distillation": distill_loss.detach(),
-            "top1": top1,
+            **metrics,
         }
 
 

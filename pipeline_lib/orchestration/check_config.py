@@ -92,7 +92,7 @@ def _member_problems(ensemble: Ensemble, config: Config) -> Problems:
         tasks.add(task)
         if task is not None and not TASKS[task].averages:
             yield "members", f"`{member}` is evaluated with the task `{task}`, whose predictions cannot be averaged."
-        elif task != "classification" and ensemble.average == "logits":
+        elif not experiment.objective.predicts_logits and ensemble.average == "logits":
             yield "average", f"`{member}` is evaluated with the task `{task}`, which stores scores but no logits."
         if experiment.objective.proposes_boxes:
             yield "members", f"`{member}` predicts its own boxes, but only scores for the same boxes can be averaged."

@@ -132,10 +132,7 @@ class _Checks:
     def evaluation(self) -> Problems:
         protocols = self.experiment.protocols
         retrieval = self.experiment.retrieval
-        if getattr(self.objective, "multi_label", False):
-            if protocols:
-                yield "protocols", "no protocol evaluates multi-label models; write []."
-        elif self.objective.task is None:
+        if self.objective.task is None:
             if protocols:
                 yield "protocols", f"the objective `{self.objective.name}` trains no classifier to evaluate; write []."
         else:
@@ -175,9 +172,12 @@ class _Checks:
             yield "teacher", f"the objective `{objective.name}` needs a teacher: the name of an experiment."
         if experiment.teacher is not None and not objective.needs_teacher:
             yield "teacher", f"the objective `{objective.name}` uses no teacher; remove it."
-        if teacher and objective.distills_logits and teacher.objective.task != "classification":
+        if teacher and objective.distills_logits and not teacher.objective.predicts_logits:
             hint = "Set `objective.endpoint` to the name of a layer, or choose another teacher."
             yield "teacher", f"`{experiment.teacher}` was not trained on video classes, so it has no logits. {hint}"
+        elif teacher and objective.distills_logits and teacher.objective.task != objective.task:
+            problem = f"only one of the student and its teacher `{experiment.teacher}` has a sigmoid per class"
+            yield "objective.multi_label", f"{problem}, so their logits are not comparable. Set it for both or neither."
 
         if experiment.motion is None and "flow" in self.streams:
             yield "motion", f"an experiment with `modality: {experiment.modality}` must set `motion`."
@@ -359,7 +359,7 @@ class _Checks:
         if takes_pairs != bool(sampling.frame_offset):
             takes = "frame pairs; set" if takes_pairs else "no frame pairs; remove"
             yield "overrides.sampling", f"{self.model_name} takes {takes} `frame_offset`."
-        if takes_pairs and (modality != "rgb" or self.objective.task not in (None, "classification")):
+        if takes_pairs and (modality != "rgb" or (self.objective.task and not self.objective.predicts_logits)):
             yield "model", f"{self.model_name} supports only classification of `rgb` or `flow`."
         motion = self.teacher_motion
         if motion and (takes_pairs or self.objective.copies_teacher):

@@ -29,6 +29,7 @@ from pipeline_lib.manifest.data_checks import findings_html
 from pipeline_lib.metrics.intervals import MIN_REPLICATES
 from pipeline_lib.motion.color_wheel import wheel_legend
 from pipeline_lib.report import classes
+from pipeline_lib.config.registry import TASKS
 from pipeline_lib.report.collect import Comparison, Report, collect, primary_column
 from pipeline_lib.report.galleries import Gallery, MistakeGallery, galleries, mistake_galleries
 from pipeline_lib.report.paper_tables.build import paper_views
@@ -118,7 +119,7 @@ def _commands(report: Report) -> list[str]:
     """Suggest what to run next."""
     commands = [f"flowdistill results {report.spec.name}", "flowdistill fit MY_VIDEOS -o run"]
     for result in report.headlines:
-        if result.task == "classification" and not result.experiment.members:
+        if TASKS[result.task].has_logits and not result.experiment.members:
             return [f"flowdistill predict VIDEO --experiment {result.name}", *commands]
     return commands
 

@@ -191,10 +191,9 @@ def open_val_index(spec: TrainingSpec, layout: Layout) -> ClipIndex | None:
     """
     recipe = spec.recipe
     task = spec.objective.task
-    if not spec.objective.supports_validation or not (recipe.val_every or curve_videos(recipe)):
+    if task is None or not (recipe.val_every or curve_videos(recipe)):
         return None
 
-    assert task is not None
     reads_motion = "flow" in eval_modalities(task, spec.modality)
     try:
         index = _open_index(spec, layout, "validation", reads_motion, with_keyframes=TASKS[task].needs_keyframes)

@@ -7,9 +7,10 @@ member are dropped.
 """
 
 import csv
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
-from typing import TextIO
+from typing import NamedTuple, TextIO
 
 import numpy as np
 from scipy.special import log_softmax, softmax
@@ -28,14 +29,36 @@ def _log_mean_exp(values: np.ndarray) -> np.ndarray:
     return mean
 
 
-def _whole_video(clips: ClipScores) -> ClipScores:
+class Activation(NamedTuple):
+    """How logits of shape (…, num_classes) become probabilities.
+
+    Attributes:
+        probabilities: Converts logits to probabilities.
+        normalize: Removes any offset from the logits that does not affect the probabilities.
+        mean: Maps normalized logits to the logits of their mean probability over the first axis.
+    """
+
+    probabilities: Callable[[np.ndarray], np.ndarray]
+    normalize: Callable[[np.ndarray], np.ndarray]
+    mean: Callable[[np.ndarray], np.ndarray]
+
+
+SOFTMAX = Activation(partial(softmax, axis=-1), partial(log_softmax, axis=-1), _log_mean_exp)
+
+
+def _whole_video(activation: Activation, clips: ClipScores) -> ClipScores:
     """Average the clips of a video into one row."""
-    return ClipScores(
-        np.array([-1]), np.array([0]), _log_mean_exp(log_softmax(clips.logits.astype(np.float64), axis=-1))[None]
-    )
+    logits = activation.mean(activation.normalize(clips.logits.astype(np.float64)))
+    return ClipScores(np.array([-1]), np.array([0]), logits[None])
 
 
-def combine(files: Mapping[str, Path], output: Path, record: Record, average: Averaged = "scores") -> None:
+def combine(
+    files: Mapping[str, Path],
+    output: Path,
+    record: Record,
+    average: Averaged = "scores",
+    activation: Activation = SOFTMAX,
+) -> None:
     """Average the score files of an ensemble: per clip if all have the same clips, otherwise per video.
 
     Args:
@@ -43,6 +66,7 @@ def combine(files: Mapping[str, Path], output: Path, record: Record, average: Av
         output: The score file to write.
         record: The provenance to embed.
         average: Whether to average probabilities (``scores``) or ``logits``.
+        activation: The members' output activation.
     """
     first, *others = members = [ScoreFile(path) for path in files.values()]
     ids = common_ids(members, files)
@@ -60,37 +84,36 @@ def combine(files: Mapping[str, Path], output: Path, record: Record, average: Av
     streams = [member.clips(ids) for member in members]
     if not all(same_clips(first, other, ids) for other in others):
         counts = np.ones_like(counts)
-        streams = [map(_whole_video, stream) for stream in streams]
+        streams = [map(partial(_whole_video, activation), stream) for stream in streams]
 
     def average_video(*by_member: ClipScores) -> ClipScores:
-        log_probs = np.stack(
+        logits = np.stack(
             [
-                log_softmax(clips.logits.astype(np.float64), axis=-1)[:, order]
+                activation.normalize(clips.logits.astype(np.float64))[:, order]
                 for clips, order in zip(by_member, orders, strict=True)
             ]
         )
-        # Log-probabilities equal logits up to a constant.
-        mean = log_probs.mean(axis=0) if average == "logits" else _log_mean_exp(log_probs)
+        mean = logits.mean(axis=0) if average == "logits" else activation.mean(logits)
         return by_member[0]._replace(logits=mean.astype(np.float32))
 
     videos = [first.videos[row] for row in rows]
     write_scores(output, videos, first.classes, counts, map(average_video, *streams), record)
 
 
-def _top_classes(predictions: Path, top: int) -> Iterator[tuple[str, int, str, str]]:
+def _top_classes(predictions: Path, top: int, activation: Activation = SOFTMAX) -> Iterator[tuple[str, int, str, str]]:
     """Yield (id, rank, class, probability) for the ``top`` classes of each video. Ties are broken by class index."""
     scores = ScoreFile(predictions)
     for id, clips in zip(scores.ids, scores.clips(scores.ids), strict=True):
-        probabilities = softmax(clips.logits.astype(np.float64), axis=-1).mean(axis=0)
+        probabilities = activation.probabilities(clips.logits.astype(np.float64)).mean(axis=0)
         for rank, label in enumerate(np.argsort(-probabilities, kind="stable")[:top], 1):
             yield id, rank, scores.classes[label], f"{probabilities[label]:.6f}"
 
 
-def write_csv(predictions: Path, file: TextIO, options: ExportOptions) -> None:
+def write_csv(predictions: Path, file: TextIO, options: ExportOptions, activation: Activation = SOFTMAX) -> None:
     """Write ``id,rank,class,probability`` with ``top`` rows per video. Ranks start at 1."""
     writer = csv.writer(file)
     writer.writerow(("id", "rank", "class", "probability"))
-    writer.writerows(_top_classes(predictions, options.top))
+    writer.writerows(_top_classes(predictions, options.top, activation))
 
 
 def write_ssv1(predictions: Path, file: TextIO, _options: ExportOptions) -> None:

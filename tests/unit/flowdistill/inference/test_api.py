@@ -18,6 +18,8 @@ from torch.utils.data import DataLoader
 
 import flowdistill
 from flowdistill import ClipDataset, compute_flow, create_model, load_model
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.tables import read_table
 from flowdistill.flow.in_memory import JpegFlow
 from flowdistill.frames.in_memory import decode_file, encode_frames
 from flowdistill.inference.video import newest
@@ -164,22 +166,26 @@ def test_clip_dataset_works_with_a_plain_data_loader(root: Path, num_workers: in
     assert dataset.classes == CLASSES and len(list(dataset)) == 4
     loader = DataLoader(dataset, batch_size=4, shuffle=True, num_workers=num_workers)
     torch.manual_seed(0)
-    ((clips, labels),), ((next_epoch, _),) = loader, loader
+    (batch,), (next_batch,) = loader, loader
+    clips, labels, next_epoch = batch["clip"], batch["label"], next_batch["clip"]
+    assert torch.equal(batch["labels"], torch.eye(3)[labels])
+    label_of = {row["id"]: row["labels"][0] for row in read_table(Layout(root).manifest("tiny")).to_pylist()}
+    assert [label_of[id] for id in batch["id"]] == [CLASSES[label] for label in labels]
     assert clips.shape == (4, 5, 8, 32, 32) and sorted(labels.tolist()) == [0, 0, 1, 2]
     # The stored u of video i is 10 + i, and its label is i % 3.
     assert ((clips[:, 3].mean((1, 2, 3)) * 127).round().long() - 10).remainder(3).tolist() == labels.tolist()
     assert sorted(clips.sum((1, 2, 3, 4)).tolist()) != sorted(next_epoch.sum((1, 2, 3, 4)).tolist())
     torch.manual_seed(0)
-    assert torch.equal(next(iter(loader))[0], clips)
+    assert torch.equal(next(iter(loader))["clip"], clips)
 
 
 def test_clip_dataset_takes_the_center_for_validation_and_negates_flipped_flow(root: Path) -> None:
-    clip, label = ClipDataset("tiny", "validation", root, **CLIP, transform=torch.neg)[0]
+    item = ClipDataset("tiny", "validation", root, **CLIP, transform=torch.neg)[0]
     center = torch.from_numpy(frames_of(4, 16, HEIGHT, WIDTH)[4:12, 4:36, 10:42]).permute(3, 0, 1, 2) / 127.5 - 1
-    assert label == 1 and (clip + center).abs().mean() < 0.02
+    assert item["label"] == 1 and (item["clip"] + center).abs().mean() < 0.02
     dataset = ClipDataset("tiny", root=root, modality="flow", flip=True, **CLIP)
     torch.manual_seed(0)
-    assert {round(127 * float(dataset[0][0][0].mean())) for _ in range(16)} == {-10, 10}
+    assert {round(127 * float(dataset[0]["clip"][0].mean())) for _ in range(16)} == {-10, 10}
 
 
 @pytest.mark.parametrize(

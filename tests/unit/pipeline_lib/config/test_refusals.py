@@ -323,19 +323,9 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
         ("5", "2", "`normalize_features`"),
     ),
     (
-        one("baseline_demo", objective={"name": "classification", "multi_label": True}, protocols=["two_clips"]),
-        "experiments.baseline_demo.protocols",
-        ("multi-label",),
-    ),
-    (
-        one(
-            "baseline_demo",
-            objective={"name": "classification", "multi_label": True},
-            protocols=[],
-            overrides={"val_every": 5, "final_weights": "best"},
-        ),
-        "experiments.baseline_demo.overrides.val_every",
-        ("0",),
+        one("d3d_demo", objective={"name": "distillation", "endpoint": "logits", "multi_label": True}),
+        "experiments.d3d_demo.objective.multi_label",
+        ("teacher_demo",),
     ),
     (one("baseline_demo", teacher="teacher_demo"), "experiments.baseline_demo.teacher", ()),
     (

@@ -185,10 +185,10 @@ def test_a_curve_is_drawn_by_default_from_a_fixed_part_of_the_list_and_changes_n
 
 
 @pytest.mark.parametrize("multi_label", [False, True])
-def test_only_a_softmax_classifier_gets_a_curve(packed, multi_label):
+def test_both_kinds_of_classifier_get_a_curve(packed, multi_label):
     objective = {"name": "classification", "multi_label": multi_label}
     spec = tiny_training(packed, objective=objective, recipe={"steps": 400})
-    assert (open_val_index(spec, packed.layout) is None) == multi_label
+    assert open_val_index(spec, packed.layout) is not None
 
 
 def test_a_curve_costs_at_most_a_twentieth_of_the_trained_clips_and_a_short_training_has_none():

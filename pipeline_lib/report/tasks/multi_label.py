@@ -1,0 +1,97 @@
+"""Report content for multi-label classification: mAP, F1 and the average precision of each class."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from statistics import fmean
+from typing import Any, NamedTuple
+
+import numpy as np
+import pandas as pd
+
+from pipeline_lib.metrics import classification
+from pipeline_lib.metrics.intervals import Difference, ResampledGroups, resamples, unseen_fraction
+from pipeline_lib.report.results import (
+    ClassDifference,
+    Groups,
+    MetricColumn,
+    Presentation,
+    Result,
+    SplitReplicates,
+    per_class,
+)
+from pipeline_lib.tasks.classification.scores import ScoreFile
+from pipeline_lib.tasks.files import common_ids
+from pipeline_lib.tasks.multi_label.metrics import video_logits
+
+
+class _Predictions(NamedTuple):
+    """One model's float32 ``logits`` and the bool ``labels``, both (num_videos, num_classes)."""
+
+    classes: tuple[str, ...]
+    logits: np.ndarray
+    labels: np.ndarray
+
+
+def _read_common_videos(split: SplitReplicates) -> tuple[list[str], list[_Predictions]]:
+    """Return the IDs of the videos that all replicates have evaluated, and each replicate's predictions for them."""
+    files = [ScoreFile(path) for path in split.paths]
+    ids = common_ids(files, split.names)
+    return ids, [_Predictions(file.classes, *video_logits(file, ids)) for file in files]
+
+
+class MultiLabelPresentation(Presentation):
+    """``Presentation`` for multi-label classification."""
+
+    columns = (
+        MetricColumn("map", "mAP", "mAP averages the sigmoid over a video's clips. Its CI is from a bootstrap."),
+        MetricColumn("macro_f1", "Macro F1", "F1 counts a class as present above a probability of 0.5."),
+        MetricColumn("micro_f1", "Micro F1"),
+        MetricColumn("hit_at_1", "Hit@1", "Hit@1 is how often the top class is one of a video's labels."),
+    )
+    class_metric = "AP"
+
+    def is_at_chance(self, metrics: Mapping[str, Any]) -> bool:
+        """Return whether the 95% CI of the mAP reaches down to the mean prevalence, which constant scores achieve."""
+        if not metrics["per_class"]:
+            return False
+        prevalence = fmean(row["num_videos"] for row in metrics["per_class"]) / metrics["num_videos"]
+        return bool(metrics["metrics"]["map_interval_low"] <= prevalence)
+
+    def difference(self, split: SplitReplicates, groups: Groups) -> Difference:
+        """Compute the mAP difference, with a paired bootstrap over groups of videos."""
+        ids, replicates = _read_common_videos(split)
+        statistics = [classification.mean_average_precision(logits, labels) for _, logits, labels in replicates]
+
+        def evaluate(weights: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+            return split.separate(np.array([statistic(weights) for statistic in statistics]))
+
+        resampled = ResampledGroups.of(ids, groups)
+        draws = []
+        for counts in resamples(len(resampled.names)):
+            first, second = evaluate(counts[resampled.of_videos])
+            draws.append(first.mean() - second.mean())
+
+        first, second = evaluate(np.ones(len(ids), np.int64))
+        difference = Difference.of_replicates(first, second, np.array(draws), len(ids), split.paired, resampled)
+        if difference.mean == difference.below == difference.above == 0:
+            bound = unseen_fraction(len(ids))
+            return replace(difference, below=bound, above=bound)
+        return difference
+
+    def class_scores(self, result: Result) -> pd.DataFrame:
+        """Average each class's AP over the replicates."""
+        table = per_class(result.of_splits).groupby("class", sort=False).agg(videos=("num_videos", "sum"))
+        return table.assign(score=per_class(result.replicates).groupby("class")["ap"].mean())
+
+    def class_differences(self, split: SplitReplicates) -> list[ClassDifference]:
+        """Compare the AP of each class that occurs in the common videos."""
+        ids, replicates = _read_common_videos(split)
+        tables = [classification.per_class(names, logits, logits > 0, labels) for names, logits, labels in replicates]
+        entries = []
+        for name, values in tables[0].items():
+            first, second = split.separate(np.array([table[name]["ap"] for table in tables]))
+            entries.append(ClassDifference(name, round(values["prevalence"] * len(ids)), first.mean(), second.mean()))
+        return entries
+
+
+PRESENTATION = MultiLabelPresentation()
