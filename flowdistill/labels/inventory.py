@@ -24,7 +24,7 @@ from flowdistill.runs.layout import VIDEO_LIST
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import MANIFEST, SUMMARY
 from pipeline_lib.artifacts.tables import write_table
-from pipeline_lib.config.data import Filter, FrameFormat, check_data
+from pipeline_lib.config.data import FrameFormat, check_data
 from pipeline_lib.datasets.annotation_files import read_listing
 from pipeline_lib.datasets.matching import FileIndex, apply_filter, filter_identity
 from pipeline_lib.datasets.schema import TEST, Finding, ListedVideo, Listing, manifest_schema
@@ -45,13 +45,9 @@ def list_videos(dataset: FitDataset) -> tuple[Listing, list[ListedVideo]]:
 
     # A table may mark a clip as showing none of the classes, which makes it a negative example of all of them.
     videos = steps.clean_listing(DATASET_NAME, listing, num_splits=1, needs_label=dataset.format != "table")
-    if not _filter_needs_files(dataset.filter):
+    if not dataset.filter.prefer_usable:
         videos = apply_filter(videos, dataset.filter, set())
     return listing, sorted(videos, key=lambda video: video.id)
-
-
-def _filter_needs_files(settings: Filter) -> bool:
-    return settings.prefer_usable or settings.prefer_present
 
 
 def _assign_folds(
@@ -116,7 +112,7 @@ def _probe_videos(dataset: FitDataset, probe_cache: Path, num_workers: int) -> _
     probed, _ = steps.probe_all(videos, index, dataset, probe_cache, num_workers)
     probes = dict.fromkeys((video.path for video in videos), Probe()) | probed
     videos = steps.resolve_segments(videos, probes)
-    if _filter_needs_files(dataset.filter):
+    if dataset.filter.prefer_usable:
         videos = apply_filter(videos, dataset.filter, steps.rejection_reasons(videos, probes, dataset).keys())
     return _Probed(listing, videos, index, probed, probes)
 

@@ -71,9 +71,7 @@ class Filter(Section):
     """Sample ``total`` videos from each split, and keep the union. By default, only the subsets of split 1 count, and
     all videos that split 1 does not use are kept."""
     prefer_usable: bool = Field(default=False, exclude_if=lambda value: not value)
-    """Sample missing and rejected videos last. The sample then depends on the files, which are all probed."""
-    prefer_present: bool = Field(default=False, exclude_if=lambda value: not value)
-    """Sample missing videos last. This is faster than ``prefer_usable``, because only the sampled files are probed."""
+    """Sample missing and rejected videos last. The sample then depends on the files, and not only on the lists."""
     seed: int = 0
 
 

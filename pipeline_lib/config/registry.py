@@ -33,6 +33,8 @@ class Format(NamedTuple):
     """Required annotation keys, with a description of each."""
     any_list: dict[str, str] = {}
     """Annotation key to ask for when none is configured, with its description."""
+    optional_lists: tuple[str, ...] | None = None
+    """The annotation keys that the importer reads besides ``lists``, or None if it reads any key."""
     often_pretrimmed: bool = False
     """Whether videos are commonly stored already trimmed to the annotated segment."""
     has_boxes: bool = False
@@ -65,11 +67,13 @@ FORMATS: dict[str, Format] = {
     "ucf101": Format(
         "pipeline_lib.datasets.official:read_ucf101",
         {"splits": "the folder with classInd.txt, trainlist01.txt … testlist03.txt"},
+        optional_lists=(),
         seconds_per_video=7.0,
     ),
     "hmdb51": Format(
         "pipeline_lib.datasets.official:read_hmdb51",
         {"splits": "the folder with the {class}_test_split{1,2,3}.txt files"},
+        optional_lists=(),
         seconds_per_video=3.0,
     ),
     "folder": Format("pipeline_lib.datasets.custom:read_folder", is_custom=True),
@@ -82,6 +86,7 @@ FORMATS: dict[str, Format] = {
     "something_v1": Format(
         "pipeline_lib.datasets.official:read_something_v1",
         {"train": "something-something-v1-train.csv", "validation": "something-something-v1-validation.csv"},
+        optional_lists=("labels", "unlabeled"),
         folders_of_frames=True,
         seconds_per_video=4.0,
         fps=12.0,
@@ -90,6 +95,7 @@ FORMATS: dict[str, Format] = {
     "something_v2": Format(
         "pipeline_lib.datasets.official:read_something_v2",
         {"train": "something-something-v2-train.json", "validation": "something-something-v2-validation.json"},
+        optional_lists=("labels", "unlabeled"),
         seconds_per_video=4.0,
     ),
     "ava": Format(
@@ -99,6 +105,7 @@ FORMATS: dict[str, Format] = {
             "validation": "ava_val_v2.1.csv or ava_val_v2.2.csv",
             "actions": "ava_action_list_v2.1_for_activitynet_2018.pbtxt or its v2.2",
         },
+        optional_lists=("excluded_train", "excluded_validation"),
         often_pretrimmed=True,
         has_boxes=True,
         seconds_per_video=901.0,
@@ -112,12 +119,14 @@ FORMATS: dict[str, Format] = {
     "jhmdb": Format(
         "pipeline_lib.tasks.detection.box_files:read_jhmdb",
         any_list={"boxes": "JHMDB-GT.pkl, the ground-truth tubes (or set `masks` and `splits`)"},
+        optional_lists=("boxes", "masks", "splits"),
         has_boxes=True,
         seconds_per_video=1.1,
     ),
     "ucf101_24": Format(
         "pipeline_lib.tasks.detection.box_files:read_ucf101_24",
         {"boxes": "UCF101v2-GT.pkl, the ground-truth tubes, or pyannot.pkl (with `splits`)"},
+        optional_lists=("splits",),
         has_boxes=True,
         seconds_per_video=7.0,
     ),
@@ -127,6 +136,7 @@ FORMATS: dict[str, Format] = {
             "train": "train_partition.txt (url label,label,…)",
             "validation": "test_partition.txt (url label,label,…)",
         },
+        optional_lists=("labels",),
         seconds_per_video=336.0,
     ),
 }

@@ -114,7 +114,7 @@ class Config(Section):
     trial: bool = False
     """Try the real chain on 8 training and 4 validation videos, with 3 of D3D's 140,000 steps, in ``{output}_trial``.
 
-    Set ``debug_scale`` too for a longer trial.
+    Missing and corrupt videos are passed over. Set ``debug_scale`` too for a longer trial.
     """
     time_limit_minutes: float | None = Field(default=None, gt=0, le=1e6)
     """Stop this long after the first job starts, as with Ctrl-C. The same command resumes. null: no limit."""
@@ -122,12 +122,15 @@ class Config(Section):
     def as_trial(self) -> Self:
         """Return a copy with few videos and steps, for ``trial``. Models, frame formats and protocols are unchanged."""
         datasets = {}
-        few_videos = {"total": _TRIAL_VIDEOS, "each_split": True, "prefer_present": True}
+        few_videos = {"total": _TRIAL_VIDEOS, "each_split": True, "prefer_usable": True}
         for name, dataset in self.datasets.items():
             # A subset takes all of its parent's few videos, of which its own filter might leave none.
             sample = Filter() if dataset.subset_of else dataset.filter.model_copy(update=few_videos)
             # In so small a sample, the fraction of unusable videos says little.
             changes = {"filter": sample, "num_shards": 2, "max_reject_fraction": 1.0}
+            if dataset.probe == "headers" and not dataset.format_entry.is_custom:
+                # Only the sampled videos are probed, and decoding them finds those that would fail later.
+                changes["probe"] = "decode"
             datasets[name] = dataset.model_copy(update=changes)
 
         scale = _TRIAL_SCALE if self.debug_scale == 1.0 else self.debug_scale

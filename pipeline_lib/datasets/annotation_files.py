@@ -8,7 +8,7 @@ import pkgutil
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TextIO, TypeVar
@@ -173,6 +173,15 @@ def _numbered_cells(path: Path) -> Iterator[tuple[int, list[str]]]:
             yield line, [match["path"], "|".join(map(str, numbers))]
 
 
+def check_numbering(numbers: Collection[str], classes: Sequence[str], dataset: DatasetConfig) -> None:
+    """Raise ``UserError`` if the class ``numbers`` of a list count from 1, which would shift every name by one."""
+    if classes and "0" not in numbers and str(len(classes)) in numbers and str(len(classes)) not in classes:
+        raise UserError(
+            f"The lists use the class number {len(classes)} but not 0, although {annotation(dataset, CLASS_LIST)} "
+            f"names the classes 0 to {len(classes) - 1}. They appear to count from 1: subtract 1 from each number."
+        )
+
+
 def name_classes(videos: Sequence[ListedVideo], dataset: DatasetConfig) -> list[ListedVideo]:
     """Replace the class numbers of PySlowFast's and MMAction2's lists with names. Other annotations are unchanged.
 
@@ -181,7 +190,9 @@ def name_classes(videos: Sequence[ListedVideo], dataset: DatasetConfig) -> list[
     """
     if not any(map(is_numbered_list, annotation_paths(dataset).values())):
         return list(videos)
-    names = {str(number): name for number, name in enumerate(class_list(dataset) or ())}
+    classes = class_list(dataset) or []
+    check_numbering({label for video in videos for label in video.labels}, classes, dataset)
+    names = {str(number): name for number, name in enumerate(classes)}
     if not names:
         pairs = {(label, Path(video.names[0]).parent.name) for video in videos for label in video.labels}
         folders = {folder for _, folder in pairs} - SUBSET_ALIASES.keys()
@@ -330,6 +341,14 @@ def class_list(dataset: DatasetConfig) -> list[str] | None:
     if not dataset.annotations.get(CLASS_LIST):
         return None
     path = annotation(dataset, CLASS_LIST)
+    classes = _read_classes(path)
+    repeated = [name for name, count in Counter(classes).items() if count > 1]
+    if repeated:
+        raise UserError(f"{path} lists some classes more than once: {first_few(repeated)}. Give each its own name.")
+    return classes
+
+
+def _read_classes(path: Path) -> list[str]:
     classes = read_lines(path)
     if not classes:
         raise UserError(f"{path} lists no class; it must have one class name a line.")

@@ -17,6 +17,7 @@ from pipeline_lib.datasets.annotation_files import (
     CsvRow,
     all_sources,
     annotation_paths,
+    check_numbering,
     class_list,
     match_lines,
     name_classes,
@@ -85,12 +86,24 @@ def read_table(dataset: DatasetConfig, converters: Mapping[str, RowReader] = {})
         # A single column of 0s and 1s is ambiguous: it could hold two classes, or not be a label at all.
         if len(table.class_columns) == 1 and not classes:
             raise table.missing("label")
-        videos += _join_rows(table.parse(partial(parse_row, units=table.units)), notes)
+        rows = _join_rows(table.parse(partial(parse_row, units=table.units)), notes)
+        if len(paths) > 1:
+            _check_subset_column(rows, key, notes)
+        videos += rows
 
     videos = name_classes(videos, dataset)
     classes.check((label for video in videos for label in video.labels), notes)
     videos = [_with_classes(video, classes, dataset, notes) for video in videos]
     return Listing(videos, all_sources(dataset), class_list(dataset), notes=notes)
+
+
+def _check_subset_column(videos: Sequence[ListedVideo], key: str, notes: LabelNotes) -> None:
+    """Warn about the rows of ``annotations[key]`` whose subset column names a different subset than the key."""
+    expected = SUBSET_ALIASES.get(key.lower())
+    for video in videos:
+        if expected and len(video.subsets) == 1 and video.subsets[0] not in (expected, UNLABELED):
+            message = "Some rows name a different subset than the key of their file in `annotations`, and keep it: {}."
+            notes.warn(message, f"{video.names[0]} ({video.subsets[0]}, under {key})")
 
 
 def _with_classes(video: ListedVideo, classes: ClassMap, dataset: DatasetConfig, notes: LabelNotes) -> ListedVideo:
@@ -293,10 +306,13 @@ def read_rawframes(dataset: DatasetConfig) -> Listing:
     if not paths:
         return Listing(_class_folders(dataset), {})
     videos: list[ListedVideo] = []
+    numbers: set[str] = set()
     for key, path in paths.items():
         subsets = in_all_splits(subset_for_key(key, paths), dataset)
         matches = match_lines(path, _LINE, "'folder total_frames label'")
         videos += [_listed(match, classes, subsets) for _, match in matches]
+        numbers.update(str(int(number)) for _, match in matches for number in match["labels"].split())
+    check_numbering(numbers, classes or (), dataset)
     return Listing(videos, all_sources(dataset), classes)
 
 

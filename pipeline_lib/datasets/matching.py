@@ -156,7 +156,7 @@ def videos_fingerprint(roots: Sequence[str], folders: bool = False) -> str:
     return hasher.hexdigest()
 
 
-def _spelling(label: str) -> str:
+def class_spelling(label: str) -> str:
     """Normalize a class name for comparison with directory names."""
     return "".join(c for c in composed(label).lower().replace(" ", "_") if c not in "()'\"")
 
@@ -250,9 +250,9 @@ class FileIndex:
 
         if len(candidates) > 1:
             candidates = sorted(candidates, key=lambda path: split_suffix(path)[1] != suffix)
-            class_names = {_spelling(label) for label in labels}
+            class_names = {class_spelling(label) for label in labels}
             for path in candidates:
-                if _spelling(path.rsplit("/", 2)[-2]) in class_names:
+                if class_spelling(path.rsplit("/", 2)[-2]) in class_names:
                     return path
         return candidates[0] if candidates else None
 
@@ -285,19 +285,23 @@ def match(videos: Sequence[ListedVideo], files: FileIndex, replacements: FileInd
     Args:
         videos: The videos, whose ``names`` are tried in order.
         files: The dataset's video files.
-        replacements: Files that take precedence. They match a video's first name, its ID, or the first 11
-            characters of its ID (a YouTube ID) if those are unique among both replacements and videos.
+        replacements: Files that take precedence. They match a video's first name or its ID. They also match its file
+            name alone, or the first 11 characters of its ID (a YouTube ID), if no other video shares that.
 
     Returns:
         One path per video, or "" if it is not found.
     """
     prefix_counts = Counter(video.id[:YOUTUBE_ID_LENGTH] for video in videos)
     replacements_by_id = replacements.by_youtube_id() if replacements else {}
+    file_names = [video_stem(video.names[0].rpartition("/")[2]) for video in videos]
+    name_counts = Counter(name for name, _ in set(zip(file_names, (video.names[0] for video in videos), strict=True)))
     paths = []
-    for video in videos:
+    for video, file_name in zip(videos, file_names, strict=True):
         path = None
         if replacements:
             path = replacements.find(video.names[0], video.labels) or replacements.find(video.id, video.labels)
+            if not path and name_counts[file_name] == 1:
+                path = replacements.find(file_name, video.labels)
         prefix = video.id[:YOUTUBE_ID_LENGTH]
         if not path and prefix_counts[prefix] == 1 == len(replacements_by_id.get(prefix, ())):
             path = replacements_by_id[prefix][0]
@@ -309,6 +313,19 @@ def match(videos: Sequence[ListedVideo], files: FileIndex, replacements: FileInd
 
 def _lines(path: str) -> set[str]:
     return {line for line in read_lines(Path(path)) if not line.startswith("#")}
+
+
+def _filter_ids(path: str) -> set[str]:
+    """Read the file of ``filter.ids``, whose lines are IDs or the paths of videos."""
+    return {video_stem(Path(line).name) if line.endswith((".mp4", ".mkv", ".webm")) else line for line in _lines(path)}
+
+
+def unlisted_ids(videos: Sequence[ListedVideo], settings: Filter) -> list[str]:
+    """Return the sorted entries of ``filter.ids`` that are neither the ID nor the YouTube ID of one of ``videos``."""
+    if settings.ids is None:
+        return []
+    known = {id for video in videos for id in (video.id, video.id[:YOUTUBE_ID_LENGTH])}
+    return sorted(_filter_ids(settings.ids) - known)
 
 
 def _draw(
@@ -353,22 +370,19 @@ def apply_filter(
     Args:
         videos: The annotated videos.
         settings: The filter. A YouTube ID in its ``ids`` matches all segments of that video.
-        unusable: IDs that are sampled last if ``prefer_usable`` or ``prefer_present`` is set.
+        unusable: IDs that are sampled last if ``prefer_usable`` is set.
 
     Raises:
         UserError: If the filter asks for classes that the dataset lacks, or leaves no video.
     """
 
     def rank(video: ListedVideo) -> tuple[bool, bytes]:
-        is_last = (settings.prefer_usable or settings.prefer_present) and video.id in unusable
+        is_last = settings.prefer_usable and video.id in unusable
         return is_last, hashlib.sha256(f"{settings.seed}:{video.id}".encode()).digest()
 
     kept = list(videos)
     if settings.ids is not None:
-        ids = {
-            video_stem(Path(line).name) if line.endswith((".mp4", ".mkv", ".webm")) else line
-            for line in _lines(settings.ids)
-        }
+        ids = _filter_ids(settings.ids)
         # An exact video ID matches only that video, even if it has the length of a YouTube ID.
         youtube_ids = {id for id in ids if len(id) == YOUTUBE_ID_LENGTH} - {video.id for video in kept}
         kept = [video for video in kept if video.id in ids or video.id[:YOUTUBE_ID_LENGTH] in youtube_ids]

@@ -15,6 +15,7 @@ from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.datasets.annotation_files import (
     CLASS_LIST,
     DOCUMENT,
+    SUBSET_ALIASES,
     SUBSET_NAMES,
     WHOLE_NUMBER,
     CsvRow,
@@ -32,7 +33,7 @@ from pipeline_lib.datasets.annotation_files import (
     read_text,
 )
 from pipeline_lib.datasets.matching import YOUTUBE_ID_LENGTH, video_stem
-from pipeline_lib.datasets.schema import UNLABELED, ListedVideo, Listing
+from pipeline_lib.datasets.schema import UNLABELED, LabelNotes, ListedVideo, Listing
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
 
@@ -77,11 +78,20 @@ def _single(name: str) -> tuple[str]:
     return (name,)
 
 
-def _csv_segment(key: str, row: CsvRow) -> ListedVideo:
+def _check_split(key: str, split: str, notes: LabelNotes) -> None:
+    """Warn if a file that is given as the training list says that it is not, or the other way around."""
+    subset = SUBSET_ALIASES.get(split)
+    if subset and key in SUBSET_NAMES and (subset == "train") != (SUBSET_NAMES[key] == "train"):
+        message = "Some rows name a different split than the key of their file, which takes precedence: {}."
+        notes.warn(f"{message} Check that the files are not swapped.", f"`{split}` in annotations.{key}")
+
+
+def _csv_segment(key: str, notes: LabelNotes, row: CsvRow) -> ListedVideo:
     if not row["youtube_id"]:
         raise row.error("youtube_id is empty.")
     start = row.number("time_start")
     end = row.number("time_end")
+    _check_split(key, row.get("split", ""), notes)
     return _segment(key, row["youtube_id"], start, end, row["label"], row.get("split", ""))
 
 
@@ -98,13 +108,14 @@ def _numbered_segment(key: str, row: CsvRow) -> ListedVideo:
     return ListedVideo(id, labels, _single(SUBSET_NAMES.get(key, "")), (row["path"], id))
 
 
-def _read_json(path: Path, key: str) -> list[ListedVideo]:
+def _read_json(path: Path, key: str, notes: LabelNotes) -> list[ListedVideo]:
     try:
         videos = []
         for youtube_id, entry in _json(path).items():
             annotations = entry["annotations"]
             start, end = map(finite, annotations["segment"])
             label = (annotations.get("label") or "").strip()
+            _check_split(key, entry.get("subset", ""), notes)
             videos.append(_segment(key, youtube_id, start, end, label, entry.get("subset", "")))
         return videos
     except (ValueError, KeyError, TypeError, AttributeError) as error:
@@ -121,15 +132,17 @@ def read_kinetics(dataset: DatasetConfig) -> Listing:
     file, or a PySlowFast or MMAction2 list. ``annotations.labels`` may point to a class list.
     """
     videos: list[ListedVideo] = []
+    notes = LabelNotes()
     for key, path in annotation_paths(dataset).items():
         if path.suffix == ".json":
-            videos += _read_json(path, key)
+            videos += _read_json(path, key, notes)
         elif is_numbered_list(path):
             videos += parse_rows(path, (), partial(_numbered_segment, key))
         else:
-            videos += parse_rows(path, ("label", "youtube_id", "time_start", "time_end"), partial(_csv_segment, key))
-    videos = name_classes(videos, dataset)
-    return Listing(_group_by_youtube_id(videos), all_sources(dataset), class_list(dataset), knows_sources=True)
+            columns = ("label", "youtube_id", "time_start", "time_end")
+            videos += parse_rows(path, columns, partial(_csv_segment, key, notes))
+    videos = _group_by_youtube_id(name_classes(videos, dataset))
+    return Listing(videos, all_sources(dataset), class_list(dataset), notes=notes, knows_sources=True)
 
 
 def _group_by_youtube_id(videos: list[ListedVideo]) -> list[ListedVideo]:

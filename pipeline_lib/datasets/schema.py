@@ -301,7 +301,7 @@ class Finding:
         done: What the pipeline did about it.
         advice: What the user can do, or empty.
         examples: A few of the affected videos, groups or classes (see :func:`first_few`).
-        option: The key of a frame format that ``advice`` recommends, or empty.
+        option: The key of a frame format or of an objective that ``advice`` recommends, or empty.
     """
 
     check: str

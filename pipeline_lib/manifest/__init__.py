@@ -2,4 +2,5 @@
 
 Start with ``build``, which calls the functions in ``steps``.
 ``checks`` and ``groups`` detect duplicates and leakage between subsets.
+``cross_checks`` compares the annotations with the files' folders, names and durations.
 """

@@ -2,8 +2,8 @@
 
 import logging
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from dataclasses import asdict, replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -44,6 +44,7 @@ from pipeline_lib.datasets.matching import (
 )
 from pipeline_lib.datasets.schema import (
     ACCEPTED,
+    Finding,
     ListedVideo,
     Listing,
     keyframe_tables,
@@ -51,11 +52,16 @@ from pipeline_lib.datasets.schema import (
     subset_columns,
 )
 from pipeline_lib.manifest.checks import (
+    ROW_CHECKS,
     SplitOrigin,
     check_flips,
     footage_findings,
     labeled_files,
     manifest_findings,
+)
+from pipeline_lib.manifest.cross_checks import check_class_folders, cross_check, filter_id_findings
+from pipeline_lib.manifest.data_checks import (
+    SPLIT as SPLIT_CHECK,
 )
 from pipeline_lib.manifest.data_checks import (
     check_fraction,
@@ -65,7 +71,6 @@ from pipeline_lib.manifest.data_checks import (
     rows_by_reason,
     sort_findings,
 )
-from pipeline_lib.manifest.groups import SAME_SCENE_DOUBT
 from pipeline_lib.manifest.steps import (
     clean_listing,
     filter_findings,
@@ -134,13 +139,40 @@ def list_videos(name: str, dataset: DatasetConfig) -> tuple[Listing, list[Listed
     videos = clean_listing(name, listing, dataset.num_splits, needs_label=not has_keyframes)
 
     settings = dataset.filter
-    if listing.drawn:
-        # These count by subset, so they wait for the final split.
+    if listing.drawn or settings.prefer_usable:
+        # The sample is drawn later, because it depends on the final split or on the files.
         settings = settings.model_copy(update={"per_class": {}, "total": {}})
-    missing = set()
-    if settings.prefer_present:
-        missing = {video.id for video in match_files(videos, _file_index(dataset), dataset) if not video.path}
-    return listing, sorted(apply_filter(videos, settings, missing), key=lambda video: video.id)
+    return listing, sorted(apply_filter(videos, settings), key=lambda video: video.id)
+
+
+def _sample(videos: Sequence[ListedVideo], settings: Filter, unusable: Set[str], factor: int = 1) -> list[ListedVideo]:
+    """Draw ``factor`` times as many videos as the filter's ``per_class`` and ``total`` ask for."""
+    options = settings.model_dump(include={"each_split", "prefer_usable", "seed"})
+    for key in ("per_class", "total"):
+        options[key] = {subset: factor * count for subset, count in getattr(settings, key).items()}
+    return apply_filter(videos, Filter(**options), unusable)
+
+
+def _sample_usable(
+    videos: Sequence[ListedVideo], index: FileIndex, dataset: DatasetConfig, cache_file: Path, num_workers: int
+) -> list[ListedVideo]:
+    """Draw the filter's sample with unusable videos last, probing only about as many files as that takes."""
+    unusable = {video.id for video in videos if video.reason or not video.path}
+    checked = set(unusable)
+    factor = 1
+    while True:
+        sample = _sample(videos, dataset.filter, unusable)
+        if all(video.id in checked for video in sample):
+            return sample
+
+        # Doubling the number of candidates keeps the number of rounds small even if most files are corrupt.
+        candidates = {video.id: video for video in (*sample, *_sample(videos, dataset.filter, unusable, factor))}
+        unchecked = [video for id, video in candidates.items() if id not in checked]
+        probed, _ = probe_all(unchecked, index, dataset, cache_file, num_workers)
+        probes = dict.fromkeys((video.path for video in unchecked), Probe()) | probed
+        unusable.update(rejection_reasons(resolve_segments(unchecked, probes), probes, dataset))
+        checked.update(candidates)
+        factor *= 2
 
 
 def _file_index(dataset: DatasetConfig) -> FileIndex:
@@ -207,20 +239,22 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
     name = spec.name
     dataset = spec.dataset
     with Stage("manifest", manifest_modules(dataset), output / SUMMARY) as stage:
-        # With `prefer_usable` the filter needs the status of every video.
-        listing_config = dataset.model_copy(update={"filter": Filter()}) if dataset.filter.prefer_usable else dataset
-        listing, videos = list_videos(name, listing_config)
+        listing, videos = list_videos(name, dataset)
         index = _file_index(dataset)
         videos = match_files(videos, index, dataset)
+        # This comes before probing, which takes hours for a large dataset.
+        misplaced = check_class_folders(name, videos, listing.classes)
 
-        probed, num_cached = probe_all(videos, index, dataset, output / ".probes.jsonl", num_workers)
+        cache_file = output / ".probes.jsonl"
+        if dataset.filter.prefer_usable and not listing.drawn:
+            videos = _sample_usable(videos, index, dataset, cache_file, num_workers)
+        probed, num_cached = probe_all(videos, index, dataset, cache_file, num_workers)
         probes = dict.fromkeys((video.path for video in videos), Probe()) | probed
         videos = resolve_segments(videos, probes)
 
         videos, origin, findings = group_and_split(listing, videos, listing.drawn, probes, dataset, output)
         if listing.drawn:
-            sampling = dataset.filter.model_dump(include={"per_class", "total", "each_split", "prefer_present", "seed"})
-            videos = apply_filter(videos, Filter(**sampling), {video.id for video in videos if not video.path})
+            videos = _sample(videos, dataset.filter, rejection_reasons(videos, probes, dataset).keys())
 
         is_flip_safe = False
         if dataset.format_entry.is_custom:
@@ -233,13 +267,12 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
         if dataset.max_seconds is not None:
             videos = [trim_to_middle(video, probes[video.path], dataset.max_seconds) for video in videos]
         reasons = rejection_reasons(videos, probes, dataset)
-        if dataset.filter.prefer_usable:
-            videos = apply_filter(videos, dataset.filter, reasons.keys())
         accepted = [video for video in videos if video.id not in reasons]
         columns = manifest_columns(videos, probes, reasons, dataset)
         unmatched = unmatched_findings(listing, videos, index)
         check_fraction(name, dataset, columns, index.about(), unmatched)
-        findings += unmatched + filter_findings(dataset.filter, columns)
+        findings += unmatched + misplaced + filter_findings(dataset.filter, columns)
+        findings += cross_check(listing, videos, {video.id for video in accepted}, probes, index, dataset)
 
         # A manifest is never taken as finished, because the files in the videos' folders may have changed.
         inputs = listed_inputs(listing)
@@ -267,8 +300,6 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
 
         findings = manifest_findings(columns, dataset.num_splits, dataset.has_boxes, origin, listing.skipped) + findings
         findings += footage_findings({video.id: probed[video.path] for video in accepted if video.path in probed})
-        for warning in listing.notes.messages():
-            logger.warning(warning)
         logger.info(findings_text(sort_findings(findings), f"Data checks of {name}"))
 
         # Official classes count without a video too, unless the filter is to leave some out.
@@ -291,6 +322,26 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
 
 def _with_ids(table: pa.Table, ids: Iterable[str]) -> pa.Table:
     return table.filter(pc.is_in(table["id"], value_set=pa.array(ids, type=pa.string())))
+
+
+def _subset_findings(
+    parent_folder: Path, columns: dict[str, list[Any]], num_splits: int, has_boxes: bool
+) -> list[Finding]:
+    """Check a subset's own rows, and repeat the parent's warnings that these checks cannot reveal."""
+    parent = parent_folder.name
+    parent_findings = read_findings(parent_folder)
+    parent_split = next(finding for finding in parent_findings if finding.check == SPLIT_CHECK)
+    # Models are often trained on the parent and evaluated on a subset, so a leak matters even if only one side is kept.
+    doubt = f"That split cannot be trusted. {parent_split.found}" if parent_split.level == "warning" else ""
+    origin = SplitOrigin(f"The split is that of {parent}.", doubt=doubt, is_checked=parent_split.level != "skipped")
+    findings = manifest_findings(columns, num_splits, has_boxes, origin)
+
+    for finding in parent_findings:
+        if finding.check == "flips":
+            findings.append(finding)
+        elif finding.level == "warning" and finding.check not in ROW_CHECKS:
+            findings.append(replace(finding, found=f"In {parent}: {finding.found}"))
+    return findings
 
 
 def build_subset(spec: ManifestSpec, output: Path) -> dict[str, Any]:
@@ -320,12 +371,8 @@ def build_subset(spec: ManifestSpec, output: Path) -> dict[str, Any]:
             }
             keyframes.update(annotations[KEYFRAMES]["status"].to_pylist())
 
-        inherited = [finding for finding in read_findings(parent_folder) if finding.check in ("flips", "one_scene")]
-        doubt = SAME_SCENE_DOUBT if any(finding.check == "one_scene" for finding in inherited) else ""
-        is_checked = all(finding.level != "skipped" for finding in read_findings(parent_folder))
-        origin = SplitOrigin(f"The split is that of {dataset.subset_of}.", doubt=doubt, is_checked=is_checked)
-        findings = manifest_findings(columns, dataset.num_splits, bool(keyframes), origin) + inherited
-        findings += filter_findings(dataset.filter, columns)
+        findings = _subset_findings(parent_folder, columns, dataset.num_splits, bool(keyframes))
+        findings += filter_findings(dataset.filter, columns) + filter_id_findings(videos, dataset)
         summary = {
             "format": parent.format,
             "subset_of": dataset.subset_of,

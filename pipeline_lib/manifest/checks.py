@@ -297,6 +297,10 @@ def footage_findings(videos: Mapping[str, Probe]) -> list[Finding]:
     return findings
 
 
+ROW_CHECKS = (SPLIT, "classes_without_train", "classes_without_validation", "several_labels", "unusable")
+"""The checks that ``manifest_findings`` computes from the rows of a manifest."""
+
+
 def manifest_findings(
     columns: Columns,
     num_splits: int,
@@ -318,12 +322,11 @@ def manifest_findings(
     multi_label_ids = [id for id, labels in _accepted(columns, "id", "labels") if len(labels) > 1]
     if multi_label_ids and not expects_several:
         message = "Some videos have several labels."
-        effect = "Classification trains one softmax over all classes, and counts any of a video's labels as correct."
-        advice = "`flowdistill fit` trains a sigmoid per class, and reports mAP and F1."
+        effect = "A softmax classifier trains on one of them at a time, and any of them counts as correct."
+        advice = "Set `multi_label: true` in the objective to train a sigmoid per class and to report mAP."
+        examples = first_few(multi_label_ids)
         findings.append(
-            Finding(
-                "several_labels", "warning", message, len(multi_label_ids), effect, advice, first_few(multi_label_ids)
-            )
+            Finding("several_labels", "warning", message, len(multi_label_ids), effect, advice, examples, "multi_label")
         )
 
     unusable = rows_by_reason(columns["reason"])

@@ -5,7 +5,6 @@ from itertools import chain
 from typing import Self
 
 import torch
-import torch.nn.functional as F
 from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
@@ -13,7 +12,15 @@ from pipeline_lib.config.objectives import Classification
 from pipeline_lib.loading.batches import input_clip
 from pipeline_lib.loading.dataset import ClipReader, TrainingClips
 from pipeline_lib.models.base import LOGITS, PooledHead, VideoNetwork
-from pipeline_lib.objectives.base import Forward, Outputs, TrainingObjective, TrainModule, batch_top1, binary_cross_entropy, cross_entropy
+from pipeline_lib.objectives.base import (
+    Forward,
+    Outputs,
+    TrainingObjective,
+    TrainModule,
+    batch_top1,
+    binary_cross_entropy,
+    cross_entropy,
+)
 
 
 class LinearProbe(TrainModule):

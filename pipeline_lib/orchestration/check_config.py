@@ -132,6 +132,13 @@ def _section_problems(config: Config) -> Problems:
             yield f"{key}.synthetic", "a dataset has this section exactly when its format is `synthetic`."
         if dataset.format == "folder" and any(dataset.annotations.values()):
             yield f"{key}.annotations", "the format `folder` reads no annotations. Set `format: table` to use them."
+        format = dataset.format_entry
+        if format.optional_lists is not None and dataset.subset_of is None:
+            valid = [*format.lists, *format.optional_lists]
+            for list_name, path in dataset.annotations.items():
+                if path and list_name not in valid:
+                    problem = f"the format `{dataset.format}` reads only {', '.join(valid)}."
+                    yield f"{key}.annotations.{list_name}", f"{problem} Rename or remove this key."
         if dataset.fps is not None and not dataset.format_entry.folders_of_frames:
             yield f"{key}.fps", f"videos of the format `{dataset.format}` have their own frame rate; remove this key."
 

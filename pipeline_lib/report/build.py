@@ -24,12 +24,12 @@ from pipeline_lib.artifacts.provenance import (
 )
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.job_specs import ReportSpec
+from pipeline_lib.config.registry import TASKS
 from pipeline_lib.config.stage_modules import REPORT
 from pipeline_lib.manifest.data_checks import findings_html
 from pipeline_lib.metrics.intervals import MIN_REPLICATES
 from pipeline_lib.motion.color_wheel import wheel_legend
 from pipeline_lib.report import classes
-from pipeline_lib.config.registry import TASKS
 from pipeline_lib.report.collect import Comparison, Report, collect, primary_column
 from pipeline_lib.report.galleries import Gallery, MistakeGallery, galleries, mistake_galleries
 from pipeline_lib.report.paper_tables.build import paper_views

@@ -260,8 +260,8 @@ def _build_trainer(
     plan = plan_batches(recipe, ranks.world_size, recipe.sync_bn)
     rate = describe_lr(recipe.schedule, recipe.global_batch_size)
     ranks.log(f"{len(index)} videos of {len(index.classes)} classes; {rate}; {plan.describe()}")
-    if recipe.schedule.warmup_steps >= recipe.num_steps:
-        ranks.log(
+    if recipe.schedule.warmup_steps >= recipe.num_steps and ranks.is_main:
+        logger.warning(
             f"warning: the warm-up takes all {recipe.steps} steps, so the learning rate never reaches its base value"
         )
     if device.type == "cuda" and ranks.is_main:

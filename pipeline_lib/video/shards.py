@@ -19,6 +19,7 @@ invalidate RGB models.
 
 import hashlib
 import json
+import logging
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -48,8 +49,10 @@ from pipeline_lib.artifacts.journal import (
     stored_size,
 )
 from pipeline_lib.artifacts.provenance import Record
-from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.platforms import read_at
+
+logger = logging.getLogger(__name__)
 
 JPEG_BLOCK = 8
 
@@ -155,7 +158,7 @@ class ShardPart(Journal):
         self.store({"id": id, "reason": reason})
 
     def check_rejects(self, num_listed: int, max_fraction: float, dataset: str) -> None:
-        """Raise if too many videos were rejected, keeping those already stored.
+        """Warn about rejected videos, and raise if there are too many, keeping those already stored.
 
         A single rejection never fails a shard. On failure the rejections are cleared so that the next run retries them,
         since their disk may have been unavailable.
@@ -166,7 +169,11 @@ class ShardPart(Journal):
             dataset: The dataset's name, for the message.
         """
         rejected = self.rejected
-        if len(rejected) <= 1 or len(rejected) <= max_fraction * num_listed:
+        if not rejected:
+            return
+        if len(rejected) == 1 or len(rejected) <= max_fraction * num_listed:
+            reasons = first_few((f"{id} ({reason})" for id, reason in rejected.items()), 3)
+            logger.warning(f"{len(rejected)} of {num_listed} videos cannot be used, and are left out: {reasons}")
             return
 
         examples = [f"  - {id}: {reason}" for id, reason in list(rejected.items())[:5]]

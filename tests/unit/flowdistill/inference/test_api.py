@@ -18,11 +18,11 @@ from torch.utils.data import DataLoader
 
 import flowdistill
 from flowdistill import ClipDataset, compute_flow, create_model, load_model
-from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.tables import read_table
 from flowdistill.flow.in_memory import JpegFlow
 from flowdistill.frames.in_memory import decode_file, encode_frames
 from flowdistill.inference.video import newest
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import FrameFormat, Motion
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import FramesSpec, MotionSpec
