@@ -22,6 +22,7 @@ from typing import Any, Literal
 from pydantic import Json, PositiveInt, validate_call
 
 from pipeline_lib.artifacts import ledger
+from pipeline_lib.artifacts.job_status import announce_job, collected_warnings, read_job_status
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.progress import publish
 from pipeline_lib.artifacts.stage import read_sidecar
@@ -38,6 +39,7 @@ EXCLUDE_FROM_FINGERPRINT = True
 def download(spec: Json[specs.DownloadSpec], output: Path, retry_failed: bool = False) -> None:
     """Download a dataset's videos and write a summary."""
     from pipeline_lib.download.stage import run_download
+    from pipeline_lib.download.summary import describe_failures
 
     name = spec.name
     stop = threading.Event()
@@ -46,12 +48,10 @@ def download(spec: Json[specs.DownloadSpec], output: Path, retry_failed: bool = 
     summary = run_download(name, spec.download, output, retry_failed, stop)
     counts = {key: summary[key] for key in ("items", "done", "failed", "causes")}
     logger.info(json.dumps(counts, indent=2, ensure_ascii=False))
-    retry = f"To retry them, run `flowdistill data download {name} --retry-failed` with the same --configfile."
     if summary["failed"] and not summary["done"]:
-        cause = max(summary["causes"], key=summary["causes"].__getitem__)
-        raise UserError(f"download {name}: all {summary['items']} items failed. Most common cause: {cause}. {retry}")
+        raise UserError(describe_failures(name, summary, output))
     if summary["failed"]:
-        logger.warning(f"{output} lists the failed items. {retry}")
+        logger.warning(describe_failures(name, summary, output))
 
 
 def generate(spec: Json[specs.ManifestSpec], output: Path, threads: PositiveInt = 1) -> None:
@@ -287,40 +287,69 @@ def _link_attempt_log(log: Path) -> Path | None:
 def run_job(words: list[str]) -> int:
     """Run the arguments that follow ``job`` and return the exit status."""
     if len(words) < 3 or words[1].startswith("-"):
-        options = vars(stage_parser().parse_args(words))
-        return validate_call(STAGES[options.pop("stage")])(**options) or 0
+        with collected_warnings(words[0] if words else ""):
+            return _run_stage(words)
+
     root, token, job_json, *command = words
     fields = json.loads(job_json)
+    # Under torchrun every process runs the stage, and rank 0 records it.
+    if os.environ.get("RANK", "0") != "0":
+        with collected_warnings(fields["name"]):
+            _load_plugins(fields)
+            return _run_stage(command)
+
+    layout = Layout(Path(root))
+    name = fields["name"]
+    log = fields.pop("log", "")
+    previous = read_job_status(layout, name)
+    announce_job(layout, name, token, log, ["job", root, "run-debug", json.dumps(fields), *command])
+    attempt_log = _link_attempt_log(Path(log)) if log else None
+
+    start = time.monotonic()
+    outcome = "failed"
+    with collected_warnings(name) as warnings:
+        try:
+            status, outcome = _make_artifact(layout, token, fields, command)
+            return status
+        except KeyboardInterrupt:
+            outcome = "stopped"
+            raise
+        finally:
+            if attempt_log is not None and outcome not in ("failed", "stopped"):
+                attempt_log.unlink(missing_ok=True)
+            # An unchanged result still has the problems that were found when it was made.
+            kept = previous.warnings if previous and outcome == "unchanged" else []
+            publish(outcome=outcome, seconds=time.monotonic() - start, warnings=warnings or kept)
+
+
+def _run_stage(words: list[str]) -> int:
+    options = vars(stage_parser().parse_args(words))
+    return validate_call(STAGES[options.pop("stage")])(**options) or 0
+
+
+def _load_plugins(fields: dict[str, Any]) -> None:
     if fields.get("plugins"):
         from pipeline_lib.plugins import load_plugins
 
         load_plugins(fields["plugins"], installed=False)
-    # Under torchrun every process runs the stage, and rank 0 records it.
-    if os.environ.get("RANK", "0") != "0":
-        return run_job(command)
 
-    layout = Layout(Path(root))
-    artifact = layout.root / fields["name"]
-    log = fields.pop("log", "")
-    publish(job=fields["name"], log=log)
-    attempt_log = _link_attempt_log(Path(log)) if log else None
-    start = time.monotonic()
-    outcome = "failed"
-    try:
-        if not command:
+
+def _make_artifact(layout: Layout, token: str, fields: dict[str, Any], command: list[str]) -> tuple[int, str]:
+    """Compute or restore an artifact and record it in the ledger. Return the exit status and the outcome."""
+    shared_store = fields.pop("shared_store", None)
+    store = Layout(Path(shared_store)) if shared_store else None
+    if not command:
+        if store is None:
             ledger.restore_result(layout, **fields)
-            outcome = "restored"
-            return 0
-        fields["inputs"] = tuple(ledger.Input(*source) for source in fields["inputs"])
-        before = read_sidecar(artifact)
-        # An error has to be in the log before the job is published as failed.
-        status = run_and_record(layout, ledger.Job(**fields), token, lambda: report_errors(run_job, command))
-        if status == 0:
-            outcome = "unchanged" if before == read_sidecar(artifact) else "done"
-        elif status == os.EX_TEMPFAIL:
-            outcome = "stopped"
-        return status
-    finally:
-        if attempt_log is not None and outcome not in ("failed", "stopped"):
-            attempt_log.unlink(missing_ok=True)
-        publish(outcome=outcome, seconds=time.monotonic() - start)
+        elif not ledger.link_shared(layout, store, **fields):
+            raise UserError(f"{fields['name']} has just been removed from {store.root}. Run again to compute it.")
+        return 0, "restored"
+
+    _load_plugins(fields)
+    job = ledger.Job(**fields | {"inputs": tuple(ledger.Input(*source) for source in fields["inputs"])})
+    before = read_sidecar(layout.root / job.name)
+    # An error has to be in the log before the job is published as failed.
+    status = run_and_record(layout, job, token, lambda: report_errors(_run_stage, command), store)
+    if status != 0:
+        return status, "stopped" if status == os.EX_TEMPFAIL else "failed"
+    return 0, "unchanged" if before == read_sidecar(layout.root / job.name) else "done"

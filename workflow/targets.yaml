@@ -156,6 +156,30 @@ claim_jhmdb:
     - [jhmdb_quarter_control, jhmdb_quarter_baseline_long]
   notes:
     - The networks are tiny and are not trained to convergence, so the accuracies are not comparable with published results.
+jhmdb_tuning_teachers:
+  description: Learning rates of the two teachers of claim_jhmdb_converged, tried on training clips
+  experiments: [jhmdb_tuning_teacher_low, jhmdb_tuning_teacher_high, jhmdb_tuning_baseline_low, jhmdb_tuning_baseline_high]
+jhmdb_tuning_students:
+  description: Learning rates of the two students of claim_jhmdb_converged, tried on training clips
+  experiments: [jhmdb_tuning_d3d_low, jhmdb_tuning_d3d_high, jhmdb_tuning_control_low, jhmdb_tuning_control_high]
+claim_jhmdb_converged:
+  description: D3D on JHMDB after 7,000 steps, compared with a baseline of equal steps
+  experiments:
+    - jhmdb_converged_teacher
+    - jhmdb_converged_baseline
+    - jhmdb_converged_d3d
+    - jhmdb_converged_control
+    - jhmdb_converged_two_stream
+  compare:
+    - [jhmdb_converged_d3d, jhmdb_converged_baseline]
+    - [jhmdb_converged_d3d, jhmdb_converged_control]
+    - [jhmdb_converged_d3d, jhmdb_converged_two_stream]
+    - [jhmdb_converged_control, jhmdb_converged_baseline]
+    - [jhmdb_converged_two_stream, jhmdb_converged_baseline]
+    - [jhmdb_converged_teacher, jhmdb_converged_baseline]
+  notes:
+    - Start this target with benchmarks/distillation.py, which chooses the learning rates first (docs/results.md).
+    - The networks are tiny, so the accuracies are not comparable with published results.
 claim_egogestar_modist:
   description: Linear probes of MoDist and of RGB-only pretraining on egocentric gestures
   experiments: [egogestar_modist_linear, egogestar_rgb_only_linear, egogestar_random_linear, egogestar_modist, egogestar_rgb_only]

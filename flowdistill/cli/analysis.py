@@ -340,6 +340,7 @@ def plot(
     config: common.ResultOptions,
 ) -> None:
     """Save a plot of a target's report. If it has several figures, the files are numbered."""
+    from flowdistill.workflow.status import stale_warning
     from pipeline_lib.report.build import PLOTS
     from pipeline_lib.report.collect import collect
     from pipeline_lib.report.plotting import save_figure
@@ -355,3 +356,6 @@ def plot(
         path = output if len(figures) == 1 else output.with_stem(f"{output.stem}-{number}")
         save_figure(path, figure.figure)
         print(f"{path}: {figure.caption or figure.title}")
+    warning = stale_warning(config.plan_of_results, target)
+    if warning:
+        print(warning)

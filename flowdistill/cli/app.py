@@ -16,7 +16,14 @@ _PANELS: dict[str, list[Any]] = {
     "Train on your own videos": [fit.fit, fit.review, fit.history, records.merge, records.resolve, trust.trust],
     "Use a model": [predict.predict, predict.features, models.export],
     "Extract optical flow": [flow.flow],
-    "Run the papers' experiments": [workflow.run, workflow.estimate, workflow.results, listing.app, maintenance.data],
+    "Run the papers' experiments": [
+        workflow.run,
+        workflow.status,
+        workflow.estimate,
+        workflow.results,
+        listing.app,
+        maintenance.data,
+    ],
     "Develop and analyze networks": [
         models.train,
         models.evaluate,
@@ -27,7 +34,7 @@ _PANELS: dict[str, list[Any]] = {
     "Check and clean up": [workflow.doctor, maintenance.gc, maintenance.verify, maintenance.provenance],
 }
 # These start or prepare Snakemake's jobs, which need bash and POSIX signals.
-_WORKFLOW_COMMANDS = ("run", "estimate", "doctor", "train", "evaluate")
+_WORKFLOW_COMMANDS = ("run", "status", "estimate", "doctor", "train", "evaluate")
 
 for panel, commands in _PANELS.items():
     for command in commands:

@@ -133,6 +133,11 @@ class ResultOptions(ConfigOptions):
             configured = self.project / configured
         return Layout(self.root or configured)
 
+    @property
+    def plan_of_results(self) -> "Plan":
+        """The plan of this configuration, with ``layout`` as its output root."""
+        return self.plan.in_layout(self.layout)
+
 
 @dataclass(kw_only=True)
 class ReplicateOptions(ResultOptions):

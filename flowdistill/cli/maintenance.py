@@ -11,6 +11,7 @@ from typing import Annotated
 from typer import Argument, Option
 
 from flowdistill.cli import common
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError, first_few, nearest
 
@@ -122,6 +123,7 @@ def gc(
     """Free disk space by removing results that are no longer needed.
 
     Without --yes, the files are only listed. Anything that an active run uses is kept.
+    Files that a link leads to outside the output folder are never deleted.
     """
     if run is None:
         _collect_garbage(config, keep, intermediates, yes)
@@ -137,7 +139,7 @@ def _collect_run_garbage(run: Path, yes: bool) -> None:
 
     spec = open_run(run)
     with locked(spec.run):
-        _remove(dict.fromkeys(unused_files(spec), spec.layout.feature_store()), yes)
+        _remove(dict.fromkeys(_inside(spec.run, unused_files(spec)), spec.layout.feature_store()), yes)
 
 
 def _collect_garbage(config: common.ConfigOptions, keep: list[Path] | None, intermediates: bool, yes: bool) -> None:
@@ -167,6 +169,7 @@ def _collect_garbage(config: common.ConfigOptions, keep: list[Path] | None, inte
                 "them, name your configuration with --configfile (config.yaml, if you have no other)."
             )
 
+    paths = _inside(root, paths)
     labels = {}
     for path in paths:
         # One line for all shards of a folder.
@@ -182,11 +185,21 @@ def _collect_garbage(config: common.ConfigOptions, keep: list[Path] | None, inte
         _remove({path: label for path, label in labels.items() if path not in in_use}, yes)
 
 
+def _inside(root: Path, paths: list[Path]) -> list[Path]:
+    """Drop the paths that are outside ``root`` once links are followed, and say which they are."""
+    is_inside = {path: Layout(root).contains(path) for path in paths}
+    outside = [f"{path} → {path.resolve()}" for path in paths if not is_inside[path]]
+    if outside:
+        print(f"Keeping files that are linked from outside {root}: {first_few(outside, 3)}.")
+    return [path for path in paths if is_inside[path]]
+
+
 def _remove(paths: dict[Path, Path], yes: bool) -> None:
     """Print the disk usage of ``paths``, grouped by the label that each maps to, and delete them if ``yes`` is set."""
     sizes: Counter[Path] = Counter()
     for path, label in paths.items():
-        sizes[label] += sum(file.stat().st_size for file in (path, *path.rglob("*")) if file.is_file())
+        # Removing a link frees no space, since the file that it leads to stays.
+        sizes[label] += sum(file.lstat().st_size for file in (path, *path.rglob("*")) if file.is_file())
     for label, size in sizes.items():
         print(f"{size / 1e6:12,.1f} MB  {label}")
 

@@ -38,6 +38,7 @@ def run(
     --forcerun RULE    Recompute a stage even if it is up to date.
     """
     from flowdistill.workflow.terminal import run_workflow, runs_jobs
+    from pipeline_lib.orchestration.flags import combine_list_options
     from pipeline_lib.orchestration.load_config import find_project
     from pipeline_lib.orchestration.plan import load_plan
 
@@ -47,20 +48,7 @@ def run(
     if options and not options[0].startswith("-"):
         raise UserError(f"`run` takes one target, but got `{target}` and `{options[0]}`.")
 
-    # These are Snakemake's options, so they are parsed as Snakemake parses them.
-    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-    parser.add_argument("--configfile", "--configfiles", nargs="+", action="extend", default=[], type=Path)
-    parser.add_argument("--config", "-C", nargs="+", action="extend", default=[])
-    parser.add_argument("--set", action="append", default=[])
-    parser.add_argument("--directory", "-d", type=Path)
-    parsed, forwarded = parser.parse_known_args(options or [])
-
-    # Snakemake keeps only the last value of a key, so all settings go into one.
-    settings = [word.removeprefix("set=") for word in parsed.config if word.startswith("set=")] + parsed.set
-    changes = dict(word.partition("=")[::2] for word in parsed.config)
-    if settings:
-        changes["set"] = " ".join(settings)
-
+    parsed, changes, forwarded = _parse_snakemake_options(options or [])
     files = [path.absolute() if parsed.directory else path for path in parsed.configfile]
     project = find_project().absolute()
     if parsed.directory:
@@ -70,6 +58,7 @@ def run(
     # Validate here first: these errors can name the config file, which the Snakefile does not know.
     plan = load_plan(project, files, changes, requested=[target])
     # Snakemake keeps only the last of repeated options.
+    forwarded = combine_list_options(forwarded)
     if files:
         forwarded += ["--configfile", *map(str, files)]
     if changes:
@@ -77,11 +66,68 @@ def run(
     status = run_workflow(project, [target], forwarded)
 
     target = plan.selected if target == "report" else target
-    is_partial = not runs_jobs(forwarded) or {"--until", "-U", "--omit-from", "-O"} & set(forwarded)
+    is_partial = not runs_jobs(forwarded) or {"--until", "--omit-from"} & set(forwarded)
     if status == 0 and target in plan.report_names and not is_partial:
         print()
         _print_results(plan, target, plan.layout)
     return status
+
+
+def _parse_snakemake_options(words: list[str]) -> tuple[argparse.Namespace, dict[str, str], list[str]]:
+    """Return the options that select the configuration, the values for ``--config``, and the remaining words."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("--configfile", "--configfiles", nargs="+", action="extend", default=[], type=Path)
+    parser.add_argument("--config", "-C", nargs="+", action="extend", default=[])
+    parser.add_argument("--set", action="append", default=[])
+    parser.add_argument("--directory", "-d", type=Path)
+    parsed, others = parser.parse_known_args(words)
+
+    # Snakemake keeps only the last value of a key, so all settings go into one.
+    settings = [word.removeprefix("set=") for word in parsed.config if word.startswith("set=")] + parsed.set
+    changes = dict(word.partition("=")[::2] for word in parsed.config)
+    if settings:
+        changes["set"] = " ".join(settings)
+    return parsed, changes, others
+
+
+def status(
+    target: Annotated[
+        str | None,
+        Argument(
+            help="A target, one stage (demo/flow), an experiment or a result file.", show_default="the latest run"
+        ),
+    ] = None,
+    as_json: common.AsJson = False,
+    *,
+    config: common.ResultOptions,
+) -> None:
+    """Show which stages are done, stale, queued, running or failed.
+
+    It works from any terminal, whether or not a run is active.
+    Without a target, it shows the targets of the latest run in the output folder.
+    If you started that run in the current folder, its configuration is the default.
+    """
+    from flowdistill.workflow.status import invocation_paths, quick_reruns, status_text, target_paths, workflow_status
+    from pipeline_lib.orchestration.invocations import latest_workflow
+    from pipeline_lib.orchestration.plan import load_plan
+
+    layout = config.layout
+    record = None if target else latest_workflow(layout)
+    if record is None:
+        reruns = quick_reruns(config.plan_of_results)
+        result = workflow_status(reruns, target_paths(reruns, config.target(target or "selected")))
+    elif config.configfiles or config.settings or not record.was_started_here:
+        reruns = quick_reruns(config.plan_of_results)
+        result = workflow_status(reruns, invocation_paths(reruns, record))
+    else:
+        parsed, changes, _ = _parse_snakemake_options(record.arguments)
+        reruns = quick_reruns(load_plan(config.project, parsed.configfile, changes).in_layout(layout))
+        result = workflow_status(reruns, invocation_paths(reruns, record))
+
+    if as_json:
+        common.print_json(asdict(result))
+    else:
+        print(status_text(result))
 
 
 def estimate(
@@ -185,11 +231,14 @@ def _format_number(value: float | None) -> str:
 
 
 def results(target: common.Target, *, config: common.ResultOptions) -> None:
-    """Print a target's results and the path of its report."""
-    _print_results(config.plan, config.target(target), config.layout)
+    """Print a target's results and the path of its report, with a warning if they are stale."""
+    from flowdistill.workflow.status import stale_warning
+
+    target = config.target(target)
+    _print_results(config.plan, target, config.layout, stale_warning(config.plan_of_results, target))
 
 
-def _print_results(plan: "Plan", target: str, layout: Layout) -> None:
+def _print_results(plan: "Plan", target: str, layout: Layout, warning: str = "") -> None:
     from pipeline_lib.manifest.data_checks import findings_text
     from pipeline_lib.report.collect import collect
     from pipeline_lib.report.paper_tables.build import paper_text, paper_views
@@ -199,6 +248,10 @@ def _print_results(plan: "Plan", target: str, layout: Layout) -> None:
     report = collect(plan.report(target), layout.root)
     page = layout.report(target)
     tables = [*map(paper_text, paper_views(report)), results_text(report), differences_text(report.comparisons)]
+    if warning:
+        tables.insert(0, "The following results may be STALE: see the warning at the end.")
     checks = [findings_text(dataset.findings, f"Data checks of {name}") for name, dataset in report.datasets.items()]
     print("\n\n".join(filter(None, [*checks, training_inputs_text(report), *tables, costs_text(report)])))
     print(f"\nReport: {page}" + ("" if page.is_file() else " (not yet written: `flowdistill run` writes it)"))
+    if warning:
+        print(f"\n{warning}")

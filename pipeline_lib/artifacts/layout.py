@@ -137,6 +137,18 @@ class Layout:
         """Return a file in the ledger's folder for an artifact, which is given by its path below the root."""
         return self.root / ".jobs" / artifact / name
 
+    def job_status(self, artifact: str) -> Path:
+        """Return the file in which the latest job of an artifact reports its progress and its outcome."""
+        return self.token(artifact, "status.json")
+
+    def debug_script(self, artifact: str) -> Path:
+        """Return the script that repeats the latest job of an artifact in a terminal."""
+        return self.token(artifact, "debug.sh")
+
+    def contains(self, path: Path) -> bool:
+        """Return whether a path is inside the root after following all links."""
+        return path.resolve().is_relative_to(self.root.resolve())
+
     def active_invocations(self) -> Path:
         """Return the folder in which each invocation records the artifacts that it is using."""
         return self.root / ".jobs" / ".runs"

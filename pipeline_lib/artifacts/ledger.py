@@ -216,9 +216,24 @@ def release(artifact: Path, is_replaced: bool) -> None:
     _move(folder, version_folder(artifact, digest or _backup_name()))
 
 
+def check_replaceable(artifact: Path) -> None:
+    """Raise ``UserError`` if an existing result is in a linked folder outside its output root, such as a labmate's."""
+    layout = Layout.above(artifact)
+    if artifact.exists() and layout is not None and not layout.contains(artifact.parent):
+        raise UserError(
+            f"{artifact} would be replaced, but it is in {artifact.parent.resolve()}, outside the output folder. If it "
+            "is somebody else's, remove the link and set `shared_store` to their output folder (docs/reruns.md). If it "
+            "is yours, delete it yourself and run again."
+        )
+
+
 def set_aside(artifact: Path, digest: str | None = None) -> None:
     """Move the current result into the store. Without a digest it is only a backup, which is never restored."""
-    if artifact.exists():
+    check_replaceable(artifact)
+    if artifact.is_symlink() and artifact.name not in COMPANIONS:
+        # A shard from a shared store can be linked again. The link itself would not keep that version.
+        artifact.unlink()
+    elif artifact.exists():
         folder = version_folder(artifact, digest or _backup_name())
         # The artifact is moved out last and moved back first. After a kill, its digest therefore identifies the
         # version that the remaining companion files belong to.
@@ -237,6 +252,25 @@ def activate(artifact: Path, digest: str) -> None:
         for path in files_of(artifact):
             _move(folder / path.name, path)
         shutil.rmtree(folder)
+
+
+class SharedResult(NamedTuple):
+    """A file in another output root, and the entry for it in that root's ledger."""
+
+    path: Path
+    result: dict[str, Any]
+
+
+def find_shared(store: Layout, name: str, description: dict[str, Any]) -> SharedResult | None:
+    """Look up the result of a job's ``description`` in another output root, which is only read."""
+    result = read_state(store, name).results.get(digest(description))
+    if result is None:
+        return None
+    artifact = store.root / name
+    for path in (artifact, version_folder(artifact, result["digest"]) / artifact.name):
+        if current_digest(path) == result["digest"]:
+            return SharedResult(path, result)
+    return None
 
 
 CLAIMANT: ContextVar[dict[str, Any] | None] = ContextVar("claimant", default=None)
@@ -287,6 +321,7 @@ def begin_forced(layout: Layout, job: Job, description: dict[str, Any]) -> bool:
         if result is None:
             return False
         if job.stage in UNVERSIONED:
+            check_replaceable(artifact)
             artifact.unlink(missing_ok=True)
         else:
             activate(artifact, result["digest"])
@@ -357,3 +392,48 @@ def restore_result(layout: Layout, name: str, description: dict[str, Any]) -> No
         if current_digest(artifact) != version:
             raise UserError(f"The stored version of {artifact} is gone or corrupt. Run again to recompute it.")
         write_state(layout, name, state, description)
+
+
+def link_shared(layout: Layout, store: Layout, name: str, description: dict[str, Any]) -> bool:
+    """Make a link to a shard of a shared store the current version of an artifact.
+
+    Args:
+        layout: The output root.
+        store: The other output root.
+        name: The artifact's path below both.
+        description: The output of ``describe``, whose digest is the job's key.
+
+    Returns:
+        Whether the store has a result for this key. If not, nothing is changed.
+    """
+    shared = find_shared(store, name, description)
+    if shared is None:
+        return False
+
+    artifact = layout.root / name
+    key = digest(description)
+    with artifact_lock(artifact):
+        current = current_digest(artifact)
+        if current != shared.result["digest"]:
+            set_aside(artifact, current)
+            artifact.symlink_to(shared.path.resolve())
+            if sidecar_path(shared.path).is_file():
+                write_bytes(sidecar_path(artifact), sidecar_path(shared.path).read_bytes())
+
+        state = read_state(layout, name)
+        previous = state.results.get(key)
+        # As in `record_result`, a copy that differs only by rounding from a deleted shard must not rerun training.
+        is_equivalent = previous is not None and previous["counts"] == shared.result["counts"]
+        state.results[key] = shared.result | ({"parts": state.results[key]["parts"]} if is_equivalent else {})
+        write_state(layout, name, state, description)
+    logger.info(f"{artifact} is linked to {shared.path}")
+    return True
+
+
+def find_content(artifact: Path, content: str) -> Path | None:
+    """Return the current or superseded version of an artifact that has this content digest, or None if it is gone."""
+    versions = sorted((artifact.parent / VERSIONS / artifact.name).glob(f"*/{artifact.name}"))
+    for path in (artifact, *versions):
+        if read_record(path) and artifact_digest(path) == content:
+            return path
+    return None

@@ -1,10 +1,11 @@
-"""Report progress: a bar on a terminal, regular lines in a log, and a status file for ``flowdistill run``."""
+"""Report progress: a bar on a terminal, regular lines in a log, and status files for ``run`` and ``status``."""
 
 import json
 import logging
 import os
 import secrets
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -27,6 +28,7 @@ PLAN_FILE = "plan"
 """The file in that folder that maps each artifact of the invocation to its rule."""
 
 _status: dict[str, Any] = {}
+_status_files: list[Path] = []
 _entered: list["Progress"] = []
 _is_hidden = ContextVar("is_hidden", default=False)
 
@@ -48,22 +50,34 @@ def log_to_stderr() -> None:
         package.addHandler(_HANDLER)
 
 
-def publish(**fields: Any) -> None:
-    """Update this job's status file if a progress display reads it. Calls before one that names ``job`` do nothing."""
-    if STATUS_FOLDER in os.environ and ("job" in fields or _status):
-        _status.update(fields)
-        _write_status(_status.setdefault("id", secrets.token_hex(8)) + ".json", _status)
+def publish(status_file: Path | None = None, /, **fields: Any) -> None:
+    """Update this process's job status for the progress display, if there is one.
+
+    Args:
+        status_file: Another file that receives this job's status from now on. Give it together with ``job``.
+        **fields: The values to update. ``job`` starts a status and ``outcome`` ends it. Outside these two, a call does
+            nothing.
+    """
+    if "job" in fields:
+        _status.clear()
+        _status_files[:] = [status_file] if status_file else []
+        if STATUS_FOLDER in os.environ:
+            _status_files.append(Path(os.environ[STATUS_FOLDER], f"{secrets.token_hex(8)}.json"))
+    _status.update(fields, updated=time.time())
+    for path in _status_files:
+        _write_status(path, _status)
+    if "outcome" in fields:
+        _status_files.clear()
 
 
 def publish_plan(rules: dict[str, str]) -> None:
     """Send the progress display, if there is one, the rule of each artifact that this invocation will make."""
     if STATUS_FOLDER in os.environ:
-        _write_status(PLAN_FILE, rules)
+        _write_status(Path(os.environ[STATUS_FOLDER], PLAN_FILE), rules)
 
 
-def _write_status(name: str, value: dict[str, Any]) -> None:
-    path = Path(os.environ[STATUS_FOLDER], name)
-    temporary = path.with_suffix(".partial")
+def _write_status(path: Path, value: dict[str, Any]) -> None:
+    temporary = path.with_suffix(f".{threading.get_native_id()}.partial")
     # The progress display may have exited and removed its folder, which must not fail the job.
     with suppress(OSError):
         temporary.write_text(json.dumps(value))

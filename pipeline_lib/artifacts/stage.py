@@ -12,7 +12,7 @@ from typing import Any, Self, TypeAlias
 
 from pipeline_lib.artifacts.checksums import file_digest, read_checked_json, write_checked_json
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.ledger import UNVERSIONED, activate, current_digest, sidecar_path
+from pipeline_lib.artifacts.ledger import UNVERSIONED, activate, check_replaceable, current_digest, sidecar_path
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.provenance import Record, make_record
 from pipeline_lib.utils.errors import UserError
@@ -145,6 +145,7 @@ class Stage(ExitStack):
 
     def begin(self) -> None:
         """Remove the previous sidecar, so that a kill before ``finish`` does not leave it beside new files."""
+        check_replaceable(self.output)
         sidecar_path(self.output).unlink(missing_ok=True)
 
     def finish(self, stats: Mapping[str, Any] | None = None, extra_files: Iterable[Path] = ()) -> None:

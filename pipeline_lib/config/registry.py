@@ -47,6 +47,8 @@ class Format(NamedTuple):
     """Documented frame rate of the image directories, if any. A dataset's ``fps`` overrides it."""
     is_custom: bool = False
     """Whether it is for the user's own videos. Published datasets have official splits and allow flips."""
+    has_line_per_video: bool = False
+    """Whether each line of a CSV or text file in its annotations is one video, apart from a header."""
     has_columns: bool = False
     """Whether it takes the keys ``columns`` and ``classes``."""
 
@@ -62,7 +64,10 @@ _KINETICS = "the official CSV (label,youtube_id,time_start,time_end,split[,is_cc
 FORMATS: dict[str, Format] = {
     "synthetic": Format(None, is_custom=True),
     "kinetics": Format(
-        "pipeline_lib.datasets.official:read_kinetics", {"validation": _KINETICS}, any_list={"train": _KINETICS}
+        "pipeline_lib.datasets.official:read_kinetics",
+        {"validation": _KINETICS},
+        any_list={"train": _KINETICS},
+        has_line_per_video=True,
     ),
     "ucf101": Format(
         "pipeline_lib.datasets.official:read_ucf101",
@@ -138,6 +143,7 @@ FORMATS: dict[str, Format] = {
         },
         optional_lists=("labels",),
         seconds_per_video=336.0,
+        has_line_per_video=True,
     ),
 }
 

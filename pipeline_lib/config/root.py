@@ -84,6 +84,8 @@ class Config(Section):
 
     output: PathText = "output"
     """The output root, which contains all artifacts."""
+    shared_store: PathText | None = None
+    """Somebody else's output folder, whose frames and flow are used if they match yours. It is never written to."""
     hardware: Hardware = Hardware()
     plugins: list[PathText] = []
     """Python files or modules that register models, objectives, distances or dataset formats (docs/plugins.md)."""
@@ -135,7 +137,9 @@ class Config(Section):
 
         scale = _TRIAL_SCALE if self.debug_scale == 1.0 else self.debug_scale
         output = f"{normpath(self.output)}_trial"
-        return self.model_copy(update={"datasets": datasets, "debug_scale": scale, "output": output})
+        return self.model_copy(
+            update={"datasets": datasets, "debug_scale": scale, "output": output, "shared_store": None}
+        )
 
     def named(self) -> dict[str, Target]:
         """Return the targets by name with their tables' experiments added, and each table that has experiments."""

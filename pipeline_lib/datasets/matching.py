@@ -1,8 +1,10 @@
 """Choose a manifest's videos: match the annotated ones to files on disk, and apply the dataset's filter."""
 
 import hashlib
+import math
 import os
 import stat
+import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import closing
@@ -124,17 +126,23 @@ def unknown_files(root: str) -> list[str]:
     return [name for name in names if split_suffix(name)[1] not in suffixes and not name.startswith(runs)]
 
 
-def videos_fingerprint(roots: Sequence[str], folders: bool = False) -> str:
+def videos_fingerprint(roots: Sequence[str], folders: bool = False, timeout: float = math.inf) -> str:
     """Fingerprint the videos in the given folders, quickly enough to run whenever the workflow is planned.
 
     Up to 2,000 local files count by their content (above 256 MiB in total, by size, head and tail). Larger datasets,
     object storage and folders of frames count by size and modification time; a false alarm there only builds the
     manifest again.
+
+    Raises:
+        TimeoutError: If listing the files takes more than ``timeout`` seconds.
     """
+    deadline = time.monotonic() + timeout
     identities = []
     sizes = {}
     for root in roots:
         for path, entry in _walk(root, folders, skip_frames=folders):
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"Listing {root} takes more than {timeout:g} s.")
             try:
                 status = entry.stat()
             except OSError:

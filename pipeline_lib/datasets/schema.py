@@ -302,6 +302,7 @@ class Finding:
         advice: What the user can do, or empty.
         examples: A few of the affected videos, groups or classes (see :func:`first_few`).
         option: The key of a frame format or of an objective that ``advice`` recommends, or empty.
+        is_inherited: Whether a subset repeats it from its parent dataset.
     """
 
     check: str
@@ -312,6 +313,7 @@ class Finding:
     advice: str = ""
     examples: str = ""
     option: str = ""
+    is_inherited: bool = False
 
     @property
     def count(self) -> str:

@@ -340,7 +340,7 @@ def _subset_findings(
         if finding.check == "flips":
             findings.append(finding)
         elif finding.level == "warning" and finding.check not in ROW_CHECKS:
-            findings.append(replace(finding, found=f"In {parent}: {finding.found}"))
+            findings.append(replace(finding, found=f"In {parent}: {finding.found}", is_inherited=True))
     return findings
 
 

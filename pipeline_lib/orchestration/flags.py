@@ -8,6 +8,7 @@ docs/snakemake.md lists the supported options.
 import argparse
 import os
 import re
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,10 +24,33 @@ _UNSUPPORTED = {
     "--report --reporter": "every target writes its own report to output/report/TARGET.html",
     "--archive": "copy the output folder instead; each result includes its provenance",
     "--summary -S --detailed-summary -D --list-changes --lc --list-input-changes --li --list-params-changes --lp": (
-        "use --dry-run, which says what is out of date and why"
+        "use `flowdistill status TARGET`, which shows what is done, running, failed or out of date, and why"
     ),
 }
 """What to use instead of each of these options."""
+
+_LIST_OPTIONS = (
+    "--configfile --configfiles",
+    "--config -C",
+    "--forcerun -R",
+    "--until -U",
+    "--omit-from -O",
+    "--prioritize -P",
+    "--allowed-rules",
+    "--resources --res",
+    "--default-resources --default-res",
+    "--set-threads",
+    "--set-resources",
+    "--set-resource-scopes",
+    "--set-scatter",
+    "--groups",
+    "--group-components",
+    "--rerun-triggers",
+    "--envvars",
+    "--software-deployment-method --deployment-method --deployment --sdm",
+    "--shared-fs-usage",
+)
+"""The spellings of each option that takes a list. If one is repeated, Snakemake keeps only the last list."""
 
 
 @dataclass(frozen=True)
@@ -66,9 +90,9 @@ def read_flags(argv: Sequence[str]) -> Flags:
     if (program.parent if program.stem == "__main__" else program).name != "snakemake":
         return Flags()
     words = tuple(argv[1:])
-    _check_repeated_options(words)
-    parser = _parser()
     separate_words = _split_short_options(words)
+    _check_repeated_options(separate_words)
+    parser = _parser()
     profile = parser.parse_known_args(separate_words)[0].profile
     profile_file = find_profile_file(profile) if profile else None
     profile_options = {}
@@ -135,12 +159,49 @@ def _parser() -> argparse.ArgumentParser:
 def _check_repeated_options(words: Sequence[str]) -> None:
     if sum(word.startswith("set=") for word in words) > 1:
         raise UserError('Snakemake would ignore all but the last `set=`. Give one: --config set="KEY=VALUE KEY=VALUE".')
-    for option, pattern in {"--configfile": r"--configf\w*(=.*)?", "--config": r"--config(=.*)?|-C.*"}.items():
-        if sum(bool(re.fullmatch(pattern, word)) for word in words) > 1:
+    # Snakemake writes the command of a cluster job itself.
+    if "--target-jobs" in words:
+        return
+    for option, count in Counter(_split_list_option(word)[0] for word in words).items():
+        if option and count > 1:
             raise UserError(
                 f"{option} is given more than once, and Snakemake would ignore all but the last. Give it once with all "
                 f"values ({option} FIRST SECOND), or use `flowdistill run`, which combines them."
             )
+
+
+def _split_list_option(word: str) -> tuple[str, str]:
+    """Return the name of the list option that a word spells or abbreviates, and an attached value. Both may be ""."""
+    name, _, value = word.partition("=") if word.startswith("--") else (word[:2], "", word[2:])
+    options = {spelling: spellings.split()[0] for spellings in _LIST_OPTIONS for spelling in spellings.split()}
+    if name in options:
+        return options[name], value
+    # `--force` is an option of its own.
+    is_abbreviation = name.startswith("--") and name != "--force"
+    matches = {option for spelling, option in options.items() if is_abbreviation and spelling.startswith(name)}
+    return (matches.pop(), value) if len(matches) == 1 else ("", "")
+
+
+def combine_list_options(words: Sequence[str]) -> list[str]:
+    """Give each of Snakemake's list options once, with the values of all its occurrences.
+
+    Examples:
+        >>> combine_list_options(["-R", "manifest", "--cores", "1", "--forcerun=distill"])
+        ['--cores', '1', '--forcerun', 'manifest', 'distill']
+    """
+    others: list[str] = []
+    lists: dict[str, list[str]] = {}
+    current = others
+    for word in _split_short_options(words):
+        option, value = _split_list_option(word)
+        if option:
+            current = lists.setdefault(option, [option])
+            current += [value] if value else []
+            continue
+        if word.startswith("-"):
+            current = others
+        current.append(word)
+    return others + [word for values in lists.values() for word in values]
 
 
 def _check_groups(groups: Sequence[str] | dict[str, str]) -> None:

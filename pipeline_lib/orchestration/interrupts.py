@@ -20,6 +20,8 @@ PATIENCE_SECONDS = 1.0
 """Grace period for jobs to exit, since a terminal sends Ctrl-C to them too."""
 LIMIT_SECONDS = 20.0
 """Time allowed for a training job to finish its step and save a checkpoint before it is killed."""
+INTERRUPTED = threading.Event()
+"""Set once this process has been interrupted."""
 
 
 def end_jobs_on_interrupt() -> None:
@@ -34,6 +36,7 @@ def end_jobs_on_interrupt() -> None:
         return
 
     def handle(number: int, frame: FrameType | None) -> None:
+        INTERRUPTED.set()
         threading.Thread(target=_end_jobs, daemon=True).start()
         signal.default_int_handler(number, frame)
 

@@ -61,6 +61,11 @@ class InvocationRecord:
     arguments: list[str] = field(default_factory=lambda: sys.argv[1:])
     has_ended: bool = False
 
+    @property
+    def was_started_here(self) -> bool:
+        """Whether this user started the invocation in the working folder, so that its arguments are valid here too."""
+        return self.user == user_name() and Path(self.folder) == Path.cwd()
+
     @classmethod
     def read(cls, path: Path) -> "InvocationRecord":
         """Read a record from a JSON file."""
@@ -88,6 +93,16 @@ class ActiveInvocation:
     orphaned_pids: list[str] = field(default_factory=list)
     unchecked_jobs_file: Path | None = None
 
+    @property
+    def is_alive(self) -> bool:
+        """Whether the main process is still there to start jobs."""
+        return not (self.orphaned_slurm_jobs or self.orphaned_pids or self.unchecked_jobs_file)
+
+    @property
+    def is_inspectable(self) -> bool:
+        """Whether this process can see the processes of the invocation."""
+        return _is_inspectable(self.record)
+
     def describe(self) -> str:
         """Return a message that says who started the invocation and how to stop it."""
         record = self.record
@@ -107,7 +122,7 @@ class ActiveInvocation:
                 f"If you are sure that they have ended, delete {self.unchecked_jobs_file}."
             )
         remedy = f"To stop it, press Ctrl-C in its terminal or run `kill -INT {record.pid}` on {record.host}."
-        if not _is_inspectable(record):
+        if not self.is_inspectable:
             remedy += f" If it has just crashed, try again in {_TIMEOUT_SECONDS // 60} minutes."
         return origin + remedy
 
@@ -128,15 +143,28 @@ def workflow_record(reruns: Reruns) -> InvocationRecord:
     return InvocationRecord(reruns.invocation_id, uses, settings, writes, list(filter(reruns.is_forced, writes)))
 
 
-def active_invocations(layout: Layout) -> list[ActiveInvocation]:
-    """List the invocations that are using an output root. This function does not write any file."""
-    invocations = []
+def _read_records(layout: Layout) -> Iterator[tuple[Path, InvocationRecord, float]]:
+    """Yield the path, the record and the seconds since the last heartbeat of each invocation."""
     for path in sorted(layout.active_invocations().glob("*.json")):
         try:
             record = InvocationRecord.read(path)
             heartbeat_age = time.time() - path.stat().st_mtime
         except (FileNotFoundError, KeyError, ValueError, TypeError):
             continue
+        yield path, record, heartbeat_age
+
+
+def latest_workflow(layout: Layout) -> InvocationRecord | None:
+    """Return the record of the latest start of Snakemake that had jobs to run, preferring one that is still alive."""
+    # A command that runs a single stage records no settings.
+    ranked = [(_is_alive(record, age), record) for _, record, age in _read_records(layout) if record.settings]
+    return max(ranked, key=lambda entry: (entry[0], entry[1].started))[1] if ranked else None
+
+
+def active_invocations(layout: Layout) -> list[ActiveInvocation]:
+    """List the invocations that are using an output root, and forget the SLURM jobs of those that have ended."""
+    invocations = []
+    for path, record, heartbeat_age in _read_records(layout):
         if _is_alive(record, heartbeat_age):
             invocations.append(ActiveInvocation(_without_finished_jobs(layout, record)))
             continue
@@ -146,6 +174,11 @@ def active_invocations(layout: Layout) -> list[ActiveInvocation]:
         with suppress(FileNotFoundError):
             job_name = jobs_file.read_text(encoding="utf-8").strip()
             slurm_jobs = queued_jobs(job_name) if job_name else []
+            if job_name and slurm_jobs == []:
+                # Otherwise a later failure of `squeue` would bring the invocation back to life. If it was only
+                # suspended, the `sbatch` wrapper writes the file again.
+                with suppress(OSError):
+                    jobs_file.unlink()
         pids = _job_pids(record)
         # A busy SLURM controller often times out. Only an invocation that ended normally has canceled its jobs.
         if slurm_jobs is None and not record.has_ended:

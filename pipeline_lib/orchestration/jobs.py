@@ -1,6 +1,7 @@
 """Describe the job that makes each artifact: its parameters, code, inputs and command."""
 
 import json
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -9,7 +10,7 @@ from typing import Any
 
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import FEATURES, RETRIEVAL, SCORES, shard_names
-from pipeline_lib.artifacts.ledger import CONTENT, EVERYTHING, Input, Job
+from pipeline_lib.artifacts.ledger import CONTENT, EVERYTHING, Input, Job, read_state
 from pipeline_lib.config import stage_modules
 from pipeline_lib.config.base import Section, non_default
 from pipeline_lib.config.data import check_data
@@ -70,9 +71,16 @@ def _require(name: str, valid: Iterable[str]) -> None:
 
 
 class Jobs:
-    """Build the job that produces an artifact, given the artifact's path below the output root."""
+    """Build the job that produces an artifact, given the artifact's path below the output root.
+
+    Attributes:
+        scan_timeout: The seconds after which listing a dataset's videos is given up, and they count as unchanged.
+        unscanned: The datasets for which this has happened.
+    """
 
     def __init__(self, plan: Plan) -> None:
+        self.scan_timeout = math.inf
+        self.unscanned: list[str] = []
         self.plan = plan
         self.layout = plan.layout
         self.config = plan.configuration
@@ -184,8 +192,13 @@ class Jobs:
         elif dataset in self.plan.synthetic_names:
             inputs = self._inputs([self.layout.synthetic(dataset)])
         else:
-            are_folders = source.format_entry.folders_of_frames
-            parameters["videos"] = videos_fingerprint([*source.videos, *source.replacements], are_folders)
+            roots = [*source.videos, *source.replacements]
+            try:
+                fingerprint = videos_fingerprint(roots, source.format_entry.folders_of_frames, self.scan_timeout)
+            except TimeoutError:
+                self.unscanned.append(dataset)
+                fingerprint = read_state(self.layout, name).description.get("parameters", {}).get("videos")
+            parameters["videos"] = fingerprint
         files = {path: path for path in self.plan.annotation_files(dataset)}
         job = Job(name, "manifest", stage_modules.manifest_modules(source), parameters, inputs, files)
         return job, _command("manifest", spec, output=self.layout.manifest_folder(dataset), threads=THREADS)

@@ -9,9 +9,10 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
+from pipeline_lib.artifacts.job_status import mark_stopped, relayed_warnings
 from pipeline_lib.artifacts.progress import STATUS_FOLDER, log_to_stderr, publish_plan
 from pipeline_lib.orchestration.flags import read_flags
-from pipeline_lib.orchestration.interrupts import interrupt_after
+from pipeline_lib.orchestration.interrupts import INTERRUPTED, interrupt_after
 from pipeline_lib.orchestration.invocations import registered, workflow_record
 from pipeline_lib.orchestration.plan import Plan, load_plan
 from pipeline_lib.orchestration.preflight import Preflight
@@ -99,10 +100,16 @@ class Invocation:
             log_message(reasons)
 
         self._preflight.warn_about_missing_weights()
+        self._preflight.warn_about_data()
         # Unless this is a dry run, `start` makes the first check. It is repeated here after each manifest.
         if self.flags.is_dry_run or self._preflight.has_run:
             self._preflight.check()
         return tokens
+
+    def request_downloads(self) -> list[Path]:
+        """Return the summaries of all downloads. Items that failed earlier are not retried, so warn about them."""
+        self._preflight.warn_about_downloads()
+        return self.plan.downloads()
 
     @exit_on_user_error()
     def start(self) -> None:
@@ -122,7 +129,7 @@ class Invocation:
         """Clean up after all jobs have succeeded, and report the results that are still out of date."""
         self._clean_up()
         outdated = self.reruns.outdated()
-        self._preflight.report_unmatched_videos()
+        self._preflight.warn_about_data()
         if outdated:
             log_message(
                 f"{len(outdated)} results are not up to date yet, such as {outdated[0]}. Run the target again, without "
@@ -131,6 +138,9 @@ class Invocation:
 
     def fail(self, snakemake_logs: Iterable[str]) -> None:
         """Clean up after a job has failed or was interrupted, and tell the user how to continue."""
+        if INTERRUPTED.is_set():
+            for name, token in self.reruns.scheduled.items():
+                mark_stopped(self.plan.layout, name, token.name)
         self._clean_up()
         log_message(
             "Some jobs did not finish. Completed work has been kept, so you can run the same command again to resume."
@@ -178,6 +188,7 @@ class Invocation:
         os.environ[SNAPSHOT] = str(snapshot)
         os.environ[_CODE] = str(code)
         self._use_library(code / PACKAGE.name)
+        self._registration.enter_context(relayed_warnings(snapshot / "warnings", log_message))
 
     def _clean_up(self) -> None:
         self._registration.close()

@@ -16,7 +16,7 @@ from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.ledger import read_state
 from pipeline_lib.artifacts.provenance import read_record
-from pipeline_lib.config.data import MAX_AUTO_SHARDS, DatasetConfig, missing_data
+from pipeline_lib.config.data import MAX_AUTO_SHARDS, DatasetConfig, Filter, missing_data
 from pipeline_lib.config.experiments import Ensemble, Experiment, Target, check_not_imported, member_name
 from pipeline_lib.config.job_specs import (
     DownloadSpec,
@@ -31,7 +31,7 @@ from pipeline_lib.config.job_specs import (
 from pipeline_lib.config.merge import Sources
 from pipeline_lib.config.proposals import PersonDetector
 from pipeline_lib.config.root import SELECTED, Config
-from pipeline_lib.datasets.annotation_files import read_listing
+from pipeline_lib.datasets.annotation_files import annotation_paths, read_lines, read_listing
 from pipeline_lib.datasets.matching import apply_filter, files_below
 from pipeline_lib.orchestration.check_config import ancestors, check_experiments
 from pipeline_lib.orchestration.fidelity import as_published, differences
@@ -61,28 +61,40 @@ def shards_for(num_videos: int) -> int:
     return number
 
 
-def _automatic_shards(layout: Layout, name: str, dataset: DatasetConfig) -> int | None:
-    """Return the shard count that the dataset had before, or choose one from the length of its annotations."""
-    path = layout.summary(name)
-    record = read_state(layout, str(layout.key(path))).description or read_record(path) or {}
-    recorded: int | None = record.get("parameters", {}).get("dataset", {}).get("num_shards")
-    if recorded is not None:
-        return recorded
+def _min_num_videos(dataset: DatasetConfig) -> int:
+    """Return a lower bound on the number of a dataset's videos without parsing its annotations."""
+    if not dataset.format_entry.has_line_per_video or dataset.filter != Filter():
+        return 0
+    paths = [path for path in annotation_paths(dataset).values() if path.suffix in (".csv", ".txt") and path.is_file()]
+    return sum(len(read_lines(path)) - 1 for path in paths)
+
+
+def _automatic_shards(layouts: Iterable[Layout], name: str, dataset: DatasetConfig) -> int | None:
+    """Return the shard count that the dataset has in one of the output roots, or choose one from its annotations."""
+    for layout in layouts:
+        path = layout.summary(name)
+        record = read_state(layout, str(layout.key(path))).description or read_record(path) or {}
+        recorded: int | None = record.get("parameters", {}).get("dataset", {}).get("num_shards")
+        if recorded is not None:
+            return recorded
     if dataset.synthetic is not None:
         return shards_for(dataset.synthetic.num_train + dataset.synthetic.num_validation)
     # Absent or malformed annotations are reported when a job needs them.
     if not dataset.is_synthetic and not missing_data(name, dataset):
         with suppress(UserError):
+            # Parsing the annotations of Kinetics takes several seconds, and counting their lines almost none.
+            if shards_for(_min_num_videos(dataset)) == MAX_AUTO_SHARDS:
+                return MAX_AUTO_SHARDS
             return shards_for(len(apply_filter(read_listing(dataset).videos, dataset.filter)))
     return None
 
 
-def with_shards(configuration: Config, layout: Layout) -> Config:
+def with_shards(configuration: Config, layouts: Sequence[Layout]) -> Config:
     """Fill in ``num_shards`` for each dataset that lacks it and whose videos can be counted."""
     datasets = dict(configuration.datasets)
     for name, dataset in datasets.items():
         if dataset.num_shards is None and dataset.subset_of is None:
-            datasets[name] = dataset.model_copy(update={"num_shards": _automatic_shards(layout, name, dataset)})
+            datasets[name] = dataset.model_copy(update={"num_shards": _automatic_shards(layouts, name, dataset)})
     for name, dataset in datasets.items():
         if dataset.subset_of is not None:
             datasets[name] = dataset.model_copy(update={"num_shards": datasets[dataset.subset_of].num_shards})
@@ -121,7 +133,9 @@ class Plan:
 
     def __init__(self, configuration: Config, sources: Sources, base: Path) -> None:
         self.layout = Layout(Path(configuration.output))
-        self.configuration = with_shards(configuration, self.layout)
+        self.shared_store = Layout(Path(configuration.shared_store)) if configuration.shared_store else None
+        self.configuration = with_shards(configuration, list(filter(None, [self.layout, self.shared_store])))
+        self._given = configuration
         self.targets = configuration.named()
         self._replicates: dict[str, list[Replicate]] = {}
         self.sources = sources
@@ -132,6 +146,12 @@ class Plan:
     def published(self) -> Config:
         """The built-in configuration, with the papers' experiments at full scale and their initial weights."""
         return as_published(load(self.base)[0])
+
+    def in_layout(self, layout: Layout) -> "Plan":
+        """Return the plan of the same configuration for the results in another output root, such as a copy."""
+        if layout == self.layout:
+            return self
+        return Plan(self._given.model_copy(update={"output": str(layout.root)}), self.sources, self.base)
 
     # Names
 

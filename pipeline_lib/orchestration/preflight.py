@@ -13,6 +13,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from pipeline_lib.artifacts.checksums import read_checked_json
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
 from pipeline_lib.artifacts.manifest_summary import ManifestSummary, read_summary
 from pipeline_lib.artifacts.provenance import read_metadata
@@ -21,7 +22,8 @@ from pipeline_lib.config.errors import combine_errors
 from pipeline_lib.config.experiments import IMPORTED, Experiment
 from pipeline_lib.config.proposals import BoxFile, HubDetector, TorchvisionDetector
 from pipeline_lib.config.stage_modules import training_modules
-from pipeline_lib.manifest.data_checks import UNMATCHED, read_findings
+from pipeline_lib.download.summary import describe_failures
+from pipeline_lib.manifest.data_checks import one_line, read_findings
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.orchestration.check_config import check_experiments
 from pipeline_lib.orchestration.invocations import active_invocations, check_conflicts, workflow_record
@@ -80,7 +82,6 @@ class Preflight:
             self._check_machine(names, jobs)
         self.has_run = True
 
-        self.report_unmatched_videos()
         problems = [problem for job in jobs for problem in self._data_problems(job)]
         problems += self._model_problems(self._model_requests(names, jobs))
         if problems:
@@ -98,15 +99,47 @@ class Preflight:
             raise combine_errors(problems)
         fetch_named_weights(self.config, self.reruns.scheduled)
 
-    def report_unmatched_videos(self) -> None:
-        """Warn about datasets that have both missing videos and unlisted files, which suggests a naming mismatch."""
-        for name in self.reruns.closure(self.reruns.requested):
-            if not name.startswith("manifests/") or self.reruns.decide(name).action != "done":
+    def warn_about_data(self) -> None:
+        """Print the warnings of the requested datasets and of their downloads, and say what the shared store lacks."""
+        names = self.reruns.closure(self.reruns.requested)
+        for name in names:
+            if not name.startswith("manifests/"):
                 continue
             folder = (self.layout.root / name).parent
+            self.warn_about_downloads(self.config.datasets[folder.name].videos)
+            if self.reruns.decide(name).action != "done":
+                continue
+            options = self._options_in_use(folder.name, names)
             for finding in read_findings(folder):
-                if finding.check == UNMATCHED:
-                    self._warn(f"{folder.name}: {finding.found} {finding.done} {finding.advice}")
+                # The parent of a subset is among the requested datasets too.
+                if finding.given(options).level == "warning" and not finding.is_inherited:
+                    self._warn(one_line(f"{folder.name}: {finding.message}"))
+
+        for shards, reason in self.reruns.unshared_reasons().items():
+            self._warn(f"{shards} will be computed instead of linked from {self.config.shared_store}: {reason}.")
+
+    def warn_about_downloads(self, folders: Sequence[str] | None = None) -> None:
+        """Warn about the failed items of all downloads, or of those whose destination overlaps one of ``folders``."""
+        for name, download in self.config.downloads.items():
+            destination = Path(download.destination).resolve()
+            paths = [destination] if folders is None else [Path(folder).resolve() for folder in folders]
+            summary_file = self.layout.download_summary(name)
+            is_related = any(destination.is_relative_to(path) or path.is_relative_to(destination) for path in paths)
+            if is_related and summary_file.is_file():
+                summary = read_checked_json(summary_file)
+                if summary["failed"]:
+                    self._warn(describe_failures(name, summary, summary_file))
+
+    def _options_in_use(self, dataset: str, names: Sequence[str]) -> set[str]:
+        """Return the options that a finding could recommend, and that all of these jobs on a dataset already set."""
+        formats = {name.split("/")[2] for name in names if name.startswith(f"frames/{dataset}/")}
+        keys = [{key for key, value in self.config.frame_formats[name] if value} for name in formats]
+        options = set.intersection(*keys) if keys else set()
+
+        datasets = self.config.datasets
+        trainings = [job.replicate for job in self._network_jobs(names)]
+        tasks = {other.task for other in trainings if dataset in (other.dataset, datasets[other.dataset].subset_of)}
+        return options | {"multi_label"} if tasks == {"multi_label"} else options
 
     def _warn(self, message: str) -> None:
         if message not in self._warnings:

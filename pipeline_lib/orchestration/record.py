@@ -12,7 +12,9 @@ from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.utils.errors import UserError
 
 
-def run_and_record(layout: Layout, job: ledger.Job, token: str, run: Callable[[], int]) -> int:
+def run_and_record(
+    layout: Layout, job: ledger.Job, token: str, run: Callable[[], int], store: Layout | None = None
+) -> int:
     """Run a job, and record its result in the ledger if it succeeds.
 
     Args:
@@ -20,6 +22,7 @@ def run_and_record(layout: Layout, job: ledger.Job, token: str, run: Callable[[]
         job: The parameters, code and inputs of the artifact.
         token: Name of the file that Snakemake asked for. ``force-…`` recomputes a finished result.
         run: Writes the artifact and returns an exit status.
+        store: An output root whose frames or flow are linked instead, if it has them.
 
     Returns:
         The exit status of ``run``.
@@ -37,6 +40,11 @@ def run_and_record(layout: Layout, job: ledger.Job, token: str, run: Callable[[]
     description = describe_job()
     # Snakemake requests a token that already exists only if the job was forced, for example through the Python API.
     asks_to_force = token.startswith("force-") or token == state.token
+    # The plan could not look for this shard if its inputs had to be computed first.
+    can_share = job.is_intermediate and not asks_to_force
+    if store is not None and can_share and ledger.link_shared(layout, store, job.name, description):
+        return 0
+
     is_forced = asks_to_force and ledger.begin_forced(layout, job, description)
     context = copy_context()
     if job.stage == "train":

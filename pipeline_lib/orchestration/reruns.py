@@ -2,11 +2,12 @@
 
 import datetime
 import json
+import os
 import re
 import secrets
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
-from functools import cache
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any, Literal
 
@@ -36,6 +37,7 @@ class Decision:
         description: The values that are hashed into the job's key, or None if the inputs are not known yet.
         result: The ledger's entry for that key, or None if the job has to run first.
         reason: Why an existing result is not used.
+        is_shared: Whether ``restore`` links the result from the shared store.
     """
 
     action: Literal["done", "restore", "run", "lazy"]
@@ -43,6 +45,7 @@ class Decision:
     description: dict[str, Any] | None = None
     result: dict[str, Any] | None = None
     reason: str = ""
+    is_shared: bool = False
 
 
 def differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> Iterator[str]:
@@ -136,7 +139,7 @@ class Reruns:
     def decide(self, name: str) -> Decision:
         """Decide whether an artifact is up to date, can be restored, or has to be computed."""
         if name not in self._decisions:
-            decision = self._decide(self.job(name))
+            decision = self._prefer_shared(self.job(name), self._decide(self.job(name)))
             if self.is_forced(name):
                 # The result of a forced job is unknown, so the downstream jobs are scheduled too.
                 decision = replace(decision, action="run", result=None, reason="forced")
@@ -145,6 +148,39 @@ class Reruns:
                 decision = replace(decision, action="run")
             self._decisions[name] = decision
         return self._decisions[name]
+
+    @cached_property
+    def shared_store(self) -> Layout | None:
+        """The output root that ``shared_store`` names. Raises ``UserError`` if it cannot be used."""
+        store = self.plan.shared_store
+        if store is not None and not os.access(store.root / ".jobs", os.R_OK | os.X_OK):
+            raise UserError(
+                f"shared_store: {store.root} is not a readable output folder, because its folder .jobs cannot be "
+                "read. Name the `output` of whoever extracted the frames, and check that it is mounted and that you "
+                "have permission to read it."
+            )
+        return store
+
+    def _prefer_shared(self, job: Job, decision: Decision) -> Decision:
+        """Link frames or flow from the shared store instead of computing them, if it has a result for the same key."""
+        if not job.is_intermediate or decision.action not in ("run", "lazy") or self.shared_store is None:
+            return decision
+        shared = decision.description and ledger.find_shared(self.shared_store, job.name, decision.description)
+        if not shared:
+            return decision
+        return replace(decision, action="restore", result=decision.result or shared.result, reason="", is_shared=True)
+
+    def unshared_reasons(self) -> dict[str, str]:
+        """Say for each folder of shards that is about to be computed why the shared store cannot provide it."""
+        reasons = {}
+        for name, rule in self.planned_jobs().items():
+            description = self.decide(name).description
+            is_computed = rule != "restore" and self.job(name).is_intermediate and not self.is_forced(name)
+            if is_computed and description and self.shared_store:
+                shared = read_state(self.shared_store, name).description
+                changes = describe_changes(shared, description) if shared else ""
+                reasons[name.rpartition("/")[0]] = changes or "it does not have these files"
+        return reasons
 
     def _code(self, job: Job) -> dict[str, Any]:
         # All shards of a stage have the same code identity, so it is computed once.
@@ -295,8 +331,11 @@ class Reruns:
             log: The file that receives the job's output, if any.
         """
         head = ["job", str(self.layout.root), token]
+        store = self.plan.configuration.shared_store
         if token.startswith("restore-"):
-            return [*head, json.dumps({"name": name, "description": self.decide(name).description, "log": log})]
+            decision = self.decide(name)
+            fields = {"name": name, "description": decision.description, "log": log}
+            return [*head, json.dumps(fields | {"shared_store": store if decision.is_shared else None})]
 
         job, words = self.build(name)
         words = [str(threads) if word == THREADS else word for word in words]
@@ -306,7 +345,7 @@ class Reruns:
             _, dataset, frame_format, *_ = name.split("/")
             specs = [self.plan.motion(dataset, frame_format, motion) for motion in motions]
             words += ["--also", json.dumps([other.model_dump(mode="json") for other in specs])]
-        return [*head, json.dumps(asdict(job) | {"log": log}), *words]
+        return [*head, json.dumps(asdict(job) | {"log": log, "shared_store": store}), *words]
 
     def checkpoint_warning(self, name: str) -> str:
         """Return a warning if a training job may not resume from its checkpoint, or else an empty string."""

@@ -13,10 +13,12 @@ from typing import Any, TypeAlias
 import pandas as pd
 
 from pipeline_lib.artifacts.checksums import corruption_named
-from pipeline_lib.artifacts.layout import WEIGHTS, Layout
+from pipeline_lib.artifacts.layout import TRAINING_LOG, WEIGHTS, Layout
+from pipeline_lib.artifacts.ledger import find_content
 from pipeline_lib.artifacts.manifest_summary import read_summary, shard_owner
-from pipeline_lib.artifacts.provenance import check_companion, read_metadata
+from pipeline_lib.artifacts.provenance import Record, check_companion, read_metadata
 from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.config.experiments import IMAGENET, IMPORTED
 from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
 from pipeline_lib.datasets.schema import Finding
 from pipeline_lib.manifest.data_checks import read_findings
@@ -96,6 +98,14 @@ class Comparison:
         return f"{direction} in these runs" if has_few_replicates else direction
 
 
+def input_version(layout: Layout, record: Record, path: Path) -> Path | None:
+    """Find the version of an input that a result's provenance names, which may have been superseded or deleted."""
+    content = record.get("inputs", {}).get(layout.key(path))
+    if content is None:
+        return path if path.is_file() else None
+    return find_content(path, content)
+
+
 @dataclass
 class Report:
     """The data of a report, before rendering."""
@@ -116,6 +126,15 @@ class Report:
     def result(self, name: str, protocol: str | None = None) -> Result | None:
         """Return an experiment's result under ``protocol`` (default: its first), or None."""
         return next((item for item in self.results if item.name == name and protocol in (None, item.protocol)), None)
+
+    def weights(self, name: str, split: int, seed: int) -> Path | None:
+        """Return the version of a replicate's weights that was evaluated, or None if it has been deleted."""
+        path = self.layout.weights(name, split, seed)
+        for result in self.results + self.retrievals:
+            for replicate in result.replicates:
+                if (result.name, replicate.split, replicate.seed) == (name, split, seed):
+                    return input_version(self.layout, replicate.metrics.get("provenance", {}), path)
+        return input_version(self.layout, {}, path)
 
     def first_replicate(self, name: str) -> str | None:
         """Return the key in ``trainings`` of an experiment's first replicate, or None if it has no weights."""
@@ -245,6 +264,8 @@ def read_dataset(
 def collect(spec: ReportSpec, root: Path) -> Report:
     """Load a report's data from the output root. Raise ``UserError`` if an evaluation is missing."""
     layout = Layout(root)
+    experiments = [_as_evaluated(layout, experiment) for experiment in spec.experiments]
+    spec = spec.model_copy(update={"experiments": experiments})
     report = Report(spec, layout)
     for experiment in spec.experiments:
         _add_experiment(report, experiment)
@@ -253,8 +274,32 @@ def collect(spec: ReportSpec, root: Path) -> Report:
             report.inputs += [layout.summary(dataset), layout.manifest(dataset)]
             users = [other for other in spec.experiments if other.dataset == dataset]
             formats = [(other.frame_format, other.motion) for other in users if other.frame_format]
-            report.datasets[dataset] = read_dataset(layout, dataset, formats, experiment.splits[0])
+            summary = read_dataset(layout, dataset, formats, experiment.splits[0])
+            if all(getattr(other.objective, "multi_label", False) for other in users if not other.members):
+                summary.findings = [finding.given(["multi_label"]) for finding in summary.findings]
+            report.datasets[dataset] = summary
     return report
+
+
+def _as_evaluated(layout: Layout, experiment: ReportedExperiment) -> ReportedExperiment:
+    """Replace the settings that the tables show with those of the evaluated model, which may predate an edit."""
+    if not experiment.protocols:
+        return experiment
+    replicate_id = (experiment.name, experiment.splits[0], experiment.seeds[0])
+    metrics = read_metrics(layout.metrics(*replicate_id, experiment.protocols[0]))
+    record = metrics.get("provenance", {})
+    parameters = record.get("parameters", {})
+    changes = {key: parameters[key] for key in ("dataset", "frame_format", "modality") if key in parameters}
+
+    weights = input_version(layout, record, layout.weights(*replicate_id))
+    trained = read_metadata(weights).get("specification") if weights else None
+    if trained and experiment.init_from:
+        # The table names an experiment without its split and seed, and ImageNet weights as `imagenet (SOURCE)`.
+        source = trained["init_from"]
+        source = source if source.startswith(IMPORTED) else source.partition("/")[0]
+        if experiment.init_from not in (source, f"{IMAGENET} ({source.removeprefix(IMPORTED)})"):
+            changes["init_from"] = source
+    return experiment.model_copy(update=changes)
 
 
 def _add_experiment(report: Report, experiment: ReportedExperiment) -> None:
@@ -287,11 +332,11 @@ def _add_experiment(report: Report, experiment: ReportedExperiment) -> None:
     if experiment.members:
         return
     for split, seed in replicate_ids:
-        log = layout.training_log(name, split, seed)
+        weights = report.weights(name, split, seed)
+        log = weights.with_name(TRAINING_LOG) if weights else layout.training_log(name, split, seed)
         if log.is_file():
             report.logs.setdefault(name, []).append(read_log(log))
             report.inputs.append(log)
-        weights = layout.weights(name, split, seed)
-        if weights.is_file():
+        if weights:
             report.trainings[f"{name}/{split}-{seed}"] = read_metadata(weights)
             report.inputs.append(weights)

@@ -293,7 +293,7 @@ def cost_cells(report: Report, experiment: ReportedExperiment) -> dict[str, str]
     layout = report.layout
     replicates = []
     for split, seed in product(experiment.splits, experiment.seeds):
-        phases = read_phases(layout, layout.weights(experiment.name, split, seed))
+        phases = read_phases(layout, report.weights(experiment.name, split, seed))
         if any(phase.steps for phase in phases):
             replicates.append([phase for phase in phases if phase.steps])
     if not replicates:
@@ -324,7 +324,7 @@ def cost_cells(report: Report, experiment: ReportedExperiment) -> dict[str, str]
 
 def _statistics(phase: Phase) -> dict[str, Any]:
     """Read the measurements of a training from its sidecar, or return an empty dict if there are none."""
-    sidecar = read_sidecar(phase.weights)
+    sidecar = read_sidecar(phase.weights) if phase.weights else {}
     if not sidecar.get("figures"):
         return {}
     training = {"training_seconds": sidecar["seconds"], "processes": 1, "device": "cpu", **sidecar["figures"]}

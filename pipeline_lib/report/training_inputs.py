@@ -1,21 +1,23 @@
 """Describe how each model of a report was trained: by which method, on which videos and for how many steps.
 
 A student is often trained in several experiments and depends on a teacher, which a comparison with a baseline has to
-disclose. The descriptions come from the metadata of the weights, so they reflect what actually ran.
+disclose. The descriptions come from the metadata of the weights, so they reflect what actually ran. A teacher or
+an earlier phase is identified by the digest in that metadata, because its experiment may have been trained again since.
 """
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.provenance import read_metadata
+from pipeline_lib.artifacts.provenance import Record, artifact_digest, read_metadata
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.experiments import IMPORTED, RANDOM
 from pipeline_lib.config.job_specs import ReportedExperiment
 from pipeline_lib.loading.index import kept_fraction
-from pipeline_lib.report.collect import Report
+from pipeline_lib.report.collect import Report, input_version
+from pipeline_lib.tasks.files import manifest_hash
 from pipeline_lib.utils.errors import counted
 
 _METHODS = {
@@ -31,10 +33,14 @@ _SELF_SUPERVISED = ("stem_distillation", "modist", "flow_histograms")
 
 @dataclass(frozen=True)
 class Phase:
-    """A finished training: its weights file and the spec stored in it. The spec is not validated."""
+    """A finished training: its weights file and the spec and provenance stored in it, which are not validated.
 
-    weights: Path
+    A teacher whose weights are gone has only its spec, of which the student keeps a copy.
+    """
+
+    weights: Path | None
     spec: Mapping[str, Any]
+    record: Record = field(default_factory=dict)
 
     @property
     def objective(self) -> Mapping[str, Any]:
@@ -63,27 +69,37 @@ class Phase:
         return _METHODS.get(name, f"training with the loss `{name}`")
 
 
-def read_phases(layout: Layout, weights: Path) -> list[Phase]:
-    """Return the training phases that produced a weights file, oldest first, by following ``init_from``."""
-    spec = read_metadata(weights).get("specification") if weights.is_file() else None
-    if not spec:
-        return []
-    phases = []
-    for source in (spec.get("init_from"), spec.get("flow_init_from")):
+def _sources(layout: Layout, phase: Phase) -> dict[str, Path | None]:
+    """Map the replicates from which a training started to the versions of their weights that it read."""
+    sources = {}
+    for source in (phase.spec.get("init_from"), phase.spec.get("flow_init_from")):
         if source and source != RANDOM and not source.startswith(IMPORTED):
-            phases += read_phases(layout, layout.start(source))
-    return [*phases, Phase(weights, spec)]
+            sources[source] = input_version(layout, phase.record, layout.start(source))
+    return sources
+
+
+def read_phases(layout: Layout, weights: Path | None) -> list[Phase]:
+    """Return the training phases that produced a weights file, oldest first, by following ``init_from``."""
+    metadata = read_metadata(weights) if weights and weights.is_file() else {}
+    if not metadata.get("specification"):
+        return []
+    last = Phase(weights, metadata["specification"], metadata.get("provenance", {}))
+    earlier = [phase for source in _sources(layout, last).values() for phase in read_phases(layout, source)]
+    return [*earlier, last]
 
 
 def teacher_phases(layout: Layout, phases: list[Phase]) -> list[Phase]:
     """Return the distinct training phases of all teachers of ``phases``, excluding ``phases`` themselves."""
-    by_path: dict[Path, Phase] = {}
+    teachers: list[Phase] = []
     for phase in phases:
-        teacher = phase.spec.get("teacher")
-        if teacher:
-            direct = read_phases(layout, layout.weights(teacher["experiment"], teacher["split"], teacher["seed"]))
-            by_path |= {source.weights: source for source in [*teacher_phases(layout, direct), *direct]}
-    return [phase for phase in by_path.values() if phase not in phases]
+        spec = phase.spec.get("teacher")
+        if not spec:
+            continue
+        weights = input_version(layout, phase.record, layout.weights(spec["experiment"], spec["split"], spec["seed"]))
+        direct = read_phases(layout, weights) or [Phase(None, spec)]
+        indirect = teacher_phases(layout, direct) if weights else []
+        teachers += [teacher for teacher in indirect + direct if teacher not in teachers + phases]
+    return teachers
 
 
 class VideoCounts(NamedTuple):
@@ -98,10 +114,13 @@ class VideoCounts(NamedTuple):
 
 
 def count_videos(report: Report, phase: Phase) -> VideoCounts | None:
-    """Count the videos of a training in its dataset's manifest, or return None if the manifest has been deleted."""
+    """Count the videos of a training in its dataset's manifest, or return None if that has changed or is gone."""
     dataset = phase.spec["dataset"]
     manifest = report.layout.manifest(dataset)
-    if not manifest.is_file():
+    if not manifest.is_file() or manifest_hash(phase.record) not in (
+        "",
+        artifact_digest(report.layout.summary(dataset)),
+    ):
         return None
     subset = f"subset_{phase.spec['split']}"
     videos = read_table(manifest, ["id", "labels", "status", subset]).to_pandas()
@@ -144,16 +163,20 @@ def _sentences(report: Report, phase: Phase, counts: VideoCounts | None) -> Iter
     spec = phase.spec
     if spec.get("init_from", "").startswith(IMPORTED):
         yield f"Initialized from the pretrained weights {spec['init_from'].removeprefix(IMPORTED)}."
+    for source, weights in _sources(report.layout, phase).items():
+        if weights is None:
+            yield f"Initialized from a version of {source} that has been deleted, so its training is not described."
     if phase.steps:
         yield f"{counted(phase.steps, 'step')} of {phase.method} on {counts or 'videos'} of {spec['dataset']}."
     for teacher in teacher_phases(report.layout, [phase]):
         modality = teacher.spec["modality"].replace("rgb", "RGB").replace("flow", "optical flow")
-        budget = f"{counted(teacher.steps, 'step')} on {count_videos(report, teacher) or 'videos'}"
+        teacher_counts = count_videos(report, teacher) if teacher.weights else None
+        budget = counted(teacher.steps, "step") + (f" on {teacher_counts}" if teacher_counts else "")
         yield f"The teacher was {teacher.spec['experiment']} ({modality}, {budget})."
 
 
 def _describe(report: Report, experiment: ReportedExperiment) -> TrainingInputs | None:
-    weights = report.layout.weights(experiment.name, experiment.splits[0], experiment.seeds[0])
+    weights = report.weights(experiment.name, experiment.splits[0], experiment.seeds[0])
     phases = read_phases(report.layout, weights)
     methods = [phase.method for phase in phases if phase.steps]
     if not methods:

@@ -9,9 +9,10 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 from small_project import Project
+from snakemake.cli import get_argument_parser
 from test_reruns import DEMO, FLOW, FRAMES, STUDENT, STUDENT_AND_FOLLOWERS, computed, snapshot
 
-from pipeline_lib.orchestration.flags import read_flags
+from pipeline_lib.orchestration.flags import combine_list_options, read_flags
 from pipeline_lib.utils.errors import UserError
 
 
@@ -202,3 +203,22 @@ def test_options_are_found_in_every_spelling_and_in_a_profile(tmp_path: Path) ->
     words = ["-nq", "-stest.smk", "-call", "--list", "--groups", "a=a", "b=b", "-pR", "distill", "--unt", "finetune"]
     flags = read_flags(["snakemake", *words, "--", "demo"])
     assert (flags.forced, flags.until) == ({"distill"}, {"finetune"})
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["--forcerun", "manifest", "--forcerun", "distill"],
+        ["-nR", "manifest", "--cores", "1", "--forcer=distill"],
+        ["-Rmanifest", "--force", "-R", "distill"],
+        ["--until", "manifest", "-U", "distill"],
+        ["--set-threads", "manifest=1", "--set-threads", "distill=2"],
+    ],
+)
+def test_a_repeated_list_option_is_refused_or_combined(words: list[str]) -> None:
+    with pytest.raises(UserError, match="more than once"):
+        read_flags(["snakemake", *words])
+    combined = combine_list_options(words)
+    read_flags(["snakemake", *combined])
+    options = get_argument_parser().parse_args(combined)
+    assert set(options.forcerun or options.until or options.set_threads) == {"manifest", "distill"}

@@ -13,6 +13,7 @@ import pytest
 
 from flowdistill.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.ledger import set_aside, version_folder
 from pipeline_lib.orchestration.flags import Flags
 from pipeline_lib.orchestration.invocations import (
     InvocationRecord,
@@ -139,3 +140,38 @@ def test_jobs_of_a_crashed_run_count_as_alive_while_slurm_is_unreachable(has_end
 
     jobs_file.unlink()
     assert not active_invocations(layout)
+
+
+def test_a_run_that_was_confirmed_dead_stays_dead_when_slurm_is_unreachable(tmp_path, monkeypatch) -> None:
+    layout = Layout(tmp_path)
+    layout.active_invocations().mkdir(parents=True)
+    record = InvocationRecord("crashed", {}, {}, [], [], started=0.0)
+    (layout.active_invocations() / "crashed.json").write_text(json.dumps(record.to_json()))
+    (layout.active_invocations() / "crashed.slurm").write_text("job-name")
+    monkeypatch.setenv("PATH", str(tmp_path))
+
+    squeue = tmp_path / "squeue"
+    for answer, is_active in (("echo 17", True), ("exit 1", True), ("exit 0", False), ("exit 1", False)):
+        squeue.write_text(f"#!/bin/sh\n{answer}\n")
+        squeue.chmod(0o755)
+        assert bool(active_invocations(layout)) == is_active
+
+
+@pytest.mark.parametrize("link", ["frames", "frames/synthetic", "frames/synthetic/short64_native"])
+def test_nothing_behind_a_link_to_another_output_folder_is_deleted(link: str, repository: Path, tmp_path: Path) -> None:
+    owner, mine = tmp_path / "owner", tmp_path / "mine"
+    shard = Path("frames/synthetic/short64_native/000.h5")
+    files = [owner / shard, version_folder(owner / shard, "old") / shard.name, owner / "frames/other/format/000.h5"]
+    for file in files:
+        file.parent.mkdir(parents=True)
+        file.touch()
+    (mine / ".jobs").mkdir(parents=True)
+    (mine / link).parent.mkdir(parents=True, exist_ok=True)
+    (mine / link).symlink_to(owner / link)
+    (tmp_path / "my.yaml").write_text(f"output: {mine}")
+
+    with pytest.raises(UserError, match="shared_store"):
+        set_aside(mine / shard)
+    command = ["gc", "--project", str(repository), "--configfile", str(tmp_path / "my.yaml"), "--yes"]
+    assert main(command) == main([*command, "--intermediates"]) == 0
+    assert {path for path in owner.rglob("*") if path.is_file()} == set(files)

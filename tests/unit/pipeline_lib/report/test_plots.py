@@ -135,7 +135,7 @@ def test_classes_gain_and_lose_over_the_videos_of_all_splits(monkeypatch: pytest
 
 
 @pytest.mark.parametrize(
-    ("runs", "mean", "expected"),
+    ("replicates", "mean", "expected"),
     [
         ((5, 5), 0.2, "better"),
         ((5, 5), -0.2, "worse"),
