@@ -13,7 +13,15 @@ from pipeline_lib.utils.platforms import require_posix
 app = common.App(add_completion=False, no_args_is_help=True, context_settings={"help_option_names": ["-h", "--help"]})
 
 _PANELS: dict[str, list[Any]] = {
-    "Train on your own videos": [fit.fit, fit.review, fit.history, records.merge, records.resolve, trust.trust],
+    "Train on your own videos": [
+        fit.fit,
+        fit.review,
+        fit.history,
+        records.merge,
+        records.resolve,
+        records.relink,
+        trust.trust,
+    ],
     "Use a model": [predict.predict, predict.features, models.export],
     "Extract optical flow": [flow.flow],
     "Run the papers' experiments": [

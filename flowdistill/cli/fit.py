@@ -24,9 +24,7 @@ def fit(
     ] = None,
     videos: Annotated[
         Path | None,
-        Option(
-            metavar="FOLDER", help="The new folder of videos that have moved. Renamed videos are matched by content."
-        ),
+        Option(metavar="FOLDER", help="The folder of the videos, if they are not where the labels say."),
     ] = None,
     sheet: Annotated[
         Path | None, Option(metavar="CSV", help="A study sheet with the subject, trial and treatment of each video.")

@@ -22,10 +22,10 @@ from pipeline_lib.utils.storage import as_path
 if TYPE_CHECKING:
     from flowdistill.inference.predictor import Predictor
     from flowdistill.inference.timeline_files import Writer
+    from flowdistill.labels.paths import VideoIndex
     from flowdistill.labels.sheet import Sheet
     from flowdistill.runs.options import FitOptions
     from flowdistill.study.timeline import Timeline
-    from pipeline_lib.datasets.matching import FileIndex
 
 _model_option = partial(Option, rich_help_panel="Pretrained models and experiments")
 _clip_option = partial(Option, rich_help_panel="Clips")
@@ -253,18 +253,17 @@ def _check_positive(**options: float | None) -> None:
             raise UserError(f"--{name} {value:g}: expected a positive number.")
 
 
-def _run_videos(options: "FitOptions") -> "FileIndex":
-    """Index the videos of a run, which its sheet and its regions may still name by their former paths."""
-    from pipeline_lib.datasets.matching import FileIndex
+def _run_videos(options: "FitOptions") -> "VideoIndex":
+    """Index the videos of a run, so that the paths in its sheet and its regions are read as ``fit`` reads them."""
+    from flowdistill.labels.paths import VideoIndex
 
     source = as_path(options.videos or options.labels)
     folder = source if source.is_dir() else source.parent
-    return FileIndex([str(folder)], renamed=options.renamed) if folder.is_dir() else FileIndex([])
+    return VideoIndex([str(folder)], options.videos is not None) if folder.is_dir() else VideoIndex([])
 
 
 def _choose_regions(arguments: list[str] | None, run: Path) -> Regions:
     """Return the regions given with ``--region``, falling back to those that ``fit`` reads for the run."""
-    from flowdistill.labels.recordings import follow_videos
     from flowdistill.runs.layout import RunLayout
     from flowdistill.runs.options import read_options
 
@@ -280,7 +279,7 @@ def _choose_regions(arguments: list[str] | None, run: Path) -> Regions:
 
     regions = read_regions(path) if path.is_file() else {}
     if options and any(regions):
-        regions |= follow_videos(regions, _run_videos(options))
+        regions |= _run_videos(options).relocate_regions(regions)
     return regions
 
 
@@ -451,7 +450,7 @@ def _choose_sheet(run: Path, option: str | None, videos: Sequence[str]) -> "Shee
         return sheet
 
     study = _run_videos(options)
-    return replace(sheet, moved=study.moved) if option else rows_about(sheet, videos, study)
+    return replace(sheet, new_folder=study.new_folder) if option else rows_about(sheet, videos, study)
 
 
 def _choose_observations(run: Path, option: str | None, videos: Sequence[str], regions: Regions) -> list[Observation]:

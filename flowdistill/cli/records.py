@@ -1,5 +1,6 @@
 """Keep the labels of a run in order: combine copies, resolve conflicts, and find videos again."""
 
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, TypeVar
@@ -100,3 +101,60 @@ def resolve(
         "Choose with --page and --file, as in `--page 1,3 --file 2` or `--page all`. Your label file is not changed, "
         "and labels from `review` that you do not choose are kept in codings/history."
     )
+
+
+def relink(
+    run: _Run,
+    folder: Annotated[
+        Path | None, Argument(help="The folder that holds the videos now.", show_default="where they were")
+    ] = None,
+    match: Annotated[
+        list[str] | None, Option(metavar="OLD=NEW", help="The file that takes the place of a video. Can be repeated.")
+    ] = None,
+    accept_length: Annotated[
+        list[str] | None,
+        Option(metavar="NAME", help="A video whose labels are right although its length has changed. Can be repeated."),
+    ] = None,
+    discard: Annotated[
+        list[str] | None,
+        Option(metavar="NAME", help="A video that was replaced, and whose coding is to be set aside. Can be repeated."),
+    ] = None,
+    yes: Annotated[bool, Option("--yes", help="Make the listed changes without asking.")] = False,
+) -> None:
+    """Attach a run to videos that were moved, renamed, remuxed or compressed.
+
+    The command lists the new file of each video, and asks before it corrects the paths in your label files.
+
+    flowdistill relink run /mnt/archive   the videos are now in this folder
+    flowdistill relink run                they were renamed or compressed in place
+    """
+    from flowdistill.fitting.relink import apply_relink, plan_relink
+    from flowdistill.runs.options import absolute_path
+    from pipeline_lib.utils.platforms import user_name
+
+    matches = {}
+    for pair in match or ():
+        old, separator, new = pair.partition("=")
+        if not separator:
+            raise UserError(f"--match: write `{pair}` as OLD=NEW.")
+        matches[old] = new
+
+    path = Path(absolute_path(run))
+    plan = plan_relink(path, folder, matches, accept_length or (), discard or ())
+    if plan.describe():
+        print(plan.describe())
+    if plan.problems:
+        raise UserError("\n".join(["Nothing was changed.", *plan.problems]))
+    if not plan.links and not plan.discarded:
+        if plan.missing:
+            raise UserError(
+                "No file was found for these videos. Give their folder, or name files with --match OLD=NEW."
+            )
+        print("All videos are where the run expects them.")
+        return
+    if not yes and not (sys.stdin.isatty() and input("Make these changes? [y/N] ").strip().lower() in ("y", "yes")):
+        print("Nothing was changed. To make these changes, run the same command with --yes.")
+        return
+
+    apply_relink(path, plan, user_name() or "")
+    print(f"Relinked {counted(len(plan.links), 'video')}. To retrain, run: flowdistill fit {run}")

@@ -79,8 +79,8 @@ def fit(
         labels: A folder of videos, a label file (docs/labels.md), a DataFrame with the columns of such a file, or the
             folder of an existing run. Relative paths in a DataFrame start at ``videos`` or the working directory.
         output: The folder of the run, which receives the model and the report. Omit it to refit a run.
-        videos: The folder that holds the videos, if they are not where the labels say. Videos that the run has seen
-            before are recognized by their content, even if they were renamed.
+        videos: The folder that holds the videos, if they are not where the labels say. Leading folders of a path
+            are dropped until it exists there. For renamed or compressed videos, use ``flowdistill relink``.
         sheet: A CSV file with the subject, trial and treatment of each recording (docs/sheet.md).
         backbone: The name or the weights file of a trained experiment, a timm or transformers model on the Hub or in a
             local folder, ``"xclip"``, ``"vjepa2"`` or ``"none"``. The default is X-CLIP B/32 for clips, and no backbone
@@ -147,7 +147,7 @@ def fit(
     check_path_length(run, reserve=115)
 
     with _running(run), PendingSources(run, labels, given, _as_list(reset) or [], force) as sources:
-        spec = sources.check(num_cores)
+        spec = sources.check(num_cores, dry_run)
         problems = _show_checks(spec, sources.options, show, in_full=dry_run or force)
         for problem in () if verbose else problems:
             warnings.warn(problem, DataWarning, stacklevel=2)
@@ -230,7 +230,7 @@ def _show_checks(spec: FitSpec, options: FitOptions, show: Callable[[str], None]
         show(text)
     else:
         shown = shown_file.read_text("utf-8")
-        show(_new_paragraphs(labels, shown, ("Not used", "Classes", "Multi-label", "Warning")))
+        show(_new_paragraphs(labels, shown, ("Not used", "Joined", "Classes", "Multi-label", "Warning")))
         new_findings = [finding for finding in findings if findings_text([finding], "") not in shown]
         if new_findings:
             show(findings_text(new_findings))

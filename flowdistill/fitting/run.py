@@ -111,7 +111,6 @@ def infer_dataset(run: Path, options: FitOptions) -> FitDataset:
         regions=files["regions"] if "regions" in existing and read_regions(files["regions"]) else None,
         sheet=existing.get("sheet"),
         videos=options.videos,
-        renamed=options.renamed,
         codings=files["codings"],
     )
     if options.window and not scan.recordings:
@@ -195,6 +194,16 @@ def _inside(run: Path, options: FitOptions, spec: FitSpec) -> FitSpec:
     return spec.model_copy(update={"run": run, "manifest": manifest, "dataset": dataset})
 
 
+def rebuild_state(run: Path, options: FitOptions) -> RunState:
+    """Read the labels and videos again, and keep what the cached state says about the latest fit."""
+    spec = make_spec(run, options, infer_dataset(run, options), cpu.cores())
+    state = RunState.read(run)
+    if state is None:
+        return RunState(spec=spec)
+    kept = {name: getattr(state.spec, name) for name in ("encoders", "rejected", "labels_digest")}
+    return state.model_copy(update={"spec": spec.model_copy(update=kept)})
+
+
 def open_run(folder: str | Path) -> FitSpec:
     """Describe the videos, labels and features of a run as of its latest ``fit``.
 
@@ -214,18 +223,13 @@ def open_run(folder: str | Path) -> FitSpec:
         return cached
 
     try:
-        spec = make_spec(run, options, infer_dataset(run, options), cpu.cores())
+        state = rebuild_state(run, options)
     except UserError:
         # A run that was copied without its videos can still show its results.
         if not cached or not cached.video_list.is_file():
             raise
         return cached
 
-    if state:
-        kept = {name: getattr(state.spec, name) for name in ("encoders", "rejected", "labels_digest")}
-        state = state.model_copy(update={"spec": spec.model_copy(update=kept)})
-    else:
-        state = RunState(spec=spec)
     with suppress(UserError), locked(run):
         state.write()
     return state.spec

@@ -14,10 +14,10 @@ import pandas as pd
 
 from flowdistill.encoders.backbones import pin_backbone
 from flowdistill.fitting.history import MODELS
-from flowdistill.fitting.relink import known_videos, relink
+from flowdistill.fitting.known_videos import check_changes, find_labels, known_videos
 from flowdistill.fitting.report import HELD_OUT
 from flowdistill.fitting.run import RunState, convert_old_edits, infer_dataset, make_spec
-from flowdistill.labels.codings import BLOCKING_CHECK
+from flowdistill.labels.codings import CONFLICT_CHECK, REPLACED_CHECK
 from flowdistill.runs import trust
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import FUSION, FUSION_REPORT, RunLayout
@@ -26,6 +26,7 @@ from flowdistill.runs.options import (
     KnownVideo,
     LastFit,
     absolute_path,
+    path_resolver,
     read_options,
     stored_path,
     write_options,
@@ -143,10 +144,10 @@ class PendingSources:
         if isinstance(labels, pd.DataFrame):
             path_column = values.get("columns", {}).get("path", "path")
             dataframe, values["videos"] = _dataframe_csv(labels, path_column, Path(self._given.pop("videos", "")))
-            values["renamed"] = None
             # Each DataFrame gets its own file, so that writing the config switches the labels in one atomic step.
             labels = run / f"{_DATAFRAME_PREFIX}-{hashlib.sha256(dataframe).hexdigest()[:8]}.csv"
-        if stored is None or absolute_path(labels) != run.as_posix():
+        self._names_labels = stored is None or absolute_path(labels) != run.as_posix()
+        if self._names_labels:
             values["labels"] = absolute_path(labels)
 
         self.replaces_labels = stored is not None and stored.labels != values["labels"]
@@ -156,11 +157,11 @@ class PendingSources:
                 self._check_same_source(as_path(stored.labels), as_path(values["labels"]))
             has_own_videos = was_dataframe or stored.labels == stored.videos or as_path(values["labels"]).is_dir()
             if has_own_videos and not dataframe:
-                values.update(videos=self._given.get("videos"), renamed=None)
+                values["videos"] = self._given.get("videos")
         self.options = FitOptions.parse(values).map_paths(absolute_path)
         self._update_trust()
         if "videos" in self._given:
-            self.options = relink(run, self.options)
+            self.options = self.options.model_copy(update={"labels": find_labels(run, self.options)})
 
         if dataframe:
             file = Path(self.options.labels)
@@ -196,8 +197,6 @@ class PendingSources:
         if name not in names:
             raise UserError(f"--reset: `{name}` is not an option that a run stores. {nearest(name, names)}")
         values.pop(name, None)
-        if name == "videos":
-            values.pop("renamed", None)
         if name == "regions":
             self._given.setdefault("regions", [])
 
@@ -244,8 +243,13 @@ class PendingSources:
                 f"{last.window:g} s. Features are specific to a window; pass `--window {last.window:g}` to keep it."
             )
 
-    def check(self, num_cores: int) -> FitSpec:
-        """Read the labels and check the videos. Return a spec without encoders."""
+    def check(self, num_cores: int, dry_run: bool = False) -> FitSpec:
+        """Read the labels and check the videos. Return a spec without encoders.
+
+        Raises:
+            UserError: If the labels cannot be read or need a decision. A conflict with the labels from ``review``
+                stores the new options unless this is a ``dry_run``, so that ``resolve`` sees the same conflict.
+        """
         try:
             # An old log belongs to the labels that it was written for, if they can still be read.
             with suppress(UserError):
@@ -257,18 +261,28 @@ class PendingSources:
         except UserError as error:
             if not self._are_videos_missing():
                 raise
-            command = shell_command(["flowdistill", "fit", str(self._run), "--videos", "FOLDER"])
-            raise UserError(f"{error}\nIf you have moved or renamed videos, find them with `{command}`.") from None
-        conflicts = [finding.found for finding in read_findings(spec.manifest) if finding.check == BLOCKING_CHECK]
-        if conflicts:
-            raise UserError("\n".join(conflicts))
+            command = shell_command(["flowdistill", "relink", str(self._run), "FOLDER"])
+            raise UserError(
+                f"{error}\nIf you have moved, renamed or converted videos, find them with `{command}`."
+            ) from None
+        errors = {finding.check: finding.found for finding in read_findings(spec.manifest)}
+        if REPLACED_CHECK in errors:
+            raise UserError(errors[REPLACED_CHECK])
         self._videos = known_videos(spec)
+        check_changes(self._run, self._videos)
+
+        if CONFLICT_CHECK in errors:
+            is_changed = self.options != self._stored
+            if not dry_run:
+                state = RunState.read(self._run)
+                self.commit(RunState(spec=spec.model_copy(update={"encoders": state.spec.encoders if state else {}})))
+            hint = " First repeat this command without --dry-run, which stores the new options."
+            raise UserError(errors[CONFLICT_CHECK] + (hint if dry_run and is_changed else ""))
         return spec
 
     def _are_videos_missing(self) -> bool:
-        state = RunState.read(self._run)
-        footage = state.spec.footage.values() if state else []
-        return any(not as_path(file).exists() for one in footage for file in one.files)
+        resolve = path_resolver(self._run)
+        return any(not as_path(resolve(path)).exists() for path in LastFit.read(self._run).files)
 
     def commit(self, state: RunState) -> FitSpec:
         """Store the options, labels and regions in the run together with its new state, and return the stored spec."""
@@ -283,10 +297,13 @@ class PendingSources:
 
         label_files = [stored_path(file, self._run) for file in spec.dataset.annotations.values() if file]
         # A video that is missing now may be relinked later.
-        contents = {video.digest for video in self._videos.values()}
-        videos = {name: one for name, one in LastFit.read(self._run).videos.items() if one.digest not in contents}
-        videos |= self._videos
-        last = LastFit(folder=self._run.as_posix(), window=spec.window, label_files=label_files, videos=videos)
-        write_bytes(self._layout.last_fit(), last.model_dump_json(indent=1).encode())
+        contents = {video.content for video in self._videos.values()}
+        stems = {Path(path).stem for path in self._videos}
+        before = LastFit.read(self._run).files
+        missing = {path: one for path, one in before.items() if one.content not in contents}
+        files = self._videos | {path: one for path, one in missing.items() if Path(path).stem not in stems}
+        LastFit(folder=self._run.as_posix(), window=spec.window, label_files=label_files, files=files).write(self._run)
+        for file in filter(None, spec.dataset.annotations.values()) if self._names_labels else ():
+            trust.trust_file(self._run, file)
         state.model_copy(update={"spec": spec}).write()
         return spec

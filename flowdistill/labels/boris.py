@@ -6,6 +6,7 @@ import itertools
 import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -14,13 +15,13 @@ from flowdistill.study.events import Row, Span
 from pipeline_lib.datasets.annotation_files import CsvRow, csv_lines, parse_rows, read_header
 from pipeline_lib.datasets.label_tables import SPLIT_ROLES, select_columns
 from pipeline_lib.datasets.reserved_labels import ANNOTATED
-from pipeline_lib.datasets.schema import LabelNotes
+from pipeline_lib.datasets.schema import UNLABELED, LabelNotes
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
 
 _OFFSET = "time offset (s)"
 # Exports name the files and the kind of a row differently from version to version.
-_FILE_COLUMNS = ("source", "media file", "media file path")
+FILE_COLUMNS = ("source", "media file", "media file path")
 _KIND_COLUMNS = ("behavior type", "status")
 
 
@@ -51,13 +52,13 @@ def _variable_columns(
     path: Path, names: Sequence[str], mapping: Mapping[str, str], notes: LabelNotes
 ) -> dict[str, str]:
     """Return the independent variable that gives the group, the subset and the region, if there is one."""
-    # Subjects name the regions by default.
-    variables = {
-        role: name
-        for role, name in mapping.items()
-        if role != "label" and (role, name.lower()) != ("region", "subject")
-    }
-    return select_columns(path, dict.fromkeys(names), ("rater", "region", *SPLIT_ROLES), variables, notes)
+    # Subjects name the regions and the groups by default.
+    variables = {role: name for role, name in mapping.items() if role != "label"}
+    for role in ("region", "group", "subject"):
+        if variables.get(role, "").lower() == "subject" and (role == "region" or "subject" not in names):
+            del variables[role]
+    roles = ("rater", "region", "subject", *SPLIT_ROLES)
+    return select_columns(path, dict.fromkeys(names), roles, variables, notes)
 
 
 @dataclass
@@ -65,9 +66,9 @@ class _Observation:
     """The events of files that are played one after the other.
 
     Attributes:
-        lengths: The duration in seconds of each file except the last.
+        lengths: The duration in seconds of each file when it was coded. That of the last file may be missing.
         offset: The seconds that BORIS has added to every event.
-        variables: The group, the subset and the region, if given.
+        variables: The value of each role, such as the group, that an independent variable gives.
         interval: The annotated part, without the offset.
         total_seconds: The duration of all files, if that is the only way to tell that there is just one.
         started: The start of each event that has not stopped yet, by its behavior, subject and modifiers.
@@ -91,19 +92,23 @@ class _Observation:
         else:
             self.started[key] = time
 
-    def rows(self, group: str, label_parts: Sequence[str]) -> Iterator[Row]:
+    def rows(self, group: str, label_parts: Sequence[str], uses_subjects: bool) -> Iterator[Row]:
         """Divide the interval and the events among the files."""
-        starts = [0.0, *itertools.accumulate(self.lengths), math.inf]
-        for file, (start, end) in zip(self.files, itertools.pairwise(starts), strict=True):
+        starts = [0.0, *itertools.accumulate(self.lengths[: len(self.files) - 1]), math.inf]
+        lengths = [*self.lengths, None][: len(self.files)]
+        for file, length, (start, end) in zip(self.files, lengths, itertools.pairwise(starts), strict=True):
             row = Row(self.origin, file, group=group, subset=self.variables.get("subset", ""), annotation=self.name)
             row = row._replace(
                 rater=self.variables.get("rater", ""),
                 is_foreign=True,
-                file_seconds=self.total_seconds,
+                file_seconds=self.total_seconds or length,
+                subject=self.variables.get("subject", ""),
                 region=self.variables.get("region", ""),
             )
 
-            if self.interval.start >= end or self.interval.end <= start:
+            if not self.events:
+                yield row._replace(subset=UNLABELED)
+            elif self.interval.start >= end or self.interval.end <= start:
                 yield row._replace(label=ANNOTATED)
             else:
                 span = Span(max(0.0, self.interval.start - start), self.interval.end - start)
@@ -117,13 +122,14 @@ class _Observation:
                     parts = behavior.parts()
                     label = "_".join(parts[name] for name in label_parts if parts[name]) or behavior.behavior
                     span = Span(round(first - start, 6), round(last - start, 6))
-                    yield row._replace(
-                        label=label, span=span, subject="" if "subject" in label_parts else parts["subject"]
-                    )
+                    subject = parts["subject"] if uses_subjects and "subject" not in label_parts else ""
+                    yield row._replace(label=label, span=span, subject=row.subject or subject)
 
 
-def _rows(observations: Sequence[_Observation], label_parts: Sequence[str], notes: LabelNotes) -> Iterator[Row]:
-    """List the rows of all observations. The files of a playlist share a group unless the user gave one."""
+def _rows(observations: Sequence[_Observation], mapping: Mapping[str, str], notes: LabelNotes) -> Iterator[Row]:
+    """List the rows of all observations. The files of a playlist share a session."""
+    label_parts = _label_parts(mapping)
+    coded_files = {file for observation in observations if observation.events for file in observation.files}
     links: dict[str, str] = {}
     for observation in observations:
         if len(observation.files) > 1:
@@ -144,9 +150,11 @@ def _rows(observations: Sequence[_Observation], label_parts: Sequence[str], note
                     f"{modifier} of {behavior.behavior}",
                 )
 
-        if observation.events:
-            group = observation.variables.get("group") or links.get(observation.files[0], "")
-            yield from observation.rows(group, label_parts)
+        # A video that nobody has coded yet can be coded in `review`.
+        if observation.events or (observation.files and coded_files.isdisjoint(observation.files)):
+            group = observation.variables.get("group", "")
+            for row in observation.rows(group, label_parts, uses_subjects=mapping.get("subject") != ""):
+                yield row._replace(session=links.get(observation.files[0], ""))
         else:
             notes.warn("Observations without a video or without events are left out: {}.", observation.name)
 
@@ -178,7 +186,9 @@ def read_project(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> I
     for name, entry in project["observations"].items():
         origin = f"{path}: observation {name!r}"
         files = entry["file"]["1"] if entry["type"] == "MEDIA" else []
-        lengths = [entry["media_info"]["length"][file] for file in files[:-1]]
+        lengths = [float(entry["media_info"]["length"][file]) for file in files[:-1]]
+        last_length = entry.get("media_info", {}).get("length", {}).get(files[-1]) if files else None
+        lengths += [float(last_length)] if last_length else []
         values = {key.lower(): str(value).strip() for key, value in entry.get("independent_variables", {}).items()}
         variables = {role: values.get(column, "") for role, column in columns.items()}
         observation = _Observation(origin, name, files, lengths, float(entry.get("time offset", 0)), variables)
@@ -200,7 +210,7 @@ def read_project(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> I
                 observation.toggle(behavior, float(time))
             else:
                 notes.warn("Behaviors that are not in the ethogram are left out: {}.", label)
-    return _rows(observations, _label_parts(mapping), notes)
+    return _rows(observations, mapping, notes)
 
 
 def is_export(path: Path) -> bool:
@@ -237,16 +247,16 @@ def read_export(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> It
     notes.format = "BORIS export"
     settings, num_skipped = _preamble(path)
     header = [*settings, *map(str.lower, read_header(path, num_skipped))]
-    file_column = next((name for name in _FILE_COLUMNS if name in header), "")
+    file_column = next((name for name in FILE_COLUMNS if name in header), "")
     kind_column = next((name for name in _KIND_COLUMNS if name in header), "")
     times = ("start (s)", "stop (s)") if "start (s)" in header else ("time",)
     needed = {"behavior", file_column, kind_column, *times}
     if not needed <= set(header):
         raise UserError(f"{path}: this kind of BORIS export is not supported. Use the .boris project instead.")
 
-    columns = _variable_columns(path, header, mapping, notes)
+    columns = _variable_columns(path, [name for name in header if name != "subject"], mapping, notes)
     notes.columns |= {
-        name: name for name in header if name in (*needed, "observation id", "media duration (s)", _OFFSET)
+        name: name for name in header if name in (*needed, "subject", "observation id", "media duration (s)", _OFFSET)
     }
     if _OFFSET not in header:
         notes.warn(
@@ -268,6 +278,8 @@ def read_export(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> It
             if len(durations) < len(files):
                 raise UserError(f"{path}: {name} plays several files of unknown duration. Give the .boris project.")
             lengths = [cells.number("media duration (s)", text) for text in durations[: len(files) - 1]]
+            with suppress(ValueError):
+                lengths.append(float(durations[len(files) - 1]))
             offset = cells.number(_OFFSET) if cells.get(_OFFSET) else 0.0
             observations[key] = _Observation(f"{path}: observation {name!r}", name, files, lengths, offset, variables)
             if cells.get("total length"):
@@ -291,4 +303,4 @@ def read_export(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> It
             observation.toggle(behavior, cells.number("time"))
 
     parse_rows(path, (), parse, num_skipped)
-    return _rows(list(observations.values()), _label_parts(mapping), notes)
+    return _rows(list(observations.values()), mapping, notes)

@@ -40,6 +40,11 @@ class ClipCodings(Codings):
         record = self.store.records.get(self.keys[target])
         return record if isinstance(record, ClipRecord) else None
 
+    @property
+    def video_files(self) -> dict[str, CodedVideo]:
+        """The files of the study, by content."""
+        return {file.content: file for file in self.files if file}
+
     def _is_used(self, record: VideoRecord) -> bool:
         return record.key in self._targets
 
@@ -86,17 +91,6 @@ class ClipCodings(Codings):
         """List the clips whose label has changed both in the label file and on the page."""
         targets = sorted(target for key in self.store.records for target in self._targets.get(key, ()))
         return list(filter(None, map(self._conflict, targets)))
-
-    def replaced_videos(self) -> list[str]:
-        """List the clips that have the name of a labeled clip, but a different content."""
-        unused = self.unused_records()
-        if not unused:
-            return []
-        files = list(filter(None, self.files))
-        contents = {file.content for file in files}
-        names = {file.name for file in files}
-        videos = [record.video for record in unused]
-        return sorted({video.name for video in videos if video.name in names and video.content not in contents})
 
     def _edit(self, target: int, steps: Sequence[Sequence[Edit]]) -> None:
         video = self.listed[target]

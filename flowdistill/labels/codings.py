@@ -7,10 +7,19 @@ which owns them from then on. If the label file changes too, there is a ``Confli
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from flowdistill.labels.edits import Edit, rename_labels
-from flowdistill.labels.records import ClassStyle, CodingRecord, Settings, VideoRecord
+from flowdistill.labels.paths import ends_alike
+from flowdistill.labels.records import (
+    LENGTH_TOLERANCE_SECONDS,
+    ClassStyle,
+    CodedVideo,
+    CodingRecord,
+    Settings,
+    VideoRecord,
+)
 from flowdistill.labels.store import CodingStore
 from flowdistill.study.colors import PALETTE
 from pipeline_lib.datasets.schema import Finding
@@ -18,8 +27,9 @@ from pipeline_lib.utils.errors import first_few
 
 CLASS_KEYS = "1234567890qwyahkz"
 """The default keyboard shortcuts of classes. No command of the review page uses these keys."""
-BLOCKING_CHECK = "conflicts"
-"""The name of the findings that stop a fit."""
+CONFLICT_CHECK = "conflicts"
+REPLACED_CHECK = "replaced_videos"
+"""The names of the two findings that stop a fit."""
 MISSING_CLASS_WARNING = (
     "Labels from `review` use classes that your label files do not have: {}. If you renamed a class, run `flowdistill "
     "review`, and click Resolve to choose its new name or to keep it as a separate class."
@@ -34,8 +44,8 @@ _CONFLICT_ERROR = (
     "`flowdistill resolve RUN`."
 )
 _REPLACED_ERROR = (
-    "Some videos are no longer the files that were coded in `review`: {}. If they are remuxed or compressed copies, "
-    "run `flowdistill relink RUN` to attach the labels to them."
+    "Some videos are no longer the files that were coded in `review`: {}. To attach the labels to remuxed or "
+    "compressed copies, or to set them aside, run `flowdistill relink RUN`, followed by their folder if it is new."
 )
 
 
@@ -97,6 +107,11 @@ class Codings(ABC):
     def _edit(self, target: int, steps: Sequence[Sequence[Edit]]) -> None:
         """Apply consecutive steps of one coder to one target, and put the result into the store."""
 
+    @property
+    @abstractmethod
+    def video_files(self) -> dict[str, CodedVideo]:
+        """The files of the study, by content."""
+
     @abstractmethod
     def _is_used(self, record: VideoRecord) -> bool:
         """Return whether a record belongs to any target."""
@@ -110,8 +125,22 @@ class Codings(ABC):
         """Return a number that changes with every edit of a target, or of one coder's labels for it."""
 
     def replaced_videos(self) -> list[str]:
-        """Describe the videos that have the name of a coded video, but a different content."""
-        return []
+        """Describe the files that have the name of a coded video, but a different content."""
+        unused = self.unused_records()
+        files = self.video_files if unused else {}
+        by_stem = defaultdict(list)
+        for file in files.values():
+            by_stem[PurePosixPath(file.name).stem].append(file)
+
+        descriptions = set()
+        # An identical twin that is gone has not been replaced.
+        for coded in (record.video for record in unused if record.video.content.partition("#")[0] not in files):
+            for file in (file for file in by_stem[PurePosixPath(coded.name).stem] if ends_alike(file.name, coded.name)):
+                change = ""
+                if coded.seconds and file.seconds and abs(coded.seconds - file.seconds) > LENGTH_TOLERANCE_SECONDS:
+                    change = f" lasted {coded.seconds:.2f} s when it was coded, and now lasts {file.seconds:.2f} s"
+                descriptions.add(file.name + change)
+        return sorted(descriptions)
 
     @property
     def file_classes(self) -> tuple[str, ...]:
@@ -165,14 +194,19 @@ class Codings(ABC):
         videos = self.replaced_videos()
         return [_REPLACED_ERROR.format(first_few(videos))] if videos else []
 
+    def conflict_errors(self) -> list[str]:
+        """Explain that there are ``conflicts``, if there are any."""
+        titles = [conflict.title for conflict in self.conflicts()]
+        return [_CONFLICT_ERROR.format(first_few(titles))] if titles else []
+
     def errors(self) -> list[str]:
         """Describe what the user has to decide before any model or result can be computed."""
-        titles = [conflict.title for conflict in self.conflicts()]
-        return ([_CONFLICT_ERROR.format(first_few(titles))] if titles else []) + self.replacement_errors()
+        return self.replacement_errors() + self.conflict_errors()
 
     def findings(self) -> list[Finding]:
         """Return the ``errors`` as findings, which let ``review`` open a run on which ``fit`` refuses to train."""
-        return [Finding(BLOCKING_CHECK, "warning", error, 0, "") for error in self.errors()]
+        errors = {REPLACED_CHECK: self.replacement_errors(), CONFLICT_CHECK: self.conflict_errors()}
+        return [Finding(check, "warning", error, 0, "") for check in errors for error in errors[check]]
 
     def apply(self, steps: Iterable[Sequence[tuple[int | None, Edit]]]) -> None:
         """Apply steps within a transaction of the store.

@@ -10,7 +10,7 @@ import av
 import numpy as np
 
 from flowdistill.frames.views import CONTEXT_BEFORE, STEPS_PER_WINDOW
-from flowdistill.labels.sheet import natural_order
+from flowdistill.labels.file_order import natural_order
 from pipeline_lib.utils.errors import first_few
 from pipeline_lib.utils.storage import is_remote
 from pipeline_lib.video.probe import READING_OPTIONS

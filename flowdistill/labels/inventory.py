@@ -15,6 +15,7 @@ import pyarrow as pa
 from flowdistill.labels.clip_codings import ClipCodings
 from flowdistill.labels.listing import RecordingListing, write_recordings
 from flowdistill.labels.old_log import convert_log
+from flowdistill.labels.paths import VideoIndex, path_parts
 from flowdistill.labels.recording_codings import RecordingCodings
 from flowdistill.labels.recordings import read_label_files
 from flowdistill.labels.records import CodedVideo
@@ -25,7 +26,7 @@ from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import MANIFEST, SUMMARY
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.data import FrameFormat, check_data
-from pipeline_lib.datasets.annotation_files import read_listing
+from pipeline_lib.datasets.annotation_files import raise_bad_rows, read_listing
 from pipeline_lib.datasets.matching import FileIndex, apply_filter, filter_identity
 from pipeline_lib.datasets.schema import TEST, Finding, ListedVideo, Listing, manifest_schema
 from pipeline_lib.manifest import steps
@@ -105,10 +106,25 @@ class _Probed(NamedTuple):
         return ClipCodings(CodingStore(dataset.codings), self.videos, list(map(self.coded_video, self.videos)))
 
 
+def _refuse_ambiguous_names(videos: Sequence[ListedVideo], index: VideoIndex) -> None:
+    """Raise ``UserError`` if a path is only the end of several files' paths, and the class does not tell them apart."""
+    problems = []
+    for video in videos:
+        name = video.names[0]
+        if not video.path or index.relocated(name) or index.is_exact(name, video.path):
+            continue
+        others = [file for file in index.ending_in(path_parts(name)) if file != video.path]
+        if others and Path(video.path).parent.name.casefold() not in map(str.casefold, video.labels):
+            problems.append(f"{name} matches both {video.path} and {others[0]}. Add its folder to the path.")
+    raise_bad_rows(problems)
+
+
 def _probe_videos(dataset: FitDataset, probe_cache: Path, num_workers: int) -> _Probed:
     listing, videos = list_videos(dataset)
-    index = FileIndex(dataset.videos, renamed=dataset.renamed)
+    index = VideoIndex.of(dataset)
     videos = steps.match_files(videos, index, dataset)
+    if dataset.format == "table":
+        _refuse_ambiguous_names(videos, index)
     probed, _ = steps.probe_all(videos, index, dataset, probe_cache, num_workers)
     probes = dict.fromkeys((video.path for video in videos), Probe()) | probed
     videos = steps.resolve_segments(videos, probes)

@@ -9,6 +9,7 @@ import pyarrow as pa
 from pydantic import TypeAdapter
 
 from flowdistill.labels.formats import read_rows
+from flowdistill.labels.paths import VideoIndex
 from flowdistill.labels.recording_codings import RecordingCodings
 from flowdistill.labels.recordings import find_file, read_label_files
 from flowdistill.labels.store import CodingStore
@@ -19,7 +20,7 @@ from pipeline_lib.artifacts import tables
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.datasets.annotation_files import CsvRow, all_sources, composed
 from pipeline_lib.datasets.custom import in_all_splits, read_table
-from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, FileIndex, split_suffix
+from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, split_suffix
 from pipeline_lib.datasets.reserved_labels import BACKGROUND
 from pipeline_lib.datasets.schema import ACCEPTED, UNLABELED, Crop, Finding, LabelNotes, ListedVideo, Listing
 
@@ -28,7 +29,7 @@ _JSON = TypeAdapter(list[Recording], config={"ser_json_inf_nan": "constants"})
 
 def _label_studio_rows(dataset: FitDataset, path: Path, notes: LabelNotes) -> list[CsvRow]:
     """Read the video-level choices from a Label Studio export, as one row per task."""
-    index = FileIndex(dataset.videos, renamed=dataset.renamed)
+    index = VideoIndex.of(dataset)
     tasks: dict[str, CsvRow] = {}
     for row in read_rows(path, dataset.columns, notes):
         if row.origin not in tasks:

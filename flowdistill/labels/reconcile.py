@@ -18,7 +18,7 @@ def with_both_histories(chosen: VideoRecord, ours: VideoRecord, theirs: VideoRec
         "video": ours.video,
         "versions": versions,
         "authors": tuple(dict.fromkeys([*ours.authors, *theirs.authors])),
-        "created": min(ours.created, theirs.created),
+        "created": min(filter(None, [ours.created, theirs.created]), default=""),
     }
     return chosen.model_copy(update=history)
 
@@ -89,8 +89,7 @@ def reconcile(ours: VideoRecord, theirs: VideoRecord) -> VideoRecord | None:
         combined = _combine_clips(ours, theirs)
     elif isinstance(ours, CodingRecord) and isinstance(theirs, CodingRecord):
         combined = _combine_codings(ours, theirs)
-        is_equivalent = ours.trials == theirs.trials and not describe_versions(ours, theirs)
-        if combined is None and is_equivalent and (is_newer or ours.marks == theirs.marks):
+        if combined is None and (ours.trials, ours.marks) == (theirs.trials, theirs.marks):
             combined = ours
     return combined and with_both_histories(combined, ours, theirs)
 

@@ -8,7 +8,6 @@ import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
-from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from flowdistill.labels.coders import combine_coders, overruled_coders
@@ -107,13 +106,6 @@ def describe_difference(versions: dict[str, Marks], seconds: float, offset: floa
     return "; ".join(descriptions)
 
 
-def is_same_name(first: str, second: str) -> bool:
-    """Return whether two relative paths agree apart from their suffixes and from leading folders that one lacks."""
-    paths = [PurePosixPath(name) for name in (first, second)]
-    parts = [[path.stem, *reversed(path.parent.parts)] for path in paths]
-    return all(one == other for one, other in zip(*parts, strict=False))
-
-
 class RecordingCodings(Codings):
     """The current labels of recordings. The labels of a recording are computed again only when its records change.
 
@@ -145,6 +137,12 @@ class RecordingCodings(Codings):
     def _record(self, part: Part, coder: str) -> CodingRecord | None:
         record = self.store.records.get(RecordKey(part.key, coder.casefold()))
         return record if isinstance(record, CodingRecord) else None
+
+    @property
+    def video_files(self) -> dict[str, CodedVideo]:
+        """The files of the study, by content."""
+        files = [file for recording in self.listed for file in recording.videos]
+        return {file.content: CodedVideo(**file._asdict()) for file in files}
 
     def _is_used(self, record: VideoRecord) -> bool:
         return record.key.video in self._keys
@@ -254,19 +252,6 @@ class RecordingCodings(Codings):
         with self.store.lock:
             return [conflict for target in range(len(self.listed)) for conflict in self._state(target).conflicts]
 
-    def replaced_videos(self) -> list[str]:
-        """Describe the files that have the name of a coded video, but a different content."""
-        files = {file for recording in self.listed for file in recording.videos}
-        contents = {file.content for file in files}
-        descriptions = set()
-        for coded in (record.video for record in self.unused_records() if record.video.content not in contents):
-            for file in (file for file in files if is_same_name(file.name, coded.name)):
-                change = ""
-                if coded.seconds and abs(coded.seconds - file.seconds) > LENGTH_TOLERANCE_SECONDS:
-                    change = f" lasted {coded.seconds:.2f} s when it was coded, and now lasts {file.seconds:.2f} s"
-                descriptions.add(file.name + change)
-        return sorted(descriptions)
-
     def warnings(self) -> list[str]:
         """Describe the stored labels that have no effect, including those of a coder who was overruled."""
         choices = []
@@ -328,7 +313,7 @@ class RecordingCodings(Codings):
             Marks.join([kept, marks.crop([part.span])], part.span),
             Marks.join([copied, listed.crop([part.span])], part.span),
         )
-        return record.model_copy(update={"video": record.video.succeeded_by(video), "classes": tuple(self.styles)})
+        return record.model_copy(update={"video": video, "classes": tuple(self.styles)})
 
     def _discard(self, target: int, coder: str) -> None:
         """Hand a trial back to the label file. The page's version is kept in the history."""

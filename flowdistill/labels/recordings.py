@@ -3,7 +3,7 @@
 import math
 import os
 import re
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path, PureWindowsPath
@@ -15,10 +15,12 @@ from flowdistill.frames.durations import END_TOLERANCE_SECONDS, probe_durations
 from flowdistill.labels.coders import number_coders, rows_by_coder, warn_of_divided_classes, with_first_coder
 from flowdistill.labels.codings import MISSING_CLASS_WARNING
 from flowdistill.labels.formats import read_rows
+from flowdistill.labels.paths import VideoIndex, ends_alike, number_twins, path_parts
 from flowdistill.labels.pieces import join_rows
 from flowdistill.labels.recording_codings import RecordingCodings
 from flowdistill.labels.sheet import NOT_IN_SHEET, Entry, entry_warnings, read_sheet, real_path, sheet_entries
 from flowdistill.labels.store import CodingStore
+from flowdistill.labels.subjects import assign_subjects
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.study.events import Event, Recording, Row, Span, VideoFile, merge_spans, subtract_spans
 from flowdistill.study.observation import Observation
@@ -27,7 +29,6 @@ from pipeline_lib.datasets.annotation_files import SUBSET_ALIASES, annotation_pa
 from pipeline_lib.datasets.class_map import ClassMap, split_marker
 from pipeline_lib.datasets.label_tables import parse_subset
 from pipeline_lib.datasets.matching import RAW_SUFFIXES, FileIndex, split_suffix
-from pipeline_lib.datasets.moved import MovedVideos
 from pipeline_lib.datasets.reserved_labels import ACCEPTED, ANNOTATED, ASSISTED, BACKGROUND, UNSCORED
 from pipeline_lib.datasets.schema import UNLABELED, LabelNotes
 from pipeline_lib.datasets.times import UNITS_HINT
@@ -38,28 +39,24 @@ from pipeline_lib.video.probe import READING_OPTIONS, Probe
 from pipeline_lib.video.timing import main_stream
 
 _MIN_TAIL_SECONDS = 10.0
+_MATCHED_BY_NAME = (
+    "Some paths do not exist, and are read as the only video of that name in a different folder: {}. If these are the "
+    "right videos, confirm that by passing their folder with --videos."
+)
 _UPLOAD_PREFIX = re.compile(r"^[0-9a-f]{8}-")
 
 
-def _parts(name: str) -> list[str]:
-    path = PureWindowsPath(name)
-    return [part for part in path.parts if part not in (path.anchor, "..")]
-
-
-def find_file(row: Row, index: FileIndex) -> tuple[str, bool]:
+def find_file(row: Row, index: VideoIndex) -> tuple[str, bool]:
     """Find the video that a row refers to, and return its path and whether the row spelled that path exactly.
 
     A path from another computer is matched by as many of its last components as possible.
     """
-    if index.moved:
-        moved = index.moved.find(row.path)
-        if len(moved) == 1:
-            return moved[0], False
-
     file = index.find(row.path)
-    if file and any(os.path.normpath(as_path(root) / row.path) == os.path.normpath(file) for root in index.roots):
+    if file and index.is_exact(row.path, file) and split_suffix(row.path)[1] == split_suffix(file)[1]:
         return file, True
-    parts = _parts(row.path)
+    if file and index.relocated(row.path):
+        return file, False
+    parts = path_parts(row.path)
     is_foreign = row.is_foreign or PureWindowsPath(row.path).anchor or "\\" in row.path
     for first in range(len(parts) if is_foreign else min(1, len(parts))):
         # Roots may overlap.
@@ -76,7 +73,9 @@ def find_file(row: Row, index: FileIndex) -> tuple[str, bool]:
     raise UserError(f"there is no file {row.path} in {', '.join(index.roots)}.")
 
 
-def _rows_by_file(rows: Iterable[Row], index: FileIndex, problems: list[str]) -> dict[str, list[Row]]:
+def _rows_by_file(
+    rows: Iterable[Row], index: VideoIndex, notes: LabelNotes, problems: list[str]
+) -> dict[str, list[Row]]:
     """Group rows by the file that they name, regardless of how they spell its path."""
     rows_by_path = defaultdict(list)
     for row in rows:
@@ -91,17 +90,22 @@ def _rows_by_file(rows: Iterable[Row], index: FileIndex, problems: list[str]) ->
             file = files.setdefault(file if is_remote(file) else os.path.realpath(file), file)
             if is_exact:
                 exact_paths.add(path)
+            elif not ends_alike(path, index.relative(file)) and not _UPLOAD_PREFIX.match(path):
+                notes.warn(_MATCHED_BY_NAME, f"{path} as {index.relative(file)}")
 
             for other in {row.path for row in rows_by_file[file]}:
                 # C:/monday/cam.mp4 and C:/tuesday/cam.mp4 are two recordings, even if only one of them is here.
-                ends = zip(reversed(_parts(path)), reversed(_parts(other)), strict=False)
+                ends = zip(reversed(path_parts(path)), reversed(path_parts(other)), strict=False)
                 if not {path, other} <= exact_paths and any(first != second for first, second in ends):
                     raise UserError(f"{path} and {other} are both matched with {file}. Correct their paths.")
             rows_by_file[file] += path_rows
         except StorageError:
             raise
         except UserError as error:
-            problems.append(f"{path_rows[0].origin}: {error}")
+            if all(row.subset == UNLABELED and row.file_seconds for row in path_rows):
+                notes.warn("Observations without events are left out, because their video is missing: {}.", path)
+            else:
+                problems.append(f"{path_rows[0].origin}: {error}")
     return rows_by_file
 
 
@@ -161,9 +165,11 @@ def _check_times(rows: Iterable[Row], piece: Span, total: float) -> list[str]:
     for row in rows:
         if row.file_seconds and abs(row.file_seconds - seconds) > END_TOLERANCE_SECONDS:
             problems.append(
-                f"{row.origin} lasts {row.file_seconds:g} s, but {row.path} lasts {seconds:.2f} s. If it plays "
-                "several files, give the .boris project."
+                f"{row.origin} was coded on {row.file_seconds:g} s of video, but {row.path} lasts {seconds:.2f} s. "
+                "Use the video that was coded. If this is an export of an observation with several files, give the "
+                ".boris project."
             )
+            break
         if row.span is None:
             continue
         start, end = row.span
@@ -254,7 +260,7 @@ def _set_unscored(recording: Recording, rows: Sequence[Row], ethogram: set[str],
 
 def _annotate(recording: Recording, rows: Sequence[Row], ethogram: set[str], notes: LabelNotes) -> None:
     """Fill in a recording from its rows, whose times are in seconds."""
-    recording.group = _only_value(rows, (row.group for row in rows), "group") or recording.observation.subject
+    recording.group = _only_value(rows, (row.group for row in rows), "group")
     subsets = (parse_subset(row.subset, f"{row.origin}: subset") for row in rows)
     recording.subset = _only_value(rows, subsets, "subset")
 
@@ -286,7 +292,7 @@ def _set_labels(recording: Recording, rows: Sequence[Row], ethogram: set[str], n
             _warn_of_tails(recording, rows, notes)
 
 
-def _whole_frame_rows(rows: list[Row], notes: LabelNotes) -> list[Row]:
+def _whole_frame_rows(rows: list[Row]) -> list[Row]:
     """Check the rows of a video that has no regions."""
     for row in rows:
         if row.region:
@@ -294,25 +300,17 @@ def _whole_frame_rows(rows: list[Row], notes: LabelNotes) -> list[Row]:
                 f"{row.origin}: {row.path} has no region {row.region}. Pass --region {row.region}=LEFT,TOP,WIDTH,"
                 "HEIGHT, or ignore the column with `--columns region=`."
             )
-    subjects = sorted({row.subject for row in rows} - {""})
-    if len(subjects) > 1:
-        notes.warn(
-            "Subjects are merged: {}. If each has its own arena, pass --region SUBJECT=LEFT,TOP,WIDTH,HEIGHT for "
-            "each. Animals that share an arena are not tracked, but --columns label=subject+behavior gives each its "
-            "own classes.",
-            *subjects,
-        )
     return rows
 
 
 def _rows_by_region(rows: list[Row], regions: Sequence[Region], notes: LabelNotes) -> dict[Region | None, list[Row]]:
     """Divide the rows of a video among its regions. Rows that name no region and no event apply to all."""
     if not regions:
-        return {None: _whole_frame_rows(rows, notes)}
+        return {None: _whole_frame_rows(rows)}
     names = [region.name for region in regions]
     subjects = {row.subject for row in rows} - {""}
     if len(regions) == 1 and len(subjects) <= 1:
-        rows = [row._replace(subject=names[0]) for row in rows]
+        rows = [row._replace(region=row.region or names[0]) for row in rows]
     rows_by_name = defaultdict(list)
     for row in rows:
         name = row.region or row.subject
@@ -437,8 +435,8 @@ def _trial_rows(rows: Sequence[Row], entry: Entry) -> list[Row]:
 
 def _label_trials(
     entries: Sequence[Entry], total: float, rows: list[Row], ethogram: set[str], notes: LabelNotes
-) -> Iterator[Recording]:
-    """Distribute the rows of a video, which lasts ``total`` seconds, among its regions and trials."""
+) -> Iterator[tuple[Recording, list[Row]]]:
+    """Distribute the rows of a video of ``total`` seconds among its regions and trials. Yield each with its rows."""
     observations = [entry.observation for entry in entries]
     regions = list(dict.fromkeys(one.region for one in observations if one.region))
     # BORIS names the subject of an event, and the sheet says which region that subject is in.
@@ -461,11 +459,12 @@ def _label_trials(
     for entry in entries:
         observation = entry.observation
         recording = Recording(observation, group="", subset="", seconds=min(observation.end or total, total))
-        _annotate(recording, _trial_rows(rows_by_region[observation.region], entry), ethogram, notes)
+        trial_rows = _trial_rows(rows_by_region[observation.region], entry)
+        _annotate(recording, trial_rows, ethogram, notes)
         if recording.subset == UNLABELED:
             # The labels may yet come from the page.
             recording.subset = _sheet_subset(entry) or UNLABELED
-        yield recording
+        yield recording, trial_rows
 
 
 def _check_unstated_units(rows_by_file: Mapping[str, list[Row]], probes: Mapping[str, Probe]) -> list[str]:
@@ -539,44 +538,27 @@ def _read_annotations(dataset: FitDataset, notes: LabelNotes) -> list[Row]:
     return renamed
 
 
-def follow_videos(regions: Regions, index: FileIndex) -> dict[str, list[Region]]:
-    """Key the regions of moved or renamed videos by the absolute paths that those videos have now."""
-    if not index.num_files or not any(regions):
-        return {path: list(boxes) for path, boxes in regions.items()}
-    moved = index.moved or MovedVideos(index.roots[0], index.files(), {})
-    updated = {}
-    for path, boxes in regions.items():
-        is_outdated = index.moved or (PureWindowsPath(path).anchor and not Path(path).exists())
-        files = moved.find(path) if is_outdated else []
-        updated[files[0] if len(files) == 1 else path] = list(boxes)
-    return updated
-
-
-def _read_study(dataset: FitDataset, index: FileIndex, notes: LabelNotes) -> tuple[Regions, list[Entry]]:
+def _read_study(dataset: FitDataset, index: VideoIndex, notes: LabelNotes) -> tuple[Regions, list[Entry]]:
     """Read the regions and the sheet, neither of which needs to exist."""
     regions = read_regions(Path(dataset.regions)) if dataset.regions and Path(dataset.regions).exists() else {}
-    regions = follow_videos(regions, index)
+    regions = index.relocate_regions(regions)
     if not dataset.sheet:
         return regions, []
 
-    entries = sheet_entries(read_sheet(Path(dataset.sheet)), regions, index.files(), index.roots[0], index.moved)
+    entries = sheet_entries(read_sheet(Path(dataset.sheet)), regions, index.files(), index.roots[0], index.new_folder)
     for warning in entry_warnings(entries):
         notes.warn("{}", warning)
     return regions, entries
 
 
 def _video_files(probes: Mapping[str, Probe], index: FileIndex) -> dict[str, VideoFile]:
-    """Describe the usable files. Identical copies are numbered, so that each can have labels of its own."""
+    """Describe the usable files as the codings refer to them."""
+    usable = {file: probe for file, probe in probes.items() if probe.usable}
+    contents = number_twins({file: probe.sampled_digest or probe.content_digest for file, probe in usable.items()})
     files = {}
-    counts: Counter[str] = Counter()
-    for file, probe in sorted(probes.items()):
-        if probe.usable and probe.seconds:
-            content = probe.sampled_digest or probe.content_digest
-            counts[content] += 1
-            content += f"#{counts[content]}" if counts[content] > 1 else ""
-            files[file] = VideoFile(
-                printable(index.relative(file)), content, round(probe.start_offset + probe.seconds, 6)
-            )
+    for file, probe in usable.items():
+        seconds = round(probe.start_offset + (probe.seconds or 0.0), 6)
+        files[file] = VideoFile(printable(index.relative(file)), contents[file], seconds)
     return files
 
 
@@ -606,7 +588,7 @@ def read_label_files(dataset: FitDataset, notes: LabelNotes | None = None) -> li
         UserError: If a video is missing, an event lies outside its video, or a row of the sheet is invalid.
     """
     notes = notes or LabelNotes()
-    index = FileIndex(dataset.videos, renamed=dataset.renamed)
+    index = VideoIndex.of(dataset)
     rows = _read_annotations(dataset, notes)
     if not dataset.annotations:
         notes.format = "no labels"
@@ -620,7 +602,7 @@ def read_label_files(dataset: FitDataset, notes: LabelNotes | None = None) -> li
     rows = [row._replace(path=first_files.get(row.path.rstrip("/"), row.path)) for row in rows]
 
     problems: list[str] = []
-    rows_by_file = _rows_by_file(rows, index, problems)
+    rows_by_file = _rows_by_file(rows, index, notes, problems)
     in_sheet = {real_path(file): file for entry in entries for file in entry.observation.files}
     unlisted_rows = {file: rows for file, rows in rows_by_file.items() if real_path(file) not in in_sheet}
     rows_by_file = {in_sheet.get(real_path(file), file): rows for file, rows in rows_by_file.items()}
@@ -629,7 +611,7 @@ def read_label_files(dataset: FitDataset, notes: LabelNotes | None = None) -> li
         if not any(names_video(path, file) for file in probes):
             notes.warn("There are regions for videos that are not among the recordings: {}.", path)
 
-    listed: list[Recording] = []
+    labeled: list[tuple[Recording, list[Row]]] = []
     video_files = _video_files(probes, index)
     unlisted = _unlisted_entries(unlisted_rows, probes, index, notes, problems)
     for group in _group_by_files(entries, unlisted, regions, notes):
@@ -639,10 +621,10 @@ def read_label_files(dataset: FitDataset, notes: LabelNotes | None = None) -> li
             group_rows = _rows_of_files(group[0], total, rows_by_file, probes, ethogram, notes, problems)
             videos = tuple(video_files[file] for file in group[0].observation.files)
             trials = _label_trials(group, total, group_rows, ethogram, notes)
-            listed += [replace(recording, videos=videos) for recording in trials]
+            labeled += [(replace(recording, videos=videos), trial_rows) for recording, trial_rows in trials]
         except UserError as error:
             problems.append(str(error))
-    listed = with_first_coder(listed, rows)
+    listed = with_first_coder(assign_subjects(labeled, notes), rows)
     warn_of_divided_classes(listed, notes)
     _warn_of_split_subjects(listed, notes)
     raise_bad_rows(problems or _check_unstated_units(rows_by_file, probes))

@@ -42,13 +42,6 @@ class CodedVideo(_Model):
     content: str = Field(min_length=1)
     """The digest of the file's size and of its first and last 64 KiB."""
     seconds: float | None = None
-    former_contents: tuple[str, ...] = ()
-    """The digests of the copies from which ``relink`` has moved this record."""
-
-    def succeeded_by(self, video: "CodedVideo") -> "CodedVideo":
-        """Describe another copy of this video, which remembers the contents of both."""
-        contents = {self.content, *self.former_contents, *video.former_contents} - {video.content}
-        return video.model_copy(update={"former_contents": tuple(sorted(contents))})
 
 
 class _Record(_Model):
@@ -97,6 +90,8 @@ class Settings(_Record):
     former_names: dict[str, str] = {}
     """The same for all classes. Earlier models and other copies of the run may still use the former names."""
     training_coder: str | None = None
+    copies: tuple[tuple[str, str], ...] = ()
+    """The digests of each video before and after ``relink``. Only ``merge`` uses them, to match the codings."""
     converted_log: str = ""
     """The digest of the ``edits.csv`` that was converted."""
 
@@ -112,7 +107,7 @@ class Settings(_Record):
 
     def emptied(self) -> Self:
         """Return a record that has the same effect as a missing one."""
-        return type(self)(converted_log=self.converted_log)
+        return type(self)(copies=self.copies, converted_log=self.converted_log)
 
 
 class ClipRecord(_Record):
@@ -161,7 +156,7 @@ class ClipRecord(_Record):
 
     def attached_to(self, video: CodedVideo) -> Self:
         """Move the record to another copy of its video."""
-        return self.model_copy(update={"video": self.video.succeeded_by(video)})
+        return self.model_copy(update={"video": video})
 
     def renamed(self, names: Mapping[str, str]) -> Self:
         """Rename, merge or delete classes."""
@@ -239,7 +234,7 @@ class CodingRecord(_Record):
 
     def attached_to(self, video: CodedVideo) -> Self:
         """Move the record to another copy of its video. If that is only a little longer, so are the last marks."""
-        record = self.model_copy(update={"video": self.video.succeeded_by(video)})
+        record = self.model_copy(update={"video": video})
         old_end, new_end = self.video.seconds, video.seconds
         if old_end is None or new_end is None or old_end == new_end:
             return record

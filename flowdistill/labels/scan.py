@@ -7,13 +7,14 @@ import statistics
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path, PureWindowsPath
+from pathlib import Path
 from typing import Literal
 
 from flowdistill.frames.durations import probe_duration
 from flowdistill.labels import boris
 from flowdistill.labels.formats import TABLE_SUFFIXES, read_rows
 from flowdistill.labels.listing import listed_video
+from flowdistill.labels.paths import VideoIndex
 from flowdistill.labels.recordings import read_recordings
 from flowdistill.labels.timed_tables import video_beside
 from flowdistill.runs.dataset import FitDataset
@@ -63,7 +64,6 @@ class _Options:
     regions: Path | None
     sheet: Path | None
     videos: str | None
-    renamed: dict[str, str] | None
     codings: Path | None
 
     def open_table(self, path: Path, notes: LabelNotes | None = None) -> LabelTable:
@@ -305,7 +305,7 @@ def _scan_files(files: Mapping[str, Path], roots: list[str], options: _Options, 
         format="events" if events else "table",
         annotations=annotations,
         videos=roots,
-        renamed=options.renamed,
+        is_relocated=options.videos is not None,
         columns=dict(options.columns),
         classes=list(options.classes),
         regions=str(options.regions) if events and options.regions else None,
@@ -365,9 +365,6 @@ def _scan_file(path: Path, options: _Options) -> DatasetScan:
             has_events = options.kind != "clips" and any(row.span for row in rows)
     else:
         names = options.open_table(path).paths()
-    if not has_events and all(PureWindowsPath(name).anchor and not Path(name).exists() for name in names):
-        # The list has absolute paths, and was moved together with its videos.
-        options = replace(options, renamed=options.renamed or {})
     roots = [options.videos] if options.videos else _roots(path, names)
     return _scan_files({"train": path}, roots, options, has_events)
 
@@ -380,7 +377,7 @@ def typical_seconds(files: Sequence[str]) -> float:
 
 def _scan_folder(folder: Path, options: _Options) -> DatasetScan:
     roots = [options.videos or str(folder)]
-    index = FileIndex(roots, renamed=options.renamed)
+    index = VideoIndex(roots, is_relocated=options.videos is not None)
     if not index.num_files:
         raise UserError(f"{roots[0]} contains no videos. Supported suffixes: {' '.join(sorted(VIDEO_SUFFIXES))}.")
     tables = _find_lists(folder, index, options)
@@ -418,7 +415,6 @@ def scan_dataset(
     regions: Path | None = None,
     sheet: Path | None = None,
     videos: str | None = None,
-    renamed: dict[str, str] | None = None,
     codings: Path | None = None,
 ) -> DatasetScan:
     """Infer the configuration of a dataset, and read its labels. Videos without labels are in the subset ``unlabeled``.
@@ -432,7 +428,6 @@ def scan_dataset(
         regions: A CSV of regions.
         sheet: The study sheet (docs/sheet.md), which need not exist yet.
         videos: The folder that the paths in a label file are relative to. Defaults to the folder of that file.
-        renamed: ``FitDataset.renamed``, if the videos were moved to that folder.
         codings: The folder with the labels from ``review``. Those of recordings count like those in a label file.
 
     Raises:
@@ -447,9 +442,7 @@ def scan_dataset(
     if has_sheet and kind == "clips":
         raise UserError(f"The sheet {sheet} describes recordings, so it cannot be combined with --kind clips.")
 
-    options = _Options(
-        "recordings" if has_sheet else kind, columns or {}, classes, regions, sheet, videos, renamed, codings
-    )
+    options = _Options("recordings" if has_sheet else kind, columns or {}, classes, regions, sheet, videos, codings)
     if path.is_dir():
         scan = _scan_folder(path, options)
     elif path.suffix.lower() in VIDEO_SUFFIXES:

@@ -20,6 +20,8 @@ from pathlib import Path, PurePosixPath, PureWindowsPath
 from typing import NamedTuple
 
 from flowdistill.frames.durations import measure
+from flowdistill.labels.file_order import natural_order, order_doubt
+from flowdistill.labels.paths import VideoIndex, path_tails
 from flowdistill.study.observation import Observation
 from flowdistill.study.regions import ALL_VIDEOS, Region, Regions, regions_for
 from pipeline_lib.artifacts.atomic import write_bytes
@@ -32,7 +34,6 @@ from pipeline_lib.datasets.annotation_files import (
     read_header,
 )
 from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, FileIndex, is_hidden, split_suffix
-from pipeline_lib.datasets.moved import MovedVideos
 from pipeline_lib.datasets.times import parse_time, time_role
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.platforms import relative_path
@@ -76,14 +77,14 @@ class Sheet:
         columns: The header.
         rows: The cells of each row, by column name.
         lines: The line number of each row, if the sheet was read from a file.
-        moved: The videos of a run, if they were moved after the sheet was written.
+        new_folder: The folder that was given with ``--videos``, if any. Paths are looked up there first.
     """
 
     path: Path
     columns: list[str]
     rows: list[dict[str, str]]
     lines: list[int] = field(default_factory=list, compare=False)
-    moved: MovedVideos | None = field(default=None, compare=False)
+    new_folder: str = field(default="", compare=False)
 
     @property
     def own_columns(self) -> list[str]:
@@ -164,12 +165,6 @@ def write_sheet(sheet: Sheet) -> None:
     write_bytes(sheet.path, text.encode("utf-8" if text.isascii() else "utf-8-sig"))
 
 
-def natural_order(name: str) -> list[str | int]:
-    """Return a sort key that compares numbers by value, so that ``part2`` comes before ``part10``."""
-    parts = re.split(r"(\d+)", split_suffix(name)[0].casefold())
-    return [int(part) if index % 2 else part for index, part in enumerate(parts)]
-
-
 def real_path(file: str) -> str:
     """Return the canonical path of a file, with symbolic links resolved and Unicode normalized."""
     return file if is_remote(file) else composed(Path(file).resolve().as_posix())
@@ -178,8 +173,8 @@ def real_path(file: str) -> str:
 class _VideoFinder:
     """Resolves the cells of the column ``file``: relative to the sheet, or else by the end of a video's path."""
 
-    def __init__(self, folder: Path, videos: Iterable[str], moved: MovedVideos | None = None) -> None:
-        self._moved = moved
+    def __init__(self, folder: Path, videos: Iterable[str], new_folder: str = "") -> None:
+        self._new_folder = new_folder
         self._folder = folder
         self._known = {real_path(video): video for video in videos}
         self._known_paths = _parsed_paths(self._known.values())
@@ -208,17 +203,13 @@ class _VideoFinder:
             return files
         return _ending_in(name, _parsed_paths(self._on_disk(_absolute(folders.pop())))) or files
 
-    def _among_moved(self, name: str) -> list[str]:
-        """Find relinked videos. Their former names decide the playing order."""
-        if self._moved is None:
-            return []
-        files = self._moved.find(name)
-        if len(files) == 1:
-            return files
-        by_former_name = self._moved.expand(name)
-        if len({PurePosixPath(former).parent for former in by_former_name}) > 1:
-            return []
-        return [by_former_name[former] for former in sorted(by_former_name, key=natural_order)]
+    def _in_new_folder(self, name: str) -> list[str]:
+        """Look a path up in the folder that was given with ``--videos``, dropping leading folders as needed."""
+        for tail in path_tails(name) if self._new_folder else ():
+            files = self._on_disk(f"{self._new_folder}/{tail}")
+            if files:
+                return files
+        return []
 
     def find(self, row: CsvRow) -> list[str]:
         """Return the files that a row names, in playing order."""
@@ -226,18 +217,21 @@ class _VideoFinder:
         for name in map(str.strip, row["file"].replace("\\", "/").split("|")):
             if not name:
                 raise row.error("the column `file` is empty.")
-            relinked = self._among_moved(name)
-            if relinked:
-                files += [self._known.get(real_path(file), file) for file in relinked]
-                continue
-
-            matches = self._on_disk(name) or self._among_known(name) or _ending_in(name, self._nearby_paths)
+            matches = self._in_new_folder(name) or self._on_disk(name)
+            matches = matches or self._among_known(name) or _ending_in(name, self._nearby_paths)
             matches.sort(key=natural_order)
             if not matches:
                 raise row.error(f"{name} matches no video. Paths are relative to the sheet's folder, {self._folder}.")
             is_ambiguous = len({Path(file).stem for file in matches}) < len(matches)
             if is_ambiguous or len({Path(file).parent for file in matches}) > 1:
                 raise row.error(f"{name} is ambiguous ({first_few(matches, 3)}). Give its folder and its suffix.")
+            doubt = order_doubt(matches)
+            if doubt:
+                names = first_few([Path(file).name for file in matches], 6, ", ")
+                raise row.error(
+                    f"the order of the files in {name} is uncertain, because {doubt} ({names}). List them in the "
+                    "order of recording, separated by |, or in one row each with the same `observation`."
+                )
             files += [self._known.get(real_path(file), file) for file in matches]
         return files
 
@@ -384,7 +378,7 @@ def _rows_by_observation(sheet: Sheet) -> list[list[CsvRow]]:
 
 
 def sheet_entries(
-    sheet: Sheet, regions: Regions, videos: Iterable[str] = (), root: str = "", moved: MovedVideos | None = None
+    sheet: Sheet, regions: Regions, videos: Iterable[str] = (), root: str = "", new_folder: str = ""
 ) -> list[Entry]:
     """Turn the rows of a sheet into observations. No video is opened.
 
@@ -393,12 +387,12 @@ def sheet_entries(
         regions: The rectangles that the column ``region`` refers to.
         videos: Known video files, which a row may name by just the end of their path.
         root: The folder of a run's videos. A video in it keeps the name that it would have without a sheet.
-        moved: The videos of a run, if they were moved after the sheet was written.
+        new_folder: The folder that was given with ``--videos``, if any. Paths are looked up there first.
 
     Raises:
         UserError: If any row matches no video or contradicts another row. The message gives the line numbers.
     """
-    finder = _VideoFinder(sheet.path.absolute().parent, videos if sheet.rows else (), moved)
+    finder = _VideoFinder(sheet.path.absolute().parent, videos if sheet.rows else (), new_folder)
     entries = []
     problems = []
     for rows in _rows_by_observation(sheet):
@@ -433,7 +427,7 @@ def entry_warnings(entries: Sequence[Entry]) -> list[str]:
     return warnings
 
 
-def rows_about(sheet: Sheet, videos: Iterable[str], study: FileIndex) -> Sheet:
+def rows_about(sheet: Sheet, videos: Iterable[str], study: VideoIndex) -> Sheet:
     """Keep the rows of a run's sheet that describe any of the given videos.
 
     This lets a model score new videos when its training videos are no longer available.
@@ -443,7 +437,7 @@ def rows_about(sheet: Sheet, videos: Iterable[str], study: FileIndex) -> Sheet:
         videos: The videos to score.
         study: The videos of the run. Short names refer to these, not to new videos of the same name.
     """
-    finder = _VideoFinder(sheet.path.absolute().parent, study.files(), study.moved)
+    finder = _VideoFinder(sheet.path.absolute().parent, study.files(), study.new_folder)
     wanted = set(map(real_path, videos))
     lines: set[int] = set()
     for rows in _rows_by_observation(sheet):
@@ -451,7 +445,7 @@ def rows_about(sheet: Sheet, videos: Iterable[str], study: FileIndex) -> Sheet:
             if any(real_path(file) in wanted for row in rows for file in finder.find(row)):
                 lines.update(row.line for row in rows)
     kept = [cells for cells, line in zip(sheet.rows, sheet.lines, strict=True) if line in lines]
-    return replace(sheet, rows=kept, lines=sorted(lines), moved=study.moved)
+    return replace(sheet, rows=kept, lines=sorted(lines), new_folder=study.new_folder)
 
 
 def read_observations(
@@ -479,7 +473,7 @@ def read_observations(
         sheet = read_sheet(Path(sheet))
     regions = regions if isinstance(regions, Mapping) else {ALL_VIDEOS: regions}
     files = list(map(str, videos))
-    entries = sheet_entries(sheet, regions, files, moved=sheet.moved)
+    entries = sheet_entries(sheet, regions, files, new_folder=sheet.new_folder)
     for warning in entry_warnings(entries):
         logger.warning(warning)
 
@@ -511,14 +505,16 @@ def set_subject(
     observation: Observation,
     subject: str,
     observations: Sequence[Observation],
-    moved: MovedVideos | None = None,
+    new_folder: str = "",
 ) -> None:
     """Change the subject of one observation in the result of ``complete_sheet``.
 
     Raises:
         UserError: If the observation shares its row with other regions.
     """
-    finder = _VideoFinder(sheet.path.absolute().parent, (file for one in observations for file in one.files), moved)
+    finder = _VideoFinder(
+        sheet.path.absolute().parent, (file for one in observations for file in one.files), new_folder
+    )
     column = next(column for column in sheet.columns if column_role(column) == "subject")
     for group in _rows_by_observation(sheet):
         first = group[0]
@@ -531,16 +527,16 @@ def set_subject(
     raise UserError(f"{observation.title} has no row of its own in the sheet. Add one under Sheet.")
 
 
-def complete_sheet(path: Path, observations: Sequence[Observation], moved: MovedVideos | None = None) -> Sheet:
+def complete_sheet(path: Path, observations: Sequence[Observation], new_folder: str = "") -> Sheet:
     """Read a sheet for editing, and add the standard columns and a row for each video that it does not list yet.
 
     Args:
         path: The sheet, which need not exist.
         observations: All observations of the run.
-        moved: The videos of the run, if they were moved after the sheet was written.
+        new_folder: The folder that was given with ``--videos``, if any.
     """
     sheet = read_sheet(path)
-    finder = _VideoFinder(path.absolute().parent, (file for one in observations for file in one.files), moved)
+    finder = _VideoFinder(path.absolute().parent, (file for one in observations for file in one.files), new_folder)
     listed = set()
     spellings = {}
     for group in _rows_by_observation(sheet):

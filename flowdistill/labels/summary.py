@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from flowdistill.labels.hints import length_hints
+from flowdistill.labels.paths import VideoIndex
 from flowdistill.labels.scan import MIN_RECORDING_SECONDS, DatasetScan, label_files, typical_seconds
 from flowdistill.study.events import Recording, Span, subtract_spans, total_seconds
 from pipeline_lib.datasets.matching import UNKNOWN_FILES, FileIndex, match, unknown_files
@@ -18,6 +19,7 @@ from pipeline_lib.utils.errors import counted, first_few
 from pipeline_lib.video.content import printable
 
 _MAX_CLASSES = 60
+_MAX_JOINED_FILES = 10
 # A background fraction outside this range suggests that the labels were misread.
 _MIN_BACKGROUND = 0.05
 _MAX_BACKGROUND = 0.98
@@ -174,6 +176,18 @@ def _sheet(scan: DatasetScan) -> str:
     return f"{Path(scan.dataset.sheet).name} gives {'; '.join(parts)}"
 
 
+def _file_orders(scan: DatasetScan) -> list[str]:
+    """List the files of each recording that has several, in playing order."""
+    orders = []
+    for files in dict.fromkeys(recording.observation.files for recording in scan.recordings):
+        names = [printable(Path(file).name) for file in files]
+        if len(names) > _MAX_JOINED_FILES:
+            names[_MAX_JOINED_FILES - 2 : -1] = [f"{len(names) - _MAX_JOINED_FILES + 1} more"]
+        if len(names) > 1:
+            orders.append(f"{', '.join(names)} in {printable(Path(files[0]).parent.name)}")
+    return orders
+
+
 def describe_labels(scan: DatasetScan, source: Path) -> str:
     """Return a few lines for the terminal: classes, columns, groups, subsets, annotated time and warnings.
 
@@ -193,7 +207,7 @@ def describe_labels(scan: DatasetScan, source: Path) -> str:
     groups = [f"{group} ({count})" for group, count in Counter(_given_groups(scan)).most_common()]
     subsets = Counter(video.subsets[0] for video in scan.videos)
     regions = dict.fromkeys(video.region.name for video in scan.videos if video.region)
-    index = FileIndex(scan.dataset.videos, renamed=scan.dataset.renamed)
+    index = VideoIndex.of(scan.dataset)
     origin = scan.notes.format
     if origin == "no labels" and scan.dataset.codings and Path(scan.dataset.codings).exists():
         origin = "labeled in review"
@@ -203,6 +217,7 @@ def describe_labels(scan: DatasetScan, source: Path) -> str:
         ("Kind", _kind(scan, index)),
         ("Not used", _unlisted(scan, index)),
         ("Sheet", _sheet(scan)),
+        *(("Joined", order) for order in _file_orders(scan)),
         ("Regions", first_few(regions)),
         ("Classes", first_few(_class_sizes(scan), _MAX_CLASSES) or "none"),
         ("Columns", ", ".join(used)),

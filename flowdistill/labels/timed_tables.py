@@ -56,7 +56,8 @@ def listing_row(origin: str, cells: Mapping[str, str], video: str) -> Row:
     group, subset, rater = (cells.get(role, "") for role in ("group", "subset", "rater"))
     path = cells.get("path", video)
     region = cells.get("region", "")
-    return Row(origin, path, group=group, subset=subset, rater=rater, region=region, is_foreign="path" not in cells)
+    row = Row(origin, path, group=group, subset=subset, rater=rater, region=region, subject=cells.get("subject", ""))
+    return row._replace(is_foreign="path" not in cells)
 
 
 def _unused_columns(table: LabelTable, notes: LabelNotes) -> list[str]:
@@ -334,6 +335,8 @@ def read_timed_table(path: Path, mapping: Mapping[str, str], notes: LabelNotes, 
         classes: Selects among columns of 0 and 1.
     """
     table = LabelTable(path, mapping, notes, classes=classes)
+    if table.columns.get("group") == "subject" and "subject" not in mapping:
+        table.columns["subject"] = "subject"
     first_row: Mapping[str, str] = next(csv_rows(path), {})
     if "path" not in table.columns and any(split_suffix(cell)[1] in VIDEO_SUFFIXES for cell in first_row.values()):
         raise table.missing("path")

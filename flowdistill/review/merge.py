@@ -5,9 +5,9 @@ The other copy is only read. If there is a conflict that the user has not decide
 
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
+from pathlib import Path, PureWindowsPath
 from typing import Literal
 
 from flowdistill.fitting.run import open_run
@@ -23,7 +23,10 @@ from flowdistill.review.session import Session
 from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.options import parse_options
 from flowdistill.study.regions import Region, read_regions, write_regions
+from pipeline_lib.datasets.matching import video_stem
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.platforms import relative_path
+from pipeline_lib.utils.storage import is_remote
 
 Side = Literal["ours", "theirs"]
 
@@ -113,23 +116,32 @@ def _merge_settings(codings: Codings, theirs: Settings, names: Mapping[str, str]
         "defined": (*ours.defined, *new_classes),
         "former_names": theirs.former_names | ours.former_names,
         "training_coder": coder,
+        "copies": tuple(dict.fromkeys([*ours.copies, *theirs.copies])),
         "versions": ours.versions | versions,
     }
     if not ours.descends_from(theirs):
         codings.store.put(ours.model_copy(update=changes))
 
 
-def _merge_records(store: CodingStore, other: CodingStore, names: Mapping[str, str], report: MergeReport) -> None:
-    # Either copy may have been relinked to compressed videos.
-    our_videos: dict[str, CodedVideo] = {}
-    for video in (record.video for record in store.video_records):
-        our_videos |= dict.fromkeys([*video.former_contents, video.content], video)
+def _our_videos(codings: Codings) -> dict[str, CodedVideo]:
+    """Map the digest of every known copy of a video to this study's file. Either run may have been relinked."""
+    videos = codings.video_files
+    num_videos = 0
+    while num_videos < len(videos):
+        num_videos = len(videos)
+        for pair in codings.store.settings.copies:
+            for known, other in (pair, pair[::-1]):
+                if known in videos:
+                    videos.setdefault(other, videos[known])
+    return videos
 
+
+def _merge_records(codings: Codings, other: CodingStore, names: Mapping[str, str], report: MergeReport) -> None:
+    store = codings.store
+    videos = _our_videos(codings)
     merged = {}
     for theirs in sorted(other.video_records, key=lambda record: record.title):
-        contents = [theirs.video.content, *theirs.video.former_contents]
-        video = next((our_videos[content] for content in contents if content in our_videos), theirs.video)
-        theirs = theirs.renamed(names).attached_to(video)
+        theirs = theirs.renamed(names).attached_to(videos.get(theirs.video.content, theirs.video))
         ours = store.records.get(theirs.key)
         assert not isinstance(ours, Settings)
 
@@ -149,36 +161,46 @@ def _merge_records(store: CodingStore, other: CodingStore, names: Mapping[str, s
     store.replace(merged)
 
 
-def _keyed_rows(sheet: Sheet) -> dict[tuple[str, str, int], dict[str, str]]:
+def _keyed_rows(sheet: Sheet, stems: Mapping[str, str]) -> dict[tuple[str, str, int], dict[str, str]]:
     """Key the rows by their file and region. The trials of one video are numbered in order."""
     rows = {}
     counts: Counter[tuple[str, str]] = Counter()
     for row in sheet.rows:
         cells = {column_role(column): cell for column, cell in row.items()}
-        place = (cells["file"], cells.get("region", ""))
+        stem = video_stem(PureWindowsPath(cells["file"]).name)
+        place = (stem if stem in stems else cells["file"], cells.get("region", ""))
         counts[place] += 1
         rows[*place, counts[place]] = row
     return rows
 
 
-def _merge_sheets(ours: Sheet, theirs: Sheet, report: MergeReport) -> Sheet:
-    """Add the rows, columns and cells that only the other sheet has."""
+def _merge_sheets(ours: Sheet, theirs: Sheet, files: Collection[str], report: MergeReport) -> Sheet:
+    """Add the rows, columns and cells that only the other sheet has. ``files`` are the videos of this study."""
+    # The other copy may keep the same videos in a different folder.
+    counts = Counter(Path(file).stem for file in files)
+    stems = {Path(file).stem: file for file in files if counts[Path(file).stem] == 1 and not is_remote(file)}
     columns = {column_role(column) or column.lower(): column for column in ours.columns}
     spellings = {name: columns.setdefault(column_role(name) or name.lower(), name) for name in theirs.columns}
     empty = dict.fromkeys(columns.values(), "")
     merged = Sheet(ours.path, list(empty), [empty | row for row in ours.rows])
 
-    rows = _keyed_rows(merged)
-    for key, their_row in _keyed_rows(theirs).items():
+    rows = _keyed_rows(merged, stems)
+    for key, their_row in _keyed_rows(theirs, stems).items():
         name = " ".join(filter(None, key[:2]))
         if key not in rows:
             merged.rows.append(empty | {spellings[column]: cell for column, cell in their_row.items()})
+            if key[0] in stems and "|" not in merged.rows[-1][columns["file"]]:
+                merged.rows[-1][columns["file"]] = relative_path(stems[key[0]], ours.path.parent)
             report.changes.append(f"The sheet has a new row for {name}.")
             continue
         for column, cell in their_row.items():
             own = rows[key][spellings[column]]
             description = f"the {column} of {name} in the sheet: this copy has {own}; the other copy has {cell}"
-            if cell not in ("", own) and (not own or report.takes_theirs(description)):
+            if (
+                column_role(column) != "file"
+                and cell not in ("", own)
+                and (not own or report.takes_theirs(description))
+            ):
                 rows[key][spellings[column]] = cell
                 report.changes.append(f"The {column} of {name} in the sheet is now {cell}.")
     return merged
@@ -216,9 +238,10 @@ def _merge_study_files(session: Session, other: Path, report: MergeReport) -> di
     if regions != ours:
         writers[path] = lambda: write_regions(path, regions)
 
+    files = {file for observation in session.recordings.observations for file in observation.files}
     num_changes = len(report.changes)
     their_sheet = read_sheet(Path(options.sheet) if options and options.sheet else RunLayout(other).sheet())
-    sheet = _merge_sheets(read_sheet(Path(dataset.sheet)), their_sheet, report)
+    sheet = _merge_sheets(read_sheet(Path(dataset.sheet)), their_sheet, files, report)
     if len(report.changes) > num_changes:
         writers[sheet.path] = lambda: write_sheet(sheet)
     return writers
@@ -250,7 +273,7 @@ def merge_copy(
             codings = session.labels.codings
             names = _align_classes(codings, theirs, report)
             _merge_settings(codings, theirs.settings, names, report)
-            _merge_records(session.store, theirs, names, report)
+            _merge_records(codings, theirs, names, report)
             step.notes += [{"action": "merge", "change": change} for change in report.changes]
         return report
 

@@ -406,4 +406,8 @@ class Recordings:
             for coder in sorted(recording.codings, key=lambda name: name != recording.coder):
                 for label, start, end, _ in recording.codings[coder].rows():
                     times = recording.observation.in_file(start, min(end, recording.seconds))
-                    yield row | times._asdict() | {"label": label, "coder": coder}
+                    yield (
+                        row
+                        | times._asdict()
+                        | {"label": label, "coder": coder, "subject": recording.observation.subject}
+                    )

@@ -1,12 +1,10 @@
 """Open a run of ``flowdistill fit`` for review: save edits, retrain the model, and record the learning curve."""
 
-import getpass
 import json
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
@@ -20,8 +18,8 @@ from flowdistill.fitting.run import is_up_to_date, open_run
 from flowdistill.fitting.status import FitStatus, clear_status, read_status
 from flowdistill.labels.codings import MISSING_CLASS_WARNING, Codings
 from flowdistill.labels.edits import CONFLICT_ACTIONS, STUDY_ACTIONS, Edit, to_csv
+from flowdistill.labels.paths import VideoIndex
 from flowdistill.labels.recording_codings import UNNAMED
-from flowdistill.labels.recordings import follow_videos
 from flowdistill.labels.scan import EXPORT_COLUMN
 from flowdistill.labels.sheet import Sheet, complete_sheet, set_subject, write_sheet
 from flowdistill.labels.store import CodingStore
@@ -47,10 +45,10 @@ from pipeline_lib.artifacts.atomic import unshare, write_bytes, write_json
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.provenance import artifact_digest
 from pipeline_lib.datasets.label_tables import split_labels
-from pipeline_lib.datasets.matching import FileIndex
 from pipeline_lib.datasets.reserved_labels import ANNOTATED, BACKGROUND, MARKERS
 from pipeline_lib.utils.caches import python_environment
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.platforms import user_name
 from pipeline_lib.utils.process_tree import stop_process_tree
 from pipeline_lib.utils.storage import as_path
 from pipeline_lib.video.content import file_identity
@@ -74,13 +72,6 @@ def _table(rows: Sequence[Mapping[str, Any]], other_columns: Sequence[str]) -> b
     times = ["start", "end"] if any(row.get("end") for row in rows) else []
     region = ["region"] if any(row.get("region") for row in rows) else []
     return to_csv(["path", *region, "label", *times, *other_columns], rows)
-
-
-def _login_name() -> str:
-    # A container may run as a user who has no name.
-    with suppress(OSError, KeyError, ImportError):
-        return getpass.getuser()
-    return ""
 
 
 class Session:
@@ -227,7 +218,7 @@ class Session:
     @property
     def author(self) -> str:
         """The name under which edits are saved: the coder, or else the login name."""
-        return self.coder or _login_name()
+        return self.coder or user_name() or ""
 
     def _parse(self, request: Mapping[str, Any]) -> tuple[ReviewVideo | None, Edit]:
         """Validate a request, and return its video and its edit. The coder is set here, never taken from the page."""
@@ -330,7 +321,7 @@ class Session:
     def _complete_sheet(self) -> Sheet:
         if self._sheet is None:
             raise UserError(f"{self.run.name} has no sheet. Only runs on recordings have one.")
-        return complete_sheet(self._sheet, self.recordings.observations, self._index().moved)
+        return complete_sheet(self._sheet, self.recordings.observations, self._new_folder)
 
     def sheet(self) -> dict[str, Any]:
         """Return the study sheet for editing, with a row for each recording that the file does not list yet."""
@@ -366,27 +357,31 @@ class Session:
             self.recordings.edited(video).observation,
             subject,
             self.recordings.observations,
-            self._index().moved,
+            self._new_folder,
         )
         self.replace_source(sheet.path, lambda: write_sheet(sheet))
 
-    def _index(self) -> FileIndex:
-        """Index the videos, which the sheet and the regions may still name by their former paths."""
+    @property
+    def _new_folder(self) -> str:
+        return self._dataset.videos[0] if self._dataset.is_relocated else ""
+
+    def _index(self) -> VideoIndex:
+        """Index the videos, in order to read the paths of the regions as ``fit`` does."""
         folders = [folder for folder in self._dataset.videos if as_path(folder).is_dir()]
-        return FileIndex(folders, renamed=self._dataset.renamed if folders else None)
+        return VideoIndex(folders, self._dataset.is_relocated)
 
     def _read_regions(self) -> dict[str, list[Region]]:
         return read_regions(self._regions) if self._regions and self._regions.is_file() else {}
 
     def regions(self, video: ReviewVideo) -> list[Region]:
         """Return all regions of a video's file."""
-        return regions_for(follow_videos(self._read_regions(), self._index()), video.file)
+        regions = self._read_regions()
+        return regions_for(self._index().relocate_regions(regions) if any(regions) else regions, video.file)
 
     def _portable_path(self, file: str) -> str:
         """Return a video's path relative to the video folder, so that it stays valid when the project is moved."""
         roots = [root for root in self._dataset.videos if file.startswith(f"{root}/")]
-        name = file.removeprefix(f"{roots[0]}/") if roots else file
-        return next((former for former, new in (self._dataset.renamed or {}).items() if new == name), name)
+        return file.removeprefix(f"{roots[0]}/") if roots else file
 
     def set_regions(self, video: ReviewVideo, boxes: Mapping[str, Sequence[float]], for_all: bool) -> None:
         """Replace the regions of a video's file. Each region immediately becomes a recording that can be coded.
@@ -401,7 +396,7 @@ class Session:
         index = self._index()
         regions = {}
         for path, saved in self._read_regions().items():
-            (current_path,) = follow_videos({path: saved}, index)
+            (current_path,) = index.relocate_regions({path: saved})
             if not names_video(current_path, video.file):
                 regions[path] = saved
         drawn = [make_region(name, box, "Region") for name, box in boxes.items()]
@@ -420,8 +415,8 @@ class Session:
         """Return the user's labels with the edits applied, as a CSV that ``fit`` reads."""
         self.check_conflicts()
         rows = [row | {EXPORT_COLUMN: self.run.name} for row in self.labels.rows()]
-        coder = ["coder"] if any(row.get("coder") for row in rows) else []
-        return _table(rows, ["group", "subset", *coder, EXPORT_COLUMN])
+        names = [column for column in ("subject", "coder") if any(row.get(column) for row in rows)]
+        return _table(rows, ["group", "subset", *names, EXPORT_COLUMN])
 
     def selection(self, num_next: int | None, num_doubtful: int | None) -> bytes:
         """Return a CSV of the ``num_next`` videos to label next, or else of the ``num_doubtful`` labels to check."""

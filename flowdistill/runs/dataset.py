@@ -21,9 +21,8 @@ _FORMATS = {
 class FitDataset(DatasetConfig):
     """The workflow's description of a dataset, extended by the settings that only ``flowdistill fit`` has."""
 
-    renamed: dict[str, str] | None = Field(default=None, exclude_if=lambda renamed: renamed is None)
-    """Set by ``flowdistill fit --videos`` for videos that were moved to the first directory. Annotated paths are then
-    matched by their end, and this mapping gives the new relative path of each renamed video."""
+    is_relocated: bool = False
+    """Whether the first directory was given with ``--videos``, so that paths may lack their leading folders in it."""
     codings: PathText | None = Field(default=None, exclude_if=lambda path: path is None)
     """The folder in which ``flowdistill review`` stores labels. It need not exist yet."""
     regions: PathText | None = Field(default=None, exclude_if=lambda path: path is None)

@@ -13,7 +13,7 @@ from pathlib import Path, PureWindowsPath
 from typing import Any, Literal, Self
 
 import yaml
-from pydantic import Field, ValidationError
+from pydantic import ConfigDict, Field, ValidationError
 
 from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.spec import HEADER, run_layout
@@ -54,8 +54,6 @@ class FitOptions(Section):
     """The label file, or the folder of videos."""
     videos: str | None = None
     """The folder that holds the videos, if they are not where the label file says."""
-    renamed: dict[str, str] | None = None
-    """Written by --videos: the new path, below that folder, of each video that was recognized by its content."""
     kind: Literal["clips", "recordings"] | None = None
     """Either clips or recordings. By default, it is inferred from the labels and the duration of the videos."""
     classes: list[str] = []
@@ -115,20 +113,28 @@ class FitOptions(Section):
 
 
 class KnownVideo(Section):
-    """The size in bytes and the SHA-256 by which a video is recognized after it has been moved or renamed."""
+    """A video file as the last fit saw it."""
 
-    size: int
-    digest: str
+    content: str
+    """The digest by which codings refer to the file."""
+    seconds: float | None = None
+    size: tuple[int, int] | None = None
+    """The width and height of a recording."""
+    is_coded: bool = False
+    """Whether it is a recording with labels."""
 
 
 class LastFit(Section):
     """What a run remembers about its last fit. It helps to find moved files, and never affects the model."""
 
+    model_config = ConfigDict(extra="ignore")
+
     folder: str = ""
     """Where the run was. If only the run has been moved since, its relative paths still start there."""
     window: float | None = None
     label_files: list[str] = []
-    videos: dict[str, KnownVideo] = {}
+    files: dict[str, KnownVideo] = {}
+    """The videos, by their ``stored_path``."""
 
     @classmethod
     def read(cls, run: Path) -> Self:
@@ -136,6 +142,10 @@ class LastFit(Section):
         with suppress(OSError, ValidationError):
             return cls.model_validate_json(RunLayout(run).last_fit().read_bytes())
         return cls()
+
+    def write(self, run: Path) -> None:
+        """Replace the record of a run."""
+        write_bytes(RunLayout(run).last_fit(), self.model_dump_json(indent=1).encode())
 
 
 def absolute_path(path: str | Path, start: Path = Path()) -> str:
@@ -178,6 +188,11 @@ def parse_options(run: Path) -> FitOptions:
     """Read the options of a run without checking its links. Use ``read_options`` unless you write nothing."""
     layout = RunLayout(run.absolute())
     values = read_yaml(layout.config())
+    if values.pop("renamed", None):
+        raise UserError(
+            f"{layout.config()}: a run no longer remembers renamed videos. Correct the paths in your label files as "
+            "the entry `renamed` says, and then delete that entry."
+        )
     if "fusions" in values:
         values = _from_workflow_config(run, values)
     return FitOptions.parse(values, f"{layout.config()}: ").map_paths(path_resolver(run))
@@ -230,15 +245,20 @@ def _from_workflow_config(run: Path, config: Mapping[str, Any]) -> dict[str, Any
     }
 
 
+def own_files(run: Path, options: FitOptions) -> list[str]:
+    """List the label files, the sheet and the regions file that the options of a run lead to."""
+    files = [options.labels, *map(path_resolver(run), LastFit.read(run).label_files), options.sheet, options.regions]
+    return [file for file in dict.fromkeys(files) if file and not is_remote(file) and not Path(file).is_dir()]
+
+
 def annotation_files(run: Path) -> list[Path]:
     """List the files that hold the labels, edits, regions and sheet of a run, so that no command overwrites them."""
     options = read_options(run)
     if options is None:
         return []
     layout = RunLayout(run)
-    files: list[str | Path] = [options.labels, *map(path_resolver(run), LastFit.read(run).label_files)]
+    files: list[str | Path] = [*own_files(run, options), layout.regions(), layout.sheet()]
     files += [layout.old_edit_log(), *layout.codings().glob("*.json")]
-    files += [options.regions or layout.regions(), options.sheet or layout.sheet()]
     return [Path(file) for file in files if Path(file).is_file()]
 
 

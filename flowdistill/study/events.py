@@ -66,6 +66,7 @@ class Row(NamedTuple):
         file_frames: The number of frames that the file must have, if the rows of a table are assumed to be frames.
         region: The name of a region, or an empty string if the entry applies to the whole video.
         subject: Who showed the behavior, if known. In a video with regions, it names the region.
+        session: A name that the files of one BORIS playlist share, so that cross-validation keeps them together.
         ethogram: The classes that its file has a column or a tier for. None if the file can name any class.
     """
 
@@ -84,6 +85,7 @@ class Row(NamedTuple):
     subject: str = ""
     ethogram: frozenset[str] | None = None
     annotation: str = ""
+    session: str = ""
 
     @property
     def is_event(self) -> bool:

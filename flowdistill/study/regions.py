@@ -99,13 +99,18 @@ def read_regions(path: Path) -> dict[str, list[Region]]:
 
 
 def write_regions(path: Path, regions: Regions) -> None:
-    """Atomically write the CSV that ``read_regions`` reads."""
+    """Atomically write the result of ``format_regions``."""
+    write_bytes(path, format_regions(regions))
+
+
+def format_regions(regions: Regions) -> bytes:
+    """Format the CSV that ``read_regions`` reads."""
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
     writer.writerow(COLUMNS)
     for video, video_regions in regions.items():
         writer.writerows((video, *region) for region in video_regions)
-    write_bytes(path, text.getvalue().encode())
+    return text.getvalue().encode()
 
 
 def parse_regions(options: Iterable[str]) -> dict[str, list[Region]]:

@@ -23,7 +23,7 @@ NO_CLASS = "-"
 SPLIT_ROLES = ("group", "subset")
 """The roles that every format has."""
 TIME_ROLES = ("start", "end", "time", "first_frame", "last_frame", "frame")
-ROLES = ("path", "label", *TIME_ROLES, "duration", "rater", "region", *SPLIT_ROLES)
+ROLES = ("path", "label", *TIME_ROLES, "duration", "rater", "region", "subject", *SPLIT_ROLES)
 """The roles that a column of a table can have."""
 
 _SYNONYMS = {

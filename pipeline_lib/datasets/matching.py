@@ -6,7 +6,7 @@ import os
 import stat
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import closing
 from itertools import takewhile
 from pathlib import Path
@@ -15,7 +15,6 @@ from typing import Any
 from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.config.data import Filter
 from pipeline_lib.datasets.annotation_files import composed, read_lines
-from pipeline_lib.datasets.moved import MovedVideos
 from pipeline_lib.datasets.schema import ListedVideo
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import forward_slashes, normalize_path, relative_path
@@ -175,10 +174,9 @@ class FileIndex:
     Args:
         roots: The directories to search. If a name occurs in several of them, the first one wins.
         folders: Index directories of frames instead of files.
-        renamed: ``DatasetConfig.renamed``, if the videos were moved after they had been annotated.
     """
 
-    def __init__(self, roots: Sequence[str], folders: bool = False, renamed: Mapping[str, str] | None = None) -> None:
+    def __init__(self, roots: Sequence[str], folders: bool = False) -> None:
         self.roots = [as_path(root).as_posix() for root in roots]
         self.folders = folders
         self._paths: dict[str, str] = {}
@@ -195,7 +193,6 @@ class FileIndex:
                 self._paths.setdefault(composed(path), path)
                 name = composed(path.rsplit("/", 1)[1])
                 self._by_stem[name if folders else split_suffix(name)[0]].append(path)
-        self.moved = None if renamed is None else MovedVideos(self.roots[0], self.files(), renamed)
 
         # Files with several suffixes come last, so that `ID.mp4` is preferred to `ID.mp4.mkv`.
         for stem in [] if folders else [stem for stem in self._by_stem if "." in stem]:
@@ -227,9 +224,6 @@ class FileIndex:
         same name, prefer one in a directory named after one of ``labels``, then one with the given suffix, then root
         order.
         """
-        files = self.moved.find(name) if self.moved else []
-        if len(files) == 1:
-            return files[0]
         if is_remote(name):
             return self._paths.get(str(as_path(name)))
 

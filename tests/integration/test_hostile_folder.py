@@ -34,6 +34,9 @@ COMMANDS = (
     "export . --no-onnx",
     "export model.safetensors --no-onnx",
     "data check .",
+    "merge . .",
+    "resolve . --page all",
+    "relink . --yes",
     "gc . --yes",
 )
 """Every command that accepts a run, with paths relative to the run."""

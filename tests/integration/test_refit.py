@@ -84,6 +84,7 @@ class Video:
     seed: int
     label: str
     group: str
+    num_remuxes: int = 0
 
 
 def event_start(seed: int) -> float:
@@ -153,9 +154,10 @@ class Project(RuleBasedStateMachine):
     def pick(self, index: int) -> str:
         return sorted(self.videos)[index % len(self.videos)]
 
-    def write_video(self, path: Path, seed: int) -> None:
+    def write_video(self, path: Path, seed: int, num_remuxes: int = 0) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(video_bytes(self.kind, seed))
+        # Players skip an empty box of the type `free`.
+        path.write_bytes(video_bytes(self.kind, seed) + num_remuxes * b"\0\0\0\x08free")
 
     def table(self, paths: list[Any]) -> pd.DataFrame:
         table = pd.DataFrame(self.videos.values()).assign(path=paths)
@@ -164,7 +166,7 @@ class Project(RuleBasedStateMachine):
             table["end"] = table["start"] + self.event_seconds
         if self.joins_files:
             table.loc[1, "group"] = table.loc[0, "group"]
-        return table.drop(columns=["file", "seed"])
+        return table.drop(columns=["file", "seed", "num_remuxes"])
 
     def trials(self) -> list[tuple[list[str], float, float | None]]:
         """List the files, start and end of each trial. Only the first recording is ever joined or divided."""
@@ -197,6 +199,18 @@ class Project(RuleBasedStateMachine):
         self.write_sources(self.folder)
         options = self.unsaved_options | options
         options["reset"] = [name for name, value in options.items() if value is None]
+        try:
+            return self.call_fit(options)
+        except UserError as error:
+            if "flowdistill resolve" not in str(error):
+                raise
+        STEPS["conflicts"] += 1
+        if options.get("dry_run"):
+            return self.result
+        assert main(["resolve", str(self.run), "--page" if self.num_names % 2 else "--file", "all"]) == 0
+        return self.call_fit(options)
+
+    def call_fit(self, options: dict[str, Any]) -> FitResult:
         if self.uses_dataframe:
             paths = [self.video_folder / video.file for video in self.videos.values()]
             return fit(self.table(paths), self.run, cores=1, **options)
@@ -207,7 +221,7 @@ class Project(RuleBasedStateMachine):
     def fresh_fit(self) -> FitResult:
         folder = self.new_folder()
         for name, video in self.videos.items():
-            self.write_video(folder / "videos" / name, video.seed)
+            self.write_video(folder / "videos" / name, video.seed, video.num_remuxes)
         plugin = f"tint_{self.num_names}"
         self.write_sources(folder, plugin)
         (folder / "run").mkdir()
@@ -219,7 +233,8 @@ class Project(RuleBasedStateMachine):
     def needed_features(self) -> set[tuple[object, ...]]:
         window = self.options.get("window") or (2 if self.event_seconds == 2 else 1)
         settings = (self.options.get("regions"), window, self.shift, self.gain)
-        return {(*(self.videos[name].seed for name in names), *span, *settings) for names, *span in self.trials()}
+        contents = {name: (video.seed, video.num_remuxes) for name, video in self.videos.items()}
+        return {(*map(contents.get, names), *span, *settings) for names, *span in self.trials()}
 
     def predict(self, model: Any, video: Path) -> np.ndarray:
         return (model.predict(video) if self.kind == "clips" else model.timeline(video)).probabilities
@@ -302,11 +317,18 @@ class Project(RuleBasedStateMachine):
     def remove_video(self, index: int) -> None:
         (self.video_folder / self.videos.pop(self.pick(index)).file).unlink()
 
-    @precondition(lambda self: "videos" not in self.unsaved_options)
-    @rule(index=INDICES)
-    def replace_video(self, index: int) -> None:
-        video = self.videos[self.pick(index)] = replace(self.videos[self.pick(index)], seed=self.new_number())
-        self.write_video(self.video_folder / video.file, video.seed)
+    @rule(index=INDICES, is_same_footage=st.booleans())
+    def replace_video(self, index: int, is_same_footage: bool) -> None:
+        self.refit()
+        if self.unsaved_options:
+            return
+        video = self.videos[self.pick(index)]
+        seed = video.seed if is_same_footage else self.new_number()
+        self.videos[self.pick(index)] = replace(video, seed=seed, num_remuxes=video.num_remuxes + 1)
+        self.write_video(self.video_folder / video.file, seed, video.num_remuxes + 1)
+        discard = [] if is_same_footage else ["--discard", video.file]
+        assert main(["relink", str(self.run), "--yes", *discard]) == 0
+        self.in_use = set()
 
     @rule(index=INDICES, label=st.sampled_from(["red", "gray", "other"]))
     def change_label(self, index: int, label: str) -> None:
@@ -368,28 +390,31 @@ class Project(RuleBasedStateMachine):
 
     @rule(rename=st.booleans())
     def move_videos(self, rename: bool) -> None:
-        if rename or any(name != video.file for name, video in self.videos.items()):
-            # Only a video that the run has seen can be recognized under a new name.
-            self.refit()
         if rename:
-            for name, video in self.videos.items():
-                self.videos[name] = replace(video, file=video.file.replace("x", "xy"))
-                (self.video_folder / video.file).rename(self.video_folder / self.videos[name].file)
+            # The user corrects the paths in the labels too.
+            for video in self.videos.values():
+                (self.video_folder / video.file).rename(self.video_folder / video.file.replace("x", "xy"))
+            videos = [replace(video, file=video.file.replace("x", "xy")) for video in self.videos.values()]
+            self.videos = {video.file: video for video in videos}
         self.video_folder = self.video_folder.rename(self.new_folder())
         self.unsaved_options["videos"] = self.video_folder
 
     @precondition(lambda self: self.kind == "recordings")
-    @rule(index=INDICES, coder=st.sampled_from(["Ann", "Bo"]), trains=st.booleans())
-    def code(self, index: int, coder: str, trains: bool) -> None:
+    @rule(index=INDICES, coder=st.sampled_from(["Ann", "Bo"]), trains=st.booleans(), on_laptop=st.booleans())
+    def code(self, index: int, coder: str, trains: bool, on_laptop: bool = False) -> None:
         self.refit()
         if self.result.needs:
             return
-        session = Session(self.run, coder)
+        run = shutil.copytree(self.run, self.folder / f"copy {self.new_number()}") if on_laptop else self.run
+        session = Session(run, coder)
         video = list(session.labels.videos.values())[index % len(session.labels.videos)]
         start = session.recordings.edited(video).start
         session.save([{"video": video.handle, "action": "add", "label": "red", "start": start + 1, "end": start + 2}])
         if trains:
             session.train_on(coder)
+        if on_laptop:
+            assert main(["merge", str(self.run), str(run)]) == 0
+            shutil.rmtree(run)
 
     @rule(index=INDICES, label=st.sampled_from(["red", "gray"]), draw_region=st.booleans())
     def review(self, index: int, label: str, draw_region: bool = False) -> None:
@@ -399,13 +424,19 @@ class Project(RuleBasedStateMachine):
         session = Session(self.run)
         assert not session.state()["is_stale"]
         video = list(session.labels.videos.values())[index % len(session.labels.videos)]
+        digest = session.store.digest
+        is_repeated = False
         if draw_region and self.kind == "recordings":
             self.options["regions"] = RIGHT if self.options.get("regions") == LEFT else LEFT
             session.set_regions(video, {"cage": parse_regions([self.options["regions"]])[""][0].box}, for_all=True)
         else:
-            edit = {"action": "label"} if self.kind == "clips" else {"action": "add", "start": 5.2, "end": 5.9}
+            edit: dict[str, object] = {"action": "label"}
+            if self.kind == "recordings":
+                end = session.recordings.edited(video).seconds
+                edit = {"action": "add", "start": end - 0.8, "end": end - 0.1}
             session.save([{"video": video.handle, "label": label, **edit}])
-        assert session.state()["is_stale"]
+            is_repeated = session.store.digest == digest
+        assert session.state()["is_stale"] or is_repeated
 
     @rule(
         step=st.sampled_from(["features", "training", "saving", "publishing"]), count=st.sampled_from([0, 1, 4, 26, 30])
@@ -440,6 +471,7 @@ class Project(RuleBasedStateMachine):
         if dry_run:
             self.fit(dry_run=True, **options)
         else:
+            self.refit()
             with pytest.raises(UserError, match="unknown"):
                 self.fit(encoders="unknown", **options)
 
@@ -602,7 +634,8 @@ def test_predict_reads_the_sheet_and_the_regions_as_fit_does(project: Project, m
 
     for path in list(Path("videos").rename("disk").rglob("*.mp4")):
         path.rename(path.with_stem(f"{path.stem}y"))
-    fit("run", videos="disk", cores=1)
+    assert main(["trust", "run", "--yes"]) == main(["relink", "run", "disk", "--yes"]) == 0
+    fit("run", cores=1)
     pd.testing.assert_frame_equal(predict("disk/day1/003xy.mp4"), events)
     pd.testing.assert_frame_equal(predict("--sheet", "sheet.csv"), events)
 

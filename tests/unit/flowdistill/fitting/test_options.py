@@ -12,15 +12,15 @@ import yaml
 from small_fit import write_clips, write_video
 
 from flowdistill import DataWarning, UserError, fit
-from flowdistill.encoders.store import content_digest
-from flowdistill.fitting.relink import relink
+from flowdistill.fitting.known_videos import find_labels
+from flowdistill.fitting.relink import apply_relink, plan_relink
 from flowdistill.fitting.run import RunState, infer_dataset, is_up_to_date, open_run
 from flowdistill.fitting.sources import PendingSources
 from flowdistill.fitting.status import read_status
 from flowdistill.labels.listing import listed_recordings
 from flowdistill.review.session import Session
 from flowdistill.runs.layout import RunLayout
-from flowdistill.runs.options import FitOptions, KnownVideo, LastFit, read_options, write_options
+from flowdistill.runs.options import FitOptions, LastFit, read_options, write_options
 from flowdistill.runs.spec import HEADER, FitSpec
 from flowdistill.study.regions import parse_regions, read_regions, write_regions
 from pipeline_lib.artifacts.atomic import write_bytes
@@ -62,7 +62,7 @@ def test_the_window_follows_the_labels_unless_it_was_chosen(caplog: pytest.LogCa
 def test_no_option_is_forgotten_when_the_labels_move() -> None:
     configure("clips", kind="recordings", backbone="none", folds=5)
     Path("clips").rename("videos")
-    with pytest.raises(UserError, match="--videos"):
+    with pytest.raises(UserError, match="relink"):
         configure()
 
     configure("videos", force=True)
@@ -191,7 +191,12 @@ def test_labels_sheet_and_regions_follow_videos_that_were_moved_and_renamed(labe
     names = ["z.mp4", "a.mp4", "rise/rise01x.mp4", "rise/rise00x.mp4"]
     for video, name in zip(sorted(Path("disk").glob("*/*")), names, strict=True):
         video.rename(Path("archive", name))
-    assert study(configure(videos="archive")) == study(configure()) == before
+    run = Path("run").absolute()
+    assert len(plan_relink(run, "archive").problems) == 2
+    matches = {"rise00x.mp4": "rise01x.mp4", "rise01x.mp4": "rise00x.mp4"}
+    apply_relink(run, plan_relink(run, "archive", matches))
+    assert study(configure()) == before
+    assert read_options(run).videos is None
 
 
 def test_a_list_with_absolute_paths_can_be_moved_with_its_clips() -> None:
@@ -249,30 +254,29 @@ def test_a_top_level_folder_is_not_searched_for_the_videos_of_a_dataframe(tmp_pa
 
 
 def test_new_labels_keep_the_folder_of_videos_unless_they_bring_their_own(tmp_path: Path) -> None:
-    def pending(labels: object, reset: tuple[str, ...] = (), force: bool = True) -> tuple:
+    def pending(labels: object, reset: tuple[str, ...] = (), force: bool = True) -> str | None:
         with PendingSources(tmp_path / "run", labels, {}, reset, force) as sources:
-            return sources.options.videos, sources.options.renamed
+            return sources.options.videos
 
     clips = (tmp_path / "clips").as_posix()
-    renamed = {"old.mp4": "fall/fall00x.mp4"}
-    write_options(tmp_path / "run", FitOptions(labels=str(tmp_path / "gone.csv"), videos=clips, renamed=renamed))
-    assert pending("run", reset=("folds", "window")) == pending("new.csv", force=False) == (clips, renamed)
-    assert pending("clips") == pending("run", reset=("videos",)) == (None, None)
+    write_options(tmp_path / "run", FitOptions(labels=str(tmp_path / "gone.csv"), videos=clips))
+    assert pending("run", reset=("folds", "window")) == pending("new.csv", force=False) == clips
+    assert pending("clips") is pending("run", reset=("videos",)) is None
 
     table = pd.DataFrame({"path": ["clips/fall/fall00x.mp4"], "label": "a"})
-    assert pending(table) == (f"{clips}/fall", None)
+    assert pending(table) == f"{clips}/fall"
     assert not list(Path("run").glob("*.csv"))
 
-    write_options(tmp_path / "run", FitOptions(labels=clips, videos=clips, renamed=renamed))
-    assert pending("new.csv") == (None, None)
+    write_options(tmp_path / "run", FitOptions(labels=clips, videos=clips))
+    assert pending("new.csv") is None
     with pytest.raises(UserError, match="--force"):
         pending(table, force=False)
 
 
-def relinked(labels: str, **last_fit: object) -> FitOptions:
+def found_labels(labels: str, **last_fit: object) -> str:
     run = Path("run").absolute()
     write_bytes(RunLayout(run).last_fit(), LastFit(folder=run.as_posix(), **last_fit).model_dump_json().encode())
-    return relink(run, FitOptions(labels=str(Path(labels).absolute()), videos=str(Path("clips").absolute())))
+    return find_labels(run, FitOptions(labels=str(Path(labels).absolute()), videos=str(Path("clips").absolute())))
 
 
 def test_labels_are_found_whether_or_not_they_moved_with_the_videos() -> None:
@@ -287,15 +291,4 @@ def test_labels_are_found_whether_or_not_they_moved_with_the_videos() -> None:
         ("old", ["notes/a.csv", "notes/b.csv"], "notes"),
         ("notes", ["notes/a.csv"], "notes"),
     ]:
-        assert Path(relinked(labels, label_files=[f"../{file}" for file in files]).labels) == Path(expected).absolute()
-
-
-def test_identical_videos_are_relinked_to_different_copies_and_a_lost_one_is_named(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    for name in "abc":
-        Path(f"clips/{name}.mp4").write_text("same")
-    videos = dict.fromkeys(["x.mp4", "a.mp4", "y.mp4"], KnownVideo(size=4, digest=content_digest("clips/a.mp4")))
-    renamed = relinked("old", videos=videos | {"lost.mp4": KnownVideo(size=4, digest="other")}).renamed
-    assert (list(renamed), sorted(renamed.values())) == (["x.mp4", "y.mp4"], ["b.mp4", "c.mp4"])
-    assert "lost.mp4" in caplog.text and "x.mp4" not in caplog.text
+        assert Path(found_labels(labels, label_files=[f"../{file}" for file in files])) == Path(expected).absolute()

@@ -53,7 +53,12 @@ def folder(originals: Path, tmp_path: Path) -> Path:
 
 
 def inventory(dataset: FitDataset, folder: Path) -> None:
-    build_inventory(dataset, folder, folder / "probes.jsonl", num_workers=1)
+    build_inventory(
+        dataset.model_copy(update={"cross_validation": dataset.cross_validation or 2}),
+        folder,
+        folder / "probes.jsonl",
+        num_workers=1,
+    )
 
 
 def write(path: Path, *lines: str) -> Path:
@@ -923,7 +928,7 @@ def test_each_trial_gets_its_own_events_annotated_time_and_subset(read: Read) ->
     recordings, warnings = read("short,annotated,0,6 short,early,1,2 short,a,4,4 short,late,6,7", sheet)
     assert [one.events for one in recordings] == [[], [Event("a", 4, 4)], [], []]
     assert [one.annotated for one in recordings] == [[(2, 4)], [(4, 6)], [], []]
-    assert [one.subset for one in recordings] == ["train", "test", "", "unlabeled"]
+    assert [one.subset for one in recordings] == ["train", "test", "", "test"]
     assert [warning.split()[0] for warning in warnings] == ["early", "late"]
 
 
@@ -984,9 +989,9 @@ def test_boris_events_on_a_cut_belong_to_one_file(tmp_path: Path) -> None:
     ]
 
 
-def test_boris_playlists_that_share_a_file_share_a_group(tmp_path: Path) -> None:
+def test_boris_playlists_that_share_a_file_share_a_session(tmp_path: Path) -> None:
     path = project(tmp_path, *(observation(list(files), 2, 4) for files in ("ab", "bc", "a", "de", "f")))
-    groups = {(row.path, row.group) for row in read_rows(path, {}, LabelNotes())}
+    groups = {(row.path, row.session) for row in read_rows(path, {}, LabelNotes())}
     assert sorted(groups) == [("a", "1"), ("b", "1"), ("c", "1"), ("d", "3"), ("e", "3"), ("f", "")]
 
 

@@ -15,6 +15,7 @@ from small_fit import write_video
 from flowdistill.frames.playlist import ObservationReader
 from flowdistill.frames.repeats import fill_repeats
 from flowdistill.labels.hints import likely_pieces
+from flowdistill.labels.paths import VideoIndex
 from flowdistill.labels.scan import scan_dataset
 from flowdistill.labels.sheet import (
     Entry,
@@ -31,7 +32,6 @@ from flowdistill.study.events import Event
 from flowdistill.study.observation import Observation
 from flowdistill.study.regions import Region
 from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.datasets.matching import FileIndex
 from pipeline_lib.utils.errors import UserError
 
 FPS = 15
@@ -329,7 +329,7 @@ def test_a_completed_sheet_has_a_row_for_the_subject_of_each_observation(disk: P
 
 def test_the_rows_about_a_video_include_its_other_pieces_but_no_missing_video(disk: Path) -> None:
     sheet = read_sheet(write_lines(disk / "sheet.csv", "file,observation", "gone,", "2,x", "5.mp4,", "6,x"))
-    kept = rows_about(sheet, [str(disk / "d/6.mp4")], FileIndex([str(disk)]))
+    kept = rows_about(sheet, [str(disk / "d/6.mp4")], VideoIndex([str(disk)]))
     assert ([row["file"] for row in kept.rows], kept.lines) == (["2", "6"], [3, 5])
 
 

@@ -1,0 +1,427 @@
+"""Whatever two people do to their copies of a study, its records say what they meant.
+
+A Hypothesis state machine works on two laptops through the page's API and the command line. It compares the result
+with a model that knows nothing about paths, digests, spans or version vectors: a recording is four slots, each of which
+holds at most one bout, and a video is its seed. ``test_refit`` covers the step from records to models.
+"""
+
+import io
+import shutil
+import tempfile
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import redirect_stdout
+from dataclasses import dataclass, field, replace
+from itertools import count
+from pathlib import Path
+
+import pytest
+from hypothesis import HealthCheck, Phase, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
+from study_files import SECONDS, Bout, write_labels, write_recording
+
+from flowdistill import UserError
+from flowdistill.__main__ import main
+from flowdistill.fitting.run import RunState
+from flowdistill.fitting.sources import PendingSources
+from flowdistill.review.merge import merge_copy
+from flowdistill.review.session import Session
+from flowdistill.runs.spec import FitSpec
+from flowdistill.study.events import Recording
+from pipeline_lib.artifacts import atomic
+from pipeline_lib.artifacts.layout import MANIFEST
+from pipeline_lib.artifacts.tables import read_table
+
+NUM_SLOTS = 4
+SLOT_SECONDS = SECONDS // NUM_SLOTS
+# Nobody edits the video 0, so the label file always has both classes.
+SEEDS = st.integers(1, 3)
+SLOTS = st.integers(0, NUM_SLOTS - 1)
+LAPTOPS = st.integers(0, 1)
+CODERS = st.sampled_from(["", "", "Ann", "Ben"])
+LABELS = st.sampled_from(["rear", "walk"])
+STEPS: Counter[str] = Counter()
+
+
+def bout(label: str, slot: int, margin: float) -> Bout:
+    return label, slot * SLOT_SECONDS + margin, (slot + 1) * SLOT_SECONDS - margin
+
+
+@dataclass(frozen=True)
+class Slot:
+    bout: Bout | None = None
+    is_done: bool = False
+
+
+Slots = tuple[Slot, ...]
+UNCODED: Slots = (Slot(),) * NUM_SLOTS
+
+
+@dataclass(frozen=True)
+class PageCoding:
+    """One coder's work on one video.
+
+    Attributes:
+        base: What the label file said when the coder last edited.
+        touched: The slots that have been edited. ``has_finished`` is set once a slot was marked as done.
+        history: The numbers of all edits, including those that were undone.
+    """
+
+    slots: Slots | None = None
+    base: Slots = UNCODED
+    touched: frozenset[int] = frozenset()
+    has_finished: bool = False
+    history: frozenset[int] = frozenset()
+
+
+@dataclass
+class Laptop:
+    """One copy of the project, and what its user believes to be in it."""
+
+    folder: Path
+    paths: dict[int, str]
+    quality: int = 2
+    page: dict[tuple[int, str], PageCoding] = field(default_factory=dict)
+    sessions: dict[str, Session] = field(default_factory=dict)
+
+    @property
+    def run(self) -> Path:
+        return self.folder / "run"
+
+    def session(self, coder: str = "") -> Session:
+        if coder not in self.sessions:
+            self.sessions[coder] = Session(self.run, coder or None)
+        return self.sessions[coder]
+
+    def seed_of(self, text: str) -> int:
+        [seed] = [seed for seed, path in self.paths.items() if Path(path).name in text]
+        return seed
+
+    def recordings(self) -> dict[int, Recording]:
+        session = self.session()
+        session.store.refresh()
+        return {self.seed_of(one.file): one for one in session.recordings.codings.recordings()}
+
+
+def command(*words: object) -> int:
+    with redirect_stdout(io.StringIO()):
+        return main(list(map(str, words)))
+
+
+class Study(RuleBasedStateMachine):
+    """Two copies of a study. The label file and the sheet are kept equal, as on a shared drive."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.root = Path(tempfile.mkdtemp())
+        self.numbers = count(10)
+        self.laptops: list[Laptop] = []
+        self.listed = dict.fromkeys(range(4), UNCODED)
+        self.listed[0] = (Slot(bout("rear", 0, 0.5), True), Slot(bout("walk", 1, 0.5), True), *[Slot(None, True)] * 2)
+        self.listed[1] = self.listed[0]
+        self.subjects = {seed: f"rat{seed}" for seed in range(4)}
+        self.test_seed: int | None = None
+
+    def teardown(self) -> None:
+        shutil.rmtree(self.root)
+
+    def write_sources(self, laptop: Laptop) -> None:
+        bouts = {}
+        for seed, slots in self.listed.items():
+            bouts[laptop.paths[seed]] = None if slots == UNCODED else [slot.bout for slot in slots if slot.bout]
+        write_labels(laptop.folder / self.label_file, bouts)
+        rows = [
+            f"../{laptop.paths[seed]},{self.subjects[seed]},{'test' * (seed == self.test_seed)}" for seed in range(4)
+        ]
+        (laptop.run / "sheet.csv").write_text("\n".join(["file,subject,subset", *rows]))
+        laptop.sessions.clear()
+
+    def check_labels(self, laptop: Laptop, labels: Path | None = None) -> FitSpec:
+        """Take the steps of `fit` up to the extraction of features."""
+        with PendingSources(laptop.run, labels or laptop.run, {}, (), False) as sources:
+            return sources.commit(RunState(spec=sources.check(1)))
+
+    @initialize(suffix=st.sampled_from(["csv", "boris"]))
+    def start(self, suffix: str) -> None:
+        self.label_file = f"labels.{suffix}"
+        first = Laptop(self.root / "first", {seed: f"videos/{seed:03}x.mp4" for seed in range(4)})
+        first.run.mkdir(parents=True)
+        for seed, path in first.paths.items():
+            write_recording(first.folder / path, seed)
+        self.write_sources(first)
+        self.check_labels(first, first.folder / self.label_file)
+        self.laptops = [first, Laptop(shutil.copytree(first.folder, self.root / "second"), dict(first.paths))]
+        assert command("trust", self.laptops[1].run, "--yes") == 0
+
+    # The model of what the user meant.
+
+    def in_file(self, seed: int, coder: str) -> Slots:
+        return UNCODED if coder else self.listed[seed]
+
+    def owns(self, coding: PageCoding) -> bool:
+        return coding.slots is not None and (coding.slots != coding.base or coding.has_finished)
+
+    def current(self, laptop: Laptop, seed: int, coder: str) -> Slots:
+        coding = laptop.page.get((seed, coder), PageCoding())
+        return coding.slots if self.owns(coding) else self.in_file(seed, coder)
+
+    def conflicts(self, laptop: Laptop) -> set[int]:
+        codings = {seed: laptop.page.get((seed, ""), PageCoding()) for seed in self.listed}
+        return {
+            seed for seed, one in codings.items() if self.owns(one) and self.listed[seed] not in (one.base, one.slots)
+        }
+
+    def allowed_bouts(self, laptop: Laptop, seed: int, slot: int) -> set[Bout | None]:
+        """The coder who has finished the most decides. A bout in unfinished time counts only if nobody finished it."""
+        codings = [self.current(laptop, seed, coder) for coder in ("", "Ann", "Ben")]
+        finished = {coding: sum(one.is_done for one in coding) for coding in codings if coding[slot].is_done}
+        return {coding[slot].bout for coding, size in finished.items() if size == max(finished.values())}
+
+    # The steps.
+
+    def edit(self, laptop: Laptop, seed: int, coder: str, slot: int, new: Slot, is_undone: bool) -> None:
+        """Change one slot on the page."""
+        if not coder and any(self.current(laptop, seed, name) != UNCODED for name in ("Ann", "Ben")):
+            # Without a name, the page would edit the labels of whoever is the primary coder.
+            coder = "Ann"
+        slots = self.current(laptop, seed, coder)
+        old = slots[slot]
+        new = Slot(old.bout, True) if new.is_done else Slot(new.bout, old.is_done)
+        edits = []
+        if new.bout != old.bout:
+            for action, one in [("delete", old.bout), ("add", new.bout)]:
+                edits += [{"action": action, "label": one[0], "start": one[1], "end": one[2]}] if one else []
+        elif new != old:
+            edits = [{"action": "reviewed", "start": slot * SLOT_SECONDS, "end": (slot + 1) * SLOT_SECONDS}]
+        session = laptop.session(coder)
+        handles = [key for key, video in session.labels.videos.items() if laptop.seed_of(video.file) == seed]
+        if not edits or not handles:
+            return
+
+        requests = [edit | {"video": handles[0]} for edit in edits]
+        if not coder and seed in self.conflicts(laptop):
+            with pytest.raises(UserError):
+                session.save(requests)
+            return
+        step = session.save(requests)
+        before = laptop.page.get((seed, coder), PageCoding())
+        coding = replace(before, history=before.history | {next(self.numbers)})
+        if is_undone:
+            session.undo(step)
+        else:
+            coding = replace(
+                coding,
+                slots=(*slots[:slot], new, *slots[slot + 1 :]),
+                base=self.in_file(seed, coder),
+                touched=before.touched | {slot},
+                has_finished=(before.has_finished and self.owns(before)) or new.is_done != old.is_done,
+            )
+        laptop.page[seed, coder] = coding
+        STEPS["edits"] += 1
+
+    @rule(index=LAPTOPS, seed=SEEDS, coder=CODERS, slot=SLOTS, label=LABELS, undo=st.sampled_from([0, 0, 0, 1]))
+    def add_bout(self, index: int, seed: int, coder: str, slot: int, label: str, undo: int) -> None:
+        margin = 0.5 if slot % 2 else 0.625
+        self.edit(self.laptops[index], seed, coder, slot, Slot(bout(label, slot, margin)), bool(undo))
+
+    @rule(index=LAPTOPS, seed=SEEDS, coder=CODERS, slot=SLOTS, undo=st.booleans())
+    def delete_bout(self, index: int, seed: int, coder: str, slot: int, undo: bool) -> None:
+        self.edit(self.laptops[index], seed, coder, slot, Slot(), undo)
+
+    @rule(index=LAPTOPS, seed=SEEDS, coder=CODERS, slots=st.sampled_from([(0, 1), (2, 3), (0, 1, 2, 3)]))
+    def finish(self, index: int, seed: int, coder: str, slots: tuple[int, ...]) -> None:
+        for slot in slots:
+            self.edit(self.laptops[index], seed, coder, slot, Slot(None, True), is_undone=False)
+
+    @rule(seed=SEEDS, slot=SLOTS, label=LABELS, coder=CODERS)
+    def edit_both_copies(self, seed: int, slot: int, label: str, coder: str) -> None:
+        self.add_bout(0, seed, coder, slot, label, undo=0)
+        self.add_bout(1, seed, coder, seed % NUM_SLOTS, "walk", undo=0)
+
+    @rule(seed=SEEDS, slot=SLOTS, label=LABELS)
+    def change_label_file(self, seed: int, slot: int, label: str) -> None:
+        slots = [Slot(one.bout, True) for one in self.listed[seed]]
+        added = Slot(bout(label, slot, 0.5), True)
+        slots[slot] = Slot(None, True) if slots[slot] == added else added
+        self.listed[seed] = tuple(slots) if any(one.bout for one in slots) else UNCODED
+        for laptop in self.laptops:
+            self.write_sources(laptop)
+
+    @rule(seed=SEEDS, subject=st.sampled_from(["rat0", "rat1", "rat2", "rat3"]), is_test=st.booleans())
+    def change_sheet(self, seed: int, subject: str, is_test: bool) -> None:
+        self.subjects[seed] = "held out" if is_test else subject
+        if self.test_seed not in (None, seed) and is_test:
+            self.subjects[self.test_seed] = subject
+        self.test_seed = seed if is_test else None if self.test_seed == seed else self.test_seed
+        for laptop in self.laptops:
+            self.write_sources(laptop)
+
+    @rule(index=LAPTOPS, side=st.sampled_from(["page", "file"]))
+    def resolve(self, index: int, side: str) -> None:
+        laptop = self.laptops[index]
+        assert command("resolve", laptop.run, f"--{side}", "all") == 0
+        for seed in self.conflicts(laptop):
+            coding = laptop.page[seed, ""]
+            kept = replace(coding, base=self.listed[seed]) if side == "page" else PageCoding()
+            laptop.page[seed, ""] = replace(kept, history=coding.history | {next(self.numbers)})
+            STEPS["resolved conflicts"] += 1
+
+    @rule(index=LAPTOPS, side=st.sampled_from(["ours", "theirs"]))
+    def merge(self, index: int, side: str) -> None:
+        laptop, other = self.laptops[index], self.laptops[1 - index]
+        session = laptop.session()
+        report = merge_copy(session, other.run, lambda num: dict.fromkeys(range(1, num + 1), side))
+        titles = [conflict.partition(":")[0] for conflict in report.conflicts]
+        listed = {(laptop.seed_of(title), title.partition(" by ")[2]) for title in titles}
+        assert not merge_copy(session, other.run).changes
+
+        for key, theirs in other.page.items():
+            ours = laptop.page.get(key, PageCoding())
+            history = ours.history | theirs.history
+            is_independent = not (ours.history & theirs.history or ours.touched & theirs.touched)
+            if history in (ours.history, theirs.history):
+                assert key not in listed
+                merged = ours if history == ours.history else theirs
+            elif key in listed:
+                assert not is_independent or ours.base != theirs.base
+                merged = ours if side == "ours" else theirs
+                history |= {next(self.numbers)}
+                STEPS["merge conflicts"] += 1
+            else:
+                merged = self.combined(ours, theirs)
+                STEPS["combined codings"] += 1
+            laptop.page[key] = replace(merged, history=history)
+
+    def combined(self, ours: PageCoding, theirs: PageCoding) -> PageCoding:
+        """Without a conflict, no change of either side may be lost."""
+        if ours.slots is None or theirs.slots is None or ours.slots == theirs.slots:
+            return theirs if ours.slots is None else ours
+        assert ours.base == theirs.base
+        slots = []
+        for own, their, base in zip(ours.slots, theirs.slots, ours.base, strict=True):
+            assert own == their or base in (own, their)
+            slots.append(their if own == base else own)
+        has_finished = ours.has_finished or theirs.has_finished
+        return replace(ours, slots=tuple(slots), touched=ours.touched | theirs.touched, has_finished=has_finished)
+
+    def relink(self, laptop: Laptop, *arguments: object) -> None:
+        before = {path: path.read_bytes() for path in laptop.folder.glob("labels.*")}
+        assert command("relink", laptop.run, *arguments) == 0
+        assert before == {path: path.read_bytes() for path in before}
+        assert command("relink", laptop.run, *arguments, "--yes") == 0
+        laptop.sessions.clear()
+
+    @rule(index=LAPTOPS, moves=st.booleans(), keeps_originals=st.booleans())
+    def compress(self, index: int, moves: bool, keeps_originals: bool) -> None:
+        laptop = self.laptops[index]
+        old_folder = laptop.folder / Path(laptop.paths[0]).parent
+        folder = laptop.folder / f"small{next(self.numbers)}" if moves else old_folder
+        laptop.quality = laptop.quality % 5 + 2
+        laptop.paths = {seed: f"{folder.name}/{Path(path).name}" for seed, path in laptop.paths.items()}
+        for seed, path in laptop.paths.items():
+            write_recording(laptop.folder / path, seed, quality=laptop.quality)
+        if moves and not keeps_originals:
+            shutil.rmtree(old_folder)
+        self.relink(laptop, *[folder] * moves)
+
+    @rule(seed=SEEDS)
+    def rename(self, seed: int) -> None:
+        name = f"{next(self.numbers):03}x.mp4"
+        for laptop in self.laptops:
+            path = laptop.folder / laptop.paths[seed]
+            path.rename(path.with_name(name))
+            laptop.paths[seed] = f"{path.parent.name}/{name}"
+            self.relink(laptop, path.parent)
+
+    @rule(first=SEEDS)
+    def swap_names_and_correct_the_labels(self, first: int) -> None:
+        second = first % 3 + 1
+        for laptop in self.laptops:
+            laptop.paths[first], laptop.paths[second] = laptop.paths[second], laptop.paths[first]
+            for seed in (first, second):
+                write_recording(laptop.folder / laptop.paths[seed], seed, quality=laptop.quality)
+            self.write_sources(laptop)
+            self.check_folds(laptop)
+
+    @rule(index=LAPTOPS, seed=SEEDS)
+    def trim_by_mistake(self, index: int, seed: int) -> None:
+        laptop = self.laptops[index]
+        self.check_folds(laptop)
+        if not laptop.recordings()[seed].annotated:
+            return
+        path = laptop.folder / laptop.paths[seed]
+        write_recording(path, seed, seconds=SECONDS - 0.5)
+        with pytest.raises(UserError, match=path.name):
+            self.check_labels(laptop)
+        assert command("relink", laptop.run, path.parent, "--yes") == 2
+        write_recording(path, seed, quality=laptop.quality)
+
+    @rule(index=LAPTOPS)
+    def fit(self, index: int) -> None:
+        self.check_folds(self.laptops[index])
+
+    def check_folds(self, laptop: Laptop) -> None:
+        if self.conflicts(laptop):
+            with pytest.raises(UserError, match="resolve"):
+                self.check_labels(laptop)
+            return
+        spec = self.check_labels(laptop)
+        STEPS["comparisons of folds"] += 1
+        folds = {}
+        for row in read_table(spec.manifest / MANIFEST).to_pylist():
+            seed = laptop.seed_of(row["path"])
+            is_coded = any(self.current(laptop, seed, coder) != UNCODED for coder in ("", "Ann", "Ben"))
+            expected = "unlabeled" if not is_coded else "validation" if seed == self.test_seed else "train"
+            assert row[f"subset_{spec.final_split}"] == expected
+            subsets = [row[f"subset_{fold}"] for fold in spec.folds]
+            if is_coded:
+                assert folds.setdefault(self.subjects[seed], subsets) == subsets
+                assert seed != self.test_seed or not any(subsets)
+
+    @invariant()
+    def records_match(self) -> None:
+        STEPS["steps"] += 1
+        for laptop in self.laptops:
+            codings = laptop.session().codings
+            assert {laptop.seed_of(conflict.name) for conflict in codings.conflicts()} == self.conflicts(laptop)
+            assert not codings.unused_records()
+            for seed, recording in laptop.recordings().items():
+                assert recording.subject == self.subjects[seed]
+                self.compare(laptop, seed, recording)
+
+    def compare(self, laptop: Laptop, seed: int, recording: Recording) -> None:
+        for coder in ("", "Ann", "Ben"):
+            slots = self.current(laptop, seed, coder)
+            coded = recording.coded_by(coder)
+            assert [event[:3] for event in coded.events] == [slot.bout for slot in slots if slot.bout]
+            is_done = [any(start <= SLOT_SECONDS * slot < end for start, end in coded.annotated) for slot in range(4)]
+            assert is_done == [slot.is_done for slot in slots]
+
+        for slot in range(NUM_SLOTS):
+            bouts = [event[:3] for event in recording.events if event.start // SLOT_SECONDS == slot]
+            allowed = self.allowed_bouts(laptop, seed, slot)
+            if not allowed:
+                stray = {self.current(laptop, seed, coder)[slot].bout for coder in ("", "Ann", "Ben")}
+                allowed = stray - {None} or {None}
+            assert len(bouts) <= 1 and next(iter(bouts), None) in allowed
+
+
+@pytest.fixture(autouse=True)
+def without_fsync(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(atomic, "fsync_path", lambda _: None)
+    yield
+    print(dict(STEPS))
+
+
+@pytest.mark.parametrize(
+    ("num_examples", "num_steps"),
+    [pytest.param(6, 25, marks=pytest.mark.slow), pytest.param(60, 40, marks=pytest.mark.soak)],
+    ids=["medium", "long"],
+)
+def test_the_records_say_what_the_users_meant(num_examples: int, num_steps: int) -> None:
+    options = {"phases": [Phase.generate], "suppress_health_check": list(HealthCheck), "report_multiple_bugs": False}
+    limits = settings(
+        derandomize=num_examples < 10, max_examples=num_examples, stateful_step_count=num_steps, **options
+    )
+    run_state_machine_as_test(Study, settings=limits)

@@ -1,0 +1,254 @@
+"""Merging, relinking, and the equality of all sources of labels, through the command line."""
+
+import json
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+from safetensors.numpy import load_file
+from small_fit import square_frames, write_clips, write_video
+from study_files import code, coded_bouts, write_labels, write_recording
+
+from flowdistill import UserError, fit, load_results, read_observations
+from flowdistill.__main__ import main
+from flowdistill.fitting.run import open_run
+from flowdistill.labels.edits import to_csv
+from flowdistill.labels.file_order import natural_order, order_doubt
+from flowdistill.labels.listing import listed_recordings
+from flowdistill.labels.rewrite import rewrite_paths
+from flowdistill.labels.scan import scan_dataset
+from flowdistill.review.session import Session
+from pipeline_lib.artifacts.layout import MANIFEST
+from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.video.content import hash_file
+
+pytestmark = pytest.mark.filterwarnings("ignore::flowdistill.DataWarning")
+
+BOUTS = {"videos/a.mp4": [("walk", 1, 3)], "videos/b.mp4": [("walk", 5, 7)], "videos/c.mp4": None}
+EXPECTED = {"a": [("walk", 1, 3)], "b": [("walk", 5, 7)], "c": []}
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for seed, path in enumerate(BOUTS):
+        write_recording(path, seed)
+
+
+def check(labels: str | Path | pd.DataFrame = "run", **options: object) -> None:
+    fit(labels, "run", dry_run=True, cores=1, **options)
+
+
+def run(command: str) -> int:
+    return main(command.split())
+
+
+def test_the_subjects_of_a_boris_project_become_groups_and_are_compared_with_the_sheet() -> None:
+    project = write_labels(Path("study.boris"), BOUTS, dict.fromkeys(BOUTS, "alpha"))
+    for columns, subject in [({}, "alpha"), ({"group": "subject"}, "alpha"), ({"subject": ""}, "")]:
+        recordings = scan_dataset(project, columns=columns).recordings
+        assert [(one.observation.subject, one.group) for one in recordings] == [(subject, subject)] * 2 + [("", "")]
+
+    Path("sheet.csv").write_text("file,subject\nvideos/a.mp4,beta\n")
+    scan = scan_dataset(project, sheet=Path("sheet.csv"))
+    assert [one.group for one in scan.recordings] == ["beta", "alpha", ""]
+    assert any("beta" in message and "alpha" in message for message in scan.notes.messages())
+
+
+def test_a_boris_project_is_refused_if_a_video_has_a_different_length() -> None:
+    write_recording("videos/b.mp4", 1, seconds=9)
+    with pytest.raises(UserError, match=r"12 s.*b\.mp4"):
+        scan_dataset(write_labels(Path("study.boris"), BOUTS))
+
+
+@pytest.mark.parametrize(
+    ("names", "is_doubtful"),
+    [
+        ("part2 part10", False),
+        ("video video_1 video_2", False),
+        ("GH010007 GH020007", False),
+        ("GOPR0007 GP010007", False),
+        ("cam1_20241231_235500 cam1_20250101_000000", False),
+        ("2024-01-31_09-59-30 2024-02-01_08-00-00", False),
+        ("09-59-30 10-04-10", False),
+        ("1_0900 2_0930", False),
+        ("GH010007 GH020007 GH010008", True),
+        ("part1_rec7 part2_rec7 part1_rec8", True),
+        ("31-01-2024 01-02-2024", True),
+        ("MVI_9998 MVI_9999 MVI_0001", True),
+        ("235500 000000 000500", True),
+        ("start middle end", True),
+        ("11am 1pm", True),
+    ],
+)
+def test_names_that_do_not_determine_the_order_are_doubted(names: str, is_doubtful: bool) -> None:
+    files = [f"{name}.mp4" for name in names.split()]
+    ordered = sorted(files, key=natural_order)
+    assert bool(order_doubt(ordered)) == is_doubtful == (ordered != files)
+
+
+def test_a_doubtful_order_is_refused_until_the_sheet_states_it() -> None:
+    files = [f"session/{name}.MP4" for name in ("GH010007", "GH020007", "GH010008")]
+    for seed, file in enumerate(files):
+        write_recording(file, seed)
+    Path("sheet.csv").write_text("file\nsession\n")
+    with pytest.raises(UserError, match="order"):
+        read_observations("sheet.csv")
+    Path("sheet.csv").write_text(f"file\n{'|'.join(files)}\n")
+    assert read_observations("sheet.csv")[0].files == tuple(Path(file).absolute().as_posix() for file in files)
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("a.csv", 'Video;subject;label\r\nOLD;rat.mp4;"a;b"\r\n'),
+        ("a.tsv", "Observation id\tSource\nrat\tplayer #1:x.mp4;OLD|player #2:y.mp4\n"),
+        ("a.txt", "OLD 3\nother.mp4 1\n"),
+        ("a.boris", '{"observations": {"rat.mp4": {"events": [], "file": ["OLD"], "length": {"OLD": 1.5}}}}'),
+        ("a.eaf", '<MEDIA_DESCRIPTOR RELATIVE_MEDIA_URL="OLD"/><VALUE>rat.mp4</VALUE>'),
+    ],
+)
+def test_only_the_paths_in_a_label_file_are_rewritten(name: str, text: str) -> None:
+    Path(name).write_bytes(text.replace("OLD", "rat.mp4").encode())
+    content = rewrite_paths(Path(name), lambda path: path.replace("rat", "new/mouse"), {})
+    assert content.decode() == text.replace("OLD", "new/mouse.mp4")
+
+
+@pytest.mark.slow
+def test_a_path_means_what_it_says_after_names_were_swapped() -> None:
+    check(write_labels(Path("events.csv"), BOUTS))
+    Path("videos").rename("archive")
+    write_recording("archive/a.mp4", 1)
+    write_recording("archive/b.mp4", 0)
+    write_labels(Path("events.csv"), {"videos/a.mp4": BOUTS["videos/b.mp4"], "videos/b.mp4": BOUTS["videos/a.mp4"]})
+
+    assert run("relink run archive --yes") == 2
+    assert run("relink run archive --yes --match a.mp4=a.mp4 --match b.mp4=b.mp4") == 0
+    assert coded_bouts("run") == {"a": EXPECTED["b"], "b": EXPECTED["a"]}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_coded_on_page", [False, True])
+def test_a_change_of_length_is_an_error_until_it_is_accepted(is_coded_on_page: bool, capsys) -> None:
+    check(write_labels(Path("events.csv"), BOUTS))
+    name = "c" if is_coded_on_page else "b"
+    code(Session(Path("run"), "Ann"), "c.mp4", [("walk", 2, 4)])
+    write_recording(f"videos/{name}.mp4", 1, seconds=9)
+
+    assert run("fit run --dry-run") == run("relink run --yes") == 2
+    assert capsys.readouterr().err.count("9.00 s") == 2
+    assert run(f"relink run --yes --accept-length {name}.mp4") == run("fit run --dry-run") == 0
+    assert coded_bouts("run") == EXPECTED | {"c": [("walk", 2, 4)]}
+
+
+@pytest.mark.slow
+def test_regions_joined_files_and_codings_follow_smaller_copies_with_new_names() -> None:
+    Path("sheet.csv").write_text("file,region,subject\nvideos,left,rat1\n")
+    Path("events.csv").write_text("path,label,start,end\nvideos,walk,13,15\n")
+    check("events.csv", sheet="sheet.csv", regions="left=0,0,24,32")
+    code(Session(Path("run")), "left", [("walk", 23, 26)], done=None)
+
+    for seed, name in enumerate("abc"):
+        write_recording(f"large/{name}_new.mov", seed, width=96)
+    shutil.rmtree("videos")
+    assert run("relink run large --yes") == run("fit run --dry-run") == 0
+
+    [recording] = listed_recordings(open_run("run").manifest).values()
+    assert [event[:3] for event in recording.events] == [("walk", 13, 15), ("walk", 23, 26)]
+    assert recording.region.box == (0, 0, 48, 64)
+
+
+@pytest.mark.slow
+def test_the_labels_of_clips_follow_converted_copies_and_a_conflict_with_a_dataframe_can_be_resolved() -> None:
+    write_clips(Path("clips"), range(3))
+    table = pd.DataFrame({"path": sorted(Path("clips").glob("*/*")), "label": [*"aaabbb"]})
+    fit(table, "run", backbone="none", cores=1)
+    session = Session(Path("run"))
+    [first] = [handle for handle, video in session.labels.videos.items() if "fall00" in video.name]
+    session.save([{"action": "label", "video": first, "label": "b"}])
+
+    table.loc[0, "label"] = "c"
+    with pytest.raises(UserError, match="resolve"):
+        fit(table, "run", cores=1)
+    assert run("resolve run --page 1") == 0
+
+    write_video(table["path"][0], square_frames("fall", 0, color=(220, 230, 230)))
+    assert run("fit run --cores 1") == 2
+    assert run("relink run --yes") == run("fit run --cores 1") == 0
+    assert list(Session(Path("run")).results()["label"]) == [*"baabbb"]
+
+
+@pytest.mark.slow
+def test_a_merge_brings_classes_subjects_and_an_old_log_and_waits_for_every_choice(capsys) -> None:
+    check(write_labels(Path("events.csv"), BOUTS))
+    ann, ben = Session(Path("run")), Session(shutil.copytree(Path("run"), Path("ben")))
+    ann.save([{"action": "rename", "label": "walk", "name": "amble"}])
+    code(ann, "a.mp4", [("amble", 5, 6)], done=None)
+    code(ben, "a.mp4", [("walk", 5.5, 7)], done=None)
+    code(ben, "c.mp4", [("walk", 1, 2), ("rear", 3, 4)])
+    ben.set_subject(next(iter(ben.labels.videos.values())), "rat1")
+
+    before = coded_bouts("run")
+    assert run("merge run ben") == 2
+    assert "5.5" in capsys.readouterr().err
+    assert coded_bouts("run") == before and not Path("run/sheet.csv").exists()
+
+    assert run("merge run ben --theirs 1") == run("merge ben run") == 0
+    expected = {
+        "a": [("amble", 1, 3), ("amble", 5.5, 7)],
+        "b": [("amble", 5, 7)],
+        "c": [("amble", 1, 2), ("rear", 3, 4)],
+    }
+    assert coded_bouts("run") == coded_bouts("ben") == expected
+    assert load_results("run").table()["subject"][0] == "rat1"
+    [discarded] = Path("run/codings/history").glob("*.json")
+    assert ["bout", "amble", 5, 6] in json.loads(discarded.read_text())["marks"]
+
+    Path("old").mkdir()
+    row = {"id": 1, "action": "add", "content": hash_file(Path("videos/b.mp4"), False), "label": "walk"}
+    Path("old/edits.csv").write_bytes(to_csv([*row, "start", "end"], [row | {"start": 9, "end": 10}]))
+    assert run("merge run old") == 0
+    assert coded_bouts("run")["b"] == [("amble", 5, 7), ("amble", 9, 10)]
+    assert [path.name for path in Path("old").iterdir()] == ["edits.csv"]
+
+
+@pytest.mark.slow
+def test_a_csv_a_boris_project_and_the_page_give_the_same_folds_model_and_results() -> None:
+    shutil.rmtree("videos")
+    bouts = {}
+    for seed in range(5):
+        labels = ["rise" if (index + seed) % 3 == 0 else "fall" for index in range(9)]
+        write_video(Path(f"videos/{seed}x.mp4"), np.concatenate([square_frames(label, seed) for label in labels]))
+        starts = [index for index, label in enumerate(labels) if label == "rise"]
+        bouts[f"videos/{seed}x.mp4"] = [
+            ("rise", round(0.8 * index, 1), round(0.8 * index + 0.8, 1)) for index in starts
+        ]
+    subjects = dict(zip(bouts, ["ann", "ann", "bea", "cy", "di"], strict=True))
+    sheet = pd.DataFrame({"file": list(bouts), "subset": ["train"] * 4 + ["test"]})
+    sheet.to_csv("sheet.csv", index=False)
+    sheet.assign(subject=subjects.values()).to_csv("page_sheet.csv", index=False)
+
+    fit("videos", "page", sheet="page_sheet.csv", kind="recordings", dry_run=True, cores=1)
+    session = Session(Path("page"))
+    for path in bouts:
+        code(session, Path(path).name, bouts[path], done=(0, 7.2))
+    results = [fit("page", cores=1)]
+    for name in ("events.csv", "study.boris"):
+        shutil.copytree("page/cache/features", f"{name}.run/cache/features")
+        results.append(fit(write_labels(Path(name), bouts, subjects, 7.2), f"{name}.run", sheet="sheet.csv", cores=1))
+
+    def outcome(run: Path) -> dict[str, object]:
+        manifest = read_table(open_run(run).manifest / MANIFEST).to_pandas()
+        return {
+            "folds": manifest.filter(regex="^(path|group|subset_)").to_dict(),
+            "model": load_file(run / "model.safetensors"),
+            "results": load_results(run).table(by_subject=True).astype(str).to_dict(),
+            "validation": load_results(run).validation().astype(str).to_dict(),
+        }
+
+    assert open_run("page").window == 1
+    assert list(outcome(results[0].run)["folds"]["subset_4"].values()) == ["train"] * 4 + ["validation"]
+    for result in results[1:]:
+        np.testing.assert_equal(outcome(result.run), outcome(results[0].run))
