@@ -43,7 +43,7 @@ SOURCES = (
 TESTS = {
     "integration": "fit_loop refit review* study_results study_sheet",
     "unit": "plugins",
-    "unit/data": "activity edit* events following_zoom footage label* observations recording_edits views",
+    "unit/data": "activity codings events following_zoom footage label* observations suggestions views",
     "unit/fit": "*",
     "unit/inference": "*",
     "unit/measures": "*",

@@ -70,6 +70,7 @@ class RelinkPlan:
     Attributes:
         options: The new options of the run.
         has_recordings: Whether the videos are recordings rather than clips.
+        drops_folder: Whether the run stops using ``--videos``, so that every path has to be spelled out.
         links: The videos whose path or content changes.
         files: The new content of each label file, sheet and regions file that changes.
         discarded: The contents of the videos whose codings are moved to the history.
@@ -79,6 +80,7 @@ class RelinkPlan:
 
     options: FitOptions
     has_recordings: bool
+    drops_folder: bool = False
     links: list[Link] = field(default_factory=list)
     files: dict[Path, bytes] = field(default_factory=dict)
     discarded: dict[str, str] = field(default_factory=dict)
@@ -225,7 +227,7 @@ def _make_links(
         if file is None:
             continue
         if contents[file] == old.content.partition("#")[0]:
-            if Path(path).is_absolute() and (file, digests[file]) != (path, old.content):
+            if Path(path).is_absolute() and (plan.drops_folder or (file, digests[file]) != (path, old.content)):
                 plan.links.append(Link(path, old, file, old.model_copy(update={"content": digests[file]})))
             continue
 
@@ -247,14 +249,14 @@ def _make_links(
 
 
 def _path_corrector(
-    known: Sequence[str], links: Sequence[Link], base: str | Path, joins_files: bool
+    known: Sequence[str], plan: RelinkPlan, base: str | Path, joins_files: bool
 ) -> Callable[[str], str]:
     """Return a function that replaces a path as a file states it by the path of the new video, relative to ``base``.
 
     A folder or a pattern stands for consecutive files. If their names have changed, it is replaced by all of them in a
     sheet (``joins_files``), and by the first of them in a label file.
     """
-    moves = {link.old_path: link.path for link in links}
+    moves = {link.old_path: link.path for link in plan.links if plan.drops_folder or link.path != link.old_path}
     by_stem = defaultdict(list)
     for path in known:
         by_stem[video_stem(PurePosixPath(path).name)].append(path)
@@ -265,8 +267,7 @@ def _path_corrector(
         exact = [path for path in candidates if path == absolute_path(written, Path(base))]
         matches = exact or _closest(written, candidates)
         if len(matches) == 1:
-            is_moved = moves.get(matches[0], matches[0]) != matches[0]
-            return _relative(moves[matches[0]], base) if is_moved else written
+            return _relative(moves[matches[0]], base) if matches[0] in moves else written
 
         in_pattern = [path for path in known if fnmatchcase(PurePosixPath(path).name, name)]
         parents = {PurePosixPath(path).parent.as_posix() for path in in_pattern or known}
@@ -281,10 +282,18 @@ def _path_corrector(
     return lambda written: corrections.get(written) or corrections.setdefault(written, corrected(written))
 
 
-def _corrected_regions(path: Path, links: Sequence[Link], folder: str) -> bytes | None:
+def _corrected_regions(path: Path, known: Sequence[str], links: Sequence[Link], folder: str) -> bytes | None:
     """Let the regions follow their videos, and scale them if the size of the frames has changed."""
-    before = read_regions(path)
-    regions = dict(before)
+    regions = read_regions(path)
+    # With --videos, a path may have led to its video without its leading folders.
+    targets = {}
+    for key in regions:
+        is_literal = not key or any(names_video(key, video) for video in known)
+        matches = [] if is_literal else _closest(key, known)
+        targets[key] = matches[0] if len(matches) == 1 else key
+    before = {targets[key]: boxes for key, boxes in regions.items()}
+    literal = dict(regions)
+
     followed = {}
     for old_path, old, file, new in links:
         boxes = regions_for(before, old_path)
@@ -294,9 +303,11 @@ def _corrected_regions(path: Path, links: Sequence[Link], folder: str) -> bytes 
                 Region(name, int(left * x), int(top * y), int(width * x), int(height * y))
                 for name, left, top, width, height in boxes
             ]
-        if boxes != regions_for(before, file):
+        if boxes != regions_for(literal, file):
             followed[_relative(file, folder)] = boxes
-            regions = {key: value for key, value in regions.items() if not key or not names_video(key, old_path)}
+            regions = {
+                key: value for key, value in regions.items() if not key or not names_video(targets[key], old_path)
+            }
     return format_regions(regions | followed) if followed else None
 
 
@@ -315,14 +326,14 @@ def _correct_files(run: Path, known: Sequence[str], folder: str, plan: RelinkPla
     bases[study_files["sheet"]] = study_files["sheet"].parent
     for path, start in bases.items():
         is_elan = path.suffix.lower() == ".eaf"
-        correct = _path_corrector(known, plan.links, path.parent if is_elan else start, path == study_files["sheet"])
+        correct = _path_corrector(known, plan, path.parent if is_elan else start, path == study_files["sheet"])
         if path.is_file():
             content = rewrite_paths(path, correct, options.columns)
             if content != rewrite_paths(path, str, options.columns):
                 plan.files[path] = content
 
     if study_files["regions"].is_file():
-        regions = _corrected_regions(study_files["regions"], plan.links, folder)
+        regions = _corrected_regions(study_files["regions"], known, plan.links, folder)
         if regions:
             plan.files[study_files["regions"]] = regions
 
@@ -372,6 +383,7 @@ def plan_relink(
     else:
         roots = [absolute_path(folder)]
         plan = RelinkPlan(_new_options(run, options, roots[0]), has_recordings)
+        plan.drops_folder = options.videos is not None and plan.options.videos is None
     contents = _contents(FileIndex([root for root in roots if as_path(root).is_dir()]).files())
 
     # A file that is still in its place remains the video of its path, even if there is a backup of the original.

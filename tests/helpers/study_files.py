@@ -36,7 +36,10 @@ def write_recording(path: Path | str, seed: int, **options: float) -> None:
 
 
 def write_labels(
-    path: Path, bouts: Mapping[str, Iterable[Bout] | None], subjects: Mapping[str, str] = {}, seconds: float = SECONDS
+    path: Path,
+    bouts: Mapping[str, Iterable[Bout] | None],
+    subjects: Mapping[str, str] = {},
+    seconds: Mapping[str, float] = {},
 ) -> Path:
     """Write the bouts of each video as a CSV or as a BORIS project. None stands for a video that nobody has coded."""
     if path.suffix == ".csv":
@@ -50,7 +53,11 @@ def write_labels(
     observations = {}
     for number, (video, coded) in enumerate(bouts.items()):
         events = [[time, subjects.get(video, ""), label, "", ""] for label, *times in coded or () for time in times]
-        media = {"type": "MEDIA", "file": {"1": [video]}, "media_info": {"length": {video: seconds}}}
+        media = {
+            "type": "MEDIA",
+            "file": {"1": [video]},
+            "media_info": {"length": {video: seconds.get(video, SECONDS)}},
+        }
         observations[f"trial {number}"] = media | {"events": events}
     labels = sorted({bout[0] for coded in bouts.values() for bout in coded or ()})
     behaviors = {label: {"code": label, "type": "State event"} for label in labels}

@@ -239,6 +239,16 @@ class Study(RuleBasedStateMachine):
         self.add_bout(0, seed, coder, slot, label, undo=0)
         self.add_bout(1, seed, coder, seed % NUM_SLOTS, "walk", undo=0)
 
+    @rule(seed=SEEDS, slot=SLOTS, label=LABELS, coder=CODERS, side=st.sampled_from(["ours", "theirs"]))
+    def edit_both_copies_and_merge(self, seed: int, slot: int, label: str, coder: str, side: str) -> None:
+        self.edit_both_copies(seed, slot, label, coder)
+        self.merge(slot % 2, side)
+
+    @rule(index=LAPTOPS, seed=SEEDS, slot=SLOTS, label=LABELS)
+    def add_bout_in_both_places(self, index: int, seed: int, slot: int, label: str) -> None:
+        self.add_bout(index, seed, "", slot, label, undo=0)
+        self.change_label_file(seed, slot, label)
+
     @rule(seed=SEEDS, slot=SLOTS, label=LABELS)
     def change_label_file(self, seed: int, slot: int, label: str) -> None:
         slots = [Slot(one.bout, True) for one in self.listed[seed]]
@@ -416,7 +426,7 @@ def without_fsync(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.mark.parametrize(
     ("num_examples", "num_steps"),
-    [pytest.param(6, 25, marks=pytest.mark.slow), pytest.param(60, 40, marks=pytest.mark.soak)],
+    [pytest.param(6, 25, marks=pytest.mark.slow), pytest.param(50, 60, marks=pytest.mark.soak)],
     ids=["medium", "long"],
 )
 def test_the_records_say_what_the_users_meant(num_examples: int, num_steps: int) -> None:

@@ -237,7 +237,14 @@ def test_a_csv_a_boris_project_and_the_page_give_the_same_folds_model_and_result
     results = [fit("page", cores=1)]
     for name in ("events.csv", "study.boris"):
         shutil.copytree("page/cache/features", f"{name}.run/cache/features")
-        results.append(fit(write_labels(Path(name), bouts, subjects, 7.2), f"{name}.run", sheet="sheet.csv", cores=1))
+        results.append(
+            fit(
+                write_labels(Path(name), bouts, subjects, dict.fromkeys(bouts, 7.2)),
+                f"{name}.run",
+                sheet="sheet.csv",
+                cores=1,
+            )
+        )
 
     def outcome(run: Path) -> dict[str, object]:
         manifest = read_table(open_run(run).manifest / MANIFEST).to_pandas()

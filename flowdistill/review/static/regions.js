@@ -62,7 +62,7 @@ async function saveRegions(forAll) {
   );
   const orphans = affected.filter((entry) => (entry.region ? !boxes.has(entry.region) : boxes.size > 0));
   const names = orphans.map((entry) => entry.name).join(", ");
-  const text = `The bouts in ${names} belong to none of these regions. They stay in the edit log but no longer apply.`;
+  const text = `The bouts in ${names} belong to none of these regions. They are kept, but no longer apply.`;
   if (names && !(await ask({ title: "Replace the regions?", text, choices: ["Replace"] }))) {
     return;
   }

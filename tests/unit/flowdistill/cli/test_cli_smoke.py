@@ -121,6 +121,9 @@ CASES = {
     # Workflows of their own run these: tests/integration/test_fit_loop.py, test_review.py and test_slurm.py.
     "review": Case("--help", prints="--select"),
     "history": Case("--help", prints="--restore"),
+    "merge": Case("--help", prints="--theirs"),
+    "resolve": Case("--help", prints="--page"),
+    "relink": Case("--help", prints="--match"),
     "embed-shard": Case("--help", prints="--threads"),
     "infer-shard": Case("--help", prints="--threads"),
     "fit": Case("{media}/train.csv -o mine --backbone none --folds 2 --dry-run", SYNTHETIC, "mine/config.yaml"),
