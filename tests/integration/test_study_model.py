@@ -9,7 +9,6 @@ import io
 import shutil
 import tempfile
 from collections import Counter
-from collections.abc import Iterator
 from contextlib import redirect_stdout
 from dataclasses import dataclass, field, replace
 from itertools import count
@@ -418,20 +417,19 @@ class Study(RuleBasedStateMachine):
 
 
 @pytest.fixture(autouse=True)
-def without_fsync(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def without_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(atomic, "fsync_path", lambda _: None)
-    yield
-    print(dict(STEPS))
 
 
+@pytest.mark.timeout(0)
 @pytest.mark.parametrize(
-    ("num_examples", "num_steps"),
-    [pytest.param(6, 25, marks=pytest.mark.slow), pytest.param(50, 60, marks=pytest.mark.soak)],
-    ids=["medium", "long"],
+    "num_steps", [pytest.param(100, marks=pytest.mark.slow), pytest.param(2000, marks=pytest.mark.soak)]
 )
-def test_the_records_say_what_the_users_meant(num_examples: int, num_steps: int) -> None:
+def test_the_records_say_what_the_users_meant(num_steps: int) -> None:
+    # Shrinking would repeat thousands of steps.
     options = {"phases": [Phase.generate], "suppress_health_check": list(HealthCheck), "report_multiple_bugs": False}
-    limits = settings(
-        derandomize=num_examples < 10, max_examples=num_examples, stateful_step_count=num_steps, **options
-    )
-    run_state_machine_as_test(Study, settings=limits)
+    limits = settings(derandomize=num_steps < 1000, max_examples=6, stateful_step_count=50, **options)
+    STEPS.clear()
+    while STEPS["steps"] < num_steps:
+        run_state_machine_as_test(Study, settings=limits)
+        print(dict(STEPS), flush=True)
