@@ -506,6 +506,7 @@ def test_pinned_batches_outlive_the_workers_buffers():
 
 # Triton's kernels are compiled and launched here, but compute nothing. So the check has to fail, unless it is lenient.
 DOCTOR = """
+import os
 from flowdistill.__main__ import main
 from pipeline_lib.motion.raft import MotionMethod, RAFTMethod
 from flowdistill.workflow import doctor
@@ -519,13 +520,16 @@ def flow(self, check=doctor.Doctor.flow):
     return check(self)
 
 doctor.Doctor.flow = flow
+# The ranks of the NCCL check exchange real values. The other checks are too large for that.
+doctor.python_environment = lambda: os.environ | {variables}
 raise SystemExit(main(["doctor", "--seconds", "0", "--set", "output={output}"]))
 """
 
 
 @pytest.mark.slow
 def test_doctor_checks_two_gpus_and_writes_their_rates(repository, tmp_path):
-    command, variables = [sys.executable, "-c", DOCTOR.format(output=tmp_path)], os.environ | environment(2, False)
+    command = [sys.executable, "-c", DOCTOR.format(output=tmp_path, variables=environment(2))]
+    variables = os.environ | environment(2, False)
     done = subprocess.run(command, cwd=repository, env=variables, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "refused: tvl1" in done.stdout and "× 2 rank(s) (cuda)" in done.stdout
