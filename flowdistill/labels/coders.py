@@ -215,9 +215,13 @@ def combine_coders(recording: Recording, codings: Mapping[str, Coding], preferre
     combined = codings[ranked[0]] if ranked[0] == preferred else Coding()
     for finished, _ in halves:
         combined = _fill(combined, finished, recording.colors)
+    handovers = [second for coding in codings.values() for span in _finished(coding) for second in span]
     for _, isolated in halves:
-        # Another coder has marked these bouts already, with slightly different ends.
-        repeated = [event for event in isolated.events if _touches(event, combined.events)]
+        # Another coder has marked these bouts already, and did not have to cut them off at a handover.
+        repeated = []
+        for event in isolated.events:
+            if _touches(event, combined.events) and not any(event.start < second < event.end for second in handovers):
+                repeated.append(event)
         events = [event for event in isolated.events if event not in repeated]
         annotated = subtract_spans(isolated.annotated, [Span(event.start, event.end) for event in repeated])
         combined = _fill(combined, replace(isolated, events=events, annotated=annotated), recording.colors)

@@ -92,7 +92,7 @@ def test_every_hand_coded_bout_is_in_the_results_exactly_once(browser: Browser, 
         open_recording(page, corrected)
         code_bouts(page, events[corrected][:1])
 
-    # Ann has also added the missed bout in BORIS, with a slightly different end.
+    # Ann has also added the missed bout in BORIS, and has moved the ends of that recording's bouts.
     events[corrected] = events[corrected].assign(end=events[corrected]["end"] - 0.2)
     write_project(num_missed=0)
     assert "flowdistill resolve" in flowdistill(ann, "merge", "run", "../ben/run")
@@ -107,7 +107,7 @@ def test_every_hand_coded_bout_is_in_the_results_exactly_once(browser: Browser, 
     with served(ann) as url, open_page(browser, url) as page:
         page.get_by_role("button", name="Choose").click()
         page.screenshot(path=tmp_path / "conflict.png")
-        page.get_by_role("button", name="Keep the page's labels").click()
+        page.get_by_role("button", name="Keep page").click()
         press(page)
         retrain(page)
         press(page, "v")

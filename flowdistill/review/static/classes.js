@@ -106,7 +106,7 @@ async function markAbsent(label) {
 }
 
 async function resolveConflict({ title, difference }) {
-  const choices = ["Keep the page's labels", "Keep the label file's labels"];
+  const choices = ["Keep page", "Keep label file"];
   const text = `Of the two versions of ${title}, ${difference}.`;
   const answer = await ask({ title: "Which labels do you want to keep?", text, choices });
   if (!answer) {

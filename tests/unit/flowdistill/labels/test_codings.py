@@ -167,6 +167,11 @@ def test_coders_who_split_a_recording_give_the_bouts_of_one_coder(cut: int, over
     assert (result.events, result.annotated, result.unscored) == (bouts, [(0, 60)], {})
 
 
+def test_a_bout_that_a_handover_has_cut_off_is_completed_by_the_next_coder(folder: Path) -> None:
+    ann = [edit("add", "walk", 12, 14, coder="Ann"), edit("reviewed", end=14, coder="Ann")]
+    assert after(folder, *ann, edit("add", "walk", 12.1, 16, coder="Ben"), events=[]).events == [Event("walk", 12, 16)]
+
+
 def test_coders_can_divide_the_classes(folder: Path) -> None:
     edits = [edit("define", "run"), edit("add", "walk", 1, 3, coder="Ann", multi_label=True)]
     edits += [edit("add", "run", 2, 5, coder="Ben", multi_label=True)]
