@@ -37,7 +37,7 @@ class Blinding:
     def _summary(self, summary: Mapping[str, Any]) -> dict[str, Any]:
         handle = summary["video"]
         hidden = {"name": self._names[handle], "file_id": handle, "subject": "", "region": "", "coders": []}
-        return {name: summary[name] for name in _SUMMARY_FIELDS} | hidden
+        return {name: summary[name] for name in _SUMMARY_FIELDS} | hidden | {"columns": []}
 
     def state(self, state: Mapping[str, Any]) -> dict[str, Any]:
         """Filter the result of ``Session.state``."""

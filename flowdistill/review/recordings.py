@@ -138,6 +138,7 @@ def _summary(video: ReviewVideo, recording: Recording, coder: str | None) -> dic
     return video.describe(
         file_id=video.key.content,
         subject=recording.observation.subject or recording.group,
+        columns=list(recording.observation.columns.items()),
         duration=total_seconds([recording.span]),
         done=_done_fraction(shown),
         num_events=len(shown.events),

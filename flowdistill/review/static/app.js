@@ -1,7 +1,7 @@
 // The entry point of the page. It dispatches keys to the current view and loads the run.
 
 import { classOfKey } from "./classes.js";
-import { byId, element, enqueue, get, setState, state } from "./common.js";
+import { byId, element, enqueue, get, request, setState, state } from "./common.js";
 import { redo, undo } from "./edits.js";
 import { followTraining, retrain } from "./model.js";
 import { isOffered, navigate, openView, view } from "./views.js";
@@ -137,6 +137,32 @@ function releaseFocus(event) {
   }
 }
 
+/** Fetch a download as a command, so that the page shows the wait and any error. */
+function download(event) {
+  const link = event.target.closest("a[download]");
+  if (!link) {
+    return;
+  }
+  event.preventDefault();
+  const address = new URL(link.href);
+  enqueue(async () => {
+    const response = await request(address);
+    const file = element("a", "");
+    file.href = URL.createObjectURL(await response.blob());
+    file.download = link.download || address.pathname.split("/").at(-1);
+    file.click();
+    URL.revokeObjectURL(file.href);
+  }, { always: true, keepsPlayhead: true });
+}
+
+/** Mark a player as busy while it waits for frames. */
+function markBuffering(event) {
+  const video = event.target;
+  const isBuffering = video.seeking || video.readyState < HTMLMediaElement.HAVE_CURRENT_DATA ||
+    event.type === "waiting";
+  video.ariaBusy = String(isBuffering && !video.error && event.type !== "emptied");
+}
+
 async function start() {
   setState(await get("state"));
   byId("run").textContent = state.run;
@@ -155,6 +181,10 @@ document.addEventListener("statechange", drawKeys);
 document.addEventListener("viewchange", drawKeys);
 document.addEventListener("keydown", handleKey);
 document.addEventListener("click", releaseFocus);
+document.addEventListener("click", download);
+for (const name of ["seeking", "seeked", "waiting", "canplay", "playing", "pause", "emptied", "error"]) {
+  byId("player").addEventListener(name, markBuffering);
+}
 window.addEventListener("hashchange", () => enqueue(openView, { always: true }));
 byId("multi-label").onchange = drawKeys;
 enqueue(start);

@@ -80,6 +80,7 @@ function draw() {
 async function showPart(tile, offset) {
   const video = tile.querySelector("video");
   const button = tile.querySelector(".part");
+  tile.ariaBusy = "true";
   try {
     const response = await request(`previews/${tile.dataset.video}?offset=${offset}`);
     const blob = await response.blob();
@@ -92,7 +93,9 @@ async function showPart(tile, offset) {
     }
   } catch (error) {
     // After the last part comes the first.
-    return offset > 0 ? showPart(tile, 0) : tile.append(element("p", "problem", error.message));
+    return offset > 0 ? await showPart(tile, 0) : tile.append(element("p", "problem", error.message));
+  } finally {
+    tile.ariaBusy = "false";
   }
   video.ondurationchange = () => {
     button.hidden = offset === 0 && !(video.duration > PART_SECONDS - 0.5);

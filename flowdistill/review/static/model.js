@@ -117,8 +117,13 @@ function drawTraining(training) {
   byId("log").querySelector("pre").textContent = training.log;
 
   const bar = byId("training-progress", HTMLProgressElement);
-  bar.hidden = !isTraining || !training.total;
-  bar.value = training.total ? training.done / training.total : 0;
+  bar.hidden = !isTraining;
+  if (training.total) {
+    bar.value = training.done / training.total;
+  } else {
+    // Without a value, the bar shows activity of unknown length.
+    bar.removeAttribute("value");
+  }
 }
 
 /**

@@ -17,6 +17,8 @@ export interface RecordingSummary {
   video: string;
   name: string;
   subject: string;
+  /** The name and the value of each of the sheet's other columns. */
+  columns: [string, string][];
   region: string;
   file_id: string;
   duration: number;
