@@ -1,9 +1,11 @@
 """Store arrays with one row per sample of a video, resumably and in bounded memory."""
 
+import io
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
+from zipfile import ZipFile
 
 import numpy as np
 
@@ -11,6 +13,7 @@ from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.artifacts.checksums import corruption_named
 
 BLOCK_ROWS = 128
+_MAX_NARROW_BYTES = 128
 
 Arrays = dict[str, np.ndarray]
 
@@ -26,6 +29,14 @@ def stack_rows(rows: Sequence[Arrays], join: Callable[[list[np.ndarray]], np.nda
     return {name: join([row[name] for row in rows]) for name in rows[0]}
 
 
+def _view_array(content: bytes) -> np.ndarray:
+    """Return a read-only view of the array in the content of an ``.npy`` file."""
+    file = io.BytesIO(content)
+    np.lib.format.read_magic(file)
+    shape, is_fortran, dtype = np.lib.format.read_array_header_1_0(file)
+    return np.frombuffer(content, dtype, offset=file.tell()).reshape(shape, order="F" if is_fortran else "C")
+
+
 class StoredRows:
     """Reads named arrays (N, …) from ``.npz`` files of ``BLOCK_ROWS`` rows.
 
@@ -39,6 +50,7 @@ class StoredRows:
         self.path = path
         self._hint = hint
         self._length = 0
+        self._narrow_blocks: dict[tuple[str, int], np.ndarray] = {}
 
     def block_path(self, index: int) -> Path:
         """Return the file of a block other than the last."""
@@ -77,12 +89,23 @@ class StoredRows:
 
     def read(self, name: str, rows: np.ndarray) -> np.ndarray:
         """Read the given rows of an array, loading only the blocks that contain them. ``rows`` must be sorted."""
-        paths = self._paths()
         blocks, positions = np.divmod(rows, BLOCK_ROWS)
         parts = []
-        for block in np.unique(blocks):
-            parts.append(self._load(paths[block], [name])[name][positions[blocks == block]])
+        for block in np.unique(blocks).tolist():
+            parts.append(self._read_block(name, block)[positions[blocks == block]])
         return np.concatenate(parts)
+
+    def _read_block(self, name: str, index: int) -> np.ndarray:
+        """Read one block of an array. Narrow rows are kept, because opening their file costs more than their memory."""
+        if (name, index) in self._narrow_blocks:
+            return self._narrow_blocks[name, index]
+        path = self.block_path(index) if (index + 1) * BLOCK_ROWS < len(self) else self.path
+        with corruption_named(path, self._hint), ZipFile(path) as archive:
+            # This checks the CRC-32 as `np.load` does, but avoids copying the array in small pieces.
+            block = _view_array(archive.read(f"{name}.npy"))
+        if block[0].nbytes <= _MAX_NARROW_BYTES:
+            self._narrow_blocks[name, index] = block
+        return block
 
 
 class RowWriter:

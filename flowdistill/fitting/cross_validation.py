@@ -52,17 +52,18 @@ def group_folds(groups: np.ndarray, max_folds: int) -> np.ndarray:
 class SplitModel:
     """The heads of one split. They are fitted without access to any label outside ``split.train``.
 
-    Each head scores the held-out samples, and also produces out-of-fold scores for the inner folds.
+    Each head produces out-of-fold scores for the inner folds and, with ``score_held_out``, scores the held-out samples.
 
     Attributes:
         log_prior: The weighted log frequency (G, S) of each state in the training set.
-        scored_rows: The sorted indices of the samples that are either held out or in an inner fold.
+        scored_rows: The sorted indices of the samples whose scores are kept.
     """
 
-    def __init__(self, targets: Targets, split: Split) -> None:
+    def __init__(self, targets: Targets, split: Split, score_held_out: bool = True) -> None:
         self.targets = targets
         self.split = split
-        self.scored_rows = np.flatnonzero(split.held_out | (split.inner_folds != NO_FOLD))
+        self._is_scored = (split.held_out & score_held_out) | (split.inner_folds != NO_FOLD)
+        self.scored_rows = np.flatnonzero(self._is_scored)
         self._head_rows = np.flatnonzero(split.head_weights)
         self._heads: dict[HeadKey, heads.Head] = {}
         self._scores: dict[HeadKey, np.ndarray] = {}
@@ -171,13 +172,14 @@ class SplitModel:
 
     def score(self, values: np.ndarray, rows: np.ndarray) -> None:
         """Score a block of features (len(rows), D) with the newest heads. Rows not in ``scored_rows`` are skipped."""
-        is_scored = np.isin(rows, self.scored_rows)
+        is_scored = self._is_scored[rows]
         folds = self.split.inner_folds[rows]
         for fold in np.unique(folds[is_scored]):
             is_selected = is_scored & (folds == fold)
             positions = np.searchsorted(self.scored_rows, rows[is_selected])
+            selected = values if is_selected.all() else values[is_selected]
             for key, scores in self._scores.items():
-                inputs = self._inputs(key.feature, values[is_selected])
+                inputs = self._inputs(key.feature, selected)
                 scores[positions] = self._heads[key][fold].scores(inputs).reshape(-1, *self.targets.shape)
 
     def finish(self) -> None:
@@ -186,12 +188,14 @@ class SplitModel:
         # Votes stay within a run of consecutive samples of one video and fold.
         keys = np.stack([rows - np.arange(len(rows)), self.targets.videos[rows], self.split.inner_folds[rows]])
         runs = np.diff(keys, prepend=keys[:, :1]).any(axis=0).cumsum()
-        first = np.searchsorted(runs, runs)[:, None]
-        last = np.searchsorted(runs, runs, side="right")[:, None] - 1
-        voters = np.clip(np.arange(len(rows))[:, None] - np.array(self.targets.offsets), first, last)
+        first = np.searchsorted(runs, runs)
+        last = np.searchsorted(runs, runs, side="right") - 1
 
         for key, scores in self._scores.items():
-            self._votes[key] = scores[voters, np.arange(len(self.targets.offsets))]
+            # Shifting one offset at a time avoids a second copy of all scores.
+            for index, offset in enumerate(self.targets.offsets):
+                scores[:, index] = scores[np.clip(np.arange(len(rows)) - offset, first, last), index]
+            self._votes[key] = scores
             self._heads[key] = {NO_FOLD: self._heads[key][NO_FOLD]}
         self._scores = {}
 
@@ -210,12 +214,21 @@ class SplitModel:
         """Return the fused logits (len(rows), G, S) for a subset of ``scored_rows``."""
         return fusion.logits(self._votes, np.searchsorted(self.scored_rows, rows))
 
-    def votes(self, rows: np.ndarray, fusion: FusionWeights[HeadKey]) -> np.ndarray:
-        """Return the fused votes (len(rows), O, G, S) for ``rows``. Summing them over O gives ``logits``."""
-        positions = np.searchsorted(self.scored_rows, rows)
+    def predict_votes(self, rows: np.ndarray, fusion: FusionWeights[HeadKey], source: FeatureSource) -> np.ndarray:
+        """Compute the fused votes (len(rows), O, G, S) on consecutive held-out samples of one video.
+
+        Only the heads in ``fusion`` are run. Summing the votes over O gives the logits.
+        """
+        offsets = np.array(self.targets.offsets)
+        voters = np.clip(np.arange(len(rows))[:, None] - offsets, 0, len(rows) - 1)
         votes = np.full((len(rows), *self.targets.shape), fusion.bias / len(self.targets.offsets))
         for key, weights in fusion.weights.items():
-            votes = votes + weights[:, None, None] * self._votes[key][positions]
+            parts = []
+            for block in heads.blocks(rows):
+                inputs = self._inputs(key.feature, source.features(key.feature.name, self.targets.ids, block))
+                parts.append(self._heads[key][NO_FOLD].scores(inputs))
+            scores = np.concatenate(parts).reshape(votes.shape)
+            votes = votes + weights[:, None, None] * scores[voters, np.arange(len(offsets))]
         return votes
 
     def tensors(self, fusion: FusionWeights[HeadKey]) -> dict[str, torch.Tensor]:
@@ -233,15 +246,19 @@ class SplitModel:
         return {name: torch.tensor(values, dtype=torch.float32) for name, values in arrays.items()}
 
 
-def cross_validate(targets: Targets, splits: Sequence[Split], source: FeatureSource) -> dict[Split, SplitModel]:
+def cross_validate(
+    targets: Targets, splits: Sequence[Split], source: FeatureSource, score_held_out: bool = True
+) -> dict[Split, SplitModel]:
     """Fit the heads of each split. To limit memory use, features are loaded and processed one at a time.
 
     Args:
         targets: The labels of all samples.
         splits: The splits to fit.
         source: The features of all samples.
+        score_held_out: Whether every head scores the held-out samples. Recordings have too many of those, so they call
+            ``SplitModel.predict_votes`` once the heads have been selected.
     """
-    models = {split: SplitModel(targets, split) for split in splits}
+    models = {split: SplitModel(targets, split, score_held_out) for split in splits}
     train_rows = np.flatnonzero(np.any([split.head_weights for split in splits], axis=0))
     other_rows = np.setdiff1d(np.concatenate([model.scored_rows for model in models.values()]), train_rows)
 
@@ -257,7 +274,7 @@ def cross_validate(targets: Targets, splits: Sequence[Split], source: FeatureSou
             del values
 
             for rows in heads.blocks(other_rows):
-                block = source.features(name, targets.ids, rows)
+                block = heads.to_float(source.features(name, targets.ids, rows))
                 for model in models.values():
                     model.score(block, rows)
             for model in models.values():

@@ -5,7 +5,7 @@ model, and how much each class relies on a threshold on changed pixels.
 """
 
 import itertools
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -13,7 +13,7 @@ import torch
 
 from flowdistill.fitting import heads
 from flowdistill.fitting.calibration import FusionWeights
-from flowdistill.fitting.cross_validation import HeadKey, SplitModel
+from flowdistill.fitting.cross_validation import FeatureSource, HeadKey, SplitModel
 from flowdistill.fitting.steps import Steps
 from flowdistill.fitting.targets import UNKNOWN, evenly_spaced, one_hot
 from flowdistill.fitting.thresholds import Thresholds, binary_kappa, fit_thresholds
@@ -36,7 +36,8 @@ MIN_UNTESTED_KAPPA = 0.8
 MIN_MOVEMENT_GAIN = 0.2
 """A movement threshold also fires on unrelated movement, so it must improve F1@0.5 + kappa by this much."""
 _NUM_FINALISTS = 6
-_MAX_BATCH_STEPS = 3000
+_MAX_BATCH_VALUES = 4_000_000
+"""The number of state probabilities that are decoded together. Each step of a batch costs one iteration in Python."""
 _MAX_THRESHOLD_STEPS = 50_000
 
 
@@ -57,21 +58,34 @@ class Decoder(NamedTuple):
     thresholds: Thresholds
     shares: np.ndarray
 
-    def decode(self, steps: Steps, model: SplitModel, rows: np.ndarray) -> np.ndarray:
-        """Compute the class probabilities (4T, C) of the frame pairs of consecutive steps, as ``predict`` does.
+    def decode(
+        self, steps: Steps, model: SplitModel, runs: Sequence[np.ndarray], source: FeatureSource
+    ) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+        """Compute the class probabilities of the frame pairs of consecutive steps, as ``predict`` does.
 
         Args:
             steps: All steps.
-            model: The heads that scored the steps.
-            rows: The steps to decode, int (T,).
-        """
-        votes = model.votes(rows, self.fusion)
-        is_counted = hmm.align_votes(np.broadcast_to(steps.is_observed[rows, None], votes.shape[:2]))
-        votes[~is_counted] = 0
-        probabilities = hmm.class_probabilities(hmm.posterior(votes.sum(axis=1), **self.parameters))
+            model: The heads of the split.
+            runs: The held-out steps to decode. Each run holds consecutive rows, as int (T,).
+            source: The features of the steps.
 
-        threshold_logits = self.thresholds.linear.scores(steps.changed_pixels[rows])
-        return hmm.refine(probabilities, threshold_logits, self.shares, steps.multi_label)
+        Yields:
+            Each run with its probabilities (4T, C), in order of decreasing length.
+        """
+        _, num_chains, num_states = steps.targets.shape
+        for batch in _batches(runs, self.parameters["substates"]):
+            padded = np.zeros((len(batch[0]), num_chains, len(batch), num_states))
+            for index, rows in enumerate(batch):
+                votes = model.predict_votes(rows, self.fusion, source)
+                is_counted = hmm.align_votes(np.broadcast_to(steps.is_observed[rows, None], votes.shape[:2]))
+                votes[~is_counted] = 0
+                padded[: len(rows), :, index] = votes.sum(axis=1)
+            posteriors = hmm.posterior(padded, **self.parameters)
+
+            for index, rows in enumerate(batch):
+                probabilities = hmm.class_probabilities(posteriors[: len(rows), :, index])
+                threshold_logits = self.thresholds.linear.scores(steps.changed_pixels[rows])
+                yield rows, hmm.refine(probabilities, threshold_logits, self.shares, steps.multi_label)
 
     def baseline(self, steps: Steps, rows: np.ndarray) -> np.ndarray:
         """Return the classes, bool (4T, C), that the thresholds alone predict for the frame pairs of ``rows``."""
@@ -125,11 +139,11 @@ def _substates(transitions: np.ndarray, limit: int) -> np.ndarray:
     return np.asarray(substates)
 
 
-def _batches(runs: Sequence[np.ndarray]) -> Iterator[list[np.ndarray]]:
-    """Group runs of similar length into batches of bounded size. The longest run of a batch comes first."""
-    pending = sorted(itertools.chain.from_iterable(map(heads.blocks, runs)), key=len, reverse=True)
+def _batches(runs: Iterable[np.ndarray], substates: np.ndarray) -> Iterator[list[np.ndarray]]:
+    """Group runs of similar length into batches whose states fit in memory. The longest run of a batch comes first."""
+    pending = sorted(runs, key=len, reverse=True)
     while pending:
-        size = _MAX_BATCH_STEPS // len(pending[0])
+        size = max(1, _MAX_BATCH_VALUES // (len(pending[0]) * substates.size * substates.max()))
         yield pending[:size]
         pending = pending[size:]
 
@@ -149,7 +163,8 @@ def _decode_inner_folds(
         initial = np.tile(steps.initial(train), (len(settings), 1))
         substates = np.concatenate([_substates(by_order[one.learns_order], one.max_substates) for one in settings])
 
-        for batch in _batches(steps.runs(split.inner_folds == fold)):
+        runs = itertools.chain.from_iterable(map(heads.blocks, steps.runs(split.inner_folds == fold)))
+        for batch in _batches(runs, substates):
             padded = np.zeros((len(batch[0]), len(initial), len(batch), num_states), np.float32)
             for index, rows in enumerate(batch):
                 logits = model.logits(rows, fusion)

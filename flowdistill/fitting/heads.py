@@ -113,7 +113,8 @@ def _solve_dual(problem: Problem, loss: Loss) -> Head:
     targets = problem.targets
     inputs = problem.read(np.arange(len(targets)))
     # Adding 1 is equivalent to a constant feature, which provides the intercept.
-    kernel = inputs @ inputs.T + 1
+    kernel = inputs @ inputs.T
+    kernel += 1
     # Rounding can make the kernel slightly indefinite, and a heavily weighted sample gets too small a penalty to
     # compensate.
     jitter = 2e-7 * np.trace(kernel)

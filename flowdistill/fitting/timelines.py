@@ -40,7 +40,10 @@ from flowdistill.study.events import (
     widen_points,
 )
 from flowdistill.study.timeline import Timeline, find_unfamiliar
+from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.utils.errors import TooFewLabels
+
+_FAMILIARITY_ROWS = 128
 
 
 class CrossValidation(NamedTuple):
@@ -67,7 +70,9 @@ def _held_out_familiarity(model: SplitModel, decoder: Decoder, store: FeatureSto
         familiarity = Familiarity(torch.from_numpy(references), torch.tensor(threshold), feature.head)
         for block in heads.blocks(np.arange(len(rows))):
             features = torch.from_numpy(store.features(feature.name, model.targets.ids, rows[block])).float()
-            margins[block] = np.minimum(margins[block], familiarity(features).numpy())
+            # The distances of a small chunk to all references stay in the CPU's cache.
+            scores = torch.cat([familiarity(chunk) for chunk in features.split(_FAMILIARITY_ROWS)])
+            margins[block] = np.minimum(margins[block], scores.numpy())
     return margins
 
 
@@ -79,19 +84,25 @@ def predict_held_out(steps: Steps, splits: Sequence[Split], store: FeatureStore)
         splits: Splits whose held-out steps do not overlap.
         store: The features of the steps.
     """
-    models = cross_validate(steps.targets, splits, store)
-    decoders = {split: choose_decoder(steps, model, store.specs.values()) for split, model in models.items()}
+    models = cross_validate(steps.targets, splits, store, score_held_out=False)
+    decoders = {}
+    with Progress("decoders", len(models), "splits") as progress:
+        for split, model in models.items():
+            decoders[split] = choose_decoder(steps, model, store.specs.values())
+            progress.advance()
 
     shape = (PAIRS_PER_STEP, len(steps.classes))
     probabilities = np.zeros((len(steps.targets.states), *shape), np.float32)
     baseline = np.zeros_like(probabilities)
     familiarity = np.zeros(len(probabilities))
-    for split, decoder in decoders.items():
-        for rows in steps.runs(split.held_out):
-            probabilities[rows] = decoder.decode(steps, models[split], rows).reshape(-1, *shape)
-            baseline[rows] = decoder.baseline(steps, rows).reshape(-1, *shape)
-        if split.held_out.any():
-            familiarity[split.held_out] = _held_out_familiarity(models[split], decoder, store)
+    with Progress("predictions", sum(int(split.held_out.sum()) for split in splits), "windows") as progress:
+        for split, decoder in decoders.items():
+            for rows, decoded in decoder.decode(steps, models[split], steps.runs(split.held_out), store):
+                probabilities[rows] = decoded.reshape(-1, *shape)
+                baseline[rows] = decoder.baseline(steps, rows).reshape(-1, *shape)
+                progress.advance(len(rows))
+            if split.held_out.any():
+                familiarity[split.held_out] = _held_out_familiarity(models[split], decoder, store)
     familiarity *= steps.is_observed
 
     timelines = _timelines(steps, probabilities, familiarity)

@@ -29,16 +29,21 @@ def _sum_last_axis(values: np.ndarray) -> np.ndarray:
     return np.asarray(np.dot(values.reshape(-1, length), np.ones(length))).reshape(values.shape[:-1])
 
 
+def _max_last_axis(values: np.ndarray) -> np.ndarray:
+    # NumPy reduces a short axis several times faster if that axis comes first.
+    return np.asarray(np.moveaxis(values, -1, 0).copy().max(axis=0))
+
+
 def _forward(emissions: np.ndarray, transitions: np.ndarray, initial: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Return alpha (T, G, B, S), each state's probability given the observations so far, and the scaling factors."""
     alpha = np.empty_like(emissions)
     scales = np.empty_like(emissions[..., :1])
     prior = initial[:, None]
-    for step, emission in enumerate(emissions):
-        joint = prior * emission
-        scales[step, ..., 0] = 1 / _sum_last_axis(joint)
-        alpha[step] = joint * scales[step]
-        prior = alpha[step] @ transitions
+    for emission, joint, scale in zip(emissions, alpha, scales, strict=True):
+        np.multiply(prior, emission, out=joint)
+        np.reciprocal(_sum_last_axis(joint), out=scale[..., 0])
+        joint *= scale
+        prior = joint @ transitions
     return alpha, scales
 
 
@@ -47,7 +52,7 @@ def _backward(scaled_emissions: np.ndarray, transitions: np.ndarray) -> np.ndarr
     beta = np.ones_like(scaled_emissions)
     transposed = np.ascontiguousarray(transitions.swapaxes(1, 2))
     for step in reversed(range(len(beta) - 1)):
-        beta[step] = (scaled_emissions[step + 1] * beta[step + 1]) @ transposed
+        np.matmul(scaled_emissions[step + 1] * beta[step + 1], transposed, out=beta[step])
     return beta
 
 
@@ -91,7 +96,7 @@ def posterior(
     if np.max(substates) > 1:
         transitions, initial = _expand_states(transitions, initial, np.full(initial.shape, substates, int))
     # Without the floor, underflow could rule out every path through the substates.
-    shifted = np.maximum(logits - logits.max(axis=-1, keepdims=True), _MIN_LOGIT)
+    shifted = np.maximum(logits - _max_last_axis(logits)[..., None], _MIN_LOGIT)
     num_steps, num_chains, *_, num_states = logits.shape
     emissions = np.exp(shifted, dtype=np.float64).reshape(num_steps, num_chains, -1, num_states)
     depth = initial.shape[1] // num_states
@@ -99,8 +104,9 @@ def posterior(
         emissions = emissions.repeat(depth, axis=3)
 
     alpha, scales = _forward(emissions, transitions, initial)
-    beta = _backward(emissions * scales, transitions)
-    return _sum_last_axis((alpha * beta).reshape(*logits.shape, depth))
+    emissions *= scales
+    alpha *= _backward(emissions, transitions)
+    return _sum_last_axis(alpha.reshape(*logits.shape, depth)) if depth > 1 else alpha.reshape(logits.shape)
 
 
 def decode(

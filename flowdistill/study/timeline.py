@@ -82,6 +82,8 @@ class Timeline:
     @property
     def is_missing(self) -> np.ndarray:
         """A mask (T,) of the rows that fall within ``missing`` time."""
+        if not self.missing:
+            return np.zeros(len(self.probabilities), bool)
         return np.asarray(np.searchsorted(np.ravel(self.missing), self.times, side="right") % 2 == 1)
 
     @property
@@ -92,9 +94,11 @@ class Timeline:
             active = (self.probabilities >= np.array(self.threshold))[:, is_event]
         else:
             probabilities = self.probabilities[:, is_event]
-            is_best = probabilities.argmax(axis=1, keepdims=True) == np.arange(probabilities.shape[1])
-            active = is_best & (probabilities.sum(axis=1, keepdims=True) >= self.threshold)
-        return np.asarray(active & ~self.is_missing[:, None])
+            rows = np.flatnonzero(probabilities.sum(axis=1) >= self.threshold)
+            active = np.zeros(probabilities.shape, bool)
+            active[rows, probabilities[rows].argmax(axis=1)] = True
+        active[self.is_missing] = False
+        return np.asarray(active)
 
     @property
     def events(self) -> list[Event]:

@@ -101,6 +101,8 @@ def test_the_logits_of_a_step_sum_the_saved_heads_votes_of_its_neighbors():
         expected[row] += scores[np.clip(row - offset, 20 * videos[row], 20 * videos[row] + 19), index]
 
     np.testing.assert_allclose(model.logits(np.arange(80, 120), fusion), expected[80:], atol=1e-3)
+    votes = model.predict_votes(np.arange(100, 120), fusion, source)
+    np.testing.assert_allclose(votes.sum(axis=1), expected[100:], atol=1e-3)
     assert np.mean(expected[80:, 0].argmax(axis=1) == labels[80:]) > 0.85
     np.testing.assert_allclose(np.exp(model.log_prior[0]), (np.bincount(labels[:80]) + 1) / 83)
     assert view_weights(fusion, source.specs) == {"motion": pytest.approx(np.sum(*fusion.weights.values()))}
@@ -236,8 +238,9 @@ def test_out_of_fold_votes_are_ridge_regressions_on_centered_labels_and_stay_in_
 
     fusion = FusionWeights({HeadKey(source.specs["motion.plain"]): np.array([3, 0.5])}, np.array([[2, 4, 7]]))
     rows = np.arange(8, 16)
-    votes = model.votes(rows, fusion)
-    np.testing.assert_allclose(votes.sum(axis=1), model.logits(rows, fusion))
+    (key,) = fusion.weights
+    one_by_one = [FusionWeights({key: weights}, fusion.bias / 2) for weights in np.diag(fusion.weights[key])]
+    votes = np.stack([model.logits(rows, one) for one in one_by_one], axis=1)
 
     features = source.features("motion.plain", targets.ids).astype(float)
     inputs = np.column_stack([(features - features.mean(axis=0)) / features.var(axis=0).sum() ** 0.5, np.ones(24)])

@@ -102,7 +102,8 @@ def test_held_out_labels_change_no_decoder_and_the_true_ones_are_found(steps, sp
         split = steps.split(~held_out, held_out, class_weights=True)
         model = cross_validate(steps.targets, [split], store)[split]
         decoder = choose_decoder(steps, model, store.specs.values())
-        return decoder.decode(steps, model, np.flatnonzero(held_out))[1::4]
+        [(_, probabilities)] = decoder.decode(steps, model, [np.flatnonzero(held_out)], store)
+        return probabilities[1::4]
 
     probabilities = predict(steps)
     states = steps.targets.states
@@ -279,7 +280,15 @@ def test_the_saved_tensors_decode_like_the_decoder_and_missing_windows_do_not_vo
     scores[99:105] = 0
 
     expected = hmm.refine(hmm.decode(scores, **decoder.parameters), np.zeros((120, 4, 2)), np.zeros(2), False)
-    np.testing.assert_allclose(decoder.decode(steps, model, np.arange(240, 360)), expected, atol=1e-4)
+    [(_, probabilities)] = decoder.decode(steps, model, [np.arange(240, 360)], FeatureStore(spec))
+    np.testing.assert_allclose(probabilities, expected, atol=1e-4)
+
+    # A run gets the same result in a batch with a longer one.
+    short = np.arange(250, 300)
+    [(_, alone)] = decoder.decode(steps, model, [short], FeatureStore(spec))
+    _, (rows, batched) = decoder.decode(steps, model, [short, np.arange(300, 360)], FeatureStore(spec))
+    assert rows is short
+    np.testing.assert_allclose(batched, alone, atol=1e-6)
 
 
 def test_the_batched_search_equals_decoding_each_run_with_the_labels_of_the_other_folds(steps, model):
@@ -317,7 +326,8 @@ def test_a_threshold_on_movement_must_beat_the_heads_but_one_on_stillness_need_n
     assert decoder.tensors()["thresholds.shares"].tolist() == shares
     assert bool(decoder.fusion.weights) == (heads != "muted")
     rows = np.flatnonzero(model.split.held_out)
-    np.testing.assert_array_equal(decoder.decode(steps, model, rows)[:, 1] > 0.5, steps.pair_labels[rows, :, 0].ravel())
+    [(_, probabilities)] = decoder.decode(steps, model, [rows], FeatureStore(spec))
+    np.testing.assert_array_equal(probabilities[:, 1] > 0.5, steps.pair_labels[rows, :, 0].ravel())
 
 
 @pytest.mark.parametrize("multi_label", [False, True])
