@@ -4,8 +4,9 @@ import inspect
 import json
 import logging
 import os
+import sys
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import chdir, suppress
+from contextlib import AbstractContextManager, chdir, nullcontext, suppress
 from dataclasses import dataclass, fields, is_dataclass
 from functools import cached_property, wraps
 from pathlib import Path
@@ -236,6 +237,15 @@ def refuse_workflow_in_run() -> None:
             f"This command reads the workflow's configuration and code from the working folder, but {Path.cwd()} is an "
             "output of `fit` or `export`. Run the command from another folder."
         )
+
+
+def waiting(text: str) -> AbstractContextManager[object]:
+    """Show a spinner during work that has no progress to report, if standard error is a terminal."""
+    if not sys.stderr.isatty():
+        return nullcontext()
+    from rich.console import Console
+
+    return Console(stderr=True).status(f"{text}…")
 
 
 def print_json(value: Any) -> None:

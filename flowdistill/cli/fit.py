@@ -198,10 +198,11 @@ def review(
         if is_given:
             common.reject_options(name, coder=coder, blind=blind, port=port)
 
-    from flowdistill.review.server import serve
-    from flowdistill.review.session import Session
+    with common.waiting("Opening the run"):
+        from flowdistill.review.server import serve
+        from flowdistill.review.session import Session
 
-    session = Session(run, coder, blind)
+        session = Session(run, coder, blind)
     if train_on is not None:
         common.reject_options("--train-on", output=output, results=results)
         session.train_on(train_on)
@@ -211,7 +212,9 @@ def review(
     for warning in session.warnings():
         logger.warning(warning)
     if results:
-        show_results(session.results(), output, study_options)
+        with common.waiting("Computing the results"):
+            computed = session.results()
+        show_results(computed, output, study_options)
     elif output:
         write_bytes(output, session.selection(select, check) if select or check else session.merged_labels())
         print(f"Wrote {output}")

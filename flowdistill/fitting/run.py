@@ -8,9 +8,8 @@ A run's folder holds three kinds of files (docs/runs.md):
 """
 
 import secrets
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -18,18 +17,15 @@ from pydantic import ValidationError
 
 from flowdistill.encoders.store import clip_footage, observed_footage
 from flowdistill.labels.inventory import DATASET_NAME, build_inventory, convert_edit_log
-from flowdistill.labels.listing import listed_recordings, recording_id
+from flowdistill.labels.listing import listed_recordings
 from flowdistill.labels.old_log import needs_conversion
 from flowdistill.labels.scan import scan_dataset
 from flowdistill.labels.store import CodingStore
 from flowdistill.runs.dataset import FitDataset
-from flowdistill.runs.layout import FUSION, FUSION_PREDICTIONS, RunLayout
+from flowdistill.runs.layout import FUSION, RunLayout
 from flowdistill.runs.options import FitOptions, absolute_path, read_options
 from flowdistill.runs.spec import EncoderRecord, FeatureRequest, FitSpec, Footage
-from flowdistill.runs.timeline_table import read_timelines
-from flowdistill.study.events import Recording
 from flowdistill.study.regions import read_regions
-from flowdistill.study.timeline import Timeline
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import digest, file_digest
 from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
@@ -242,38 +238,6 @@ def is_up_to_date(run: Path, store: CodingStore | None = None) -> bool:
         return False
     has_same_labels = state.spec.labels_digest == _labels_digest(state.spec.dataset, store)
     return has_same_labels and state.model == file_digest(run / FUSION)
-
-
-def held_out_timelines(spec: FitSpec, weights: Path | None, recordings: Sequence[Recording]) -> list[Timeline | None]:
-    """Look up a model's held-out predictions by video content and region.
-
-    Predictions are still found after a video has been renamed, but not after a region has been moved.
-
-    Args:
-        spec: The run.
-        weights: The weights file of a saved event detector, or None.
-        recordings: The current recordings of the run.
-
-    Returns:
-        The timeline of each recording, or None if the model has not seen that footage.
-    """
-    metadata = read_metadata(weights) if weights else {}
-    if weights is None or "footage" not in metadata or not metadata["config"]["finds_events"]:
-        return [None] * len(recordings)
-    stored = dict(zip(metadata["footage"], read_timelines(weights.with_name(FUSION_PREDICTIONS)), strict=True))
-
-    timelines = []
-    for recording in recordings:
-        try:
-            footage: Footage | None = observed_footage(recording.observation)
-        except OSError:
-            # The disk with the videos may be unplugged.
-            footage = spec.footage.get(recording_id(recording))
-        timeline = stored.get(footage.key) if footage else None
-        # The stored observation is dropped, because the sheet may have changed since the fit.
-        region = recording.observation.region_name
-        timelines.append(timeline and replace(timeline, video=recording.file, region=region, observation=None))
-    return timelines
 
 
 def unused_files(spec: FitSpec) -> list[Path]:

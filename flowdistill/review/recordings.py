@@ -11,7 +11,6 @@ from typing import Any, NamedTuple, NoReturn
 import numpy as np
 
 from flowdistill.fitting.evaluation import read_results
-from flowdistill.fitting.run import held_out_timelines
 from flowdistill.fitting.timeline_report import training_of
 from flowdistill.frames.durations import probe_duration
 from flowdistill.labels.edits import RECORDING_ACTIONS, VideoKey, held_out_subset
@@ -22,6 +21,7 @@ from flowdistill.measures.combine import combine_results
 from flowdistill.measures.ethogram import Ethogram
 from flowdistill.measures.study import StudyResults
 from flowdistill.measures.suggestions import MIN_CONTINUATION_SECONDS, suggest
+from flowdistill.review.predictions import HeldOutPrediction, load_predictions
 from flowdistill.review.selection import label_margins, margins
 from flowdistill.review.videos import ReviewVideo, decoding_options, read_or_recall, usable_videos
 from flowdistill.runs.spec import FitSpec
@@ -226,17 +226,15 @@ class Recordings:
                 self.videos[video.handle] = video
                 self._indices[video.handle] = index
 
-        self._timelines = held_out_timelines(spec, weights, recordings)
-        self._evaluation = read_results(weights) if weights and any(self._timelines) else None
-        self._predictions: list[list[Event]] = []
+        stored = load_predictions(weights) if weights else None
+        self._predictions: list[HeldOutPrediction | None] = []
         self._ethograms: list[Ethogram | None] = []
-        for original, timeline in zip(recordings, self._timelines, strict=True):
-            if timeline and original.file in usable:
-                # As in `predict`, events begin and end on frames.
-                fps = usable[original.file].decoding.source_fps or timeline.fps
-                timeline = timeline.resample(fps, original.seconds - timeline.start)
-            self._predictions.append(timeline.events if timeline else [])
-            self._ethograms.append(Ethogram.from_timeline(timeline, original.observation) if timeline else None)
+        for original in recordings:
+            fps = usable[original.file].decoding.source_fps if original.file in usable else None
+            prediction = stored.find(spec, original, fps) if stored else None
+            self._predictions.append(prediction)
+            self._ethograms.append(prediction.ethogram(original) if prediction else None)
+        self._evaluation = read_results(weights) if weights and any(self._predictions) else None
 
     @property
     def observations(self) -> list[Observation]:
@@ -270,11 +268,11 @@ class Recordings:
     def _suggest(self, video: ReviewVideo, recording: Recording, coder: str | None) -> tuple[list[Event], list[Event]]:
         """Return a recording's predicted events and its pending suggestions, using the current class names."""
         index = self.target(video)
-        timeline = self._timelines[index]
-        if timeline is None or self.is_held_out(video):
+        prediction = self._predictions[index]
+        if prediction is None or self.is_held_out(video):
             return [], []
-        names = self.codings.current_names(timeline.event_classes)
-        predictions = [Event(names[one.label], *one[1:]) for one in self._predictions[index] if one.label in names]
+        names = self.codings.current_names(prediction.timeline.event_classes)
+        predictions = [Event(names[one.label], *one[1:]) for one in prediction.events if one.label in names]
         return predictions, suggest(recording, predictions, self._dismissed(index, coder), MIN_CONTINUATION_SECONDS)
 
     def _dismissed(self, index: int, coder: str | None = None) -> list[Event]:
@@ -348,7 +346,8 @@ class Recordings:
         """Choose the spans that ``coder``, or else anybody, should look at next. Held-out recordings are left out."""
         videos = [video for video in self.videos.values() if not self.is_held_out(video)]
         recordings = [self.edited(video).coded_by(coder) if coder else self.edited(video) for video in videos]
-        timelines = [self._timelines[self.target(video)] for video in videos]
+        predictions = [self._predictions[self.target(video)] for video in videos]
+        timelines = [prediction.timeline if prediction else None for prediction in predictions]
         reviewed = []
         for recording in recordings:
             codings = [recording.codings.get(coder, Coding())] if coder else recording.codings.values()

@@ -124,6 +124,7 @@ CASES = {
     "merge": Case("--help", prints="--theirs"),
     "resolve": Case("--help", prints="--page"),
     "relink": Case("--help", prints="--match"),
+    "trust": Case(".", prints="needs no approval"),
     "embed-shard": Case("--help", prints="--threads"),
     "infer-shard": Case("--help", prints="--threads"),
     "fit": Case("{media}/train.csv -o mine --backbone none --folds 2 --dry-run", SYNTHETIC, "mine/config.yaml"),
