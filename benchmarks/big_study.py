@@ -11,7 +11,8 @@ of the model means nothing.
 
 ``measure`` starts the real server, sends the requests that the page sends, and reports the CPU time and the peak memory
 of the server and of Retrain. It needs Linux. It uses only the command line and HTTP, so ``--checkout`` can point it at
-another commit. The reference is the time that saving an edit takes in the seed's own run, which has no labels.
+another commit, provided that the study has features under that commit's cache keys.
+The reference is the time that saving an edit takes in the seed's own run, which has no labels.
 """
 
 import argparse
@@ -224,12 +225,16 @@ class Server:
         """Press Retrain, and return the CPU seconds and the peak gigabytes of the fit."""
         before = sum(self.process.cpu_times()[2:4])
         training = json.loads(self.request("retrain", {}))
+        fit = max(self.process.children(), key=psutil.Process.create_time)
         gigabytes = 0.0
         while training["is_running"]:
-            # The child may end between two of these calls.
-            with suppress(psutil.Error, OSError):
-                gigabytes = max([gigabytes, *map(peak_gigabytes, self.process.children())])
-            time.sleep(0.5)
+            if "Extracting features" in training["log"]:
+                self.request("cancel", {})
+                sys.exit("The features of this study come from different code. Build it again with this checkout.")
+            # The fit may have ended since the last request.
+            with suppress(OSError):
+                gigabytes = max(gigabytes, peak_gigabytes(fit))
+            time.sleep(1)
             training = json.loads(self.request("retrain"))
         if training["stage"] != "finished":
             sys.exit(f"Retrain failed:\n{training['log']}")
@@ -254,10 +259,8 @@ def measure(study: Path, checkout: Path, retrain: bool) -> None:
 
     if retrain:
         with closing(Server(study / "run", checkout)) as server:
-            # A fit whose labels have not changed would reuse the last model.
-            start = round(time.time() % 1000 / 1e4, 4)
-            bout = {"action": "add", "video": server.recordings[0]["video"], "start": start, "end": start + 0.5}
-            server.request("edits", [bout | {"label": json.loads(server.request("state"))["classes"][0]}])
+            if (study / "run" / "model.safetensors").exists():
+                sys.exit("This study has a model, which Retrain could reuse. Pass --no-retrain, or build a new study.")
             seconds, gigabytes = server.retrain()
             record(retrain_seconds=seconds, retrain_gigabytes=gigabytes)
 

@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import numpy as np
+import pyarrow.parquet as pq
 import pytest
 
 from flowdistill.measures.bouts import measure_bouts
@@ -11,6 +12,7 @@ from flowdistill.runs.timeline_table import read_timelines, timelines_table
 from flowdistill.study.events import Span
 from flowdistill.study.observation import Observation
 from flowdistill.study.timeline import Timeline, find_unfamiliar
+from pipeline_lib.artifacts.checksums import CorruptFileError
 from pipeline_lib.artifacts.tables import write_table
 
 FALL = np.array([0, 0.5, 1, 0, 0, 1, 1, 1], np.float32)
@@ -76,3 +78,15 @@ def test_the_files_of_an_observation_are_moved_and_stored_with_the_timeline(tmp_
     write_table(tmp_path / "timelines.parquet", timelines_table([timeline.map_paths("new/{}".format)]))
     (stored,) = read_timelines(tmp_path / "timelines.parquet")
     assert (stored.name, stored.video, stored.observation.files) == ("trial 3", "new/a.mp4", ("new/a.mp4", "new/b.mp4"))
+
+
+def test_stored_probabilities_are_verified(tmp_path):
+    path = tmp_path / "timelines.parquet"
+    write_table(path, timelines_table([TIMELINE, TIMELINE.crop(Span(11.3, 12.5))]))
+    assert [len(timeline.times) for timeline in read_timelines(path)] == [len(TIMELINE.times), 2]
+
+    changed = replace(TIMELINE, probabilities=TIMELINE.probabilities[::-1])
+    table = timelines_table([changed, TIMELINE.crop(Span(11.3, 12.5))])
+    pq.write_table(table.replace_schema_metadata(pq.read_metadata(path).metadata), path)
+    with pytest.raises(CorruptFileError, match="probabilities"):
+        read_timelines(path)
