@@ -83,7 +83,6 @@ def test_a_slow_download_shows_the_indicator(page: Page) -> None:
     page.route("**/labels.csv", lambda route: pending.append(route))
     page.get_by_text("Export labels").click()
     expect(page.locator("#waiting")).to_be_visible(timeout=60_000)
-    page.screenshot(path="/tmp/scale/o.png")  # SHOT
 
     with page.expect_download() as download:
         pending[0].continue_()

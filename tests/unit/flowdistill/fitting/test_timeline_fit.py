@@ -107,7 +107,7 @@ def test_the_labels_of_a_test_recording_change_no_tensor_of_the_model(fitted: Fi
     relabeled = pd.concat([held_out.assign(label="a"), held_out.assign(label="b", end=held_out["end"] + 4)])
     second = fit_with_test_set(tmp_path, relabeled)
     assert (fitted.results.num_train, fitted.results.num_evaluated) == (1, 1)
-    assert fitted.config.model_dump(exclude={"errors"}) == second.config.model_dump(exclude={"errors"})
+    assert fitted.config.model_dump(exclude={"agreement"}) == second.config.model_dump(exclude={"agreement"})
     for name, tensor in fitted.tensors.items():
         assert tensor.equal(second.tensors[name]), name
 
