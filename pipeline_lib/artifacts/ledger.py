@@ -56,6 +56,11 @@ class Input(NamedTuple):
     num_shards: int = 0
 
     @property
+    def label(self) -> str:
+        """The name of this input in a job's description."""
+        return f"{self.name} ({self.part})"
+
+    @property
     def names(self) -> list[str]:
         """The artifacts, as paths below the output root."""
         shards = shard_names(self.num_shards)
@@ -156,7 +161,7 @@ def describe(job: Job, code: Mapping[str, Any], state: State, parts: Callable[[s
     inputs = {}
     for source in job.inputs:
         digests = [parts(name).get(source.part) for name in source.names]
-        inputs[f"{source.name} ({source.part})"] = digest(digests)
+        inputs[source.label] = digest(digests)
     for label, name in job.files.items():
         path = as_path(name)
         recorded = state.description.get("inputs", {}).get(label)

@@ -295,13 +295,14 @@ def match(videos: Sequence[ListedVideo], files: FileIndex, replacements: FileInd
     """
     prefix_counts = Counter(video.id[:YOUTUBE_ID_LENGTH] for video in videos)
     replacements_by_id = replacements.by_youtube_id() if replacements else {}
-    file_names = [video_stem(video.names[0].rpartition("/")[2]) for video in videos]
-    name_counts = Counter(name for name, _ in set(zip(file_names, (video.names[0] for video in videos), strict=True)))
+    first_names = {video.names[0] for video in videos} if replacements else ()
+    name_counts = Counter(video_stem(name.rpartition("/")[2]) for name in first_names)
     paths = []
-    for video, file_name in zip(videos, file_names, strict=True):
+    for video in videos:
         path = None
         if replacements:
             path = replacements.find(video.names[0], video.labels) or replacements.find(video.id, video.labels)
+            file_name = video_stem(video.names[0].rpartition("/")[2])
             if not path and name_counts[file_name] == 1:
                 path = replacements.find(file_name, video.labels)
         prefix = video.id[:YOUTUBE_ID_LENGTH]

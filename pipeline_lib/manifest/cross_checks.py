@@ -179,14 +179,15 @@ def _file_findings(
     """Account for each video file that is not used: as a second file for a listed video, or as unlisted."""
     # The files of videos that a filter has dropped, and the originals of replaced videos, do match a row.
     replacements = FileIndex(dataset.replacements, index.folders) if dataset.replacements else None
-    matched = set(match(listing.videos, index))
+    is_complete = len(videos) == len(listing.videos) and not replacements
+    matched = {video.path for video in videos} if is_complete else set(match(listing.videos, index))
     files = index.files()
     if replacements:
         matched.update(match(listing.videos, index, replacements))
         files += replacements.files()
     if index.folders:
         matched.update([path.rpartition("/")[0] for path in files])
-    unused = [path for path in dict.fromkeys(files) if path not in matched]
+    unused = [path for path in dict.fromkeys(files) if path not in matched and printable(path) not in matched]
     if not unused:
         return
 

@@ -10,7 +10,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.ledger import Input, read_state
 from pipeline_lib.artifacts.provenance import Record, artifact_digest, read_metadata
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.experiments import IMPORTED, RANDOM
@@ -113,14 +115,26 @@ class VideoCounts(NamedTuple):
         return f"{' and '.join(parts) or 'no'} videos"
 
 
+def _has_same_videos(layout: Layout, phase: Phase) -> bool:
+    """Return whether the manifest still lists the videos and labels that a phase was trained on."""
+    summary = layout.summary(phase.spec["dataset"])
+    if manifest_hash(phase.record) in ("", artifact_digest(summary)):
+        return True
+
+    # The change may concern only other subsets. The ledger knows which parts of the manifest the training has read.
+    name = str(layout.key(summary))
+    weights = layout.weights(phase.spec["experiment"], phase.spec["split"], phase.spec["seed"])
+    inputs = read_state(layout, str(layout.key(weights))).description.get("inputs", {})
+    recorded = {label: value for label, value in inputs.items() if label.startswith(name)}
+    current = {Input(name, part).label: digest([value]) for part, value in read_state(layout, name).parts.items()}
+    return phase.weights == weights and bool(recorded) and recorded.items() <= current.items()
+
+
 def count_videos(report: Report, phase: Phase) -> VideoCounts | None:
     """Count the videos of a training in its dataset's manifest, or return None if that has changed or is gone."""
     dataset = phase.spec["dataset"]
     manifest = report.layout.manifest(dataset)
-    if not manifest.is_file() or manifest_hash(phase.record) not in (
-        "",
-        artifact_digest(report.layout.summary(dataset)),
-    ):
+    if not manifest.is_file() or not _has_same_videos(report.layout, phase):
         return None
     subset = f"subset_{phase.spec['split']}"
     videos = read_table(manifest, ["id", "labels", "status", subset]).to_pandas()

@@ -9,6 +9,7 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+import pandas as pd
 import pytest
 from loopback_server import Resource, loopback_server
 from small_project import Project, wait_for, workers
@@ -79,6 +80,15 @@ def test_results_describe_what_was_evaluated_and_say_if_it_is_stale(project: Pro
         shutil.rmtree(project.output / TEACHER / ".versions", ignore_errors=True)
 
 
+@pytest.mark.parametrize(("subset", "is_counted"), [("validation", True), ("train", False)])
+def test_videos_are_counted_only_in_a_manifest_that_fits(project: Project, subset: str, is_counted: bool) -> None:
+    path = project.folder / f"data/{subset}.csv"
+    path.write_text("".join(path.read_text().splitlines(keepends=True)[:-1]))
+    project.succeed("output/manifests/synthetic/summary.json")
+    text = cli(project, "results", "teacher_demo", "--configfile", "small.yaml")
+    assert "stale" in text and re.findall(r"(\d+) labeled videos", text) == (["16"] if is_counted else [])
+
+
 def test_a_labmate_links_the_shards_of_a_store_and_never_changes_it(finished: Project, project: Project) -> None:
     def contents() -> dict[Path, int]:
         return {path: path.stat().st_mtime_ns for path in finished.output.rglob("*")}
@@ -137,3 +147,25 @@ def test_an_interrupted_job_has_not_failed(project: Project, tmp_path: Path) -> 
         assert run.wait(120) != 0
     flow = stages(project)[FLOW]
     assert flow["state"] == "pending" and "interrupted" in flow["jobs"][0]["detail"]
+
+
+def test_multi_label_experiments_are_distilled_ensembled_and_reported(project: Project) -> None:
+    for name in ("train", "validation"):
+        path = project.folder / f"data/{name}.csv"
+        table = pd.read_csv(path)
+        table.loc[::2, "label"] += "|even"
+        table.to_csv(path, index=False)
+    changes = {
+        "experiments": {
+            "teacher_demo": {"objective": {"name": "classification", "multi_label": True}},
+            "baseline_demo": {"objective": {"name": "classification", "multi_label": True}, "seeds": [0]},
+            "d3d_demo": {"objective": {"multi_label": True, "endpoint": "logits", "distill_weight": 1}, "features": []},
+        },
+        "targets": {"demo": {"experiments": ["baseline_demo", "d3d_demo", "rgb_flow_demo"]}},
+    }
+    (project.folder / "multi.yaml").write_text(json.dumps(changes))
+
+    text = cli(project, "run", "demo", "--configfile", "small.yaml", "multi.yaml")
+    assert re.search(r"^experiment .* mAP", text, re.MULTILINE) and "d3d_demo − baseline_demo" in text
+    assert "! Some videos have several labels" not in text
+    assert "Macro F1" in (project.output / "report/demo.html").read_text(encoding="utf-8")
