@@ -49,7 +49,7 @@ def check(pair: RaterPair, tolerance: float) -> tuple[Recording, list[Event], di
     found = set()
     counts = {"suggestions": 0, "watched": 0.0}
     random = Random(0)
-    while suggestions := suggest(recording, pair.other.events, dismissed, MIN_CONTINUATION_SECONDS):
+    while suggestions := suggest(recording, pair.other.events_to_check, dismissed, MIN_CONTINUATION_SECONDS):
         suggestion = random.choice(suggestions)
         shown = [bout for bout in truth.events if overlap(bout, suggestion) > 0]
         bouts = [bout for bout in shown if bout.label == suggestion.label]

@@ -198,7 +198,7 @@ def combine_coders(recording: Recording, codings: Mapping[str, Coding], preferre
         codings: The labels of each coder.
         preferred: The coder whom the user has chosen, if any.
     """
-    codings = {coder: coding for coder, coding in codings.items() if coding.annotated or coding.events}
+    codings = {coder: one for coder, one in codings.items() if one.annotated or one.events or one.checked}
     recording = replace(recording, codings=codings)
     if len(codings) < 2:
         return recording.coded_by(next(iter(codings), ""))

@@ -16,7 +16,7 @@ from pipeline_lib.datasets.schema import TEST
 from pipeline_lib.utils.errors import UserError
 
 CLIP_ACTIONS = ("label", "unlabel", "skip")
-RECORDING_ACTIONS = ("add", "delete", "reviewed", "reject")
+RECORDING_ACTIONS = ("add", "delete", "reviewed", "reject", "checked")
 CONFLICT_ACTIONS = ("keep_page", "keep_file")
 """The two ways to resolve labels that have changed both on the page and in the label file."""
 STUDY_ACTIONS = ("define", "rename", "key", "train")
@@ -40,7 +40,7 @@ class Edit(BaseModel):
 
     action: Literal[
         "label", "unlabel", "skip",
-        "add", "delete", "reviewed", "reject",
+        "add", "delete", "reviewed", "reject", "checked",
         "keep_page", "keep_file",
         "define", "rename", "key", "train",
     ]  # fmt: skip
@@ -61,7 +61,7 @@ class Edit(BaseModel):
 
     @model_validator(mode="after")
     def _check_action(self) -> Self:
-        needs_label = self.action in ("label", "add", "delete", "reject", "define", "rename", "key")
+        needs_label = self.action in ("label", "add", "delete", "reject", "checked", "define", "rename", "key")
         if needs_label and not all(map(str.strip, self.label.split("|"))):
             raise ValueError(f"`{self.action}` needs a label")
         if self.action in RECORDING_ACTIONS and (self.end is None or self.span.start > self.end):

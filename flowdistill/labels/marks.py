@@ -15,7 +15,7 @@ from flowdistill.study.events import Coding, Event, Span, intersect_spans, merge
 ROUNDING_SECONDS = 0.001
 """The page saves times in milliseconds, whereas label files and the durations of videos can be more precise."""
 
-Kind = Literal["bout", "done", "reviewed", "overlapping", "unscored", "accepted", "assisted", "dismissed"]
+Kind = Literal["bout", "done", "reviewed", "overlapping", "unscored", "accepted", "assisted", "checked", "dismissed"]
 """The kinds of marks. docs/review-reference.md explains them."""
 
 
@@ -82,6 +82,8 @@ class Marks:
             marks["accepted", label] = list(spans)
         for label, spans in coding.assisted.items():
             marks["assisted", label] = list(spans)
+        for label, spans in coding.checked.items():
+            marks["checked", label] = list(spans)
         return marks
 
     @classmethod
@@ -128,6 +130,9 @@ class Marks:
                 self._add(edit, is_accepted=edit.is_accepted or moves_accepted)
             elif edit.action == "reviewed":
                 self._mark_done(edit.span, edit.labels or classes, classes)
+            elif edit.action == "checked":
+                for label in edit.labels:
+                    self._extend("checked", label, [edit.span])
             elif edit.action == "delete":
                 _cut_out(self["bout", edit.label], edit.span)
                 moves_accepted |= bool(_cut_out(self["accepted", edit.label], edit.span))
@@ -182,6 +187,7 @@ class Marks:
         annotated = merge_spans(span for span in chain(done, *bouts.values()) if span.start < span.end)
         dismissed = [Event(label, *span) for label, spans in self._by_class("dismissed").items() for span in spans]
         coding = Coding(events, annotated, dismissed=dismissed, reviewed=self["reviewed", ""])
+        coding.checked = self._by_class("checked")
 
         # If classes may overlap, a bout says nothing about the other classes until its time is done.
         undecided = self["overlapping", ""]

@@ -29,7 +29,7 @@ from pipeline_lib.datasets.annotation_files import SUBSET_ALIASES, annotation_pa
 from pipeline_lib.datasets.class_map import ClassMap, split_marker
 from pipeline_lib.datasets.label_tables import parse_subset
 from pipeline_lib.datasets.matching import RAW_SUFFIXES, FileIndex, split_suffix
-from pipeline_lib.datasets.reserved_labels import ACCEPTED, ANNOTATED, ASSISTED, BACKGROUND, UNSCORED
+from pipeline_lib.datasets.reserved_labels import ACCEPTED, ANNOTATED, ASSISTED, BACKGROUND, CHECKED, UNSCORED
 from pipeline_lib.datasets.schema import UNLABELED, LabelNotes
 from pipeline_lib.datasets.times import UNITS_HINT
 from pipeline_lib.utils.errors import UserError
@@ -267,7 +267,7 @@ def _annotate(recording: Recording, rows: Sequence[Row], ethogram: set[str], not
     for coder, coder_rows in rows_by_coder(rows).items():
         coded = recording.coded_by(coder)
         _set_labels(coded, coder_rows, ethogram, notes)
-        if coded.annotated:
+        if coded.annotated or coded.checked:
             recording.codings[coder] = coded.coding
 
 
@@ -275,7 +275,7 @@ def _set_labels(recording: Recording, rows: Sequence[Row], ethogram: set[str], n
     """Fill in the annotated time, the events and their sources from the rows of one coder."""
     for row in rows:
         prefix, label = split_marker(row.label)
-        if row.span and prefix in (ACCEPTED, ASSISTED):
+        if row.span and prefix in (ACCEPTED, ASSISTED, CHECKED):
             spans = recording.coding.markers[prefix]
             spans[label] = merge_spans([*spans.get(label, []), row.span])
 

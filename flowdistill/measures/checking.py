@@ -51,31 +51,28 @@ class Checking(NamedTuple):
 
 def _shown(suggestion: Span, bouts: Sequence[Span]) -> Sequence[Span]:
     """Return the bouts that overlap a suggestion. A point event counts if it is anywhere in the clip."""
-    clip = Span(suggestion.start - CONTEXT_SECONDS, suggestion.end + CONTEXT_SECONDS)
-    nearby = overlapping(bouts, clip)
-    if suggestion.start == suggestion.end:
-        return sorted(nearby, key=lambda bout: abs(bout.start - suggestion.start))[:1]
-    return [bout for bout in nearby if bout.start < suggestion.end and suggestion.start < bout.end]
+    if suggestion.start < suggestion.end:
+        return overlapping(bouts, suggestion)
+    nearby = overlapping(bouts, Span(suggestion.start - CONTEXT_SECONDS, suggestion.end + CONTEXT_SECONDS))
+    return sorted(nearby, key=lambda bout: abs(bout.start - suggestion.start))[:1]
 
 
 def _decide(truth: Ethogram, prediction: Ethogram) -> Iterator[Decision]:
     """Accept each suggestion that shows a bout of its class, and relabel it if it only shows one of another class."""
-    for label, track in prediction.tracks.items():
-        for suggestion in track.bouts:
-            bouts = _shown(suggestion, truth.tracks.get(label, Track()).bouts)
-            if bouts:
-                yield Decision(suggestion, label, bouts)
-                continue
+    for label, start, end, _ in prediction.events_to_check:
+        suggestion = Span(start, end)
+        bouts = _shown(suggestion, truth.tracks[label].bouts) if label in truth.tracks else []
+        if bouts:
+            yield Decision(suggestion, label, bouts)
+            continue
 
-            shared_seconds = {}
-            for other_label, other_track in truth.tracks.items():
-                for bout in _shown(suggestion, other_track.bouts):
-                    shared_seconds[other_label, bout] = min(bout.end, suggestion.end) - max(
-                        bout.start, suggestion.start
-                    )
-            if shared_seconds:
-                other_label, bout = max(shared_seconds, key=shared_seconds.__getitem__)
-                yield Decision(suggestion, other_label, [bout])
+        shared_seconds = {}
+        for other_label, other_track in truth.tracks.items():
+            for bout in _shown(suggestion, other_track.bouts):
+                shared_seconds[other_label, bout] = min(bout.end, end) - max(bout.start, start)
+        if shared_seconds:
+            other_label, bout = max(shared_seconds, key=shared_seconds.__getitem__)
+            yield Decision(suggestion, other_label, [bout])
 
 
 def simulate_checking(pairs: Iterable[RaterPair], adjusted_fraction: float) -> list[RaterPair]:
@@ -103,7 +100,7 @@ def simulate_checking(pairs: Iterable[RaterPair], adjusted_fraction: float) -> l
             undecided = [bout for bout in track.bouts if not overlapping(coded_time, bout)]
             found = merge_spans([*bouts[label], *undecided], join_adjacent=False)
             tracks[label] = Track(coded_bouts=found, checked=track.known).within(track.known)
-        checked_pairs.append(RaterPair(truth, replace(prediction, tracks=tracks)))
+        checked_pairs.append(RaterPair(truth, replace(prediction, tracks=tracks, faint_events=())))
     return checked_pairs
 
 

@@ -119,6 +119,7 @@ def combine_results(
             events = [event for event in prediction.events if event.label in labels] if labels else []
             ethogram = ethogram.fill_in(prediction, suggest(recording, events, rejected))
             if recording.checked:
+                events += [event for event in prediction.faint_events if event.label in labels]
                 num_open += _count_open(ethogram, suggest(recording, events, rejected, MIN_CONTINUATION_SECONDS))
         num_adjusted += count_adjusted(ethogram, rejected) if recording.checked else 0
         ethograms.append(ethogram)

@@ -21,6 +21,8 @@ from flowdistill.study.events import (
 from flowdistill.study.observation import Observation
 from flowdistill.study.timeline import Timeline
 
+FAINT_THRESHOLD = 0.01
+"""Checking also offers events above this probability, because a rejection costs seconds whereas a miss is final."""
 TOUCHING_SECONDS = 0.002
 """Spans that are closer than this touch. The page saves milliseconds, whereas label files can be more precise."""
 
@@ -45,6 +47,22 @@ def _clip_bouts(bouts: Sequence[Span], spans: Sequence[Span]) -> list[Span]:
             elif start < bout.end and bout.start < end:
                 parts.append(Span(max(bout.start, start), min(bout.end, end)))
     return parts
+
+
+def _faint_events(timeline: Timeline, events: Sequence[Event]) -> list[Event]:
+    """Return the events at ``FAINT_THRESHOLD``, except for those that are only a longer version of one of ``events``."""
+    lowered = replace(timeline, threshold=FAINT_THRESHOLD)
+    predicted = {}
+    for label in timeline.event_classes:
+        rivals = [event for event in events if event.label == label or not timeline.multi_label]
+        predicted[label] = merge_spans(Span(event.start, event.end) for event in rivals)
+
+    faint_events = []
+    for run in lowered.runs:
+        if not overlapping(predicted[run.label], Span(run.start - TOUCHING_SECONDS, run.end + TOUCHING_SECONDS)):
+            middle = round((run.start + run.end) / 2, 3)
+            faint_events.append(run._replace(start=middle, end=middle) if run.label in timeline.point_classes else run)
+    return faint_events
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -125,6 +143,7 @@ class Ethogram:
         group: The cross-validation group, if there is one.
         missing: The time in which the camera delivered no new image.
         unfamiliar: The time in which the video is unlike the model's training data.
+        faint_events: The events of a prediction that are too unlikely to be counted, but are worth checking.
     """
 
     observation: Observation
@@ -133,6 +152,7 @@ class Ethogram:
     group: str = ""
     missing: Sequence[Span] = ()
     unfamiliar: Sequence[Span] = ()
+    faint_events: Sequence[Event] = ()
 
     @property
     def subject(self) -> str:
@@ -143,6 +163,11 @@ class Ethogram:
     def events(self) -> list[Event]:
         """The bouts of all classes."""
         return [Event(label, *bout) for label, track in self.tracks.items() for bout in track.bouts]
+
+    @property
+    def events_to_check(self) -> list[Event]:
+        """The bouts of a prediction, and its faint events."""
+        return [*self.events, *self.faint_events]
 
     @classmethod
     def from_recording(cls, recording: Recording, classes: Iterable[str]) -> Self:
@@ -189,7 +214,9 @@ class Ethogram:
         tracks = {}
         for label in timeline.event_classes:
             tracks[label] = Track(predicted_bouts=_bouts_of(events, label), predicted=observed).within([span])
-        return cls(observation, span, tracks, missing=missing, unfamiliar=timeline.unfamiliar_spans)
+        faint_events = [event for event in _faint_events(timeline, events) if span.start <= event.start < span.end]
+        faint_events = [event._replace(end=min(event.end, span.end)) for event in faint_events]
+        return cls(observation, span, tracks, "", missing, timeline.unfamiliar_spans, faint_events)
 
     def rename_predictions(self, names: Mapping[str, str]) -> Self:
         """Map the classes of a prediction to their current names. Classes that are not in ``names`` are dropped."""
@@ -198,7 +225,8 @@ class Ethogram:
             track = self.tracks[label]
             merged = {*tracks.get(name, Track()).bouts, *track.bouts}
             tracks[name] = replace(track, predicted_bouts=merge_spans(merged, join_adjacent=False))
-        return replace(self, tracks=tracks)
+        faint_events = [event._replace(label=names[event.label]) for event in self.faint_events if event.label in names]
+        return replace(self, tracks=tracks, faint_events=faint_events)
 
     def without_time(self, missing: Sequence[Span]) -> Self:
         """Make every class unknown while frames are ``missing``, except during the bouts that a person coded."""
@@ -248,7 +276,7 @@ class RaterPair(NamedTuple):
         if self.other.span != reference.span:
             other_tracks = {label: track.within([reference.span]) for label, track in other_tracks.items()}
         reference = replace(reference, tracks={label: reference.tracks[label] for label in labels})
-        return RaterPair(reference, replace(reference, tracks=other_tracks))
+        return RaterPair(reference, replace(reference, tracks=other_tracks, faint_events=self.other.faint_events))
 
     def shared(self) -> "RaterPair":
         """Restrict both ethograms to the classes and the time that both raters have scored."""

@@ -6,8 +6,8 @@ import pandas as pd
 
 from flowdistill.measures.agreement import Comparison
 from flowdistill.measures.bouts import SOURCES
-from flowdistill.measures.checking import CONTEXT_SECONDS, Checking
-from flowdistill.measures.ethogram import Ethogram, unit_of
+from flowdistill.measures.checking import Checking
+from flowdistill.measures.ethogram import FAINT_THRESHOLD, Ethogram, unit_of
 from flowdistill.measures.icc import CONFIDENCE, rating_range
 from flowdistill.measures.intervals import COVERAGE
 from flowdistill.measures.notes import format_error, listing, source_fraction
@@ -77,8 +77,8 @@ def describe_data(ethograms: Sequence[Ethogram], table: pd.DataFrame) -> str:
 def describe_checking(checking: Checking) -> str:
     """Describe how suggestions were checked, and how many of the hand-coded bouts that procedure would have found."""
     sentences = [
-        f"In the checked time, a coder accepted, corrected or rejected each suggested bout, in a tool that plays it "
-        f"with {CONTEXT_SECONDS:g} s of context, and was not required to watch the remaining video."
+        f"In the checked time, a coder accepted, corrected or rejected each bout that the model suggested (down to "
+        f"a probability of {FAINT_THRESHOLD:g}), and was not required to watch the remaining video."
     ]
     if checking.num_bouts:
         bouts = counted(checking.num_bouts, "bout")

@@ -17,7 +17,9 @@ from flowdistill.labels.edits import RECORDING_ACTIONS, VideoKey, held_out_subse
 from flowdistill.labels.recording_codings import RecordingCodings
 from flowdistill.labels.recordings import read_label_files
 from flowdistill.labels.store import CodingStore
-from flowdistill.measures.combine import combine_results
+from flowdistill.measures.agreement import Raters
+from flowdistill.measures.bouts import MAX_UNKNOWN_SECONDS
+from flowdistill.measures.combine import combine_results, model_raters
 from flowdistill.measures.ethogram import Ethogram
 from flowdistill.measures.study import StudyResults
 from flowdistill.measures.suggestions import MIN_CONTINUATION_SECONDS, suggest
@@ -35,6 +37,7 @@ from flowdistill.study.events import (
     classes_overlap,
     is_within,
     merge_spans,
+    scored_spans,
     subtract_spans,
     total_seconds,
 )
@@ -275,6 +278,35 @@ class Recordings:
         predictions = [Event(names[one.label], *one[1:]) for one in prediction.events if one.label in names]
         return predictions, suggest(recording, predictions, self._dismissed(index, coder), MIN_CONTINUATION_SECONDS)
 
+    def suggested_classes(self, video: ReviewVideo) -> list[str]:
+        """Return the current names of the classes for which the model can make suggestions in a recording."""
+        prediction = self._prediction(self.target(video))
+        return [] if prediction is None or self.is_held_out(video) else list(prediction.tracks)
+
+    def open_suggestions(self, video: ReviewVideo) -> list[Event]:
+        """Return what the Check view offers: the likely and the faint events that no coder has decided on."""
+        index = self.target(video)
+        prediction = self._prediction(index)
+        if prediction is None or self.is_held_out(video):
+            return []
+        return suggest(self.edited(video), prediction.events_to_check, self._dismissed(index), MIN_CONTINUATION_SECONDS)
+
+    def needs_checking(self, video: ReviewVideo) -> bool:
+        """Return whether a recording has open suggestions, or predicted time that is neither coded nor checked."""
+        recording = self.edited(video)
+        for label in self.suggested_classes(video):
+            decided = [*scored_spans(recording, label), *recording.checked.get(label, [])]
+            if total_seconds(subtract_spans([recording.span], decided)) > MAX_UNKNOWN_SECONDS:
+                return True
+        return bool(recording.checked and self.open_suggestions(video))
+
+    def model_raters(self) -> Raters | None:
+        """Pair the hand coding with the held-out predictions, or return None if there is no model."""
+        if self._evaluation is None:
+            return None
+        training = training_of(self._evaluation)
+        return model_raters(self.codings.recordings(), self.codings.classes, self._model_ethograms(), training)
+
     def _dismissed(self, index: int, coder: str | None = None) -> list[Event]:
         """Return the events that ``coder``, or else anybody, has rejected or deleted."""
         codings = self.codings.codings(index)
@@ -322,6 +354,17 @@ class Recordings:
             "lacks_background": lacks_background,
         }
 
+    def playback(self, video: ReviewVideo) -> dict[str, Any]:
+        """Return what the page needs to play a recording."""
+        recording = self.codings.listed[self.target(video)]
+        return {
+            "start": recording.start,
+            "seconds": recording.seconds,
+            "fps": video.decoding.source_fps,
+            "first_frame": video.decoding.start_offset,
+            "size": self._sizes[video.file],
+        }
+
     def recording(self, video: ReviewVideo, coder: str | None = None) -> dict[str, Any]:
         """Describe a recording for the editor, with the labels of ``coder`` or else of its primary coder."""
         edited = self.edited(video)
@@ -329,11 +372,8 @@ class Recordings:
         predictions, suggestions = self._suggest(video, recording if coder else edited, coder)
         unscored = [Event(label, *span) for label, spans in recording.unscored.items() for span in spans]
         return _summary(video, edited, coder) | {
-            "start": recording.start,
-            "seconds": recording.seconds,
-            "fps": video.decoding.source_fps,
-            "first_frame": video.decoding.start_offset,
-            "size": self._sizes[video.file],
+            **self.playback(video),
+            "is_checked": bool(edited.checked),
             "events": sorted(_with_sources(recording), key=lambda event: event["start"]),
             "annotated": [span._asdict() for span in recording.annotated],
             "unscored": [part._asdict() for part in unscored],
@@ -356,12 +396,17 @@ class Recordings:
         ranked = rank_spans(recordings, timelines, reviewed, self._window)
         return [videos[index].describe(**span._asdict()) for index, span in ranked[:size]]
 
+    def _prediction(self, index: int) -> Ethogram | None:
+        """Return the prediction for a recording under the current class names."""
+        ethogram = self._ethograms[index]
+        if ethogram is None:
+            return None
+        names = self.codings.current_names(list(ethogram.tracks))
+        is_renamed = any(names.get(label) != label for label in ethogram.tracks)
+        return ethogram.rename_predictions(names) if is_renamed else ethogram
+
     def _model_ethograms(self) -> list[Ethogram | None]:
-        """Return the prediction for each recording under the current class names."""
-        names = self.codings.current_names(self._evaluation.classes[1:] if self._evaluation else [])
-        if all(names.get(label) == label for one in filter(None, self._ethograms) for label in one.tracks):
-            return self._ethograms
-        return [ethogram.rename_predictions(names) if ethogram else None for ethogram in self._ethograms]
+        return [self._prediction(index) for index in range(len(self._ethograms))]
 
     def results(self) -> StudyResults:
         """Return the results of all recordings, from hand labels where they exist and from predictions elsewhere."""

@@ -20,6 +20,7 @@ from werkzeug.exceptions import HTTPException
 from werkzeug.serving import make_server
 
 from flowdistill.review import blind
+from flowdistill.review.checking import add_checking_routes
 from flowdistill.review.results import add_result_routes
 from flowdistill.review.session import Session
 from flowdistill.review.videos import MAX_FPS, MAX_SECONDS, ReviewVideo, audio_preview, frame_times, preview
@@ -222,6 +223,7 @@ def create_app(session: Session, token: str) -> Flask:
     _add_label_routes(api, session)
     _add_recording_routes(api, session)
     _add_file_routes(api, session)
+    add_checking_routes(api, session)
     add_result_routes(api, session)
     app.register_blueprint(api)
     return app

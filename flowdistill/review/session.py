@@ -4,7 +4,7 @@ import json
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
@@ -246,11 +246,23 @@ class Session:
         if is_reserved and isinstance(self.labels, Recordings):
             raise UserError(f"The name `{name}` is reserved in label files. Choose a different one.")
 
+    def _granted_checks(self, requests: Iterable[Mapping[str, Any]]) -> Iterator[dict[str, Any]]:
+        """Complete the requests to mark a recording as checked, but drop them while it has an open suggestion."""
+        for request in requests:
+            video = self.recordings.videos.get(request.get("video", ""))
+            if video is None:
+                raise UserError("This edit does not belong to any video of the run. Reload the page.")
+            labels = self.recordings.suggested_classes(video)
+            if labels and not self.recordings.open_suggestions(video):
+                span = self.recordings.edited(video).span
+                yield {"action": "checked", "video": video.handle, "label": "|".join(labels), **span._asdict()}
+
     def save(self, requests: Sequence[Mapping[str, Any]]) -> int:
         """Validate and save the edits of one step, and return the step's id once it is on disk.
 
         Args:
             requests: Fields of ``Edit``, the handle of the ``video``, and optionally the ``revision`` that was shown.
+                The action ``checked`` needs only the video, and is ignored if the step leaves a suggestion there.
 
         Raises:
             UserError: If an edit or a new name is invalid, if the video has since been edited in another tab, or if
@@ -259,11 +271,16 @@ class Session:
         with self.store.transaction(self.author) as step:
             labels = self.labels
             classes = labels.codings.classes
-            edits = []
-            for video, edit in map(self._parse, requests):
-                edits.append((labels.target(video) if video else None, edit))
-                step.notes.append(({"video": video.name} if video else {}) | edit.model_dump(exclude_defaults=True))
-            labels.codings.apply([edits])
+
+            def apply(requests: Iterable[Mapping[str, Any]]) -> None:
+                edits = []
+                for video, edit in map(self._parse, requests):
+                    edits.append((labels.target(video) if video else None, edit))
+                    step.notes.append(({"video": video.name} if video else {}) | edit.model_dump(exclude_defaults=True))
+                labels.codings.apply([edits])
+
+            apply(request for request in requests if request.get("action") != "checked")
+            apply(self._granted_checks(request for request in requests if request.get("action") == "checked"))
             for name in set(labels.codings.classes).difference(classes):
                 self._check_class_name(name)
         return step.id

@@ -15,7 +15,7 @@ import numpy as np
 
 from flowdistill.study.observation import Observation
 from flowdistill.study.regions import Region
-from pipeline_lib.datasets.reserved_labels import ACCEPTED, ANNOTATED, ASSISTED, BACKGROUND, MARKERS, UNSCORED
+from pipeline_lib.datasets.reserved_labels import ACCEPTED, ANNOTATED, ASSISTED, BACKGROUND, CHECKED, MARKERS, UNSCORED
 
 # Overlaps up to this length are attributed to imprecise annotation.
 _OVERLAP_SECONDS = 0.1
@@ -105,6 +105,8 @@ class Coding:
         unscored: For each class, the annotated time in which that class is unknown.
         accepted: For each class, the time that is known only because a model's suggestion was accepted.
         assisted: For each class, the accepted time and the surrounding spans that were marked as done.
+        checked: For each class, the time in which all of a model's suggestions were accepted or rejected. It is not
+            annotated, because nobody has watched the time between the suggestions.
         is_blind: Whether all of these labels were made in blind mode.
         dismissed: The suggestions that the coder rejected, and the bouts that the coder deleted.
         reviewed: The time that was marked as done on the review page.
@@ -115,6 +117,7 @@ class Coding:
     unscored: dict[str, list[Span]] = field(default_factory=dict)
     accepted: dict[str, list[Span]] = field(default_factory=dict)
     assisted: dict[str, list[Span]] = field(default_factory=dict)
+    checked: dict[str, list[Span]] = field(default_factory=dict)
     is_blind: bool = False
     dismissed: list[Event] = field(default_factory=list)
     reviewed: list[Span] = field(default_factory=list)
@@ -122,7 +125,7 @@ class Coding:
     @property
     def markers(self) -> dict[str, dict[str, list[Span]]]:
         """The spans by class that each prefix in ``MARKERS`` stands for."""
-        return {UNSCORED: self.unscored, ACCEPTED: self.accepted, ASSISTED: self.assisted}
+        return {UNSCORED: self.unscored, ACCEPTED: self.accepted, ASSISTED: self.assisted, CHECKED: self.checked}
 
     def rows(self) -> Iterator[Event]:
         """Yield the events, annotated spans and markers with the labels that they have in a CSV of events."""
@@ -187,7 +190,7 @@ class Recording:
     @property
     def coding(self) -> Coding:
         """The labels that are used for training."""
-        return Coding(self.events, self.annotated, self.unscored, self.accepted, self.assisted)
+        return Coding(self.events, self.annotated, self.unscored, self.accepted, self.assisted, self.checked)
 
     def coded_by(self, coder: str) -> "Recording":
         """Return a copy with the labels of ``coder``, which are empty if that person has not coded this recording."""
@@ -203,6 +206,7 @@ class Recording:
             unscored=coding.unscored,
             accepted=coding.accepted,
             assisted=coding.assisted,
+            checked=coding.checked,
         )
 
     @property

@@ -10,5 +10,7 @@ ACCEPTED = "accepted:"
 """The prefix of a label that marks a span that is known only because a suggestion was accepted."""
 ASSISTED = "assisted:"
 """The prefix of a label that marks a span that was coded with the help of a model's suggestions."""
-MARKERS = (UNSCORED, ACCEPTED, ASSISTED)
+CHECKED = "checked:"
+"""The prefix of a label that marks a span in which a person decided on all of a model's suggestions."""
+MARKERS = (UNSCORED, ACCEPTED, ASSISTED, CHECKED)
 """The prefixes of labels that describe how a class was coded, and are not events."""

@@ -2,6 +2,7 @@
 
 import html
 import io
+import re
 import shutil
 from pathlib import Path
 
@@ -153,3 +154,40 @@ def test_a_rejected_suggestion_is_hidden_only_from_its_coder_even_after_a_rename
     session.save([{"action": "rename", "label": "walk", "name": ""}])
     assert suggestions("Bob") == []
     assert session.results().agreement().empty
+
+
+def test_checked_time_is_granted_with_the_last_decision_and_survives_an_export() -> None:
+    Path("sheet.csv").write_text(SHEET.replace(",high", ",secret"))
+    client = create_app(Session(Path("run"), "Ann"), "token").test_client()
+
+    def decide(suggestion: dict, action: str) -> int:
+        edit = suggestion | {"action": action, "reason": "suggestion"}
+        response = client.post("/token/edits", json=[edit, {"action": "checked", "video": suggestion["video"]}])
+        return response.json["id"]
+
+    def last_row() -> list:
+        table = flowdistill.load_results("run").table()
+        return list(table[["bouts", "bouts_source", "checked_fraction"]].iloc[-1])
+
+    response = client.get("/token/checking")
+    assert not re.search("secret|dan|new.mp4", response.text)
+    assert response.json["recalls"] == [{"label": "run", "num_found": 15, "num_bouts": 15}]
+    first, *others = response.json["recordings"][0]["suggestions"]
+    decide(first, "add")
+    assert client.get("/token/checking").json["recordings"][0]["suggestions"] == [
+        other | {"limits": other["limits"] | {"start": pytest.approx(first["end"])}} for other in others
+    ]
+    assert last_row() == [2, "predicted", 0]
+
+    *_, last_step = [decide(other, "reject") for other in others]
+    assert (client.get("/token/checking").json["recordings"], last_row()) == ([], [1, "checked", 1])
+    client.post(f"/token/undo/{last_step}")
+    assert last_row()[1] == "predicted"
+
+    # Without the accepted bout, the mark is all that is left of this recording.
+    client.post(f"/token/redo/{last_step}")
+    decide(first, "delete")
+    assert not main(["review", "run", "-o", "merged.csv"])
+    flowdistill.fit("merged.csv", "copy", sheet="sheet.csv", dry_run=True, cores=1)
+    table = flowdistill.load_results("copy").table()
+    assert list(table["checked_fraction"]) == [0, 0, 0, 1]

@@ -17,6 +17,8 @@ const KEY_NAMES = {
   ArrowDown: "↓",
 };
 
+const checkHash = () => (state.kind === "clips" ? "#check" : "#suggestions");
+
 /** @type {import("./types.d.ts").Command[]} */
 const GLOBAL_COMMANDS = [
   { keys: ["Ctrl+Z"], aliases: ["u"], text: "undo", help: "undo (also U)", run: () => undo().then(refreshTables) },
@@ -30,7 +32,7 @@ const GLOBAL_COMMANDS = [
   { keys: ["n"], help: "add a class", run: () => byId("class-name").focus(), isUrgent: () => true },
   { keys: ["t"], help: "retrain in the background", run: retrain, isOffered: () => !state.is_blind },
   { keys: ["l"], help: "go back to labeling", run: () => navigate("#label") },
-  { keys: ["c"], help: "open Check", run: () => navigate("#check"), isOffered: () => isOffered("#check") },
+  { keys: ["c"], help: "open Check", run: () => navigate(checkHash()), isOffered: () => isOffered(checkHash()) },
   { keys: ["v"], text: "results", run: () => navigate("#results"), isOffered: () => isOffered("#results") },
   { keys: ["?"], text: "all keys", run: showHelp },
 ];

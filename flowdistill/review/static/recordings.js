@@ -299,6 +299,9 @@ function hint() {
     return `Code ${clock(span.start)} to ${clock(span.end)}, then press R.`;
   }
   const count = recording.suggestions.length;
+  if (count === 0 && recording.is_checked) {
+    return "The suggestions here have been checked. You can still add a bout that they missed.";
+  }
   return count > 0
     ? `${counted(count, "suggestion")}: ↓ plays the next.`
     : "Press a class's key to start or stop a bout.";

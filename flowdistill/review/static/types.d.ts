@@ -30,6 +30,7 @@ export interface RecordingSummary {
 /** The response of `Recordings.recording`. */
 export interface Recording extends RecordingSummary {
   revision: number;
+  is_checked?: boolean;
   start: number;
   seconds: number;
   fps: number;
@@ -43,6 +44,21 @@ export interface Recording extends RecordingSummary {
   events: Item[];
   suggestions: Item[];
   predictions: Item[];
+}
+
+/** An open suggestion. Its ends can be moved within `limits`, and the Check view plays them by their `order`. */
+export interface Suggestion extends Item {
+  video: string;
+  order: string;
+  limits: Interval;
+}
+
+/** A recording in the response of `/checking`. `box` is the left, top, width and height of its region. */
+export interface UncheckedRecording
+  extends Pick<Recording, "video" | "revision" | "start" | "seconds" | "fps" | "first_frame" | "size"> {
+  box: number[] | null;
+  unscored_seconds: number;
+  suggestions: Suggestion[];
 }
 
 export interface CurvePoint {

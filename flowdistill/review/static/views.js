@@ -1,5 +1,6 @@
 // Switch between the views, which are named by the fragment of the URL.
 
+import { checkingView } from "./checking.js";
 import { checkView, labelView } from "./clips.js";
 import { byId, state } from "./common.js";
 import { overviewView } from "./overview.js";
@@ -12,6 +13,7 @@ const VIEWS = {
   "#label": labelView,
   "#check": checkView,
   "#recordings": recordingsView,
+  "#suggestions": checkingView,
   "#overview": overviewView,
   "#sheet": sheetView,
   "#results": resultsView,

@@ -1,0 +1,74 @@
+"""The estimate of what checking suggestions finds, on cases that can be worked out by hand."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from small_study import predicted, recording, trained_by_subject
+
+from flowdistill.measures.checking import Recall, checking_recall, simulate_checking
+from flowdistill.measures.combine import combine_results
+from flowdistill.measures.ethogram import Ethogram, RaterPair
+from flowdistill.study.events import Event, Recording, Span
+from flowdistill.study.observation import Observation
+from flowdistill.study.timeline import Timeline
+
+CLASSES = ["fall", "sit"]
+
+
+@pytest.fixture
+def pair() -> RaterPair:
+    """Return five bouts: one is predicted too long, one in two parts, one as the other class, one faintly, one not."""
+    probabilities = np.zeros((60, 3), np.float32)
+    probabilities[[*range(2, 7), 10, 11, 14, 15, 50], 1] = 0.9
+    probabilities[20:23, 2] = 0.9
+    probabilities[[1, 7, 30, 31], 1] = 0.05
+    probabilities[:, 0] = 1 - probabilities.sum(axis=1)
+    timeline = Timeline("a.mp4", ("background", *CLASSES), probabilities, np.zeros(60, bool), 1)
+
+    events = [Event("fall", *bout) for bout in [(2, 5), (10, 16), (20, 24), (30, 33), (40, 42)]]
+    truth = Recording(Observation(("a.mp4",)), "", "", 60, events, [Span(0, 60)])
+    return RaterPair(Ethogram.from_recording(truth, CLASSES), Ethogram.from_timeline(timeline))
+
+
+def test_checking_finds_every_bout_that_any_suggestion_shows(pair: RaterPair) -> None:
+    assert [event[:3] for event in pair.other.faint_events] == [("fall", 30, 32)]
+    assert checking_recall([pair], CLASSES) == [Recall("fall", 4, 5), Recall("sit", 0, 0)]
+
+
+@pytest.mark.parametrize(
+    ("adjusted_fraction", "bouts"),
+    [(1, [(2, 5), (10, 16), (20, 24), (30, 33)]), (0, [(2, 7), (10, 12), (14, 16), (20, 23), (30, 32)])],
+)
+def test_a_simulated_coder_keeps_only_the_errors_that_checking_cannot_remove(
+    pair: RaterPair, adjusted_fraction: float, bouts: list[Span]
+) -> None:
+    [(_, checked)] = simulate_checking([pair], adjusted_fraction)
+    assert checked.events == [Event("fall", *bout) for bout in bouts]
+
+
+@pytest.mark.parametrize(("is_adjusted", "bias"), [(False, -1), (True, -3)])
+def test_checked_time_gets_the_error_of_checking_rather_than_that_of_the_model(is_adjusted: bool, bias: float) -> None:
+    # In every recording, the model misses 3 s, makes two bouts 1 s too long, and invents one of 10 s.
+    suggestions = [Span(1, 6), Span(11, 16), Span(30, 40)]
+    truth = [Span(1, 5), Span(11, 15), Span(20, 23)]
+    recordings = [recording(name, truth, subject=str(name)) for name in range(6)]
+    accepted = (truth if is_adjusted else suggestions)[:2]
+    marks = {"accepted": {"fall": accepted}, "assisted": {"fall": accepted}, "checked": {"fall": [Span(0, 60)]}}
+    recordings += [replace(recording("checked", accepted), annotated=accepted, **marks), recording("unchecked", None)]
+    dismissed = [()] * 6 + [[Event("fall", *span) for span in suggestions if span not in accepted], ()]
+    training = trained_by_subject(recordings[:6])
+    results = combine_results(recordings, ["fall"], [predicted("a", suggestions)] * 8, training, dismissed)
+
+    checked, unchecked = results.table().tail(2).to_dict("records")
+    assert (checked["checked_fraction"], checked["duration_source"], checked["bouts"]) == (1, "checked", 2)
+    assert (checked["duration_bias"], unchecked["duration_bias"]) == pytest.approx((bias, 9))
+    assert checked["bouts_low"] <= 3 <= checked["bouts_high"]
+    assert list(results.events().query("observation == 'checked.mp4'")["source"]) == ["checked"] * 2
+    assert "12 of 18" in results.methods()
+
+    # A newer model's suggestion in checked time is reported, but changes no value.
+    newer = [predicted("a", [*suggestions, Span(50, 55)])] * 8
+    later = combine_results(recordings, ["fall"], newer, training, dismissed)
+    assert (results.checking.num_open, later.checking.num_open, later.table()["bouts"][6]) == (0, 1, 2)
+    assert len(later.warnings()) == len(results.warnings()) + 1
