@@ -50,7 +50,7 @@ def _clip_bouts(bouts: Sequence[Span], spans: Sequence[Span]) -> list[Span]:
 
 
 def _faint_events(timeline: Timeline, events: Sequence[Event]) -> list[Event]:
-    """Return the events at ``FAINT_THRESHOLD``, except for those that are only a longer version of one of ``events``."""
+    """Return the events at ``FAINT_THRESHOLD``, except for those that only extend one of ``events``."""
     lowered = replace(timeline, threshold=FAINT_THRESHOLD)
     predicted = {}
     for label in timeline.event_classes:

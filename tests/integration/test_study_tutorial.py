@@ -20,7 +20,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.media, pytest.mark.timeout(3600)]
 
 CLASSES = ["fall", "sit_down", "stand_up"]
 FPS = 9
-TRIAL_START = 2
 NUM_SECOND_CODINGS = 8
 KEYS = ["subject", "lighting", "label"]
 
@@ -30,7 +29,7 @@ def write_study(source: Path) -> pd.DataFrame:
     truth = pd.read_csv(source / "events.csv")
     truth = truth[truth["path"].str.endswith(("2.mp4", "3.mp4", "4.mp4", "5.mp4"))]
     sheet = truth[["path", "group"]].drop_duplicates().set_axis(["file", "subject"], axis=1)
-    sheet = sheet.assign(start=TRIAL_START, lighting=sheet["file"].str.extract("(light|dark)")[0])
+    sheet = sheet.assign(lighting=sheet["file"].str.extract("(light|dark)")[0])
     sheet.to_csv("sheet.csv", index=False)
 
     Path("videos").mkdir()
@@ -86,9 +85,9 @@ def measures_by_pandas(events: pd.DataFrame) -> pd.DataFrame:
     bouts = events.assign(seconds=events["end"] - events["start"]).groupby(["observation", "label"], as_index=False)
     bouts = bouts.agg(bouts=("start", "size"), seconds=("seconds", "sum"), onset=("start", "min"))
     rows = trials.merge(pd.DataFrame({"label": CLASSES}), how="cross").merge(bouts, how="left")
-    rows["latency"] = rows["onset"].fillna(rows["trial_end"]) - TRIAL_START
+    rows["latency"] = rows["onset"].fillna(rows["trial_end"])
     rows["censored"] = rows["onset"].isna()
-    rows["observed"] = rows["trial_end"] - TRIAL_START
+    rows["observed"] = rows["trial_end"]
 
     table = rows.groupby(KEYS).agg(
         bouts=("bouts", "sum"),
@@ -104,15 +103,15 @@ def agreement_by_libraries(labels: pd.DataFrame, label: str) -> tuple[float, flo
     """Compute the coders' frame-by-frame kappa, and the ICC of the share of each subject's time in bouts."""
     import pingouin
 
-    finished = labels.query("label == 'annotated' and start == @TRIAL_START")
+    finished = labels.query("label == 'annotated' and start == 0")
     shared = labels[labels["path"].isin(finished["path"][finished["path"].duplicated()])]
     frames = {"Ann": [], "Ben": []}
     totals = []
     for (path, coder), rows in shared.groupby(["path", "coder"]):
-        times = np.arange(TRIAL_START + 0.5 / FPS, rows["end"].max(), 1 / FPS)[:, None]
+        times = np.arange(0.5 / FPS, rows["end"].max(), 1 / FPS)[:, None]
         starts, ends = rows.loc[rows["label"] == label, ["start", "end"]].to_numpy().T
         frames[coder].extend(((starts <= times) & (times < ends)).any(axis=1))
-        trial = {"subject": Path(path).name[:8], "coder": coder, "observed": rows["end"].max() - TRIAL_START}
+        trial = {"subject": Path(path).name[:8], "coder": coder, "observed": rows["end"].max()}
         totals.append(trial | {"seconds": (ends - starts).sum()})
 
     sums = pd.DataFrame(totals).groupby(["subject", "coder"], as_index=False).sum()
@@ -220,7 +219,7 @@ def test_the_tutorial_equals_an_independent_calculation(
             reported["kappa"], abs=0.006
         )
 
-    coded = labels.query("label == 'annotated' and start == @TRIAL_START").drop_duplicates("path")
+    coded = labels.query("label == 'annotated' and start == 0").drop_duplicates("path")
     hand_fraction = (coded["end"] - coded["start"]).sum() / (expected["observed_seconds"].sum() / len(CLASSES))
     assert f"{hand_fraction:.1%} was coded by hand" in methods
     assert f"{1 - hand_fraction:.1%} was scored by checking" in methods
