@@ -21,9 +21,9 @@ CITATION = (
 )
 STATISTICS = (
     "We measured agreement by Cohen's kappa, moment by moment, and by ICC(2,1) (two-way random effects, absolute "
-    "agreement, single rater), which we interpreted according to Koo and Li (2016). The bias and the "
-    f"{COVERAGE:.0%} limits of agreement (LoA) are given per recording, with counts and durations scaled to the mean "
-    "compared length."
+    "agreement, single rater), which we interpreted according to Koo and Li (2016). The ICC, the bias and the "
+    f"{COVERAGE:.0%} limits of agreement (LoA) are based on n values, each a mean per recording, with counts and "
+    "durations scaled to the mean compared length."
 )
 NOT_ASSESSED = "There was no estimate of the model's error in bout counts, durations and latencies."
 _MEASURE_NAMES = {"bouts": "bout count", "duration": "duration", "latency": "latency"}

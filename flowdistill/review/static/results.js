@@ -37,7 +37,8 @@ let hasChosenGroup = false;
 let plottedAgreement = "";
 
 /** @type {(value: number | null, digits: number) => string} */
-const fixed = (value, digits) => value === null ? "–" : value.toFixed(digits).replace("-", "−");
+const fixed = (value, digits) =>
+  value === null ? "–" : (Number(value.toFixed(digits)) || 0).toFixed(digits).replace("-", "−");
 
 /** @type {(title: string, key?: string, className?: string) => Column} */
 const textColumn = (title, key = title, className = "") => ({
@@ -231,9 +232,8 @@ async function showStudy(results) {
   drawAgreement(results.agreement);
   byId("methods").textContent = results.methods;
 
-  byId("plot-note").textContent = binInput.value
-    ? `Each line is the mean of a group's ${results.unit}s.`
-    : `Each dot is one ${results.unit}.`;
+  const unit = results.unit === "group" ? "cross-validation group" : results.unit;
+  byId("plot-note").textContent = binInput.value ? `Each line is a mean of ${unit}s.` : `Each dot is one ${unit}.`;
   byId("plot-image", HTMLImageElement).alt = `${measureSelect.selectedOptions[0].text} of each class`;
   await loadImage("plot-image", fileUrl("plot.svg"));
 
