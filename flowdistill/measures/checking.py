@@ -86,7 +86,7 @@ def simulate_checking(pairs: Iterable[RaterPair], adjusted_fraction: float) -> l
     checked_pairs = []
     num_accepted = 0
     for truth, prediction in pairs:
-        bouts = defaultdict(set)
+        bouts: dict[str, set[Span]] = defaultdict(set)
         for suggestion, label, true_bouts in _decide(truth, prediction):
             num_adjusted = math.floor(adjusted_fraction * num_accepted)
             num_accepted += 1

@@ -82,7 +82,7 @@ def model_raters(
 def _fingerprint(agreements: Sequence[Agreement]) -> np.ndarray:
     """Return numbers that change with the hand coding, but not with the names of classes."""
     numbers = [(one.num_bouts, one.seconds, one.coded_mean or 0, one.kappa or 0) for one in agreements if one.num_bouts]
-    return np.reshape(numbers, (-1, 4)).sum(axis=0)
+    return np.asarray(np.reshape(numbers, (-1, 4)).sum(axis=0))
 
 
 def _count_open(ethogram: Ethogram, suggestions: Sequence[Event]) -> int:
