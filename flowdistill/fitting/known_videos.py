@@ -4,9 +4,12 @@ import logging
 from collections.abc import Mapping
 from pathlib import Path
 
+from flowdistill.labels.codings import REPLACED_ERROR
 from flowdistill.labels.listing import listed_recordings
 from flowdistill.labels.paths import shared_tail
 from flowdistill.labels.records import LENGTH_TOLERANCE_SECONDS
+from flowdistill.labels.store import CodingStore
+from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.options import FitOptions, KnownVideo, LastFit, path_resolver, stored_path
 from flowdistill.runs.spec import FitSpec
 from pipeline_lib.artifacts.layout import MANIFEST
@@ -51,14 +54,18 @@ def check_changes(run: Path, videos: Mapping[str, KnownVideo]) -> None:
     """Compare the videos of a fit with those of the last fit.
 
     Raises:
-        UserError: If the labels of a recording now lead to a video of a different length.
+        UserError: If a video that was coded in ``review`` has been replaced, or if the labels of a recording now lead
+            to a video of a different length.
     """
     before = LastFit.read(run).files
     contents = {video.content for video in videos.values()}
     former_paths = {video.content: path for path, video in before.items()}
     vanished = [path for path, video in before.items() if video.content not in contents and video.is_coded]
+    records = CodingStore(RunLayout(run).codings()).video_records
+    stranded = {record.video.content for record in records if record.has_labels} - contents
 
     swapped = []
+    replaced = []
     changed = []
     for path, video in videos.items():
         if video.content in former_paths:
@@ -68,11 +75,21 @@ def check_changes(run: Path, videos: Mapping[str, KnownVideo]) -> None:
         # The whole folder may have been moved as well.
         moved = [old for old in vanished if old not in videos and shared_tail(old, path)]
         old = before.get(path) or (before[moved[0]] if len(moved) == 1 else None)
-        if old and old.is_coded and video.is_coded and not has_same_length(old.seconds, video.seconds):
-            changed.append(f"{Path(path).name} lasted {old.seconds:.2f} s, and now lasts {video.seconds:.2f} s")
+        if old is None:
+            continue
+        name = Path(path).name
+        is_same_length = has_same_length(old.seconds, video.seconds)
+        description = name if is_same_length else f"{name} lasted {old.seconds:.2f} s, and now {video.seconds:.2f} s"
+        # A coding remembers the name that its video had at the last edit, which may be older than the last fit.
+        if old.content in stranded:
+            replaced.append(description)
+        elif old.is_coded and video.is_coded and not is_same_length:
+            changed.append(description)
 
     if swapped:
         logger.warning(f"Videos have changed names since the last fit: {first_few(swapped)}. Check your label file.")
+    if replaced:
+        raise UserError(REPLACED_ERROR.format(first_few(replaced)))
     if changed:
         command = shell_command(["flowdistill", "relink", str(run), "--accept-length", "NAME"])
         raise UserError(

@@ -266,10 +266,10 @@ class PendingSources:
                 f"{error}\nIf you have moved, renamed or converted videos, find them with `{command}`."
             ) from None
         errors = {finding.check: finding.found for finding in read_findings(spec.manifest)}
-        if REPLACED_CHECK in errors:
-            raise UserError(errors[REPLACED_CHECK])
         self._videos = known_videos(spec)
         check_changes(self._run, self._videos)
+        if REPLACED_CHECK in errors:
+            raise UserError(errors[REPLACED_CHECK])
 
         if CONFLICT_CHECK in errors:
             is_changed = self.options != self._stored

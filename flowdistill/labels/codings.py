@@ -43,7 +43,7 @@ _CONFLICT_ERROR = (
     "Labels were changed both in your label file and in `review`: {}. To compare the two versions and choose, run "
     "`flowdistill resolve RUN`."
 )
-_REPLACED_ERROR = (
+REPLACED_ERROR = (
     "Some videos are no longer the files that were coded in `review`: {}. To attach the labels to remuxed or "
     "compressed copies, or to set them aside, run `flowdistill relink RUN`, followed by their folder if it is new."
 )
@@ -192,7 +192,7 @@ class Codings(ABC):
     def replacement_errors(self) -> list[str]:
         """Explain that coded videos have been replaced, if any have."""
         videos = self.replaced_videos()
-        return [_REPLACED_ERROR.format(first_few(videos))] if videos else []
+        return [REPLACED_ERROR.format(first_few(videos))] if videos else []
 
     def conflict_errors(self) -> list[str]:
         """Explain that there are ``conflicts``, if there are any."""

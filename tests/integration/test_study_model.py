@@ -17,7 +17,14 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 from study_files import SECONDS, Bout, write_labels, write_recording
 
 from flowdistill import UserError
@@ -41,6 +48,8 @@ LAPTOPS = st.integers(0, 1)
 CODERS = st.sampled_from(["", "", "Ann", "Ben"])
 LABELS = st.sampled_from(["rear", "walk"])
 STEPS: Counter[str] = Counter()
+# A step that probes videos takes as long as twenty edits.
+now_and_then = precondition(lambda self: self.num_cheap_steps > 7)
 
 
 def bout(label: str, slot: int, margin: float) -> Bout:
@@ -115,6 +124,7 @@ class Study(RuleBasedStateMachine):
         super().__init__()
         self.root = Path(tempfile.mkdtemp())
         self.numbers = count(10)
+        self.num_cheap_steps = 0
         self.laptops: list[Laptop] = []
         self.listed = dict.fromkeys(range(4), UNCODED)
         self.listed[0] = (Slot(bout("rear", 0, 0.5), True), Slot(bout("walk", 1, 0.5), True), *[Slot(None, True)] * 2)
@@ -320,9 +330,12 @@ class Study(RuleBasedStateMachine):
         assert before == {path: path.read_bytes() for path in before}
         assert command("relink", laptop.run, *arguments, "--yes") == 0
         laptop.sessions.clear()
+        STEPS["relinks"] += 1
 
+    @now_and_then
     @rule(index=LAPTOPS, moves=st.booleans(), keeps_originals=st.booleans())
     def compress(self, index: int, moves: bool, keeps_originals: bool) -> None:
+        self.num_cheap_steps = 0
         laptop = self.laptops[index]
         old_folder = laptop.folder / Path(laptop.paths[0]).parent
         folder = laptop.folder / f"small{next(self.numbers)}" if moves else old_folder
@@ -334,8 +347,10 @@ class Study(RuleBasedStateMachine):
             shutil.rmtree(old_folder)
         self.relink(laptop, *[folder] * moves)
 
+    @now_and_then
     @rule(seed=SEEDS)
     def rename(self, seed: int) -> None:
+        self.num_cheap_steps = 0
         name = f"{next(self.numbers):03}x.mp4"
         for laptop in self.laptops:
             path = laptop.folder / laptop.paths[seed]
@@ -343,8 +358,10 @@ class Study(RuleBasedStateMachine):
             laptop.paths[seed] = f"{path.parent.name}/{name}"
             self.relink(laptop, path.parent)
 
+    @now_and_then
     @rule(first=SEEDS)
     def swap_names_and_correct_the_labels(self, first: int) -> None:
+        self.num_cheap_steps = 0
         second = first % 3 + 1
         for laptop in self.laptops:
             laptop.paths[first], laptop.paths[second] = laptop.paths[second], laptop.paths[first]
@@ -353,8 +370,10 @@ class Study(RuleBasedStateMachine):
             self.write_sources(laptop)
             self.check_folds(laptop)
 
+    @now_and_then
     @rule(index=LAPTOPS, seed=SEEDS)
     def trim_by_mistake(self, index: int, seed: int) -> None:
+        self.num_cheap_steps = 0
         laptop = self.laptops[index]
         self.check_folds(laptop)
         if not laptop.recordings()[seed].annotated:
@@ -366,8 +385,10 @@ class Study(RuleBasedStateMachine):
         assert command("relink", laptop.run, path.parent, "--yes") == 2
         write_recording(path, seed, quality=laptop.quality)
 
+    @now_and_then
     @rule(index=LAPTOPS)
     def fit(self, index: int) -> None:
+        self.num_cheap_steps = 0
         self.check_folds(self.laptops[index])
 
     def check_folds(self, laptop: Laptop) -> None:
@@ -391,6 +412,7 @@ class Study(RuleBasedStateMachine):
     @invariant()
     def records_match(self) -> None:
         STEPS["steps"] += 1
+        self.num_cheap_steps += 1
         for laptop in self.laptops:
             codings = laptop.session().codings
             assert {laptop.seed_of(conflict.name) for conflict in codings.conflicts()} == self.conflicts(laptop)
@@ -428,7 +450,7 @@ def without_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_records_say_what_the_users_meant(num_steps: int) -> None:
     # Shrinking would repeat thousands of steps.
     options = {"phases": [Phase.generate], "suppress_health_check": list(HealthCheck), "report_multiple_bugs": False}
-    limits = settings(derandomize=num_steps < 1000, max_examples=6, stateful_step_count=50, **options)
+    limits = settings(derandomize=num_steps < 1000, max_examples=4, stateful_step_count=50, **options)
     STEPS.clear()
     while STEPS["steps"] < num_steps:
         run_state_machine_as_test(Study, settings=limits)
