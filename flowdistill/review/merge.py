@@ -149,15 +149,15 @@ def _merge_records(codings: Codings, other: CodingStore, names: Mapping[str, str
         if record is None:
             assert ours is not None
             difference = describe_versions(ours, theirs) or "the bouts agree, but not their sources or unknown classes"
-            takes_theirs = report.takes_theirs(f"{ours.title}: {difference}")
+            takes_theirs = report.takes_theirs(f"{theirs.title}: {difference}")
             store.archive([ours if takes_theirs else theirs])
             # A decision is a change of its own, so that it prevails when it is merged back.
             store.put(with_both_histories(theirs if takes_theirs else ours, ours, theirs))
-            report.changes.append(f"{ours.title} has the version of {'the other' if takes_theirs else 'this'} copy.")
+            report.changes.append(f"{theirs.title} has the version of {'the other' if takes_theirs else 'this'} copy.")
         elif record != ours:
             merged[record.key] = record
             if not record.has_same_content(ours or record.emptied()):
-                report.changes.append(f"{record.title} was {'updated' if ours else 'added'}.")
+                report.changes.append(f"{theirs.title} was {'updated' if ours else 'added'}.")
     store.replace(merged)
 
 
