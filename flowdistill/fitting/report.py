@@ -13,6 +13,7 @@ import pandas as pd
 from markupsafe import Markup
 
 from flowdistill.fitting.evaluation import FitEvaluation, read_results
+from flowdistill.measures.combine import Training
 from flowdistill.measures.intervals import VERDICTS
 from flowdistill.measures.notes import list_measures
 from flowdistill.runs.layout import FUSION_PREDICTIONS, FUSION_REPORT
@@ -168,6 +169,13 @@ def describe_model(results: FitEvaluation) -> str:
         f"The model ({method}) was trained on labels from {counted(results.num_train, 'recording')}. "
         f"{protocol}, its segmental F1 score at an overlap of 0.5 was {results.score:.2f} "
         f"(95% CI {low:.2f} to {high:.2f})."
+    )
+
+
+def training_of(results: FitEvaluation) -> Training:
+    """Extract what the results of a study need to know about the training of its model."""
+    return Training(
+        results.folds, results.trained_on, results.is_split_by_time, describe_model(results), results.agreement
     )
 
 

@@ -9,9 +9,8 @@ from typing import Any
 import numpy as np
 
 from flowdistill.fitting.evaluation import FitEvaluation
-from flowdistill.fitting.report import describe_model, page_context
+from flowdistill.fitting.report import page_context
 from flowdistill.inference.timeline_files import ethogram
-from flowdistill.measures.combine import Training
 from flowdistill.measures.study import StudyResults
 from flowdistill.study.segmentation import (
     OVERLAPS,
@@ -181,13 +180,6 @@ def summarize(comparisons: Sequence[HeldOutSpan], changed_pixels: Sequence[HeldO
         num_evaluated=len({one.id for one in comparisons}),
         per_class=per_class,
         thresholds=thresholds,
-    )
-
-
-def training_of(results: FitEvaluation) -> Training:
-    """Extract what the results of a study need to know about the training of its model."""
-    return Training(
-        results.folds, results.trained_on, results.is_split_by_time, describe_model(results), results.agreement
     )
 
 

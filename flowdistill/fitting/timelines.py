@@ -20,9 +20,10 @@ from flowdistill.fitting.assemble import Fitted, assemble_model
 from flowdistill.fitting.cross_validation import SplitModel, cross_validate, view_weights
 from flowdistill.fitting.decoding import Decoder, choose_decoder
 from flowdistill.fitting.familiarity import fit_detectors
+from flowdistill.fitting.report import training_of
 from flowdistill.fitting.steps import Steps, split_steps
 from flowdistill.fitting.targets import Split, Splits
-from flowdistill.fitting.timeline_report import HeldOutSpan, summarize, timelines_report, training_of
+from flowdistill.fitting.timeline_report import HeldOutSpan, summarize, timelines_report
 from flowdistill.frames.views import PAIRS_PER_STEP
 from flowdistill.inference import hmm
 from flowdistill.labels.listing import listed_recordings

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, NoReturn
 import numpy as np
 
 from flowdistill.fitting.evaluation import read_results
-from flowdistill.fitting.timeline_report import training_of
+from flowdistill.fitting.report import training_of
 from flowdistill.frames.durations import probe_duration
 from flowdistill.labels.edits import RECORDING_ACTIONS, VideoKey, held_out_subset
 from flowdistill.labels.recording_codings import RecordingCodings

@@ -7,8 +7,6 @@ retraining. ``targets`` are multi-hot labels, bool (N, num_classes). benchmarks/
 from typing import NamedTuple
 
 import numpy as np
-from sklearn.linear_model import Ridge
-from sklearn.utils.class_weight import compute_sample_weight
 
 from flowdistill.encoders.store import FeatureStore
 from flowdistill.fitting.heads import normalization
@@ -80,6 +78,8 @@ def label_margins(probabilities: np.ndarray, targets: np.ndarray, multi_label: b
 
 def _sample_weights(targets: np.ndarray, multi_label: bool) -> np.ndarray:
     """Weight each class by the inverse of its number of samples, as the heads of ``fit`` do."""
+    from sklearn.utils.class_weight import compute_sample_weight
+
     return np.asarray(compute_sample_weight(None if multi_label else "balanced", targets.argmax(axis=1)))
 
 
@@ -138,6 +138,8 @@ def choose_batch(
         size: The maximum number of clips to choose.
         multi_label: Whether a clip may have several classes.
     """
+    from sklearn.linear_model import Ridge
+
     # Clips are reserved for the random sample, which would be biased if uncertainty sampling took the hard ones.
     is_reserved = pool < RANDOM_FRACTION * len(points)
     num_random = max(round(RANDOM_FRACTION * size), size - np.count_nonzero(~is_reserved))

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import pandas as pd
 
@@ -25,7 +25,6 @@ from flowdistill.labels.sheet import Sheet, complete_sheet, set_subject, write_s
 from flowdistill.labels.store import CodingStore
 from flowdistill.measures.study import StudyResults
 from flowdistill.review import blind
-from flowdistill.review.clips import Clips
 from flowdistill.review.recordings import Recordings
 from flowdistill.review.videos import ReviewVideo
 from flowdistill.runs.layout import FUSION, RunLayout
@@ -52,6 +51,9 @@ from pipeline_lib.utils.platforms import user_name
 from pipeline_lib.utils.process_tree import stop_process_tree
 from pipeline_lib.utils.storage import as_path
 from pipeline_lib.video.content import file_identity
+
+if TYPE_CHECKING:
+    from flowdistill.review.clips import Clips
 
 
 def check_name(name: str) -> None:
@@ -87,6 +89,8 @@ class Session:
         store: The work that has been done on the page.
     """
 
+    labels: "Recordings | Clips"
+
     def __init__(self, run: Path, coder: str | None = None, is_blind: bool = False) -> None:
         if run_layout(run) is None:
             raise UserError(f"{run} is not an output folder of `fit`. Run `flowdistill fit VIDEOS -o {run}` first.")
@@ -120,7 +124,13 @@ class Session:
         self._loaded_version = self._results_version()
         self.store.refresh()
         weights = current_model(self.run)
-        self.labels = (Recordings if spec.window else Clips)(spec, weights, self.store)
+        if spec.window:
+            self.labels = Recordings(spec, weights, self.store)
+        else:
+            # Only clips need torch and scikit-learn, which take longer to import than a large study takes to load.
+            from flowdistill.review.clips import Clips
+
+            self.labels = Clips(spec, weights, self.store)
 
         self._regions = self.run / dataset.regions if dataset.regions else None
         self._sheet = self.run / dataset.sheet if dataset.sheet else None
@@ -172,7 +182,7 @@ class Session:
         """Summarize the run for the page, as described by ``State`` in ``static/types.d.ts``."""
         with self.store.lock:
             codings = self.codings
-            state = self.labels.state() if isinstance(self.labels, Clips) else self.labels.state(self.coder)
+            state = self.labels.state(self.coder) if isinstance(self.labels, Recordings) else self.labels.state()
             state |= {
                 "run": self.run.name,
                 "kind": self.labels.kind,

@@ -12,6 +12,7 @@ import pytest
     ("module", "unneeded"),
     [
         ("flowdistill", {"torch", "pydantic"}),
+        ("flowdistill.review.server", {"torch", "sklearn"}),
         ("pipeline_lib.orchestration.plan", {"torch", "torchvision"}),
         ("pipeline_lib.report.build", {"torch"}),
         # torchvision brings torch's compiler, which takes as long as the rest.
