@@ -45,6 +45,11 @@ def _cut_out(bouts: list[Span], span: Span) -> list[Span]:
     return affected
 
 
+def _normalized(spans: Iterable[Span]) -> list[Span]:
+    """Sort spans, drop duplicates and merge overlaps. Adjacent spans stay separate."""
+    return merge_spans(dict.fromkeys(spans), join_adjacent=False)
+
+
 class Marks:
     """The marks of one coder. ``marks[kind, label]`` is a sorted list of disjoint spans, which may be empty."""
 
@@ -53,7 +58,18 @@ class Marks:
         for kind, label, start, end in rows:
             self._spans[kind, label].append(Span(start, end))
         for track, spans in self._spans.items():
-            self._spans[track] = merge_spans(set(spans), join_adjacent=False)
+            self._spans[track] = _normalized(spans)
+
+    @classmethod
+    def _of_tracks(cls, tracks: Mapping[tuple[Kind, str], list[Span]]) -> "Marks":
+        """Build marks from spans. Every saved edit copies all marks of a recording, which is slow row by row."""
+        marks = cls()
+        marks._spans.update({track: _normalized(spans) for track, spans in tracks.items() if spans})
+        return marks
+
+    def copy(self) -> "Marks":
+        """Return an independent copy."""
+        return self._of_tracks(self._spans)
 
     def __getitem__(self, track: tuple[Kind, str]) -> list[Span]:
         return self._spans[track]
@@ -89,32 +105,41 @@ class Marks:
     @classmethod
     def join(cls, parts: Iterable["Marks"], seams: Collection[float]) -> "Marks":
         """Combine the marks of disjoint periods, and rejoin the marks that were cut at one of the ``seams``."""
-        joined: list[Mark] = []
-        for row in sorted(row for part in parts for row in part.rows()):
-            if joined and row.start < row.end and any(abs(row.start - seam) < ROUNDING_SECONDS for seam in seams):
-                last = joined[-1]
-                if last[:2] == row[:2] and last.start < last.end and row.start - last.end < ROUNDING_SECONDS:
-                    row = row._replace(start=joined.pop().start)
-            joined.append(row)
-        return cls(joined)
+        tracks: dict[tuple[Kind, str], list[Span]] = defaultdict(list)
+        for part in parts:
+            for track, spans in part._spans.items():
+                tracks[track] += spans
+
+        for track, spans in tracks.items():
+            joined: list[Span] = []
+            for span in sorted(spans):
+                if joined and span.start - joined[-1].end < ROUNDING_SECONDS:
+                    have_duration = span.start < span.end and joined[-1].start < joined[-1].end
+                    if have_duration and any(abs(span.start - seam) < ROUNDING_SECONDS for seam in seams):
+                        span = Span(joined.pop().start, span.end)
+                joined.append(span)
+            tracks[track] = joined
+        return cls._of_tracks(tracks)
 
     def crop(self, periods: Sequence[Span]) -> "Marks":
         """Keep the marks within disjoint periods. A point on a border belongs to the period that starts there."""
-        parts = []
-        for kind, label, start, end in self.rows():
+        tracks = defaultdict(list)
+        for track, spans in self._spans.items():
             for first, last in periods:
-                if first <= start < last and end <= last:
-                    parts.append(Mark(kind, label, start, end))
-                elif min(end, last) - max(start, first) >= ROUNDING_SECONDS:
-                    parts.append(Mark(kind, label, max(start, first), min(end, last)))
-        return Marks(parts)
+                for span in spans:
+                    start, end = span
+                    if first <= start < last and end <= last:
+                        tracks[track].append(span)
+                    elif start < last and min(end, last) - max(start, first) >= ROUNDING_SECONDS:
+                        tracks[track].append(Span(max(start, first), min(end, last)))
+        return self._of_tracks(tracks)
 
     def shift(self, seconds: float) -> "Marks":
         """Add ``seconds`` to all times."""
+        if not seconds:
+            return self.copy()
         rows = self.rows()
-        if seconds:
-            rows = [row._replace(start=round(row.start + seconds, 6), end=round(row.end + seconds, 6)) for row in rows]
-        return Marks(rows)
+        return Marks(row._replace(start=round(row.start + seconds, 6), end=round(row.end + seconds, 6)) for row in rows)
 
     def rename(self, names: Mapping[str, str]) -> "Marks":
         """Rename or merge classes. A class whose new name is empty is deleted."""

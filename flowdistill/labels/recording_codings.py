@@ -157,7 +157,7 @@ class RecordingCodings(Codings):
 
     def _with_later_classes(self, marks: Marks, known_classes: Collection[str], listed: Marks) -> Marks:
         """Mark the classes that nobody was looking for as unknown, except where the label file covers them."""
-        marks = Marks(marks.rows())
+        marks = marks.copy()
         for label in set(self.styles).difference(known_classes):
             scored = subtract_spans(listed["done", ""], listed["unscored", label]) if label in self.file_classes else []
             unknown = subtract_spans(marks["done", ""], scored)

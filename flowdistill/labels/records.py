@@ -62,6 +62,8 @@ class _Record(_Model):
 
     def has_same_content(self, other: "_Record") -> bool:
         """Return whether two records are equal apart from their history."""
+        if other is self:
+            return True
         history = {*_Record.model_fields, "video"}
         return self.model_dump(exclude=history) == other.model_dump(exclude=history)
 

@@ -195,7 +195,8 @@ def _heading_lines(cells: pd.DataFrame, agreements: Mapping[str, Sequence[Agreem
 def _add_heading(axes: Axes, label: str, lines: Sequence[tuple[str, str]], num_lines: int) -> None:
     """Add a title and the lines below it, so that a saved figure includes the verdicts."""
     line_height = 10
-    axes.set_title(textwrap.fill(label, _TITLE_WIDTH), pad=num_lines * line_height + 10)
+    # A fixed `y` saves Matplotlib from measuring all tick labels again to place the title.
+    axes.set_title(textwrap.fill(label, _TITLE_WIDTH), y=1, pad=num_lines * line_height + 10)
     for index, (text, color) in enumerate(lines):
         offset = (0, (num_lines - index - 1) * line_height + 7)
         axes.annotate(text, (0, 1), offset, xycoords="axes fraction", textcoords="offset points", size=7.5, color=color)

@@ -105,18 +105,28 @@ class Timeline:
         """The predicted events in order of their start. A point event is placed at the center of its run."""
         events = []
         for event in self.runs:
-            middle = round((event.start + event.end) / 2, 3)
-            events.append(event._replace(start=middle, end=middle) if event.label in self.point_classes else event)
+            if event.label in self.point_classes:
+                middle = round((event.start + event.end) / 2, 3)
+                event = event._replace(start=middle, end=middle)
+            events.append(event)
         return sorted(events, key=lambda event: event.start)
 
     @property
     def runs(self) -> list[Event]:
         """The runs of consecutive rows in which a class is active, each scored by its mean probability."""
         names = self.event_classes
+        runs = segments(self.active)
+        scores = np.zeros(len(runs))
+        for label in np.unique(runs[:, 2]):
+            is_selected = runs[:, 2] == label
+            edges = runs[is_selected, :2]
+            # `reduceat` sums between consecutive indices, so every second sum is a run. The last run can end at T.
+            column = np.append(self.probabilities[:, self.classes.index(names[label])], 0.0)
+            scores[is_selected] = np.add.reduceat(column, edges.ravel())[::2] / (edges[:, 1] - edges[:, 0])
+
         events = []
-        for first, last, label in segments(self.active).tolist():
-            score = self.probabilities[first:last, self.classes.index(names[label])].mean()
-            events.append(Event(names[label], *self._span(first, last), float(score)))
+        for (first, last, label), score in zip(runs.tolist(), scores.tolist(), strict=True):
+            events.append(Event(names[label], *self._span(first, last), score))
         return events
 
     @property
