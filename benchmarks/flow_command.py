@@ -88,7 +88,7 @@ def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--clip", type=Path, default=MEDIA / "clips" / "abseiling.mp4")
-    parser.add_argument("--frames", type=int, default=250, help="the length of a Kinetics clip at 25 fps")
+    parser.add_argument("--frames", type=int, default=125, help="the most frames to take from the clip")
     parser.add_argument("--long-frames", type=int, default=30_000, help="the length of the video for the memory test")
     options = parser.parse_args()
     pattern = ["-f", "lavfi", "-i", "testsrc2=size=340x256"]

@@ -1,5 +1,6 @@
 """Define `flow`, which writes the optical flow of videos as denseflow does."""
 
+import glob
 import os
 import re
 from collections.abc import Sequence
@@ -139,26 +140,38 @@ def _visible(folder: Path) -> list[Path]:
 def _find_videos(patterns: Sequence[str], class_folder: bool) -> dict[Path, str]:
     """Map the absolute path of each video to its name: the path below the folder that was passed, or the file name."""
     from flowdistill.cli.batch import expand_videos
-    from pipeline_lib.utils.storage import is_remote
 
     videos: dict[Path, str] = {}
     for pattern in patterns:
-        is_folder = Path(pattern).is_dir()
-        if not is_remote(pattern) and not os.path.lexists(pattern) and not re.search(r"[*?[]", pattern):
+        _check_local(pattern)
+        if not os.path.lexists(pattern) and not glob.has_magic(pattern):
             raise UserError(f"{pattern}: there is no such file or folder.")
-        for video, problem in ({pattern: ""} if is_remote(pattern) else expand_videos([pattern])).items():
+
+        is_folder = Path(pattern).is_dir()
+        for video, problem in expand_videos([pattern]).items():
             if problem:
                 raise UserError(f"{video}: {problem}.")
-            if is_remote(video):
-                raise UserError(f"{video}: `flow` reads only local files. Download the videos or mount their bucket.")
-            # Links are not resolved, because their own names and folders are the ones that the user has chosen.
-            path = Path(os.path.normpath(Path(video).absolute()))
+            _check_local(video)
+            # Links are resolved only where necessary, because their names are the ones that the user has chosen.
+            path = Path(video).absolute()
+            if ".." in path.parts:
+                path = path.parent.resolve() / path.name
+
             if class_folder:
                 name = Path(path.parent.name, path.name)
+            elif is_folder:
+                name = Path(video).relative_to(pattern)
             else:
-                name = Path(video).relative_to(pattern) if is_folder else Path(path.name)
+                name = Path(path.name)
             videos.setdefault(path, name.as_posix())
     return videos
+
+
+def _check_local(video: str) -> None:
+    from pipeline_lib.utils.storage import is_remote
+
+    if is_remote(video):
+        raise UserError("`flow` reads only local files. Download the videos, or mount their bucket.")
 
 
 def flow(
