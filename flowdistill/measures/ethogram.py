@@ -115,8 +115,8 @@ class Track:
 
     @cached_property
     def checked_bouts(self) -> list[Span]:
-        """The parts of the coded bouts that lie in checked time."""
-        return _clip_bouts(self.coded_bouts, self.checked) if self.checked else []
+        """The parts of the bouts that lie in checked time."""
+        return _clip_bouts(self.bouts, self.checked) if self.checked else []
 
     @cached_property
     def known(self) -> list[Span]:

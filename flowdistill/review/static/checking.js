@@ -328,6 +328,14 @@ function changeSpeed(steps) {
   drawProgress();
 }
 
+/** Format the 95% Wilson interval of a proportion. */
+function wilsonInterval(count, total) {
+  const z = 1.96;
+  const center = (count + z ** 2 / 2) / (total + z ** 2);
+  const margin = (z * Math.sqrt((count * (total - count)) / total + z ** 2 / 4)) / (total + z ** 2);
+  return `95% CI ${percent(center - margin)} to ${percent(center + margin)}`;
+}
+
 /** Say how long checking will take, and how many of the bouts it should find. */
 function showForecast({ recalls, obstacle }) {
   const suggestions = queue();
@@ -344,8 +352,10 @@ function showForecast({ recalls, obstacle }) {
   const found = sum(recalls.map((recall) => recall.num_found));
   const total = sum(recalls.map((recall) => recall.num_bouts));
   byId("forecast-recall").textContent = total
-    ? `Checking should find about ${percent(found / total)} of the bouts. In the time that was coded by hand, ` +
-      `held-out suggestions led to ${found} of ${counted(total, "bout")}.`
+    ? `Checking should find about ${percent(found / total)} of the bouts (${wilsonInterval(found, total)}), ` +
+      `if the rest resembles the time that was coded by hand. There, held-out suggestions led to ${found} of ${
+        counted(total, "bout")
+      }.`
     : "There is no held-out hand coding yet, so nobody can say how many bouts the suggestions miss.";
   byId("forecast-caveat").textContent = obstacle && `New subjects may do worse. ${obstacle}`;
   const rows = recalls.filter((recall) => recall.num_bouts).map(({ label, num_found, num_bouts }) => [

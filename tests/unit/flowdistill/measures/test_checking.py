@@ -47,6 +47,13 @@ def test_a_simulated_coder_keeps_only_the_errors_that_checking_cannot_remove(
     assert checked.events == [Event("fall", *bout) for bout in bouts]
 
 
+def test_two_accepted_parts_of_one_bout_are_reported_as_one() -> None:
+    parts = [Span(1, 5), Span(5, 8)]
+    marks = {"annotated": [Span(1, 8)], "accepted": {"fall": parts}, "checked": {"fall": [Span(0, 60)]}}
+    results = combine_results([replace(recording("a", parts), **marks)], ["fall"], [predicted("a", parts)])
+    assert results.checking.num_bouts == len(results.events()) == results.table()["bouts"][0] == 1
+
+
 @pytest.mark.parametrize(("is_adjusted", "bias"), [(False, -1), (True, -3)])
 def test_checked_time_gets_the_error_of_checking_rather_than_that_of_the_model(is_adjusted: bool, bias: float) -> None:
     # In every recording, the model misses 3 s, makes two bouts 1 s too long, and invents one of 10 s.
