@@ -282,7 +282,10 @@ class Study(RuleBasedStateMachine):
         assert command("resolve", laptop.run, f"--{side}", "all") == 0
         for seed in self.conflicts(laptop):
             coding = laptop.page[seed, ""]
-            kept = replace(coding, base=self.listed[seed]) if side == "page" else PageCoding()
+            # Keeping the page's version overrules the label file wherever the two differ.
+            overruled = {slot for slot in range(NUM_SLOTS) if coding.slots[slot] != self.listed[seed][slot]}
+            kept = replace(coding, base=self.listed[seed], touched=coding.touched | overruled)
+            kept = kept if side == "page" else PageCoding()
             laptop.page[seed, ""] = replace(kept, history=coding.history | {next(self.numbers)})
             STEPS["resolved conflicts"] += 1
 
