@@ -228,7 +228,7 @@ def test_an_edit_from_an_outdated_tab_is_refused_and_steps_can_be_undone(client:
 def test_invalid_edits_leave_no_trace(client: Client) -> None:
     for label in ("Background", "annotated", "unscored:walk", "walk; fast", "[walk]"):
         client.edit("add", "a", label, 40, 45, status=400)
-    assert "@" in client.edit("add", "a", "@home", 40, 45, status=400)
+    assert "@" in client.edit("add", "a", "@SUM(A1)", 40, 45, status=400)
     client.edit("label", "a", "walk", 40, 45, status=400)
     client.edit("add", "same_rat", "walk", 7, 9, status=400)
     client.edit("add", "b", "walk", 7, 9, status=400)
