@@ -72,7 +72,7 @@ def _held_out_familiarity(model: SplitModel, decoder: Decoder, store: FeatureSto
         for block in heads.blocks(np.arange(len(rows))):
             features = torch.from_numpy(store.features(feature.name, model.targets.ids, rows[block])).float()
             # The distances of a small chunk to all references stay in the CPU's cache.
-            scores = torch.cat([familiarity(chunk) for chunk in features.split(_FAMILIARITY_ROWS)])
+            scores = torch.cat([familiarity(chunk) for chunk in torch.split(features, _FAMILIARITY_ROWS)])
             margins[block] = np.minimum(margins[block], scores.numpy())
     return margins
 
