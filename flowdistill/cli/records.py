@@ -61,7 +61,7 @@ def merge(
             "Labels that you do not choose are kept in codings/history."
         )
     print("\n".join(report.changes) or f"{run} already has all the work in {other}.")
-    for message in [*session.codings.errors(), *session.warnings()]:
+    for message in [*report.warnings, *session.codings.errors(), *session.warnings()]:
         print(message)
     if report.changes:
         print(f"To retrain, run: flowdistill fit {run}")

@@ -7,7 +7,7 @@ path still means what it says afterward. ``plan_relink`` only proposes the chang
 import re
 import secrets
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -21,7 +21,7 @@ from flowdistill.frames.durations import probe_durations
 from flowdistill.labels.paths import ends_alike, number_twins, path_parts, shared_tail
 from flowdistill.labels.reconcile import reconcile
 from flowdistill.labels.records import CodedVideo, RecordKey, Settings, VideoRecord
-from flowdistill.labels.rewrite import rewrite_paths
+from flowdistill.labels.rewrite import rewrite_paths, stated_paths
 from flowdistill.labels.scan import label_files
 from flowdistill.labels.store import HISTORY, CodingStore
 from flowdistill.runs import trust
@@ -249,17 +249,26 @@ def _make_links(
 
 
 def _path_corrector(
-    known: Sequence[str], plan: RelinkPlan, base: str | Path, joins_files: bool
+    known: Sequence[str], stated: Collection[str], plan: RelinkPlan, base: str | Path, joins_files: bool
 ) -> Callable[[str], str]:
     """Return a function that replaces a path as a file states it by the path of the new video, relative to ``base``.
 
     A folder or a pattern stands for consecutive files. If their names have changed, it is replaced by all of them in a
-    sheet (``joins_files``), and by the first of them in a label file.
+    sheet (``joins_files``), and by the first of them in a label file. ``stated`` are all paths in that file.
     """
     moves = {link.old_path: link.path for link in plan.links if plan.drops_folder or link.path != link.old_path}
     by_stem = defaultdict(list)
     for path in known:
         by_stem[video_stem(PurePosixPath(path).name)].append(path)
+
+    def is_namesake(written: str, video: str) -> bool:
+        """Return whether a path names another video, such as day2/cam.mp4 if the run knows only day1/cam.mp4."""
+        if ends_alike(written, video):
+            return False
+        if not plan.drops_folder and Path(absolute_path(written, Path(base))).is_file():
+            return True
+        closer = (other for other in stated if shared_tail(other, video) > shared_tail(written, video))
+        return any(not ends_alike(other, written) for other in closer)
 
     def corrected(written: str) -> str:
         *folders, name = path_parts(written) or [""]
@@ -267,7 +276,8 @@ def _path_corrector(
         exact = [path for path in candidates if path == absolute_path(written, Path(base))]
         matches = exact or _closest(written, candidates)
         if len(matches) == 1:
-            return _relative(moves[matches[0]], base) if matches[0] in moves else written
+            is_moved = matches[0] in moves and (exact or not is_namesake(written, matches[0]))
+            return _relative(moves[matches[0]], base) if is_moved else written
 
         in_pattern = [path for path in known if fnmatchcase(PurePosixPath(path).name, name)]
         parents = {PurePosixPath(path).parent.as_posix() for path in in_pattern or known}
@@ -282,15 +292,24 @@ def _path_corrector(
     return lambda written: corrections.get(written) or corrections.setdefault(written, corrected(written))
 
 
-def _corrected_regions(path: Path, known: Sequence[str], links: Sequence[Link], folder: str) -> bytes | None:
-    """Let the regions follow their videos, and scale them if the size of the frames has changed."""
-    regions = read_regions(path)
+def corrected_regions(
+    regions: dict[str, list[Region]], known: Sequence[str], links: Sequence[Link], folder: str
+) -> dict[str, list[Region]]:
+    """Let regions follow their videos, and scale them if the size of the frames has changed.
+
+    Args:
+        regions: The regions of the old videos.
+        known: The absolute paths of the old videos.
+        links: The new file of each video.
+        folder: The folder that new paths are relative to.
+    """
     # With --videos, a path may have led to its video without its leading folders.
     targets = {}
     for key in regions:
         is_literal = not key or any(names_video(key, video) for video in known)
         matches = [] if is_literal else _closest(key, known)
-        targets[key] = matches[0] if len(matches) == 1 else key
+        is_free = len(matches) == 1 and not any(other and names_video(other, matches[0]) for other in regions)
+        targets[key] = matches[0] if is_free else key
     before = {targets[key]: boxes for key, boxes in regions.items()}
     literal = dict(regions)
 
@@ -304,11 +323,11 @@ def _corrected_regions(path: Path, known: Sequence[str], links: Sequence[Link], 
                 for name, left, top, width, height in boxes
             ]
         if boxes != regions_for(literal, file):
-            followed[_relative(file, folder)] = boxes
+            followed["/".join(path_parts(_relative(file, folder)))] = boxes
             regions = {
                 key: value for key, value in regions.items() if not key or not names_video(targets[key], old_path)
             }
-    return format_regions(regions | followed) if followed else None
+    return regions | followed
 
 
 def _correct_files(run: Path, known: Sequence[str], folder: str, plan: RelinkPlan) -> None:
@@ -325,17 +344,20 @@ def _correct_files(run: Path, known: Sequence[str], folder: str, plan: RelinkPla
     study_files = {name: Path(path) for name, path in editable_files(run, options, has_recordings=True).items()}
     bases[study_files["sheet"]] = study_files["sheet"].parent
     for path, start in bases.items():
+        if not path.is_file():
+            continue
+        stated = stated_paths(path, options.columns)
         is_elan = path.suffix.lower() == ".eaf"
-        correct = _path_corrector(known, plan, path.parent if is_elan else start, path == study_files["sheet"])
-        if path.is_file():
-            content = rewrite_paths(path, correct, options.columns)
-            if content != rewrite_paths(path, str, options.columns):
-                plan.files[path] = content
+        correct = _path_corrector(known, stated, plan, path.parent if is_elan else start, path == study_files["sheet"])
+        content = rewrite_paths(path, correct, options.columns)
+        if content != rewrite_paths(path, str, options.columns):
+            plan.files[path] = content
 
     if study_files["regions"].is_file():
-        regions = _corrected_regions(study_files["regions"], known, plan.links, folder)
-        if regions:
-            plan.files[study_files["regions"]] = regions
+        before = read_regions(study_files["regions"])
+        regions = corrected_regions(before, known, plan.links, folder)
+        if regions != before:
+            plan.files[study_files["regions"]] = format_regions(regions)
 
 
 def _new_options(run: Path, options: FitOptions, folder: str) -> FitOptions:
@@ -345,6 +367,14 @@ def _new_options(run: Path, options: FitOptions, folder: str) -> FitOptions:
         return options.model_copy(update={"labels": labels.as_posix(), "videos": folder})
     is_dataframe = labels.parent == run and labels.name.startswith(".")
     return options.model_copy(update={"labels": labels.as_posix(), "videos": folder if is_dataframe else None})
+
+
+def _is_replaced(path: str, video: KnownVideo, contents: Mapping[str, str]) -> bool:
+    """Return whether a video has left the study. A backup does not count if another file has taken its path."""
+    content = video.content.partition("#")[0]
+    if path in contents:
+        return contents[path] != content
+    return not Path(path).is_absolute() or content not in contents.values()
 
 
 def plan_relink(
@@ -392,8 +422,10 @@ def plan_relink(
     chosen = {_named(old, known, "--match"): _named(new, contents, "--match") for old, new in (matches or {}).items()}
     accepted = [path for name in accept_length for path in _all_named(name, known, "--accept-length")]
     for name in discard:
-        plan.discarded |= {known[path].content: _shown(path) for path in _all_named(name, known, "--discard")}
-    plan.discarded = {content: name for content, name in plan.discarded.items() if content not in contents.values()}
+        paths = [path for path in _all_named(name, known, "--discard") if _is_replaced(path, known[path], contents)]
+        if not paths:
+            raise UserError(f"--discard: {name} is still the same file, so its labels are kept.")
+        plan.discarded |= {known[path].content: _shown(path) for path in paths}
     wanted = {path: video for path, video in known.items() if video.content not in plan.discarded}
 
     given = {path: file for path, file in (in_place | chosen).items() if path in wanted}
@@ -425,6 +457,9 @@ def _move_codings(store: CodingStore, plan: RelinkPlan, folder: str) -> None:
             video = CodedVideo(name=_relative(link.path, folder), content=link.new.content, seconds=link.new.seconds)
             moved: VideoRecord | None = record.attached_to(video)
             assert moved is not None
+            if not has_same_length(record.video.seconds, video.seconds):
+                # The marks beyond the new end are cut off.
+                store.archive([record])
             key = moved.key
             # A record under that key stays there unless it is moved itself.
             other = changes.get(key) or (None if key.video.content in links else store.records.get(key))

@@ -29,7 +29,8 @@ def _changed_time(marks: Marks, base: Marks) -> list[Span]:
     for kind, label, start, end in set(marks.rows()) ^ set(base.rows()):
         if kind == "bout" or start == end:
             changed.append(Span(start, max(end, start + ROUNDING_SECONDS)))
-        else:
+        # A new class is unscored throughout. Any decision about it also leaves a mark of another kind.
+        elif kind != "unscored":
             changed += subtract_spans([Span(start, end)], intersect_spans(marks[kind, label], base[kind, label]))
     return merge_spans(changed)
 

@@ -98,3 +98,10 @@ def rewrite_paths(path: Path, new_path: NewPath, columns: Mapping[str, str]) -> 
     if is_numbered_list(path):
         return re.sub(r"(?m)^\S+", lambda match: new_path(match[0]), read_text(path)).encode()
     return _rewrite_table(path, new_path, columns)
+
+
+def stated_paths(path: Path, columns: Mapping[str, str]) -> list[str]:
+    """List the distinct paths of videos that ``rewrite_paths`` would replace in a file."""
+    paths: dict[str, str] = {}
+    rewrite_paths(path, lambda written: paths.setdefault(written, written), columns)
+    return list(paths)

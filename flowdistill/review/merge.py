@@ -5,30 +5,33 @@ The other copy is only read. If there is a conflict that the user has not decide
 
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path, PureWindowsPath
-from typing import Literal
+from typing import Literal, TypeVar
 
+from flowdistill.fitting.known_videos import has_same_length
+from flowdistill.fitting.relink import Link, corrected_regions
 from flowdistill.fitting.run import open_run
 from flowdistill.labels.codings import Codings, assign_styles
 from flowdistill.labels.edits import Edit, rename_labels
 from flowdistill.labels.inventory import convert_edit_log
 from flowdistill.labels.old_log import needs_conversion
 from flowdistill.labels.reconcile import describe_versions, reconcile, with_both_histories
-from flowdistill.labels.records import CodedVideo, Settings, VideoRecord
+from flowdistill.labels.records import Settings, VideoRecord
 from flowdistill.labels.sheet import Sheet, column_role, read_sheet, write_sheet
 from flowdistill.labels.store import CodingStore
 from flowdistill.review.session import Session
 from flowdistill.runs.layout import RunLayout
-from flowdistill.runs.options import parse_options
-from flowdistill.study.regions import Region, read_regions, write_regions
+from flowdistill.runs.options import LastFit, parse_options, path_resolver
+from flowdistill.study.regions import Region, names_video, read_regions, regions_for, write_regions
 from pipeline_lib.datasets.matching import video_stem
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import relative_path
 from pipeline_lib.utils.storage import is_remote
 
 Side = Literal["ours", "theirs"]
+Video = TypeVar("Video")
 
 
 @dataclass
@@ -39,12 +42,14 @@ class MergeReport:
         choices: The side to keep in each conflict, by its number, which counts from 1.
         changes: A description of each change to this copy.
         conflicts: A description of each conflict.
+        warnings: The files of the other copy that could not be merged.
         is_saved: Whether the changes were made, which requires a choice for every conflict.
     """
 
     choices: Mapping[int, Side] = field(default_factory=dict)
     changes: list[str] = field(default_factory=list)
     conflicts: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
     is_saved: bool = False
 
     def takes_theirs(self, description: str) -> bool:
@@ -69,13 +74,23 @@ def _align_classes(codings: Codings, other: CodingStore, report: MergeReport) ->
     """Repeat the other copy's renames in this copy, and return this copy's renames that the other one lacks."""
     ours, theirs = codings.store.settings, other.settings
     their_classes = {*theirs.styles, *(label for record in other.video_records for label in record.used_classes)}
-    for_theirs = {old: new for old, new in ours.former_names.items() if old in their_classes - set(codings.classes)}
-    for_ours = {old: new for old, new in theirs.former_names.items() if old in set(codings.classes) - their_classes}
+    # If both copies have made a rename, a class that has the former name now is a new one.
+    our_renames, their_renames = ours.former_names.items(), theirs.former_names.items()
+    only_ours, only_theirs = set(codings.classes) - their_classes, their_classes - set(codings.classes)
+    for_theirs = {old: new for old, new in sorted(our_renames - their_renames) if old in only_theirs}
+    for_ours = {old: new for old, new in sorted(their_renames - our_renames) if old in only_ours}
     if ours.descends_from(theirs):
         for_ours = {}
     elif theirs.descends_from(ours):
         for_theirs = {}
 
+    for one, another in [(ours, theirs), (theirs, ours)]:
+        for old, new in one.former_names.items():
+            if new and old in their_classes and old in codings.classes and old not in another.former_names:
+                raise UserError(
+                    f"One copy has renamed the class {old} to {new}, and now has a different class called {old}. Make "
+                    "the same changes to the classes of the other copy in `flowdistill review`, and merge again."
+                )
     for old in sorted(ours.former_names.keys() & theirs.former_names.keys()):
         names = {ours.former_names[old], theirs.former_names[old]}
         if len(names) > 1 and names.isdisjoint([*for_ours, *for_theirs]) and old not in codings.classes:
@@ -123,13 +138,12 @@ def _merge_settings(codings: Codings, theirs: Settings, names: Mapping[str, str]
         codings.store.put(ours.model_copy(update=changes))
 
 
-def _our_videos(codings: Codings) -> dict[str, CodedVideo]:
-    """Map the digest of every known copy of a video to this study's file. Either run may have been relinked."""
-    videos = codings.video_files
+def _with_copies(videos: dict[str, Video], copies: Collection[tuple[str, str]]) -> dict[str, Video]:
+    """Add the digest of every known copy to a mapping from digests to videos. Either run may have been relinked."""
     num_videos = 0
     while num_videos < len(videos):
         num_videos = len(videos)
-        for pair in codings.store.settings.copies:
+        for pair in copies:
             for known, other in (pair, pair[::-1]):
                 if known in videos:
                     videos.setdefault(other, videos[known])
@@ -138,17 +152,21 @@ def _our_videos(codings: Codings) -> dict[str, CodedVideo]:
 
 def _merge_records(codings: Codings, other: CodingStore, names: Mapping[str, str], report: MergeReport) -> None:
     store = codings.store
-    videos = _our_videos(codings)
+    videos = _with_copies(codings.video_files, store.settings.copies)
     merged = {}
     for theirs in sorted(other.video_records, key=lambda record: record.title):
+        coded_seconds = theirs.video.seconds
         theirs = theirs.renamed(names).attached_to(videos.get(theirs.video.content, theirs.video))
         ours = store.records.get(theirs.key)
         assert not isinstance(ours, Settings)
 
         record: VideoRecord | None = reconcile(ours, theirs) if ours else theirs
-        if record is None:
-            assert ours is not None
+        is_other_length = not has_same_length(coded_seconds, theirs.video.seconds)
+        if record is None or (is_other_length and record.has_labels and not (ours and ours.descends_from(theirs))):
+            ours = ours or theirs.emptied()
             difference = describe_versions(ours, theirs) or "the bouts agree, but not their sources or unknown classes"
+            if is_other_length:
+                difference += f"; the video lasts {theirs.video.seconds:.2f} s here, but {coded_seconds:.2f} s there"
             takes_theirs = report.takes_theirs(f"{theirs.title}: {difference}")
             store.archive([ours if takes_theirs else theirs])
             # A decision is a change of its own, so that it prevails when it is merged back.
@@ -161,36 +179,61 @@ def _merge_records(codings: Codings, other: CodingStore, names: Mapping[str, str
     store.replace(merged)
 
 
-def _keyed_rows(sheet: Sheet, stems: Mapping[str, str]) -> dict[tuple[str, str, int], dict[str, str]]:
-    """Key the rows by their file and region. The trials of one video are numbered in order."""
+def _links(run: Path, other: Path, copies: Collection[tuple[str, str]]) -> list[Link]:
+    """Pair the videos of the other copy with the files of this one, whose names and frame sizes may differ."""
+    our_path, their_path = path_resolver(run), path_resolver(other)
+    ours = {video.content: (our_path(path), video) for path, video in LastFit.read(run).files.items()}
+    ours = _with_copies(ours, copies)
+    theirs = LastFit.read(other).files
+    return [Link(their_path(path), one, *ours[one.content]) for path, one in theirs.items() if one.content in ours]
+
+
+def _by_unique_stem(files: Iterable[tuple[str, str]]) -> dict[str, str]:
+    """Map the stem of the first path in each pair to the second path, unless several pairs have that stem."""
+    stems = [(Path(name).stem, file) for name, file in files]
+    counts = Counter(stem for stem, _ in stems)
+    return {stem: file for stem, file in stems if counts[stem] == 1 and not is_remote(file)}
+
+
+def _named_files(cell: str, stems: Mapping[str, str], folder: Path) -> str:
+    """Spell the videos in a cell of a sheet as this copy's files, relative to ``folder``."""
+    names = []
+    for name in map(str.strip, cell.split("|")):
+        file = stems.get(video_stem(PureWindowsPath(name).name))
+        names.append(relative_path(file, folder) if file else name)
+    return "|".join(names)
+
+
+def _keyed_rows(sheet: Sheet, stems: Mapping[str, str], folder: Path) -> dict[tuple[str, str, int], dict[str, str]]:
+    """Key the rows by their files and region. The trials of one video are numbered in order."""
     rows = {}
     counts: Counter[tuple[str, str]] = Counter()
     for row in sheet.rows:
         cells = {column_role(column): cell for column, cell in row.items()}
-        stem = video_stem(PureWindowsPath(cells["file"]).name)
-        place = (stem if stem in stems else cells["file"], cells.get("region", ""))
+        place = (_named_files(cells["file"], stems, folder), cells.get("region", ""))
         counts[place] += 1
         rows[*place, counts[place]] = row
     return rows
 
 
-def _merge_sheets(ours: Sheet, theirs: Sheet, files: Collection[str], report: MergeReport) -> Sheet:
+def _merge_sheets(
+    ours: Sheet, theirs: Sheet, files: Collection[str], links: Iterable[Link], report: MergeReport
+) -> Sheet:
     """Add the rows, columns and cells that only the other sheet has. ``files`` are the videos of this study."""
-    # The other copy may keep the same videos in a different folder.
-    counts = Counter(Path(file).stem for file in files)
-    stems = {Path(file).stem: file for file in files if counts[Path(file).stem] == 1 and not is_remote(file)}
+    # The other copy may keep the same videos in a different folder, or under different names.
+    stems = _by_unique_stem((file, file) for file in files)
+    their_stems = _by_unique_stem((link.old_path, link.path) for link in links) | stems
     columns = {column_role(column) or column.lower(): column for column in ours.columns}
     spellings = {name: columns.setdefault(column_role(name) or name.lower(), name) for name in theirs.columns}
     empty = dict.fromkeys(columns.values(), "")
     merged = Sheet(ours.path, list(empty), [empty | row for row in ours.rows])
 
-    rows = _keyed_rows(merged, stems)
-    for key, their_row in _keyed_rows(theirs, stems).items():
+    rows = _keyed_rows(merged, stems, ours.path.parent)
+    for key, their_row in _keyed_rows(theirs, their_stems, ours.path.parent).items():
         name = " ".join(filter(None, key[:2]))
         if key not in rows:
             merged.rows.append(empty | {spellings[column]: cell for column, cell in their_row.items()})
-            if key[0] in stems and "|" not in merged.rows[-1][columns["file"]]:
-                merged.rows[-1][columns["file"]] = relative_path(stems[key[0]], ours.path.parent)
+            merged.rows[-1][columns["file"]] = key[0]
             report.changes.append(f"The sheet has a new row for {name}.")
             continue
         for column, cell in their_row.items():
@@ -207,7 +250,7 @@ def _merge_sheets(ours: Sheet, theirs: Sheet, files: Collection[str], report: Me
 
 
 def _merge_regions(
-    ours: Mapping[str, list[Region]], theirs: Mapping[str, list[Region]], report: MergeReport
+    ours: Mapping[str, list[Region]], theirs: Mapping[str, list[Region]], files: Collection[str], report: MergeReport
 ) -> dict[str, list[Region]]:
     def describe(regions: list[Region]) -> str:
         return " and ".join(f"{region.name}={','.join(map(str, region.box))}" for region in regions)
@@ -216,6 +259,11 @@ def _merge_regions(
     for path, regions in theirs.items():
         name = f"regions of {path or 'all videos'}"
         own = ours.get(path, [])
+        named = [file for file in files if path and names_video(path, file)]
+        if len(named) == 1:
+            # This copy may spell the path differently, or give the video the regions of all videos.
+            own = regions_for(ours, named[0])
+            path = max((key for key in ours if key and names_video(key, named[0])), key=len, default=path)
         description = f"the {name}: this copy has {describe(own)}; the other copy has {describe(regions)}"
         if set(own) != set(regions) and (not own or report.takes_theirs(description)):
             merged[path] = regions
@@ -223,25 +271,37 @@ def _merge_regions(
     return merged
 
 
-def _merge_study_files(session: Session, other: Path, report: MergeReport) -> dict[Path, Callable[[], None]]:
+def _merge_study_files(
+    session: Session, other: Path, copies: Collection[tuple[str, str]], report: MergeReport
+) -> dict[Path, Callable[[], None]]:
     """Merge the regions and the sheets, and return a function that writes each file that has to change."""
     dataset = open_run(session.run).dataset
     options = parse_options(other) if RunLayout(other).config().is_file() else None
     if not dataset.regions or not dataset.sheet:
         return {}
     writers: dict[Path, Callable[[], None]] = {}
+    files = {file for observation in session.recordings.observations for file in observation.files}
+    links = _links(session.run, other, [*session.store.settings.copies, *copies])
+
+    for theirs_at, ours_at in [(options.sheet, dataset.sheet), (options.regions, dataset.regions)] if options else ():
+        if theirs_at and (not Path(theirs_at).is_file() or Path(theirs_at).resolve() == Path(ours_at).resolve()):
+            report.warnings.append(
+                f"The other copy keeps {Path(theirs_at).name} outside its folder, and did not come with its own "
+                "version. If that file was edited there, get the whole project folder, and merge the run inside it."
+            )
 
     path = Path(dataset.regions)
     their_path = Path(options.regions) if options and options.regions else RunLayout(other).regions()
     ours, theirs = (read_regions(file) if file.is_file() else {} for file in (path, their_path))
-    regions = _merge_regions(ours, theirs, report)
+    their_files = list(map(path_resolver(other), LastFit.read(other).files))
+    theirs = corrected_regions(theirs, their_files, links, dataset.videos[0])
+    regions = _merge_regions(ours, theirs, files, report) if their_path.resolve() != path.resolve() else ours
     if regions != ours:
         writers[path] = lambda: write_regions(path, regions)
 
-    files = {file for observation in session.recordings.observations for file in observation.files}
     num_changes = len(report.changes)
     their_sheet = read_sheet(Path(options.sheet) if options and options.sheet else RunLayout(other).sheet())
-    sheet = _merge_sheets(read_sheet(Path(dataset.sheet)), their_sheet, files, report)
+    sheet = _merge_sheets(read_sheet(Path(dataset.sheet)), their_sheet, files, links, report)
     if len(report.changes) > num_changes:
         writers[sheet.path] = lambda: write_sheet(sheet)
     return writers
@@ -266,9 +326,15 @@ def merge_copy(
     theirs = _read_other(session, layout.run)
 
     def run_pass(report: MergeReport) -> MergeReport:
-        for path, write in _merge_study_files(session, layout.run, report).items():
-            if report.is_saved:
-                session.replace_source(path, write)
+        for path, write in _merge_study_files(session, layout.run, theirs.settings.copies, report).items():
+            try:
+                if report.is_saved:
+                    session.replace_source(path, write)
+            except UserError as error:
+                raise UserError(
+                    f"No labels were merged, because {path.name} cannot be combined with that of the other copy. If "
+                    f"the two contradict each other, correct one of them, and merge again.\n{error}"
+                ) from None
         with session.store.transaction(session.author, dry_run=not report.is_saved) as step:
             codings = session.labels.codings
             names = _align_classes(codings, theirs, report)

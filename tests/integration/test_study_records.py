@@ -259,3 +259,105 @@ def test_a_csv_a_boris_project_and_the_page_give_the_same_folds_model_and_result
     assert list(outcome(results[0].run)["folds"]["subset_4"].values()) == ["train"] * 4 + ["validation"]
     for result in results[1:]:
         np.testing.assert_equal(outcome(result.run), outcome(results[0].run))
+
+
+def copy_project(name: str) -> Path:
+    """Copy the videos, labels and run to a second laptop, and return its run."""
+    shutil.copytree(".", name, ignore=shutil.ignore_patterns(name))
+    return Path(name, "run").absolute()
+
+
+@pytest.mark.slow
+def test_a_replaced_video_is_discarded_although_a_backup_of_it_exists() -> None:
+    check(write_labels(Path("events.csv"), BOUTS))
+    code(Session(Path("run")), "c.mp4", [("walk", 2, 4)])
+    assert run("relink run --yes --discard c.mp4") == 2
+
+    shutil.copy("videos/c.mp4", "backup.mp4")
+    write_recording("videos/c.mp4", 7)
+    assert run("relink run --yes --discard c.mp4") == run("fit run --dry-run --cores 1") == 0
+    assert coded_bouts("run") == EXPECTED
+
+
+@pytest.mark.slow
+def test_relinking_does_not_give_the_labels_of_a_new_video_to_its_namesake() -> None:
+    check(write_labels(Path("events.csv"), BOUTS))
+    write_recording("later/a.mp4", 7)
+    write_recording("archive/latest/a.mp4", 8)
+    write_labels(Path("events.csv"), BOUTS | {"later/a.mp4": [("walk", 8, 9)], "latest/a.mp4": [("walk", 10, 11)]})
+    Path("videos").rename("archive/videos")
+
+    assert run("relink run archive --yes") == 0
+    paths = ["archive/videos/a.mp4", "archive/videos/b.mp4", "archive/videos/c.mp4", "later/a.mp4", "latest/a.mp4"]
+    assert list(pd.read_csv("events.csv")["path"]) == paths
+
+
+@pytest.mark.slow
+def test_a_shortened_video_keeps_its_cut_bouts_in_the_history_and_needs_a_choice_in_a_merge() -> None:
+    check(write_labels(Path("events.csv"), BOUTS))
+    ben = copy_project("ben")
+    code(Session(Path("run"), "Ann"), "c.mp4", [("walk", 10, 11)], done=None)
+    code(Session(ben, "Ben"), "c.mp4", [("walk", 2, 4)])
+
+    write_recording("videos/c.mp4", 2, seconds=9)
+    assert run("relink run --yes --accept-length c.mp4") == 0
+    [archived] = Path("run/codings/history").glob("*.json")
+    assert ["bout", "walk", 10, 11] in json.loads(archived.read_text())["marks"]
+
+    assert run("merge run ben/run") == 2
+    assert run("merge run ben/run --theirs 1") == run("merge run ben/run") == 0
+    assert coded_bouts("run")["c"] == [("walk", 2, 4)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("relinked", ["run", "ben/run"])
+def test_subjects_and_regions_are_merged_across_copies_with_other_names_and_sizes(relinked: str) -> None:
+    check("videos", kind="recordings")
+    ben = copy_project("ben")
+    folder = Path(relinked).parent / "large"
+    for seed, name in enumerate("abc"):
+        write_recording(folder / f"{name}_new.mp4", seed, width=96)
+    assert run(f"relink {relinked} {folder} --yes") == 0
+
+    session = Session(ben)
+    our_side, their_side = (48, 24) if relinked == "run" else (24, 48)
+    session.set_regions(next(iter(session.labels.videos.values())), {"left": (0, 0, their_side, their_side)}, False)
+    session.set_subject(next(iter(session.labels.videos.values())), "rat1")
+    code(session, "left", [("walk", 2, 4)])
+
+    assert run("merge run ben/run") == run("merge run ben/run") == 0
+    first, *others = Session(Path("run")).codings.recordings()
+    assert (first.subject, first.region.box, len(others)) == ("rat1", (0, 0, our_side, our_side), 2)
+    assert [event[:3] for event in first.events] == [("walk", 2, 4)]
+
+
+@pytest.mark.slow
+def test_a_merge_does_not_apply_the_row_of_joined_files_to_one_of_them_and_reports_an_absent_sheet(capsys) -> None:
+    Path("sheet.csv").write_text("file,start\nvideos/a.mp4,\nvideos/b.mp4,\n")
+    check("videos", kind="recordings", sheet="sheet.csv")
+    copy_project("ben")
+    Path("ben/sheet.csv").write_text("file,start\nvideos/a.mp4|videos/b.mp4,5\n")
+    assert run("merge run ben/run") == 2
+    assert "5" not in Path("sheet.csv").read_text()
+
+    Path("ben/run").rename("run_from_ben")
+    capsys.readouterr()
+    assert run("merge run run_from_ben") == 0
+    assert "sheet.csv" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_a_merge_refuses_a_name_that_stands_for_different_classes_and_combines_edits_after_a_new_class() -> None:
+    check(write_labels(Path("events.csv"), BOUTS))
+    ann, ben = Session(Path("run")), Session(shutil.copytree(Path("run"), Path("ben")))
+    ann.save([{"action": "rename", "label": "walk", "name": "amble"}])
+    code(ann, "a.mp4", [("walk", 5, 6)], done=None)
+    code(ben, "c.mp4", [("walk", 1, 2)])
+    assert run("merge run ben") == run("merge ben run") == 2
+
+    code(ben, "a.mp4", [("walk", 8, 9)], done=None)
+    ben.save([{"action": "rename", "label": "walk", "name": "amble"}])
+    assert run("merge run ben") == run("merge ben run") == 0
+    expected = [("amble", 1, 3), ("walk", 5, 6), ("amble", 8, 9)]
+    assert sorted(coded_bouts("run")["a"]) == sorted(coded_bouts("ben")["a"]) == sorted(expected)
+    assert coded_bouts("run")["c"] == [("amble", 1, 2)]
