@@ -10,7 +10,7 @@ from itertools import chain
 from typing import Literal, NamedTuple
 
 from flowdistill.labels.edits import Edit
-from flowdistill.study.events import Coding, Event, Span, intersect_spans, merge_spans, subtract_spans
+from flowdistill.study.events import Coding, Event, Span, intersect_spans, merge_spans, overlapping, subtract_spans
 
 ROUNDING_SECONDS = 0.001
 """The page saves times in milliseconds, whereas label files and the durations of videos can be more precise."""
@@ -43,6 +43,10 @@ def _cut_out(bouts: list[Span], span: Span) -> list[Span]:
         remainders = [Span(affected[0].start, span.start), Span(span.end, affected[-1].end)]
         bouts[first:last] = [part for part in remainders if part.end - part.start >= ROUNDING_SECONDS]
     return affected
+
+
+def _widened(span: Span) -> Span:
+    return Span(span.start - ROUNDING_SECONDS, span.end + ROUNDING_SECONDS)
 
 
 def _normalized(spans: Iterable[Span]) -> list[Span]:
@@ -165,11 +169,14 @@ class Marks:
                 self._extend("dismissed", edit.label, [edit.span])
 
     def _add(self, edit: Edit, is_accepted: bool) -> None:
-        """Add a bout, and join it with the bouts of its class that it overlaps."""
+        """Add a bout, and join it with the bouts of its class that it overlaps or continues."""
         bouts = self["bout", edit.label]
         span = edit.span
         if span.start == span.end and any(start < span.start < end for start, end in bouts):
             return
+        if not is_accepted and span.start < span.end:
+            for start, end in self._continued_bouts(edit):
+                span = Span(min(start, span.start), max(end, span.end))
         for start, end in _cut_out(list(bouts), edit.span):
             if min(end, edit.span.end) - max(start, edit.span.start) >= ROUNDING_SECONDS:
                 span = Span(min(start, span.start), max(end, span.end))
@@ -183,6 +190,20 @@ class Marks:
             # A point event needs a duration to survive operations on spans.
             end = max(edit.span.end, edit.span.start + ROUNDING_SECONDS / 2)
             insort(self["accepted", edit.label], Span(edit.span.start, end))
+
+    def _continued_bouts(self, edit: Edit) -> list[Span]:
+        """Return the hand-coded bouts that an edge of the done time cut off, exactly where the new bout touches."""
+        done = self["done", ""]
+        continued = []
+        for start, end in overlapping(done, _widened(edit.span)):
+            if abs(end - edit.span.start) < ROUNDING_SECONDS:
+                neighbors = overlapping(self["bout", edit.label], _widened(Span(end, end)))
+                continued += [bout for bout in neighbors if abs(bout.end - end) < ROUNDING_SECONDS]
+            elif abs(start - edit.span.end) < ROUNDING_SECONDS:
+                neighbors = overlapping(self["bout", edit.label], _widened(Span(start, start)))
+                continued += [bout for bout in neighbors if abs(bout.start - start) < ROUNDING_SECONDS]
+        accepted = self["accepted", edit.label]
+        return [bout for bout in continued if bout.start < bout.end and not overlapping(accepted, bout)]
 
     def _mark_done(self, span: Span, labels: Collection[str], classes: Collection[str]) -> None:
         if span.start == span.end:

@@ -19,6 +19,8 @@ POINT_TOLERANCE_SECONDS = 1.0
 """A predicted and a coded point event that are at most this far apart are the same event."""
 MIN_CONTINUATION_SECONDS = 1.0
 """The page does not suggest a shorter continuation of a coded bout, because most coded bouts would have one."""
+MAX_SHIFT_SECONDS = 2.0
+"""Retraining may move an end of an accepted suggestion this far. A longer continuation is a new suggestion."""
 
 
 def _length(spans: Sequence[Span]) -> float:
@@ -38,7 +40,9 @@ def _new_points(points: Sequence[Span], decided_points: Sequence[Span], decided:
         distances = {point: abs(point.start - decided_point.start) for point in points[max(index - 1, 0) : index + 1]}
         if distances and min(distances.values()) <= POINT_TOLERANCE_SECONDS:
             taken.add(min(distances, key=distances.__getitem__))
-    return [point for point in points if point not in taken and not overlapping(decided, point)]
+    # A point at the very end of a span belongs to the time that follows.
+    taken.update(point for point in points if any(span.end > point.start for span in overlapping(decided, point)))
+    return [point for point in points if point not in taken]
 
 
 def suggest(
@@ -48,8 +52,8 @@ def suggest(
 
     A prediction that extends beyond the coded time remains a suggestion there, since the coder may have stopped in the
     middle of the bout. Retraining shifts the boundaries of predictions slightly, which must not bring back the ends of
-    a suggestion that was decided on. A part is therefore dropped if most of it was dismissed, or if it is the shorter
-    neighbor of an accepted bout.
+    a suggestion that was decided on. A part is therefore dropped if most of it was dismissed, or if it only slightly
+    extends an accepted bout.
 
     Args:
         recording: The hand labels. Suggestions never overlap time in which their class has been coded.
@@ -73,7 +77,8 @@ def suggest(
             remainders = subtract_spans([part], overlapping(rejected, part))
             is_rejected = _length(remainders) < seconds / 2
             is_too_short = seconds < max(TOUCHING_SECONDS, min_continuation if _touching(bouts, part) else 0)
-            if not (is_rejected or is_too_short or seconds < _length(_touching(accepted, part))):
+            is_shifted_end = seconds <= MAX_SHIFT_SECONDS and seconds < _length(_touching(accepted, part))
+            if not (is_rejected or is_too_short or is_shifted_end):
                 suggestions += [Event(label, *remainder) for remainder in remainders]
 
         points = [span for span in predicted if span.start == span.end]

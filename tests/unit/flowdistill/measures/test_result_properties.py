@@ -2,6 +2,7 @@
 
 import re
 from dataclasses import replace
+from itertools import permutations
 
 import numpy as np
 import pytest
@@ -9,6 +10,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from small_study import predicted, prediction, recording, runs, trained_by_subject
 
+from flowdistill.labels.edits import Edit
+from flowdistill.labels.marks import Marks
 from flowdistill.measures.combine import combine_results
 from flowdistill.measures.suggestions import MIN_CONTINUATION_SECONDS, suggest
 from flowdistill.study.events import Event, Span, merge_spans
@@ -47,6 +50,31 @@ def test_adding_correct_labels_never_makes_a_correct_result_wrong(
     np.testing.assert_array_equal(partly, fully)
     events = results.events().query("observation == 'a.mp4'")[["start", "end"]].dropna()
     assert list(events.itertuples(index=False)) == runs(is_present)
+
+
+def test_accepting_the_first_part_of_a_long_bout_keeps_the_rest() -> None:
+    part = [Span(55, 150)]
+    labeled = replace(recording("a", part, 600), annotated=part, accepted={"fall": part})
+    table = combine_results([labeled], ["fall"], [predicted("a", [Span(55, 200)], 600)]).table()
+    assert list(table.loc[0, ["bouts", "total_seconds"]]) == [1, 145]
+
+
+def test_a_point_event_right_after_the_coded_time_is_kept() -> None:
+    labeled = replace(recording("a", []), annotated=[Span(10, 30)])
+    table = combine_results([labeled], ["fall"], [predicted("a", [Span(10, 10), Span(30, 30)])]).table()
+    assert list(table.loc[0, ["bouts", "latency_seconds"]]) == [1, 30]
+
+
+@pytest.mark.parametrize("order", list(permutations(range(3))))
+def test_a_bout_that_is_coded_minute_by_minute_is_one_bout(order: tuple[int, ...]) -> None:
+    marks = Marks()
+    for minute in order:
+        start, end = 60 * minute, 60 * minute + 60
+        marks.apply([Edit(action="add", label="fall", start=max(start, 55), end=min(end, 150))], ["fall"])
+        marks.apply([Edit(action="reviewed", start=start, end=end)], ["fall"])
+    # Elsewhere, a coder can still mark two bouts without a pause between them.
+    marks.apply([Edit(action="add", label="fall", start=150, end=160)], ["fall"])
+    assert marks["bout", "fall"] == [(55, 150), (150, 160)]
 
 
 def test_the_ends_of_a_decided_suggestion_do_not_come_back() -> None:
