@@ -148,7 +148,7 @@ def test_text_that_a_spreadsheet_would_run_gets_a_warning() -> None:
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("Rscript"), reason="needs R with the package survival")
 def test_r_runs_the_documented_survival_analysis(tmp_path: Path) -> None:
-    onsets = {"+Dox": [10, 20, 30, None], "5 µg": [5, 15, None, None]}
+    onsets = {"+Dox": [10, 20, 30, None], "5 µg": [5, 15, None, None], "NA": [5, None]}
     ethograms = []
     for treatment, seconds in onsets.items():
         for onset in seconds:
@@ -164,7 +164,7 @@ def test_r_runs_the_documented_survival_analysis(tmp_path: Path) -> None:
     command = ["env", "LC_ALL=C.UTF-8", "Rscript", "analysis.R"]
     output = subprocess.run(command, cwd=tmp_path, capture_output=True, encoding="utf-8", check=True).stdout
     # These are the Kaplan-Meier estimates after each onset.
-    assert re.search(r"RESULT\|(.*)", output)[1] == "observation|000|+Dox|5 µg|0.75|0.5|0.25|0.75|0.5"
+    assert re.search(r"RESULT\|(.*)", output)[1] == "observation|000|+Dox|5 µg|NA|0.75|0.5|0.25|0.75|0.5|0.5"
 
 
 def test_excel_and_pandas_recognize_the_encoding_of_a_table() -> None:
