@@ -15,6 +15,7 @@ import {
   showEmpty,
   showSection,
   showStatus,
+  state,
 } from "./common.js";
 import { save } from "./edits.js";
 import { frameClock, openRecording } from "./player.js";
@@ -273,7 +274,9 @@ async function decide(bouts, description) {
 }
 
 function accept(label = current.label) {
-  return decide([...earlierBouts, { label, ...draft }], label === current.label ? `${label} accepted` : `now ${label}`);
+  // A single bout with a duration would turn a class of point events into one of states.
+  const bout = { label, start: draft.start, end: state.point_classes.includes(label) ? draft.start : draft.end };
+  return decide([...earlierBouts, bout], label === current.label ? `${label} accepted` : `now ${label}`);
 }
 
 const reject = () =>
