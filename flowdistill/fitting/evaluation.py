@@ -30,7 +30,7 @@ class FitEvaluation:
         per_class: The metrics of each class. None for single-label clip classification.
         thresholds: The event recall and the false alarm rate at several probability thresholds.
         agreement: How well the held-out bout count, duration and latency of each class agree with hand coding.
-        folds: For the title of each recording, the index of the split that holds it out.
+        folds: For the title of each recording, the index of the split that holds it out, or -1 if it was split by time.
         trained_on: The titles of the recordings whose labels were trained on.
         gain: The improvement from adding motion to appearance, as a ``mean`` and a paired confidence ``interval``. None
             unless both encoders were evaluated.

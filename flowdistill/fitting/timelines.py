@@ -27,7 +27,7 @@ from flowdistill.fitting.timeline_report import HeldOutSpan, summarize, timeline
 from flowdistill.frames.views import PAIRS_PER_STEP
 from flowdistill.inference import hmm
 from flowdistill.labels.listing import listed_recordings
-from flowdistill.measures.combine import Training, combine_results
+from flowdistill.measures.combine import SPLIT_BY_TIME, Training, combine_results
 from flowdistill.measures.ethogram import Ethogram
 from flowdistill.measures.study import StudyResults
 from flowdistill.runs.options import stored_path
@@ -159,10 +159,14 @@ def _comparisons(steps: Steps, splits: Splits, timelines: Mapping[str, Timeline]
     return comparisons
 
 
-def _folds(steps: Steps, splits: Splits) -> dict[str, int]:
+def _folds(steps: Steps, splits: Splits, is_split_by_time: bool) -> dict[str, int]:
     """Return the index of the split that holds out each recording, by the recording's title."""
     is_held_out = np.array([split.held_out for split in splits.all])
-    return {one.title: int(is_held_out[:, steps.rows[id]].any(axis=1).argmax()) for id, one in steps.recordings.items()}
+    folds = {}
+    for id, recording in steps.recordings.items():
+        fold = int(is_held_out[:, steps.rows[id]].any(axis=1).argmax())
+        folds[recording.title] = SPLIT_BY_TIME if is_split_by_time and fold < len(splits.folds) else fold
+    return folds
 
 
 def _study_results(steps: Steps, timelines: Mapping[str, Timeline], training: Training, manifest: Path) -> StudyResults:
@@ -212,7 +216,7 @@ def fit_timelines(spec: FitSpec) -> Fitted:
         is_split_by_time=is_split_by_time and splits.held_out == "folds",
         num_train=len(trained_on),
         trained_on=trained_on,
-        folds=_folds(steps, splits),
+        folds=_folds(steps, splits, is_split_by_time),
         classes=steps.classes,
         backbone=spec.backbone,
         rejected=store.rejected,

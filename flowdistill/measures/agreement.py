@@ -84,17 +84,23 @@ class Comparison(NamedTuple):
         return f"{self.raters.reference} vs. {self.raters.other}"
 
 
-def pair_coders(recordings: Sequence[Recording], classes: Sequence[str]) -> list[Raters]:
-    """Find all pairs of coders who have coded the same recordings. Accepted suggestions are left out."""
+def pair_coders(
+    recordings: Sequence[Recording], classes: Sequence[str], missing: Sequence[Sequence[Span]] | None = None
+) -> list[Raters]:
+    """Find all pairs of coders who have coded the same recordings.
+
+    Accepted suggestions are left out, and so is the time in which each recording's frames are ``missing``.
+    """
     # The coder whose labels are used most often is the reference.
     num_used = Counter(recording.coder for recording in recordings if recording.codings)
     pairs = defaultdict(list)
     is_blind = defaultdict(list)
-    for recording in recordings:
+    for index, recording in enumerate(recordings):
+        gaps = missing[index] if missing else ()
         names = sorted(recording.codings, key=lambda name: (-num_used[name], name))
         for coders in itertools.combinations(names, 2):
             ethograms = [Ethogram.from_recording(unassisted(recording.coded_by(name)), classes) for name in coders]
-            pairs[coders].append(RaterPair(*ethograms))
+            pairs[coders].append(RaterPair(*(ethogram.without_time(gaps) for ethogram in ethograms)))
             is_blind[coders].append(any(recording.codings[name].is_blind for name in coders))
 
     raters = []

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from flowdistill.measures.ethogram import TOUCHING_SECONDS, Ethogram, RaterPair, Track
-from flowdistill.study.events import Event, Span, merge_spans, overlapping
+from flowdistill.study.events import Event, Span, class_spans, merge_spans, overlapping
 
 CONTEXT_SECONDS = 0.5
 """How much is played before and after a suggestion."""
@@ -117,17 +117,26 @@ def checking_recall(pairs: Iterable[RaterPair], classes: Sequence[str]) -> list[
     return [Recall(label, num_found[label], num_bouts[label]) for label in classes]
 
 
-def count_adjusted(ethogram: Ethogram, dismissed: Sequence[Event]) -> int:
+def count_adjusted(ethogram: Ethogram, dismissed: Sequence[Event], suggestions: Sequence[Event]) -> int:
     """Count the bouts in checked time whose boundaries differ from those of their suggestion.
 
     Args:
         ethogram: The labels of one observation.
         dismissed: Its rejected suggestions, which include those that were accepted with changes.
+        suggestions: All events that the current model suggests there, whether or not they have been decided on.
     """
-    replaced = merge_spans((Span(event.start, event.end) for event in dismissed), join_adjacent=False)
     num_adjusted = 0
-    for track in ethogram.tracks.values():
+    for label, track in ethogram.tracks.items():
+        suggested = merge_spans(class_spans(suggestions, label), join_adjacent=False)
+        replaced = merge_spans(class_spans(dismissed, label), join_adjacent=False)
+        others = [Span(event.start, event.end) for event in dismissed if event.label != label]
         for bout in track.checked_bouts:
-            shifts = [max(abs(one.start - bout.start), abs(one.end - bout.end)) for one in _shown(bout, replaced)]
-            num_adjusted += min(shifts, default=0) > TOUCHING_SECONDS
+            origins = _shown(bout, replaced)
+            if not origins and not _shown(bout, suggested):
+                # The bout was relabeled. Otherwise, a false alarm of another class has nothing to do with it.
+                origins = [other for other in others if _shown(bout, [other])]
+            if origins:
+                candidates = [*origins, *_shown(bout, suggested)]
+                shift = min(max(abs(one.start - bout.start), abs(one.end - bout.end)) for one in candidates)
+                num_adjusted += shift > TOUCHING_SECONDS
     return num_adjusted

@@ -17,14 +17,17 @@ from flowdistill.study.events import Event, Recording, Span, overlapping, unassi
 from pipeline_lib.report.plotting import natural_key
 from pipeline_lib.utils.errors import first_few
 
+SPLIT_BY_TIME = -1
+"""The fold of a recording that was predicted by models trained on its other parts, or on those of its group."""
+
 
 class Training(NamedTuple):
     """What the results need to know about how a run's predictions were made.
 
     Attributes:
-        folds: For the title of each recording, the index of the model that predicted it.
+        folds: For the title of each recording, the index of the model that predicted it, or ``SPLIT_BY_TIME``.
         trained_on: The titles of the recordings that the other models were trained on.
-        is_split_by_time: Whether the models were instead trained on other parts of the same recordings.
+        is_split_by_time: Whether all evaluated recordings were split by time, because there is no test set.
         description: Sentences for the methods paragraph.
         agreement: The model's agreement with the hand coding as it was at the time of training.
     """
@@ -74,7 +77,8 @@ def model_raters(
     # A recording that was coded after the training may have been predicted by a model that knew its subject.
     independent = []
     for pair in pairs:
-        if subject_folds[pair.reference.subject] <= {training.folds[pair.reference.observation.title]}:
+        fold = training.folds[pair.reference.observation.title]
+        if fold != SPLIT_BY_TIME and subject_folds[pair.reference.subject] <= {fold}:
             independent.append(pair)
     return raters._replace(pairs=independent)
 
@@ -97,6 +101,7 @@ def combine_results(
     predictions: Sequence[Ethogram | None],
     training: Training | None = None,
     dismissed: Sequence[Sequence[Event]] | None = None,
+    missing: Sequence[Sequence[Span]] | None = None,
 ) -> StudyResults:
     """Build the results of a run, from hand labels where they exist and from predictions elsewhere.
 
@@ -106,14 +111,20 @@ def combine_results(
         predictions: The held-out prediction for each recording, or None if it has none.
         training: How the predictions were made. Without it, they are not compared with the hand coding.
         dismissed: The events of each recording that the user has rejected or deleted.
+        missing: The time without camera frames in each recording. By default, it is taken from the predictions.
     """
+    if missing is None:
+        missing = [prediction.missing if prediction else () for prediction in predictions]
+
     ethograms = []
     colors: dict[str, str] = {}
     num_adjusted = num_open = 0
     for index, (recording, prediction) in enumerate(zip(recordings, predictions, strict=True)):
         rejected = dismissed[index] if dismissed else ()
         ethogram = Ethogram.from_recording(recording, classes)
-        if prediction is not None:
+        if prediction is None:
+            ethogram = ethogram.without_time(missing[index])
+        else:
             # A class that was coded throughout has no use for suggestions.
             labels = {label for label, track in ethogram.tracks.items() if track.hand != [ethogram.span]}
             events = [event for event in prediction.events if event.label in labels] if labels else []
@@ -121,12 +132,13 @@ def combine_results(
             if recording.checked:
                 events += [event for event in prediction.faint_events if event.label in labels]
                 num_open += _count_open(ethogram, suggest(recording, events, rejected, MIN_CONTINUATION_SECONDS))
-        num_adjusted += count_adjusted(ethogram, rejected) if recording.checked else 0
+        if recording.checked:
+            num_adjusted += count_adjusted(ethogram, rejected, prediction.events_to_check if prediction else ())
         ethograms.append(ethogram)
         colors |= recording.colors
     ethograms.sort(key=lambda ethogram: natural_key(ethogram.observation.title))
 
-    comparisons = [compare_raters(raters, classes) for raters in pair_coders(recordings, classes)]
+    comparisons = [compare_raters(raters, classes) for raters in pair_coders(recordings, classes, missing)]
     tracks = [track for ethogram in ethograms for track in ethogram.tracks.values()]
     num_checked = sum(len(track.checked_bouts) for track in tracks)
     checking = Checking(num_checked, num_adjusted, num_open, ()) if any(track.checked for track in tracks) else None

@@ -23,7 +23,8 @@ STATISTICS = (
     "We measured agreement by Cohen's kappa, moment by moment, and by ICC(2,1) (two-way random effects, absolute "
     "agreement, single rater), which we interpreted according to Koo and Li (2016). The ICC, the bias and the "
     f"{COVERAGE:.0%} limits of agreement (LoA) are based on n values, each a mean per recording, with counts and "
-    "durations scaled to the mean compared length."
+    "durations scaled to the mean compared length, and latencies taken from the recordings in which either rater saw "
+    "a bout."
 )
 NOT_ASSESSED = "There was no estimate of the model's error in bout counts, durations and latencies."
 _MEASURE_NAMES = {"bouts": "bout count", "duration": "duration", "latency": "latency"}
@@ -153,7 +154,9 @@ def describe_independence(comparison: Comparison) -> str:
         return NOT_ASSESSED
     unit = comparison.agreements[0].unit
     if unit == "recording":
-        return "The subjects were not identified, so the model was not validated for new subjects."
+        is_partly_named = any(pair.reference.observation.subject for pair in comparison.raters.pairs)
+        problem = "Only some subjects were identified" if is_partly_named else "The subjects were not identified"
+        return f"{problem}, so the model was not validated for new subjects."
     if comparison.raters.obstacle:
         return f"The {unit}s of training and validation may overlap, so the model was not validated for new {unit}s."
     if unit == "group":

@@ -4,16 +4,33 @@ from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
 
-from flowdistill.encoders.store import observed_footage
+from flowdistill.encoders.store import find_features, observed_footage, read_timing
 from flowdistill.labels.listing import recording_id
 from flowdistill.measures.ethogram import Ethogram
 from flowdistill.runs.layout import FUSION_PREDICTIONS
 from flowdistill.runs.spec import FitSpec, Footage
 from flowdistill.runs.timeline_table import read_timelines
-from flowdistill.study.events import Event, Recording
+from flowdistill.study.events import Event, Recording, Span
 from flowdistill.study.timeline import Timeline
 from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.artifacts.provenance import read_metadata
+
+
+def _footage(spec: FitSpec, recording: Recording) -> Footage | None:
+    try:
+        return observed_footage(recording.observation)
+    except OSError:
+        # The disk with the videos may be unplugged.
+        return spec.footage.get(recording_id(recording))
+
+
+def missing_time(spec: FitSpec, recording: Recording) -> list[Span]:
+    """Return the time in which a recording has no camera frames. It is known once the features have been extracted."""
+    footage = _footage(spec, recording)
+    stored = find_features(spec.layout, footage, spec.encoders) if footage else {}
+    if not stored:
+        return []
+    return [Span(*span) for span in read_timing(next(iter(stored.values()))).missing]
 
 
 class HeldOutPrediction:
@@ -69,11 +86,7 @@ class HeldOutPredictions:
             recording: One of its current recordings.
             fps: The frame rate of the recording's video, if it is known.
         """
-        try:
-            footage: Footage | None = observed_footage(recording.observation)
-        except OSError:
-            # The disk with the videos may be unplugged.
-            footage = spec.footage.get(recording_id(recording))
+        footage = _footage(spec, recording)
         timeline = self._timelines.get(footage.key) if footage else None
         if footage is None or timeline is None:
             return None

@@ -3,6 +3,7 @@
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from itertools import pairwise
 from pathlib import Path
 from random import Random
@@ -23,7 +24,7 @@ from flowdistill.measures.combine import combine_results, model_raters
 from flowdistill.measures.ethogram import Ethogram
 from flowdistill.measures.study import StudyResults
 from flowdistill.measures.suggestions import MIN_CONTINUATION_SECONDS, suggest
-from flowdistill.review.predictions import HeldOutPrediction, load_predictions
+from flowdistill.review.predictions import HeldOutPrediction, load_predictions, missing_time
 from flowdistill.review.selection import label_margins, margins
 from flowdistill.review.videos import ReviewVideo, decoding_options, read_or_recall, usable_videos
 from flowdistill.runs.spec import FitSpec
@@ -198,6 +199,7 @@ class Recordings:
     actions = RECORDING_ACTIONS
 
     def __init__(self, spec: FitSpec, weights: Path | None, store: CodingStore) -> None:
+        self._spec = spec
         self._window = spec.window or 0.0
         usable = {video.file: video for video in usable_videos(spec).values()}
         manifest = read_table(spec.manifest / MANIFEST, ["path", "width", "height"])
@@ -408,6 +410,12 @@ class Recordings:
     def _model_ethograms(self) -> list[Ethogram | None]:
         return [self._prediction(index) for index in range(len(self._ethograms))]
 
+    @cached_property
+    def _missing(self) -> list[Sequence[Span]]:
+        """The time without camera frames in each recording, which also matters if there is no model."""
+        pairs = zip(self.codings.listed, self._ethograms, strict=True)
+        return [ethogram.missing if ethogram else missing_time(self._spec, recording) for recording, ethogram in pairs]
+
     def results(self) -> StudyResults:
         """Return the results of all recordings, from hand labels where they exist and from predictions elsewhere."""
         with self.codings.store.lock:
@@ -417,7 +425,7 @@ class Recordings:
                 dismissed = [self._dismissed(index) for index in range(len(recordings))]
                 training = training_of(self._evaluation) if self._evaluation else None
                 results = combine_results(
-                    recordings, self.codings.classes, self._model_ethograms(), training, dismissed
+                    recordings, self.codings.classes, self._model_ethograms(), training, dismissed, self._missing
                 )
                 self._results = (version, results)
             return self._results[1]

@@ -15,6 +15,8 @@ from flowdistill.fitting.assemble import Fitted
 from flowdistill.fitting.steps import sample_steps
 from flowdistill.fitting.timelines import fit_timelines
 from flowdistill.inference import hmm
+from flowdistill.labels.store import CodingStore
+from flowdistill.review.recordings import Recordings
 from flowdistill.study.colors import PALETTE
 from pipeline_lib.artifacts import fingerprint
 
@@ -169,3 +171,20 @@ def test_overlapping_events_are_all_scored(tmp_path: Path) -> None:
     assert (alarms["events"], alarms["recall"]) == (12, 1)
     assert fitted.config.thresholds == (0.5,) * 4
     assert (fitted.results.held_out, fitted.results.is_split_by_time) == ("test", False)
+
+
+@pytest.mark.usefixtures("no_report")
+def test_a_subject_that_is_split_by_time_does_not_validate_the_model_beside_a_test_set(tmp_path: Path) -> None:
+    labels = pd.concat([events("one.mp4").assign(subject="1"), events("held.mp4", "test").assign(subject="2")])
+    assert {agreement.num_subjects for agreement in fit(tmp_path, labels).results.agreement} == {1}
+
+
+def test_missing_video_is_unknown_even_before_there_is_a_model(tmp_path: Path) -> None:
+    labels = pd.concat([events("one.mp4").assign(coder=coder) for coder in ("Ann", "Ben")])
+    spec = write_run(tmp_path, labels, missing=[(0, 3)])
+    results = Recordings(spec, None, CodingStore(None)).results()
+
+    row = results.table().loc[0]
+    assert (row["missing_seconds"], row["observed_seconds"], row["duration_verdict"]) == (3, 57, "incomplete")
+    assert np.isnan(row["latency_seconds"])
+    assert results.agreement()["compared_seconds"][0] == 57

@@ -12,7 +12,7 @@ from sklearn.metrics import cohen_kappa_score
 from small_study import BOUTS, coded, ethogram, predicted, recording, runs, trained_by_subject
 
 from flowdistill.measures.agreement import Comparison, Raters, compare_raters
-from flowdistill.measures.combine import Training, combine_results
+from flowdistill.measures.combine import SPLIT_BY_TIME, Training, combine_results
 from flowdistill.measures.ethogram import RaterPair, Track
 from flowdistill.measures.icc import intraclass_correlation
 from flowdistill.measures.study import StudyResults
@@ -129,6 +129,9 @@ def test_only_subjects_that_the_model_has_not_seen_validate_it() -> None:
 
     assert validated(by_subject) == 12
     assert validated(by_subject._replace(is_split_by_time=True)) == 0
+    # The only training subject was split by time, and the others are a test set.
+    folds = dict.fromkeys(by_subject.folds, 5) | {"0.mp4": SPLIT_BY_TIME, "1.mp4": SPLIT_BY_TIME}
+    assert validated(Training(folds, ["0.mp4", "1.mp4"])) == 10
     # The subjects were named only after the folds had been made.
     assert validated(by_subject._replace(folds={f"{name}.mp4": name % 3 for name in range(12)})) == 0
     # One recording was coded after the training, and was predicted by the model that was trained on all the others.

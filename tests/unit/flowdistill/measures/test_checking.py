@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from small_study import predicted, recording, trained_by_subject
+from small_study import ethogram, predicted, recording, trained_by_subject
 
-from flowdistill.measures.checking import Recall, checking_recall, simulate_checking
+from flowdistill.measures.checking import Recall, checking_recall, count_adjusted, simulate_checking
 from flowdistill.measures.combine import combine_results
-from flowdistill.measures.ethogram import Ethogram, RaterPair
+from flowdistill.measures.ethogram import Ethogram, RaterPair, Track
 from flowdistill.study.events import Event, Recording, Span
 from flowdistill.study.observation import Observation
 from flowdistill.study.timeline import Timeline
@@ -79,3 +79,21 @@ def test_checked_time_gets_the_error_of_checking_rather_than_that_of_the_model(i
     later = combine_results(recordings, ["fall"], newer, training, dismissed)
     assert (results.checking.num_open, later.checking.num_open, later.table()["bouts"][6]) == (0, 1, 2)
     assert len(later.warnings()) == len(results.warnings()) + 1
+
+
+@pytest.mark.parametrize(
+    ("bout", "rejected", "suggested", "num_adjusted"),
+    [
+        ((10, 15), ("fall", 10, 18), [("fall", 10, 18)], 1),
+        ((10, 15), ("sit", 10, 18), [("sit", 10, 18)], 1),
+        ((10, 15), ("sit", 10, 15), [("sit", 10, 15)], 0),
+        ((10, 15), ("sit", 12, 18), [("fall", 10, 15), ("sit", 12, 18)], 0),
+        ((10, 15), ("sit", 12, 18), [("fall", 9, 15)], 0),
+        ((10, 10), ("fall", 10.4, 10.4), [("fall", 10, 10), ("fall", 10.4, 10.4)], 0),
+    ],
+)
+def test_a_false_alarm_next_to_an_accepted_bout_is_no_adjustment(
+    bout: tuple, rejected: tuple, suggested: list[tuple], num_adjusted: int
+) -> None:
+    checked = ethogram("a", Track(coded_bouts=[Span(*bout)], checked=[Span(0, 60)]))
+    assert count_adjusted(checked, [Event(*rejected)], [Event(*one) for one in suggested]) == num_adjusted
