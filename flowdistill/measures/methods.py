@@ -26,6 +26,7 @@ STATISTICS = (
     "durations scaled to the mean compared length, and latencies taken from the recordings in which either rater saw "
     "a bout."
 )
+ONLY_KAPPA = "We measured agreement by Cohen's kappa, moment by moment. There were too few data for an ICC."
 NOT_ASSESSED = "There was no estimate of the model's error in bout counts, durations and latencies."
 _MEASURE_NAMES = {"bouts": "bout count", "duration": "duration", "latency": "latency"}
 _SOURCE_PHRASES = {
@@ -106,7 +107,8 @@ def _describe_measure(agreement: Agreement) -> str:
         interval = []
         if agreement.icc_low is not None:
             interval.append(f"{CONFIDENCE:.0%} CI {agreement.icc_low:z.2f} to {agreement.icc_high:z.2f}")
-            interval += [rating_range(agreement.icc_low, agreement.icc_high)] if is_rated else []
+            names = rating_range(agreement.icc_low, agreement.icc_high)
+            interval += [names] if is_rated and names != agreement.verdict else []
         icc = f"ICC {agreement.icc:z.2f}" + (f" ({', '.join(interval)})" if interval else "")
         verdict = agreement.verdict if is_rated else _UNRATED_PHRASES[agreement.verdict].format(agreement.unit)
         statistics.append(f"{icc.replace('-', '−')}, {verdict}")

@@ -210,7 +210,7 @@ class StudyResults:
         for column in ("bias", "loa_low", "loa_high"):
             if cells[column].notna().any():
                 blocks.append(block(column).add_suffix(f" {column}"))
-        return pd.concat(blocks, axis=1).round(3).rename_axis(columns=None).reset_index()
+        return pd.concat(blocks, axis=1).round(3).rename_axis(columns=None).reset_index(allow_duplicates=True)
 
     def plot(
         self, measure: str = "total_seconds", *, group_by: str | None = None, bin_seconds: float | None = None
@@ -334,6 +334,7 @@ class StudyResults:
         of_model = list(filter(None, map(methods.describe_comparison, compared)))
         of_coders = list(filter(None, map(methods.describe_comparison, coders)))
         if of_model or of_coders:
-            sentences.append(methods.STATISTICS)
+            has_limits = any(one.loa_low is not None for raters in (*compared, *coders) for one in raters.agreements)
+            sentences.append(methods.STATISTICS if has_limits else methods.ONLY_KAPPA)
         sentences += [*of_model, *(of_coders or ["Agreement between human coders was not assessed."]), methods.CITATION]
         return " ".join(filter(None, sentences))
