@@ -220,7 +220,10 @@ def combine_coders(recording: Recording, codings: Mapping[str, Coding], preferre
         # Another coder has marked these bouts already, and did not have to cut them off at a handover.
         repeated = []
         for event in isolated.events:
-            if _touches(event, combined.events) and not any(event.start < second < event.end for second in handovers):
+            # A bout that begins where another ends continues it.
+            neighbors = _touches(event, combined.events)
+            shares_time = any(one.start < event.end and event.start < one.end for one in neighbors)
+            if shares_time and not any(event.start < second < event.end for second in handovers):
                 repeated.append(event)
         events = [event for event in isolated.events if event not in repeated]
         annotated = subtract_spans(isolated.annotated, [Span(event.start, event.end) for event in repeated])

@@ -246,15 +246,17 @@ class Marks:
             if unscored:
                 coding.unscored[label] = unscored
 
-        all_accepted = merge_spans(chain(*self._by_class("accepted").values()))
+        # A point event says nothing about the other classes, and must not cut a predicted bout in two.
+        all_accepted = chain(*self._by_class("accepted").values())
+        accepted_states = merge_spans(span for span in all_accepted if span.end - span.start >= ROUNDING_SECONDS)
         for label in sorted(classes):
             accepted = self["accepted", label]
             assisted = self["assisted", label]
-            if all_accepted:
+            if accepted_states:
                 # An accepted bout also implies that the other classes are absent, unless a person coded that time.
                 hand_coded = subtract_spans(done, assisted)
                 unknown = coding.unscored.get(label, [])
-                implied = subtract_spans(all_accepted, [*hand_coded, *self["bout", label], *unknown])
+                implied = subtract_spans(accepted_states, [*hand_coded, *self["bout", label], *unknown])
                 accepted = merge_spans([*accepted, *implied])
             if accepted:
                 coding.accepted[label] = accepted

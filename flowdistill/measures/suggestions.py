@@ -9,6 +9,7 @@ from flowdistill.study.events import (
     Recording,
     Span,
     class_spans,
+    intersect_spans,
     merge_spans,
     overlapping,
     scored_spans,
@@ -65,7 +66,7 @@ def suggest(
     for label in sorted({event.label for event in predictions}):
         predicted = class_spans(predictions, label)
         bouts = merge_spans(class_spans(recording.events, label), join_adjacent=False)
-        accepted = [bout for bout in bouts if overlapping(recording.accepted.get(label, []), bout)]
+        accepted = intersect_spans(bouts, recording.accepted.get(label, []))
         rejected = merge_spans(class_spans(dismissed, label))
         scored = merge_spans([*scored_spans(recording, label), *bouts])
 

@@ -10,6 +10,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from small_study import predicted, prediction, recording, runs, trained_by_subject
 
+from flowdistill.labels.coders import combine_coders
 from flowdistill.labels.edits import Edit
 from flowdistill.labels.marks import Marks
 from flowdistill.measures.combine import combine_results
@@ -77,6 +78,29 @@ def test_a_bout_that_is_coded_minute_by_minute_is_one_bout(order: tuple[int, ...
     assert marks["bout", "fall"] == [(55, 150), (150, 160)]
 
 
+@pytest.mark.parametrize(
+    "edits",
+    [
+        {"Ann": [{"label": "call", "start": 20, "end": 20, "source": "accepted"}]},
+        {
+            "Ann": [{"label": "fall", "start": 10, "end": 15}, {"action": "reviewed", "start": 0, "end": 15}],
+            "Ben": [{"label": "fall", "start": 15, "end": 30, "source": "accepted"}],
+        },
+    ],
+    ids=["a point event of another class", "the rest of another coder's bout"],
+)
+def test_accepting_a_correct_suggestion_leaves_a_correct_bout_as_it_is(edits: dict[str, list[dict]]) -> None:
+    colors = {"fall": "#ff0000", "call": "#0000ff"}
+    codings = {}
+    for coder, fields in edits.items():
+        marks = Marks()
+        marks.apply([Edit(**{"action": "add"} | one) for one in fields], colors)
+        codings[coder] = marks.coding(colors)
+    labeled = combine_coders(replace(recording("a", None), colors=colors), codings, None)
+    [ethogram] = combine_results([labeled], ["fall"], [predicted("a", [Span(10, 30)])]).ethograms
+    assert ethogram.events == [Event("fall", 10, 30)]
+
+
 def test_the_ends_of_a_decided_suggestion_do_not_come_back() -> None:
     bout = Span(10, 15)
     by_hand = replace(recording("a", [bout]), annotated=[bout])
@@ -128,6 +152,7 @@ def test_unobserved_time_is_never_evidence_of_absence(truth: str, gaps: str, sou
 @example(0, 6, 2, "mouse_id", False)
 @example(0, 12, 6, "subject", False)
 @example(0, 12, 6, "subject", True)
+@example(0, 4, 2, "subject", True)
 def test_every_statement_of_the_methods_is_true(
     seed: int, num_recordings: int, num_mice: int, column: str, folds_by_subject: bool
 ) -> None:
@@ -167,6 +192,8 @@ def test_every_statement_of_the_methods_is_true(
     for count, unit in re.findall(r"n = (\d+) (\w+)", methods):
         assert unit == ("subjects" if column == "subject" else "recordings")
         assert int(count) <= (len(set(mice)) if column == "subject" else len(coded))
+
+    assert ("ICC(2,1)" in methods) == ("LoA +" in methods or "LoA −" in methods)
 
     number = r"([-+]?[\d.]+\d)(?: s)?"
     text = methods.replace("−", "-")
