@@ -63,7 +63,7 @@ def test_only_annotated_time_counts_but_all_is_predicted(tmp_path: Path) -> None
     rows = {Path(row["video"]).stem: row for row in fitted.predictions.to_pylist()}
     for id in ("one", "same"):
         middles = 2 * events(id)["start"] + 3
-        assert list(np.argmax(rows[id]["probabilities"], axis=1)[4 * middles]) == [1, 2] * 3
+        assert list(np.reshape(rows[id]["probabilities"], (-1, 3)).argmax(axis=1)[4 * middles]) == [1, 2] * 3
     unfamiliar = {id: np.mean(row["unfamiliar"]) for id, row in rows.items()}
     assert unfamiliar == {"one": 0, "two": 0, "same": 0, "other": 1}
 
@@ -126,7 +126,7 @@ def test_held_out_probabilities_are_those_of_the_saved_model_without_the_missing
     expected = hmm.refine(hmm.decode(scores, **model.hmm), np.zeros((120, 4, 2)), model.threshold_shares, False)
 
     (row,) = [row for row in fitted.predictions.to_pylist() if row["video"].endswith("held.mp4")]
-    np.testing.assert_allclose(row["probabilities"], expected, atol=1e-3)
+    np.testing.assert_allclose(row["probabilities"], expected.ravel(), atol=1e-3)
 
 
 def test_a_model_warns_once_the_code_of_its_features_has_changed(
