@@ -1,13 +1,15 @@
 """The workflow does not need the application."""
 
 import shutil
+from pathlib import Path
 
 import pytest
 from small_project import Project
 
 
 @pytest.mark.slow
-def test_the_demo_finishes_in_a_clone_without_the_application(project: Project) -> None:
+def test_the_demo_finishes_in_a_clone_without_the_application(sources: Project, tmp_path: Path) -> None:
+    project = sources.copy(tmp_path / "project")
     # The environment has the application installed, so deleting the folder would not hide it from Python.
     application = project.folder / "flowdistill"
     shutil.rmtree(application)
