@@ -439,10 +439,10 @@ def _move_codings(store: CodingStore, plan: RelinkPlan, folder: str) -> None:
     # A coding stays with the frames that it describes if those are still part of the study.
     remaining = {link.new.content.partition("#")[0] for link in plan.links}
     links = {}
-    for link in plan.links:
-        old, new = (video.content.partition("#")[0] for video in (link.old, link.new))
+    for planned in plan.links:
+        old, new = (video.content.partition("#")[0] for video in (planned.old, planned.new))
         if old == new or old not in remaining:
-            links[link.old.content] = link
+            links[planned.old.content] = planned
     copies = [(content, link.new.content) for content, link in links.items() if content != link.new.content]
     if copies:
         store.put(store.settings.model_copy(update={"copies": (*store.settings.copies, *copies)}))
@@ -513,10 +513,10 @@ def apply_relink(run: Path, plan: RelinkPlan, author: str = "") -> None:
         resolve = path_resolver(run)
         links = {link.old_path: link for link in plan.links}
         files = {}
-        for path, video in last.files.items():
-            link = links.get(resolve(path))
+        for name, video in last.files.items():
+            link = links.get(resolve(name))
             if video.content not in plan.discarded:
-                files[stored_path(link.path, run) if link else path] = link.new if link else video
+                files[stored_path(link.path, run) if link else name] = link.new if link else video
         label_paths = [stored_path(path, run) for path in dataset.annotations.values() if path]
         last.model_copy(update={"files": files, "label_files": label_paths}).write(run)
         # The cached description of the run still names the old files.

@@ -21,7 +21,7 @@ def natural_order(name: str) -> list[str | int]:
 
 
 def _is_ascending(keys: Sequence[Sequence[int]]) -> bool:
-    return list(keys) == sorted(keys)
+    return list(keys) == sorted(keys, key=tuple)
 
 
 def _numbers(stem: str) -> list[str]:
