@@ -402,6 +402,11 @@ def plan_relink(
     with suppress(UserError):
         convert_old_edits(run, options)
     known = _known(run, CodingStore(RunLayout(run).codings()))
+    if not known:
+        raise UserError(
+            f"{run} has no record of its videos yet. Run `flowdistill fit {run}` first, with `--videos FOLDER` if they "
+            "have been moved."
+        )
     has_recordings = LastFit.read(run).window is not None
 
     if folder is None:

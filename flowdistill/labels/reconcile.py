@@ -29,8 +29,7 @@ def _changed_time(marks: Marks, base: Marks) -> list[Span]:
     for kind, label, start, end in set(marks.rows()) ^ set(base.rows()):
         if kind == "bout" or start == end:
             changed.append(Span(start, max(end, start + ROUNDING_SECONDS)))
-        # A new class is unscored throughout. Any decision about it also leaves a mark of another kind.
-        elif kind != "unscored":
+        else:
             changed += subtract_spans([Span(start, end)], intersect_spans(marks[kind, label], base[kind, label]))
     return merge_spans(changed)
 
@@ -42,16 +41,33 @@ def _marks_for(record: CodingRecord, classes: Iterable[str]) -> Marks:
     return Marks([*record.marks, *(Mark("unscored", label, *span) for label in unknown for span in marks["done", ""])])
 
 
-def _combine_codings(ours: CodingRecord, theirs: CodingRecord) -> CodingRecord | None:
-    """Combine two versions that began as the same copy of the label file, if they changed different times."""
-    if ours.versions.keys() & theirs.versions.keys():
+def common_versions(ours: VideoRecord, theirs: VideoRecord) -> dict[str, int]:
+    """Return the ``versions`` of the latest state that both records descend from. It is empty if there is none."""
+    return {name: min(count, theirs.versions[name]) for name, count in ours.versions.items() if name in theirs.versions}
+
+
+def _changed_since(record: CodingRecord, base: CodingRecord) -> list[Span]:
+    """Return the time in which a record differs from an earlier state, or from the label file where that has none."""
+    # It is no change that a new class is unscored. The first decision about it also leaves a `reviewed` mark.
+    unscored = [mark for mark in record.marks if mark.kind == "unscored"]
+    from_file = Marks([*record.copied, *unscored]).crop(subtract_spans(record.periods, base.periods))
+    seams = [second for span in base.periods for second in span]
+    return _changed_time(Marks(record.marks), Marks.join([_marks_for(base, record.classes), from_file], seams))
+
+
+def _combine_codings(ours: CodingRecord, theirs: CodingRecord, base: CodingRecord | None) -> CodingRecord | None:
+    """Combine two versions if they have changed different times since ``base``, or since they left the label file."""
+    if not common_versions(ours, theirs):
+        base = ours.emptied()
+        if not ours.trials or not theirs.trials:
+            return ours if ours.trials else theirs
+    # One copy may have handed a trial back to the label file.
+    if base is None or any(subtract_spans(base.periods, one.periods) for one in (ours, theirs)):
         return None
-    if not ours.trials or not theirs.trials:
-        return ours if ours.trials else theirs
     shared = intersect_spans(ours.periods, theirs.periods)
     if Marks(ours.copied).crop(shared).rows() != Marks(theirs.copied).crop(shared).rows():
         return None
-    our_changes, their_changes = (_changed_time(Marks(one.marks), Marks(one.copied)) for one in (ours, theirs))
+    our_changes, their_changes = (_changed_since(one, base) for one in (ours, theirs))
     if total_seconds(intersect_spans(our_changes, their_changes)) >= ROUNDING_SECONDS / 2:
         return None
 
@@ -65,7 +81,7 @@ def _combine_codings(ours: CodingRecord, theirs: CodingRecord) -> CodingRecord |
 
     combined = ours.with_marks(merge_spans([*ours.periods, *theirs.periods]), marks, copied)
     is_blind = ours.is_blind and theirs.is_blind
-    num_chosen = ours.num_chosen + theirs.num_chosen
+    num_chosen = ours.num_chosen + theirs.num_chosen - base.num_chosen
     return combined.model_copy(update={"classes": classes, "is_blind": is_blind, "num_chosen": num_chosen})
 
 
@@ -77,8 +93,14 @@ def _combine_clips(ours: ClipRecord, theirs: ClipRecord) -> ClipRecord | None:
     return theirs if ours.is_accepted else ours
 
 
-def reconcile(ours: VideoRecord, theirs: VideoRecord) -> VideoRecord | None:
-    """Return the record that includes the work in both versions, or None if the user has to choose."""
+def reconcile(ours: VideoRecord, theirs: VideoRecord, base: CodingRecord | None = None) -> VideoRecord | None:
+    """Return the record that includes the work in both versions, or None if the user has to choose.
+
+    Args:
+        ours: The version in this copy.
+        theirs: The version in the other copy.
+        base: The coding as it was at their ``common_versions``, if that is known.
+    """
     is_newer = ours.descends_from(theirs)
     is_older = theirs.descends_from(ours)
     combined: VideoRecord | None = None
@@ -89,7 +111,7 @@ def reconcile(ours: VideoRecord, theirs: VideoRecord) -> VideoRecord | None:
     elif isinstance(ours, ClipRecord) and isinstance(theirs, ClipRecord):
         combined = _combine_clips(ours, theirs)
     elif isinstance(ours, CodingRecord) and isinstance(theirs, CodingRecord):
-        combined = _combine_codings(ours, theirs)
+        combined = _combine_codings(ours, theirs, base)
         if combined is None and (ours.trials, ours.marks) == (theirs.trials, theirs.marks):
             combined = ours
     return combined and with_both_histories(combined, ours, theirs)

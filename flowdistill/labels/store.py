@@ -1,7 +1,8 @@
 """Read and write the folder ``codings/`` of a run, which holds the current state of all work done on the page.
 
 Nothing is replayed. A step rewrites only the records that it changes, so its cost does not depend on the size of the
-study. The subfolder ``history/`` serves for auditing, and no result is computed from it.
+study. The subfolder ``history/`` serves for auditing, and no result is computed from it. The subfolder
+``bases/`` keeps each coding as a session first found it, which is the state from which two copies of a run can diverge.
 """
 
 import json
@@ -18,7 +19,16 @@ from typing import NamedTuple
 
 from pydantic import TypeAdapter, ValidationError
 
-from flowdistill.labels.records import RECORD, SETTINGS_KEY, Record, RecordKey, Settings, VideoRecord, file_name
+from flowdistill.labels.records import (
+    RECORD,
+    SETTINGS_KEY,
+    CodingRecord,
+    Record,
+    RecordKey,
+    Settings,
+    VideoRecord,
+    file_name,
+)
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.locks import artifact_lock
@@ -26,6 +36,7 @@ from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import check_not_in_use
 
 HISTORY = "history"
+_BASES = "bases"
 _JOURNAL = ".journal.json"
 _JOURNAL_CONTENT = TypeAdapter(dict[str, str | None])
 _FILE_NAME = re.compile(r"[^./\\:\x00][^/\\:\x00]*\.json")
@@ -52,6 +63,7 @@ class Step:
         after: The new state of each changed record, which is None for a deleted one.
         notes: The entries for the history.
         discarded: The records of which the history keeps a copy.
+        bases: Codings from another copy of the run, which that copy may go on editing.
     """
 
     id: int
@@ -60,6 +72,7 @@ class Step:
     after: dict[RecordKey, Record | None] = field(default_factory=dict)
     notes: list[Mapping[str, object]] = field(default_factory=list)
     discarded: list[Record] = field(default_factory=list)
+    bases: list[Record] = field(default_factory=list)
 
 
 def _parse(path: Path, content: bytes, signature: object) -> _File:
@@ -97,6 +110,7 @@ class CodingStore:
         self._session = secrets.token_hex(6)
         self._step: Step | None = None
         self._steps: dict[int, Step] = {}
+        self._edited_versions: dict[RecordKey, dict[str, int]] = {}
         self.refresh()
 
     @property
@@ -254,6 +268,36 @@ class CodingStore:
         assert self._step is not None
         self._step.discarded += records
 
+    def keep_base(self, record: Record) -> None:
+        """Keep a record from another copy of the run for ``base``, as part of the current transaction."""
+        assert self._step is not None
+        self._step.bases.append(record)
+
+    def _base_path(self, key: RecordKey, versions: Mapping[str, int]) -> Path:
+        return self.folder / _BASES / f"{digest([key, sorted(versions.items())])[:24]}.json"
+
+    def base(self, key: RecordKey, versions: Mapping[str, int]) -> CodingRecord | None:
+        """Return an earlier state of a coding by its ``versions``, if it was kept."""
+        path = self._base_path(key, versions)
+        with suppress(OSError, ValidationError):
+            return CodingRecord.model_validate_json(path.read_bytes()) if path.is_file() else None
+        return None
+
+    def _write_bases(self, step: Step) -> None:
+        """Keep the codings that a step replaces, unless they are merely this session's previous edit."""
+        bases = list(step.bases)
+        for key, before in step.before.items():
+            after = step.after[key]
+            if after is None or (before and before.versions == after.versions):
+                continue
+            if before and before.versions != self._edited_versions.get(key):
+                bases.append(before)
+            if after.step == step.id:
+                self._edited_versions[key] = after.versions
+        for record in bases:
+            if isinstance(record, CodingRecord):
+                write_bytes(self._base_path(record.key, record.versions), record.to_json())
+
     def _commit(self, step: Step) -> None:
         contents: dict[str, str | None] = {}
         for key, record in step.after.items():
@@ -270,6 +314,7 @@ class CodingStore:
             write_bytes(
                 history / f"{datetime.now():%Y%m%d}-{secrets.token_hex(3)}-{file_name(record)}", record.to_json()
             )
+        self._write_bases(step)
         for name in contents:
             check_not_in_use(self.folder / name)
         if len(contents) > 1:

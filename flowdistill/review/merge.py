@@ -7,6 +7,7 @@ import tempfile
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from itertools import product
 from pathlib import Path, PureWindowsPath
 from typing import Literal, TypeVar
 
@@ -17,8 +18,8 @@ from flowdistill.labels.codings import Codings, assign_styles
 from flowdistill.labels.edits import Edit, rename_labels
 from flowdistill.labels.inventory import convert_edit_log
 from flowdistill.labels.old_log import needs_conversion
-from flowdistill.labels.reconcile import describe_versions, reconcile, with_both_histories
-from flowdistill.labels.records import Settings, VideoRecord
+from flowdistill.labels.reconcile import common_versions, describe_versions, reconcile, with_both_histories
+from flowdistill.labels.records import CodedVideo, CodingRecord, Settings, VideoRecord
 from flowdistill.labels.sheet import Sheet, column_role, read_sheet, write_sheet
 from flowdistill.labels.store import CodingStore
 from flowdistill.review.session import Session
@@ -150,6 +151,23 @@ def _with_copies(videos: dict[str, Video], copies: Collection[tuple[str, str]]) 
     return videos
 
 
+def _common_base(
+    codings: Codings, other: CodingStore, ours: VideoRecord, theirs: VideoRecord, videos: Mapping[str, CodedVideo]
+) -> CodingRecord | None:
+    """Find a coding as it was before the copies diverged. Its video and its classes may have changed since."""
+    versions = common_versions(ours, theirs)
+    if versions in ({}, ours.versions, theirs.versions):
+        return None
+    contents = [content for content, video in videos.items() if video.content == ours.video.content]
+    former_names = codings.store.settings.former_names
+    names = {old: new for old, new in former_names.items() if old not in codings.classes}
+    for store, content in product((codings.store, other), contents):
+        base = store.base(ours.key._replace(video=ours.key.video._replace(content=content)), versions)
+        if base:
+            return base.renamed(names).attached_to(theirs.video)
+    return None
+
+
 def _merge_records(codings: Codings, other: CodingStore, names: Mapping[str, str], report: MergeReport) -> None:
     store = codings.store
     videos = _with_copies(codings.video_files, store.settings.copies)
@@ -160,7 +178,11 @@ def _merge_records(codings: Codings, other: CodingStore, names: Mapping[str, str
         ours = store.records.get(theirs.key)
         assert not isinstance(ours, Settings)
 
-        record: VideoRecord | None = reconcile(ours, theirs) if ours else theirs
+        record: VideoRecord | None = theirs
+        if ours:
+            record = reconcile(ours, theirs, _common_base(codings, other, ours, theirs, videos))
+            if not ours.descends_from(theirs):
+                store.keep_base(theirs)
         is_other_length = not has_same_length(coded_seconds, theirs.video.seconds)
         if record is None or (is_other_length and record.has_labels and not (ours and ours.descends_from(theirs))):
             ours = ours or theirs.emptied()

@@ -50,9 +50,12 @@ def load_results(run: str | Path) -> StudyResults:
         >>> results.table(group_by="treatment", bin_seconds=60)  # doctest: +SKIP
         >>> results.plot("bouts", group_by="treatment").savefig("bouts.pdf")  # doctest: +SKIP
     """
-    results = Session(Path(run)).results()
+    session = Session(Path(run))
+    results = session.results()
     if not isinstance(results, StudyResults):
         raise UserError(f"{run} classifies clips, which have no bouts. Use `flowdistill review {run} --results`.")
+    for warning in session.warnings():
+        logger.warning(warning)
     if results.is_outdated:
         logger.warning(OUTDATED_WARNING)
     return results

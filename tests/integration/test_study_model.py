@@ -124,6 +124,7 @@ class Study(RuleBasedStateMachine):
         super().__init__()
         self.root = Path(tempfile.mkdtemp())
         self.numbers = count(10)
+        self.states: dict[frozenset[int], PageCoding] = {frozenset(): PageCoding()}
         self.num_cheap_steps = 0
         self.laptops: list[Laptop] = []
         self.listed = dict.fromkeys(range(4), UNCODED)
@@ -226,7 +227,7 @@ class Study(RuleBasedStateMachine):
                 touched=before.touched | {slot},
                 has_finished=(before.has_finished and self.owns(before)) or new.is_done != old.is_done,
             )
-        laptop.page[seed, coder] = coding
+        laptop.page[seed, coder] = self.states[coding.history] = coding
         STEPS["edits"] += 1
 
     @rule(index=LAPTOPS, seed=SEEDS, coder=CODERS, slot=SLOTS, label=LABELS, undo=st.sampled_from([0, 0, 0, 1]))
@@ -287,6 +288,7 @@ class Study(RuleBasedStateMachine):
             kept = replace(coding, base=self.listed[seed], touched=coding.touched | overruled)
             kept = kept if side == "page" else PageCoding()
             laptop.page[seed, ""] = replace(kept, history=coding.history | {next(self.numbers)})
+            self.states[laptop.page[seed, ""].history] = laptop.page[seed, ""]
             STEPS["resolved conflicts"] += 1
 
     @rule(index=LAPTOPS, side=st.sampled_from(["ours", "theirs"]))
@@ -313,15 +315,16 @@ class Study(RuleBasedStateMachine):
             else:
                 merged = self.combined(ours, theirs)
                 STEPS["combined codings"] += 1
-            laptop.page[key] = replace(merged, history=history)
+            laptop.page[key] = self.states[history] = replace(merged, history=history)
 
     def combined(self, ours: PageCoding, theirs: PageCoding) -> PageCoding:
         """Without a conflict, no change of either side may be lost."""
         if ours.slots is None or theirs.slots is None or ours.slots == theirs.slots:
             return theirs if ours.slots is None else ours
         assert ours.base == theirs.base
+        ancestor = self.states[ours.history & theirs.history].slots or ours.base
         slots = []
-        for own, their, base in zip(ours.slots, theirs.slots, ours.base, strict=True):
+        for own, their, base in zip(ours.slots, theirs.slots, ancestor, strict=True):
             assert own == their or base in (own, their)
             slots.append(their if own == base else own)
         has_finished = ours.has_finished or theirs.has_finished

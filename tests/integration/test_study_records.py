@@ -361,3 +361,59 @@ def test_a_merge_refuses_a_name_that_stands_for_different_classes_and_combines_e
     expected = [("amble", 1, 3), ("walk", 5, 6), ("amble", 8, 9)]
     assert sorted(coded_bouts("run")["a"]) == sorted(coded_bouts("ben")["a"]) == sorted(expected)
     assert coded_bouts("run")["c"] == [("amble", 1, 2)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keeps_page_open", [False, True])
+def test_edits_at_different_times_of_one_coding_are_combined_in_every_round(keeps_page_open: bool) -> None:
+    check(write_labels(Path("study.boris"), BOUTS))
+    code(Session(Path("run")), "a.mp4", [("walk", 3.5, 4)], done=None)
+    ben = Session(copy_project("ben"))
+    ann = Session(Path("run"))
+    expected = [("walk", 1, 3), ("walk", 3.5, 4)]
+
+    for start, commands in [(5, ["run ben/run"]), (7, ["run ben/run", "ben/run run"]), (9, ["ben/run run"])]:
+        if not keeps_page_open:
+            ann, ben = Session(ann.run), Session(ben.run)
+        code(ann, "a.mp4", [("walk", start, start + 0.5)], done=None)
+        step = code(ben, "a.mp4", [("walk", start + 1, start + 1.5)], done=None)
+        expected += [("walk", start, start + 0.5), ("walk", start + 1, start + 1.5)]
+        for command in commands:
+            assert run(f"merge {command}") == 0
+            assert coded_bouts(command.split()[0])["a"] == expected
+    with pytest.raises(UserError, match="edited since"):
+        ben.undo(step)
+
+    # An undo reaches a copy that has already received the bout, also after a rename and a relink.
+    step = code(ben, "a.mp4", [("walk", 11, 11.5)], done=None)
+    assert run("merge run ben/run") == 0
+    ben.undo(step)
+    code(ann, "a.mp4", [("walk", 0, 0.5)], done=None)
+    ann.save([{"action": "rename", "label": "walk", "name": "amble"}])
+    write_recording("videos/a.mp4", 0, quality=5)
+    assert run("relink run --yes") == run("merge run ben/run") == 0
+    assert coded_bouts("run")["a"] == [("amble", *bout[1:]) for bout in [("walk", 0, 0.5), *expected]]
+
+    code(Session(Path("run")), "a.mp4", [("amble", 11, 11.5)], done=None)
+    code(ben, "a.mp4", [("walk", 11.2, 11.8)], done=None)
+    assert run("merge run ben/run") == 2
+
+
+@pytest.mark.slow
+def test_a_merge_brings_the_decision_that_a_new_class_is_absent_and_the_results_name_unused_labels(caplog) -> None:
+    check(write_labels(Path("events.csv"), BOUTS))
+    code(Session(Path("run")), "c.mp4", [("walk", 1, 2)])
+    ann, ben = Session(Path("run")), Session(copy_project("ben"))
+    code(ann, "c.mp4", [("walk", 9, 10)], done=None)
+    ben.save([{"action": "define", "label": "rear"}])
+    code(ben, "c.mp4", [], done=(0, 6))
+
+    assert run("merge run ben/run") == 0
+    [recording] = [one for one in ann.codings.recordings() if one.file.endswith("c.mp4")]
+    assert recording.unscored == {"rear": [(6, 12)]}
+    assert coded_bouts("run")["c"] == [("walk", 1, 2), ("walk", 9, 10)]
+
+    code(Session(Path("run"), "Cy"), "c.mp4", [("walk", 4, 5)], done=None)
+    caplog.clear()
+    load_results("run")
+    assert "Cy" in caplog.text
