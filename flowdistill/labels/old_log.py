@@ -229,18 +229,17 @@ def _mismatched(edits: _Steps, codings: RecordingCodings) -> set[RecordKey]:
     The page deletes only time that is part of a bout, and an added bout always includes the bouts that it overlaps.
     """
     marks: dict[tuple[int, str], Marks] = {}
+    for position, recording in enumerate(codings.listed):
+        marks |= {(position, coder): Marks.of(coding) for coder, coding in recording.codings.items()}
     mismatched: set[RecordKey] = set()
     for target, edit in (entry for step in edits for entry in step):
         if target is None and edit.action == "rename":
             marks = {key: value.rename({edit.label: edit.name}) for key, value in marks.items()}
         if target is None or edit.action not in ("add", "delete"):
             continue
-        listed = codings.listed[target].codings.get(edit.coder)
-        if listed is None:
+        current = marks.get((target, edit.coder))
+        if current is None:
             continue
-        if (target, edit.coder) not in marks:
-            marks[target, edit.coder] = Marks.of(listed)
-        current = marks[target, edit.coder]
 
         start, end = edit.span
         inner = Span(start + ROUNDING_SECONDS, end - ROUNDING_SECONDS)

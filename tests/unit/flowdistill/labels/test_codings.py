@@ -371,6 +371,12 @@ def test_a_log_that_no_longer_fits_the_label_file_becomes_a_conflict(folder: Pat
     assert codings.conflicts()
 
 
+def test_a_log_that_renames_a_class_before_it_deletes_a_bout_is_no_conflict(folder: Path) -> None:
+    codings = opened(folder)
+    convert(codings, (1, "Ann", "rename", "", "walk", None, None, "amble"), (2, "Ann", "delete", "r", "amble", 1, 3))
+    assert not codings.conflicts()
+
+
 def test_a_log_of_clips_is_converted(folder: Path) -> None:
     codings = clips(folder, x="a", y="a")
     convert(codings, (1, "", "label", "whole", "b"), (2, "", "unlabel", "y"), (3, "", "label", "z", "a"))
