@@ -346,6 +346,9 @@ def merge_copy(
     if not any(path.exists() for path in (layout.config(), layout.codings(), layout.old_edit_log())):
         raise UserError(f"{other} is not a copy of a run. Give the folder that contains `codings`.")
     theirs = _read_other(session, layout.run)
+    kinds = {"recordings" if isinstance(record, CodingRecord) else "clips" for record in theirs.video_records}
+    if kinds and session.labels.kind not in kinds:
+        raise UserError(f"{other} is not a copy of this run, because it has labels of {kinds.pop()}.")
 
     def run_pass(report: MergeReport) -> MergeReport:
         for path, write in _merge_study_files(session, layout.run, theirs.settings.copies, report).items():

@@ -179,6 +179,9 @@ def test_the_labels_of_clips_follow_converted_copies_and_a_conflict_with_a_dataf
     assert run("relink run --yes") == run("fit run --cores 1") == 0
     assert list(Session(Path("run")).results()["label"]) == [*"baabbb"]
 
+    fit("videos", "other", kind="recordings", dry_run=True, cores=1)
+    assert run("merge other run") == 2
+
 
 @pytest.mark.slow
 def test_a_merge_brings_classes_subjects_and_an_old_log_and_waits_for_every_choice(capsys) -> None:
