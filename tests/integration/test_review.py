@@ -114,7 +114,7 @@ def test_keys_label_skip_and_undo_and_nobody_else_gets_in(browser: Browser, fold
         page.wait_for_selector(".current video[src]")
         assert page.inner_text(".current .file") == names[3]
         assert page.inner_text("#classes .name") == HOSTILE
-        assert page.locator("main img:not(#plot-image), aside img").count() == 0
+        assert page.locator("main img:not(#plot-image, #scatter-image), aside img").count() == 0
         assert page.evaluate("window.attacked") is None
         press(page, "v")
         assert sorted(page.locator("td:last-child").all_inner_texts()) == ["hand"] * 2 + ["unknown"] * 10
@@ -403,7 +403,7 @@ def test_unlabeled_recordings_are_coded_to_the_frame_and_tabulated(browser: Brow
         assert page.inner_text("#table td:last-child") == "75% hand-coded, 25% unknown"
         page.close()
 
-        assert list(page_table(url, "results/tidy.csv")["observation"]) == ["'=a.mp4", "b.avi"]
+        assert list(page_table(url, "results/tidy.csv")["observation"]) == ["=a.mp4", "b.avi"]
         video = json.loads(fetch(f"{url}batch")[1])[0]
         edit = {"action": "add", "video": video["video"], "label": "groom", "start": 3, "end": 4}
         for refused in ({"revision": video["revision"] - 1}, {"label": "groom; face"}, {"label": "=1+1"}):

@@ -133,7 +133,7 @@ def test_a_recording_has_no_audio_if_its_first_file_has_none(pieces: dict[str, P
 def test_only_the_files_that_overlap_a_part_are_played(pieces: dict[str, Piece]) -> None:
     file = pieces["plain"].file
     recording = Recording(Observation((file,) * 3, offsets=(0, 4, 8)), "", "", 12)
-    video = ReviewVideo("a", "a", file, VideoKey("a"), pieces["plain"].decoding).of_recording(recording, VideoKey("a"))
+    video = ReviewVideo("a", "a", file, VideoKey("a"), pieces["plain"].decoding, trial=recording)
 
     assert [(piece.start, piece.end) for piece in video.pieces(4, 4)] == [(4, 8)]
     assert [piece.start for piece in video.pieces(3.5, 0.75)] == [0, 4]

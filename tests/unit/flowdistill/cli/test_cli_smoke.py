@@ -132,6 +132,7 @@ CASES = {
     "doctor": Case("--seconds 0", prints="ffmpeg"),
     "estimate": Case(f"rgb {CONFIG}", prints="train"),
     "results": Case(f"rgb {CONFIG}", EVALUATED, prints="rgb"),
+    "status": Case(f"rgb {CONFIG}", prints="experiments/rgb"),
     "list experiments": Case("d3d_demo", prints="teacher_demo"),
     "list tables": Case("d3d_table2", prints="d3d_"),
     "list models": Case("r2d_18", prints="r2d_18"),

@@ -182,7 +182,7 @@ def test_run_forwards_options_to_snakemake(repository: Path, tmp_path: Path, mon
         Path(file).write_text("hardware: {device: cpu}")
     assert main(["run", "demo", "-np", "--configfile", a, b, "--cores=2", "--configfile", c]) == 7
     assert main(["run", "demo", "--help"]) == 0
-    assert calls == [(repository, ["demo"], ["-np", "--cores=2", "--configfile", a, b, c])]
+    assert calls == [(repository, ["demo"], ["-n", "-p", "--cores=2", "--configfile", a, b, c])]
 
 
 def test_an_interrupt_is_no_traceback(repository: Path, tmp_path: Path) -> None:
