@@ -8,6 +8,9 @@ J Biopharm Stat 17:571)::
 
 For latencies, every observation has the same exposure. The error of a single latency is either tiny or as long as the
 gap between two bouts, so it gets a distribution-free bound instead if there are enough observations for one.
+
+In checked time, the main error is a missed bout, which may be too rare for the held-out data to show. Its rate
+therefore gets a Jeffreys prior, which adds half a miss to those that were seen.
 """
 
 import math
@@ -17,7 +20,7 @@ from typing import NamedTuple
 
 import numpy as np
 import pandas as pd
-from scipy.special import stdtrit
+from scipy.special import nbdtrik, stdtrit
 
 from flowdistill.measures.bouts import MEASURES, MODEL_SOURCES
 from flowdistill.study.agreement import Agreement, ErrorModel, Measure
@@ -30,15 +33,18 @@ VERDICTS = (
 COVERAGE = 0.9
 MAX_UNFAMILIAR_FRACTION = 0.5
 """The held-out error does not apply to a row in which more of the video than this is unlike the training data."""
+PRIOR_MISSES = 0.5
+"""The Jeffreys prior of a Poisson rate is a gamma distribution with this shape."""
 
 Columns = Mapping[str, np.ndarray]
 
 
 class Limits(NamedTuple):
-    """The expected error (reported minus true) and the half-width of its 90% limits, as float (N,). NaN if unknown."""
+    """The expected error (reported minus true) and the distance to its 90% limits, as float (N,). NaN if unknown."""
 
     bias: np.ndarray
-    margin: np.ndarray
+    below: np.ndarray
+    above: np.ndarray
 
 
 def t_quantile(degrees_of_freedom: int) -> float:
@@ -126,7 +132,7 @@ def fit_error_model(rows: pd.DataFrame, measure: Measure) -> ErrorModel:
     if measure == "latency":
         exposures = np.full(len(rows), 1 / len(rows))
     # Observing no miscount does not prove that the variance is zero, so it is floored at half a miscount.
-    min_noise = 0.5 if measure == "bouts" else 0.0
+    min_noise = PRIOR_MISSES if measure == "bouts" else 0.0
     errors = rated - coded
     noise, between_observations, between_subjects, of_bias = _variance_components(
         errors, exposures, observations, subjects, min_noise
@@ -158,29 +164,64 @@ def _predict_error(model: ErrorModel, exposure: np.ndarray, num_observations: np
     squared_margin = t_quantile(model.num_blocks - 1) ** 2 * noise
     squared_margin += t_quantile(model.num_observations - 1) ** 2 * per_observation
     squared_margin += t_quantile(model.num_subjects - 1) ** 2 * per_subject
-    return Limits((model.rated_total - model.coded_total) * exposure, np.sqrt(squared_margin))
+    margin = np.sqrt(squared_margin)
+    return Limits((model.rated_total - model.coded_total) * exposure, margin, margin)
+
+
+def _max_misses(num_seen: float, exposure: np.ndarray) -> np.ndarray:
+    """Return the upper 90% limit of the number of missed bouts, if ``num_seen`` were missed in an exposure of 1.
+
+    The posterior predictive distribution of a Poisson count with a gamma prior is negative binomial.
+    """
+    level = (1 + COVERAGE) / 2
+    shape = num_seen + PRIOR_MISSES
+    probability = 1 / (1 + exposure)
+    return np.where(probability**shape >= level, 0, np.ceil(nbdtrik(level, shape, probability)))
 
 
 def _latency_limits(rows: Columns, source: str, model: ErrorModel) -> Limits:
     """Predict the error of mean latencies, to which only the observations that depend on ``source`` contribute."""
     count = rows[f"{source}_latencies"]
-    bias, margin = _predict_error(model, count / model.num_observations, np.maximum(count, 1))
+    bias, margin, _ = _predict_error(model, count / model.num_observations, np.maximum(count, 1))
     if model.latency_margin is not None:
         # The conformal bound is symmetric around no error.
         bias = np.where(count == 1, 0.0, bias)
         margin = np.where(count == 1, model.latency_margin, margin)
     num_observations = rows["num_observations"]
-    return Limits(bias / num_observations, margin / num_observations)
+    return Limits(bias / num_observations, margin / num_observations, margin / num_observations)
 
 
-def _total_limits(rows: Columns, source: str, model: ErrorModel, column: str) -> Limits:
-    """Predict the error of the counts or durations in the time that comes from ``source``."""
+def _total_limits(rows: Columns, source: str, model: ErrorModel, column: str, miss_size: float) -> Limits:
+    """Predict the error of the counts or durations in the time from ``source``, where a miss costs ``miss_size``."""
     seconds = rows[f"{source}_seconds"]
     rated = rows[f"{source}_{column}"]
     exposure = _exposure(seconds / model.seconds, rated, model.coded_total, model.rated_total)
     # This is Kish's effective number of observations, which allows for their unequal lengths.
     num_observations = seconds**2 / np.maximum(rows[f"{source}_squared_seconds"], 1e-12)
-    return _predict_error(model, exposure, np.maximum(num_observations, 1))
+    limits = _predict_error(model, exposure, np.maximum(num_observations, 1))
+    if not miss_size:
+        return limits
+
+    # Normal limits can be narrower than one bout although a miss is likely, because misses come in whole bouts.
+    num_seen = max(model.coded_total - model.rated_total, 0) / miss_size
+    below = np.minimum(limits.bias, 0) + miss_size * _max_misses(num_seen, exposure)
+    return limits._replace(below=np.maximum(limits.below, below))
+
+
+def _limits(rows: Columns, source: str, agreement: Agreement) -> Limits:
+    """Predict the error of one measure in the part of each row that comes from ``source``."""
+    model = agreement.error_model
+    if model is None:
+        return Limits(*np.full((3, len(rows["label"])), np.nan))
+
+    miss_size = 0.0
+    if source == "checked":
+        # A miss changes the count by one, the duration by an average bout, and the latency by an average wait.
+        miss_size = 1.0 if agreement.measure == "bouts" else model.coded_total / agreement.num_bouts
+        model = replace(model, noise=max(model.noise, PRIOR_MISSES * miss_size**2))
+    if agreement.measure == "latency":
+        return _latency_limits(rows, source, model)
+    return _total_limits(rows, source, model, MEASURES[agreement.measure], miss_size)
 
 
 def _error_columns(
@@ -198,7 +239,7 @@ def _error_columns(
     has_accepted = rows["has_accepted"]
     sources = np.where(has_accepted, "accepted", "hand").astype(object)
     ranks = np.where(has_accepted, VERDICTS.index("accepted"), VERDICTS.index("hand-coded"))
-    bias, margin, smallest, uncertain_seconds = np.zeros((4, len(values)))
+    bias, below, above, smallest, uncertain_seconds = np.zeros((5, len(values)))
     smallest += 0 if is_latency else values
     for source in MODEL_SOURCES:
         agreement = agreements[source]
@@ -207,14 +248,11 @@ def _error_columns(
         rank = np.where(applies, VERDICTS.index(agreement.verdict), VERDICTS.index("not validated"))
         ranks = np.where(is_used, np.maximum(ranks, rank), ranks)
 
-        model = agreement.error_model
-        if model is None:
-            limits = Limits(*np.full((2, len(values)), np.nan))
-        else:
-            limits = _latency_limits(rows, source, model) if is_latency else _total_limits(rows, source, model, column)
+        limits = _limits(rows, source, agreement)
         # Both sources miss the same kinds of bouts, so their margins add up in full.
         bias += np.where(is_used, limits.bias, 0)
-        margin += np.where(is_used, limits.margin, 0)
+        below += np.where(is_used, limits.below, 0)
+        above += np.where(is_used, limits.above, 0)
         if not is_latency:
             smallest -= rows[f"{source}_{column}"]
             uncertain_seconds += rows[f"{source}_seconds"]
@@ -227,11 +265,11 @@ def _error_columns(
         "source": np.where(np.isnan(values), "unknown", sources),
         "verdict": np.where(is_complete, np.array(VERDICTS, object)[ranks], "incomplete"),
         "bias": bias,
-        "loa_low": bias - margin,
-        "loa_high": bias + margin,
+        "loa_low": bias - below,
+        "loa_high": bias + above,
         # The reported value is never corrected for the bias, so its interval always includes it.
-        "low": np.clip(values - bias - margin, np.maximum(smallest, 0), values),
-        "high": np.clip(values - bias + margin, values, np.maximum(largest, values)),
+        "low": np.clip(values - bias - above, np.maximum(smallest, 0), values),
+        "high": np.clip(values - bias + below, values, np.maximum(largest, values)),
     }
 
 

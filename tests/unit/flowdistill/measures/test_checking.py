@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from scipy.stats import nbinom
 from small_study import ethogram, predicted, recording, trained_by_subject
 
 from flowdistill.measures.checking import Recall, checking_recall, count_adjusted, simulate_checking
@@ -97,3 +98,22 @@ def test_a_false_alarm_next_to_an_accepted_bout_is_no_adjustment(
 ) -> None:
     checked = ethogram("a", Track(coded_bouts=[Span(*bout)], checked=[Span(0, 60)]))
     assert count_adjusted(checked, [Event(*rejected)], [Event(*one) for one in suggested]) == num_adjusted
+
+
+@pytest.mark.parametrize(("num_coded", "num_missed"), [(4, 0), (4, 3), (8, 0), (12, 0), (12, 1)])
+def test_checked_time_allows_for_misses_that_the_hand_coding_was_too_short_to_show(
+    num_coded: int, num_missed: int
+) -> None:
+    bouts = [Span(1, 5), Span(11, 15), Span(21, 25)]
+    recordings = [recording(name, bouts, subject=str(name)) for name in range(num_coded)]
+    training = trained_by_subject(recordings)
+    marks = {"accepted": {"fall": bouts}, "assisted": {"fall": bouts}, "checked": {"fall": [Span(0, 60)]}}
+    recordings.append(replace(recording("checked", bouts), annotated=bouts, **marks))
+    predictions = [predicted("a", bouts[:2] if index < num_missed else bouts) for index in range(num_coded + 1)]
+    checked = combine_results(recordings, ["fall"], predictions, training).table().iloc[-1]
+
+    exposure = (1 / num_coded + 1 / num_coded) / (2 - num_missed / (3 * num_coded))
+    max_misses = nbinom.ppf(0.95, num_missed + 0.5, 1 / (1 + exposure))
+    assert int(checked["bouts_high"]) == 3 + max_misses
+    assert (checked["duration_high"] - 12) // 4 == max_misses
+    assert checked["duration_high"] > 12
