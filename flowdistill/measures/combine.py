@@ -13,7 +13,16 @@ from flowdistill.measures.notes import NAME_SUBJECTS
 from flowdistill.measures.study import StudyResults
 from flowdistill.measures.suggestions import MIN_CONTINUATION_SECONDS, suggest
 from flowdistill.study.agreement import Agreement
-from flowdistill.study.events import Event, Recording, Span, overlapping, unassisted
+from flowdistill.study.events import (
+    Event,
+    Recording,
+    Span,
+    class_spans,
+    intersect_spans,
+    overlapping,
+    total_seconds,
+    unassisted,
+)
 from pipeline_lib.report.plotting import natural_key
 from pipeline_lib.utils.errors import first_few
 
@@ -95,6 +104,14 @@ def _count_open(ethogram: Ethogram, suggestions: Sequence[Event]) -> int:
     return sum(bool(overlapping(tracks[one.label].checked, Span(one.start, one.end))) for one in suggestions)
 
 
+def _rejected_seconds(ethogram: Ethogram, dismissed: Sequence[Event]) -> float:
+    """Sum the time of the dismissed events that has not become coded or checked, as after an interrupted check."""
+    seconds = 0.0
+    for label, track in ethogram.tracks.items():
+        seconds += total_seconds(intersect_spans(track.predicted, class_spans(dismissed, label)))
+    return seconds
+
+
 def combine_results(
     recordings: Sequence[Recording],
     classes: Sequence[str],
@@ -119,6 +136,7 @@ def combine_results(
     ethograms = []
     colors: dict[str, str] = {}
     num_adjusted = num_open = 0
+    rejected_seconds = 0.0
     for index, (recording, prediction) in enumerate(zip(recordings, predictions, strict=True)):
         rejected = dismissed[index] if dismissed else ()
         ethogram = Ethogram.from_recording(recording, classes)
@@ -134,6 +152,7 @@ def combine_results(
                 num_open += _count_open(ethogram, suggest(recording, events, rejected, MIN_CONTINUATION_SECONDS))
         if recording.checked:
             num_adjusted += count_adjusted(ethogram, rejected, prediction.events_to_check if prediction else ())
+        rejected_seconds += _rejected_seconds(ethogram, rejected)
         ethograms.append(ethogram)
         colors |= recording.colors
     ethograms.sort(key=lambda ethogram: natural_key(ethogram.observation.title))
@@ -143,7 +162,7 @@ def combine_results(
     num_checked = sum(len(track.checked_bouts) for track in tracks)
     checking = Checking(num_checked, num_adjusted, num_open, ()) if any(track.checked for track in tracks) else None
     if training is None:
-        return StudyResults(ethograms, comparisons, checking, colors)
+        return StudyResults(ethograms, comparisons, checking, colors, rejected_seconds=rejected_seconds)
 
     raters = model_raters(recordings, classes, predictions, training)
     comparisons.append(compare_raters(raters, classes))
@@ -153,4 +172,4 @@ def combine_results(
         pairs = simulate_checking(raters.pairs, num_adjusted / max(num_checked, 1))
         simulated = raters._replace(other="checked suggestions", pairs=pairs, kind="checked")
         comparisons.append(compare_raters(simulated, classes))
-    return StudyResults(ethograms, comparisons, checking, colors, training.description, is_outdated)
+    return StudyResults(ethograms, comparisons, checking, colors, training.description, is_outdated, rejected_seconds)

@@ -33,6 +33,7 @@ _SOURCE_PHRASES = {
     "hand": "coded by hand",
     "accepted": "accepted from the model's suggestions",
     "checked": "scored by checking the model's suggestions",
+    "rejected": "scored as absent because a coder rejected a suggestion or deleted a bout there",
     "predicted": "predicted without review",
     "unknown": "not scored",
 }
@@ -51,8 +52,11 @@ def _percent(fraction: float) -> str:
     return "more than 99.9%" if 0.9995 <= fraction < 1 else f"{fraction:.1%}"
 
 
-def describe_data(ethograms: Sequence[Ethogram], table: pd.DataFrame) -> str:
-    """Describe the software version, the amount of data, and the fraction of the time from each source."""
+def describe_data(ethograms: Sequence[Ethogram], table: pd.DataFrame, rejected_seconds: float) -> str:
+    """Describe the software version, the amount of data, and the fraction of the time from each source.
+
+    The ``rejected_seconds`` count as predicted in ``table``, but are reported separately because a coder saw them.
+    """
     classes = table["label"].unique()
     minutes = sum(ethogram.span.end - ethogram.span.start for ethogram in ethograms) / 60
     data = counted(len(ethograms), "recording")
@@ -62,10 +66,13 @@ def describe_data(ethograms: Sequence[Ethogram], table: pd.DataFrame) -> str:
     # Label files and containers round the ends of a video differently, which is not worth a mention.
     is_complete = (table["duration_verdict"] != "incomplete").all()
     fractions = {source: source_fraction(table, source) for source in SOURCES}
+    fractions["rejected"] = rejected_seconds / table["recorded_seconds"].sum()
+    fractions["predicted"] = round(fractions["predicted"] - fractions["rejected"], 9)
     sources = []
-    for source, fraction in fractions.items():
-        if fraction >= 0.0005 or (fraction and (source != "unknown" or not is_complete)):
-            sources.append(f"{_percent(fraction)} was {_SOURCE_PHRASES[source]}")
+    for source, phrase in _SOURCE_PHRASES.items():
+        fraction = fractions[source]
+        if fraction >= 0.0005 or (fraction > 0 and (source != "unknown" or not is_complete)):
+            sources.append(f"{_percent(fraction)} was {phrase}")
     censoring = "at its end if no bout occurred"
     if not is_complete:
         censoring += ", or where unscored time preceded the first bout"

@@ -49,6 +49,7 @@ class StudyResults:
         colors: The color of each class in plots.
         model_description: Sentences for the methods paragraph on how the model was trained and evaluated.
         is_outdated: Whether the hand coding has changed since the model was trained. If so, :meth:`warnings` says so.
+        rejected_seconds: The predicted time in which a coder has rejected or deleted a bout, summed over classes.
     """
 
     ethograms: Sequence[Ethogram]
@@ -57,6 +58,7 @@ class StudyResults:
     colors: Mapping[str, str] = field(default_factory=dict)
     model_description: str = ""
     is_outdated: bool = False
+    rejected_seconds: float = 0.0
     # The page, its plot and its warnings all ask for the same few tables.
     _tables: dict[tuple, pd.DataFrame] = field(default_factory=dict, init=False, compare=False)
 
@@ -319,7 +321,7 @@ class StudyResults:
 
         table = self.table()
         sources = [source for source in MODEL_SOURCES if table[f"{source}_fraction"].any()]
-        sentences = [methods.describe_data(self.ethograms, table), self.model_description]
+        sentences = [methods.describe_data(self.ethograms, table, self.rejected_seconds), self.model_description]
         if self.checking:
             sentences.append(methods.describe_checking(self.checking))
 

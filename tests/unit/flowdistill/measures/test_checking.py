@@ -1,5 +1,6 @@
 """The estimate of what checking suggestions finds, on cases that can be worked out by hand."""
 
+import re
 from dataclasses import replace
 
 import numpy as np
@@ -117,3 +118,14 @@ def test_checked_time_allows_for_misses_that_the_hand_coding_was_too_short_to_sh
     assert int(checked["bouts_high"]) == 3 + max_misses
     assert (checked["duration_high"] - 12) // 4 == max_misses
     assert checked["duration_high"] > 12
+
+
+@pytest.mark.parametrize(("is_finished", "percents"), [(False, [10, 20, 70]), (True, [100])])
+def test_the_methods_do_not_call_a_rejected_stretch_unreviewed(is_finished: bool, percents: list[float]) -> None:
+    accepted = [Span(0, 6)]
+    checked = {"fall": [Span(0, 60)]} if is_finished else {}
+    labeled = replace(recording("a", accepted), annotated=accepted, accepted={"fall": accepted}, checked=checked)
+    prediction = predicted("a", [Span(0, 9), Span(20, 29), Span(40, 50)])
+    dismissed = [Event("fall", 0, 9), Event("fall", 20, 29)]
+    methods = combine_results([labeled], ["fall"], [prediction], dismissed=[dismissed]).methods()
+    assert [float(percent) for percent in re.findall(r"([\d.]+)% was", methods)] == percents
