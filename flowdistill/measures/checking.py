@@ -69,7 +69,9 @@ def _decide(truth: Ethogram, prediction: Ethogram) -> Iterator[Decision]:
         shared_seconds = {}
         for other_label, other_track in truth.tracks.items():
             for bout in _shown(suggestion, other_track.bouts):
-                shared_seconds[other_label, bout] = min(bout.end, end) - max(bout.start, start)
+                # The page refuses to turn a point into a bout of a class that has a duration.
+                if start < end or bout.start == bout.end:
+                    shared_seconds[other_label, bout] = min(bout.end, end) - max(bout.start, start)
         if shared_seconds:
             other_label, bout = max(shared_seconds, key=shared_seconds.__getitem__)
             yield Decision(suggestion, other_label, [bout])

@@ -274,6 +274,10 @@ async function decide(bouts, description) {
 }
 
 function accept(label = current.label) {
+  const isState = state.counts.get(label) > 0 && !state.point_classes.includes(label);
+  if (label !== current.label && isState && draft.start === draft.end) {
+    return showStatus(`${label} needs a duration. Code that bout in the Recordings view, and reject this point`, "bad");
+  }
   // A single bout with a duration would turn a class of point events into one of states.
   const bout = { label, start: draft.start, end: state.point_classes.includes(label) ? draft.start : draft.end };
   return decide([...earlierBouts, bout], label === current.label ? `${label} accepted` : `now ${label}`);

@@ -129,3 +129,13 @@ def test_the_methods_do_not_call_a_rejected_stretch_unreviewed(is_finished: bool
     dismissed = [Event("fall", 0, 9), Event("fall", 20, 29)]
     methods = combine_results([labeled], ["fall"], [prediction], dismissed=[dismissed]).methods()
     assert [float(percent) for percent in re.findall(r"([\d.]+)% was", methods)] == percents
+
+
+def test_a_suggested_point_is_not_relabeled_to_a_class_with_a_duration() -> None:
+    whole = [Span(0, 60)]
+    truth = {"fall": Track(hand=whole), "sit": Track(coded_bouts=[Span(10, 20)], hand=whole)}
+    suggested = {"fall": Track(predicted_bouts=[Span(15, 15)], predicted=whole), "sit": Track(predicted=whole)}
+    pair = RaterPair(*(replace(predicted("a", []), tracks=tracks) for tracks in (truth, suggested)))
+    [(_, checked)] = simulate_checking([pair], 0)
+    assert checked.events == []
+    assert checking_recall([pair], CLASSES)[1] == Recall("sit", 0, 1)
