@@ -4,6 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
+from flowdistill.labels.marks import ROUNDING_SECONDS
 from flowdistill.study.events import (
     Coding,
     Event,
@@ -155,17 +156,35 @@ def _touches(event: Event, others: Iterable[Event]) -> list[Event]:
     return [one for one in others if one.label == event.label and one.start <= event.end and event.start <= one.end]
 
 
+def _is_overruled(point: float, known: Sequence[Span], own: Sequence[Span], gaps: Sequence[Span]) -> bool:
+    """Return whether a point event lies in another coder's ``known`` time, rather than at the handover to them.
+
+    Args:
+        point: The time of the event.
+        known: The time in which the other coder has scored its class.
+        own: The time in which its own coder has scored its class.
+        gaps: The part of ``own`` that is not ``known``.
+    """
+    if any(start <= point <= end for start, end in gaps):
+        return False
+    # A point at the very end of a span belongs to the time that follows, unless both coders stopped there.
+    has_stopped = any(point == end for _, end in own)
+    return any(start <= point < end or (point == end and has_stopped) for start, end in known)
+
+
 def _fill(first: Coding, second: Coding, classes: Iterable[str]) -> Coding:
     """Complete a coding with a second one, which applies to each class only where the first leaves it unknown."""
     filled = Coding(annotated=merge_spans([*first.annotated, *second.annotated]))
     for label in classes:
         known = _known(first, label)
-        gaps = subtract_spans(_known(second, label), known)
+        own = _known(second, label)
+        gaps = subtract_spans(own, known)
         coded = class_spans(first.events, label)
         bouts = list(coded)
         for bout in class_spans(second.events, label):
             if bout.start == bout.end:
-                bouts += [] if any(start <= bout.start <= end for start, end in known) else [bout]
+                is_repeated = any(abs(other.start - bout.start) < ROUNDING_SECONDS for other in coded)
+                bouts += [] if is_repeated or _is_overruled(bout.start, known, own, gaps) else [bout]
                 continue
             parts = intersect_spans([bout], gaps)
             # A bout that both coders saw, such as one that runs across their handover, counts once.
@@ -215,7 +234,12 @@ def combine_coders(recording: Recording, codings: Mapping[str, Coding], preferre
     combined = codings[ranked[0]] if ranked[0] == preferred else Coding()
     for finished, _ in halves:
         combined = _fill(combined, finished, recording.colors)
-    handovers = [second for coding in codings.values() for span in _finished(coding) for second in span]
+    handovers: dict[str, list[float]] = defaultdict(list)
+    for coding in codings.values():
+        done = [*_finished(coding), *coding.reviewed]
+        for label in recording.colors:
+            scored = subtract_spans(done, coding.unscored.get(label, []))
+            handovers[label] += [second for span in scored for second in span]
     for _, isolated in halves:
         # Another coder has marked these bouts already, and did not have to cut them off at a handover.
         repeated = []
@@ -223,7 +247,7 @@ def combine_coders(recording: Recording, codings: Mapping[str, Coding], preferre
             # A bout that begins where another ends continues it.
             neighbors = _touches(event, combined.events)
             shares_time = any(one.start < event.end and event.start < one.end for one in neighbors)
-            if shares_time and not any(event.start < second < event.end for second in handovers):
+            if shares_time and not any(event.start < second < event.end for second in handovers[event.label]):
                 repeated.append(event)
         events = [event for event in isolated.events if event not in repeated]
         annotated = subtract_spans(isolated.annotated, [Span(event.start, event.end) for event in repeated])

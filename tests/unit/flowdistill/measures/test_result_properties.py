@@ -15,7 +15,7 @@ from flowdistill.labels.edits import Edit
 from flowdistill.labels.marks import Marks
 from flowdistill.measures.combine import combine_results
 from flowdistill.measures.suggestions import MIN_CONTINUATION_SECONDS, suggest
-from flowdistill.study.events import Event, Span, merge_spans
+from flowdistill.study.events import Event, Recording, Span, class_spans, merge_spans
 
 MEASURED = ["bouts", "total_seconds", "mean_seconds", "latency_seconds", "latency_censored"]
 
@@ -90,15 +90,57 @@ def test_a_bout_that_is_coded_minute_by_minute_is_one_bout(order: tuple[int, ...
     ids=["a point event of another class", "the rest of another coder's bout"],
 )
 def test_accepting_a_correct_suggestion_leaves_a_correct_bout_as_it_is(edits: dict[str, list[dict]]) -> None:
+    [ethogram] = combine_results([combined(edits)], ["fall"], [predicted("a", [Span(10, 30)])]).ethograms
+    assert ethogram.events == [Event("fall", 10, 30)]
+
+
+def combined(edits: dict[str, list[dict]]) -> Recording:
+    """Apply the edits of each coder, and return the labels that the results use."""
     colors = {"fall": "#ff0000", "call": "#0000ff"}
     codings = {}
     for coder, fields in edits.items():
         marks = Marks()
         marks.apply([Edit(**{"action": "add"} | one) for one in fields], colors)
         codings[coder] = marks.coding(colors)
-    labeled = combine_coders(replace(recording("a", None), colors=colors), codings, None)
-    [ethogram] = combine_results([labeled], ["fall"], [predicted("a", [Span(10, 30)])]).ethograms
-    assert ethogram.events == [Event("fall", 10, 30)]
+    return combine_coders(replace(recording("a", None), colors=colors), codings, None)
+
+
+@pytest.mark.parametrize("handover", [20, 40])
+@pytest.mark.parametrize("offsets", [{"Ann": 0}, {"Ben": 0}, {"Ann": 0, "Ben": 0}, {"Ann": -0.0004, "Ben": 0.0004}])
+def test_a_point_event_at_the_handover_counts_once(handover: float, offsets: dict[str, float]) -> None:
+    edits = {
+        "Ann": [{"action": "reviewed", "start": 0, "end": handover}],
+        "Ben": [{"action": "reviewed", "start": handover, "end": 60}],
+    }
+    for coder, offset in offsets.items():
+        edits[coder].append({"label": "call", "start": handover + offset, "end": handover + offset})
+    assert [event.start for event in combined(edits).events] == pytest.approx([handover], abs=0.001)
+
+
+@pytest.mark.parametrize(("second", "count"), [(0, 0), (10, 0), (25, 1)])
+def test_an_isolated_point_event_counts_from_the_end_of_another_coders_time(second: float, count: int) -> None:
+    point = {"label": "call", "start": second, "end": second, "source": "accepted"}
+    assert len(combined({"Ann": [{"action": "reviewed", "start": 0, "end": 25}], "Ben": [point]}).events) == count
+
+
+def test_a_bout_continues_where_another_coder_stopped_scoring_its_class() -> None:
+    ben = [
+        {"label": "call", "start": 32, "end": 40, "multi_label": True},
+        {"label": "fall", "start": 29, "end": 38, "multi_label": True},
+        {"action": "reviewed", "label": "fall", "start": 19, "end": 38},
+    ]
+    ann = [{"label": "fall", "start": 29, "end": 39, "multi_label": True}]
+    assert class_spans(combined({"Ann": ann, "Ben": ben}).events, "fall") == [(29, 39)]
+
+
+def test_a_bout_continues_beyond_done_time_that_bouts_fill_completely() -> None:
+    ann = [
+        {"label": "call", "start": 0, "end": 29},
+        {"label": "fall", "start": 29, "end": 30},
+        {"action": "reviewed", "start": 16, "end": 30},
+    ]
+    ben = [{"label": "fall", "start": 29, "end": 40}]
+    assert class_spans(combined({"Ann": ann, "Ben": ben}).events, "fall") == [(29, 40)]
 
 
 def test_the_ends_of_a_decided_suggestion_do_not_come_back() -> None:
