@@ -255,7 +255,7 @@ def test_a_csv_a_boris_project_and_the_page_give_the_same_folds_model_and_result
             "folds": manifest.filter(regex="^(path|group|subset_)").to_dict(),
             "model": load_file(run / "model.safetensors"),
             "results": load_results(run).table(by_subject=True).astype(str).to_dict(),
-            "validation": load_results(run).validation().astype(str).to_dict(),
+            "agreement": load_results(run).agreement().astype(str).to_dict(),
         }
 
     assert open_run("page").window == 1

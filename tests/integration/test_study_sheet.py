@@ -19,6 +19,7 @@ from flowdistill.__main__ import main
 from flowdistill.labels.scan import scan_dataset
 from flowdistill.review.server import create_app
 from flowdistill.review.session import Session
+from flowdistill.runs.trust import trust_file
 
 pytestmark = pytest.mark.slow
 
@@ -99,6 +100,8 @@ def test_cutting_padding_and_repeating_frames_leave_the_prediction_the_same(stud
 
 def test_the_editor_plays_and_codes_across_files(study: Path, tmp_path: Path) -> None:
     shutil.copytree(study, tmp_path, dirs_exist_ok=True)
+    # A copied run may not edit files outside its folder until the user approves that.
+    trust_file(tmp_path / "run", tmp_path / "sheet.csv")
     session = Session(tmp_path / "run")
     video = next(iter(session.labels.videos.values()))
 
