@@ -1,4 +1,4 @@
-"""Judge a second coder or a model against hand coding. ``compare_raters`` treats both in the same way.
+"""Evaluate a second coder or a model against hand coding. ``compare_raters`` treats both in the same way.
 
 The unit of analysis is the subject. Repeated observations of a subject are pooled, because they are not independent.
 Counts and durations are compared as rates, because two raters would otherwise agree merely that more happens in a
@@ -238,7 +238,7 @@ def _verdict(subjects: _Subjects, icc: float, measure: Measure, raters: Raters, 
     if is_significant and name in ("good", "excellent"):
         return name, ""
     if is_similar:
-        return "too similar", f"The {unit}s are too similar for an ICC. Judge by the bias and the limits of agreement."
+        return "too similar", f"The {unit}s are too similar for an ICC. Use the bias and the limits of agreement."
     if is_significant or (has_enough and name == "poor"):
         remedies = {
             "coder": "Have the coders agree on the definition of the class.",
@@ -246,7 +246,7 @@ def _verdict(subjects: _Subjects, icc: float, measure: Measure, raters: Raters, 
             "checked": "Adjust more boundaries, code more examples and retrain, or code these recordings by hand.",
         }
         return name, remedies[raters.kind]
-    return "too few subjects", f"The ICC needs more {unit}s. Until then, judge by the bias and the limits of agreement."
+    return "too few subjects", f"The ICC needs more {unit}s. Until then, use the bias and the limits of agreement."
 
 
 def _defined(value: float) -> float | None:
