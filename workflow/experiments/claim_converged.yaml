@@ -43,10 +43,10 @@ jhmdb_converged_two_stream:
   members: [jhmdb_converged_baseline, jhmdb_converged_teacher]
   protocols: [two_clips]
 
-# Each model tries the same two learning rates on the three folds of `jhmdb_tuning`, which has no test clip of any split.
+# Each model tries the same two learning rates on the first fold of `jhmdb_tuning`, which has no test clip of any split.
 # The script replaces the students' teachers with the winners of the teachers' trials.
-_low: &low {dataset: jhmdb_tuning, seeds: [0], overrides: {val_every: 0, schedule: {lr: 0.003}}}
-_high: &high {dataset: jhmdb_tuning, seeds: [0], overrides: {val_every: 0, schedule: {lr: 0.006}}}
+_low: &low {dataset: jhmdb_tuning, splits: [1], seeds: [0], overrides: {val_every: 0, schedule: {lr: 0.003}}}
+_high: &high {dataset: jhmdb_tuning, splits: [1], seeds: [0], overrides: {val_every: 0, schedule: {lr: 0.006}}}
 
 jhmdb_tuning_teacher_low: {<<: *low, extends: jhmdb_converged_teacher}
 jhmdb_tuning_teacher_high: {<<: *high, extends: jhmdb_converged_teacher}
