@@ -8,7 +8,7 @@ the following tensors, where NAME is a ``FeatureSpec.name``:
 - ``NAME.references`` and ``NAME.threshold`` for ``Familiarity``.
 - ``encoders.ENCODER.…``: the encoders that are saved with the model.
 - ``hmm.…``: the arguments of ``hmm.decode``, for a model of events.
-- ``thresholds.weight``, ``thresholds.bias`` and ``thresholds.shares``, if the model uses thresholds on changed pixels.
+- ``thresholds.weight``, ``thresholds.bias`` and ``thresholds.blend_weights``, if the model thresholds changed pixels.
 """
 
 import logging
@@ -155,7 +155,7 @@ class FusedModel:
     Attributes:
         heads: The classifier and the out-of-distribution detectors.
         hmm: The keyword arguments of ``hmm.decode``. Empty for a clip classifier.
-        threshold_shares: The weight of each class's changed-pixel threshold, which ``hmm.refine`` takes as ``shares``.
+        threshold_weights: The weight of each class's changed-pixel threshold in ``hmm.refine``.
 
     Raises:
         UserError: If an encoder is not registered or has changed since the model was trained.
@@ -168,7 +168,7 @@ class FusedModel:
         self.device = device
         self.heads = FusedHeads(config, tensors)
         self.hmm = {name: values.numpy() for name, values in _with_prefix(tensors, "hmm.").items()}
-        self.threshold_shares = tensors.get("thresholds.shares", torch.zeros(len(config.classes) - 1)).numpy()
+        self.threshold_weights = tensors.get("thresholds.blend_weights", torch.zeros(len(config.classes) - 1)).numpy()
         self._states = _with_prefix(tensors, "encoders.")
         self._options = config.encoder_options.model_copy(update={"backbone": backbone})
 

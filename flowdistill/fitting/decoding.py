@@ -27,7 +27,7 @@ BACKGROUND_BIASES = (0.0, 1.0, 2.0)
 """Candidate offsets for the log-likelihood of background, which is hard to model. Larger offsets give fewer events."""
 MAX_SUBSTATES = 3
 """The maximum number of substates per phase. Substates enforce a minimum duration, which helps with regular events."""
-THRESHOLD_SHARES = (1.0, 0.5, 0.0)
+THRESHOLD_WEIGHTS = (1.0, 0.5, 0.0)
 """Candidate weights of the changed-pixels threshold in the logit of a class. The simplest model wins a tie."""
 MIN_THRESHOLD_KAPPA = 0.6
 """A threshold is a candidate only if its agreement with the labels is substantial (Landis and Koch 1977)."""
@@ -49,14 +49,14 @@ class Decoder(NamedTuple):
         parameters: The keyword arguments of ``hmm.posterior``.
         learns_order: Whether the transition matrix models the order of the classes, in addition to their durations.
         thresholds: The threshold on changed pixels for each event class.
-        shares: The weight (C - 1,) of each class's threshold in ``hmm.refine``.
+        threshold_weights: The weight (C - 1,) of each class's threshold in ``hmm.refine``.
     """
 
     fusion: FusionWeights[HeadKey]
     parameters: dict[str, np.ndarray]
     learns_order: bool
     thresholds: Thresholds
-    shares: np.ndarray
+    threshold_weights: np.ndarray
 
     def decode(
         self, steps: Steps, model: SplitModel, runs: Sequence[np.ndarray], source: FeatureSource
@@ -85,7 +85,7 @@ class Decoder(NamedTuple):
             for index, rows in enumerate(batch):
                 probabilities = hmm.class_probabilities(posteriors[: len(rows), :, index])
                 threshold_logits = self.thresholds.linear.scores(steps.changed_pixels[rows])
-                yield rows, hmm.refine(probabilities, threshold_logits, self.shares, steps.multi_label)
+                yield rows, hmm.refine(probabilities, threshold_logits, self.threshold_weights, steps.multi_label)
 
     def baseline(self, steps: Steps, rows: np.ndarray) -> np.ndarray:
         """Return the classes, bool (4T, C), that the thresholds alone predict for the frame pairs of ``rows``."""
@@ -98,9 +98,13 @@ class Decoder(NamedTuple):
     def tensors(self) -> dict[str, torch.Tensor]:
         """Return the hidden Markov model and the thresholds under the names that ``FusedModel`` expects."""
         arrays = {f"hmm.{name}": values for name, values in self.parameters.items()}
-        if self.shares.any():
+        if self.threshold_weights.any():
             weight, bias = self.thresholds.linear
-            arrays |= {"thresholds.weight": weight, "thresholds.bias": bias, "thresholds.shares": self.shares}
+            arrays |= {
+                "thresholds.weight": weight,
+                "thresholds.bias": bias,
+                "thresholds.blend_weights": self.threshold_weights,
+            }
         return {name: torch.tensor(values, dtype=torch.float32) for name, values in arrays.items()}
 
 
@@ -232,12 +236,14 @@ def _select_encoders(steps: Steps, model: SplitModel, features: Collection[Featu
     return best
 
 
-def _choose_shares(steps: Steps, model: SplitModel, candidate: _Candidate, thresholds: Thresholds) -> np.ndarray:
+def _choose_threshold_weights(
+    steps: Steps, model: SplitModel, candidate: _Candidate, thresholds: Thresholds
+) -> np.ndarray:
     """Choose the weight of each class's threshold. The criterion is segmental F1@0.5 plus frame-wise kappa."""
-    shares = np.zeros(len(thresholds.kappas))
+    threshold_weights = np.zeros(len(thresholds.kappas))
     columns = np.flatnonzero(thresholds.kappas >= MIN_THRESHOLD_KAPPA)
     if not len(columns):
-        return shares
+        return threshold_weights
     runs = list(_decode_inner_folds(steps, model, candidate.fusion, [candidate.setting]))
     if not runs:
         return np.asarray(thresholds.detects_stillness & (thresholds.kappas >= MIN_UNTESTED_KAPPA), float)
@@ -250,20 +256,22 @@ def _choose_shares(steps: Steps, model: SplitModel, candidate: _Candidate, thres
         predicted_runs = []
         for rows, probabilities in runs:
             logits = thresholds.linear.scores(steps.changed_pixels[rows])
-            predicted_runs.append(steps.active(hmm.refine(probabilities[:, 0], logits, shares, steps.multi_label)))
+            predicted_runs.append(
+                steps.active(hmm.refine(probabilities[:, 0], logits, threshold_weights, steps.multi_label))
+            )
         predicted = _join(predicted_runs) & is_known
         kappa = binary_kappa((predicted & truth)[is_known].mean(), predicted[is_known].mean(), truth[is_known].mean())
         return segmental_f1([predicted], [truth], 0.5) + float(kappa)
 
     for column in columns:
         scores = {}
-        for share in THRESHOLD_SHARES:
-            shares[column] = share
-            scores[share] = score()
+        for weight in THRESHOLD_WEIGHTS:
+            threshold_weights[column] = weight
+            scores[weight] = score()
         if not thresholds.detects_stillness[column]:
             scores[0.0] += MIN_MOVEMENT_GAIN
-        shares[column] = max(scores, key=scores.__getitem__)
-    return shares
+        threshold_weights[column] = max(scores, key=scores.__getitem__)
+    return threshold_weights
 
 
 def choose_decoder(steps: Steps, model: SplitModel, features: Collection[FeatureSpec]) -> Decoder:
@@ -281,10 +289,10 @@ def choose_decoder(steps: Steps, model: SplitModel, features: Collection[Feature
     rows = evenly_spaced(np.flatnonzero(train), _MAX_THRESHOLD_STEPS)
     signals = _pairs(steps.changed_pixels[rows])
     thresholds = fit_thresholds(signals, _pairs(steps.pair_labels[rows]), steps.known_pairs(rows))
-    shares = _choose_shares(steps, model, candidate, thresholds)
+    threshold_weights = _choose_threshold_weights(steps, model, candidate, thresholds)
 
     weights = {key: setting.scale * values for key, values in candidate.fusion.weights.items()}
-    if (shares == 1).all():
+    if (threshold_weights == 1).all():
         # The heads have no effect, so `predict` does not have to run their encoders.
         weights = {}
     bias = candidate.fusion.bias.copy()
@@ -296,4 +304,6 @@ def choose_decoder(steps: Steps, model: SplitModel, features: Collection[Feature
         "initial": steps.initial(train),
         "substates": _substates(transitions, setting.max_substates),
     }
-    return Decoder(FusionWeights(weights, setting.scale * bias), parameters, setting.learns_order, thresholds, shares)
+    return Decoder(
+        FusionWeights(weights, setting.scale * bias), parameters, setting.learns_order, thresholds, threshold_weights
+    )

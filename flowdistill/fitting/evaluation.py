@@ -37,7 +37,7 @@ class FitEvaluation:
         weights: The fusion weight of each view, which is 0 if it is not used.
         backbone: The name of the backbone.
         learns_order: Whether the HMM's transition matrix models the order of the classes.
-        threshold_shares: How much each class relies on a threshold on changed pixels, from 0 to 1.
+        threshold_weights: How much each class relies on a threshold on changed pixels, from 0 to 1.
         rejected: The reason why a video could not be decoded, by its id.
         missing: The start and end in seconds of each span without frames, by the recording's id.
     """
@@ -60,7 +60,7 @@ class FitEvaluation:
     weights: Mapping[str, float] = field(default_factory=dict)
     backbone: str | None = None
     learns_order: bool = False
-    threshold_shares: Mapping[str, float] = field(default_factory=dict)
+    threshold_weights: Mapping[str, float] = field(default_factory=dict)
     rejected: Mapping[str, str] = field(default_factory=dict)
     missing: Mapping[str, Sequence[tuple[float, float]]] = field(default_factory=dict)
 

@@ -110,7 +110,7 @@ def _view_title(view: str) -> str:
 def _used_views(results: FitEvaluation) -> str:
     """Describe the inputs that have a nonzero weight in a model."""
     inputs = [f"the {_view_title(view)}" for view, weight in sorted(results.weights.items()) if weight]
-    classes = [name for name, share in results.threshold_shares.items() if share]
+    classes = [name for name, weight in results.threshold_weights.items() if weight]
     if classes:
         inputs.append(f"a threshold on changed pixels for {', '.join(classes)}")
     return ", and ".join(inputs)
@@ -160,9 +160,9 @@ def describe_model(results: FitEvaluation) -> str:
         protocol += ", with folds that were parts of the same recordings"
 
     method = "ridge regression on frozen video features, decoded by a hidden Markov model"
-    for label, share in results.threshold_shares.items():
-        if share:
-            method += f"; for {label}, a threshold on the number of changed pixels had a weight of {share:.0%}"
+    for label, weight in results.threshold_weights.items():
+        if weight:
+            method += f"; for {label}, a threshold on the number of changed pixels had a weight of {weight:.0%}"
 
     low, high = results.interval
     return (

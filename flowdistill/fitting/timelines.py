@@ -199,7 +199,7 @@ def fit_timelines(spec: FitSpec) -> Fitted:
     models, decoders, timelines, baselines = predict_held_out(steps, splits.all, store)
 
     decoder = decoders[splits.final]
-    extra = (store.specs[CHANGED_PIXELS],) if decoder.shares.any() else ()
+    extra = (store.specs[CHANGED_PIXELS],) if decoder.threshold_weights.any() else ()
     thresholds = (0.5,) * len(steps.classes) if steps.multi_label else None
     config, tensors = assemble_model(
         spec, models[splits.final], decoder.fusion, store, steps.classes, thresholds, extra
@@ -223,7 +223,7 @@ def fit_timelines(spec: FitSpec) -> Fitted:
         missing={id: timing.missing for id, timing in steps.timings.items() if timing.missing},
         weights=view_weights(decoder.fusion, store.specs),
         learns_order=decoder.learns_order,
-        threshold_shares=dict(zip(steps.classes[1:], decoder.shares.tolist(), strict=True)),
+        threshold_weights=dict(zip(steps.classes[1:], decoder.threshold_weights.tolist(), strict=True)),
     )
     study = _study_results(steps, timelines, training_of(results), spec.manifest)
     agreement = [one for one in study.agreements("predicted") if one.label in steps.classes]

@@ -511,8 +511,9 @@ class EventAdapter(ViewAdapter):
         # Windows with too many missing frames get all-zero scores, which favor no state.
         is_observed = missing_fraction(missing, times, self.config.window) <= MAX_MISSING_FRACTION
         probabilities = hmm.decode(rows["scores"] * is_observed[:, None, None, None], **self.model.hmm)
-        shares = self.model.threshold_shares
-        probabilities = hmm.refine(probabilities, rows["threshold_logits"], shares, self.config.multi_label)
+        probabilities = hmm.refine(
+            probabilities, rows["threshold_logits"], self.model.threshold_weights, self.config.multi_label
+        )
         return probabilities, find_unfamiliar(rows["familiarity"] * is_observed).repeat(PAIRS_PER_STEP)
 
     def _score_trial(self, observations: Sequence[Observation], cache: Path) -> list[tuple[Arrays, Timing]]:

@@ -132,14 +132,14 @@ def class_probabilities(states: np.ndarray) -> np.ndarray:
 
 
 def refine(
-    probabilities: np.ndarray, threshold_logits: np.ndarray, shares: np.ndarray, multi_label: bool
+    probabilities: np.ndarray, threshold_logits: np.ndarray, threshold_weights: np.ndarray, multi_label: bool
 ) -> np.ndarray:
     """Interpolate the probabilities of steps to their frame pairs, and blend in the thresholds on changed pixels.
 
     Args:
         probabilities: (T, C), the result of ``decode``.
         threshold_logits: (T, P, C - 1), the logit of each event class in each of the P frame pairs of a step.
-        shares: (C - 1,), the weight of the threshold in the logit of each class, from 0 (unused) to 1 (used alone).
+        threshold_weights: (C - 1,), the weight of the threshold in each logit, from 0 (unused) to 1 (used alone).
         multi_label: Whether events can overlap.
 
     Returns:
@@ -150,8 +150,8 @@ def refine(
     events = np.column_stack([np.interp(positions, np.arange(num_steps), column) for column in probabilities.T[1:]])
 
     logits = logit(events.clip(_MIN_PROBABILITY, 1 - _MIN_PROBABILITY))
-    blended = expit((1 - shares) * logits + shares * threshold_logits.reshape(events.shape))
-    events = np.where(shares > 0, blended, events)
+    blended = expit((1 - threshold_weights) * logits + threshold_weights * threshold_logits.reshape(events.shape))
+    events = np.where(threshold_weights > 0, blended, events)
 
     if multi_label:
         background = (1 - events).prod(axis=1)

@@ -232,7 +232,7 @@ def test_truncated_features_are_extracted_again(tmp_path):
 
 
 def test_the_methods_text_names_only_the_classes_that_use_a_threshold():
-    text = describe_model(replace(RESULTS, threshold_shares={"freeze": 0.25, "groom": 0}))
+    text = describe_model(replace(RESULTS, threshold_weights={"freeze": 0.25, "groom": 0}))
     assert re.search("freeze.*25%", text)
     assert "groom" not in text
 
@@ -262,7 +262,7 @@ def test_the_methods_text_states_what_was_held_out():
 
 
 def test_the_summary_names_thresholds_and_measures():
-    results = replace(RESULTS, threshold_shares={"freeze": 0.5, "groom": 0}, agreement=(Agreement("rear", "bouts"),))
+    results = replace(RESULTS, threshold_weights={"freeze": 0.5, "groom": 0}, agreement=(Agreement("rear", "bouts"),))
     assert [name in results_text(results) for name in ("freeze", "groom", "rear")] == [True, False, True]
 
 

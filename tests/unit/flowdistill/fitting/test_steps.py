@@ -309,9 +309,9 @@ def test_only_long_phases_get_a_minimum_duration():
     assert decoding._substates(np.diag(1 - 1 / mean_durations)[None], 3).tolist() == [[1, 1, 1, 2, 2, 3]]
 
 
-@pytest.mark.parametrize(("heads", "shares"), [("good", [1, 0]), ("muted", [1, 1]), ("untested", [1, 0])])
+@pytest.mark.parametrize(("heads", "threshold_weights"), [("good", [1, 0]), ("muted", [1, 1]), ("untested", [1, 0])])
 def test_a_threshold_on_movement_must_beat_the_heads_but_one_on_stillness_need_not(
-    heads, shares, steps, model, spec, small_grid, monkeypatch
+    heads, threshold_weights, steps, model, spec, small_grid, monkeypatch
 ):
     # Few pixels change during the first class, and many during the second.
     steps = copy.copy(steps)
@@ -323,7 +323,7 @@ def test_a_threshold_on_movement_must_beat_the_heads_but_one_on_stillness_need_n
         model = cross_validate(steps.targets, [split], FeatureStore(spec))[split]
 
     decoder = choose_decoder(steps, model, [FEATURE])
-    assert decoder.tensors()["thresholds.shares"].tolist() == shares
+    assert decoder.tensors()["thresholds.blend_weights"].tolist() == threshold_weights
     assert bool(decoder.fusion.weights) == (heads != "muted")
     rows = np.flatnonzero(model.split.held_out)
     [(_, probabilities)] = decoder.decode(steps, model, [rows], FeatureStore(spec))
@@ -362,4 +362,4 @@ def test_a_mediocre_threshold_is_not_used_without_inner_folds(steps, model, spec
 
     decoder = choose_decoder(steps, model, [FEATURE])
     assert 0.6 < decoder.thresholds.kappas[0] < 0.8
-    assert not decoder.shares.any()
+    assert not decoder.threshold_weights.any()

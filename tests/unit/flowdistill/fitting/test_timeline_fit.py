@@ -95,7 +95,7 @@ def test_every_decodable_recording_is_predicted_and_an_unrelated_one_is_flagged(
 
 
 def test_the_model_carries_its_classes_and_their_held_out_errors(fitted: Fitted) -> None:
-    assert (fitted.results.score, fitted.results.threshold_shares) == (1, {"a": 0, "b": 0})
+    assert (fitted.results.score, fitted.results.threshold_weights) == (1, {"a": 0, "b": 0})
     assert (fitted.config.features, fitted.config.thresholds, fitted.config.aspect_ratios) == ((FEATURE,), None, ())
     assert fitted.config.colors == PALETTE[:2]
     bouts = [agreement for agreement in fitted.config.agreement if agreement.measure == "bouts"]
@@ -123,7 +123,7 @@ def test_held_out_probabilities_are_those_of_the_saved_model_without_the_missing
     scores = np.stack([model.heads.classify({FEATURE.name: row})["scores"] for row in features])
     # More than a quarter of the windows around 22.75 to 28.25 s is missing.
     scores[45:57] = 0
-    expected = hmm.refine(hmm.decode(scores, **model.hmm), np.zeros((120, 4, 2)), model.threshold_shares, False)
+    expected = hmm.refine(hmm.decode(scores, **model.hmm), np.zeros((120, 4, 2)), model.threshold_weights, False)
 
     (row,) = [row for row in fitted.predictions.to_pylist() if row["video"].endswith("held.mp4")]
     np.testing.assert_allclose(row["probabilities"], expected.ravel(), atol=1e-3)

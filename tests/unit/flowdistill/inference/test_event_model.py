@@ -79,7 +79,7 @@ def test_a_change_of_direction_is_found_by_the_heads_but_not_by_the_baseline(rev
 def test_a_movement_that_the_heads_recognize_is_not_reduced_to_a_threshold(tmp_path):
     results = read_results(fit(tmp_path, speed_in_bouts=-4).weights)
     assert results.models["changed pixels"]["accuracy"] > 0.9
-    assert results.threshold_shares == {"bout": 0}
+    assert results.threshold_weights == {"bout": 0}
 
 
 def test_a_stream_labels_each_step_at_its_center(freezing):
