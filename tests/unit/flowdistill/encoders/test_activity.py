@@ -1,4 +1,4 @@
-"""The activity signals of recordings: their background model, their place in time, and their encoder."""
+"""Test the activity signals of recordings: the background model, the temporal alignment and the encoder."""
 
 import numpy as np
 import pytest
@@ -48,7 +48,7 @@ def test_a_change_of_exposure_is_not_foreground():
     np.testing.assert_allclose(signals(images)[100:, 0], SUBJECT_SIZE, rtol=0.02)
 
 
-def test_a_lamp_that_lights_part_of_the_room_is_learned_within_twenty_seconds():
+def test_a_local_lighting_change_becomes_background_within_twenty_seconds():
     lit = ROOM.copy()
     lit[:, :24] += 60
     sizes = signals([ROOM] * 250 + [lit] * 8 * 20)[:, 0]

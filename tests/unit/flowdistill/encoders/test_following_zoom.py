@@ -1,4 +1,4 @@
-"""The zoom of recordings enlarges a small subject, follows it, and cuts off nothing that moves."""
+"""Check that the zoom of recordings enlarges and follows a small subject without cropping out any motion."""
 
 import numpy as np
 import pytest
@@ -12,7 +12,7 @@ VIEWS = {"whole": View("pairs"), "zoom": View("pairs", zoom=True), "color": View
 
 
 def shaking(seconds: int, *corners: tuple[int, int]) -> np.ndarray:
-    """Draw a bright square that shakes at each (top, left)."""
+    """Draw a shaking bright square at each (top, left) position."""
     frames = np.full((seconds * FPS, 192, 256, 3), 80, np.uint8)
     for index, frame in enumerate(frames):
         for top, left in corners:
@@ -30,7 +30,7 @@ def magnification(window: dict[str, np.ndarray], view: str = "zoom") -> float:
 
 
 @pytest.mark.parametrize("view", ["zoom", "color"])
-def test_a_small_subject_is_enlarged_and_stays_so_while_it_rests(view):
+def test_a_small_subject_is_enlarged_and_stays_enlarged_at_rest(view):
     frames = shaking(2, (120, 200))
     for window in windows(frames, frames[-1:].repeat(30 * FPS, axis=0))[::20]:
         assert magnification(window, view) == pytest.approx(1 / MIN_ZOOM_SIDE, rel=0.05)

@@ -1,4 +1,4 @@
-"""Stored rows equal the arrays that were written, wherever the writer was interrupted."""
+"""Check that stored rows equal the written arrays, regardless of when the writer was interrupted."""
 
 import numpy as np
 import pytest
@@ -7,7 +7,7 @@ from flowdistill.encoders.rows import BLOCK_ROWS, RowWriter, StoredRows
 
 
 @pytest.mark.parametrize("num_rows", [1, BLOCK_ROWS, BLOCK_ROWS + 1, 3 * BLOCK_ROWS])
-def test_a_writer_that_is_killed_before_it_finishes_loses_at_most_a_block(num_rows, tmp_path):
+def test_a_killed_writer_loses_at_most_one_block(num_rows, tmp_path):
     values = np.arange(2 * num_rows).reshape(-1, 2)
     path = tmp_path / "video.npz"
     killed = RowWriter(path)

@@ -25,7 +25,7 @@ SCORES = np.array([[0.1, 0.9, 0.6, 0.2], [0.35, 0.05, 0.3, 0.1], [0.0, 0.05, 0.1
         (True, [0.2, 0.3, 0.6], [-0.2, -0.4, -1.0], [[1, 2], [0], []]),
     ],
 )
-def test_margins_and_predictions_by_hand(multi_label, margins, label_margins, predictions):
+def test_margins_and_predictions_match_hand_computed_values(multi_label, margins, label_margins, predictions):
     targets = np.eye(4, dtype=bool)[[1, 2, 0]]
     assert selection.margins(SCORES, multi_label) == pytest.approx(margins)
     assert selection.label_margins(SCORES, targets, multi_label) == pytest.approx(label_margins)
@@ -57,14 +57,14 @@ def test_typical_clips_come_from_the_largest_clusters_without_a_label(labeled_cl
 
 
 @pytest.mark.parametrize(("pool_size", "size", "num_random"), [(60, 24, 2), (9, 7, 3), (9, 24, 5), (0, 24, 0)])
-def test_a_batch_has_its_fraction_of_random_clips_and_no_clip_twice(pool_size, size, num_random):
+def test_a_batch_has_the_requested_fraction_of_random_clips_and_no_duplicates(pool_size, size, num_random):
     choices = choose_batch(np.ones((60, 2)), np.arange(0), np.ones((0, 0), bool), np.arange(pool_size), size)
     assert len({choice.row for choice in choices}) == min(size, pool_size)
     assert [choice.row for choice in choices if choice.reason == "random"] == list(range(num_random))
 
 
 @pytest.mark.parametrize(("num_classes", "num_needed"), [(2, MIN_TYPICAL), (17, 17 * TYPICAL_PER_CLASS)])
-def test_clips_between_two_classes_are_chosen_once_there_are_enough_labels(num_classes, num_needed):
+def test_clips_near_a_class_boundary_are_chosen_once_there_are_enough_labels(num_classes, num_needed):
     targets = np.eye(num_classes, dtype=bool)[np.arange(80) % num_classes]
     points = targets.astype(float)
     points[60:72] = 0.45 * targets[0] + 0.55 * targets[1]
@@ -105,7 +105,7 @@ def test_reviewed_time_lowers_the_rank_of_a_span_and_a_finished_span_is_dropped(
     assert [index for index, _ in rank_spans([recording] * 4, [None] * 4, reviewed, window=2)] == [2, 3, 0]
 
 
-def test_uncertainty_counts_only_in_time_that_is_not_reviewed():
+def test_uncertainty_counts_only_in_unreviewed_time():
     recording = Recording(Observation(("a",)), "", "unlabeled", 10)
     timelines = []
     for probabilities in ([[0.5, 0.5], [1, 0]], [[1, 0], [0.9, 0.1]]):

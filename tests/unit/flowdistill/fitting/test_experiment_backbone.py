@@ -1,4 +1,4 @@
-"""``fit`` with a trained experiment as its backbone."""
+"""Test ``fit`` with a trained experiment as its backbone."""
 
 from pathlib import Path
 
@@ -49,7 +49,7 @@ def set_variances(path: Path, value: float) -> None:
     save_weights(path, tensors, metadata)
 
 
-def test_a_network_of_pairs_gets_interleaved_clips_and_gives_the_input_of_its_classifier(tmp_path):
+def test_a_frame_pair_network_gets_interleaved_clips_and_returns_its_pre_logits(tmp_path):
     path = save_student(tmp_path)
     student = load_model(path).model
     backbone = FrozenExperiment(path, is_recording=False)
@@ -63,7 +63,7 @@ def test_a_network_of_pairs_gets_interleaved_clips_and_gives_the_input_of_its_cl
 
 
 @pytest.mark.slow
-def test_a_moved_project_still_works_and_new_weights_give_the_model_of_a_fresh_fit(tmp_path, monkeypatch):
+def test_a_moved_project_still_works_and_a_refit_with_new_weights_equals_a_fresh_fit(tmp_path, monkeypatch):
     write_clips(tmp_path / "project/clips", range(6))
     save_student(tmp_path / "project/output")
     monkeypatch.chdir(tmp_path / "project")
@@ -105,7 +105,7 @@ def test_the_onnx_export_includes_the_experiment(name, tmp_path):
 
 
 @pytest.mark.parametrize("metadata", [{}, {"config": {"modality": "rgb"}}])
-def test_weights_that_no_experiment_trained_are_refused(metadata, tmp_path):
+def test_weights_that_do_not_come_from_an_experiment_are_refused(metadata, tmp_path):
     save_weights(tmp_path / "foreign.safetensors", {"weight": torch.zeros(1)}, metadata)
     with pytest.raises(UserError, match=r"foreign\.safetensors"):
         pin_backbone(str(tmp_path / "foreign.safetensors"))
@@ -126,7 +126,7 @@ def test_an_experiment_never_runs_in_int8(tmp_path):
 
 
 @pytest.mark.parametrize(("window", "fixed_length", "num_frames"), [(None, None, 24), (2.0, None, 16), (2.0, 24, 24)])
-def test_a_network_of_frames_gives_its_pooled_last_and_middle_layers(window, fixed_length, num_frames, monkeypatch):
+def test_a_frame_network_returns_its_pooled_last_and_middle_layers(window, fixed_length, num_frames, monkeypatch):
     meter = color_meter({"num_frames": 24})
     meter.model.input = ClipInput(3, fixed_length)
     for stage in meter.model.stages.values():
@@ -144,7 +144,7 @@ def test_a_network_of_frames_gives_its_pooled_last_and_middle_layers(window, fix
 
 
 @pytest.mark.parametrize(("num_pairs", "num_clips", "length"), [(5, 3, 5), (16, 1, 16), (24, 1, 16)])
-def test_pairs_are_dealt_to_clips_of_equal_length(num_pairs, num_clips, length, monkeypatch):
+def test_pairs_are_distributed_round_robin_over_clips_of_equal_length(num_pairs, num_clips, length, monkeypatch):
     meter = color_meter({"num_frames": num_pairs})
     meter.model.input = ClipInput(3, takes_pairs=True)
     inputs = []
@@ -178,7 +178,7 @@ def test_a_backbone_is_found_by_name_or_folder_and_identified_by_its_content(tmp
             fetch_backbone(name, expected)
 
 
-def test_the_folder_of_a_hub_model_is_not_taken_for_an_experiment(tmp_path):
+def test_a_hub_model_folder_is_not_mistaken_for_an_experiment(tmp_path):
     for name in ("config.json", "preprocessor_config.json"):
         (tmp_path / name).write_text("{}")
     save_weights(tmp_path / "model.safetensors", {"weight": torch.zeros(1)}, {})

@@ -1,4 +1,4 @@
-"""Heads against scikit-learn's ridge regression, and the honesty of their cross-validation."""
+"""Compare the heads with scikit-learn, and check that their cross-validation does not leak labels."""
 
 import numpy as np
 import pytest
@@ -44,7 +44,7 @@ def test_a_head_is_the_ridge_regression_with_the_lowest_held_out_loss(max_dual_s
         model = Ridge(1.0, fit_intercept=False)
         return model.fit(inputs[train], samples.targets[train], samples.sample_weights[train]).predict(inputs)
 
-    # This loss is lowest for the penalty 1.
+    # This loss has its minimum at a penalty of 1.
     head = heads.fit_ridge(samples, lambda scores: np.abs(scores - ridge(folds != 0))[:25].sum(), standardize=True)
     np.testing.assert_allclose(head[NO_FOLD].scores(features), ridge(np.ones(100, bool)), atol=3e-3)
     for fold in range(samples.num_folds):
@@ -52,7 +52,7 @@ def test_a_head_is_the_ridge_regression_with_the_lowest_held_out_loss(max_dual_s
 
 
 @pytest.mark.parametrize("classes", [[0, 2], [0, 1, 3]])
-def test_a_logistic_head_equals_scikit_learns_on_standardized_features(classes):
+def test_a_logistic_head_matches_scikit_learn_on_standardized_features(classes):
     rng = np.random.default_rng(0)
     labels = rng.choice(classes, 80)
     features = rng.normal(5, [1, 4] * 3, (80, 6)) + labels[:, None]
@@ -74,7 +74,7 @@ def test_a_logistic_head_predicts_only_classes_from_outside_its_fold():
 
 
 @pytest.mark.parametrize("width", [100, 1000])
-def test_the_solve_in_blocks_comes_close_to_the_exact_one_and_never_scores_what_it_has_seen(width, monkeypatch):
+def test_the_blockwise_solver_approximates_the_exact_one_and_does_not_leak_held_out_labels(width, monkeypatch):
     present = one_hot(1600, 4)
     features = SyntheticFeatures(present, {"motion.plain": (width, 2.5)}).features("motion.plain", [""] * 1600)
     labels = present.argmax(axis=1)
@@ -162,7 +162,7 @@ def test_a_class_that_was_not_scored_is_not_trained_as_absent():
 @example([{0}, {1}, {2}, {3}])
 @example([set(range(10)), set(range(10))])
 @example([{0, 1, 2, 3}, {0}, {1}, {0}, {2}, {3}])
-def test_any_layout_of_groups_and_classes_gives_a_sound_model_or_a_clear_error(classes_by_group):
+def test_any_layout_of_groups_and_classes_gives_a_valid_model_or_a_clear_error(classes_by_group):
     pairs = sorted((label, group) for group, classes in enumerate(classes_by_group) for label in classes)
     labels, groups = np.repeat(pairs, 4, axis=0).T
     present = labels[:, None] == np.unique(labels)
@@ -197,18 +197,18 @@ def test_the_labels_of_a_fold_do_not_change_its_predictions():
 
 
 @pytest.mark.slow
-def test_pure_noise_is_at_chance():
+def test_accuracy_on_pure_noise_is_at_chance_level():
     correct = []
     for seed in range(40):
         present = one_hot(60, 3, seed)
         source = SyntheticFeatures(present, {f"motion.{kind}": (100, 0) for kind in "abcd"}, seed)
         predictions = cross_validate(present, source).predict()
         correct.append(predictions.decisions == present.argmax(axis=1)[predictions.rows])
-    # Two standard errors.
+    # The tolerance is two standard errors.
     assert np.mean(correct) == pytest.approx(1 / 3, abs=0.02)
 
 
-def test_an_informative_branch_is_credited_and_a_useless_one_left_out():
+def test_an_informative_encoder_is_credited_and_an_uninformative_one_is_dropped():
     present = one_hot(150, 3)
     source = SyntheticFeatures(present, {"motion.plain": (30, 4), "appearance.global": (30, 0)})
     results = summarize(cross_validate(present, source))
@@ -220,7 +220,7 @@ def test_an_informative_branch_is_credited_and_a_useless_one_left_out():
     assert results.models.keys() - {"appearance", "motion"} == {results.final}
 
 
-def test_the_gain_of_a_plug_in_is_not_credited_to_motion():
+def test_the_gain_from_a_plugin_is_not_attributed_to_motion():
     present = one_hot(150, 3)
     signals = {"motion.plain": (10, 0), "appearance.global": (10, 1), "other.few": (10, 8)}
     results = summarize(cross_validate(present, SyntheticFeatures(present, signals)))
@@ -228,7 +228,7 @@ def test_the_gain_of_a_plug_in_is_not_credited_to_motion():
     assert abs(results.gain["mean"]) < 0.1
 
 
-def test_several_labels_per_video_get_a_threshold_each():
+def test_a_multi_label_model_has_one_threshold_per_class():
     present = np.random.default_rng(0).random((150, 3)) < [0.5, 0.3, 0.15]
     source = SyntheticFeatures(present, {"motion.plain": (30, 6)})
     metrics = summarize(cross_validate(present, source)).models["motion"]
@@ -236,7 +236,7 @@ def test_several_labels_per_video_get_a_threshold_each():
     assert metrics["macro_f1"] > 0.9
 
 
-def test_a_handful_of_labels_is_enough_but_one_source_is_not():
+def test_four_labels_are_enough_unless_they_come_from_a_single_source():
     present = np.eye(3, dtype=bool)[[0, 1, 0, 2]]
     source = SyntheticFeatures(present, {"motion.plain": (30, 6)})
     assert summarize(cross_validate(present, source, group_size=1)).num_evaluated == 4

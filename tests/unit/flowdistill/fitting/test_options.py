@@ -1,4 +1,4 @@
-"""How `fit` stores options, labels and regions, and what it infers again each time."""
+"""Test how `fit` stores options, labels and regions, and which settings it infers again on every call."""
 
 import json
 import re
@@ -43,12 +43,12 @@ def project(clips: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def configure(labels: str = "run", reset: tuple[str, ...] = (), force: bool = False, **options: object) -> FitSpec:
-    """Take the steps of a successful `fit`, except for extracting features and training."""
+    """Run the steps of a successful `fit`, except for feature extraction and training."""
     with PendingSources(Path("run").absolute(), labels, options, reset, force) as sources:
         return sources.commit(RunState(spec=sources.check(1)))
 
 
-def test_the_window_follows_the_labels_unless_it_was_chosen(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_window_is_inferred_from_the_labels_unless_it_was_set_explicitly(caplog: pytest.LogCaptureFixture) -> None:
     assert configure("clips", kind="recordings").window == 2
     Path("events.csv").write_text("path,label,start,end\nclips/fall/fall00x.mp4,fall,0.1,0.4\n")
     with pytest.raises(UserError, match="--force"):
@@ -59,7 +59,7 @@ def test_the_window_follows_the_labels_unless_it_was_chosen(caplog: pytest.LogCa
     assert re.findall(r"--window ([\d.]+)", caplog.text) == ["2", "1"]
 
 
-def test_no_option_is_forgotten_when_the_labels_move() -> None:
+def test_all_options_are_kept_when_the_labels_move() -> None:
     configure("clips", kind="recordings", backbone="none", folds=5)
     Path("clips").rename("videos")
     with pytest.raises(UserError, match="relink"):
@@ -70,7 +70,7 @@ def test_no_option_is_forgotten_when_the_labels_move() -> None:
     assert stored == {"labels": "../videos", "kind": "recordings", "backbone": "none", "folds": 5}
 
 
-def test_recordings_never_turn_into_clips_unasked() -> None:
+def test_switching_from_recordings_to_clips_requires_the_kind_option() -> None:
     Path("clips/events.csv").write_text("path,label,start,end\nfall/fall00x.mp4,fall,0.1,0.4\n")
     configure("clips")
     Path("clips/events.csv").unlink()
@@ -92,7 +92,7 @@ def test_the_files_that_review_writes_are_not_mistaken_for_new_labels() -> None:
     assert configure("run/labels.csv", force=True).dataset.annotations
 
 
-def test_the_config_can_be_edited_and_a_mistake_is_named() -> None:
+def test_config_edits_are_kept_and_a_misspelled_key_is_reported() -> None:
     configure("clips")
     config = Path("run/config.yaml")
     edited = config.read_text().replace("# short_side: null", "short_side: 48  # mine")
@@ -106,7 +106,7 @@ def test_the_config_can_be_edited_and_a_mistake_is_named() -> None:
 
 
 @pytest.mark.parametrize("name", ["config.yaml", "report.html", "model.safetensors"])
-def test_not_even_force_replaces_foreign_files(name: str) -> None:
+def test_force_does_not_overwrite_unrelated_files(name: str) -> None:
     Path(name).write_text("mine")
     for output in (".", name):
         with pytest.raises(UserError, match="--output"):
@@ -117,14 +117,14 @@ def test_not_even_force_replaces_foreign_files(name: str) -> None:
     ("name", "value"),
     [("folds", 1), ("window", 0), ("window", 2), ("encoders", "unknown"), ("reset", "nothing"), ("sheet", "no.csv")],
 )
-def test_an_option_that_cannot_apply_is_named(name: str, value: object) -> None:
+def test_an_inapplicable_option_is_named_in_the_error(name: str, value: object) -> None:
     with pytest.raises(UserError, match=name.removesuffix("s")):
         fit("clips", "run", dry_run=True, **{name: value})
     assert read_status(Path("run")).stage == "failed"
     assert read_options(Path("run")) is None
 
 
-def test_drawn_regions_stay_until_others_are_given_and_are_then_kept_as_a_backup() -> None:
+def test_drawn_regions_are_kept_until_replaced_and_are_then_backed_up() -> None:
     def boxes(**options: object) -> set[object]:
         return {footage.box for footage in configure("clips/fall", kind="recordings", **options).footage.values()}
 
@@ -141,7 +141,7 @@ def test_drawn_regions_stay_until_others_are_given_and_are_then_kept_as_a_backup
     assert boxes(reset=("region",)) == {None}
 
 
-def test_a_moved_run_reads_the_types_of_its_dataframe() -> None:
+def test_a_moved_run_keeps_the_column_types_of_its_dataframe() -> None:
     for name, level in (("a", 50), ("empty", 150)):
         write_video(Path(f"{name}.mp4"), np.full((150, 32, 32, 3), level, np.uint8))
     starts = pd.to_timedelta([1.5, 6, None], unit="s")
@@ -159,7 +159,7 @@ def test_a_moved_run_reads_the_types_of_its_dataframe() -> None:
     assert [event[:3] for event in events] == [("1", 1.5, 3.5), ("2", 6, 8)]
 
 
-def test_leakage_and_rejected_videos_reach_the_caller() -> None:
+def test_leakage_and_rejected_videos_are_reported_to_the_caller() -> None:
     videos = sorted(Path("clips").glob("*/*.mp4"))
     Path("clips/broken.mp4").write_text("no video")
     labels = pd.DataFrame({"path": [*videos, "clips/broken.mp4"], "label": [*"aabbb"], "group": "one mouse"})
@@ -253,7 +253,7 @@ def test_a_top_level_folder_is_not_searched_for_the_videos_of_a_dataframe(tmp_pa
         assert sources.options.videos is None
 
 
-def test_new_labels_keep_the_folder_of_videos_unless_they_bring_their_own(tmp_path: Path) -> None:
+def test_new_labels_keep_the_video_folder_unless_they_specify_another(tmp_path: Path) -> None:
     def pending(labels: object, reset: tuple[str, ...] = (), force: bool = True) -> str | None:
         with PendingSources(tmp_path / "run", labels, {}, reset, force) as sources:
             return sources.options.videos

@@ -1,4 +1,4 @@
-"""Folds, sample weights, votes on neighbors and calibration, against closed forms and plain loops."""
+"""Compare folds, sample weights, neighbor votes and calibration with closed forms and plain loops."""
 
 import itertools
 
@@ -40,7 +40,7 @@ def test_a_class_from_one_group_is_spread_over_the_folds_and_a_single_clip_is_ne
     assert list(inner_folds(np.zeros(20), classes([0] * 10 + [1] * 10))) == [*range(10)] * 2
 
 
-def test_many_clips_hold_out_one_fifth():
+def test_a_large_dataset_holds_out_one_fifth_of_its_clips():
     rows = np.arange(heads.MAX_DUAL_SAMPLES + 100)
     folds = inner_folds(rows // 10, classes(rows % 2))
     assert set(folds) == {0, NO_FOLD}
@@ -81,14 +81,14 @@ def test_a_step_learns_the_labels_of_its_neighbors_only_within_its_video_and_tra
     assert states[..., 0].tolist() == expected
 
 
-def test_the_logits_of_a_step_sum_the_saved_heads_votes_of_its_neighbors():
+def test_the_logits_of_a_step_are_the_sum_of_the_votes_of_its_neighbors():
     labels = np.random.default_rng(0).integers(3, size=120)
     videos = np.arange(120) // 20
     offsets = (-1, 0, 2)
     targets = Targets([""] * 120, videos, videos, labels[:, None], 3, offsets)
     train = videos < 4
     split = Split(train, ~train, np.where(train, videos, NO_FOLD), train * 1.0, train * 1.0)
-    # A step's label shows only in the features of the next one.
+    # The label of a step is visible only in the features of the next step.
     source = SyntheticFeatures(classes(np.roll(labels, 1)), {"motion.plain": (8, 6)})
     model = cross_validate(targets, [split], source)[split]
     fusion = model.fusion()
@@ -159,13 +159,13 @@ def test_no_threshold_has_a_higher_f1_than_the_chosen_one():
 
 
 @pytest.mark.parametrize("num_groups", [2, 3, 12])
-def test_group_folds_equal_scikit_learns(num_groups):
+def test_group_folds_match_scikit_learn(num_groups):
     groups = np.random.default_rng(0).integers(num_groups, size=50)
     for fold, (_, rows) in enumerate(GroupKFold(min(3, num_groups)).split(groups, groups=groups)):
         assert (group_folds(groups, 3)[rows] == fold).all()
 
 
-def test_evenly_spaced_rows_include_both_ends_and_none_twice():
+def test_evenly_spaced_rows_include_both_ends_and_no_duplicates():
     assert list(evenly_spaced(np.arange(10, 19), 3)) == [10, 14, 18]
     assert list(evenly_spaced(np.arange(3), 9)) == [0, 1, 2]
 
@@ -194,7 +194,7 @@ def test_familiarity_is_measured_against_other_groups(num_groups):
     assert fit_neighbors(features, groups).threshold == pytest.approx(low - (median - low) / 4, abs=1e-5)
 
 
-def test_a_first_block_is_solved_exactly_and_a_second_takes_a_damped_step(monkeypatch):
+def test_the_first_block_is_solved_exactly_and_the_second_takes_a_damped_step(monkeypatch):
     monkeypatch.setattr(heads, "MAX_DUAL_SAMPLES", 4)
     monkeypatch.setattr(heads, "MAX_PRIMAL_FEATURES", 4)
     rng = np.random.default_rng(0)
@@ -212,7 +212,7 @@ def test_a_first_block_is_solved_exactly_and_a_second_takes_a_damped_step(monkey
     np.testing.assert_allclose(head[NO_FOLD].scores(features), first + step / (1 + 2 * 20 / 8), atol=1e-3)
 
 
-def test_heavy_duplicates_do_not_break_the_cholesky_factorization():
+def test_heavily_weighted_duplicates_do_not_break_the_cholesky_factorization():
     features = np.tile(np.random.default_rng(0).normal(size=(2, 5)).astype(np.float32), (20, 1))
     targets = np.tile(np.eye(2, dtype=np.float32), (20, 1))
     problem = heads.Problem(features.__getitem__, targets, np.full(40, 1e7), np.arange(40) // 20, 2)
@@ -267,7 +267,7 @@ def test_the_penalty_is_chosen_on_folds_that_have_events(fold_size, monkeypatch)
     assert np.abs(scores + labels.mean() - labels).mean() < 0.15
 
 
-def test_clips_without_a_class_are_spread_over_the_folds_like_a_class():
+def test_clips_without_a_class_are_stratified_like_a_class():
     present = np.arange(9)[:, None] < [3, 3]
     assert list(inner_folds(np.array([0, 1, 2, *[0] * 6]), present)[3:]) == [0, 0, 1, 1, 2, 2]
 
@@ -300,7 +300,7 @@ def test_each_used_encoder_gets_one_cosine_detector_and_each_measurement_a_radiu
     assert list(detectors) == ["motion.plain", *names[3:]]
     assert detectors["scene.layout"].threshold == -50
 
-    # Without several groups, the inner folds take their place.
+    # With a single group, the inner folds are used in place of groups.
     groups = videos.groups if group_size == 3 else split.inner_folds
     expected = fit_neighbors(source.features("motion.plain", [""] * 20)[:18], groups[:18])
     assert detectors["motion.plain"].threshold == expected.threshold

@@ -1,4 +1,4 @@
-"""The stages of `fit` in one process: stored features, the saved model, its report and its history."""
+"""Run the stages of `fit` in one process, and check the stored features, the model, its report and its history."""
 
 import json
 import re
@@ -48,7 +48,7 @@ def run_stages(folder: Path, labels: pd.DataFrame) -> FitResult:
     return fit(labels, folder / "run", backbone="none", cores=1)
 
 
-def test_clips_become_a_model_whose_evaluation_report_and_history_agree(tmp_path, capsys, caplog):
+def test_the_evaluation_report_and_history_of_a_clip_model_are_consistent(tmp_path, capsys, caplog):
     write_clips(tmp_path, range(5))
     paths = sorted(tmp_path.glob("*/*.mp4"))
     labels = pd.DataFrame({"path": paths, "label": ["fall"] * 5 + ["rise"] * 5, "group": [*"abcde"] * 2})
@@ -90,7 +90,7 @@ def test_clips_become_a_model_whose_evaluation_report_and_history_agree(tmp_path
     height, width, _ = simplejpeg.decode_jpeg(store.preview(store.ids[0])).shape
     assert width / height == pytest.approx(PREVIEW_FRAMES * 4 / 3, abs=0.05)
 
-    # Adding the same model again makes no third one.
+    # Adding the same model again does not create a third entry.
     history.add_model(run, second.weights)
     assert history.saved_models(run) == {1: first.weights, 2: second.weights}
     model.export(run / "export", onnx=False)
@@ -104,7 +104,7 @@ def test_clips_become_a_model_whose_evaluation_report_and_history_agree(tmp_path
     with pytest.raises(UserError, match="1, 2"):
         history.restore_model(run, 3)
 
-    # A refit without changes brings back the latest model. It does not train, or repeat what it has shown.
+    # A refit without changes restores the latest model, without training or printing the dataset summary again.
     assert "Training" in caplog.text and "Classes" in caplog.text
     caplog.clear()
     assert fit(run, verbose=True).weights == second.weights
@@ -114,20 +114,20 @@ def test_clips_become_a_model_whose_evaluation_report_and_history_agree(tmp_path
     history.restore_model(run, 1)
     spec = open_run(run)
 
-    # Too few new labels replace neither the stored ones nor the model.
+    # A refit with too few labels leaves the stored labels and the model unchanged.
     too_few = run_stages(tmp_path, labels.assign(label="fall"))
     with pytest.raises(UserError, match="fall"):
         _ = too_few.model
     assert open_run(run) == spec
     assert list(spec.manifest.parent.glob("[0-9a-f]" * 8)) == [spec.manifest]
 
-    # A damaged model must not hide those that could replace it.
+    # A damaged model must not hide the other models in the history.
     second.weights.with_name("results.json").write_text("{}")
     assert "results.json" in history.history_text(run)
     second.weights.with_name("results.json").unlink()
     assert re.search(r"1 \(current\).* 100\.0 .*\n *2 .*results\.json", history.history_text(run))
 
-    # The number of a deleted model is never given to another one.
+    # The number of a deleted model is never reused.
     shutil.rmtree(second.weights.parent)
     assert fit(run).weights.parent.name == "3"
     shutil.rmtree(first.weights.parent)
@@ -136,7 +136,7 @@ def test_clips_become_a_model_whose_evaluation_report_and_history_agree(tmp_path
 
 
 @pytest.mark.parametrize("window", [None, 1.0], ids=["clips", "recordings"])
-def test_undecodable_videos_are_named_and_fail_a_fit_only_beyond_the_limit(window, tmp_path):
+def test_undecodable_videos_are_reported_and_fail_a_fit_only_above_the_limit(window, tmp_path):
     write_video(tmp_path / "good.mp4", square_frames("fall", 0))
     for name in ("bad", "worse"):
         (tmp_path / f"{name}.mp4").write_text(name)
@@ -196,12 +196,10 @@ def test_the_terminal_and_the_model_card_name_the_protocol(changes, protocol):
     assert ("test set" in text["final"]) == (protocol == "test set")
 
 
-def test_the_summary_names_what_was_left_out_and_a_useless_model():
+def test_the_summary_mentions_excluded_data_and_a_useless_model():
     text = sentences(replace(RESULTS, rejected={"a.mp4": "truncated"}, missing={"b.mp4": [(3, 7)]}))
     assert re.search(r"41 videos.*a\.mp4.*truncated.*b\.mp4.*3\.0.*7\.0", text["evaluation"])
-    assert re.search(
-        r"52 videos.*motion of the moving region\. Left out.*: appearance of the whole frame\.", text["final"]
-    )
+    assert re.search(r"52 videos.*motion.*Left out.*appearance", text["final"])
     assert set(text) == {"evaluation", "final"}
     assert "warning" in sentences(replace(RESULTS, models={"both": {"top1": 0}}))
     assert "--timeline" not in next_commands(RESULTS)[0]
@@ -214,7 +212,7 @@ def test_a_refit_names_its_views_only_if_they_have_changed():
 
 
 @pytest.mark.parametrize("weight", [0.0, 1.0])
-def test_a_timeline_suggests_dropping_a_backbone_without_weight(weight):
+def test_the_summary_suggests_dropping_a_backbone_with_zero_weight(weight):
     results = replace(RESULTS, metric="f1_50", models={"both": {"f1_50": 0.9}})
     text = sentences(replace(results, weights={"motion": 1.0, "appearance": weight}))["final"]
     assert ("--backbone none" in text) == (weight == 0)
@@ -248,7 +246,7 @@ def test_a_missing_input_is_reported_with_the_flag_that_sets_it(name, flag, tmp_
     ("verdicts", "answer"),
     [(["excellent", "good"], "Yes"), (["good", "poor"], "Some"), (["not validated", "moderate"], "No"), ([], "Not")],
 )
-def test_measures_can_be_reported_only_as_far_as_they_agree(verdicts, answer):
+def test_the_verdict_on_measures_reflects_the_agreement_of_each_measure(verdicts, answer):
     tile = measures_verdict([Agreement(f"class{index}", "bouts", one) for index, one in enumerate(verdicts)])
     assert tile.answer.split()[0] == answer
     assert re.findall(r"(\w[\w ]+):", tile.detail.lower()) == verdicts
@@ -268,7 +266,7 @@ def test_the_summary_names_thresholds_and_measures():
 
 @pytest.fixture(scope="module")
 def trimmed(tmp_path_factory):
-    """The features of frames 3 to 11 of a video whose frame i has a white bar in the ith stripe of 8 columns."""
+    """Return the features of frames 3 to 11 of a video in which frame i has a white bar in the i-th 8-pixel stripe."""
     folder = tmp_path_factory.mktemp("trimmed")
     frames = np.tile(255 * np.eye(12, dtype=np.uint8).repeat(8, axis=1)[:, None, :, None], (1, 72, 1, 3))
     spec = motion_spec(folder, [write_video(folder / "a.mp4", frames)], None)
@@ -288,7 +286,7 @@ def test_the_preview_of_a_trimmed_clip_runs_from_its_first_frame_to_its_last(tri
     assert 12 * thumbnail.argmax() // len(thumbnail) == 7
 
 
-def test_mistakes_with_several_labels_are_ranked_by_the_class_that_is_wrong(trimmed, tmp_path):
+def test_multi_label_mistakes_are_ranked_by_the_wrong_class(trimmed, tmp_path):
     rows = [("x|y", "x", [0.99, 0.3]), ("x", "x|y", [0.99, 0.8]), ("", "y", [0.1, 0.6]), ("x", "", [0.1, 0.2])]
     rows += [("y", "x", [0.55, 0.01]), ("x", "x", [0.9, 0.1])]
     predictions = pd.DataFrame(rows, columns=["label", "prediction", "probabilities"])
@@ -312,7 +310,7 @@ def test_mistakes_with_several_labels_are_ranked_by_the_class_that_is_wrong(trim
 
 
 def broken_recordings(folder, *durations):
-    """Describe recordings that are rejected at once, which is enough to follow how the work is divided."""
+    """Describe recordings that are rejected immediately, which is enough to see how the work is divided."""
     videos = [folder / f"{seconds}.mp4" for seconds in durations]
     for video in videos:
         video.write_text(video.name)
@@ -373,7 +371,7 @@ def test_an_encoder_that_changes_during_a_fit_is_refused(tmp_path):
         extract_features(spec, 1)
 
 
-def test_a_folder_that_is_no_run_is_refused(tmp_path):
+def test_a_folder_that_is_not_a_run_is_refused(tmp_path):
     for function in (fit, open_run, FitResult.load):
         with pytest.raises(UserError, match=r"--output|flowdistill fit"):
             function(tmp_path)

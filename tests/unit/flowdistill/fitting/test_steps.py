@@ -1,4 +1,4 @@
-"""From events to the states, splits and transitions of steps, on examples that are small enough to count by hand."""
+"""Test the conversion of events to states, splits and transitions, on examples that can be checked by hand."""
 
 import copy
 from dataclasses import replace
@@ -29,7 +29,7 @@ from pipeline_lib.utils.errors import TooFewLabels
 
 @pytest.fixture(scope="module")
 def spec(tmp_path_factory):
-    """Two training recordings, the first annotated only up to 30 s, and one for validation. A step lasts 0.5 s."""
+    """Write two training recordings, the first annotated only up to 30 s, and one for validation. Steps last 0.5 s."""
     extra = pd.DataFrame({"path": "a.mp4", "label": ["annotated", "b"], "start": [0, 1.05], "end": [30, 1.2]})
     labels = pd.concat([events("a.mp4")[:3], extra, events("b.mp4"), events("c.mp4", "validation")])
     return write_run(tmp_path_factory.mktemp("steps"), labels, missing=[(50, 52)])
@@ -41,7 +41,7 @@ def steps(spec) -> Steps:
 
 
 def with_states(steps: Steps, *recordings: str) -> Steps:
-    """Replace the recordings by others, given as one digit per step. ``?`` is unknown."""
+    """Replace the recordings with new ones, given as one digit per step. ``?`` marks an unknown step."""
     states = np.array([["0123456".find(state)] for state in "".join(recordings)])
     videos = np.repeat(np.arange(len(recordings)), list(map(len, recordings)))
     other = copy.copy(steps)
@@ -56,7 +56,7 @@ def test_events_have_three_phases_and_unannotated_or_missing_time_is_unknown(ste
         whole[first : first + 6] = np.repeat([1, 2, 3], 2) + 3 * (number % 2)
     whole[99:105] = UNKNOWN
     partial = np.where(np.arange(120) < 60, whole, UNKNOWN)
-    # An event between two steps gets the nearest.
+    # An event between two steps is assigned to the nearest one.
     partial[2] = 6
 
     expected = np.concatenate([partial, whole, whole])
@@ -77,7 +77,7 @@ def test_overlapping_classes_get_a_chain_each_and_one_recording_is_split_by_time
     splits, is_split_by_time = split_steps(spec, steps)
     assert is_split_by_time
     assert [fold.held_out.sum() for fold in splits.folds] == [40, 40, 40]
-    # The windows that vote on a training step and on a held-out one share no frame.
+    # The windows that vote on a training step do not overlap those that vote on a held-out step.
     assert GAP_STEPS == 16
     assert list(np.flatnonzero(splits.folds[1].train)) == [*range(40 - GAP_STEPS), *range(80 + GAP_STEPS, 120)]
 
@@ -94,7 +94,7 @@ def test_each_step_is_held_out_once_and_only_known_ones_have_weight(steps, spec)
         np.testing.assert_array_equal(split.fusion_weights, expected / 4)
 
 
-def test_held_out_labels_change_no_decoder_and_the_true_ones_are_found(steps, spec):
+def test_the_decoder_recovers_the_held_out_labels_without_depending_on_them(steps, spec):
     store = FeatureStore(spec)
     held_out = steps.targets.videos == 2
 
@@ -143,7 +143,7 @@ def test_transitions_are_counted_within_recordings_between_known_training_steps(
     (ordered,) = small.transitions(train, learns_order=True)
     np.testing.assert_allclose(ordered, counts / counts.sum(axis=1, keepdims=True))
 
-    # Without the order, durations stay, and a class ends in the states that are entered most: 0 and 1, twice each.
+    # Without class order, durations are unchanged, and transitions follow the entry counts (two each for 0 and 1).
     (unordered,) = small.transitions(train, learns_order=False)
     for states in (slice(0, 1), slice(1, 4), slice(4, 7)):
         np.testing.assert_allclose(unordered[states, states], ordered[states, states])
@@ -250,7 +250,7 @@ def test_runs_and_folds_by_time_follow_the_known_steps_of_each_recording(steps):
 
 @pytest.fixture(scope="module")
 def model(steps, spec):
-    """The heads that hold out the validation recording."""
+    """Return the heads that were trained without the validation recording."""
     split = split_steps(spec, steps)[0].validation
     return cross_validate(steps.targets, [split], FeatureStore(spec))[split]
 
@@ -283,7 +283,7 @@ def test_the_saved_tensors_decode_like_the_decoder_and_missing_windows_do_not_vo
     [(_, probabilities)] = decoder.decode(steps, model, [np.arange(240, 360)], FeatureStore(spec))
     np.testing.assert_allclose(probabilities, expected, atol=1e-4)
 
-    # A run gets the same result in a batch with a longer one.
+    # Batching a run with a longer one does not change its result.
     short = np.arange(250, 300)
     [(_, alone)] = decoder.decode(steps, model, [short], FeatureStore(spec))
     _, (rows, batched) = decoder.decode(steps, model, [short, np.arange(300, 360)], FeatureStore(spec))
@@ -310,7 +310,7 @@ def test_only_long_phases_get_a_minimum_duration():
 
 
 @pytest.mark.parametrize(("heads", "threshold_weights"), [("good", [1, 0]), ("muted", [1, 1]), ("untested", [1, 0])])
-def test_a_threshold_on_movement_must_beat_the_heads_but_one_on_stillness_need_not(
+def test_a_movement_threshold_must_beat_the_heads_but_a_stillness_threshold_need_not(
     heads, threshold_weights, steps, model, spec, small_grid, monkeypatch
 ):
     # Few pixels change during the first class, and many during the second.

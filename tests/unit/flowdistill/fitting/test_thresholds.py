@@ -38,13 +38,13 @@ def test_a_threshold_maximizes_kappa_on_the_known_labels(is_above):
     assert cohen_kappa_score(labels[:100], linear.scores(signals[:100])[:, 0] > 0) == pytest.approx(best)
 
 
-def test_each_class_is_blended_by_its_own_share():
+def test_each_class_is_blended_with_its_own_threshold_weight():
     arguments = np.array([[0.4, 0.2, 0.2, 0.2]]), np.full((1, 4, 3), logit(0.8)), np.array([0, 0.5, 1])
     assert hmm.refine(*arguments, multi_label=True)[0] == pytest.approx([0.08, 0.2, 0.5, 0.8])
     assert hmm.refine(*arguments, multi_label=False)[0] * 1.5 == pytest.approx([0, 0.2, 0.5, 0.8])
 
 
-def test_a_padded_batch_is_decoded_like_its_sequences():
+def test_decoding_a_padded_batch_equals_decoding_each_sequence():
     rng = np.random.default_rng(0)
     parameters = 0.8 * np.eye(4) + 0.2 * rng.dirichlet(np.ones(4), (2, 4)), rng.dirichlet(np.ones(4), 2), 2
     logits = rng.normal(size=(10, 2, 3, 4))
@@ -59,7 +59,7 @@ def test_the_familiar_radius_follows_the_distance_between_groups_within_limits(d
     assert fit_radius(distance * groups[:, None], groups, tolerance=1).threshold == pytest.approx(-radius)
 
 
-def test_a_threshold_lies_in_the_middle_of_the_widest_gap():
+def test_a_threshold_is_placed_in_the_middle_of_the_widest_gap():
     signals = np.array([[2, 1, 3], [2, 2, 3], [3, 5, 1], [3, 7, 1], [3, 6, 1]], np.float32)
     is_still = np.arange(5) < 2
     labels = np.column_stack([np.ones(5, bool), np.zeros(5, bool), is_still, ~is_still])

@@ -1,4 +1,4 @@
-"""What a model of events is trained on and scored on."""
+"""Test which data an event model is trained and evaluated on."""
 
 from pathlib import Path
 
@@ -23,7 +23,7 @@ from pipeline_lib.artifacts import fingerprint
 
 @pytest.fixture
 def no_report(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Skip the report, whose plots are a large part of the time of such a small fit."""
+    """Skip the report, because plotting dominates the run time of such a small fit."""
     monkeypatch.setattr("flowdistill.fitting.timelines.timelines_report", lambda *_: "")
 
 
@@ -51,7 +51,7 @@ def test_accepted_suggestions_are_trained_on_but_not_scored(tmp_path: Path) -> N
 
 
 @pytest.mark.slow
-def test_only_annotated_time_counts_but_all_is_predicted(tmp_path: Path) -> None:
+def test_only_annotated_time_is_scored_but_all_time_is_predicted(tmp_path: Path) -> None:
     span = pd.DataFrame([{"path": "one.mp4", "label": "annotated", "start": 0, "end": 20}])
     others = pd.DataFrame({"path": ["same.mp4", "other.mp4"], "subset": "unlabeled"})
     labels = pd.concat([events("one.mp4")[:2], span, events("two.mp4"), events("bad.mp4"), others])
@@ -77,7 +77,7 @@ def test_the_initial_distribution_follows_how_recordings_start(first_start: int,
 
 
 def fit_with_test_set(folder: Path, held_out: pd.DataFrame) -> Fitted:
-    """Fit on one recording, next to an unrelated one and an undecodable one, which have no labels."""
+    """Fit on one labeled recording, in a folder that also has an unrelated and an undecodable recording."""
     others = pd.DataFrame({"path": ["other.mp4", "bad.mp4"], "subset": "unlabeled"})
     labels = pd.concat([events("one.mp4"), held_out, others])
     return fit(folder, labels, unrelated="other", undecodable="bad", missing=[(59, 60)])
@@ -94,7 +94,7 @@ def test_every_decodable_recording_is_predicted_and_an_unrelated_one_is_flagged(
     assert (list(fitted.results.rejected), fitted.results.missing.keys()) == (["bad"], unfamiliar.keys())
 
 
-def test_the_model_carries_its_classes_and_their_held_out_errors(fitted: Fitted) -> None:
+def test_the_model_stores_its_classes_and_their_held_out_errors(fitted: Fitted) -> None:
     assert (fitted.results.score, fitted.results.threshold_weights) == (1, {"a": 0, "b": 0})
     assert (fitted.config.features, fitted.config.thresholds, fitted.config.aspect_ratios) == ((FEATURE,), None, ())
     assert fitted.config.colors == PALETTE[:2]
@@ -104,7 +104,7 @@ def test_the_model_carries_its_classes_and_their_held_out_errors(fitted: Fitted)
 
 
 @pytest.mark.usefixtures("no_report")
-def test_the_labels_of_a_test_recording_change_no_tensor_of_the_model(fitted: Fitted, tmp_path: Path) -> None:
+def test_test_labels_do_not_affect_the_weights(fitted: Fitted, tmp_path: Path) -> None:
     held_out = events("held.mp4", "test")
     relabeled = pd.concat([held_out.assign(label="a"), held_out.assign(label="b", end=held_out["end"] + 4)])
     second = fit_with_test_set(tmp_path, relabeled)
@@ -155,7 +155,7 @@ def test_a_model_warns_once_the_code_of_its_features_has_changed(
     ],
     ids=["small", "thinned", "capped", "both_capped", "partly_thinned"],
 )
-def test_frequent_labels_are_thinned_without_losing_weight(sizes: list, kept: list, totals: list) -> None:
+def test_frequent_labels_are_subsampled_and_keep_their_total_weight(sizes: list, kept: list, totals: list) -> None:
     labels = np.repeat(np.arange(len(sizes)), sizes)
     weights = sample_steps(labels, labels > 0, class_weights=False)
     assert list(np.bincount(labels, weights > 0)) == kept
@@ -174,12 +174,12 @@ def test_overlapping_events_are_all_scored(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("no_report")
-def test_a_subject_that_is_split_by_time_does_not_validate_the_model_beside_a_test_set(tmp_path: Path) -> None:
+def test_agreement_excludes_training_subjects_if_there_is_a_test_set(tmp_path: Path) -> None:
     labels = pd.concat([events("one.mp4").assign(subject="1"), events("held.mp4", "test").assign(subject="2")])
     assert {agreement.num_subjects for agreement in fit(tmp_path, labels).results.agreement} == {1}
 
 
-def test_missing_video_is_unknown_even_before_there_is_a_model(tmp_path: Path) -> None:
+def test_missing_video_is_marked_unknown_even_before_training(tmp_path: Path) -> None:
     labels = pd.concat([events("one.mp4").assign(coder=coder) for coder in ("Ann", "Ben")])
     spec = write_run(tmp_path, labels, missing=[(0, 3)])
     results = Recordings(spec, None, CodingStore(None)).results()

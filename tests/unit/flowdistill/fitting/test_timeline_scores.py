@@ -1,4 +1,4 @@
-"""Scores of held-out timelines: unknown and missing time, point events, the baseline, and the verdict on counting."""
+"""Test the scoring of held-out timelines: unknown and missing time, point events, the baseline and count agreement."""
 
 from dataclasses import replace
 
@@ -41,7 +41,7 @@ def scores(comparison: HeldOutSpan) -> dict:
 
 @settings(max_examples=60, deadline=None)
 @given(TIMES, TIMES, st.integers(0, 4))
-def test_points_get_a_maximum_matching(predicted: np.ndarray, truth: np.ndarray, tolerance: int) -> None:
+def test_point_events_are_paired_by_maximum_matching(predicted: np.ndarray, truth: np.ndarray, tolerance: int) -> None:
     is_near = np.abs(predicted[:, None] - truth) <= tolerance
     most = is_near[linear_sum_assignment(is_near, maximize=True)].sum()
     matches = match_points(predicted, truth, tolerance)
@@ -49,7 +49,7 @@ def test_points_get_a_maximum_matching(predicted: np.ndarray, truth: np.ndarray,
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_scores_are_those_of_ms_tcn_and_ignore_unknown_time(seed: int) -> None:
+def test_scores_match_ms_tcn_and_ignore_unknown_time(seed: int) -> None:
     predicted, truth = map("".join, np.random.default_rng(seed).choice(list(".ab"), (2, 60)))
     head = compare(predicted[:40], truth[:40])
     expected = scores(head)
@@ -71,7 +71,7 @@ def test_a_class_that_nobody_scored_has_no_false_alarms() -> None:
     assert (masked["false_alarms_per_hour"], masked["f1_50"], masked["accuracy"]) == (0, 1, 1)
 
 
-def test_false_time_reveals_one_long_false_alarm_and_an_overlong_bout() -> None:
+def test_false_seconds_per_hour_count_long_false_alarms_and_overlong_bouts() -> None:
     results = summarize([compare("aaaaaaaa", "........"), compare("bbbb....", "bb......")])
     assert results.metrics["false_seconds_per_hour"] == pytest.approx(3600 * 10 / 16)
     assert results.per_class["b"]["false_seconds_per_hour"] == pytest.approx(3600 * 2 / 16)
@@ -84,7 +84,7 @@ def test_points_match_within_a_second() -> None:
 
 
 @pytest.mark.parametrize(("truth", "name", "found"), [("aa......", "background", "0.0"), ("abbbbbb.", "b", "50.0")])
-def test_the_baseline_always_answers_the_most_frequent_class(truth: str, name: str, found: str) -> None:
+def test_the_baseline_always_predicts_the_most_frequent_class(truth: str, name: str, found: str) -> None:
     header, rows = table(summarize([compare("a" * len(truth), truth)]))
     baseline = dict(zip(header, rows[0], strict=True))
     assert (baseline["model"], baseline["frame acc."], baseline["found"]) == (f"always {name}", "75.0", found)
@@ -124,12 +124,12 @@ def test_the_report_shows_the_error_of_each_measure_and_the_worst_recording(tmp_
     assert [len(dots.get_xdata()) for dots in latencies] == [num_recordings]
 
 
-def test_finding_nothing_where_nothing_happens_is_correct() -> None:
+def test_an_empty_prediction_is_correct_if_there_are_no_events() -> None:
     result = scores(compare("....", "...."))
     assert (result["f1_50"], result["edit"], result["interval"]) == (1, 1, [0, 1])
 
 
-def test_an_event_is_found_up_to_the_threshold_of_its_probability() -> None:
+def test_an_event_is_detected_until_the_threshold_exceeds_its_probability() -> None:
     comparison = compare("..aa..", "..aa..")
     unsure = replace(comparison.predicted, probabilities=0.6 * comparison.predicted.probabilities)
     for threshold, alarms in summarize([replace(comparison, predicted=unsure)]).thresholds.items():
@@ -156,7 +156,7 @@ def test_points_are_compared_at_their_centers() -> None:
 
 
 @pytest.mark.parametrize("groups", ["xx", "xy"])
-def test_the_interval_resamples_groups_or_else_whole_matches(groups: str) -> None:
+def test_the_bootstrap_resamples_groups_or_falls_back_to_matches(groups: str) -> None:
     wrong = replace(compare("b." * 3, "a." * 3), group=groups[0])
     right = replace(compare("a." * 9, "a." * 9), group=groups[1])
     is_hit = np.arange(12) >= 3

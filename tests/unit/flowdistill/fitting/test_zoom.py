@@ -1,4 +1,4 @@
-"""The views of a video that the frozen encoders see."""
+"""Test the views of a video that are passed to the frozen encoders."""
 
 import cv2
 import numpy as np

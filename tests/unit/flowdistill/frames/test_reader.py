@@ -1,4 +1,4 @@
-"""Missing time and regions in encoded recordings."""
+"""Test missing time and region cropping on encoded recordings."""
 
 import subprocess
 from pathlib import Path
@@ -48,7 +48,7 @@ def test_only_time_without_a_new_image_is_missing(tmp_path: Path, options: str, 
     assert np.ravel(reader.missing).tolist() == pytest.approx(expected, abs=0.3)
 
 
-def test_damage_is_missing_until_the_next_keyframe(tmp_path: Path) -> None:
+def test_damaged_video_counts_as_missing_until_the_next_keyframe(tmp_path: Path) -> None:
     path = record(tmp_path / "a.mp4")
     data = np.fromfile(path, np.uint8)
     data[len(data) // 4 : len(data) // 2] = 0
@@ -91,7 +91,7 @@ HEVC = "-c:v libx265 -x265-params log-level=none:b-adapt=0:bframes=3:pools=1"
         ("a.mp4", r"-b_strategy 0 -vf select=n-7", False),
     ],
 )
-def test_skipping_unused_frames_changes_no_sampled_frame(
+def test_skipping_unused_frames_does_not_change_the_sampled_frames(
     tmp_path: Path, name: str, options: str, can_skip: bool
 ) -> None:
     path = record(tmp_path / name, f"-frames:v 60 {options}")
@@ -124,7 +124,7 @@ def hdr_video(transfer: str, primaries: str) -> Video:
     ],
     ids=lambda video: video.name,
 )
-def test_recordings_look_like_the_frames_of_the_training_workflow(tmp_path: Path, video: Video) -> None:
+def test_the_recording_reader_matches_the_frames_of_the_training_workflow(tmp_path: Path, video: Video) -> None:
     path = video.make(tmp_path)
     reader = VideoReader(path, 1)
     frame_format = FrameFormat(short_side=32, fps=reader.fps)

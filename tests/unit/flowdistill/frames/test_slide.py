@@ -1,4 +1,4 @@
-"""Sliding windows over a stream, against slices of a list."""
+"""Compare sliding windows over a stream with slices of a list."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -7,7 +7,7 @@ from flowdistill.frames.views import slide
 
 
 @given(st.integers(0, 20), st.integers(1, 8), st.integers(1, 8), st.integers(1, 12))
-def test_windows_equal_slices_and_read_nothing_ahead(num_items: int, length: int, step: int, first_end: int) -> None:
+def test_windows_equal_slices_and_do_not_read_ahead(num_items: int, length: int, step: int, first_end: int) -> None:
     items = list(range(num_items))
     slices = [items[max(0, end - length) : end] for end in range(first_end, 40, step)]
 

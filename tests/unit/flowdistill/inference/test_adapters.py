@@ -133,7 +133,7 @@ def test_the_features_of_a_video_describe_its_middle(clock_model, finds_events):
         assert model.features(FRAMES[10:38], branch=branch).item() == pytest.approx(2.4, abs=0.08)
 
 
-def test_options_that_a_model_cannot_honor_are_refused(clock_model, tmp_path):
+def test_unsupported_options_are_refused(clock_model, tmp_path):
     classifier, detector = clock_model(), clock_model(finds_events=True)
     for options in ({"branch": "motion"}, {"layer": "logits"}, {"num_clips": 1}, {"num_crops": 1}):
         with pytest.raises(UserError):
@@ -183,7 +183,7 @@ def test_a_stream_warns_about_the_region_with_an_unusual_shape(clock_model, capl
 
 
 @both_kinds
-def test_a_timeline_follows_the_clock_of_a_player_in_each_region(clock_model, finds_events, tmp_path, caplog):
+def test_a_timeline_uses_playback_time_in_each_region(clock_model, finds_events, tmp_path, caplog):
     video = record(tmp_path / "a.mkv", TWO_ARENAS, delay=15)
     forward, backward = clock_model(finds_events).timelines(video, REGIONS)
     assert (forward.region, backward.region, forward.video) == ("forward", "backward", str(video))
@@ -218,7 +218,7 @@ def test_missing_time_has_no_events_and_is_not_unfamiliar(clock_model, finds_eve
         assert timeline.probabilities[25, 1] > 0.9
 
 
-def test_a_classifier_skips_the_windows_of_a_stream_that_lack_more_than_a_quarter(clock_model, tmp_path):
+def test_a_classifier_skips_stream_windows_with_more_than_a_quarter_missing(clock_model, tmp_path):
     video = record(tmp_path / "a.mkv", FRAMES[:45], dropped=range(17, 27))
     predictions = list(clock_model().stream(video, every=0.2, window=1.4))
     assert [prediction.second for prediction in predictions] == pytest.approx(np.arange(1.4, 4.5, 0.2))
@@ -242,7 +242,7 @@ def test_a_detector_streams_the_centers_of_its_steps_in_each_region(clock_model,
             assert_shows(prediction.probabilities, shown)
 
 
-def test_a_detector_answers_with_the_documented_latency(clock_model):
+def test_a_detector_has_the_documented_latency(clock_model):
     frames = iter(FRAMES)
     first = next(clock_model(finds_events=True).stream(frames))
     now = (len(FRAMES) - len(list(frames))) / FPS
@@ -321,7 +321,7 @@ def test_an_export_without_onnx_is_loadable_and_is_logged_in_its_run(clock_model
     assert "shipped" in model.adapter.layout.export_log().read_text()
 
 
-def test_the_example_for_tracing_is_cached_so_that_no_encoder_has_to_be_loaded(clock_model, tmp_path):
+def test_the_tracing_example_is_cached_so_that_no_encoder_has_to_be_loaded(clock_model, tmp_path):
     adapter = clock_model().adapter
     expected = make_example(adapter, None)
     make_example(adapter, tmp_path)
@@ -367,7 +367,7 @@ def test_a_model_from_different_library_code_loads_with_a_warning(clock_model, c
     assert "probe" in caplog.text
 
 
-def test_a_model_that_cannot_run_is_refused_with_the_remedy(clock_model, tmp_path):
+def test_a_model_that_cannot_run_is_refused_with_a_suggested_fix(clock_model, tmp_path):
     with pytest.raises(UserError, match="flowdistill fit"):
         clock_model(window=None)
 

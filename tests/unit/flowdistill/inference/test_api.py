@@ -1,4 +1,4 @@
-"""The public Python API: its doctests, in-memory prediction against the stages, and ``ClipDataset``."""
+"""Test the public Python API: its doctests, in-memory prediction against the stages, and ``ClipDataset``."""
 
 import doctest
 import importlib
@@ -43,7 +43,7 @@ CLIP = {"num_frames": 8, "short_side": HEIGHT, "crop": 32}
 
 @pytest.fixture(scope="module")
 def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """An output root with the names that the doctests use."""
+    """Build an output root with the names that the doctests use."""
     layout = make_tree(tmp_path_factory.mktemp("api") / "output", motion=True)
     make_run(layout, training_spec("d3d_demo"))
     for folder in ("manifests", "frames", "motion"):
@@ -150,7 +150,7 @@ def test_compute_flow_measures_a_shift_in_pixels() -> None:
             compute_flow(frames, **{"method": "farneback"} | options)
 
 
-def test_create_model_refuses_what_it_cannot_do() -> None:
+def test_create_model_refuses_unsupported_arguments() -> None:
     for name, options, key in (
         ("vgg", {}, "vgg"),
         ("i3d", {"wings": 2}, "wings"),
@@ -196,14 +196,14 @@ def test_clip_dataset_refuses_options_that_it_would_ignore(root: Path, options: 
         ClipDataset("tiny", root=root, **options)
 
 
-def test_clip_dataset_asks_which_of_several_frame_formats(tmp_path: Path) -> None:
+def test_clip_dataset_requires_a_choice_if_there_are_several_frame_formats(tmp_path: Path) -> None:
     make_tree(tmp_path).frames("tiny", "large", "000").parent.mkdir()
     with pytest.raises(UserError, match="frame_format"):
         ClipDataset("tiny", root=tmp_path)
     assert len(ClipDataset("tiny", root=tmp_path, frame_format="small")) == 4
 
 
-def test_a_new_model_takes_rgb_and_has_the_classes_of_kinetics() -> None:
+def test_a_new_model_defaults_to_rgb_and_the_kinetics_classes() -> None:
     model = create_model("motion_net_small").eval()
     assert model(torch.zeros(1, 3, 8, 32, 32)).shape == (1, 400)
 

@@ -1,4 +1,4 @@
-"""``predict`` and ``features`` over many videos: shards, a kill, Snakemake, and the formats of their tables."""
+"""Test ``predict`` and ``features`` on many videos: sharding, resuming after a kill, Snakemake and table formats."""
 
 import os
 import shutil
@@ -44,7 +44,7 @@ def journal_lines() -> int:
 
 
 @pytest.mark.slow
-def test_a_kill_loses_no_video_and_a_replaced_one_is_predicted_again(
+def test_a_killed_run_loses_no_video_and_a_replaced_video_is_predicted_again(
     expected: dict, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with subprocess.Popen([*COMMAND, *PREDICT, "-o", "out.csv"], start_new_session=True) as process:
@@ -75,7 +75,7 @@ def test_a_profile_runs_the_shards_as_snakemake_jobs(expected: dict) -> None:
 
 
 @pytest.mark.slow
-def test_features_of_a_list_of_videos_as_parquet_and_csv(expected: dict) -> None:
+def test_features_of_a_video_list_are_written_as_parquet_and_csv(expected: dict) -> None:
     videos = [BAD, "videos/07.mkv", "videos/gone.mkv", "videos/01.mkv"]
     Path("list.txt").write_text("\n".join(videos))
     for name in ("out.parquet", "out.csv"):
@@ -106,7 +106,7 @@ def test_a_node_gets_the_task_that_was_submitted(tmp_path: Path) -> None:
         assert ShardJob.model_validate_json(job.model_dump_json()).task == task
 
 
-def test_a_failure_of_the_storage_ends_the_shard_and_rejects_no_video(tmp_path: Path) -> None:
+def test_a_storage_failure_aborts_the_shard_without_rejecting_videos(tmp_path: Path) -> None:
     videos = [str(tmp_path / name) for name in "abc"]
     for video in videos:
         Path(video).touch()

@@ -1,4 +1,4 @@
-"""Where a detector looks: proposals in its evaluation, and the boxes of ``predict --boxes`` in a video and a table."""
+"""Test a detector's boxes: the proposals in its evaluation, and the video and table from ``predict --boxes``."""
 
 import csv
 from collections.abc import Callable, Sequence
@@ -41,7 +41,7 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
 
 
 def evaluate_in(packed: PackedSet, shift: float) -> tuple[float, float]:
-    """Frame-mAP, and the recall of the boxes, where the annotated boxes have moved."""
+    """Return frame mAP and proposal recall, using the annotated boxes shifted by ``shift`` as proposals."""
     name, layout = f"moved{int(100 * shift)}", packed.layout
     settings = JitteredBoxes(source="jittered", shift=shift)
     for shard in ("000", "001"):
@@ -78,11 +78,11 @@ def test_a_box_disappears_where_the_next_keyframe_is_empty(frames_with_boxes: An
     assert frames_with_boxes([somebody_at(12), *empty]) == list(range(25))
 
 
-def test_a_single_moment_is_shown_for_a_second_before_and_after(frames_with_boxes: Any) -> None:
+def test_a_single_keyframe_is_shown_for_a_second_before_and_after(frames_with_boxes: Any) -> None:
     assert frames_with_boxes([somebody_at(50)]) == list(range(25, 76))
 
 
-def test_of_a_data_sets_list_only_the_videos_own_boxes_count(tmp_path: Path) -> None:
+def test_only_the_boxes_of_the_given_video_are_read_from_a_dataset_list(tmp_path: Path) -> None:
     table = tmp_path / "boxes.csv"
     rows = [f"{day}.mp4,1.0,0.{number},0.1,0.9,0.9,run" for number, day in enumerate(("monday", "tuesday"), 1)]
     table.write_text("\n".join(["path,time,x1,y1,x2,y2,label", *rows]) + "\n")
@@ -99,7 +99,7 @@ def test_a_box_thinner_than_a_pixel_is_drawn() -> None:
 
 
 @pytest.mark.slow
-def test_worse_boxes_find_less(packed: PackedSet) -> None:
+def test_map_and_recall_drop_as_proposals_get_worse(packed: PackedSet) -> None:
     (best, every), (worse, some), (worst, few) = (evaluate_in(packed, shift) for shift in (0.0, 0.3, 0.49))
     assert best > 0.8 and every == 1.0
     assert best > worse > worst and every > some > few > 0
@@ -107,7 +107,7 @@ def test_worse_boxes_find_less(packed: PackedSet) -> None:
 
 @pytest.fixture
 def video(tmp_path: Path) -> Path:
-    """A red and a blue square, and a list of their boxes at two frames."""
+    """Write a video of a red and a blue square, and a CSV file with their boxes in two frames."""
     frames = np.full((12, 36, 64, 3), 30, np.uint8)
     for name, left in LEFT.items():
         frames[:, 10 : 10 + SIDE, left : left + SIDE] = COLORS[name]
@@ -142,7 +142,7 @@ def test_each_box_gets_its_own_action_in_video_and_table(packed: PackedSet, vide
     with av.open(str(out)) as container:
         images = [frame.to_ndarray(format="rgb24") for frame in container.decode(video=0)]
     assert len(images) == 12 and images[0].shape == (480, 852, 3)
-    # The blue square is where it was, and its frame has another color.
+    # The blue square is unchanged, and its outline has a different color.
     scale = 480 / 36
     middle = images[5][round(18 * scale), round(48 * scale)].astype(int)
     edge = images[5][round(18 * scale), round(40 * scale) + 1].astype(int)
@@ -150,7 +150,7 @@ def test_each_box_gets_its_own_action_in_video_and_table(packed: PackedSet, vide
 
 
 @pytest.mark.slow
-def test_frames_of_a_list_are_the_videos_whatever_rate_the_training_stored(
+def test_listed_frame_numbers_refer_to_the_video_regardless_of_the_training_frame_rate(
     packed: PackedSet, video: Path, tmp_path: Path
 ) -> None:
     out = tmp_path / "shown.mp4"
@@ -161,7 +161,7 @@ def test_frames_of_a_list_are_the_videos_whatever_rate_the_training_stored(
 
 
 @pytest.mark.slow
-def test_what_cannot_be_drawn_is_said(packed: PackedSet, video: Path, tmp_path: Path, capsys) -> None:
+def test_invalid_boxes_and_output_paths_are_refused(packed: PackedSet, video: Path, tmp_path: Path, capsys) -> None:
     (tmp_path / "empty.csv").write_text("frame,x1,y1,x2,y2\n")
     assert predict(packed, video, "--boxes", str(tmp_path / "empty.csv")) == 2
     assert "no boxes to classify" in capsys.readouterr().err
@@ -170,7 +170,7 @@ def test_what_cannot_be_drawn_is_said(packed: PackedSet, video: Path, tmp_path: 
     assert "pixels.csv:2: " in capsys.readouterr().err
     assert predict(packed, video, "--boxes", str(tmp_path / "boxes.csv"), "--output", "video.avi") == 2
     assert ".mp4" in capsys.readouterr().err
-    # The table beside the video would take the place of the list.
+    # The table that is written next to the video would overwrite the input boxes.
     given = (tmp_path / "boxes.csv").read_text()
     assert predict(packed, video, "--boxes", str(tmp_path / "boxes.csv"), "--output", str(tmp_path / "boxes.mp4")) == 2
     assert "boxes.csv" in capsys.readouterr().err and (tmp_path / "boxes.csv").read_text() == given
@@ -178,7 +178,7 @@ def test_what_cannot_be_drawn_is_said(packed: PackedSet, video: Path, tmp_path: 
 
 @pytest.mark.slow
 @pytest.mark.media
-def test_a_detector_of_the_hub_looks_for_people(packed: PackedSet, media: Path, tmp_path: Path) -> None:
+def test_a_person_detector_from_the_hub_proposes_the_boxes(packed: PackedSet, media: Path, tmp_path: Path) -> None:
     video, out = media / "jhmdb/videos/wave/TrumanShow_wave_u_nm_np1_fr_med_0.mp4", tmp_path / "shown.mp4"
     boxes = ("--boxes", "facebook/detr-resnet-50", "--output", str(out), "--top", "1", "--every", "0.4")
     assert predict_with_format(packed, video, {"short_side": 240}, *boxes) == 0
@@ -186,12 +186,12 @@ def test_a_detector_of_the_hub_looks_for_people(packed: PackedSet, media: Path, 
         rows = list(csv.DictReader(file))
     annotated = np.array([[134 / 320, 94 / 240, 200 / 320, 239 / 240]])
     actual = [np.array([[float(row[name]) for name in ("x1", "y1", "x2", "y2")]]) for row in rows]
-    # The median, because on some frames DETR covers only half of the person.
+    # Use the median, because DETR covers only half of the person in some frames.
     assert len(actual) == 3 and np.median([overlap(box, annotated) for box in actual]) > 0.7
 
 
 class ColorHead(RoIHead):
-    """Scores each box with its mean color in [0, 1]. If it proposes boxes, they are the two halves of the frame."""
+    """A head that scores each box with its mean color in [0, 1], and proposes the two halves of the frame as boxes."""
 
     def __init__(self, proposes_boxes: bool) -> None:
         torch.nn.Module.__init__(self)
@@ -230,7 +230,7 @@ def detect(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., pd.
     return run
 
 
-def test_listed_boxes_are_classified_at_their_frames_and_reported_on_the_clock_of_a_player(detect, tmp_path) -> None:
+def test_listed_boxes_are_classified_at_their_frames_and_reported_in_playback_time(detect, tmp_path) -> None:
     rows = ["14,0.1,0.2,0.4,0.9,0.7", "4,,,,,", "0,0.1,0.2,0.4,0.9,", "0,0.6,0.1,0.9,0.8,0.3", "16,0,0,1,1,"]
     (tmp_path / "boxes.csv").write_text("\n".join(["frame,x1,y1,x2,y2,score", *rows]))
     table = detect("detection", str(tmp_path / "boxes.csv"), fps=5.0)
@@ -259,7 +259,7 @@ def test_boxes_are_refused_for_models_that_cannot_use_them(detect, tmp_path: Pat
             detection.detect_actions(meter, tmp_path / "colors.mkv", "persons", tmp_path / "out.mp4")
 
 
-def test_listed_times_are_on_the_clock_of_a_player_and_duplicates_count_once(tmp_path: Path) -> None:
+def test_listed_times_are_playback_times_and_duplicates_count_once(tmp_path: Path) -> None:
     rows = ["z.mp4,2,0,0,1,1", "a.mp4,3.5,0.1,0.2,0.4,0.9", "a.mp4,3.5,0.1,0.2,0.4,0.9"]
     (tmp_path / "boxes.csv").write_text("\n".join(["path,time,x1,y1,x2,y2", *rows]))
     (boxes,) = detection.read_boxes(tmp_path / "boxes.csv", Path("a.mkv"), fps=6, source_fps=30, start_offset=1.5)

@@ -50,7 +50,7 @@ def encode_level() -> float:
     return Encoders(["probe"], CLIPS, CPU).encode_clips([{"probe": VIEW}])[0]["probe.level"].item()
 
 
-def test_a_plugin_is_frozen_and_initialized_alike_every_time(write_plugin):
+def test_a_plugin_is_frozen_and_initialized_deterministically(write_plugin):
     load_encoder_plugins([write_plugin("level.py", PLUGIN)])
     options = EncoderOptions(backbone="owner/name", window=2.0)
     first = Encoders(["probe"], options, CPU).modules["probe"]
@@ -124,7 +124,9 @@ OFFSET = int(Path(__file__).with_name("offset.txt").read_text())
     ],
     ids=["code", "import", "data"],
 )
-def test_an_edit_takes_a_restart(write_plugin, tmp_path, monkeypatch, name, text, level, is_imported_by_user):
+def test_editing_a_plugin_requires_a_restart(
+    write_plugin, tmp_path, monkeypatch, name, text, level, is_imported_by_user
+):
     monkeypatch.setattr(sys, "dont_write_bytecode", False)
     write_plugin("level_gain.py", "GAIN = 2")
     write_plugin("offset.txt", "1")
@@ -153,7 +155,7 @@ def test_an_edit_takes_a_restart(write_plugin, tmp_path, monkeypatch, name, text
     assert encode_level() == level and encoder_identity("probe", CLIPS) != identity
 
 
-def test_a_module_that_was_edited_before_the_plugin_imports_it_takes_a_restart(write_plugin, tmp_path, monkeypatch):
+def test_editing_a_module_before_the_plugin_imports_it_requires_a_restart(write_plugin, tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "dont_write_bytecode", False)
     monkeypatch.syspath_prepend(write_plugin("level_gain.py", "GAIN = 2").parent)
     importlib.import_module("level_gain")
@@ -168,7 +170,7 @@ def test_a_module_that_was_edited_before_the_plugin_imports_it_takes_a_restart(w
     assert encode_level() == 71
 
 
-def test_a_new_identity_takes_a_restart(write_plugin):
+def test_a_changed_encoder_identity_requires_a_restart(write_plugin):
     weights = write_plugin("weights.txt", "1")
     path = write_plugin("level.py", PLUGIN.replace('"v1"', f"open({str(weights)!r}).read()"))
     load_encoder_plugins([path])
@@ -178,7 +180,7 @@ def test_a_new_identity_takes_a_restart(write_plugin):
 
 
 @pytest.mark.parametrize("name", ["moved/level.py", "renamed_level.py"])
-def test_a_copy_of_a_plugin_takes_a_restart_and_keeps_its_cache_key(write_plugin, tmp_path, name):
+def test_a_copy_of_a_plugin_requires_a_restart_and_keeps_its_cache_key(write_plugin, tmp_path, name):
     load_encoder_plugins([write_plugin("level.py", PLUGIN)])
     key = encoder_record("probe", CLIPS, FORMAT).key
     copy = write_plugin(name, PLUGIN)
@@ -190,7 +192,7 @@ def test_a_copy_of_a_plugin_takes_a_restart_and_keeps_its_cache_key(write_plugin
     assert encoder_record("probe", CLIPS, FORMAT).key == key
 
 
-def test_an_edited_model_takes_a_restart(write_plugin):
+def test_an_edited_model_requires_a_restart(write_plugin):
     code = """
 from torch import nn
 from flowdistill import register_model
@@ -208,7 +210,7 @@ def one_layer(num_classes, in_channels):
 
 @pytest.mark.parametrize("place", ["import torch", "self.layer = torch.nn.Linear(1, 4)"])
 @pytest.mark.parametrize("name", ["a/lab/w[1].txt", "a/w.txt", "w.txt"])
-def test_an_encoder_is_told_to_declare_the_file_that_it_reads(write_plugin, tmp_path, name, place):
+def test_an_encoder_must_declare_the_files_that_it_reads(write_plugin, tmp_path, name, place):
     (tmp_path / "a/lab").mkdir(parents=True)
     weights = write_plugin(name, "1")
     code = PLUGIN.replace('{"code": "v1"}', "{}").replace(place, f"{place}; open({str(weights)!r}).close()")

@@ -1,4 +1,4 @@
-"""Fit models of events on rendered recordings, and check their predictions for new recordings against the truth."""
+"""Fit event models on rendered recordings, and compare their predictions for new recordings with the ground truth."""
 
 import re
 import subprocess
@@ -62,7 +62,7 @@ def predicted_bouts(result: flowdistill.FitResult) -> list[tuple[float, float]]:
     return [(event.start, event.end) for event in timeline.events]
 
 
-def test_freezing_is_timed_more_finely_than_a_step_and_runs_no_network(freezing):
+def test_freezing_is_detected_at_sub_step_resolution_without_running_a_network(freezing):
     np.testing.assert_allclose(predicted_bouts(freezing), NEW_BOUTS, atol=0.14)
     assert set(freezing.model.model.encoders.modules) == {"change", "scene"}
     assert read_results(freezing.weights).models["changed pixels"]["accuracy"] > 0.95
@@ -134,13 +134,13 @@ def test_unfamiliar_time_is_reported_in_seconds(freezing, tmp_path, caplog):
     assert re.search(r"dark\.mp4\D+3\D+3 s", caplog.text)
 
 
-def test_features_over_time_are_those_that_the_model_was_trained_on(freezing, tmp_path):
+def test_features_over_time_equal_the_training_features(freezing, tmp_path):
     video = write_video(tmp_path / "start.mp4", render(BOUTS, 32)[: 10 * FPS])
     assert main(["features", str(freezing.run), str(video), "--stride", "5", "-o", str(tmp_path / "out")]) == 0
 
     stored = flowdistill.RunFeatures(freezing.run)
     expected = np.hstack([stored[feature.name] for feature in freezing.model.config.features])
-    # Rows last 1/3 s and steps 1/2 s, so the first and the last row of each second lie within its two steps.
+    # Rows last 1/3 s and steps 1/2 s, so the first and last row of each second each fall within a single step.
     written = np.delete(np.load(tmp_path / "out/start.npy"), np.s_[1::3], axis=0)
     np.testing.assert_array_equal(written[:12], expected[:12])
 

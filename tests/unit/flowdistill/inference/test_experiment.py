@@ -1,4 +1,4 @@
-"""A trained experiment in Python: frames give what a file of these frames gives."""
+"""Test the Python API of a trained experiment. An array of frames must give the same results as a video file."""
 
 import dataclasses
 import io
@@ -47,13 +47,13 @@ def experiment(tmp_path_factory: pytest.TempPathFactory) -> Predictor:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("device", ["cuda:1", "gpu", torch.device("cpu")])
-def test_a_device_is_not_silently_taken_for_another(tmp_path: Path, device: object) -> None:
+def test_an_unknown_device_is_refused(tmp_path: Path, device: object) -> None:
     trained(tmp_path / "output", "baseline")
     with pytest.raises(UserError, match="'auto', 'cpu' or 'cuda'"):
         load_model("baseline", tmp_path / "output", device=device)  # type: ignore[arg-type]
 
 
-def test_frames_and_a_file_of_them_are_seen_alike(experiment: Predictor, tmp_path: Path) -> None:
+def test_frames_and_a_video_file_give_the_same_prediction(experiment: Predictor, tmp_path: Path) -> None:
     assert "baseline" in repr(experiment) and isinstance(experiment.model, torch.nn.Module)
     write_video(FRAMES, 25.0, tmp_path / "x.mkv")
     from_frames = experiment.predict(FRAMES, num_clips=2)
@@ -69,11 +69,11 @@ def test_frames_and_a_file_of_them_are_seen_alike(experiment: Predictor, tmp_pat
 
 
 @pytest.mark.slow
-def test_features_are_the_networks_activations_of_the_center(tmp_path: Path) -> None:
+def test_features_are_the_activations_of_the_center_crop(tmp_path: Path) -> None:
     experiment, network = trained(tmp_path / "output", "baseline")
     actual = experiment.features(FRAMES, layer="logits", num_clips=3)
     assert actual.shape == (3, len(CLASSES)) and actual.dtype == torch.float32
-    # Frames as high as the recipe's short side: a clip is a plain cut. JPEG changes them a little.
+    # The frames already have the recipe's short side, so a clip is a plain crop, apart from JPEG artifacts.
     top, left = round((HEIGHT - 32) / 2), round((WIDTH - 32) / 2)
     cut = torch.from_numpy(FRAMES[:8, top : top + 32, left : left + 32]).permute(3, 0, 1, 2)[None] / 127.5 - 1
     with torch.no_grad():
@@ -87,7 +87,7 @@ def test_features_are_the_networks_activations_of_the_center(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-def test_an_array_of_frames_is_read_at_its_rate(tmp_path: Path) -> None:
+def test_an_array_of_frames_is_sampled_according_to_its_frame_rate(tmp_path: Path) -> None:
     experiment, network = trained(tmp_path / "output", "baseline", sampling={"fps": 10.0})
 
     def expected(frames: list[int]) -> torch.Tensor:
@@ -96,7 +96,7 @@ def test_an_array_of_frames_is_read_at_its_rate(tmp_path: Path) -> None:
         with torch.no_grad():
             return network(cut)
 
-    # Eight frames a tenth of a second apart: every second frame of 20 a second, every frame of an array of no rate.
+    # A clip has 8 frames at 10 fps: every second frame of a 20 fps array, or every frame if no rate is given.
     for rate, frames in ((20.0, [*range(2, 18, 2)]), (None, [*range(6, 14)])):
         actual = experiment.features(FRAMES, layer="logits", fps=rate)
         tolerance = 0.1 * float(actual.abs().max())
@@ -108,9 +108,9 @@ def test_an_array_of_frames_is_read_at_its_rate(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_flow_network_gets_its_flow(tmp_path: Path) -> None:
+def test_flow_is_computed_for_a_flow_network(tmp_path: Path) -> None:
     experiment, _ = trained(tmp_path / "output", "teacher", "flow")
-    # It is made on the device that the caller has chosen for the network.
+    # Flow is computed on the device that the caller chose for the network.
     assert experiment.adapter.trained.device.type == "cpu"
     moving = experiment.features(FRAMES, layer="logits")
     still = experiment.features(np.repeat(FRAMES[:1], 20, axis=0), layer="logits")
@@ -118,11 +118,11 @@ def test_a_flow_network_gets_its_flow(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("modality", ["rgb", "flow"])
-def test_a_stream_is_evaluated_window_by_window_as_its_frames_are(tmp_path: Path, modality: str) -> None:
-    # Names under which random networks are not sure of one class.
+def test_each_window_of_a_stream_equals_a_prediction_on_its_frames(tmp_path: Path, modality: str) -> None:
+    # The names seed the weights. These ones give networks whose probabilities are not saturated.
     experiment, _ = trained(tmp_path / "output", {"rgb": "b", "flow": "t"}[modality], modality)
     actual = list(experiment.stream(iter(FRAMES), every=6 / 25))
-    # Clips of 8 frames.
+    # Each clip has 8 frames.
     assert [one.second for one in actual] == [8 / 25, 14 / 25, 20 / 25] and actual[0].num_frames == 8
     for one in actual:
         end = round(25 * one.second)
@@ -135,7 +135,7 @@ def test_a_stream_is_evaluated_window_by_window_as_its_frames_are(tmp_path: Path
     assert [one.num_frames for one in experiment.stream(FRAMES, window=12 / 25)] == [12]
 
 
-def test_a_stream_keeps_no_frame_that_it_has_left(experiment: Predictor) -> None:
+def test_a_stream_releases_past_frames(experiment: Predictor) -> None:
     alive: list[weakref.ref[np.ndarray]] = []
 
     def camera() -> Iterator[np.ndarray]:
@@ -148,17 +148,17 @@ def test_a_stream_keeps_no_frame_that_it_has_left(experiment: Predictor) -> None
     assert len(list(experiment.stream(camera(), every=4))) == 2
 
 
-def test_a_stream_is_taken_at_the_rate_of_the_trainings_frames(experiment: Predictor) -> None:
+def test_a_stream_is_resampled_to_the_training_frame_rate(experiment: Predictor) -> None:
     config = experiment.config.model_copy(update={"frame_format": FrameFormat(short_side=HEIGHT, fps=5.0)})
     slow = Predictor(ClipAdapter(dataclasses.replace(experiment.adapter.trained, config=config)))
-    # Eight frames at 5 a second are the first sixteen at 10, every second of them.
+    # Eight frames at 5 fps are every second frame of the first sixteen at 10 fps.
     first = next(slow.stream(FRAMES, fps=10.0))
     expected = next(experiment.stream(FRAMES[0::2]))
     assert first.second == 1.6
     np.testing.assert_allclose(first.probabilities, expected.probabilities, atol=0.05)
 
 
-def test_a_stream_that_cannot_be_evaluated_is_refused(experiment: Predictor) -> None:
+def test_invalid_stream_arguments_and_frames_are_refused(experiment: Predictor) -> None:
     for words, message in (
         ({"every": 0}, "every"),
         ({"window": 0}, "window"),
@@ -173,7 +173,7 @@ def test_a_stream_that_cannot_be_evaluated_is_refused(experiment: Predictor) -> 
         next(experiment.stream([FRAMES[0], FRAMES[1][:20]]))
 
 
-def test_a_file_of_weights_is_enough(experiment: Predictor, tmp_path: Path) -> None:
+def test_a_model_loads_from_a_weights_file_alone(experiment: Predictor, tmp_path: Path) -> None:
     (tmp_path / "model.safetensors").write_bytes(experiment.path.read_bytes())
     again = load_model(tmp_path)
     assert again.classes == experiment.classes
@@ -185,7 +185,7 @@ def test_a_file_of_weights_is_enough(experiment: Predictor, tmp_path: Path) -> N
 
 
 @pytest.mark.slow
-def test_weights_alone_see_a_video_at_the_rate_of_their_training(tmp_path: Path) -> None:
+def test_a_standalone_weights_file_resamples_video_to_its_training_frame_rate(tmp_path: Path) -> None:
     trained(tmp_path / "output", "baseline")
     (weights,) = (tmp_path / "output").rglob("weights.safetensors")
     write_video(FRAMES, 10.0, tmp_path / "x.mkv")
@@ -197,7 +197,7 @@ def test_weights_alone_see_a_video_at_the_rate_of_their_training(tmp_path: Path)
         assert predictor.predict(tmp_path / "x.mkv", num_clips=1).num_frames == num_frames
 
 
-def test_what_is_no_video_is_refused(experiment: Predictor) -> None:
+def test_invalid_videos_and_arguments_are_refused(experiment: Predictor) -> None:
     for words in ({"num_clips": 0}, {"num_clips": "all"}, {"num_crops": 2}):
         with pytest.raises(UserError, match="num_clips"):
             experiment.predict(FRAMES, **words)
@@ -238,7 +238,7 @@ def test_only_predict_takes_several_clips_by_default() -> None:
     ("training", "fps"),
     [({}, 25), ({"fps": 12.0}, 12), ({"sampling": {"fps": 8.0}}, 8), ({"frame_format": FrameFormat(fps=6.0)}, 6)],
 )
-def test_frames_are_assumed_to_have_the_rate_of_the_training(training: dict, fps: float) -> None:
+def test_frames_default_to_the_training_frame_rate(training: dict, fps: float) -> None:
     meter = color_meter(**training)
     assert meter.read(FRAMES).fps == fps
     # Windows and intervals are never shorter than one frame.
@@ -247,7 +247,7 @@ def test_frames_are_assumed_to_have_the_rate_of_the_training(training: dict, fps
 
 
 @pytest.mark.parametrize(("fps", "warns"), [(3.7, True), (3.75, False), (60, False)])
-def test_a_video_with_less_than_half_the_rate_of_the_clips_gets_a_warning(fps: float, warns: bool, caplog) -> None:
+def test_a_video_with_less_than_half_the_training_frame_rate_gets_a_warning(fps: float, warns: bool, caplog) -> None:
     resampled = FORMAT.model_copy(update={"fps": 30.0})
     color_meter().read(FRAMES, 0.4)
     color_meter({"spacing": "segments"}, frame_format=resampled).read(FRAMES, fps)
@@ -269,7 +269,7 @@ def test_a_flow_probe_returns_the_times_of_the_middle_clip() -> None:
     np.testing.assert_allclose(8 * flow.seconds, [8, 9, 10, 11])
 
 
-def test_calls_that_do_not_suit_the_model_are_refused() -> None:
+def test_calls_that_the_model_does_not_support_are_refused() -> None:
     for topic, call in {
         "classifier": lambda: color_meter(task=None).predict(FRAMES),
         "layer": lambda: color_meter().features(FRAMES, branch="motion"),
@@ -289,7 +289,7 @@ def test_rates_and_durations_must_be_positive_and_finite(value: float) -> None:
             color_meter().stream(FRAMES, **{name: value})
 
 
-def test_a_wrong_path_is_told_apart_from_an_untrained_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_wrong_path_is_distinguished_from_an_untrained_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for folder in (Path("empty"), Path("started"), Layout(Path("output")).experiment("started", 1, 0)):
         folder.mkdir(parents=True)

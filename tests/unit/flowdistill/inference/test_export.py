@@ -1,4 +1,4 @@
-"""The export command: safetensors, the model card, and ONNX that onnxruntime computes as torch does."""
+"""Test the export command: safetensors, the model card, and parity between ONNX Runtime and PyTorch."""
 
 import json
 import math
@@ -44,7 +44,7 @@ from pipeline_lib.utils.errors import UserError
 
 
 def trained(root: Path, **sampling: object) -> torch.nn.Module:
-    """A run with everything that the trainer writes into its weights, and one evaluation."""
+    """Save a run with all the metadata that the trainer writes, and with one evaluation."""
     layout = Layout(root)
     spec = training_spec("d3d")
     recipe = spec.recipe
@@ -58,7 +58,7 @@ def trained(root: Path, **sampling: object) -> torch.nn.Module:
 
 
 @pytest.mark.slow
-def test_an_export_holds_the_network_its_model_card_and_checked_onnx(
+def test_an_export_contains_the_weights_a_model_card_and_a_verified_onnx_model(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     network = trained(tmp_path)
@@ -80,7 +80,7 @@ def test_an_export_holds_the_network_its_model_card_and_checked_onnx(
         expected = network(torch.from_numpy(clip)).numpy()
     assert actual.shape == (3, len(CLASSES))
     np.testing.assert_allclose(actual, expected, atol=1e-3 * np.abs(expected).max())
-    # Length and size are free too, TensorFlow's padding notwithstanding.
+    # The time and spatial axes are dynamic too, despite TensorFlow-style padding.
     assert session.get_inputs()[0].shape == ["batch", 3, "frames", "height", "width"]
     for shape in ((1, 3, 5, 45, 50), (2, 3, 21, 64, 39)):
         clip = np.random.default_rng(1).uniform(-1, 1, shape).astype(np.float32)
@@ -107,16 +107,14 @@ def _run_the_model_cards_code(out: Path) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 6, 7, 8, 13])
-def test_what_a_traced_head_weighs_is_the_mean_over_its_windows(size: int) -> None:
+def test_the_window_weights_of_a_traced_head_equal_average_pooling(size: int) -> None:
     values = torch.rand(1, 1, size, generator=torch.Generator().manual_seed(size))
     windows = torch.nn.functional.avg_pool1d(values, min(7, size), 1).mean()
     torch.testing.assert_close((values[0, 0] * window_weights(size, 7)).sum(), windows)
 
 
 @pytest.mark.slow
-def test_an_axis_that_the_network_fixes_is_named_with_the_reason(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_fixed_axis_is_reported_with_the_reason(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     layout = Layout(tmp_path)
     spec = training_spec("r2d")
     model = ModelConfig(name="r2d_18", options={"num_frames": 8, "width": 4})
@@ -146,7 +144,7 @@ def test_the_model_card_names_data_and_teacher(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_model_card_of_a_network_without_a_classifier_shows_what_it_can(tmp_path: Path) -> None:
+def test_the_model_card_of_a_network_without_a_classifier_has_a_working_example(tmp_path: Path) -> None:
     layout = make_tree(tmp_path)
     plain = training_spec("pretrained")
     recipe = plain.recipe.model_copy(update={"sync_bn": True})
@@ -168,7 +166,7 @@ def test_the_model_card_of_a_network_without_a_classifier_shows_what_it_can(tmp_
 
 
 @pytest.mark.slow
-def test_a_file_that_says_how_frames_were_scaled_needs_no_frames_shards_for_its_model_card(tmp_path: Path) -> None:
+def test_the_model_card_needs_no_shards_if_the_weights_record_the_frame_format(tmp_path: Path) -> None:
     trained(tmp_path)
     weights = Layout(tmp_path).weights("d3d", "1", "0")
     tensors, metadata = load_weights(weights)
@@ -180,13 +178,13 @@ def test_a_file_that_says_how_frames_were_scaled_needs_no_frames_shards_for_its_
     assert "8 fps" in model_card and 'load_model("model.safetensors")' in model_card
 
 
-def test_a_network_that_is_not_trained_cannot_be_exported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_untrained_network_cannot_be_exported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     make_run(Layout(tmp_path), with_tiny_model(training_spec("d3d")))
     assert main(["export", "s3dg_flow", "--root", str(tmp_path)]) == 2
     assert f"{tmp_path}: d3d/1-0" in capsys.readouterr().err
 
 
-def test_an_ensemble_names_each_members_weights_as_an_option(tmp_path: Path) -> None:
+def test_the_error_for_an_ensemble_lists_the_weights_of_each_member(tmp_path: Path) -> None:
     layout = Layout(tmp_path)
     write_checked_json(layout.metrics("both", 1, 0, "one"), {"metrics": {}, "members": ["rgb/1-0", "flow/1-0"]})
     with pytest.raises(UserError) as caught:
@@ -194,7 +192,7 @@ def test_an_ensemble_names_each_members_weights_as_an_option(tmp_path: Path) -> 
     assert f"--weights {layout.weights('rgb', 1, 0)} --weights {layout.weights('flow', 1, 0)}`" in str(caught.value)
 
 
-def test_an_export_without_onnx_needs_no_onnx(tmp_path: Path) -> None:
+def test_a_weights_only_export_contains_the_weights_and_the_model_card(tmp_path: Path) -> None:
     trained(tmp_path)
     assert (
         main(
@@ -207,9 +205,7 @@ def test_an_export_without_onnx_needs_no_onnx(tmp_path: Path) -> None:
     assert all(fact in model_card for fact in ("40–40 px", "video_top1 0.75", "0.1.0", "(B, 3, 8, 32, 32)"))
 
 
-def test_an_export_leaves_the_readme_of_another_folder_alone(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_an_export_does_not_overwrite_an_unrelated_readme(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     make_run(Layout(tmp_path), with_tiny_model(training_spec("d3d")))
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine" / "README.md").write_text("my project")
@@ -228,7 +224,7 @@ def test_an_export_leaves_the_readme_of_another_folder_alone(
 
 
 @pytest.mark.slow
-def test_the_model_card_says_how_resized_crops_were_taken(tmp_path: Path) -> None:
+def test_the_model_card_describes_random_resized_crops(tmp_path: Path) -> None:
     trained(tmp_path)
     weights = Layout(tmp_path).weights("d3d", "1", "0")
     tensors, metadata = load_weights(weights)
@@ -245,7 +241,7 @@ def test_the_model_card_says_how_resized_crops_were_taken(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-def test_the_model_card_says_which_frames_were_taken_and_how_they_were_resized(tmp_path: Path) -> None:
+def test_the_model_card_describes_frame_sampling_and_resizing(tmp_path: Path) -> None:
     def model_card(name: str, **sampling: object) -> str:
         trained(tmp_path / name, **sampling)
         assert main(["export", "d3d", "--root", str(tmp_path / name), "--no-onnx", "--no-pytorch"]) == 0
@@ -262,7 +258,7 @@ def test_the_model_card_says_which_frames_were_taken_and_how_they_were_resized(t
 
 
 @pytest.mark.parametrize(("kernel", "stride"), [(1, 1), (1, 2), (2, 2), (3, 1), (3, 2), (7, 2)])
-def test_traced_padding_follows_tensorflows_same_rule(kernel: int, stride: int) -> None:
+def test_traced_padding_matches_tensorflow_same_padding(kernel: int, stride: int) -> None:
     for size in range(1, 12):
         total = max((math.ceil(size / stride) - 1) * stride + kernel - size, 0)
         assert same_pads([size, 5], [kernel, 1], [stride, 1]) == [0, 0, total // 2, math.ceil(total / 2)]

@@ -1,4 +1,4 @@
-"""Every format of an export gives the loaded model's outputs, in a process that cannot import this package."""
+"""Check that every export format reproduces the loaded model, in a process that cannot import this package."""
 
 import re
 import subprocess
@@ -104,7 +104,7 @@ def check_cards(exports: dict[Path, Predictor], num_formats: int, monkeypatch: p
         assert np.abs(outputs - expected).max() < 1e-4 * np.abs(expected).max(), folder
 
 
-def test_an_export_holds_the_loaded_weights_and_counts_a_pair_as_two_frames(tmp_path):
+def test_an_export_contains_the_loaded_weights_and_counts_a_pair_as_two_frames(tmp_path):
     loaded = trained(tmp_path, "motion_net_small", {"width": 2}, **PAIRS)
     trained(tmp_path, "motion_net_small", {"width": 2}, **PAIRS)
     loaded.export(tmp_path / "export", pytorch=False)
@@ -113,7 +113,7 @@ def test_an_export_holds_the_loaded_weights_and_counts_a_pair_as_two_frames(tmp_
 
 
 @pytest.mark.slow
-def test_an_export_holds_the_loaded_model_of_frame_pairs_even_after_a_new_training(tmp_path, monkeypatch):
+def test_an_export_contains_the_loaded_frame_pair_model_even_after_retraining(tmp_path, monkeypatch):
     loaded = trained(tmp_path, "motion_net_small", {"width": 2}, **PAIRS)
     assert trained(tmp_path, "motion_net_small", {"width": 2}, **PAIRS).digest != loaded.digest
     loaded.export(tmp_path / "export")
@@ -137,7 +137,7 @@ def test_a_failed_export_leaves_the_earlier_one_unchanged(tmp_path):
 
 
 @pytest.mark.slow
-def test_torchvision_loads_its_models(tmp_path, monkeypatch):
+def test_torchvision_loads_exported_torchvision_models(tmp_path, monkeypatch):
     mvit = {"depths": [1, 1], "width": 8, "num_frames": 4, "side": 32}
     swin = {"depths": [1, 1], "width": 8, "num_heads": [1, 2], "window": [2, 4, 4]}
     cases = [("r2plus1d_18", {}, "rgb", 4), ("s3d", {}, "flow", 8), ("mvit_v2_s", mvit, "rgb", 4)]
@@ -163,7 +163,7 @@ def test_timm_and_transformers_load_hub_students(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_two_stream_model_that_torchvision_cannot_build_still_gets_a_program(tmp_path, monkeypatch):
+def test_a_two_stream_model_that_torchvision_cannot_build_is_still_exported_with_torch_export(tmp_path, monkeypatch):
     predictor = trained(tmp_path, "torchvision/r3d_18", {"width": 4}, "rgb+flow")
     assert "torchvision_model" not in predictor.export(tmp_path / "export")
     check_cards({tmp_path / "export": predictor}, 2, monkeypatch)
@@ -189,7 +189,7 @@ def with_head(root: Path, objective: Objective) -> Predictor:
 
 
 @pytest.mark.slow
-def test_the_cards_of_detectors_and_flow_probes_run(tmp_path, monkeypatch):
+def test_the_model_card_examples_of_detectors_and_flow_probes_run(tmp_path, monkeypatch):
     objectives = [
         Detection(endpoint="res4"),
         JointDetection(endpoint="res4", image_depth=18, image_width=4, image_init="random"),
@@ -224,7 +224,7 @@ def test_imported_weights_are_exported_unchanged(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_torchvisions_s3d_pools_a_long_clip_as_the_trained_model_does(tmp_path):
+def test_torchvision_s3d_pools_a_long_clip_like_the_trained_model(tmp_path):
     predictor = trained(tmp_path, "torchvision/s3d", {}, num_frames=24)
     script = run_script(export_native(predictor.adapter.trained, tmp_path).script)
 
@@ -276,7 +276,7 @@ def test_the_torchvision_script_reproduces_the_model_and_its_normalization(
     torch.testing.assert_close(script["classify"](script["load"](tmp_path), clips), network(2 * clips - 1))
 
 
-def test_a_hub_student_is_exported_in_the_format_of_transformers(tmp_path, monkeypatch):
+def test_a_hub_student_is_exported_in_transformers_format(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     model = ModelConfig(name="hub", options={"backbone": tiny_backbone("vit", tmp_path / "pretrained")})
     predictor = color_meter(network=build_network(model, 3, "rgb"), model=model)

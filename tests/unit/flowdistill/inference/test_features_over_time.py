@@ -1,4 +1,4 @@
-"""Features over time: where their windows lie, resuming, and the files of `flowdistill features`."""
+"""Test features over time: window placement, resuming, and the files that `flowdistill features` writes."""
 
 import json
 import os
@@ -27,13 +27,13 @@ FRAMES = frames_of(1, 30, HEIGHT, WIDTH)
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("rate", "fps"), [("10", None), ("30000/1001", 12.0)])
-def test_windows_lie_at_their_times_and_a_killed_scan_resumes(tmp_path: Path, rate: str, fps: float | None) -> None:
+def test_windows_match_their_timestamps_and_a_killed_scan_resumes(tmp_path: Path, rate: str, fps: float | None) -> None:
     # The gray level is twice the time in seconds.
     clock = f"color=s=32x32:r={rate}:d=100,format=gray,geq=lum=2*T,format=yuv420p"
     command = [ffmpeg_executable(), "-v", "error", "-f", "lavfi", "-i", clock, "-crf", "5", "-g", "50"]
     subprocess.run([*command, tmp_path / "a.mp4"], check=True)
     reader = VideoReader(tmp_path / "a.mp4", 1)
-    # With this track beside it, the other's frames have to be scaled down.
+    # With this track present, the frames of the other track have to be downscaled.
     larger_format = FrameFormat(short_side=32, jpeg_quality=100)
     larger = WindowedModel(4.0, larger_format, lambda _, starts: iter(np.zeros((len(starts), 1), np.float32)))
     computed = []
@@ -63,7 +63,9 @@ def test_windows_lie_at_their_times_and_a_killed_scan_resumes(tmp_path: Path, ra
 
 
 @pytest.mark.slow
-def test_files_are_finished_once_and_never_mixed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_finished_files_are_reused_and_different_settings_are_never_mixed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     make_run(Layout(Path("output")), training_spec("b"))
     write_video(FRAMES, 25.0, Path("long.mkv"))
@@ -89,18 +91,18 @@ def test_files_are_finished_once_and_never_mixed(tmp_path: Path, monkeypatch: py
 
 
 @pytest.mark.slow
-def test_a_backbone_gives_features(tmp_path: Path) -> None:
+def test_features_can_be_extracted_with_a_backbone(tmp_path: Path) -> None:
     write_video(FRAMES, 25.0, tmp_path / "long.mkv")
     backbone = tiny_backbone("vit", tmp_path / "vit")
     assert main(["features", backbone, str(tmp_path / "long.mkv"), "-o", str(tmp_path / "features")]) == 0
     features = np.load(tmp_path / "features/long.npy")
-    # The class token, the mean token, and the tokens that move.
+    # The features concatenate the class token, the mean token and the moving tokens.
     assert features.shape == (2, 3 * 24) and not np.allclose(*features)
 
 
 @pytest.fixture
 def clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Return a video of 6.1 s that shows its own time, and make blocks so short that it has several."""
+    """Return a 6.1 s video that shows its own timestamp, and shorten the blocks so that it spans several."""
     monkeypatch.setattr("flowdistill.inference.features.BLOCK_SECONDS", 1.3)
     monkeypatch.setattr("flowdistill.encoders.rows.BLOCK_ROWS", 4)
     return record(tmp_path / "clock.mkv", clock_frames(61))
@@ -141,7 +143,9 @@ def test_each_model_gets_whole_windows_in_its_own_format_and_a_scan_resumes(cloc
 
 
 @pytest.mark.parametrize(("window", "transpose"), [(None, False), (2.0, True)])
-def test_at_the_ends_fixed_clips_move_inward_and_segments_shrink(clock, window, transpose, tmp_path) -> None:
+def test_fixed_clips_shift_inward_and_segments_shrink_at_the_ends_of_a_video(
+    clock, window, transpose, tmp_path
+) -> None:
     models = [color_meter({"stride": 5}), color_meter({"spacing": "segments", "num_frames": 20})]
     Extractor(models, 4, window, transpose, "cpu", 1).write(clock, tmp_path / "a.npy")
     features = np.load(tmp_path / "a.npy")
@@ -178,7 +182,7 @@ def test_features_are_recomputed_only_for_a_changed_video(tmp_path: Path, caplog
 
 
 @pytest.mark.parametrize("name", ["a.npy", "a.part"])
-def test_a_folder_changes_its_settings_only_while_it_has_no_features(name: str, tmp_path: Path) -> None:
+def test_the_settings_of_a_folder_can_change_only_while_it_has_no_features(name: str, tmp_path: Path) -> None:
     plain, transposed = (Extractor([color_meter()], 4, None, transpose, "cpu", 1) for transpose in (False, True))
     transposed.claim(tmp_path)
     plain.claim(tmp_path)
@@ -198,7 +202,7 @@ def test_incompatible_settings_are_refused_and_leave_no_files(clock: Path, tmp_p
     assert list(tmp_path.iterdir()) == [clock]
 
 
-def test_hub_models_are_told_apart_from_other_models(tmp_path: Path) -> None:
+def test_hub_models_are_distinguished_from_other_models(tmp_path: Path) -> None:
     others = ["student", "runs/a.safetensors", "torchvision/s3d", "imported/mine", str(tmp_path)]
     assert not any(map(is_backbone, others))
     (tmp_path / "config.json").touch()

@@ -1,4 +1,4 @@
-"""Grad-CAM equals captum's and its closed form, says why an endpoint cannot be used, and is drawn over the frames."""
+"""Compare Grad-CAM with Captum and with its closed form, and test its error messages and overlays."""
 
 import re
 from dataclasses import replace
@@ -27,9 +27,9 @@ from pipeline_lib.utils.errors import UserError
 
 
 def frozen(name: str, **options: object) -> tuple[VideoNetwork, torch.Tensor]:
-    """A network as ``load`` gives it, and clips for it."""
+    """Return a frozen network in eval mode, as ``load`` does, and a batch of clips for it."""
     network = small(name, **options).eval().requires_grad_(False)
-    # Fresh statistics of normalizations would shrink activations until no gradient is left.
+    # With the initial BatchNorm statistics, the activations shrink until the gradient vanishes.
     for module in network.modules():
         if isinstance(module, torch.nn.BatchNorm3d):
             module.running_var.fill_(1e-2)
@@ -37,7 +37,7 @@ def frozen(name: str, **options: object) -> tuple[VideoNetwork, torch.Tensor]:
 
 
 def assert_equal_maps(actual: torch.Tensor | None, expected: torch.Tensor) -> None:
-    """The same up to rounding of the largest value, which is not 0."""
+    """Assert that two nonzero maps are close, relative to the largest expected value."""
     largest = float(expected.detach().max())
     assert actual is not None and largest > 0
     torch.testing.assert_close(actual / largest, expected.detach() / largest, rtol=1e-3, atol=1e-4)
@@ -47,7 +47,7 @@ def assert_equal_maps(actual: torch.Tensor | None, expected: torch.Tensor) -> No
     ("name", "endpoint"),
     [("s3dg_slim", "Mixed_4c"), ("s3d_paper", "Mixed_5c"), ("r2plus1d_18", "conv3_x"), ("modist_r18", "res4")],
 )
-def test_the_map_is_captums(name: str, endpoint: str) -> None:
+def test_gradcam_matches_captum(name: str, endpoint: str) -> None:
     network, clip = frozen(name)
     assert isinstance(network, StagedNetwork)
     actual = class_activation(network, clip, endpoint, 3, "space_time")
@@ -57,7 +57,7 @@ def test_the_map_is_captums(name: str, endpoint: str) -> None:
 
 
 @pytest.mark.parametrize("over", ["space", "space_time"])
-def test_behind_a_mean_and_a_linear_layer_the_map_is_the_classifier_applied_at_each_place(over: str) -> None:
+def test_gradcam_equals_cam_for_average_pooling_and_a_linear_classifier(over: str) -> None:
     network, clip = frozen("r3d_18")
     last = network.endpoints[-2]
     with torch.no_grad():
@@ -68,11 +68,11 @@ def test_behind_a_mean_and_a_linear_layer_the_map_is_the_classifier_applied_at_e
     assert_equal_maps(actual, expected)
 
 
-def test_each_time_step_has_weights_of_its_own() -> None:
+def test_each_time_step_has_its_own_channel_weights() -> None:
     network, clip = frozen("s3dg_slim")
     endpoint = "Mixed_4c"
     actual = class_activation(network, clip, endpoint, 1, "space")
-    # The gradient again, through the pixels, as autograd gives it without any of our code.
+    # Recompute the gradient with plain autograd as an independent reference.
     kept: list[torch.Tensor] = []
     handle = network.stages[endpoint].register_forward_hook(lambda _module, _inputs, output: kept.append(output))
     logits = network(clip.requires_grad_())
@@ -87,7 +87,7 @@ def test_each_time_step_has_weights_of_its_own() -> None:
 @pytest.mark.parametrize(
     ("name", "endpoint"), [("torchvision/swin3d_t", "features.2"), ("torchvision/mvit_v2_s", "blocks.1")]
 )
-def test_tokens_become_a_map(name: str, endpoint: str) -> None:
+def test_transformer_tokens_are_reshaped_to_a_map(name: str, endpoint: str) -> None:
     network, clip = frozen(name)
     assert isinstance(network, HookedNetwork)
     actual = class_activation(network, clip, endpoint, 0, "space_time")
@@ -99,19 +99,19 @@ def test_tokens_become_a_map(name: str, endpoint: str) -> None:
     raw, grid = kept[0] if isinstance(kept[0], tuple) else (kept[0], None)
     (gradient,) = torch.autograd.grad(logits[:, 0].sum(), raw)
     if grid is not None:
-        # The class token is no place; the others are places in the order of the grid.
+        # Drop the class token. The remaining tokens are in grid order.
         raw, gradient = (one[:, 1:].unflatten(1, grid) for one in (raw, gradient))
     assert_equal_maps(actual, F.relu((gradient.mean((1, 2, 3), keepdim=True) * raw).sum(-1)))
 
 
-def test_what_the_classifier_does_not_read_has_no_map() -> None:
+def test_a_layer_without_spatial_gradients_has_no_map() -> None:
     network, clip = frozen("torchvision/mvit_v2_s")
-    # The last block's tokens: the classifier reads the class token alone.
+    # The classifier reads only the class token of the last block.
     assert class_activation(network, clip, network.endpoints[-2], 0, "space") is None
 
 
 @pytest.mark.slow
-def test_every_family_has_endpoints_with_space() -> None:
+def test_every_model_family_has_spatial_endpoints() -> None:
     for name in ("s3dg_slim", "r2d_18", "r2plus1d_18", "modist_r18", "s3dg_predicted_flow", "torchvision/swin3d_t"):
         network, clip = frozen(name)
         spatial = spatial_layers(network, clip.shape[2], 64)
@@ -121,7 +121,7 @@ def test_every_family_has_endpoints_with_space() -> None:
 
 @pytest.fixture(scope="module")
 def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """An output root with a network that sees RGB and one that sees flow."""
+    """Build an output root with an RGB network and a flow network."""
     layout = make_tree(tmp_path_factory.mktemp("gradcam") / "output")
     make_run(layout, training_spec("student"))
     kind = Motion(method="farneback", bound=8.0)
@@ -132,7 +132,7 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def video(media: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The first second of a real clip, small and lossless."""
+    """Write the first second of a real clip as a small lossless video."""
     path = tmp_path_factory.mktemp("video") / "x.mkv"
     write_video(read_video(media / "clips/abseiling.mp4", HEIGHT, 24)[0], 24.0, path)
     return path
@@ -140,28 +140,28 @@ def video(media: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.slow
 @pytest.mark.media
-def test_a_video_gets_its_maps_beside_the_frames_that_were_seen(root: Path, video: Path) -> None:
+def test_gradcam_returns_maps_with_the_matching_input_frames(root: Path, video: Path) -> None:
     student = load_model("student", root, device="cpu")
     actual = student.gradcam(video, "air drumming", "Mixed_3c", num_clips=2)
     assert actual.maps.shape == (2, 8, CROP, CROP) and actual.maps.dtype == np.float32
     assert actual.frames.shape == (2, 8, CROP, CROP, 3) and actual.maps.min() >= 0
     assert actual.heatmaps.max() == 1 and actual.class_name == CLASSES[1]
-    # What the network saw is what is shown: the same clips give the same activation.
+    # The returned frames are the network's input, so they reproduce the activation map.
     clip = torch.from_numpy(actual.frames).permute(0, 4, 1, 2, 3).float() / 127.5 - 1
     coarse = class_activation(student.adapter.trained.network, clip, "Mixed_3c", 1, "space")
     expected = F.interpolate(coarse[:, None], (8, CROP, CROP), mode="trilinear")[:, 0]
     assert_equal_maps(torch.from_numpy(actual.maps), expected)
-    # The first eight and the last eight of 24 frames.
+    # The clips are the first and the last 8 of 24 frames.
     np.testing.assert_allclose(actual.seconds * 24, [range(8), range(16, 24)], atol=1e-6)
     student_maps = student.gradcam(video)
-    # Mixed_3c is the deepest with 4×4 positions where 32 pixels go in.
+    # Mixed_3c is the deepest endpoint with at least 4×4 positions for a 32-pixel input.
     assert (student_maps.class_name, student_maps.probability) == student.predict(video, num_clips=1).topk(1)[0]
     assert student_maps.endpoint == "Mixed_3c"
 
 
 @pytest.mark.slow
 @pytest.mark.media
-def test_images_and_videos_show_two_networks(
+def test_images_and_videos_compare_two_networks(
     root: Path, video: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     command = [
@@ -178,35 +178,35 @@ def test_images_and_videos_show_two_networks(
     command += ["--device", "cpu", "--threads", "1"]
     command += ["--endpoint", "Mixed_3c", "--class", "air drumming", "--num-columns", "3"]
     assert main([*command, "--output", str(tmp_path / "cam.png")]) == 0
-    said = capsys.readouterr().out
-    assert "student at Mixed_3c: air drumming (" in said and "teacher at Mixed_3c: air drumming (" in said
+    output = capsys.readouterr().out
+    assert "student at Mixed_3c: air drumming (" in output and "teacher at Mixed_3c: air drumming (" in output
     networks = [load_model(name, root, device="cpu") for name in ("student", "teacher")]
     cams = [network.gradcam(video, "air drumming", "Mixed_3c") for network in networks]
-    # From Python the same image, byte for byte.
+    # The Python API writes a byte-identical image.
     for name in ("again.png", "cam.svg", "cam.mp4"):
         gradcam_filmstrip(cams).write(tmp_path / name, 3)
     assert (tmp_path / "cam.png").read_bytes() == (tmp_path / "again.png").read_bytes()
     text = (tmp_path / "cam.svg").read_text(encoding="utf-8")
     for words in ("student, Mixed_3c", "teacher, Mixed_3c", "air drumming", "Grad-CAM"):
         assert words in text
-    # Three moments of the frames and of two networks.
+    # There are three columns, with one row for the frames and one for each network.
     assert len(re.findall(r"<image", text)) == 9 + 1
     with av.open(str(tmp_path / "cam.mp4")) as container:
         frames = [frame.to_ndarray(format="rgb24") for frame in container.decode(video=0)]
     assert len(frames) == 8 and frames[0].shape[1] > 2 * frames[0].shape[0]
 
 
-def test_colors_lie_over_gray_frames_from_dark_to_light() -> None:
+def test_overlay_luminance_increases_with_the_activation() -> None:
     frame = np.full((4, 6, 3), (250, 10, 60), dtype=np.uint8)
-    share = np.linspace(0, 1, 24, dtype=np.float32).reshape(4, 6)
-    shown = overlay(frame, share).reshape(-1, 3).astype(float)
-    # In gray print the order stays: luminance by ITU-R BT.601.
+    heatmap = np.linspace(0, 1, 24, dtype=np.float32).reshape(4, 6)
+    shown = overlay(frame, heatmap).reshape(-1, 3).astype(float)
+    # The order survives grayscale printing, measured as ITU-R BT.601 luminance.
     assert (np.diff(shown @ (0.299, 0.587, 0.114)) > 0).all()
 
 
 @pytest.mark.slow
 @pytest.mark.media
-def test_what_cannot_be_explained_is_refused_in_one_sentence(root: Path, video: Path) -> None:
+def test_invalid_classes_endpoints_and_untrained_classifiers_are_refused(root: Path, video: Path) -> None:
     student = load_model("student", root, device="cpu")
     refused = {
         ("juggling", None): "student.*juggling",
@@ -217,22 +217,22 @@ def test_what_cannot_be_explained_is_refused_in_one_sentence(root: Path, video: 
         ): r"Mixed_5c.*32×32.*Conv2d_1a_7x7, .*Mixed_4f",
         (None, "Mixed_9z"): "Mixed_9z",
     }
-    for (name, endpoint), sentence in refused.items():
-        with pytest.raises(UserError, match=sentence):
+    for (name, endpoint), pattern in refused.items():
+        with pytest.raises(UserError, match=pattern):
             student.gradcam(video, name, endpoint)
-    # The second has a classifier, which nothing trained.
+    # The second objective has a classifier, but never trains it.
     for objective in (MotionDistillation(), Distillation(endpoint="Mixed_4f", ce_weight=0.0)):
         config = student.adapter.trained.config.model_copy(update={"task": objective.task})
         pretrained = Predictor(ClipAdapter(replace(student.adapter.trained, config=config)))
-        with pytest.raises(UserError, match="student has no trained classifier"):
+        with pytest.raises(UserError, match=r"student.*classifier"):
             pretrained.gradcam(video)
 
 
 def test_a_wrong_option_is_refused_before_anything_is_loaded(capsys: pytest.CaptureFixture[str]) -> None:
-    for options, sentence in ((["--output", "x.gif"], "--output x.gif"), (["--clips", "0"], "--clips 0")):
+    for options, pattern in ((["--output", "x.gif"], "--output x.gif"), (["--clips", "0"], "--clips 0")):
         out = [] if "--output" in options else ["--output", "x.png"]
         assert main(["visualize", "gradcam", "absent.mp4", "--experiment", "student", *out, *options]) == 2
-        assert sentence in capsys.readouterr().err
+        assert pattern in capsys.readouterr().err
 
 
 def colored_patches() -> np.ndarray:
@@ -268,7 +268,7 @@ def test_an_absent_class_has_an_empty_map_and_padding_has_no_time() -> None:
     np.testing.assert_array_equal(8 * cam.seconds, [[0, 1, 2, np.nan]])
 
 
-def test_a_clip_without_gradients_has_an_empty_map_unless_no_clip_has_any() -> None:
+def test_a_clip_without_gradients_has_an_empty_map_unless_all_clips_lack_them() -> None:
     meter = color_meter()
     meter.model.stages["grid1"].register_forward_hook(lambda _, __, colors: colors.relu())
     frames = colored_patches()

@@ -1,4 +1,4 @@
-"""The notebook runs from its first cell to its last on an output root as the demo leaves it."""
+"""Run the whole notebook on an output root like the one that the demo produces."""
 
 import os
 import shutil
@@ -15,7 +15,7 @@ from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.synthetic.stage import generate
 
 NOTEBOOK = "docs/notebooks/first_look.ipynb"
-# What the cells must have made, by the names that they give it.
+# Assertions on the notebook's variables, which run after its last cell.
 MADE = """
 assert abs(prediction.probabilities.sum() - 1) < 1e-6 and len(prediction.classes) == 3
 assert frames.shape[0] == 12 and frames.shape[3] == 3 and frames.dtype == np.uint8
@@ -28,7 +28,7 @@ for number in plt.get_fignums():
 
 
 @pytest.mark.slow
-def test_the_notebook_runs_and_is_kept_without_outputs(repository: Path, tmp_path: Path) -> None:
+def test_the_notebook_runs_and_is_stored_without_outputs(repository: Path, tmp_path: Path) -> None:
     book = nbformat.read(repository / NOTEBOOK, as_version=4)
     nbformat.validate(book)
     code = [cell for cell in book.cells if cell.cell_type == "code"]

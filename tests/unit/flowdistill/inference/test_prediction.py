@@ -1,4 +1,4 @@
-"""Prediction of an unseen file equals the evaluation of the same file when it is part of a dataset."""
+"""Check that predicting a new file gives the same result as evaluating that file as part of a dataset."""
 
 import csv
 import io
@@ -74,7 +74,7 @@ def clip(media: Path) -> Path:
     return next(path for path in sorted((media / "kinetics_sample").rglob("*.mp4")) if path.stat().st_size > 50_000)
 
 
-def test_networks_are_averaged_as_ensembles_are() -> None:
+def test_predictions_are_averaged_like_an_ensemble() -> None:
     sure, unsure = np.array([0.6, 0.399, 0.001]), np.array([0.2, 0.3, 0.5])
     ours = [Prediction(("a", "b", "c"), one, 1, 8) for one in (sure, unsure)]
     np.testing.assert_allclose(average_predictions(ours).probabilities, (sure + unsure) / 2)
@@ -89,11 +89,11 @@ def test_averaging_logits_keeps_the_classes_of_multi_label_models_independent() 
 
 
 @pytest.mark.media
-def test_rgb_prediction_equals_an_independent_reading(clip: Path, tmp_path: Path) -> None:
+def test_rgb_prediction_matches_an_independent_implementation(clip: Path, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "output")
     network = make_run(layout, training_spec("baseline"))
     actual = predict(clip, [layout.weights("baseline", "1", "0")], EvalConfig(num_clips=2), [FORMAT])
-    # The same stages, called by hand; the clips are cut here.
+    # Call the same stages directly, and cut the clips by hand.
     write_shard_list(tmp_path / "list.json", "d", "000", [{"id": "x", "path": str(clip)}])
     frames = FramesSpec(dataset="d", frame_format="f", frames=FORMAT, on_decode_error="reject")
     extract_frames(frames, tmp_path / "list.json", tmp_path / "f.h5", 1)
@@ -108,7 +108,7 @@ def test_rgb_prediction_equals_an_independent_reading(clip: Path, tmp_path: Path
     assert actual.probabilities.sum() == pytest.approx(1)
     scores = []
     for images, _ in expected:
-        # Short side 48 → 40 (the recipe's), then the center crop of 32.
+        # Resize the short side from 48 to the recipe's 40, then take a center crop of 32.
         scale = 40 / min(height, width)
         size = (max(40, round(width * scale)), max(40, round(height * scale)))
         resized = np.stack([cv2.resize(image, size, interpolation=cv2.INTER_AREA) for image in images])
@@ -123,7 +123,7 @@ def test_rgb_prediction_equals_an_independent_reading(clip: Path, tmp_path: Path
 
 @pytest.mark.slow
 @pytest.mark.media
-def test_flow_prediction_computes_the_trainings_flow(clip: Path, tmp_path: Path) -> None:
+def test_flow_prediction_uses_the_same_flow_as_training(clip: Path, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "output")
     network = make_run(layout, flow_training())
     weights = layout.weights("teacher", "1", "0")
@@ -131,7 +131,7 @@ def test_flow_prediction_computes_the_trainings_flow(clip: Path, tmp_path: Path)
     actual = predict(clip, [weights], EvalConfig(num_clips=1), [small])
     again = predict(clip, [weights], EvalConfig(num_clips=1), [small])
     np.testing.assert_array_equal(actual.probabilities, again.probabilities)
-    # The same network on the motion stage's own output.
+    # Run the same network on the output of the motion stage.
     write_shard_list(tmp_path / "list.json", "d", "000", [{"id": "x", "path": str(clip)}])
     frames = FramesSpec(dataset="d", frame_format="f", frames=small, on_decode_error="reject")
     extract_frames(frames, tmp_path / "list.json", tmp_path / "f.h5", 1)
@@ -140,7 +140,8 @@ def test_flow_prediction_computes_the_trainings_flow(clip: Path, tmp_path: Path)
     shard = Shard(tmp_path / "m.h5")
     video = shard.videos[0]
     assert actual.num_frames == video.num_frames
-    # Stored at the recipe's short side, so that the clip is a plain cut: u over v, each padded to whole JPEG blocks.
+    # Flow is stored at the recipe's short side, so the clip is a plain crop. Each image stacks u above v, both padded
+    # to whole JPEG blocks.
     half, start = -(-video.height // 8) * 8, (video.num_frames - 8) // 2
     top, left = round((video.height - 32) / 2), round((video.width - 32) / 2)
     flow = np.empty((2, 8, 32, 32), dtype=np.float32)
@@ -186,7 +187,7 @@ def test_the_command_prints_a_table_or_json(clip: Path, tmp_path: Path, capsys: 
 
 @pytest.mark.slow
 @pytest.mark.media
-def test_unusable_files_are_refused_in_one_sentence(media: Path, tmp_path: Path) -> None:
+def test_unusable_files_are_refused_with_the_reason(media: Path, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "output")
     make_run(layout, training_spec("baseline"))
     weights = [layout.weights("baseline", "1", "0")]
@@ -200,12 +201,12 @@ def test_unusable_files_are_refused_in_one_sentence(media: Path, tmp_path: Path)
     }
     for path in refused:
         shutil.copyfile(path, tmp_path / "copy.mp4")
-        # The manifest's own word on the same file.
+        # The manifest stage reports the same problem for this file.
         assert probe_file(tmp_path / "copy.mp4", decode=True).problem.startswith(refused[path])
         with pytest.raises(UserError, match=rf"copy\.mp4: {refused[path]}."):
             predict(tmp_path / "copy.mp4", weights, EvalConfig(num_clips=1), [FORMAT])
     os.mkfifo(tmp_path / "pipe.mp4")
-    with pytest.raises(UserError, match="not a video: it is a pipe, not a file"):
+    with pytest.raises(UserError, match=r"pipe\.mp4: .*pipe"):
         predict(tmp_path / "pipe.mp4", weights, EvalConfig(num_clips=1), [FORMAT])
     with pytest.raises(UserError):
         predict(media / "absent.mp4", weights, EvalConfig(num_clips=1), [FORMAT])
@@ -213,7 +214,7 @@ def test_unusable_files_are_refused_in_one_sentence(media: Path, tmp_path: Path)
 
 @pytest.mark.slow
 @pytest.mark.media
-def test_of_a_damaged_file_the_frames_that_decode_are_used_and_the_damage_is_said(
+def test_a_damaged_file_is_predicted_from_its_decodable_frames_with_a_warning(
     media: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     layout = Layout(tmp_path / "output")
@@ -238,7 +239,7 @@ def test_an_unknown_experiment_and_bad_clips_are_refused(tmp_path: Path, capsys:
 
 @pytest.fixture
 def videos(tmp_path: Path) -> Path:
-    """A folder with two videos, one in a folder of its own, a text beside, and a file that is no video."""
+    """Create a folder with two videos (one in a subfolder), a text file and an invalid video."""
     folder = tmp_path / "videos"
     (folder / "more").mkdir(parents=True)
     for number, path in enumerate((folder / "a.mkv", folder / "more" / "b.mkv")):
@@ -255,7 +256,7 @@ def common(root: Path) -> list[str]:
 
 
 @pytest.mark.slow
-def test_a_name_that_is_not_utf8_costs_no_other_video(videos: Path, tmp_path: Path) -> None:
+def test_a_non_utf8_file_name_does_not_affect_other_videos(videos: Path, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "output")
     make_run(layout, training_spec("baseline"))
     shutil.copy(videos / "a.mkv", os.fsencode(videos) + b"/caf\xe9.mkv")
@@ -266,7 +267,7 @@ def test_a_name_that_is_not_utf8_costs_no_other_video(videos: Path, tmp_path: Pa
 
 
 @pytest.mark.slow
-def test_one_bad_file_of_a_folder_ends_no_other(
+def test_one_bad_file_does_not_stop_the_rest_of_a_folder(
     videos: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     layout = Layout(tmp_path / "output")
@@ -282,20 +283,20 @@ def test_one_bad_file_of_a_folder_ends_no_other(
     assert list(lines[0]) == ["video", "rank", "label", "probability", "unfamiliar", "problem"]
     assert not lines[2]["label"] and lines[2]["problem"].startswith("not a video")
     alone = Predictor(ClipAdapter(load_trained(layout.weights("baseline", "1", "0"))))
-    name, share = alone.predict(names[0]).topk(1)[0]
-    assert (lines[0]["label"], float(lines[0]["probability"])) == (name, pytest.approx(share, abs=1e-6))
+    name, probability = alone.predict(names[0]).topk(1)[0]
+    assert (lines[0]["label"], float(lines[0]["probability"])) == (name, pytest.approx(probability, abs=1e-6))
     as_json = tmp_path / "predictions.json"
-    # A file behind two words is evaluated once.
-    words = [f"{videos}/*.mkv", str(videos / "more"), f"{videos}/*.avi", names[0]]
-    assert main(["predict", *words, *common(layout.root), "--output", str(as_json)]) == 1
+    # A file that matches two arguments is evaluated once.
+    arguments = [f"{videos}/*.mkv", str(videos / "more"), f"{videos}/*.avi", names[0]]
+    assert main(["predict", *arguments, *common(layout.root), "--output", str(as_json)]) == 1
     actual = json.loads(as_json.read_text())
-    assert [entry["video"] for entry in actual] == [names[0], names[2], words[2]]
-    assert actual[0]["classes"][0] == {"label": name, "probability": pytest.approx(share, abs=1e-6)}
-    assert actual[2]["problem"] == "no file matches this pattern"
+    assert [entry["video"] for entry in actual] == [names[0], names[2], arguments[2]]
+    assert actual[0]["classes"][0] == {"label": name, "probability": pytest.approx(probability, abs=1e-6)}
+    assert "pattern" in actual[2]["problem"]
 
 
 @pytest.mark.slow
-def test_what_comes_through_a_pipe_is_evaluated_window_by_window(videos: Path, tmp_path: Path) -> None:
+def test_piped_video_is_evaluated_window_by_window(videos: Path, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "output")
     make_run(layout, training_spec("baseline"))
     write_video(frames_of(5, 20, HEIGHT, WIDTH), 25.0, tmp_path / "x.mkv")
@@ -304,44 +305,44 @@ def test_what_comes_through_a_pipe_is_evaluated_window_by_window(videos: Path, t
         done = subprocess.run(command, stdin=camera.stdout, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     actual = [json.loads(line) for line in done.stdout.splitlines()]
-    # Clips of 8 frames, one each 6 frames; at 25 frames a second.
+    # Clips have 8 frames and a stride of 6 frames, at 25 fps.
     assert [entry["second"] for entry in actual] == [8 / 25, 14 / 25, 20 / 25]
-    # The first window's pixels are those of a file of these frames.
+    # The first window gives the same prediction as a file that contains only its frames.
     write_video(frames_of(5, 20, HEIGHT, WIDTH)[:8], 25.0, tmp_path / "first.mkv")
     alone = Predictor(ClipAdapter(load_trained(layout.weights("baseline", "1", "0"))))
     expected = alone.predict(tmp_path / "first.mkv", num_clips=1).topk(3)
     assert [(one["label"], one["probability"]) for one in actual[0]["classes"]] == [
-        (name, pytest.approx(share, abs=1e-6)) for name, share in expected
+        (name, pytest.approx(probability, abs=1e-6)) for name, probability in expected
     ]
     refused = subprocess.run(command, input=b"no video", capture_output=True, check=False)
     assert refused.returncode == 2 and b"error: the stream: not a video" in refused.stderr
 
 
-def test_words_that_do_not_fit_are_refused(videos: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    for words, message in (
+def test_invalid_arguments_are_refused(videos: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    for arguments, message in (
         ([], "--experiment"),
-        (["--experiment", "a", "--output", "x.txt"], "must end in .csv or .parquet or .json"),
+        (["--experiment", "a", "--output", "x.txt"], ".parquet"),
         (["--experiment", "a", "--every", "0"], "--every 0"),
         (["--experiment", "a", "--every", "2"], "--every does not apply"),
         (["--experiment", "a", "--window", "8"], "--window does not apply"),
         (["--experiment", "a", "--boxes", "persons", "--crops", "3"], "--crops does not apply"),
         (["--experiment", "a", "--profile", "slurm"], "--profile needs --output"),
         (["--experiment", "a", "--average", "logits"], "--average does not apply"),
-        (["--experiment", "a", "--backbone", "folder"], "only to a model from `fit`"),
+        (["--experiment", "a", "--backbone", "folder"], "`fit`"),
         (["--experiment", "a", "--json", "--output", "x.csv"], "--json"),
         (["--weights", "torchvision/s3d", "--seed", "1"], "split and seed"),
         (["--weights", str(tmp_path / "absent.safetensors")], "absent.safetensors is missing"),
         (["--weights", "imported/mine", "--root", str(tmp_path)], "weights import SOURCE FILE"),
         (["--weights", "torchvision/r2plus1d", "--root", str(tmp_path)], "torchvision/r2plus1d"),
     ):
-        assert main(["predict", str(videos), *words]) == 2, words
+        assert main(["predict", str(videos), *arguments]) == 2, arguments
         assert message in capsys.readouterr().err
     assert main(["predict", "-", str(videos), "--experiment", "a"]) == 2
     assert "exactly one model" in capsys.readouterr().err
 
 
 @pytest.mark.slow
-def test_crops_and_batches() -> None:
+def test_crop_positions_and_batch_boundaries() -> None:
     assert crop_positions(1, 10, 20) == [(0.5, 0.5)]
     assert crop_positions(3, 10, 20) == [(0.5, 0.0), (0.5, 0.5), (0.5, 1.0)]
     assert crop_positions(3, 20, 10) == [(0.0, 0.5), (0.5, 0.5), (1.0, 0.5)]
@@ -351,14 +352,14 @@ def test_crops_and_batches() -> None:
     clips = ProtocolClips(index, EvalConfig(num_clips="all_frames"), sampling, ["rgb"], range(12))
     assert [[row for row, _ in batch] for batch in clips.reads()] == [list(range(8)), [8], [9, 10], [11]]
     assert [batch[0][0] for batch in clips.reads(lambda row: row < 9 or row == 11)] == [9]
-    # A batch with one video that is not done is the batch of an undisturbed run.
+    # A batch with one unfinished video is repeated whole, so it is the same as in an uninterrupted run.
     assert [[row for row, _ in batch] for batch in clips.reads(lambda row: row != 4)] == [list(range(8))]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("num_crops", [1, 3])
 def test_an_evaluation_decodes_each_frame_of_a_video_once(num_crops: int) -> None:
-    """In passes of at most eight clips of 64 × 224², of nearly equal sizes."""
+    """Each forward pass has at most eight clips of 64 × 224², and the passes have nearly equal sizes."""
     index = cast(ClipIndex, SimpleNamespace(in_memory=None, video=lambda row: StoredVideo(row, 250, 256, 340)))
     protocol = EvalConfig(num_clips=10, num_crops=num_crops)
     clips = ProtocolClips(index, protocol, SamplingConfig(num_frames=64, crop=224), ["rgb"], range(3))

@@ -1,4 +1,4 @@
-"""Public networks that predict as they are: imported from a file where downloads lie, refused with the ways out."""
+"""Test zero-setup prediction with public weights: importing a downloaded checkpoint, and the error if there is none."""
 
 import hashlib
 from pathlib import Path
@@ -23,7 +23,7 @@ NAME = "torchvision/r2plus1d_18"
 
 @pytest.fixture(scope="module")
 def network() -> torch.nn.Module:
-    """torchvision's R(2+1)D with random weights, and statistics under which its logits differ."""
+    """Build torchvision's R(2+1)D with random weights, scaled so that the logits differ clearly."""
     torch.manual_seed(3)
     model = torchvision.models.video.r2plus1d_18(weights=None)
     with torch.no_grad():
@@ -33,7 +33,7 @@ def network() -> torch.nn.Module:
 
 @pytest.fixture
 def root(tmp_path: Path, network: torch.nn.Module, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """An output root in which the file lies where downloads lie, under the name that its digest gives it."""
+    """Build an output root with the checkpoint in the download folder, named after its digest."""
     folder = Layout(tmp_path / "output").public_checkpoints()
     folder.mkdir(parents=True)
     torch.save(network.state_dict(), folder / "x.pth")
@@ -47,10 +47,10 @@ def root(tmp_path: Path, network: torch.nn.Module, monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.slow
-def test_a_public_network_predicts_as_its_publishers_code_does(
+def test_a_public_network_matches_torchvision(
     root: Path, network: torch.nn.Module, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    # 16 frames of 15 a second: one clip is the whole video.
+    # With 16 frames at 15 fps, one clip covers the whole video.
     frames = frames_of(1, 16, 128, 171)
     public = load_model(NAME, root, device="cpu")
     names = torchvision.models.video.R2Plus1D_18_Weights.DEFAULT.meta["categories"]
@@ -59,7 +59,7 @@ def test_a_public_network_predicts_as_its_publishers_code_does(
     preset = torchvision.models.video.R2Plus1D_18_Weights.DEFAULT.transforms()
     with torch.no_grad():
         expected = network(preset(torch.from_numpy(frames).permute(0, 3, 1, 2))[None])
-    # Ours went through a JPEG of quality 95.
+    # The tolerance allows for our JPEG compression at quality 95.
     assert float((actual - expected).abs().max()) < 0.1 * float(expected.std())
     assert int(actual.argmax()) == int(expected.argmax())
     assert Layout(root).imported(NAME).is_file()
@@ -73,7 +73,7 @@ def test_a_public_network_predicts_as_its_publishers_code_does(
     np.testing.assert_allclose(next(public.stream(frames)).probabilities.sum(), 1.0, atol=1e-6)
 
 
-def test_without_file_and_network_the_three_ways_out_are_said(
+def test_an_offline_download_error_explains_how_to_import_the_weights(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(availability, "unreachable", lambda host: "no network")
@@ -85,7 +85,7 @@ def test_without_file_and_network_the_three_ways_out_are_said(
 
 
 @pytest.mark.slow
-def test_weights_without_a_classifier_of_videos_predict_nothing(tmp_path: Path) -> None:
+def test_weights_without_a_video_classifier_are_refused(tmp_path: Path) -> None:
     torch.manual_seed(0)
     torch.save(torchvision.models.resnet18(weights=None).state_dict(), tmp_path / "mine.pth")
     root = str(tmp_path / "output")
@@ -95,7 +95,7 @@ def test_weights_without_a_classifier_of_videos_predict_nothing(tmp_path: Path) 
 
 
 @pytest.mark.slow
-def test_torchvisions_networks_are_evaluated_as_torchvision_says(repository: Path) -> None:
+def test_torchvision_networks_use_the_published_evaluation_protocol(repository: Path) -> None:
     plan = load_plan(repository)
     names = plan.configuration.targets["public_k400"].experiments
     assert {f"torchvision/{name.removeprefix('public_')}" for name in names} == {

@@ -1,4 +1,4 @@
-"""The log of a stream keeps its rows through restarts and kills."""
+"""Check that the log of a stream keeps its rows across restarts and kills."""
 
 import shutil
 from collections.abc import Iterator
@@ -24,7 +24,7 @@ def seconds(path: Path) -> list[float]:
 def test_a_restart_after_a_kill_keeps_every_row_once(tmp_path: Path) -> None:
     def results() -> Iterator[BatchRecord]:
         yield from map(result, range(3))
-        # This is what a kill at this moment leaves.
+        # Capture the state that a kill at this moment would leave.
         shutil.copytree(tmp_path / "live", tmp_path / "killed")
 
     append_results(tmp_path / "live" / "log.csv", results())
@@ -38,7 +38,7 @@ def test_a_restart_after_a_kill_keeps_every_row_once(tmp_path: Path) -> None:
     assert seconds(path) == [0, 1, 2, 3]
 
 
-def test_another_file_is_never_changed(tmp_path: Path) -> None:
+def test_an_unrelated_file_is_never_modified(tmp_path: Path) -> None:
     (tmp_path / "log.csv").write_text("my notes\n")
     with pytest.raises(UserError):
         append_results(tmp_path / "log.csv", [result(0)])

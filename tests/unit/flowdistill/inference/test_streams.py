@@ -1,4 +1,4 @@
-"""Network streams and pipes: their clock, outages, a slow consumer, and their passwords."""
+"""Test network streams and pipes: timestamps, outages, slow consumers and password redaction."""
 
 import io
 import math
@@ -40,7 +40,7 @@ def free_address() -> str:
 
 @contextmanager
 def camera(filters: str = "null") -> Iterator[Stream]:
-    """Four seconds of H.264 at 25 fps, sent in real time. The gray level of a frame is 40 + 40 · its second."""
+    """Stream four seconds of H.264 at 25 fps in real time. The gray level at t seconds is 40 + 40 · t."""
     address = f"tcp://{free_address()}"
     source = f"color=size={WIDTH}x{HEIGHT}:rate=25:duration=4,format=gray,geq=lum=40+40*T,{filters}"
     encoding = [
@@ -75,7 +75,7 @@ def test_the_time_of_a_window_survives_dropped_frames() -> None:
         windows = list(sliding_windows(replace(stream, is_live=False), round(stream.fps / 2), round(stream.fps)))
     assert [window.second for window in windows] == pytest.approx([0.5, 1.5, 2.5, 3.5], abs=0.1)
     levels = [window.videos[0][-1].mean() for window in windows]
-    # The second window ends in the gap, which repeats a neighbor.
+    # The second window ends in the gap, which is filled with a neighboring frame.
     np.testing.assert_allclose(np.delete(levels, 1), [60, 140, 180], atol=6)
     np.testing.assert_allclose(stream.reader.missing, [[(1.2, 2)]], atol=0.05)
 

@@ -1,4 +1,4 @@
-"""The contents of the files that `predict --timeline` writes."""
+"""Test the contents of the files that `predict --timeline` writes."""
 
 import json
 from dataclasses import replace
@@ -22,7 +22,7 @@ EVENTS = [("a<b", 1.0, 2.0), ("rest", 2.0, 2.4), ("a<b", 2.4, 4.4)]
 
 @pytest.fixture
 def timeline(tmp_path: Path) -> Timeline:
-    """Return ``EVENTS`` with a probability of 0.8 in six seconds of gray, and a doubtful event in the last one."""
+    """Return ``EVENTS`` with probability 0.8 in 6 s of gray video, and an uncertain event in the last second."""
     video = write_video(tmp_path / "gray.mp4", np.full((90, 64, 96, 3), 128, np.uint8))
     classes = ("background", "a<b", "rest")
     probabilities = np.zeros((90, 3), np.float32)

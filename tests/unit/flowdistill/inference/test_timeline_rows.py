@@ -1,4 +1,4 @@
-"""The clock of a timeline, on an example that starts at 10 s."""
+"""Test the timestamps of a timeline, on an example that starts at 10 s."""
 
 from dataclasses import replace
 
@@ -42,7 +42,7 @@ def test_resampling_and_cropping_keep_the_clock():
     assert list(TIMELINE.crop(Span(11.3, 12.5)).times) == [11.75, 12.25]
 
 
-def test_a_bin_has_the_bouts_that_begin_in_it_and_the_seconds_that_lie_in_it():
+def test_a_bin_counts_the_bouts_that_start_in_it_and_the_seconds_that_overlap_it():
     table = measure_bouts([Ethogram.from_timeline(TIMELINE)], bin_seconds=3)
     rows = table[["bin_end", "bouts", "total_seconds", "mean_seconds", "unfamiliar_seconds", "missing_seconds"]]
     np.testing.assert_array_equal(rows, [[3, 2, 1.5, 1, 0.5, 0], [4, 0, 0.5, np.nan, 0, 0.5]])
@@ -57,7 +57,7 @@ def test_a_stored_timeline_is_read_back(tmp_path):
 
 
 @pytest.mark.parametrize(("length", "expected"), [(4, 0), (5, 5)])
-def test_only_a_lasting_unfamiliarity_counts(length, expected):
+def test_only_sustained_unfamiliarity_is_flagged(length, expected):
     assert find_unfamiliar(np.pad(np.full(length, -0.1), 10)).sum() == expected
 
 

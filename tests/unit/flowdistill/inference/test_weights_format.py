@@ -1,4 +1,4 @@
-"""Weights files load across versions, or are refused with one error that names the file."""
+"""Check that weights files load across versions, or are refused with an error that names the file."""
 
 from pathlib import Path
 from typing import Any
@@ -79,7 +79,7 @@ def test_training_keys_of_another_version_do_not_break_loading(tmp_path: Path) -
         ({"audio": True}, "audio"),
     ],
 )
-def test_incompatible_files_are_refused_on_every_route(
+def test_incompatible_files_are_refused_by_every_entry_point(
     change: dict[str, Any] | None,
     named: str,
     planned: Any,
