@@ -1,4 +1,4 @@
-"""Fixtures for all tests: where the real media lie, and what is not run without them."""
+"""Define fixtures for all tests, and skip the tests that need real media if it is absent."""
 
 import gc
 import os
@@ -18,7 +18,7 @@ os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
 # Importing torch and loading a configuration create millions of objects, which the default threshold scans many times.
 gc.set_threshold(50_000)
 
-# The same examples on every run: the outcome must not depend on luck.
+# Use the same examples on every run, so that results are reproducible.
 settings.register_profile("repeatable", derandomize=True, deadline=None)
 settings.load_profile("repeatable")
 # For benchmarks/mutants.py, which needs no minimal example of a failure.
@@ -35,7 +35,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--soak", action="store_true", help="run the soak tests, with their larger counts")
 
 
-# Before pytest applies -m, so that it sees the markers added here.
+# This hook runs before pytest applies -m, so that -m sees the markers added here.
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     for item in items:
@@ -101,11 +101,11 @@ def media() -> Path:
 
 @pytest.fixture(scope="session")
 def weights() -> Path:
-    """The folder of real weights; tests that use it carry the marker ``media``."""
+    """Return the folder of real weights. Tests that use it get the ``media`` marker."""
     return WEIGHTS
 
 
 @pytest.fixture(scope="session")
 def repository() -> Path:
-    """The root of the clone."""
+    """Return the repository root."""
     return REPOSITORY

@@ -61,7 +61,7 @@ def environment(num_gpus: int = 1, values: bool = True) -> dict[str, str]:
         "PYTHONPATH": os.pathsep.join(map(str, paths)),
         "CUDA_VISIBLE_DEVICES": ",".join(map(str, range(num_gpus))),
         "SIMULATED_GPU_MIB": str(80 * 1024),
-        "PYTORCH_NVML_BASED_CUDA_CHECK": "1",  # Otherwise asking for a GPU rules out forking.
+        "PYTORCH_NVML_BASED_CUDA_CHECK": "1",  # Otherwise checking for a GPU would prevent forking.
         **dict.fromkeys(("OMP_NUM_THREADS", "PYTHONFAULTHANDLER"), "1"),
     }
 

@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# Start a real SLURM on this machine alone: munged, slurmctld and a slurmd per node, all as root.
+# Start a real SLURM cluster on this machine: munged, slurmctld and one slurmd per node, all as root.
 #
-#   tests/slurm/start.sh          install (Debian or Ubuntu, with apt) and start; does nothing if one runs already
-#   tests/slurm/stop.sh           end what this started
+#   tests/slurm/start.sh          install (Debian or Ubuntu, with apt) and start; does nothing if SLURM is running
+#   tests/slurm/stop.sh           stop the cluster
 #
 # Environment:
-#   PIPELINE_SLURM_NODES      nodes, each a slurmd with a port and a spool of its own (default 2)
-#   PIPELINE_SLURM_CPUS       CPUs that each node offers (default: the machine's share, at least 2 whatever it has)
+#   PIPELINE_SLURM_NODES      number of nodes, each a slurmd with its own port and spool directory (default 2)
+#   PIPELINE_SLURM_CPUS       CPUs per node (default: the machine's CPUs divided among the nodes, at least 2)
 #   PIPELINE_SLURM_KILL_WAIT  seconds between SIGTERM and SIGKILL at a time limit (default 10; sites use 30)
 #
-# Exit status: 0 SLURM answers; 3 it cannot be had here (no root, or no packages): not a failure of the project.
+# Exit status: 0 if SLURM is running, and 3 if it is unavailable here (no root or no packages), which is not a failure.
 set -euo pipefail
 
 MARKER="# written by tests/slurm/start.sh"
@@ -19,7 +19,7 @@ HOST="$(hostname -s)"
 
 unavailable() { echo "no SLURM here: $1" >&2; exit 3; }
 
-# Whether there are nodes and all of them can be used.
+# Succeed if there are nodes and all of them are usable.
 answers() {
     local states
     command -v sinfo >/dev/null && states="$(timeout 10 sinfo --noheader --Node --format=%T 2>/dev/null)" &&
@@ -39,10 +39,10 @@ if ! command -v slurmctld >/dev/null || ! command -v slurmd >/dev/null || ! comm
     command -v apt-get >/dev/null || unavailable "slurm-wlm and munge are not installed and there is no apt-get"
     log="$(mktemp)"
     export DEBIAN_FRONTEND=noninteractive
-    # A mirror that does not answer, or another apt at work, shall cost minutes at most.
+    # Wait at most a few minutes for an unresponsive mirror or for another apt process.
     patience=(-o Acquire::Retries=2 -o Acquire::http::Timeout=20 -o Acquire::https::Timeout=20 -o DPkg::Lock::Timeout=60)
     install=(timeout 300 apt-get "${patience[@]}" install --yes --quiet --no-install-recommends slurm-wlm munge)
-    # The package lists of a fresh container are empty or old: fetched only when the first try fails.
+    # The package lists of a fresh container are empty or stale. Update them only if the first attempt fails.
     if ! "${install[@]}" >"$log" 2>&1; then
         if ! { timeout 120 apt-get "${patience[@]}" update --quiet && "${install[@]}"; } >>"$log" 2>&1; then
             tail -n 20 "$log" >&2
@@ -60,7 +60,7 @@ if [ ! -s /etc/munge/munge.key ]; then
     (umask 077 && head -c 1024 /dev/urandom >/etc/munge/munge.key)
 fi
 chmod 600 /etc/munge/munge.key
-# The socket of a munged that was killed stays behind, hence the question to the daemon itself.
+# A killed munged leaves its socket behind, so query the daemon itself.
 if ! munge -n </dev/null >/dev/null 2>&1; then
     munged --force
 fi
@@ -68,13 +68,13 @@ fi
 nodes="${PIPELINE_SLURM_NODES:-2}"
 cpus="${PIPELINE_SLURM_CPUS:-$(($(nproc) / nodes))}"
 if [ -z "${PIPELINE_SLURM_CPUS:-}" ] && [ "$cpus" -lt 2 ]; then cpus=2; fi
-# As with the CPUs: enough for one job of the tests on each node, whatever the machine has.
+# As with CPUs, each node offers enough memory for one test job, regardless of what the machine has.
 memory_mb="$(awk -v nodes="$nodes" '/^MemTotal/ {mb = int($2 / 1024 * 0.9 / nodes); print mb < 6000 ? 6000 : mb}' /proc/meminfo)"
 
 mkdir -p "$(dirname "$CONFIGURATION")"
-# config_overrides: a node offers the CPUs and the memory written here even where the machine has less.
-# OverMemoryKill: without cgroups this is what ends a job that takes more memory than it asked for.
-# A MinJobAge as large as this keeps ended jobs in squeue, where the executor looks for them without accounting.
+# config_overrides: a node offers the CPUs and the memory configured here, even if the machine has less.
+# OverMemoryKill: without cgroups, this kills a job that uses more memory than it requested.
+# MinJobAge: a large value keeps finished jobs in squeue, where the executor looks for them without accounting.
 cat >"$CONFIGURATION" <<END
 $MARKER
 ClusterName=pipeline
@@ -114,24 +114,24 @@ InactiveLimit=0
 Waittime=0
 PartitionName=main Nodes=ALL Default=YES MaxTime=INFINITE DefaultTime=60 State=UP
 END
-# Several nodes on one machine: each has a port (Debian builds SLURM for that), and the names are SLURM's alone.
-# One GPU each, in name only: SLURM wants a device file, and nothing here confines a job to its devices. What is tested
-# is that the jobs ask for them.
+# The nodes share one machine, so each has its own port (Debian's build supports this) and a name known only to SLURM.
+# Each node has one fake GPU. SLURM requires a device file, but nothing here confines a job to its devices. The tests
+# check only that jobs request GPUs.
 : >/etc/slurm/gres.conf
 for index in $(seq "$nodes"); do
     echo "NodeName=pipeline$index NodeHostname=$HOST NodeAddr=127.0.0.1 Port=$((17000 + index)) CPUs=$cpus" \
         "RealMemory=$memory_mb Gres=gpu:1 State=UNKNOWN" >>"$CONFIGURATION"
     echo "NodeName=pipeline$index Name=gpu File=/dev/null" >>/etc/slurm/gres.conf
 done
-# No cgroups: containers seldom let a daemon make them. From 23.02 on they can be switched off by name; before, the
-# plugin for version 1 is the one that starts without touching anything.
+# Disable cgroups, because containers rarely let a daemon create them. SLURM 23.02 has a setting for this. In earlier
+# versions, the cgroup v1 plugin starts without touching anything.
 case "$(slurmd -V)" in
     *" "1*|*" "20.*|*" "21.*|*" "22.*) echo "CgroupPlugin=cgroup/v1" >/etc/slurm/cgroup.conf ;;
     *) echo "CgroupPlugin=disabled" >/etc/slurm/cgroup.conf ;;
 esac
 
 running() { [ -s "$1" ] && kill -0 "$(cat "$1")" 2>/dev/null; }
-# -c: nothing of an earlier run is taken over.
+# -c discards the state of earlier runs.
 running /run/slurmctld.pid || slurmctld -c
 for index in $(seq "$nodes"); do
     running "/run/pipeline_slurmd.pipeline$index.pid" || slurmd -N "pipeline$index"

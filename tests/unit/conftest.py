@@ -1,4 +1,4 @@
-"""The project's own configuration with a change laid over it."""
+"""Provide fixtures that load the project's configuration with overrides."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -15,7 +15,7 @@ Planned = Callable[..., Plan]
 
 @pytest.fixture
 def planned(repository: Path, tmp_path: Path) -> Planned:
-    """A function: the plan of the project's configuration under an overlay ``my.yaml`` and ``--config`` values."""
+    """Return a function that builds the project's plan with an overlay ``my.yaml`` and ``--config`` values."""
 
     def plan(overlay: dict[str, Any] | None = None, changes: dict[str, Any] | None = None) -> Plan:
         path = tmp_path / "my.yaml"

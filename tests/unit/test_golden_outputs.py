@@ -101,7 +101,7 @@ def sketch(arrays: Iterable[Any]) -> list[float]:
 
 
 def differing_keys(output: Output, recorded: Output, tolerances: dict[str, float]) -> list[str]:
-    """List the keys that differ. Tolerances go by a key's first word and are relative to its largest value."""
+    """List the keys that differ. A key's first word selects its tolerance, which is relative to its largest value."""
 
     def matches(key: str) -> bool:
         tolerance = tolerances.get(key.split()[0])

@@ -1,4 +1,4 @@
-"""Plug-ins: registration, validation, code identity and weights files."""
+"""Test plug-ins: registration, validation, code fingerprints and weights files."""
 
 import shutil
 import sys
@@ -118,7 +118,7 @@ def test_an_objective_must_return_scalars_and_only_the_total_keeps_its_gradient(
             objective.losses(None, {"result": result})
 
 
-def test_an_objectives_options_are_part_of_the_training(example: Example) -> None:
+def test_an_objectives_options_are_part_of_the_training_spec(example: Example) -> None:
     plans = example(), example(experiments={"tiny_attention": {"objective": {"weight": 3}}})
     first, second = (plan.replicate("tiny_attention").training for plan in plans)
     assert first.identity != second.identity
@@ -220,7 +220,7 @@ def test_a_dataset_format_lists_and_splits_videos(example: Example, folder: Path
     assert job.plugins == (str(folder / "my_lab.py"),)
 
 
-def test_weights_import_nothing(example: Example, folder: Path) -> None:
+def test_loading_weights_imports_a_plugin_only_on_request(example: Example, folder: Path) -> None:
     spec, path = example().replicate("tiny_cosine").training, folder / "weights.safetensors"
     config = InferenceConfig.from_training(spec, ["a", "b"], {"short_side": 32})
     model = create_model("tiny_net", num_classes=2, width=8)

@@ -9,7 +9,7 @@ import pytest
 BENCHMARKS = Path(__file__).resolve().parents[3] / "benchmarks"
 
 
-# In a process of its own, because pytest puts the test helpers on the path, and a user's shell does not.
+# Use a separate process, because pytest puts the test helpers on the path and a user's shell does not.
 @pytest.mark.slow
 @pytest.mark.parametrize("script", sorted(BENCHMARKS.glob("*.py")), ids=lambda script: script.stem)
 def test_benchmark_finds_its_imports(script):
@@ -17,7 +17,7 @@ def test_benchmark_finds_its_imports(script):
     assert process.returncode == 0, process.stderr
 
 
-def test_comparison_takes_the_best_round_in_the_direction_of_each_figure(monkeypatch):
+def test_comparison_takes_the_best_round_for_each_metric(monkeypatch):
     monkeypatch.syspath_prepend(BENCHMARKS)
     from compare import Figure, summarize
 

@@ -1,7 +1,6 @@
-"""Every code block of the documents is run by a test or says why not, and names only what exists.
+"""Check that every code block in the docs is tested or marked with a reason, and refers only to things that exist.
 
-``make check`` runs this;
-tests/integration/test_document_commands.py runs the blocks.
+``make check`` runs this file. tests/integration/test_document_commands.py runs the blocks.
 """
 
 import argparse
@@ -44,7 +43,7 @@ every_document = pytest.mark.parametrize("path", DOCUMENTS, ids=lambda path: pat
 
 
 def load_settings(path: Path) -> Plan:
-    """The plan of a reader who copied all of a document's YAML."""
+    """Build the plan that a reader would get by copying all of a document's YAML."""
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "my.yaml"
         file.write_text(yaml.safe_dump(settings(path), sort_keys=False), encoding="utf-8")
@@ -53,7 +52,7 @@ def load_settings(path: Path) -> Plan:
 
 @cache
 def plan_of(path: Path) -> Plan:
-    """The same; the project's own where a document's YAML is wrong, which one test says."""
+    """Return the document's plan, or the default plan if its YAML is invalid, which a separate test reports."""
     try:
         return load_settings(path)
     except UserError:
@@ -61,7 +60,7 @@ def plan_of(path: Path) -> Plan:
 
 
 def parsed(parser: argparse.ArgumentParser, words: Sequence[str]) -> argparse.Namespace:
-    """What a parser makes of a command's words; what it would print is the error's text."""
+    """Parse a command's arguments, and raise the parser's output as an error if it fails."""
     said = io.StringIO()
     try:
         with contextlib.redirect_stderr(said), contextlib.redirect_stdout(said):
@@ -88,7 +87,7 @@ def check_snakemake(words: Sequence[str], plan: Plan) -> None:
     for value in options.config or []:
         key = value.split("=")[0].split(".")[0]
         if key == "set":
-            # Its keys and values are checked as a run would check them.
+            # Validate the keys and values as a real run would.
             load_plan(REPOSITORY, [], {"set": value.partition("=")[2]})
         elif key not in Config.model_fields:
             raise ValueError(f"--config {value}: there is no key `{key}`")
@@ -151,10 +150,10 @@ def check_make(words: Sequence[str]) -> None:
 
 
 def check_command(words: Sequence[str], plan: Plan, is_run: bool) -> None:
-    """Refuse a command that cannot be as it is printed.
+    """Check that a command is valid as written.
 
     Raises:
-        ValueError: what is wrong with it.
+        ValueError: If the command is invalid.
     """
     while words and re.fullmatch(r"\w+=.*", words[0]):
         words = words[1:]
@@ -201,7 +200,7 @@ def check_block(block: Block) -> None:
     if block.language == "sh":
         for words in commands(block.text):
             if words[0] == "cd" and (REPOSITORY / words[1]).is_dir() and not is_run:
-                # The rest belongs to an example's own project, whose test runs it.
+                # Other commands belong to an example project, whose own test runs them.
                 break
             if problem := problem_of(lambda words=words: check_command(words, plan_of(block.path), is_run)):  # type: ignore[misc]
                 raise ValueError(f"`{' '.join(words)}`: {problem}")
@@ -220,35 +219,35 @@ def check_block(block: Block) -> None:
 
 
 @every_document
-def test_every_block_is_run_or_says_why_not_and_names_only_what_exists(path: Path) -> None:
+def test_every_block_is_run_or_marked_and_refers_only_to_what_exists(path: Path) -> None:
     problems = [(block, problem_of(lambda block=block: check_block(block))) for block in blocks(path)]  # type: ignore[misc]
     actual = [f"{block}: {problem}" for block, problem in problems if problem]
     assert not actual, "\n".join(actual)
 
 
 @every_document
-def test_the_settings_of_a_document_are_a_configuration(path: Path) -> None:
-    """What it shows in YAML, laid over what docs/configuration.md shows."""
+def test_the_yaml_in_each_document_is_a_valid_configuration(path: Path) -> None:
+    """The document's YAML is applied on top of that in docs/configuration.md."""
     load_settings(path)
 
 
 @every_document
-def test_commands_inside_sentences_are_as_the_programs_take_them(path: Path) -> None:
+def test_inline_commands_are_valid(path: Path) -> None:
     problems = []
     for command in INLINE.findall(path.read_text(encoding="utf-8")):
         if "…" in command:
             continue
         for words in commands(command):
             problem = problem_of(lambda words=words: check_command(words, plan_of(path), False))  # type: ignore[misc]
-            # A command may be named without what it needs.
+            # An inline command may omit its required arguments.
             if problem and not re.search("are required|Missing (argument|option)", problem):
                 problems += [f"{path.name}: `{command}`: {problem}"]
     assert not problems, "\n".join(problems)
 
 
 @every_document
-def test_commands_stand_in_fences(path: Path) -> None:
-    """Because an indented line is neither marked nor run."""
+def test_commands_are_in_fenced_blocks(path: Path) -> None:
+    """An indented block would be neither marked nor run."""
     indented = re.findall(
         r"^    (?:snakemake|flowdistill|python|torchrun|make) .*$", path.read_text(encoding="utf-8"), re.MULTILINE
     )
@@ -274,12 +273,12 @@ def test_commands_stand_in_fences(path: Path) -> None:
         ("filter: {total: 3}", "yaml", "`filter` is no key of config.yaml"),
     ],
 )
-def test_what_does_not_run_is_noticed(text: str, language: str, problem: str) -> None:
+def test_broken_commands_are_detected(text: str, language: str, problem: str) -> None:
     with pytest.raises(ValueError, match=re.escape(problem)):
         check_block(Block(REPOSITORY / "README.md", 1, language, text + "\n", None))
 
 
-def test_a_mark_stands_directly_above(tmp_path: Path) -> None:
+def test_a_marker_must_be_directly_above_its_block(tmp_path: Path) -> None:
     file = tmp_path / "one.md"
     file.write_text(
         "<!-- not run: needs a GPU -->\n```sh\nnvidia-smi\n```\n\n<!-- not run: far -->\n\n```sh\nls\n```\n"

@@ -1,4 +1,4 @@
-"""The documents: they name only what exists."""
+"""Check that the documentation refers only to things that exist."""
 
 import ast
 import importlib.util
@@ -18,13 +18,13 @@ SUBPACKAGES = "|".join(path.parent.name for name in PACKAGES for path in (REPOSI
 
 
 def anchors(path: Path) -> set[str]:
-    """GitHub's anchors of a document's headings."""
+    """Return the GitHub anchors of a document's headings."""
     headings = re.findall(r"^#+ (.*)$", path.read_text(encoding="utf-8"), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 def exists(name: str) -> bool:
-    """Whether a dotted name below ``pipeline_lib`` is a module, or an attribute or field of what a module holds."""
+    """Check whether a dotted name under ``pipeline_lib`` is a module, an attribute or a field."""
     words = name.split(".")
     for count in range(len(words), 0, -1):
         try:
@@ -41,7 +41,7 @@ def exists(name: str) -> bool:
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda path: path.name)
-def test_links_and_paths_lead_somewhere(path: Path) -> None:
+def test_links_and_paths_resolve(path: Path) -> None:
     text = path.read_text(encoding="utf-8")
     for link in re.findall(r"\]\((?!http)([^)]+)\)", text):
         file, _, anchor = link.partition("#")
@@ -70,7 +70,7 @@ def test_code_and_settings_refer_to_documents_that_exist() -> None:
 
 @pytest.mark.parametrize("path", sorted((REPOSITORY / "benchmarks").glob("*.py")), ids=lambda path: path.stem)
 @pytest.mark.slow
-def test_a_benchmark_imports_what_exists(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_benchmark_imports_exist(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(path.parent))
     nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
     names = {node.module for node in nodes if isinstance(node, ast.ImportFrom) and node.module}

@@ -1,6 +1,7 @@
-"""The conda environments of the rules hold what their stages import, in the pinned versions.
+"""Check that each rule's conda environment has the pinned versions of everything that its stage imports.
 
-After a wanted change: ``PYTHONPATH=tests/helpers python tests/unit/project/test_environments.py`` writes them.
+After an intended change, run ``PYTHONPATH=tests/helpers python tests/unit/project/test_environments.py`` to update the
+files.
 """
 
 import ast
@@ -42,9 +43,9 @@ from pipeline_lib.utils.caches import PACKAGE
 REPOSITORY = Path(__file__).resolve().parents[3]
 # Imported by every job.
 COMMON = ("artifacts", "config")
-# Optional: only on machines that have them.
+# These are optional, and are used only if installed.
 OPTIONAL = {"triton"}
-# What a library needs for its part that is used: pandas for parquet, torch.utils.tensorboard, transformers for DETR.
+# Indirect dependencies: pandas needs pyarrow for Parquet, torch needs tensorboard, and transformers' DETR needs timm.
 BEHIND = {"training": {"pyarrow", "tensorboard", "timm"}, "report": {"pyarrow"}, "proposals": {"pyarrow", "timm"}}
 PROPOSALS = (TorchvisionDetector(source="torchvision"), HubDetector(source="hub", model="facebook/detr-resnet-50"))
 
@@ -86,7 +87,7 @@ STAGES = {
 
 
 def imported(modules: list[str]) -> set[str]:
-    """The distributions that modules import, anywhere in their text."""
+    """Return the distributions that the modules import, including inside functions."""
     # A stage's fingerprint follows the names that it uses, but Python runs every top-level import of their modules.
     queue, files = [name.partition(":")[0] for name in source_hashes(modules)], set()
     while queue:
@@ -102,7 +103,7 @@ def imported(modules: list[str]) -> set[str]:
 
 
 def imported_by(files: Iterable[Path]) -> set[str]:
-    """The distributions that files import, anywhere in their text."""
+    """Return the distributions that the files import, including inside functions."""
     names: set[str] = set()
     for file in files:
         for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
@@ -116,7 +117,7 @@ def imported_by(files: Iterable[Path]) -> set[str]:
 
 
 def with_requirements(names: set[str]) -> set[str]:
-    """Distributions and all that they require here."""
+    """Return the distributions and their transitive requirements on this machine."""
     visited: set[tuple[str, str]] = set()
     waiting = [(name, "") for name in names]
     while waiting:
@@ -143,7 +144,7 @@ def pins() -> dict[str, str]:
 
 def expected(name: str) -> list[str]:
     constraints = pins()
-    # An environment has setuptools with pip.
+    # setuptools is installed along with pip.
     needed = with_requirements(imported(STAGES[name]) | BEHIND.get(name, set())) - {"setuptools"}
     assert needed <= set(constraints), f"constraints.txt does not pin {sorted(needed - set(constraints))}"
     return sorted(constraints[one] for one in needed)
@@ -155,7 +156,7 @@ def path(name: str) -> Path:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", STAGES)
-def test_an_environment_holds_what_its_stages_import_as_pinned(name: str) -> None:
+def test_each_environment_pins_what_its_stages_import(name: str) -> None:
     content = yaml.safe_load(path(name).read_text(encoding="utf-8"))
     assert content["channels"] == ["conda-forge"]
     python, pip, packages = content["dependencies"]
@@ -163,7 +164,7 @@ def test_an_environment_holds_what_its_stages_import_as_pinned(name: str) -> Non
     listed = packages["pip"]
     assert listed == sorted(set(listed))
     assert set(listed) <= set(pins().values())
-    # A build of torch for the CPU requires less than the environment holds.
+    # A CPU build of torch has fewer requirements than the environment lists.
     assert set(expected(name)) <= set(listed), "see this file's head"
 
 
@@ -172,18 +173,18 @@ def test_the_package_requires_what_it_imports() -> None:
     project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     extras = project["optional-dependencies"]
     required = {canonicalize_name(Requirement(text).name) for text in (*project["dependencies"], *extras["download"])}
-    # Parts of Jinja and pydantic, which require them in the versions that they go with.
+    # These are dependencies of Jinja and pydantic, which pin compatible versions.
     parts = {"markupsafe", "pydantic-core"}
     assert imported_by([*PACKAGE.rglob("*.py"), *PACKAGE.with_name("flowdistill").rglob("*.py")]) - parts <= required
 
 
 @pytest.mark.slow
-def test_an_installation_that_failed_halfway_is_mended(tmp_path: Path) -> None:
+def test_a_partial_installation_is_repaired(tmp_path: Path) -> None:
     shutil.copy(REPOSITORY / "Makefile", tmp_path)
     (tmp_path / "constraints.txt").touch()
-    # Nothing is installed from it: pip ends in an error.
+    # pip fails on this, so nothing is installed.
     (tmp_path / "pyproject.toml").write_text("no TOML", encoding="utf-8")
-    # What Debian leaves behind that has no python3-venv.
+    # This is what Debian leaves behind if python3-venv is missing.
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / ".venv"], check=True)
     command = ["make", "install", f"PYTHON={sys.executable}"]
     subprocess.run(command, cwd=tmp_path, env=os.environ | {"PIP_NO_INDEX": "1"}, capture_output=True, check=False)
@@ -191,7 +192,7 @@ def test_an_installation_that_failed_halfway_is_mended(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_machine_that_only_decodes_needs_no_torch() -> None:
+def test_the_decoding_environment_does_not_need_torch() -> None:
     assert not any(line.startswith("torch") for line in expected("media"))
     assert any(line.startswith("torch==") for line in expected("training"))
 
@@ -213,7 +214,7 @@ PIPELINE = "/opt/pipeline/"
 
 
 def apptainer() -> tuple[str, dict[str, str], list[str]]:
-    """Base image, copied files with their targets, and commands of envs/pipeline.def."""
+    """Return the base image, the copied files with their targets, and the commands of envs/pipeline.def."""
     text = (REPOSITORY / "envs/pipeline.def").read_text(encoding="utf-8")
     (base,) = re.findall(r"^From: (\S+)$", text, re.MULTILINE)
     sections = dict(re.findall(r"^%(\w+)\n((?:    .*\n|\n)+)", text, re.MULTILINE))
@@ -222,12 +223,12 @@ def apptainer() -> tuple[str, dict[str, str], list[str]]:
 
 
 def docker() -> tuple[str, dict[str, str], list[str]]:
-    """The same of the Dockerfile."""
+    """Return the base image, the copied files with their targets, and the commands of the Dockerfile."""
     steps = list(instructions((REPOSITORY / "Dockerfile").read_text(encoding="utf-8")))
     (base,) = (rest for name, rest in steps if name == "FROM")
     files = {}
     for *sources, target in (rest.split() for name, rest in steps if name == "COPY"):
-        # Docker copies files below a target that ends in a slash, and what a folder holds into a folder.
+        # Docker copies files into a target that ends in a slash, and copies a folder's contents rather than the folder.
         files |= {source: target + source if target.endswith("/") else target for source in sources}
     return base, files, [part.strip() for name, rest in steps if name == "RUN" for part in rest.split("&&")]
 
@@ -238,7 +239,7 @@ def test_a_container_installs_this_project_with_the_same_pins(
 ) -> None:
     base, files, commands = container()
     assert all((REPOSITORY / source).exists() and target == PIPELINE + source for source, target in files.items())
-    # What building the package needs is there, and nothing is installed but under the constraints.
+    # All files needed to build the package are copied, and every installation uses the constraints.
     project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text(encoding="utf-8"))
     assert {"constraints.txt", "pyproject.toml", "pipeline_lib", "LICENSE"} <= set(files)
     assert project["project"].get("readme", "README.md") in files
@@ -250,10 +251,10 @@ def test_a_container_installs_this_project_with_the_same_pins(
     assert base.startswith(f"python:{python.removeprefix('python=')}-")
 
 
-def test_both_containers_say_the_same() -> None:
+def test_both_container_definitions_agree() -> None:
     (base, _, commands), (other_base, _, other_commands) = apptainer(), docker()
     assert base == other_base
-    # Docker has its own steps between them: the empty package, and folders that everybody may write to.
+    # The Dockerfile has extra steps in between, for the empty package and for world-writable folders.
     assert [command for command in other_commands if command in commands] == commands
     assert not [command for command in other_commands if "install " in command and command not in commands]
 
@@ -261,17 +262,17 @@ def test_both_containers_say_the_same() -> None:
 def test_the_dockerfile_copies_the_whole_project_and_runs_it_as_an_ordinary_user() -> None:
     _, files, _ = docker()
     assert {"Snakefile", "config.yaml", "rules", "workflow", "profiles", "pipeline_lib"} <= set(files)
-    # What is not on this list stays outside of the build, above all the output.
+    # Anything not on this list, especially the output folder, is excluded from the build context.
     listed = (REPOSITORY / ".dockerignore").read_text(encoding="utf-8").splitlines()
     assert "*" in listed and {line[1:] for line in listed if line.startswith("!")} == {
         file.partition("/")[0] for file in files
     }
     steps = dict(instructions((REPOSITORY / "Dockerfile").read_text(encoding="utf-8")))
-    # A number: whoever starts the container can see that it is not root.
+    # A numeric user ID lets the container runtime verify that it is not root.
     assert int(steps["USER"]) > 0
 
 
-def test_a_linter_finds_nothing_in_the_dockerfile() -> None:
+def test_the_dockerfile_passes_the_linter() -> None:
     linter = Path(sys.executable).with_name("hadolint")
     outcome = subprocess.run([linter, REPOSITORY / "Dockerfile"], capture_output=True, text=True, check=False)
     assert outcome.returncode == 0 and not outcome.stdout, outcome.stdout

@@ -1,4 +1,4 @@
-"""docs/manifests.md: the settings to copy are valid, complete, and mean what their comments say."""
+"""Check that the example settings in docs/manifests.md are valid, complete and consistent with their comments."""
 
 import re
 from pathlib import Path
@@ -20,7 +20,7 @@ def settings(repository: Path) -> dict[str, Any]:
     return example
 
 
-def test_they_load_and_lack_nothing_but_the_files(settings: dict[str, Any], planned: Any) -> None:
+def test_the_examples_load_and_lack_only_the_data_files(settings: dict[str, Any], planned: Any) -> None:
     plan = planned(settings)
     for name in settings["datasets"]:
         problems = missing_data(name, plan.configuration.datasets[name])
@@ -28,12 +28,12 @@ def test_they_load_and_lack_nothing_but_the_files(settings: dict[str, Any], plan
         assert all("does not exist" in problem for problem in problems), problems
 
 
-def test_every_format_is_there_or_in_the_configuration(settings: dict[str, Any], planned: Any) -> None:
+def test_every_format_has_an_example_or_a_builtin_dataset(settings: dict[str, Any], planned: Any) -> None:
     shown = {dataset.format for dataset in planned(settings).configuration.datasets.values()}
     assert shown == set(FORMATS)
 
 
-def test_every_annotation_named_is_one_that_the_importer_reads(settings: dict[str, Any], repository: Path) -> None:
+def test_every_example_annotation_is_read_by_its_importer(settings: dict[str, Any], repository: Path) -> None:
     modules = {entry.module for entry in FORMATS.values() if entry.importer} | {annotation_files.__name__}
     importers = "".join((repository / f"{module.replace('.', '/')}.py").read_text() for module in modules)
     for name, dataset in settings["datasets"].items():
@@ -43,7 +43,7 @@ def test_every_annotation_named_is_one_that_the_importer_reads(settings: dict[st
                 assert re.search(rf"[\"']{key}[\"']|[\"']{stem}_", importers), (name, key)
 
 
-def test_the_reduced_sets_have_the_published_sizes(planned: Any) -> None:
+def test_the_reduced_datasets_have_the_published_sizes(planned: Any) -> None:
     datasets = planned().configuration.datasets
     mini = datasets["mini_kinetics200"].filter
     assert mini.largest_classes == 200

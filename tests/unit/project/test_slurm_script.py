@@ -1,4 +1,4 @@
-"""Where SLURM cannot be had, the script that starts it says so and changes nothing."""
+"""Test that the SLURM start script reports when SLURM is unavailable, and changes nothing."""
 
 import shutil
 import subprocess
@@ -23,7 +23,7 @@ TOOLS = (
 CONFIGURATION = Path("/etc/slurm/slurm.conf")
 
 
-def test_a_failing_apt_is_no_slurm_rather_than_a_failure(repository: Path, tmp_path: Path) -> None:
+def test_a_failing_apt_reports_slurm_as_unavailable(repository: Path, tmp_path: Path) -> None:
     for tool in TOOLS:
         path = shutil.which(tool)
         assert path is not None, tool

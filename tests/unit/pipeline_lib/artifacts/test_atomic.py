@@ -22,7 +22,7 @@ def test_final_name_appears_only_when_complete(tmp_path: Path) -> None:
     assert [path.name for path in final.parent.iterdir()] == ["artifact.json"]
 
 
-def test_failure_keeps_the_earlier_artifact_and_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_a_failed_write_keeps_the_previous_file_and_leaves_no_temporary_file(tmp_path: Path) -> None:
     final = tmp_path / "artifact.json"
     write_json(final, {"b": 1, "a": [1.5]})
     before = final.read_bytes()
@@ -33,7 +33,7 @@ def test_failure_keeps_the_earlier_artifact_and_leaves_nothing_behind(tmp_path: 
     assert list(tmp_path.iterdir()) == [final]
 
 
-def test_a_killed_writer_leaves_no_final_name(tmp_path: Path) -> None:
+def test_a_killed_writer_leaves_no_file_at_the_final_path(tmp_path: Path) -> None:
     program = (
         "import sys, time; from pathlib import Path; from pipeline_lib.artifacts.atomic import atomic_path\n"
         "with atomic_path(Path(sys.argv[1])) as t:\n"
@@ -48,20 +48,20 @@ def test_a_killed_writer_leaves_no_final_name(tmp_path: Path) -> None:
     assert not final.exists()
 
 
-def test_json_bytes_depend_on_the_value_alone(tmp_path: Path) -> None:
+def test_equal_values_give_identical_json_bytes(tmp_path: Path) -> None:
     write_json(tmp_path / "one", {"b": 1, "a": "ü"})
     write_json(tmp_path / "two", {"a": "ü", "b": 1})
     assert (tmp_path / "one").read_bytes() == (tmp_path / "two").read_bytes()
 
 
-def test_the_artifact_is_as_readable_as_any_file(tmp_path: Path) -> None:
+def test_an_artifact_gets_the_default_file_permissions(tmp_path: Path) -> None:
     (tmp_path / "plain").touch()
     write_json(tmp_path / "artifact", 1)
     assert (tmp_path / "artifact").stat().st_mode == (tmp_path / "plain").stat().st_mode
 
 
 def test_writing_never_sets_the_umask(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two threads that ask for it at one moment would leave a process that makes files for everybody to write."""
+    """Reading the umask means setting it, so a race between two threads could make new files world-writable."""
 
     def fail(_: int) -> int:
         raise AssertionError("set")
@@ -70,7 +70,7 @@ def test_writing_never_sets_the_umask(tmp_path: Path, monkeypatch: pytest.Monkey
     write_json(tmp_path / "artifact", 1)
 
 
-def test_a_file_system_that_cannot_flush_a_folder_will_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writing_works_where_a_folder_cannot_be_fsynced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     flush = os.fsync
 
     def refuse_folders(descriptor: int) -> None:

@@ -14,7 +14,7 @@ JSON = st.recursive(
 
 
 @given(st.dictionaries(st.text(), JSON, min_size=1, max_size=5))
-def test_digest_ignores_the_order_of_keys_only(value: dict[str, object]) -> None:
+def test_digest_ignores_only_the_order_of_keys(value: dict[str, object]) -> None:
     assert digest(value) == digest(dict(reversed(value.items())))
     assert digest(value) != digest(value | {"\0new": 0})
     assert digest(value) == hashlib.sha256(canonical_json(value).encode()).hexdigest()

@@ -1,4 +1,4 @@
-"""Which edits change the code identity of a stage."""
+"""Test which edits change the code fingerprint of a stage."""
 
 import ast
 import json
@@ -64,7 +64,7 @@ STAGE = ["pipeline_lib.stage"]
 
 
 @pytest.mark.usefixtures("package")
-def test_hashing_follows_imports_of_both_forms() -> None:
+def test_hashing_follows_both_import_and_from_import() -> None:
     assert [name for name in source_hashes(STAGE) if name != "pipeline_lib"] == [
         "pipeline_lib.deep",
         "pipeline_lib.helper",
@@ -116,7 +116,7 @@ def test_only_the_value_true_excludes_a_module(package: Path, assignment: str, i
         ("deep", "1", "2", True),
     ],
 )
-def test_configuration_counts_by_definition_and_without_attribute_docstrings(
+def test_config_classes_are_hashed_by_definition_without_attribute_docstrings(
     package: Path, name: str, old: str, new: str, changes: bool
 ) -> None:
     before = code_identity("train", ["pipeline_lib.reader"])
@@ -124,7 +124,7 @@ def test_configuration_counts_by_definition_and_without_attribute_docstrings(
     assert (code_identity("train", ["pipeline_lib.reader"]) != before) is changes
 
 
-def test_a_local_edit_counts_until_the_lock_is_refreshed(package: Path) -> None:
+def test_a_local_edit_changes_the_fingerprint_until_the_lock_is_refreshed(package: Path) -> None:
     shipped = code_identity("train", STAGE)
     assert shipped == {"version": 1, "edits": {}}
     edit(package / "deep.py", "1", "2")
@@ -141,7 +141,7 @@ def test_a_local_edit_counts_until_the_lock_is_refreshed(package: Path) -> None:
     ("versions", "expected"),
     [({"train": 2}, [True, True]), ({"pipeline_lib.stage": 1}, [True, False]), ({"report": 2}, [False, False])],
 )
-def test_a_new_version_concerns_its_stage_or_the_users_of_its_module(
+def test_a_version_bump_affects_its_stage_or_the_stages_that_use_its_module(
     versions: dict[str, int], expected: list[bool]
 ) -> None:
     entries = (STAGE, ["pipeline_lib.other"])
@@ -150,7 +150,7 @@ def test_a_new_version_concerns_its_stage_or_the_users_of_its_module(
     assert [code_identity("train", modules) != old for modules, old in zip(entries, before, strict=True)] == expected
 
 
-def test_an_edit_to_a_data_file_changes_the_fingerprint_of_those_that_read_it(package: Path) -> None:
+def test_editing_a_data_file_changes_the_fingerprint_of_its_readers(package: Path) -> None:
     (package / "deep.py").write_text('DATA_FILES = ("page.css",)\nvalue = 1\n')
     (package / "page.css").write_text("a {}")
     before, other = source_hashes(STAGE), source_hashes(["pipeline_lib.other"])
@@ -170,7 +170,7 @@ def test_an_edit_to_a_data_file_changes_the_fingerprint_of_those_that_read_it(pa
         ("evaluate:class_weights", [1, 1, 1]),
     ],
 )
-def test_the_version_of_an_option_concerns_the_jobs_that_set_it(scope: str, expected: list[int]) -> None:
+def test_an_option_version_affects_only_jobs_that_set_the_option(scope: str, expected: list[int]) -> None:
     jobs = [
         {"objective": {"name": "adamw", "class_weights": "balanced"}},
         {"objective": {"class_weights": None}, "recipe": {"optimizer": {"name": "adamw"}}},
@@ -192,7 +192,7 @@ def test_checking_the_lock_fails_after_an_edit_and_writes_nothing(
     assert read_lock() == before
 
 
-def test_every_file_of_the_package_that_is_no_module_is_a_data_file_of_one() -> None:
+def test_every_non_python_file_in_the_package_is_a_declared_data_file() -> None:
     folder = fingerprint.PACKAGE
     named = {
         (path.parent / name).resolve()
@@ -200,9 +200,10 @@ def test_every_file_of_the_package_that_is_no_module_is_a_data_file_of_one() -> 
         if b"DATA_FILES" in path.read_bytes()
         for name in fingerprint._analyze("", path, path.read_bytes())["data_files"]
     }
-    # py.typed says that the package has types; no code reads it.
+    # py.typed is a marker for type checkers, and no code reads it.
     others = {path for path in folder.rglob("*.*") if path.is_file() and path.suffix not in (".py", ".typed", ".lock")}
-    # The review page computes no result, and the motion encoder is an input of its jobs, by content.
+    # The review page computes no results. The motion encoder's weights are hashed as an input of the jobs that use
+    # them.
     actual = {path for path in others if path.parent.name not in ("__pycache__", "static")} - {MOTION_WEIGHTS}
     assert actual == named and actual
 
@@ -230,8 +231,8 @@ def test_an_unknown_module_is_refused() -> None:
         source_hashes(["pipeline_lib.absent"])
 
 
-def test_the_package_holds_no_relative_import_and_no_unexpected_dynamic_one() -> None:
-    """The fingerprint misses dynamic imports; those of parts that are chosen by name are known."""
+def test_the_package_has_no_relative_or_unexpected_dynamic_imports() -> None:
+    """The fingerprint cannot follow dynamic imports, so only components selected by name may use them."""
     dynamic = set()
     for path in fingerprint.PACKAGE.rglob("*.py"):
         text = path.read_text()
@@ -245,16 +246,15 @@ def test_the_package_holds_no_relative_import_and_no_unexpected_dynamic_one() ->
                 isinstance(node, ast.Name) and node.id == "__import__"
             ):
                 dynamic.add(path.relative_to(fingerprint.PACKAGE).parts[0])
-    # Commands, `load`; importers, sources of proposals, methods, networks, tasks, objectives: their modules are roots
-    # of their stages; the count of a network in a report, which is made again with the network's weights.
+    # These modules load commands and public names, or components whose modules are roots of their stages (importers,
+    # proposal sources, motion methods, networks, tasks and objectives). The report also builds networks to count their
+    # parameters, but it reruns whenever their weights change.
     known = {"plugins.py"}
     known |= {"datasets", "motion", "models", "tasks", "training", "report"}
     assert dynamic <= known
 
 
-def test_what_is_kept_of_a_source_is_believed_only_whole(
-    package: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_corrupt_source_cache_is_recomputed(package: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fingerprint, "private_folder", lambda: tmp_path)
     fingerprint._analysis.cache_clear()
     right = source_hashes(STAGE)
@@ -265,7 +265,7 @@ def test_what_is_kept_of_a_source_is_believed_only_whole(
             file.write_bytes(damage)
         fingerprint._analysis.cache_clear()
         assert source_hashes(STAGE) == right
-    # What is whole is not computed again.
+    # An intact cache is reused.
     monkeypatch.setattr(fingerprint, "_analyze", None)
     fingerprint._analysis.cache_clear()
     assert source_hashes(STAGE) == right

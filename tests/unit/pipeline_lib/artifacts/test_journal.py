@@ -1,4 +1,4 @@
-"""What a kill or a power cut leaves of work in progress is resumed as a correct prefix, or not at all."""
+"""Test that a journal resumes from a valid prefix, or from scratch, after a kill or a power cut."""
 
 import tempfile
 from pathlib import Path
@@ -27,7 +27,7 @@ def _held(journal: Journal) -> list[tuple[str, bytes]]:
     return records
 
 
-def test_items_come_back_in_order_with_their_bytes(tmp_path: Path) -> None:
+def test_items_are_read_back_in_order_with_their_bytes(tmp_path: Path) -> None:
     _fill(tmp_path)
     with Journal(tmp_path / "a.h5", "o") as journal:
         assert journal.resumed == len(ITEMS) and _held(journal) == ITEMS
@@ -37,7 +37,7 @@ def test_items_come_back_in_order_with_their_bytes(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_work_of_another_origin_is_kept_apart_until_that_origin_returns(tmp_path: Path) -> None:
+def test_a_journal_from_a_different_origin_is_kept_until_that_origin_resumes(tmp_path: Path) -> None:
     _fill(tmp_path)
     with Journal(tmp_path / "a.h5", "p") as journal:
         assert journal.entries == [] and journal.blob.stat().st_size == 0
@@ -45,7 +45,7 @@ def test_work_of_another_origin_is_kept_apart_until_that_origin_returns(tmp_path
         assert _held(journal) == ITEMS
 
 
-def test_entries_without_bytes_can_be_forgotten(tmp_path: Path) -> None:
+def test_entries_without_bytes_can_be_discarded(tmp_path: Path) -> None:
     with Journal(tmp_path / "a.h5", "o") as journal:
         journal.store({"id": "a"}, [b"aa"])
         journal.store({"id": "bad", "reason": "torn"})
@@ -56,7 +56,7 @@ def test_entries_without_bytes_can_be_forgotten(tmp_path: Path) -> None:
         assert _held(journal) == [("a", b"aa"), ("b", b"b"), ("c", b"cc")]
 
 
-def test_bytes_of_an_item_that_failed_halfway_are_written_over(tmp_path: Path) -> None:
+def test_a_partially_written_item_is_overwritten(tmp_path: Path) -> None:
     def broken() -> object:
         yield b"half"
         raise RuntimeError("the decoder died")
@@ -74,8 +74,8 @@ def test_bytes_of_an_item_that_failed_halfway_are_written_over(tmp_path: Path) -
 @pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(st.data())
-def test_what_a_power_cut_leaves_is_a_correct_prefix(data: st.DataObject) -> None:
-    """The last writes to the two files reach the disk in any order: torn, as zeros, or not at all."""
+def test_a_power_cut_leaves_a_valid_prefix(data: st.DataObject) -> None:
+    """The last writes to the two files can reach the disk in any order, and can be torn, zeroed or lost."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         _fill(folder)

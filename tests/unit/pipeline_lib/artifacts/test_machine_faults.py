@@ -1,4 +1,4 @@
-"""What a machine refuses is one message that names the place and the remedy, and costs no finished work."""
+"""Test that system errors name the path and a remedy, and never lose finished work."""
 
 import errno
 import fcntl
@@ -33,7 +33,7 @@ from pipeline_lib.video.probe_pool import ProbeCache
 
 @contextmanager
 def files_of_at_most(num_bytes: int) -> Iterator[None]:
-    """Let no file become larger. The kernel refuses at the same moments as a full disk, and it takes no rights."""
+    """Limit the file size. Writes then fail as they do on a full disk, and no privileges are needed."""
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (num_bytes, hard))
     try:
@@ -57,23 +57,23 @@ def files_of_at_most(num_bytes: int) -> Iterator[None]:
         (errno.EMFILE, "too many files are open .*ulimit -n"),
     ],
 )
-def test_a_fault_of_the_machine_names_place_and_remedy(number: int, words: str) -> None:
+def test_a_system_error_names_the_path_and_a_remedy(number: int, words: str) -> None:
     message = machine_fault(OSError(number, "x", "/data/out.h5"))
     assert message is not None
     assert re.search(words.format("/data/out.h5"), message), message
 
 
-def test_other_errors_stay_errors() -> None:
+def test_other_errors_are_not_converted() -> None:
     for error in (ValueError("x"), KeyError("x"), FileNotFoundError(errno.ENOENT, "x", "y"), UserError("os error 28")):
         assert machine_fault(error) is None
     assert "--shm-size" in str(machine_fault(OSError(errno.ENOSPC, "x", "/dev/shm")))
 
 
-def test_a_full_gpu_is_one_message() -> None:
-    # As torch writes it.
+def test_gpu_out_of_memory_gives_a_clear_error() -> None:
+    # This is torch's message.
     error = torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB. GPU 0 has a total capacity of …")
     assert "out of memory (CUDA out of memory. Tried to allocate 2.00 GiB.). Stop other" in str(machine_fault(error))
-    # A GPU that was full before: the first call of a job.
+    # If the GPU is already full, the job's first CUDA call fails with this error.
     first = torch.AcceleratorError("CUDA error: out of memory\nSearch for `cudaErrorMemoryAllocation' in …")
     assert "out of memory (CUDA error: out of memory). Stop other" in str(machine_fault(first))
     for text in (
@@ -81,7 +81,7 @@ def test_a_full_gpu_is_one_message() -> None:
         "NCCL error in: …, unhandled cuda error\nLast error:\nCuda failure 2 'out of memory'",
     ):
         assert "the GPU is out of memory" in str(machine_fault(RuntimeError(text)))
-    # The second is the machine's own memory, which a loader locks for its batches.
+    # The second error is about pinned host memory, not GPU memory.
     for text in ("CUDA error: an illegal memory access", "Caught … in pin memory thread\nCUDA error: out of memory"):
         assert machine_fault(RuntimeError(text)) is None
 
@@ -94,28 +94,28 @@ def test_a_full_gpu_is_one_message() -> None:
         "[Errno 28] Error writing bytes to file",
     ],
 )
-def test_libraries_that_write_by_themselves_are_understood(tmp_path: Path, text: str) -> None:
+def test_write_errors_from_third_party_libraries_are_recognized(tmp_path: Path, text: str) -> None:
     path = tmp_path / "a"
     with pytest.raises(OSError, match="No space left") as caught, named_faults(path):
         raise RuntimeError(text)
     assert is_full(caught.value) and caught.value.filename == str(path)
 
 
-def test_a_file_that_may_not_grow_leaves_the_earlier_one(tmp_path: Path) -> None:
+def test_a_write_over_the_size_limit_keeps_the_previous_file(tmp_path: Path) -> None:
     path = tmp_path / "out.bin"
     write_bytes(path, b"earlier")
     with files_of_at_most(1000), pytest.raises(OSError) as caught:
         write_bytes(path, bytes(5000))
     assert caught.value.filename == str(path) and caught.value.errno == errno.EFBIG
     with files_of_at_most(1000), pytest.raises(OSError) as caught, atomic_path(path) as temporary:
-        # HDF5 would end the process when it closes a file that it cannot write.
+        # HDF5 would abort the process when closing a file that it cannot write.
         with new_hdf5(temporary, 4000) as file:
             file.create_dataset("x", data=b"1")
     assert caught.value.filename == str(path) and caught.value.errno == errno.EFBIG
     assert path.read_bytes() == b"earlier" and list(tmp_path.iterdir()) == [path]
 
 
-def test_a_journal_keeps_its_items_when_there_is_no_more_room(tmp_path: Path) -> None:
+def test_a_journal_keeps_its_items_when_the_disk_is_full(tmp_path: Path) -> None:
     with Journal(tmp_path / "a.h5", "origin") as journal:
         journal.store({"id": 1}, [b"x" * 900])
         with files_of_at_most(1000), pytest.raises(OSError) as caught:
@@ -127,7 +127,7 @@ def test_a_journal_keeps_its_items_when_there_is_no_more_room(tmp_path: Path) ->
         assert journal.blob.read_bytes() == b"x" * 900 + b"y" * 900
 
 
-def test_the_cache_of_probes_names_its_file_and_a_damaged_one_is_made_anew(tmp_path: Path) -> None:
+def test_the_probe_cache_names_its_file_in_errors_and_is_rebuilt_if_corrupt(tmp_path: Path) -> None:
     path = tmp_path / "probes.jsonl"
     with files_of_at_most(100), pytest.raises(OSError) as caught:
         ProbeCache(path, "x").store("a", (1, 1), Probe(1))
@@ -142,7 +142,7 @@ def test_the_cache_of_probes_names_its_file_and_a_damaged_one_is_made_anew(tmp_p
         assert ProbeCache(path, "x").entries == {"a": ((1, 2), Probe(num_frames=3))}
 
 
-def test_the_cache_of_probes_is_the_groups_if_its_files_are(tmp_path: Path) -> None:
+def test_the_probe_cache_respects_a_group_writable_umask(tmp_path: Path) -> None:
     earlier = os.umask(0o002)
     try:
         ProbeCache(tmp_path / "probes.jsonl", "x").store("a", (1, 1), Probe(1))
@@ -152,7 +152,7 @@ def test_the_cache_of_probes_is_the_groups_if_its_files_are(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("number", [errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP])
-def test_without_record_locks_this_machine_is_guarded_all_the_same(
+def test_locking_works_on_one_machine_without_record_locks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], number: int
 ) -> None:
     artifact, lockf = tmp_path / "output" / "x.h5", fcntl.lockf
@@ -169,7 +169,7 @@ def test_without_record_locks_this_machine_is_guarded_all_the_same(
         said = capsys.readouterr().err
         assert f"{artifact.parent}: this file system has no locks" in said and "only protects this machine" in said
         (stands_for_it,) = (tmp_path / "tmp").iterdir()
-        # Another process of this machine finds it held.
+        # Another process on this machine sees that the lock is held.
         script = "import fcntl, sys; fcntl.lockf(open(sys.argv[1], 'a'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
         other = subprocess.run([sys.executable, "-c", script, str(stands_for_it)], capture_output=True, check=False)
         assert b"BlockingIOError" in other.stderr
@@ -177,7 +177,7 @@ def test_without_record_locks_this_machine_is_guarded_all_the_same(
         pass
 
 
-def test_where_nothing_has_locks_the_work_is_done_all_the_same(
+def test_a_stage_runs_on_a_file_system_without_locks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def refuse(*_: Any) -> None:
@@ -189,12 +189,12 @@ def test_where_nothing_has_locks_the_work_is_done_all_the_same(
         assert "twice at the same time" in capsys.readouterr().err
 
 
-def test_a_lock_that_cannot_be_named_holds(tmp_path: Path) -> None:
+def test_a_lock_is_acquired_even_if_its_owner_cannot_be_written(tmp_path: Path) -> None:
     with files_of_at_most(0), artifact_lock(tmp_path / "x.h5", 0.0):
         pass
 
 
-def test_a_log_on_a_full_disk_loses_lines_and_ends_nothing() -> None:
+def test_a_full_disk_drops_log_lines_without_stopping_the_job() -> None:
     with open("/dev/full", "wb", buffering=0) as full:
         log = io.TextIOWrapper(
             io.BufferedWriter(entry_point._LossyFile(full.fileno(), "wb", closefd=False)), line_buffering=True
@@ -203,7 +203,9 @@ def test_a_log_on_a_full_disk_loses_lines_and_ends_nothing() -> None:
         log.close()
 
 
-def test_a_command_ends_with_one_message(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_command_reports_a_system_error_without_a_traceback(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     from flowdistill.cli import app
 
     def fail(_: object) -> int:
@@ -216,7 +218,9 @@ def test_a_command_ends_with_one_message(monkeypatch: pytest.MonkeyPatch, capsys
     assert said.count("\n") == 1
 
 
-def test_what_can_be_written_nowhere_goes_to_a_private_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unwritable_cache_folders_fall_back_to_a_private_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     variables = ("NUMBA_CACHE_DIR", "TRITON_CACHE_DIR", "MPLCONFIGDIR", "TORCHINDUCTOR_CACHE_DIR")
     for name in (*variables, "XDG_CACHE_HOME", "XDG_CONFIG_HOME"):
         monkeypatch.setenv(name, "")
@@ -235,14 +239,14 @@ def test_what_can_be_written_nowhere_goes_to_a_private_folder(tmp_path: Path, mo
     folder = tmp_path / f"pipeline-caches-{os.getuid()}"
     assert stat.S_IMODE(folder.stat().st_mode) == 0o700
     assert os.environ["NUMBA_CACHE_DIR"] == str(folder / "numba_cache_dir") and os.environ["MPLCONFIGDIR"] == "mine"
-    # A folder that others can write is not trusted with code.
+    # Code must not be cached in a folder that other users can write to.
     folder.chmod(0o777)
     monkeypatch.setenv("NUMBA_CACHE_DIR", "")
     caches.prepare_caches()
     assert os.environ["NUMBA_CACHE_DIR"] and not os.environ["NUMBA_CACHE_DIR"].startswith(f"{folder}/")
 
 
-def test_a_user_without_a_name_finishes_stages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stages_run_for_a_user_without_a_passwd_entry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def unknown() -> str:
         raise OSError("No username set in the environment")
 
@@ -254,13 +258,13 @@ def test_a_user_without_a_name_finishes_stages(tmp_path: Path, monkeypatch: pyte
     assert read_sidecar(tmp_path / "a.json")["user"] == str(os.getuid())
 
 
-def test_folders_that_cannot_be_written_are_known(tmp_path: Path) -> None:
+def test_unwritable_folders_are_detected(tmp_path: Path) -> None:
     assert caches.can_be_written(tmp_path / "a" / "b")
     (tmp_path / "file").write_text(json.dumps(1))
     assert not caches.can_be_written(tmp_path / "file" / "a")
 
 
-def test_a_file_is_called_by_its_own_name_while_it_has_another(tmp_path: Path) -> None:
+def test_write_errors_name_the_final_path_instead_of_the_temporary_one(tmp_path: Path) -> None:
     for path in (tmp_path / "a folder.d", Path("/proc/video.mp4")):
         (tmp_path / "a folder.d").mkdir(exist_ok=True)
         with pytest.raises(OSError) as problem:

@@ -1,4 +1,4 @@
-"""The time that a job reports as left."""
+"""Test the ETA that a job reports."""
 
 import pytest
 

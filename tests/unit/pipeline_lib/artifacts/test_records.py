@@ -1,4 +1,4 @@
-"""What artifacts say of how they were made, and the digests of what they hold."""
+"""Test the provenance records and content digests of artifacts."""
 
 import json
 import subprocess
@@ -28,7 +28,7 @@ from pipeline_lib.utils.errors import UserError
 MODULES = ["pipeline_lib.artifacts.checksums"]
 
 
-def test_versions_name_cuda_where_it_computes() -> None:
+def test_versions_include_cuda_when_it_is_used() -> None:
     assert torch_versions("cpu") == {"torch": str(torch.__version__), "device": "cpu"}
     assert torch_versions("cuda") == {
         "torch": str(torch.__version__),
@@ -38,7 +38,7 @@ def test_versions_name_cuda_where_it_computes() -> None:
     }
 
 
-def test_library_versions_and_inputs_beside_a_record_do_not_change_its_digest() -> None:
+def test_library_versions_and_input_details_do_not_change_a_records_digest() -> None:
     record = make_record("test", MODULES, {"rate": 1}, {"frames/a/b/*.h5": "c"}, {"torch": "2"}, {"manifests/a": "m"})
     assert set(record) == {
         "stage", "version", "commit", "python", "code", "parameters", "inputs", "versions", "digest", "beside",
@@ -53,7 +53,7 @@ def test_library_versions_and_inputs_beside_a_record_do_not_change_its_digest() 
         assert changed["digest"] != record["digest"]
 
 
-def test_provenance_names_the_commit_of_a_clone_and_of_no_enclosing_repository(
+def test_provenance_records_the_commit_of_the_clone_and_not_of_an_enclosing_repository(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     git = ["git", "-C", str(tmp_path), "-c", "user.name=a", "-c", "user.email=a@example.org"]
@@ -89,12 +89,12 @@ def _write(path: Path, record: dict[str, object]) -> None:
 
 
 @pytest.mark.parametrize("name", ["a.h5", "a.parquet", "a.json", "a.html", "a.safetensors"])
-def test_every_kind_of_artifact_gives_its_record_back(tmp_path: Path, name: str) -> None:
+def test_every_artifact_type_round_trips_its_record(tmp_path: Path, name: str) -> None:
     record = {"digest": "d", "stage": "test", "content": "c"}
     _write(tmp_path / name, record)
     actual = read_record(tmp_path / name)
     assert actual is not None
-    # The digest of a weights file's content is of its tensors, whatever it was told.
+    # The content digest of a weights file is computed from its tensors, whatever the record says.
     assert artifact_digest(tmp_path / name) == actual["content"]
     assert actual | {"content": "c"} == record
     (tmp_path / name).write_bytes((tmp_path / name).read_bytes()[:20])
@@ -108,21 +108,21 @@ def test_every_kind_of_artifact_gives_its_record_back(tmp_path: Path, name: str)
 
 
 @pytest.mark.parametrize("name", ["a.h5", "a.json", "a.html", "a.safetensors"])
-def test_an_artifact_that_the_disk_does_not_give_is_not_taken_for_damaged(tmp_path: Path, name: str) -> None:
-    # A process without memory at address 0: reading there is an input/output error.
+def test_a_read_error_is_not_mistaken_for_a_corrupt_artifact(tmp_path: Path, name: str) -> None:
+    # Address 0 is not mapped, so reading it raises an I/O error.
     (tmp_path / name).symlink_to("/proc/self/mem")
     with pytest.raises(UserError, match=f"the disk of .*{name} is not responding .*run the same command") as caught:
         read_record(tmp_path / name)
     assert not isinstance(caught.value, CorruptFileError)
 
 
-def test_a_record_in_a_data_set_of_an_hdf5_file_is_read(tmp_path: Path) -> None:
+def test_a_record_stored_as_an_hdf5_dataset_is_read(tmp_path: Path) -> None:
     with h5py.File(tmp_path / "a.h5", "w") as file:
         file.create_dataset("provenance", data=json.dumps(with_checksum({"digest": "d" * 70000})))
     assert read_record(tmp_path / "a.h5") == {"digest": "d" * 70000}
 
 
-def test_the_content_of_weights_is_their_tensors_and_what_a_follower_reads(tmp_path: Path) -> None:
+def test_the_weights_digest_covers_only_the_tensors_and_the_model_config(tmp_path: Path) -> None:
     def content(name: str, tensor: torch.Tensor, **metadata: object) -> str:
         record = {"digest": name, "stage": "train"}
         save_weights(tmp_path / name, {"w": tensor}, {"provenance": record, **metadata})
@@ -130,7 +130,7 @@ def test_the_content_of_weights_is_their_tensors_and_what_a_follower_reads(tmp_p
 
     config = {"model": {"name": "s"}, "classes": ["x"]}
     first = content("a.safetensors", torch.zeros(2), config=config, specification={"seed": 1})
-    # Another way to the same weights leaves what was made from them alone.
+    # Identical weights from a different training run must not invalidate downstream results.
     spec = {"seed": 2, "hardware": {"compile": True}, "recipe": {"log_every": 5}}
     assert first == content("b.safetensors", torch.zeros(2), config=config, specification=spec)
     assert file_digest(tmp_path / "a.safetensors") != file_digest(tmp_path / "b.safetensors")
@@ -143,7 +143,7 @@ def test_the_content_of_weights_is_their_tensors_and_what_a_follower_reads(tmp_p
         assert content(name, tensor, **metadata) != first, name
 
 
-def test_several_artifacts_have_the_digest_of_their_contents_by_name(tmp_path: Path) -> None:
+def test_the_digest_of_several_artifacts_depends_on_their_names_and_contents(tmp_path: Path) -> None:
     paths = [tmp_path / "000.h5", tmp_path / "001.h5"]
     for number, path in enumerate(paths):
         _write(path, {"content": str(number)})
@@ -154,7 +154,7 @@ def test_several_artifacts_have_the_digest_of_their_contents_by_name(tmp_path: P
     assert artifacts_digest(paths) != both
 
 
-def test_a_content_digest_tells_names_and_borders_apart() -> None:
+def test_a_content_digest_depends_on_entry_names_and_boundaries() -> None:
     def of(*parts: tuple[str, tuple[bytes, ...]]) -> str:
         content = ContentDigest()
         for name, pieces in parts:
@@ -170,7 +170,7 @@ def test_a_content_digest_tells_names_and_borders_apart() -> None:
     assert len(set(values)) == 3
 
 
-def test_a_table_that_is_written_in_pieces_is_the_same_table_and_shows_a_changed_number(tmp_path: Path) -> None:
+def test_a_table_written_in_chunks_is_identical_and_detects_a_changed_value(tmp_path: Path) -> None:
     values = [None if row % 7 == 0 else [row / 3] * (row % 4) for row in range(ROWS_AT_A_TIME + 9)]
     table = pa.table({"id": [f"v{row}" for row in range(len(values))], "x": pa.array(values, pa.list_(pa.float32()))})
     pieces = (table.slice(first, ROWS_AT_A_TIME) for first in range(0, len(values), ROWS_AT_A_TIME))

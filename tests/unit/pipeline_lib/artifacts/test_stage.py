@@ -1,4 +1,4 @@
-"""The frame of every stage: one writer, nothing done twice, a record in the artifact, a sidecar beside it."""
+"""Test what all stages have in common: locking, reuse of results, provenance records and sidecar files."""
 
 import json
 import multiprocessing
@@ -20,7 +20,7 @@ MODULES = ["pipeline_lib.artifacts.checksums"]
 def _make(
     output: Path, rate: int = 1, inputs: dict[Path | str, str] | None = None, others: tuple[Path, ...] = ()
 ) -> bool:
-    """Run a stage; True if it had to make the artifact."""
+    """Run a stage, and return whether it had to build the artifact."""
     with Stage("test", MODULES, output, others) as stage:
         if stage.reuse({"rate": rate}, inputs or {}, {}):
             return False
@@ -31,7 +31,7 @@ def _make(
     return True
 
 
-def test_an_artifact_is_made_once_for_each_origin(tmp_path: Path) -> None:
+def test_an_artifact_is_built_once_per_origin(tmp_path: Path) -> None:
     output, other = tmp_path / "a.json", tmp_path / "b"
     assert _make(output, others=(other,))
     assert not _make(output, others=(other,))
@@ -60,7 +60,7 @@ def test_a_file_without_provenance_is_kept_as_a_backup(tmp_path: Path) -> None:
     assert [path.read_text() for path in tmp_path.glob(".versions/a.json/*/a.json")] == ["somebody's notes"]
 
 
-def test_a_newer_library_makes_nothing_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_library_upgrade_does_not_rerun_a_stage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     output = tmp_path / "a.json"
     assert _make(output)
     monkeypatch.setattr("platform.python_version", lambda: "4.0.0")
@@ -69,7 +69,7 @@ def test_a_newer_library_makes_nothing_again(tmp_path: Path, monkeypatch: pytest
         assert not stage.reuse({"rate": 2}, {}, {"torch": "3.0"})
 
 
-def test_host_and_times_are_in_the_sidecar_alone(tmp_path: Path) -> None:
+def test_host_and_timestamps_are_stored_only_in_the_sidecar(tmp_path: Path) -> None:
     _make(tmp_path / "a.json")
     told = json.loads(sidecar_path(tmp_path / "a.json").read_text())
     assert told == with_checksum(read_sidecar(tmp_path / "a.json"))
@@ -81,7 +81,7 @@ def test_host_and_times_are_in_the_sidecar_alone(tmp_path: Path) -> None:
     assert read_sidecar(tmp_path / "absent") == {}
 
 
-def test_inputs_are_named_by_their_place_below_the_root_on_every_machine(tmp_path: Path) -> None:
+def test_input_paths_are_recorded_relative_to_the_output_root(tmp_path: Path) -> None:
     records = []
     for root in (tmp_path / "one/frames/output", tmp_path / "two"):
         layout = Layout(root)
@@ -105,7 +105,7 @@ def test_inputs_are_named_by_their_place_below_the_root_on_every_machine(tmp_pat
 
 def test_the_root_is_found_above_every_artifact(tmp_path: Path) -> None:
     layout = Layout(tmp_path)
-    # A dataset or an experiment may be called as a folder of the root is.
+    # A dataset or an experiment may have the same name as a top-level output folder.
     for name in ("tiny", "frames", "media", "report", "experiments"):
         for path in (
             layout.media_list(name, "train"), layout.summary(name), layout.manifest(name),
@@ -136,7 +136,7 @@ def test_a_second_process_waits_for_the_first(tmp_path: Path) -> None:
     other = context.Process(target=_hold, args=(output, started, end))
     other.start()
     assert started.wait(60)
-    # A further process of a distributed training does not wait: its first one holds the lock.
+    # The other ranks of a distributed run do not wait, because rank 0 holds the lock.
     with Stage("test", MODULES, output, exclusive=False):
         assert not output.exists()
     end.set()

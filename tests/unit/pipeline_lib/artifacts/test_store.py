@@ -1,4 +1,4 @@
-"""Superseded results and unfinished work are kept, also across a kill between two moves."""
+"""Test that superseded results and unfinished work are kept, even after a kill between two renames."""
 
 import itertools
 from collections.abc import Callable
@@ -14,7 +14,7 @@ FIRST, SECOND = "a" * 64, "b" * 64
 
 
 def write_result(weights: Path, digest: str) -> dict[str, bytes]:
-    """Write weights with all their companions, and return the files' contents."""
+    """Write weights and their companion files, and return the contents of each file."""
     (weights.parent / "tensorboard").mkdir(parents=True)
     save_weights(weights, {"w": torch.zeros(1)}, {"provenance": {"digest": digest}})
     for path in ledger.files_of(weights)[1:]:
@@ -28,7 +28,7 @@ def contents(folder: Path) -> dict[str, bytes]:
 
 
 def is_killed(num_moves: int, function: Callable[[Path, str], None], path: Path, digest: str) -> bool:
-    """Call a function of the store and kill it after ``num_moves`` renames; False if it needs no more."""
+    """Call a store function and kill it after ``num_moves`` renames. Return False if it finished first."""
     replace, moves = Path.replace, itertools.count()
 
     def replace_or_die(source: Path, target: Path) -> Path:
@@ -85,7 +85,7 @@ def test_claim_keeps_unfinished_work_and_returns_it(tmp_path: Path, num_moves: i
 
 
 @pytest.mark.parametrize("marker", [b"", bytes(64)], ids=["empty", "zeroed"])
-def test_work_survives_a_marker_that_a_power_cut_ruined(tmp_path: Path, marker: bytes) -> None:
+def test_unfinished_work_survives_a_marker_corrupted_by_a_power_cut(tmp_path: Path, marker: bytes) -> None:
     folder = tmp_path / "checkpoints"
     ledger.claim(folder, FIRST)
     (folder / "step").touch()

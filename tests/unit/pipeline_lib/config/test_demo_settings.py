@@ -1,6 +1,6 @@
-"""Every setting in which a demo differs from its Kinetics experiment is a size, or has a reason here.
+"""Check that each demo differs from its Kinetics experiment only in size, or for a reason listed here.
 
-Only the demos are run regularly, so each difference is a part of a Kinetics recipe that they do not exercise.
+Only the demos run regularly, so each difference is a part of a Kinetics recipe that goes untested.
 """
 
 from fnmatch import fnmatch

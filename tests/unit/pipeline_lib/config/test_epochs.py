@@ -1,4 +1,4 @@
-"""Recipes that are given in epochs."""
+"""Test recipes whose length is given in epochs."""
 
 from typing import Any
 

@@ -1,6 +1,6 @@
-"""The resolved experiments of each paper, reviewed by a person: a change of any number is seen in a diff.
+"""Pin the resolved experiments of each paper, so that any changed value shows up in a diff.
 
-After a wanted change: ``python tests/unit/pipeline_lib/config/test_golden_recipes.py`` writes the files.
+After an intended change, run ``python tests/unit/pipeline_lib/config/test_golden_recipes.py`` to update the files.
 """
 
 import sys
@@ -22,7 +22,7 @@ def plan(repository: Path) -> Plan:
 
 
 @pytest.mark.parametrize("paper", PAPERS)
-def test_the_experiments_of_a_paper_are_as_reviewed(plan: Plan, paper: str) -> None:
+def test_paper_experiments_match_their_golden_files(plan: Plan, paper: str) -> None:
     reviewed = (FOLDER / f"{PAPERS[paper]}.txt").read_text(encoding="utf-8")
     assert text(plan, paper) == reviewed, f"look at the difference, then run: python {Path(__file__).name}"
 

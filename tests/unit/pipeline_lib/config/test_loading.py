@@ -1,4 +1,4 @@
-"""How overlays merge, and how numbers and paths in them are read."""
+"""Test how overlays are merged, and how their numbers and paths are parsed."""
 
 from pathlib import Path
 from typing import Any
@@ -13,9 +13,7 @@ from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.utils.errors import UserError
 
 
-def test_overlays_merge_key_by_key_and_replace_lists_the_later_over_the_earlier(
-    repository: Path, tmp_path: Path
-) -> None:
+def test_later_overlays_override_keys_and_replace_lists(repository: Path, tmp_path: Path) -> None:
     first, second = tmp_path / "first.yaml", tmp_path / "second.yaml"
     first.write_text("datasets: {kinetics400: {videos: [/a, /b], num_shards: 8}}\ndebug_scale: 0.5\n")
     second.write_text("datasets: {kinetics400: {videos: [/c]}}\n")
@@ -28,7 +26,7 @@ def test_overlays_merge_key_by_key_and_replace_lists_the_later_over_the_earlier(
     assert configuration.debug_scale == 0.25
 
 
-def test_what_a_reader_does_to_its_values_stays_with_it(tmp_path: Path) -> None:
+def test_mutating_a_loaded_yaml_file_does_not_affect_later_reads(tmp_path: Path) -> None:
     path = tmp_path / "my.yaml"
     path.write_text("datasets: {mine: {videos: [/a], filter: {400: 1}}}\n")
     mine = read_yaml(path)["datasets"]["mine"]
@@ -47,7 +45,7 @@ plain = st.recursive(
 @pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(plain, plain)
-def test_merging_keeps_what_the_change_does_not_name(base: Any, changes: Any) -> None:
+def test_merging_keeps_unspecified_keys(base: Any, changes: Any) -> None:
     result = merged(base, changes)
     assert merged(result, changes) == result
     if isinstance(base, dict) and isinstance(changes, dict):
@@ -57,7 +55,7 @@ def test_merging_keeps_what_the_change_does_not_name(base: Any, changes: Any) ->
         assert result == changes
 
 
-def test_numbers_and_paths_are_read_as_people_write_them(
+def test_numbers_and_paths_are_parsed_in_their_common_forms(
     repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -72,7 +70,7 @@ def test_numbers_and_paths_are_read_as_people_write_them(
     assert (recipe.schedule.lr, recipe.optimizer.weight_decay) == (0.001, 100.0)
 
 
-def test_lists_of_the_pipeline_are_found_from_another_folder(
+def test_bundled_lists_are_found_from_any_working_directory(
     repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "my.yaml").write_text("datasets: {mine: {format: table, annotations: {all: mine.csv}, videos: [.]}}\n")
@@ -80,11 +78,11 @@ def test_lists_of_the_pipeline_are_found_from_another_folder(
     datasets = load_plan(repository, [Path("my.yaml")]).configuration.datasets
     brought = datasets["egogestar"].annotations["all"]
     assert brought is not None and Path(brought).samefile(repository / "workflow" / "lists" / "egogestar.csv")
-    assert datasets["mine"].annotations == {"all": "mine.csv"}  # the user's own, below the folder of the run
+    assert datasets["mine"].annotations == {"all": "mine.csv"}  # the user's file, relative to the working directory
 
 
 @pytest.mark.parametrize("probe", ["decode", "headers", "none"])
-def test_no_data_set_may_lose_half_of_a_shard(repository: Path, probe: str) -> None:
+def test_max_failed_fraction_is_small_for_every_dataset(repository: Path, probe: str) -> None:
     mine = {"format": "folder", "videos": ["videos"], "probe": probe}
     datasets = load_plan(repository, [], {"datasets": {"mine": mine}}).configuration.datasets
     assert datasets["mine"].max_failed_fraction == 0.05
@@ -92,7 +90,7 @@ def test_no_data_set_may_lose_half_of_a_shard(repository: Path, probe: str) -> N
 
 
 @pytest.mark.parametrize("name", ["demo", "fit", "output/experiments/baseline_demo/1-0/weights.safetensors"])
-def test_a_run_of_ones_own_loads_no_experiment_of_a_paper(repository: Path, name: str) -> None:
+def test_a_custom_run_loads_no_paper_experiments(repository: Path, name: str) -> None:
     configuration = load_plan(repository, requested=[name]).configuration
     assert not configuration.tables
     assert {getattr(entry, "dataset", "shapes") for entry in configuration.experiments.values()} <= {
@@ -102,11 +100,11 @@ def test_a_run_of_ones_own_loads_no_experiment_of_a_paper(repository: Path, name
 
 
 @pytest.mark.parametrize("name", ["demo_d3d", "distill_k400", "modist_table3", "d3d_hmdb51"])
-def test_a_target_is_the_same_whatever_else_is_loaded(repository: Path, name: str) -> None:
+def test_a_target_does_not_depend_on_what_else_is_loaded(repository: Path, name: str) -> None:
     assert load_plan(repository, requested=[name]).report(name) == load_plan(repository).report(name)
 
 
-def test_the_configuration_asks_for_experiments_too(repository: Path) -> None:
+def test_experiments_named_in_the_configuration_are_loaded(repository: Path) -> None:
     mine = {"extends": "d3d_k400", "teacher": "teacher_k600"}
     plan = load_plan(repository, changes={"experiments": {"mine": mine}}, requested=())
     assert plan.replicate("mine").training.teacher.experiment == "teacher_k600"

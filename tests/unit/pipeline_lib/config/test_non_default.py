@@ -1,4 +1,4 @@
-"""A job's parameters hold only the values that differ from their defaults."""
+"""Test that a job's parameters include only the values that differ from their defaults."""
 
 from typing import Literal
 
@@ -33,6 +33,6 @@ def test_nested_sections_keep_their_tags() -> None:
     assert non_default(Training(steps=1, loss=Loss(reduction="sum")))["loss"] == {"name": "mse", "reduction": "sum"}
 
 
-def test_a_new_key_counts_only_once_it_is_set() -> None:
+def test_a_new_key_is_included_only_when_it_is_set() -> None:
     assert non_default(UpdatedTraining(steps=1)) == non_default(Training(steps=1))
     assert non_default(UpdatedTraining(steps=1, dropout=0.5)) == {"steps": 1, "dropout": 0.5}

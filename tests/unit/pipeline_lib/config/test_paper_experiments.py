@@ -1,15 +1,15 @@
-"""The variants of the papers' experiments exist, and one switch sets their initial weights."""
+"""Test that the papers' experiment variants exist, and that one setting selects their initial weights."""
 
 from typing import Any
 
 import pytest
 
 
-def test_every_variant_of_d3d_exists_on_the_other_two_data_sets(planned: Any) -> None:
+def test_every_d3d_variant_exists_for_kinetics600_and_mini_kinetics(planned: Any) -> None:
     configuration = planned().configuration
     tables = [table for table in configuration.tables.values() if table.paper == "D3D"]
     in_tables = {name for table in tables for name in table.experiments if name.endswith("_k400")}
-    # The probes of every layer, the released checkpoints and the clipped baseline are of Kinetics-400 alone.
+    # The per-layer probes, the released checkpoints and the clipped baseline exist only for Kinetics-400.
     in_tables = {name for name in in_tables if "_flow_" not in name or "_flow_loss" in name}
     in_tables = {name for name in in_tables if not name.startswith(("released_", "baseline_clipped_"))}
     further = {
@@ -20,12 +20,12 @@ def test_every_variant_of_d3d_exists_on_the_other_two_data_sets(planned: Any) ->
     variants = {name.removesuffix("_k400") for name in in_tables | further}
     assert len(variants) > 25
     wanted = {f"{name}_{suffix}" for name in variants for suffix in ("k600", "mini")}
-    # Figure 4 of S3D-G names I3D's spatial stream there.
+    # On Mini-Kinetics, I3D's RGB stream is named as in Figure 4 of the S3D-G paper.
     assert wanted - {"i3d_rgb_mini"} | {"i3d_mini"} <= set(configuration.experiments)
 
 
 @pytest.mark.slow
-def test_one_switch_changes_the_start_of_every_network_of_the_inception_family(planned: Any) -> None:
+def test_init_from_sets_the_initial_weights_of_every_inception_network(planned: Any) -> None:
     plan = planned({"init_from": "imported/inception_v1"})
     (replicate,) = plan.replicates("d3d_k400")
     assert replicate.training.init_from == "imported/inception_v1"
@@ -36,7 +36,7 @@ def test_one_switch_changes_the_start_of_every_network_of_the_inception_family(p
         assert by_default.replicates(name)[0].training.init_from == "imported/torchvision/googlenet", name
         assert by_default.replicates(name)[0].training.model.options["norm_scale"] is True
         assert planned({"init_from": "random"}).replicates(name)[0].training.init_from == "random"
-    # What starts from a network has the options of that network's start.
+    # A fine-tuned network inherits the options implied by its source's initial weights.
     assert by_default.replicates("d3d_ucf101")[0].training.model.options["norm_scale"] is True
     assert planned({"init_from": "random"}).replicates("d3d_ucf101")[0].training.model.options["norm_scale"] is None
     for name in ("d3d_demo", "r2plus1d_18_8f_k400", "modist_k400", "scratch_ucf101_full"):

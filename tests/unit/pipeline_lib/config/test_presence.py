@@ -1,4 +1,4 @@
-"""A target whose data do not exist: one message with every key, what was looked for where, and the document."""
+"""Test the error for missing data, which lists every key, the paths that were searched, and the documentation."""
 
 import subprocess
 from pathlib import Path
@@ -32,7 +32,7 @@ def test_without_configuration_every_key_is_named(planned: Any) -> None:
     assert "kinetics600" not in text
 
 
-def test_paths_that_do_not_exist_are_shown_as_they_were_looked_for(planned: Any, tmp_path: Path) -> None:
+def test_missing_paths_are_shown_as_they_were_resolved(planned: Any, tmp_path: Path) -> None:
     train = tmp_path / "train.csv"
     train.write_text("label,youtube_id,time_start,time_end,split\n")
     lists = {"train": str(train), "validation": "lists/gone.csv"}
@@ -43,13 +43,13 @@ def test_paths_that_do_not_exist_are_shown_as_they_were_looked_for(planned: Any,
     assert str(Path.cwd() / "no/such/folder") in text
 
 
-def test_a_fine_tuning_asks_for_both_data_sets(planned: Any) -> None:
+def test_fine_tuning_requires_both_datasets(planned: Any) -> None:
     text = message(planned(), "finetune_hmdb51")
     assert "datasets.hmdb51.annotations.splits" in text
     assert "datasets.kinetics400.videos" in text
 
 
-def test_a_list_that_reduces_a_data_set_has_to_be_there(planned: Any) -> None:
+def test_a_filter_list_must_exist(planned: Any) -> None:
     overlay = {
         "targets": {"mine": {"description": "", "experiments": ["i3d_mini"]}},
         "datasets": {"mini_kinetics200": {"filter": {"ids": "published.txt"}}},
@@ -58,28 +58,28 @@ def test_a_list_that_reduces_a_data_set_has_to_be_there(planned: Any) -> None:
     assert f"datasets.mini_kinetics200.filter.ids is 'published.txt': looked for {Path.cwd()}" in text
 
 
-def test_mini_kinetics_needs_no_list_and_october_2018_asks_for_its_own(planned: Any) -> None:
+def test_mini_kinetics_needs_no_id_list_but_october_2018_does(planned: Any) -> None:
     datasets = planned().configuration.datasets
     assert not [problem for problem in missing_data("m", datasets["mini_kinetics200"]) if "filter" in problem]
     (problem,) = [p for p in missing_data("o", datasets["kinetics400_october2018"]) if "filter" in p]
     assert problem.startswith("datasets.o.filter.ids is 'kinetics400_october2018.txt': looked for ")
-    # A target that does not name it does not ask for it.
+    # A target that does not use this dataset does not require its list.
     assert "october" not in message(planned(), "distill_k400")
 
 
-def test_synthetic_data_are_always_there(planned: Any) -> None:
+def test_synthetic_data_is_never_missing(planned: Any) -> None:
     plan = planned()
     check_data("The target demo", plan.datasets_behind("demo"), plan.configuration.datasets)
 
 
-def test_the_document_has_the_section_that_the_message_names(repository: Path) -> None:
+def test_the_documentation_section_in_the_message_exists(repository: Path) -> None:
     path, _, section = DOCUMENT.partition(" (section “")
     headings = [line.lstrip("# ") for line in (repository / path).read_text().splitlines() if line.startswith("#")]
     assert section.removesuffix("”)") in headings
 
 
 @pytest.mark.slow
-def test_snakemake_ends_with_that_message_and_no_traceback(repository: Path) -> None:
+def test_snakemake_reports_missing_data_without_a_traceback(repository: Path) -> None:
     outcome = subprocess.run(
         [forkserver.python(), "-m", "snakemake", "--cores", "1", "--dry-run", "distill_k400"],
         cwd=repository,
@@ -118,7 +118,7 @@ def test_a_trusted_list_needs_no_videos(planned: Any, tmp_path: Path) -> None:
         ("download", "`downloads`"),
     ],
 )
-def test_a_problem_in_an_input_function_is_one_message(repository: Path, wanted: str, message: str) -> None:
+def test_an_error_in_an_input_function_is_reported_once(repository: Path, wanted: str, message: str) -> None:
     outcome = subprocess.run(
         [forkserver.python(), "-m", "snakemake", "--cores", "1", "--dry-run", wanted],
         cwd=repository,
@@ -132,7 +132,7 @@ def test_a_problem_in_an_input_function_is_one_message(repository: Path, wanted:
 
 
 @pytest.mark.slow
-def test_a_misspelled_target_is_told_with_the_right_one(repository: Path) -> None:
+def test_a_misspelled_target_gets_a_suggestion(repository: Path) -> None:
     command = [forkserver.python(), "-m", "snakemake", "--cores", "1", "--dry-run", "distil_k400", "demo"]
     outcome = subprocess.run(command, cwd=repository, capture_output=True, text=True, check=False)
     said = [line for line in outcome.stderr.splitlines() if "Did you mean" in line]
@@ -140,7 +140,7 @@ def test_a_misspelled_target_is_told_with_the_right_one(repository: Path) -> Non
 
 
 @pytest.mark.slow
-def test_targets_tables_and_experiments_are_rules_and_all_other_rule_names_are_reserved(
+def test_targets_tables_and_experiments_are_rules_and_other_rule_names_are_reserved(
     repository: Path, planned: Any
 ) -> None:
     command = [forkserver.python(), "-m", "snakemake", "--list-rules"]

@@ -1,4 +1,4 @@
-"""What a wrong configuration says: the file, the key, the value, the nearest valid name."""
+"""Test that configuration errors name the file, the key, the value and the closest valid name."""
 
 import re
 import shutil
@@ -24,7 +24,7 @@ def demo(**values: Any) -> dict[str, Any]:
     return one("d3d_demo", **values)
 
 
-# Overlay → the key that the message names, and the values and suggestions that it names too.
+# Each case has an overlay, the key that the error must name, and any values or suggestions that it must include.
 MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
     # unknown keys
     ({"debug_scael": 0.5}, "debug_scael", ("`debug_scale`",)),
@@ -90,7 +90,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
         "downloads",
         (),
     ),
-    # names that do not exist
+    # unknown names
     (demo(teacher="teacher_dmo"), "experiments.d3d_demo.teacher", ("`teacher_dmo`", "`teacher_demo`")),
     (demo(recipe="demo_rbg"), "experiments.d3d_demo.recipe", ("`demo_rbg`", "`demo_rgb`")),
     (demo(dataset="kinetic400"), "experiments.d3d_demo.dataset", ("`kinetic400`", "`kinetics400`")),
@@ -109,7 +109,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
         "experiments.rgb_rgb_demo.members",
         ("`baselin_demo`", "`baseline_demo`"),
     ),
-    # what does not fit together
+    # incompatible settings
     ({"experiments": {"rgb_rgb_demo": {"members": ["baseline_demo@0", "baseline_demo@7"]}}}, "members", ("[0, 1]",)),
     (
         one("rgb_rgb_demo", members=["baseline_demo", "baseline_demo@1"]),
@@ -175,7 +175,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
         "experiments.rgb_rgb_demo.members",
         (),
     ),
-    # networks, their clips and their starts
+    # networks, clip shapes and initial weights
     (
         demo(model={"options": {"depth_multiplier": "wide"}}),
         "experiments.d3d_demo.model.options.depth_multiplier",
@@ -265,7 +265,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
         "experiments.d3d_demo_transfer.init_from",
         ("flow", "rgb"),
     ),
-    # what an objective asks of the rest
+    # requirements of objectives
     (one("modist_demo", motion=None), "experiments.modist_demo.motion", ("`modist`",)),
     (
         {
@@ -449,7 +449,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
     ),
     (demo(seeds=[-1]), "experiments.d3d_demo.seeds.0", ("-1",)),
     ({"proposals": {"mine": {"source": "torchvison"}}}, "proposals.mine.source", ("`torchvision`",)),
-    # An ensemble has no seeds of its own, its members have (NAME@SEED); an experiment's keys are no help.
+    # An ensemble takes its seeds from its members (NAME@SEED), so suggesting an experiment's keys would not help.
     (one("rgb_flow_demo", seeds=[1]), "experiments.rgb_flow_demo.seeds", ("`members`",)),
     (one("rgb_flow_demo", protocol=["x"]), "experiments.rgb_flow_demo.protocol", ("`protocols`",)),
     (one("d3d_demo", features=["Mixed_9z"]), "experiments.d3d_demo.features", ("`Mixed_9z`",)),
@@ -466,7 +466,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
 ]
 
 
-# Each case loads the whole configuration, so only every third is in the fast set.
+# Each case loads the whole configuration, so only every third case runs in the fast suite.
 @pytest.mark.parametrize(
     ("overlay", "key", "said"),
     [
@@ -474,7 +474,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
         for index, case in enumerate(MISTAKES)
     ],
 )
-def test_a_mistake_is_one_line_with_file_key_and_remedy(
+def test_a_config_error_is_one_line_with_the_file_key_and_remedy(
     planned: Any, overlay: dict[str, Any], key: str, said: tuple[str, ...]
 ) -> None:
     with pytest.raises(UserError) as problem:
@@ -487,13 +487,13 @@ def test_a_mistake_is_one_line_with_file_key_and_remedy(
     assert "\n" not in text
 
 
-def test_the_file_that_gave_a_value_is_named_not_the_overlay(repository: Path, tmp_path: Path) -> None:
+def test_errors_name_the_file_that_set_the_value_instead_of_the_overlay(repository: Path, tmp_path: Path) -> None:
     shutil.copy2(repository / "config.yaml", tmp_path)
     shutil.copytree(repository / "workflow", tmp_path / "workflow")
     path = tmp_path / "workflow" / "experiments" / "demo.yaml"
     path.write_text(path.read_text().replace("teacher: teacher_demo", "teacher: teacher_dmeo"))
     plan = load_plan(tmp_path)
-    # A built-in experiment is checked when it, or one that depends on it, is asked for.
+    # A built-in experiment is validated when it, or an experiment that depends on it, is requested.
     assert plan.replicate("baseline_demo")
     for name in ("d3d_demo", "d3d_demo_transfer"):
         with pytest.raises(UserError, match=r"demo\.yaml: experiments\.d3d_demo\.teacher: .*`teacher_dmeo`"):
@@ -507,19 +507,19 @@ def test_the_file_that_gave_a_value_is_named_not_the_overlay(repository: Path, t
         ("teacher_demo", "teacher_demo → teacher_demo"),
     ],
 )
-def test_a_cycle_of_experiments_is_shown(planned: Any, init_from: str, cycle: str) -> None:
+def test_a_dependency_cycle_between_experiments_is_reported(planned: Any, init_from: str, cycle: str) -> None:
     with pytest.raises(UserError, match=cycle):
         planned({"experiments": {"teacher_demo": {"init_from": init_from}}})
 
 
-def test_all_problems_are_said_at_once(planned: Any) -> None:
+def test_all_errors_are_reported_at_once(planned: Any) -> None:
     with pytest.raises(UserError) as problem:
         planned({"debug_scael": 1, "hardware": {"num_threads": 0}})
     assert "debug_scael" in str(problem.value)
     assert "hardware.num_threads: " in str(problem.value)
 
 
-def test_a_new_experiment_is_told_what_it_lacks(planned: Any) -> None:
+def test_missing_keys_of_a_new_experiment_are_listed(planned: Any) -> None:
     with pytest.raises(UserError) as problem:
         planned({"experiments": {"mine": {"stage": "distill"}}})
     for key in ("description", "dataset", "frame_format", "model", "recipe"):
@@ -534,14 +534,16 @@ def test_a_new_experiment_is_told_what_it_lacks(planned: Any) -> None:
         ("- trial\n", r"my\.yaml: .*mapping"),
     ],
 )
-def test_a_malformed_file_is_named_with_its_line(repository: Path, tmp_path: Path, text: str, said: str) -> None:
+def test_a_malformed_file_is_reported_with_its_line_number(
+    repository: Path, tmp_path: Path, text: str, said: str
+) -> None:
     path = tmp_path / "my.yaml"
     path.write_text(text)
     with pytest.raises(UserError, match=said):
         load_plan(repository, [path])
 
 
-def test_a_missing_file_and_a_second_definition_are_named(repository: Path, tmp_path: Path) -> None:
+def test_missing_files_and_duplicate_definitions_are_reported(repository: Path, tmp_path: Path) -> None:
     with pytest.raises(UserError, match=r"gone\.yaml"):
         load_plan(repository, [tmp_path / "gone.yaml"])
     with pytest.raises(UserError, match=r"config\.yaml"):
@@ -553,21 +555,21 @@ def test_a_missing_file_and_a_second_definition_are_named(repository: Path, tmp_
         load(tmp_path / "config.yaml")
 
 
-def test_a_value_of_the_command_line_is_named_as_such(planned: Any) -> None:
+def test_errors_attribute_command_line_values_to_the_command_line(planned: Any) -> None:
     with pytest.raises(UserError, match=r"--config or --configfile: debug_scale: the value 3 "):
         planned(changes={"debug_scale": 3})
 
 
-def test_a_network_and_its_start_may_differ_in_what_has_no_weights(planned: Any) -> None:
+def test_a_network_may_differ_from_its_init_in_options_without_weights(planned: Any) -> None:
     options = {"depth_multiplier": 0.25, "dropout": 0.5, "batch_norm_momentum": 0.1, "padding": "symmetric"}
     plan = planned(one("d3d_demo_transfer", model={"options": options}))
     spec = plan.replicates("d3d_demo_transfer")[0].training
-    # A spec holds every option of the family.
+    # The spec lists every option of the model family.
     assert spec.model.options == resolve("s3dg_slim")[1] | {"temporal_init": "random"} | options
     assert spec.model.options["min_depth"] == 16
 
 
-def test_the_stream_inside_a_network_is_a_start_for_it(planned: Any) -> None:
+def test_a_flow_network_can_initialize_the_temporal_stream_of_a_predicted_flow_network(planned: Any) -> None:
     options = {"depth_multiplier": 0.25}
     model = {"name": "s3dg_predicted_flow", "options": options}
     planned(one("d3d_demo_transfer", model=model, init_from="teacher_demo"))
@@ -579,7 +581,7 @@ def test_the_stream_inside_a_network_is_a_start_for_it(planned: Any) -> None:
 
 
 @pytest.mark.slow
-def test_snakemake_prints_the_message_alone(repository: Path, tmp_path: Path) -> None:
+def test_snakemake_prints_a_config_error_without_a_traceback(repository: Path, tmp_path: Path) -> None:
     overlay = tmp_path / "my.yaml"
     overlay.write_text("debug_scael: 0.5\n")
     command = [
@@ -606,7 +608,7 @@ def test_snakemake_prints_the_message_alone(repository: Path, tmp_path: Path) ->
     assert "Traceback" not in text
 
 
-def test_what_the_user_did_not_touch_is_refused_when_it_is_asked_for(tmp_path: Path) -> None:
+def test_an_indirectly_broken_experiment_is_refused_only_when_requested(tmp_path: Path) -> None:
     overlay = tmp_path / "my.yaml"
     small = {"model": {"options": {"depth_multiplier": 0.125}}}
     overlay.write_text(yaml.safe_dump({"experiments": {"baseline_k400": small}, "init_from": "random"}))
@@ -616,7 +618,7 @@ def test_what_the_user_did_not_touch_is_refused_when_it_is_asked_for(tmp_path: P
         plan.datasets_behind("baseline_flow_probe_pwc_k400")
 
 
-def test_an_ensemble_that_lost_a_member_is_refused_when_it_is_asked_for(planned: Any) -> None:
+def test_an_ensemble_with_a_missing_member_is_refused_when_requested(planned: Any) -> None:
     plan = planned(one("baseline_demo", seeds=[0], protocols=["ten_clips"]))
     assert plan.datasets_behind("baseline_demo") == ["synthetic"]
     with pytest.raises(UserError, match=r"baseline_demo@1.*\[0\]") as problem:

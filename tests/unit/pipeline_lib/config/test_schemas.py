@@ -1,4 +1,4 @@
-"""The committed JSON schemas: they follow the models, admit every file of the project, and mark mistakes."""
+"""Test that the committed JSON schemas match the models, accept every project file and reject mistakes."""
 
 import json
 from pathlib import Path
@@ -27,14 +27,14 @@ def problems(repository: Path, schema: str, document: Any) -> list[str]:
 
 
 @pytest.mark.slow
-def test_the_committed_schemas_are_those_of_the_models(repository: Path) -> None:
+def test_the_committed_schemas_match_the_models(repository: Path) -> None:
     committed = {path.name: path.read_text(encoding="utf-8") for path in (repository / FOLDER).glob("*.json")}
     assert committed == schemas(), "run: flowdistill schema --write"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("pattern", "schema"), FILES)
-def test_every_file_of_the_project_fits_its_schema_and_names_it(repository: Path, pattern: str, schema: str) -> None:
+def test_every_project_file_declares_and_matches_its_schema(repository: Path, pattern: str, schema: str) -> None:
     paths = sorted(repository.glob(pattern))
     assert paths
     for path in paths:
@@ -60,11 +60,11 @@ def test_every_file_of_the_project_fits_its_schema_and_names_it(repository: Path
         ("targets.json", {"mine": {"experiments": ["d3d_demo"]}}),
     ],
 )
-def test_a_mistake_is_marked(repository: Path, schema: str, document: Any) -> None:
+def test_the_schema_rejects_mistakes(repository: Path, schema: str, document: Any) -> None:
     assert problems(repository, schema, document)
 
 
-def test_an_overlay_may_give_a_single_key_of_an_experiment(repository: Path) -> None:
+def test_an_overlay_may_set_a_single_key_of_an_experiment(repository: Path) -> None:
     overlay = {
         "experiments": {
             "d3d_k400": {"objective": {"name": "distillation", "distill_weight": 10.0}},
@@ -75,20 +75,20 @@ def test_an_overlay_may_give_a_single_key_of_an_experiment(repository: Path) -> 
     assert problems(repository, "config.json", overlay) == []
 
 
-def test_plugin_names_and_extensions_are_not_marked(repository: Path) -> None:
+def test_the_schema_accepts_plugin_names_and_extensions(repository: Path) -> None:
     example = yaml.safe_load((repository / "examples" / "plugin" / "my_lab.yaml").read_text(encoding="utf-8"))
     example["experiments"]["fused"] = {"extends": "rgb_flow_demo", "members": ["tiny_teacher", "tiny_cosine"]}
     assert problems(repository, "config.json", example) == []
     assert problems(repository, "experiments.json", example["experiments"]) == []
 
 
-def test_keys_carry_their_explanation() -> None:
+def test_schema_keys_have_descriptions() -> None:
     recipe = json.loads(schemas()["recipe.json"])
     assert recipe["properties"]["global_batch_size"]["description"] == "Clips per optimizer step over all devices."
 
 
 @pytest.mark.slow
-def test_the_command_checks_and_writes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_schema_command_checks_and_writes_the_files(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["schema", "--project", str(tmp_path)]) == 1
     assert "recipe.json" in capsys.readouterr().out
     assert main(["schema", "--project", str(tmp_path), "--write"]) == 0

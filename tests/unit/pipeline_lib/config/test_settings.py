@@ -1,4 +1,4 @@
-"""Single values over all files: dotted keys of ``--set`` and of Snakemake's ``--config``, typed by the schema."""
+"""Test overrides by dotted key, through ``--set`` and Snakemake's ``--config``, whose types come from the schema."""
 
 import json
 from pathlib import Path
@@ -16,26 +16,26 @@ WEIGHT = "experiments.d3d_demo.objective.distill_weight"
 
 
 @pytest.mark.slow
-def test_a_dotted_key_of_the_commands_and_of_snakemake_is_the_same(repository: Path) -> None:
+def test_dotted_keys_work_the_same_in_commands_and_in_snakemake(repository: Path) -> None:
     settings = [f"{WEIGHT}=10", "experiments.d3d_demo.seeds=[0, 1]", "output=2024"]
     by_set = load_plan(repository, settings=settings).configuration
     experiment = by_set.experiments["d3d_demo"]
-    # The schema has a number, a list of whole numbers and a text there.
+    # The schema types these keys as a float, a list of integers and a string.
     assert (experiment.objective.distill_weight, experiment.seeds, by_set.output) == (10.0, [0, 1], "2024")
-    # As Snakemake itself reads its command line: one key `set`, or its own nested values, whose types it loses.
+    # Snakemake parses its command line into either a single key `set` or nested values that have lost their types.
     for words in (
         [f"set={settings[0]} {settings[1]} {settings[2]}"],
         ["experiments={'d3d_demo': {'objective': {'distill_weight': 10}, 'seeds': [0, 1]}}", "output=2024"],
     ):
         assert load_plan(repository, (), parse_config(words)).configuration == by_set
-    # It hands its values on to the jobs of a cluster as text; that is read alike.
+    # Snakemake passes its values to cluster jobs as strings, which must be parsed the same way.
     assert of_snakemake({"set": f"a.b=[1, 2] {WEIGHT}=10 c=two words"}) == (
         {},
         ["a.b=[1, 2]", f"{WEIGHT}=10", "c=two words"],
     )
 
 
-def test_settings_go_over_overlays_and_the_last_one_counts(repository: Path, tmp_path: Path) -> None:
+def test_settings_override_overlays_and_the_last_one_wins(repository: Path, tmp_path: Path) -> None:
     overlay = tmp_path / "my.yaml"
     overlay.write_text("experiments: {d3d_demo: {objective: {distill_weight: 3}}}")
     plan = load_plan(repository, [overlay], {"set": f"{WEIGHT}=4"}, [f"{WEIGHT}=5", f"{WEIGHT}=6"])
@@ -61,13 +61,15 @@ def test_settings_go_over_overlays_and_the_last_one_counts(repository: Path, tmp
         ("debug_scale=[1", "neither JSON nor YAML"),
     ],
 )
-def test_a_wrong_setting_is_one_message(repository: Path, setting: str, message: str) -> None:
+def test_an_invalid_setting_gives_a_clear_error(repository: Path, setting: str, message: str) -> None:
     with pytest.raises(UserError) as caught:
         load_plan(repository, settings=[setting])
     assert message in str(caught.value) and len(str(caught.value).splitlines()) == 1
 
 
-def test_commands_that_read_a_configuration_take_settings(repository: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_commands_that_read_a_configuration_accept_settings(
+    repository: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     words = ["list", "experiments", "d3d_demo", "--json", "--project", str(repository)]
     assert main([*words, "--set", "experiments.d3d_demo.seeds=[0, 7]", "--set", "experiments.d3d_demo.recipe=d3d"]) == 0
     (entry,) = json.loads(capsys.readouterr().out)

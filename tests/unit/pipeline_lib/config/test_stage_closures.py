@@ -1,4 +1,4 @@
-"""What each stage must not depend on, since a stray import makes a local edit redo weeks of work."""
+"""Test what each stage must not depend on, since a stray import can make a local edit rerun weeks of work."""
 
 import re
 from collections.abc import Iterable
@@ -40,7 +40,7 @@ def _training_roots(plan: Plan, name: str) -> list[str]:
 
 
 def roots() -> dict[str, list[str]]:
-    """What each stage names as its own code."""
+    """Return the root modules of each stage."""
     plan = load_plan(REPOSITORY)
     entry_modules = {
         "generate": ["pipeline_lib.synthetic.stage"],
@@ -67,7 +67,7 @@ def roots() -> dict[str, list[str]]:
 
 
 def current() -> dict[str, list[str]]:
-    """The closure of every stage, names without the package's."""
+    """Return the import closure of every stage, without the package prefix."""
     return {
         stage: [name.removeprefix("pipeline_lib.") for name in closure(modules)] for stage, modules in roots().items()
     }
@@ -98,25 +98,25 @@ def test_every_stage_has_a_version_and_every_version_names_a_stage_or_module() -
         read_lock()["versions"],
     )
     assert {"train", "report"} <= stages == {name for name in versions if ":" not in name and not module_file(name)}
-    # Only these stages name their options alike in a job's key and in the provenance of its result.
+    # Only these stages use the same option names in the job key and in the provenance record.
     assert {name.partition(":")[0] for name in versions if ":" in name} <= {"train", "extract_frames", "extract_motion"}
     assert all(isinstance(version, int) and version >= 1 for version in versions.values())
 
 
-def test_a_training_depends_on_no_other_objective(closures: dict[str, list[str]]) -> None:
+def test_training_does_not_depend_on_unused_objectives(closures: dict[str, list[str]]) -> None:
     for experiment, objective in (("baseline_demo", "classification"), ("d3d_demo", "distillation")):
         modules = {name for name in closures[f"train {experiment}"] if name.startswith("objectives.")}
         assert modules == {"objectives.base", f"objectives.{objective}"}
     assert "objectives.modist.views" in closures["train modist_demo"]
 
 
-def test_frames_know_neither_flow_nor_networks(closures: dict[str, list[str]]) -> None:
+def test_frame_extraction_does_not_depend_on_flow_or_networks(closures: dict[str, list[str]]) -> None:
     assert packages(closures["frames"]) <= {"artifacts", "video"}
     assert "video.probe" not in closures["frames"]
     assert "video.shards" in closures["frames"]
 
 
-def test_manifests_know_neither_frames_nor_flow_nor_networks(closures: dict[str, list[str]]) -> None:
+def test_the_manifest_does_not_depend_on_frames_flow_or_networks(closures: dict[str, list[str]]) -> None:
     importers = {
         "kinetics": "datasets.official",
         "table": "datasets.custom",
@@ -132,20 +132,20 @@ def test_manifests_know_neither_frames_nor_flow_nor_networks(closures: dict[str,
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_flow_knows_its_own_method_and_no_network_or_training(closures: dict[str, list[str]], method: str) -> None:
+def test_flow_extraction_depends_only_on_its_own_method(closures: dict[str, list[str]], method: str) -> None:
     modules = closures[f"motion {method}"]
-    # Only flow that is read from files needs to know where they lie.
+    # Only precomputed flow needs to locate files.
     assert packages(modules) <= {"artifacts", "video", "motion"}
     assert ("video.content" in modules) == METHODS[method].reads_files
     assert METHODS[method].module.removeprefix("pipeline_lib.") in modules
     assert "video.extract_frames" not in modules
     others = {METHODS[other].module.removeprefix("pipeline_lib.") for other in METHODS}
     others.remove(METHODS[method].module.removeprefix("pipeline_lib."))
-    # Flow edges are made from a flow; RAFT's by default.
+    # Flow edges are computed from a flow, which is RAFT by default.
     assert others & set(modules) == ({"motion.raft"} if method == "flow_edges" else set())
 
 
-def test_flow_edges_know_the_flow_that_they_are_made_from() -> None:
+def test_flow_edges_depend_on_their_source_flow() -> None:
     modules = closure(motion_modules(Motion(method="flow_edges", parameters={"source": "farneback"})))
     assert "pipeline_lib.motion.opencv" in modules
     assert "pipeline_lib.motion.tvl1.method" not in modules
@@ -162,7 +162,7 @@ def test_flow_edges_know_the_flow_that_they_are_made_from() -> None:
         ("train slow_r50_k400", SLOW),
     ],
 )
-def test_an_edit_to_one_network_leaves_the_others_trained(
+def test_editing_one_network_does_not_retrain_the_others(
     closures: dict[str, list[str]], stage: str, network: str
 ) -> None:
     names = {module.removeprefix("pipeline_lib.") for module in (INCEPTION, RESNET, SLOW)}
@@ -170,7 +170,7 @@ def test_an_edit_to_one_network_leaves_the_others_trained(
 
 
 @pytest.mark.slow
-def test_every_experiment_covers_its_own_and_its_teachers_network_and_its_objective() -> None:
+def test_every_experiment_depends_on_its_network_teacher_and_objective() -> None:
     plan = load_plan(REPOSITORY)
     for name in trained_names(plan):
         replicate = plan.replicates(name)[0]
@@ -180,14 +180,14 @@ def test_every_experiment_covers_its_own_and_its_teachers_network_and_its_object
         assert networks | {objective} <= set(closure(modules))
 
 
-def test_an_objective_is_covered_only_where_it_is_used(closures: dict[str, list[str]]) -> None:
+def test_an_objective_is_a_dependency_only_where_it_is_used(closures: dict[str, list[str]]) -> None:
     assert "objectives.distillation" in closures["train d3d_demo"]
     assert "objectives.distillation" not in closures["train baseline_demo"]
     assert "tasks.flow_probe.head" in closures["train s3dg_flow_loss_k400"]
     assert "tasks.flow_probe.head" not in closures["train d3d_demo"]
 
 
-def test_training_reads_clips_and_computes_no_flow(closures: dict[str, list[str]]) -> None:
+def test_training_depends_on_clip_loading_but_not_on_flow_computation(closures: dict[str, list[str]]) -> None:
     for stage, modules in (of_kind(closures, "train") | of_kind(closures, "evaluate")).items():
         assert not packages(modules) & {"manifest", "datasets", "motion", "report"}, stage
         assert "video.extract_frames" not in modules
@@ -195,7 +195,7 @@ def test_training_reads_clips_and_computes_no_flow(closures: dict[str, list[str]
         assert "evaluation" not in packages(modules), stage
 
 
-def test_an_edit_to_the_trainer_evaluates_nothing_again_by_itself(closures: dict[str, list[str]]) -> None:
+def test_evaluation_does_not_depend_on_the_trainer(closures: dict[str, list[str]]) -> None:
     for stage, modules in of_kind(closures, "evaluate").items():
         assert not {"training.trainer", "training.train", "training.optimizers"} & set(modules), stage
 
@@ -205,19 +205,19 @@ def test_an_ensemble_needs_no_network(closures: dict[str, list[str]]) -> None:
     assert "tasks.base" not in closures["ensemble"]
 
 
-def test_the_reports_code_is_in_no_other_stage(closures: dict[str, list[str]]) -> None:
+def test_no_other_stage_depends_on_the_report_code(closures: dict[str, list[str]]) -> None:
     assert "report.build" in closures["report"]
     assert not packages(closures["report"]) & {"training", "models"}
     for stage, modules in closures.items():
         assert stage == "report" or "report" not in packages(modules), stage
 
 
-def test_no_stage_covers_commands_or_planning(closures: dict[str, list[str]]) -> None:
+def test_no_stage_depends_on_commands_or_planning(closures: dict[str, list[str]]) -> None:
     for stage, modules in closures.items():
         assert not packages(modules) & {"cli", "orchestration"}, stage
 
 
-def test_no_data_stage_depends_on_the_configuration_of_training() -> None:
+def test_no_data_stage_depends_on_the_training_configuration() -> None:
     for stage, modules in roots().items():
         if stage.split()[0] in ("generate", "manifest", "frames", "motion", "strength"):
             sources = " ".join(source_hashes(modules))

@@ -1,4 +1,4 @@
-"""Experiments that use ``extends`` and ``sweep``."""
+"""Test experiments that use ``extends`` and ``sweep``."""
 
 from typing import Any
 
@@ -7,7 +7,7 @@ import pytest
 from pipeline_lib.utils.errors import UserError
 
 
-def test_extends_merges_deeply_and_leaves_the_parent_alone(planned: Any) -> None:
+def test_extends_merges_deeply_without_changing_the_parent(planned: Any) -> None:
     experiments = {
         "grandchild": {"extends": "child", "model": {"options": {"depth_multiplier": 0.5}}},
         "child": {"extends": "d3d_demo", "objective": {"distill_weight": 3}},
@@ -21,7 +21,7 @@ def test_extends_merges_deeply_and_leaves_the_parent_alone(planned: Any) -> None
     assert other.objective.name == "classification"
 
 
-def test_a_sweep_makes_experiments_and_a_target_that_compares_them(planned: Any) -> None:
+def test_a_sweep_creates_experiments_and_a_target_that_compares_them(planned: Any) -> None:
     experiments = {
         "lam": {"extends": "d3d_demo", "sweep": {"objective.distill_weight": [0.5, 10, 100.0]}},
         "single": {"extends": "lam"},
@@ -49,6 +49,6 @@ def test_a_sweep_makes_experiments_and_a_target_that_compares_them(planned: Any)
         ({"demo": {"extends": "d3d_demo", "sweep": {"objective.distill_weight": [1]}}}, "demo.sweep"),
     ],
 )
-def test_a_mistake_is_one_message_with_its_key(planned: Any, experiments: dict[str, Any], key: str) -> None:
+def test_an_invalid_variant_names_its_key(planned: Any, experiments: dict[str, Any], key: str) -> None:
     with pytest.raises(UserError, match=rf"my\.yaml: experiments\.{key}: [^\n]*$"):
         planned({"experiments": experiments})

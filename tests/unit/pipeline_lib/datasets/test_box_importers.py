@@ -1,4 +1,4 @@
-"""Boxes of one's own, of JHMDB's puppet masks and of UCF101-24's corrected file."""
+"""Test the importers for custom boxes, JHMDB's puppet masks and UCF101-24's corrected annotations."""
 
 import pickle
 from pathlib import Path
@@ -23,7 +23,7 @@ def _own(tmp_path: Path, rows: str, header: str = "path,time,x1,y1,x2,y2,label")
     return DatasetConfig(format="boxes", annotations={"train": str(tmp_path / "boxes.csv")}, probe="none")
 
 
-def test_own_boxes_in_fractions_or_pixels_with_several_labels_none_or_no_box(tmp_path: Path) -> None:
+def test_custom_boxes_may_be_fractions_or_pixels_with_any_number_of_labels(tmp_path: Path) -> None:
     rows = "a.mp4,1.5,0.1,0.2,0.5,0.6,run|talk\na.mp4,1.5,0.5,0.2,0.9,0.6,\na.mp4,2,,,,,\nb.mp4,0,,,,,\n"
     listing = read_listing(_own(tmp_path, rows))
     assert [(box.label, box.x1) for box in listing.boxes] == [("run", 0.1), ("talk", 0.1), ("", 0.5)]
@@ -32,7 +32,7 @@ def test_own_boxes_in_fractions_or_pixels_with_several_labels_none_or_no_box(tmp
         _own(tmp_path, "a.mp4,3,32,24,160,120,run,320,240\n", "path,frame,x1,y1,x2,y2,label,width,height")
     )
     assert pixels.boxes == [Box("a", 3.0, 0.1, 0.1, 0.5, 0.5, "run", -1)] and pixels.counts_frames
-    # A video in which nobody does anything is kept: it teaches and counts what is wrongly detected.
+    # A video without any action is kept: it provides negatives for training and counts false positives.
     summary = build_manifest(ManifestSpec(name="own", dataset=_own(tmp_path, rows)), tmp_path / "m", 1)
     assert summary["status"] == {"accepted": 2} and summary["classes"] == ["run", "talk"]
     assert pq.read_table(tmp_path / "m/keyframes.parquet")["seconds"].to_pylist() == [1.5, 2.0, 0.0]
@@ -47,12 +47,12 @@ def test_own_boxes_in_fractions_or_pixels_with_several_labels_none_or_no_box(tmp
         ("a.mp4,-1,0.5,0.2,0.6,0.6,run\n", "boxes.csv:2: .*time"),
     ],
 )
-def test_a_wrong_box_of_ones_own_is_named_by_its_line(tmp_path: Path, rows: str, message: str) -> None:
+def test_an_invalid_custom_box_is_reported_with_its_line_number(tmp_path: Path, rows: str, message: str) -> None:
     with pytest.raises(UserError, match=message):
         read_listing(_own(tmp_path, rows))
 
 
-def test_the_extent_of_a_puppet_mask_is_the_box(tmp_path: Path, planned: Any) -> None:
+def test_a_puppet_mask_becomes_its_bounding_box(tmp_path: Path, planned: Any) -> None:
     mask = np.zeros((240, 320, 3), np.uint8)
     mask[24:120, 32:160, 0] = 4
     mask[239, 319, 2] = 1
@@ -71,14 +71,14 @@ def test_the_extent_of_a_puppet_mask_is_the_box(tmp_path: Path, planned: Any) ->
     ]
     assert listing.keyframes == [Keyframe("catch/a", 1.0, "empty")]
     assert [video.reason.partition(":")[0] for video in listing.videos] == ["", "missing mask"]
-    # The plan compares these to see whether a mask has changed.
+    # The plan compares these to detect a changed mask.
     files = planned({"datasets": {"mine": dataset.model_dump(mode="json")}}).annotation_files("mine")
     sources = named_sources(list(map(Path, files)))
     assert {name: file_digest(path) for name, path in sources.items()} == listed_inputs(listing)
 
 
 @pytest.mark.slow
-def test_the_corrected_tubes_of_ucf101_24_are_bytes_whose_sums_do_not_fit_into_bytes(tmp_path: Path) -> None:
+def test_uint8_coordinates_of_ucf101_24_do_not_overflow(tmp_path: Path) -> None:
     tube = {"label": 2, "sf": 1, "ef": 3, "boxes": np.array([[201, 25, 100, 96], [1, 1, 32, 24]], np.uint8)}
     videos = {"Biking/v_Biking_g01_c01": {"numf": 4, "label": 2, "annotations": [tube]}}
     (tmp_path / "pyannot.pkl").write_bytes(pickle.dumps(videos, protocol=2))
@@ -96,7 +96,7 @@ def test_the_corrected_tubes_of_ucf101_24_are_bytes_whose_sums_do_not_fit_into_b
     assert len(listing.keyframes) == 4 and len(listing.classes or ()) == 24
 
 
-def test_an_excluded_keyframe_is_excluded_whatever_else_is_said_and_a_row_counts_once(tmp_path: Path) -> None:
+def test_exclusion_overrides_other_rows_of_a_keyframe_and_duplicate_rows_count_once(tmp_path: Path) -> None:
     lines = ["path,time,x1,y1,x2,y2,label,status", "a.mp4,1,.1,.1,.5,.5,run,", "a.mp4,1,.1,.1,.5,.5,run,"]
     lines += ["a.mp4,2,.1,.1,.5,.5,run,", "a.mp4,2,,,,,,excluded", "a.mp4,2,,,,,,"]
     (tmp_path / "boxes.csv").write_text("\n".join(lines) + "\n")

@@ -1,4 +1,4 @@
-"""Anything may stand in a file that a user gives: every reader answers with rows or with one message."""
+"""Fuzz the readers of user files, which must return rows or raise a ``UserError`` on any input."""
 
 import json
 from collections.abc import Callable
@@ -34,7 +34,7 @@ pytestmark = pytest.mark.slow
 CASES = [1000, pytest.param(100_000, marks=[pytest.mark.soak, pytest.mark.timeout(7200)])]
 YOUTUBE = "aaaaaaaaaaa"
 
-# What has broken readers: numbers that are none or too long, halves of characters, depth, signs of the formats.
+# Tokens that have broken readers: invalid or huge numbers, partial characters, deep nesting and format delimiters.
 TOKENS = [
     *("nan", "inf", "-inf", "1e999", "-1", "1e-400", "9" * 5_000, "0x10", "1_000", "١٢", "NaN", "Infinity", "None"),
     *(
@@ -77,7 +77,7 @@ _TOKENS = [token.encode() if isinstance(token, str) else token for token in TOKE
 
 
 def damaged(whole: tuple[bytes, ...], seed: int) -> bytes:
-    """One of some sound files after a few edits: pieces left out, repeated, or replaced by tokens or any bytes."""
+    """Corrupt one of the valid files by deleting, repeating or replacing a few spans with tokens or random bytes."""
     random = Random(seed)
     if random.random() < 0.05:
         return random.randbytes(random.randrange(41))
@@ -91,9 +91,9 @@ def damaged(whole: tuple[bytes, ...], seed: int) -> bytes:
 
 
 def fuzz(num_cases: int, whole: tuple[bytes, ...], read: Callable[[bytes], object]) -> None:
-    """Try ``read`` on sound files and on damaged ones; for these a ``UserError`` of moderate length may come.
+    """Call ``read`` on valid and corrupted files. Only corrupted files may raise, and only a short ``UserError``.
 
-    A plain loop: to draw the cases would take hypothesis longer than a reader takes.
+    This is a plain loop because Hypothesis would take longer to generate a case than the reader takes to parse it.
     """
     for content in whole:
         read(content)
@@ -103,14 +103,14 @@ def fuzz(num_cases: int, whole: tuple[bytes, ...], read: Callable[[bytes], objec
             read(content)
         except UserError as error:
             assert len(str(error)) < 20_000, content
-            # The message goes to a terminal.
+            # The message must be safe to print in a terminal.
             str(error).encode("utf-8", "backslashreplace")
         except Exception as error:
             raise AssertionError(f"seed {seed}: {content!r}") from error
 
 
 def write(path: Path, content: bytes) -> None:
-    """Write a new file: where the old one is overwritten, ext4 waits for the disk, longer than a reader takes."""
+    """Write a new file. Overwriting the old one would make ext4 flush to disk, which takes longer than the reader."""
     path.unlink(missing_ok=True)
     path.write_bytes(content)
 
@@ -124,7 +124,7 @@ def plain(value: Any) -> bytes:
 
 
 SEGMENT = {"annotations": {"label": "run", "segment": [1, 11]}, "subset": "training"}
-# Format → its annotations (key → file) and the sound contents of the one file that is damaged, which is named first.
+# Maps each format to its annotations (key → file) and to valid contents for the first file, which gets corrupted.
 LISTS: dict[str, tuple[str, dict[str, str], tuple[bytes, ...]]] = {
     "kinetics": (
         "kinetics",
@@ -190,7 +190,7 @@ DAMAGED_IN_FOLDER = {"ucf101": "trainlist01.txt", "hmdb51": "run_test_split1.txt
 
 @pytest.mark.parametrize("num_cases", CASES)
 @pytest.mark.parametrize("name", LISTS)
-def test_a_damaged_list_is_rows_or_a_message(tmp_path: Path, name: str, num_cases: int) -> None:
+def test_a_corrupt_list_gives_rows_or_a_user_error(tmp_path: Path, name: str, num_cases: int) -> None:
     format, files, whole = LISTS[name]
     for file, content in GOOD.items():
         (tmp_path / file).parent.mkdir(exist_ok=True)
@@ -207,7 +207,7 @@ def test_a_damaged_list_is_rows_or_a_message(tmp_path: Path, name: str, num_case
     def read(content: bytes) -> None:
         write(first, content)
         _, videos = list_videos("few", dataset)
-        # What the manifest does with the rows.
+        # Process the rows as the manifest does.
         videos = [video._replace(path=path) for video, path in zip(videos, match(videos, index), strict=True)]
         columns = manifest_columns(videos, {video.path: Probe() for video in videos}, {}, dataset)
         pa.table(columns, schema=manifest_schema(1))
@@ -279,7 +279,7 @@ FILES: dict[str, tuple[str, Callable[[Path], object], tuple[bytes, ...]]] = {
 
 @pytest.mark.parametrize("num_cases", CASES)
 @pytest.mark.parametrize("name", FILES)
-def test_a_damaged_file_is_its_content_or_a_message(tmp_path: Path, name: str, num_cases: int) -> None:
+def test_a_corrupt_file_gives_its_content_or_a_user_error(tmp_path: Path, name: str, num_cases: int) -> None:
     file, read, whole = FILES[name]
     path = tmp_path / file
 

@@ -1,4 +1,4 @@
-"""Pickles of tubes that crash an interpreter or ask for terabytes: one message each."""
+"""Test that tube pickles that would crash the interpreter or allocate terabytes raise a ``UserError``."""
 
 import io
 import json
@@ -45,7 +45,7 @@ HOSTILE = {
 
 
 @pytest.mark.parametrize("name", HOSTILE)
-def test_a_hostile_pickle_is_one_message(tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_malicious_pickle_gives_a_user_error(tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "b.pkl"
     path.write_bytes(HOSTILE[name])
     monkeypatch.setattr(tubes, "_SECONDS", 60.0)
@@ -54,14 +54,14 @@ def test_a_hostile_pickle_is_one_message(tmp_path: Path, name: str, monkeypatch:
     assert len(str(caught.value)) < 600
 
 
-# Each case is a process otherwise, of a third of a second.
+# Otherwise each case would start a process, which takes a third of a second.
 MANY = (
     "import sys; from pathlib import Path; from pipeline_lib.tasks.detection import box_files\n"
     "for path in sorted(Path(sys.argv[1]).iterdir()): box_files.print_pickle(str(path), 'tubes')\n"
 )
 
 
-def test_a_sound_pickle_of_every_protocol_gives_the_tubes(tmp_path: Path) -> None:
+def test_valid_pickles_of_every_protocol_are_read(tmp_path: Path) -> None:
     path = tmp_path / "b.pkl"
     for protocol in (0, 2, 4, 5):
         path.write_bytes(pickle.dumps(TUBES, protocol=protocol))
@@ -70,7 +70,7 @@ def test_a_sound_pickle_of_every_protocol_gives_the_tubes(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("num_cases", [1_000, pytest.param(100_000, marks=pytest.mark.soak)])
-def test_random_damage_is_a_message_or_the_tubes(tmp_path: Path, num_cases: int) -> None:
+def test_random_corruption_gives_tubes_or_a_user_error(tmp_path: Path, num_cases: int) -> None:
     draw = random.Random(0)
     for case in range(num_cases):
         damaged = bytearray(pickle.dumps(TUBES, protocol=(0, 2, 4, 5)[case % 4]))

@@ -1,4 +1,4 @@
-"""Importers on official lists and on files made in the official formats."""
+"""Test the importers on official lists and on files written in the official formats."""
 
 import json
 from collections import Counter
@@ -42,7 +42,7 @@ def test_official_kinetics_lists(media: Path, file: str, count: int, classes: in
 def test_official_ucf101_splits(media: Path) -> None:
     dataset = DatasetConfig(format="ucf101", annotations={"splits": str(media / "annotations/ucf101")}, num_splits=3)
     listing = read_listing(dataset)
-    # The counts of UCF101's readme: 13,320 videos, 9,537 / 3,783 in the first split.
+    # The counts are from UCF101's README: 13,320 videos, split 9,537 / 3,783 in the first split.
     assert len(listing.videos) == 13320 and len(listing.classes or []) == 101
     counts = [Counter(video.subsets[split] for video in listing.videos) for split in range(3)]
     assert counts[0] == {"train": 9537, "validation": 3783}
@@ -59,7 +59,7 @@ def test_official_ucf101_splits(media: Path) -> None:
 def test_official_hmdb51_splits(media: Path) -> None:
     dataset = DatasetConfig(format="hmdb51", annotations={"splits": str(media / "annotations/hmdb51")}, num_splits=3)
     listing = read_listing(dataset)
-    # 70 training and 30 test videos of each of 51 classes in every split.
+    # Every split has 70 training and 30 test videos for each of the 51 classes.
     assert len(listing.classes or []) == 51 and len(listing.videos) == 6766
     for split in range(3):
         counts = Counter(video.subsets[split] for video in listing.videos)
@@ -72,7 +72,7 @@ def test_official_hmdb51_splits(media: Path) -> None:
     ("name", "files", "num_groups"),
     [("hmdb51", {"splits": "annotations/hmdb51"}, 2291), ("jhmdb", {"boxes": "jhmdb/annotations/JHMDB-GT.pkl"}, 410)],
 )
-def test_clips_of_one_class_and_movie_are_a_group_that_no_official_split_divides(
+def test_clips_of_one_class_and_movie_form_a_group_that_no_official_split_divides(
     name: str, files: dict[str, str], num_groups: int, media: Path
 ) -> None:
     annotations = {key: str(media / path) for key, path in files.items()}
@@ -83,7 +83,7 @@ def test_clips_of_one_class_and_movie_are_a_group_that_no_official_split_divides
         assert len(sides) == len(dict(sides))
 
 
-def test_kinetics_json_of_the_crawler(tmp_path: Path) -> None:
+def test_kinetics_crawler_json(tmp_path: Path) -> None:
     path = tmp_path / "train.json"
     entry = {"annotations": {"label": "abseiling", "segment": [5.0, 15.0]}, "duration": 10.0, "subset": "train"}
     path.write_text(json.dumps({"-abcDEF_123": entry}))
@@ -128,8 +128,8 @@ def test_table_with_subsets_groups_and_several_labels(tmp_path: Path) -> None:
         read_listing(DatasetConfig(format="table", annotations={"all": str(path)}))
 
 
-def test_one_column_of_lists_is_not_passed_over_for_several_splits(tmp_path: Path) -> None:
-    """The videos would be divided into folds, and those of the test list trained on."""
+def test_a_single_subset_column_is_refused_with_several_splits(tmp_path: Path) -> None:
+    """Ignoring the column would divide all videos into folds and train on the test videos."""
     path = tmp_path / "list.csv"
     for column in ("subset", "split", "subset_1"):
         path.write_text(f"path,label,{column}\n1.mp4,run,train\n2.mp4,run,test\n")
@@ -137,7 +137,7 @@ def test_one_column_of_lists_is_not_passed_over_for_several_splits(tmp_path: Pat
             read_listing(DatasetConfig(format="table", annotations={"all": str(path)}, num_splits=2))
 
 
-def test_a_part_goes_to_the_list_of_its_whole_file(tmp_path: Path) -> None:
+def test_a_segment_gets_the_same_subset_as_its_whole_file(tmp_path: Path) -> None:
     path = tmp_path / "list.csv"
     path.write_text("path,label,start,end\n" + "".join(f"{i}.mp4,run,,\n{i}.mp4,run,1,3\n" for i in range(20)))
     lists: dict[str, set[str]] = {}
@@ -146,8 +146,8 @@ def test_a_part_goes_to_the_list_of_its_whole_file(tmp_path: Path) -> None:
     assert len(lists) == 20 and all(len(subsets) == 1 for subsets in lists.values())
 
 
-def test_a_class_with_a_comma_needs_quotation_marks(tmp_path: Path) -> None:
-    """Without them two classes would become one: `open (e.g.`."""
+def test_a_class_with_a_comma_must_be_quoted(tmp_path: Path) -> None:
+    """Without quotes, two classes would both be read as `open (e.g.`."""
     path = tmp_path / "list.csv"
     dataset = DatasetConfig(format="table", annotations={"train": str(path)}, validation_fraction=0.0)
     path.write_text("path,label\n1.mp4,run,\n2.mp4,open (e.g., a door)\n3.mp4,open (e.g., a window)\n")
@@ -157,7 +157,7 @@ def test_a_class_with_a_comma_needs_quotation_marks(tmp_path: Path) -> None:
     assert [video.labels for video in read_listing(dataset).videos] == [("run",), ("open (e.g., a door)",)]
 
 
-def test_table_per_list(tmp_path: Path) -> None:
+def test_one_table_per_subset(tmp_path: Path) -> None:
     for name in ("train", "validation"):
         (tmp_path / f"{name}.csv").write_text(f"path,label\n{name}_0.mp4,up\n{name}_1.mp4,down\n")
     annotations: dict[str, str | None] = {name: str(tmp_path / f"{name}.csv") for name in ("train", "validation")}
@@ -201,7 +201,7 @@ def divide(videos: list[ListedVideo], fraction: float) -> list[ListedVideo]:
     return [video._replace(subsets=fold_subsets(folds[video.id], num_folds)) for video in videos]
 
 
-def test_drawn_validation_keeps_groups_together_and_ignores_the_order() -> None:
+def test_a_random_validation_split_keeps_groups_together_and_ignores_row_order() -> None:
     videos = [ListedVideo(f"{i}", ("ab"[i % 2],), ("",), (f"{i}",), group=f"g{i // 4}") for i in range(80)]
     drawn = {video.id: video.subsets[0] for video in divide(videos, 0.25)}
     assert drawn == {video.id: video.subsets[0] for video in divide(videos[::-1], 0.25)}
@@ -211,8 +211,8 @@ def test_drawn_validation_keeps_groups_together_and_ignores_the_order() -> None:
 
 
 @given(st.lists(st.sets(st.integers(0, 5), min_size=2), min_size=2, max_size=8))
-def test_no_class_loses_its_last_source_to_validation(sources_of_class: list[set[int]]) -> None:
-    """People who perform some classes each."""
+def test_every_class_keeps_at_least_one_group_in_training(sources_of_class: list[set[int]]) -> None:
+    """Each group is a person who performs only a few of the classes."""
     videos = [
         ListedVideo(f"{label}/{person}", (str(label),), ("",), ("",), group=f"person{person}")
         for label, people in enumerate(sources_of_class)
@@ -233,7 +233,7 @@ def test_several_splits_are_folds_that_keep_sources_together_and_classes_balance
     assert set(held.values()) == {10}
 
 
-def test_duplicates_and_unknown_labels_are_rows_with_a_reason() -> None:
+def test_duplicates_and_unknown_labels_are_rejected_with_a_reason() -> None:
     def video(id: str, label: str) -> ListedVideo:
         return ListedVideo(id, (label,) if label else (), ("train",), (id,))
 
@@ -250,7 +250,7 @@ def test_duplicates_and_unknown_labels_are_rows_with_a_reason() -> None:
         reject_unusable([video("a", "run")], 3, None)
 
 
-def test_parts_of_a_file_are_videos_of_their_own(tmp_path: Path) -> None:
+def test_segments_of_a_file_are_separate_videos(tmp_path: Path) -> None:
     path = tmp_path / "list.csv"
     path.write_text("path,label,start,end\na/1.mp4,run,0,2.5\na/1.mp4,jump,2.5,4\nb/2.mp4,run,,\n")
     listing = read_listing(DatasetConfig(format="table", annotations={"train": str(path)}, validation_fraction=0.0))
@@ -259,7 +259,7 @@ def test_parts_of_a_file_are_videos_of_their_own(tmp_path: Path) -> None:
         ListedVideo("a/1_2.50_4.00", ("jump",), ("train",), ("a/1.mp4",), 2.5, 4.0, "a/1", trim=True),
         ListedVideo("b/2", ("run",), ("train",), ("b/2.mp4",)),
     ]
-    # Drawn lists keep the parts of one file on one side.
+    # A random split keeps the segments of a file in the same subset.
     halves = read_listing(
         DatasetConfig(format="table", annotations={"train": str(path)}, validation_fraction=0.5)
     ).videos
@@ -280,7 +280,7 @@ def test_parts_of_a_file_are_videos_of_their_own(tmp_path: Path) -> None:
             read_listing(DatasetConfig(format="table", annotations={"train": str(path)}))
 
 
-def test_an_optional_list_of_classes_is_no_list_of_videos(tmp_path: Path) -> None:
+def test_the_optional_class_list_is_not_read_as_a_video_list(tmp_path: Path) -> None:
     (tmp_path / "classes.txt").write_text("run\njump\n")
     (tmp_path / "train.csv").write_text("label,youtube_id,time_start,time_end,split\nfly,aaaaaaaaaaa,0,10,train\n")
     annotations = {"train": str(tmp_path / "train.csv"), "labels": str(tmp_path / "classes.txt")}
@@ -292,7 +292,7 @@ def test_an_optional_list_of_classes_is_no_list_of_videos(tmp_path: Path) -> Non
         read_listing(DatasetConfig(format="kinetics", annotations=annotations))
 
 
-def test_lists_of_one_name_are_told_apart(tmp_path: Path) -> None:
+def test_lists_with_the_same_file_name_are_distinguished(tmp_path: Path) -> None:
     annotations: dict[str, str | None] = {}
     for name in ("train", "validation"):
         (tmp_path / name).mkdir()
@@ -302,7 +302,7 @@ def test_lists_of_one_name_are_told_apart(tmp_path: Path) -> None:
     assert list(listing.sources) == ["train/list.csv", "validation/list.csv"]
 
 
-def test_a_list_is_never_divided_because_its_name_is_unknown(tmp_path: Path) -> None:
+def test_an_unknown_subset_name_is_refused_instead_of_split(tmp_path: Path) -> None:
     for name, count in (("train", 8), ("held", 4)):
         rows = "".join(f"{name}{number}.mp4;{'ab'[number % 2]}\n" for number in range(count))
         (tmp_path / f"{name}.csv").write_text(f"path;label\n{rows}")
@@ -316,7 +316,7 @@ def test_a_list_is_never_divided_because_its_name_is_unknown(tmp_path: Path) -> 
         listed("valdation")
 
 
-def test_a_filter_takes_a_whole_id_for_that_video_alone(tmp_path: Path) -> None:
+def test_a_full_id_in_a_filter_matches_only_that_video(tmp_path: Path) -> None:
     (tmp_path / "ids.txt").write_text("jump/clip_1\naaaaaaaaaaa\n")
     ids = ["jump/clip_1", "jump/clip_10", "aaaaaaaaaaa_000001_000011", "aaaaaaaaaaa_000011_000021", "b"]
     videos = [ListedVideo(id, ("x",), ("train",), (id,)) for id in ids]

@@ -1,4 +1,4 @@
-"""Times in the cells of a label table, and the durations that point events are given."""
+"""Test the parsing of times in label tables, and the durations given to point events."""
 
 from pathlib import Path
 
@@ -28,13 +28,13 @@ def test_a_clip_needs_a_duration(start, end):
         parse_span(row(start=start, end=end))
 
 
-def test_points_are_widened_by_at_most_a_third_of_the_gap_to_a_neighbor():
+def test_point_events_are_widened_by_at_most_a_third_of_the_gap_to_a_neighbor():
     events = [Event("peck", time, time) for time in (1, 10, 11.5, 30)]
     widened = widen_points(Recording(Observation(("a",)), "", "train", 60, events), seconds=2)
     assert [event[1:3] for event in widened.events] == [(0, 2), (9.5, 10.5), (11, 12), (29, 31)]
 
 
-def test_the_name_of_a_column_gives_its_role_and_unit():
+def test_a_column_name_determines_its_role_and_unit():
     expected = {
         "startFrame": ("start", "frames"),
         "End Time - ss.msec": ("end", "seconds"),
@@ -60,12 +60,12 @@ def test_a_time_is_the_same_in_every_unit():
 
 
 @pytest.mark.parametrize(("text", "unit"), [("2.5", "frames"), ("1.30", "clock"), ("1:75", "seconds")])
-def test_a_time_must_suit_its_unit(text, unit):
+def test_a_time_must_be_valid_for_its_unit(text, unit):
     with pytest.raises(UserError, match=text):
         parse_time(row(time=text), "time", unit)
 
 
-def test_a_clip_is_given_in_units_of_time():
+def test_clip_lengths_accept_time_units():
     assert parse_span(row(start="0", end="1.5"), {"start": "minutes", "end": "minutes"}) == (0, 90)
     for units in ({"start": "frames", "end": "frames"}, {"duration": "seconds"}):
         with pytest.raises(UserError, match=r"a\.csv"):
@@ -101,7 +101,7 @@ def test_the_columns_of_a_table_become_labels(lines, classes, expected, tmp_path
     assert table.parse(lambda cells: cells["label"]) == expected
 
 
-def test_only_labels_that_are_dropped_unasked_get_a_warning():
+def test_only_implicitly_dropped_labels_get_a_warning():
     notes = LabelNotes()
     ClassMap(["Walk", "junk="]).check(["walk", "junk", "unscored:rear", "annotated", "background", ""], notes)
     assert [list(examples) for examples in notes.warnings.values()] == [["rear"]]

@@ -1,4 +1,4 @@
-"""Listed videos against what lies on disk, and reduced datasets."""
+"""Test how listed videos are matched to files on disk, and how datasets are filtered."""
 
 from pathlib import Path
 
@@ -22,7 +22,7 @@ def _video(id: str, label: str = "run", names: tuple[str, ...] = (), subset: str
     return ListedVideo(id, (label,), (subset,), names or (id,))
 
 
-def test_layouts_endings_and_case(tmp_path: Path) -> None:
+def test_matching_across_layouts_extensions_and_case(tmp_path: Path) -> None:
     _touch(
         tmp_path,
         "train/-aaaaaaaaaa_000000_000010.mp4",
@@ -68,14 +68,14 @@ def test_a_relative_path_matches_as_a_whole(tmp_path: Path) -> None:
     assert index.find(f"{tmp_path}/b/1.mp4") == f"{tmp_path}/b/1.mp4"
 
 
-def test_a_folder_may_be_named_from_beside_it(tmp_path: Path) -> None:
+def test_paths_may_contain_parent_references(tmp_path: Path) -> None:
     _touch(tmp_path, "backup/run/1.mp4", "run/1.mp4")
     beside = f"{tmp_path}/backup/.."
     assert FileIndex([beside]).find("run/1.mp4") == f"{beside}/run/1.mp4"
     assert FileIndex([f"{tmp_path}/run"]).find("../run/1.mp4") == f"{tmp_path}/run/1.mp4"
 
 
-def test_the_file_that_a_list_names_is_taken_before_others_of_its_name(tmp_path: Path) -> None:
+def test_the_listed_path_wins_over_other_files_with_the_same_name(tmp_path: Path) -> None:
     _touch(tmp_path, "clip.avi", "clip.mp4", "run/clip.mp4", "deep/x/1.avi", "deep/x/1.mp4")
     index = FileIndex([str(tmp_path)])
     assert index.find("clip.mp4", ["run"]) == f"{tmp_path}/clip.mp4"
@@ -99,7 +99,7 @@ def test_replacements_match_by_name_or_by_a_unique_youtube_id(tmp_path: Path) ->
         _video("ccccccccccc_000010_000020"),
     ]
     actual = match(videos, FileIndex([str(tmp_path / "videos")]), FileIndex([str(tmp_path / "new")]))
-    # Two replacements of b and two videos of c: neither is unique.
+    # There are two replacements for b and two videos for c, so neither match is unique.
     assert [path.removeprefix(f"{tmp_path}/") for path in actual] == [
         "new/aaaaaaaaaaa_000001_000011.mp4",
         "",
@@ -109,7 +109,7 @@ def test_replacements_match_by_name_or_by_a_unique_youtube_id(tmp_path: Path) ->
 
 
 @given(st.text(alphabet="ab.-_", min_size=1))
-def test_split_ending_puts_the_name_together_again(name: str) -> None:
+def test_split_ending_round_trips_the_name(name: str) -> None:
     stem, ending = split_suffix(name)
     assert stem + ending == name and stem
 
@@ -121,7 +121,7 @@ VIDEOS = [
 ]
 
 
-def test_id_list_takes_video_ids_and_youtube_ids(tmp_path: Path) -> None:
+def test_an_id_list_accepts_video_ids_and_youtube_ids(tmp_path: Path) -> None:
     path = tmp_path / "ids.txt"
     path.write_text(f"# October 2018\n{'a' * 11}\n{'b' * 11}_000010_000020\n{'c' * 11}_000020_000030.mp4\n")
     kept = apply_filter(VIDEOS, Filter(ids=str(path)))
@@ -152,7 +152,7 @@ def _classes(sizes: dict[str, int], validation: int = 2) -> list[ListedVideo]:
     ]
 
 
-def test_the_largest_classes_are_counted_in_the_training_list_and_ties_go_to_the_first_name() -> None:
+def test_largest_classes_are_counted_on_the_training_list_with_ties_broken_by_name() -> None:
     videos = _classes({"zumba": 9, "archery": 5, "bowling": 5, "curling": 3}) + _classes({"curling": 0}, validation=40)
     for count, expected in ((1, {"zumba"}), (2, {"zumba", "archery"}), (3, {"zumba", "archery", "bowling"})):
         for order in (videos, videos[::-1]):
@@ -164,12 +164,13 @@ def test_the_largest_classes_are_counted_in_the_training_list_and_ties_go_to_the
 
 
 def test_mini_kinetics_by_the_rule_and_by_the_published_ids(tmp_path: Path) -> None:
-    # In small: the two largest of three classes, at most four training videos and one validation video of each.
+    # A scaled-down rule: the two largest of three classes, with at most four training videos and one validation video
+    # each.
     rule = Filter(largest_classes=2, per_class={"train": 4, "validation": 1})
     videos = _classes({"archery": 6, "bowling": 8, "curling": 5})
     kept = apply_filter(videos, rule)
     assert [video.labels[0] for video in kept].count("archery") == 5 and len(kept) == 10
-    # Another draw of the authors': the rule is still set and drops none of it.
+    # The authors' sample differs from ours. The rule still applies, but must not drop any of their videos.
     others = apply_filter(videos, rule.model_copy(update={"seed": 7}))
     assert others != kept
     path = tmp_path / "ids.txt"
@@ -177,7 +178,7 @@ def test_mini_kinetics_by_the_rule_and_by_the_published_ids(tmp_path: Path) -> N
     assert apply_filter(videos, rule.model_copy(update={"ids": str(path)})) == others
 
 
-def test_counts_are_drawn_with_a_seed_whatever_the_order() -> None:
+def test_sampling_depends_on_the_seed_and_not_on_row_order() -> None:
     settings = Filter(per_class={"train": 3, "validation": 1}, seed=1)
     drawn = apply_filter(VIDEOS, settings)
     assert sorted((video.labels[0], video.subsets[0]) for video in drawn) == sorted(
@@ -192,7 +193,7 @@ def test_counts_are_drawn_with_a_seed_whatever_the_order() -> None:
     assert [video.subsets[0] for video in total].count("validation") == 8
 
 
-def test_links_are_followed_but_not_in_circles(tmp_path: Path) -> None:
+def test_symlinks_are_followed_without_looping(tmp_path: Path) -> None:
     _touch(tmp_path, "elsewhere/run/1.mp4", "videos/jump/2.mp4", "videos/lost+found/3.mp4")
     (tmp_path / "videos/run").symlink_to(tmp_path / "elsewhere/run")
     (tmp_path / "videos/jump/all").symlink_to(tmp_path / "videos")

@@ -1,4 +1,4 @@
-"""Something-Something, Sports-1M, AVA, JHMDB and UCF101-24 on files made in their formats."""
+"""Test the importers for Something-Something, Sports-1M, AVA, JHMDB and UCF101-24."""
 
 import json
 import os
@@ -32,7 +32,7 @@ def _frames(folder: Path, count: int, first: int = 1) -> None:
     subprocess.run([ffmpeg_executable(), "-v", "error", *source, *target], check=True, cwd=folder)
 
 
-def test_something_v1_goes_from_folders_of_frames_to_a_shard(tmp_path: Path) -> None:
+def test_something_v1_frame_folders_become_a_shard(tmp_path: Path) -> None:
     videos = tmp_path / "20bn 100%"
     _frames(videos / "1", 20)
     _frames(videos / "2", 24)
@@ -58,7 +58,7 @@ def test_something_v1_goes_from_folders_of_frames_to_a_shard(tmp_path: Path) -> 
     assert stored == [("1", 20, 60, 100, 12.0), ("2", 24, 60, 100, 12.0)]
 
 
-def test_the_test_lists_of_something_have_no_labels(tmp_path: Path) -> None:
+def test_something_test_lists_have_no_labels(tmp_path: Path) -> None:
     (tmp_path / "train.csv").write_text("1;Holding something\n")
     (tmp_path / "validation.csv").write_text("2;Holding something\n")
     (tmp_path / "unlabeled.csv").write_text("7\n8\n")
@@ -93,7 +93,7 @@ def test_something_v2(tmp_path: Path) -> None:
         read_listing(DatasetConfig(format="something_v2", annotations=annotations))
 
 
-def test_sports1m_has_several_labels_a_video(tmp_path: Path) -> None:
+def test_sports1m_is_multi_label(tmp_path: Path) -> None:
     (tmp_path / "train.txt").write_text("http://www.youtube.com/watch?v=-aBcDeFgHiJ 1,0\n")
     (tmp_path / "validation.txt").write_text("https://www.youtube.com/watch?v=0123456789_ 1\n")
     (tmp_path / "labels.txt").write_text("bmx\ntrack cycling\n")
@@ -152,7 +152,7 @@ def test_ava_boxes_keyframes_and_the_annotated_minutes(tmp_path: Path) -> None:
     assert listing.classes == ["action 80", "sit", "stand"]
     trusted = dataset.model_copy(update={"probe": "none", "videos": [], "num_shards": 1})
     summary = build_manifest(ManifestSpec(name="ava", dataset=trusted), tmp_path / "m", 1)
-    # 897 seconds a movie; of the first one 902 is labeled, 903 excluded, 905 empty, and 904.5 comes on top.
+    # Each movie has 897 keyframes. In the first, 902 is labeled, 903 excluded, 905 empty, and 904.5 is an extra one.
     assert summary["keyframes"] == {"labeled": 3, "empty": 1, "excluded": 1, "unnamed": 894 + 896, "past_end": 0}
     keyframes = pq.read_table(tmp_path / "m/keyframes.parquet").to_pylist()
     assert [tuple(row.values()) for row in keyframes[:5]] == [
@@ -174,7 +174,7 @@ def test_ava_boxes_keyframes_and_the_annotated_minutes(tmp_path: Path) -> None:
         ("-clip000002.mp4", 900.0, 1801.0),
     ]
     assert pq.read_table(tmp_path / "m/boxes.parquet").to_pylist()[1] == listing.boxes[0]._asdict()
-    # A box that moves is other data, though the movies are the same.
+    # Moving a box changes the dataset, even though the movies are the same.
     (tmp_path / "validation.csv").write_text("-clip000002,0950,0.1,0.1,0.2,0.3,11,3\n")
     moved = build_manifest(ManifestSpec(name="ava", dataset=trusted), tmp_path / "m", 1)
     assert moved["digest"] != summary["digest"]
@@ -185,8 +185,8 @@ def test_ava_boxes_keyframes_and_the_annotated_minutes(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("probe", ["decode", "headers"])
-def test_a_movie_that_is_cut_already_is_not_cut_again(tmp_path: Path, probe: str) -> None:
-    """Of a copy that holds the annotated minutes alone, the part from 900 s on would be its last second."""
+def test_an_already_trimmed_movie_is_not_trimmed_again(tmp_path: Path, probe: str) -> None:
+    """If a copy contains only the annotated minutes, seeking to 900 s would leave just its last second."""
     movie = ["-f", "lavfi", "-i", "testsrc=s=48x32:r=1:d=901", "-c:v", "mpeg4", str(tmp_path / "-clip000001.mkv")]
     subprocess.run([ffmpeg_executable(), "-v", "error", *movie], check=True)
     dataset = _ava(tmp_path, "-clip000001,0902,0.1,0.1,0.2,0.2,12,0\n")
@@ -211,7 +211,7 @@ def _tubes() -> dict[str, Any]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", [2, 4])
-def test_tubes_of_jhmdb(tmp_path: Path, protocol: int) -> None:
+def test_jhmdb_tubes(tmp_path: Path, protocol: int) -> None:
     path = tmp_path / "JHMDB-GT.pkl"
     path.write_bytes(pickle.dumps(_tubes(), protocol=protocol))
     listing = read_listing(DatasetConfig(format="jhmdb", annotations={"boxes": str(path)}, num_splits=2))
@@ -274,7 +274,7 @@ GARBAGE = {
 @pytest.mark.slow
 @pytest.mark.parametrize("content", [*GARBAGE, "folder"])
 @pytest.mark.parametrize("format", sorted(set(FORMATS) - {"folder", "synthetic"}))
-def test_whatever_the_lists_hold_the_user_gets_a_message(tmp_path: Path, format: str, content: str) -> None:
+def test_malformed_lists_give_a_user_error(tmp_path: Path, format: str, content: str) -> None:
     annotations: dict[str, str | None] = {}
     for key in FORMATS[format].lists or FORMATS[format].any_list or {"train": ""}:
         path = tmp_path / f"{key}.json" if content in ("json", "list") else tmp_path / key

@@ -1,4 +1,4 @@
-"""Lists as people keep them: spellings, encodings, parts beyond a file, files that are no video of the dataset."""
+"""Test real-world lists: variant spellings, encodings, segments past the end of a file, and unrelated files."""
 
 import csv
 import io
@@ -48,7 +48,7 @@ def _csv(rows: list[list[str]], delimiter: str = ",") -> str:
 
 
 def _lists(folder: Path, encoding: str) -> dict[str, DatasetConfig]:
-    """A dataset of every format whose lists are text, all lists written in one encoding."""
+    """Create a dataset for every format with text lists, all written in the given encoding."""
     youtube = ["aaaaaaaaaaa", "bbbbbbbbbbb", "ccccccccccc"]
 
     def write(name: str, text: str) -> str:
@@ -113,7 +113,7 @@ def test_every_list_is_read_in_every_encoding(tmp_path: Path, encoding: str) -> 
     assert read_lines(Path(path)) == ["# wanted", "Ça va", "Abseiling"]
 
 
-def test_a_file_is_found_in_either_unicode_form(tmp_path: Path) -> None:
+def test_a_file_is_found_in_either_unicode_normalization_form(tmp_path: Path) -> None:
     for form in ("NFC", "NFD"):
         (tmp_path / form / unicodedata.normalize(form, "é")).mkdir(parents=True)
         path = tmp_path / form / unicodedata.normalize(form, "é/naïve.mp4")
@@ -124,7 +124,7 @@ def test_a_file_is_found_in_either_unicode_form(tmp_path: Path) -> None:
                 assert index.find(unicodedata.normalize(listed, name)) == str(path)
 
 
-def test_classes_that_one_list_lacks_are_named_with_the_nearest_spelling() -> None:
+def test_classes_missing_from_one_list_are_reported_with_the_closest_spelling() -> None:
     rows = [("train", (label,)) for label in ("petting animal (not cat)", "abseiling", "run", "juggle balls", "sit")]
     rows += [("validation", (label,)) for label in ("petting_animal_(not_cat)", "Abseiling", "run", "juggling balls")]
     actual = one_sided_classes(rows)
@@ -161,7 +161,7 @@ def _rows(dataset: DatasetConfig, output: Path) -> dict[str, dict[str, Any]]:
     return {row["id"]: row for row in pq.read_table(output / "manifest.parquet").to_pylist()}
 
 
-def test_two_spellings_and_skipped_files_are_said_by_the_manifest_and_its_check(
+def test_variant_spellings_and_skipped_files_are_reported_by_the_manifest_and_its_check(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     videos = tmp_path / "videos"
@@ -188,7 +188,7 @@ def test_two_spellings_and_skipped_files_are_said_by_the_manifest_and_its_check(
     assert "1 × suffix .dat" in " ".join(check_table(output).split())
 
 
-def test_a_video_whose_parts_are_on_both_lists_is_named(tmp_path: Path) -> None:
+def test_a_video_with_segments_in_both_subsets_is_reported(tmp_path: Path) -> None:
     for index, name in enumerate("abc"):
         _clip(tmp_path / f"videos/{name}.mp4", seconds=4 + index / 5)
     rows = ["path,label,start,end,subset", "a.mp4,x,0,2,train", "a.mp4,x,2,4,validation", "b.mp4,x,0,2,train"]
@@ -201,7 +201,7 @@ def test_a_video_whose_parts_are_on_both_lists_is_named(tmp_path: Path) -> None:
     assert (split.check, split.level, split.num_videos, split.examples) == ("split", "warning", 1, "a")
 
 
-def test_parts_that_are_too_short_or_lie_past_the_end(tmp_path: Path) -> None:
+def test_segments_that_are_too_short_or_past_the_end(tmp_path: Path) -> None:
     _clip(tmp_path / "videos/a.mp4", seconds=4)
     parts = {
         "a_0.00_0.20": "too short: 5 frames of the file lie in the part from 0 to 0.2 s, 8 are needed",
@@ -224,6 +224,6 @@ def test_parts_that_are_too_short_or_lie_past_the_end(tmp_path: Path) -> None:
         validation_fraction=0.0,
     )
     assert {id: row["reason"] for id, row in _rows(dataset, tmp_path / "manifest").items()} == parts
-    # Where no frame is counted, the part's own length is all that is known.
+    # Without a frame count, only the segment's own length can be checked.
     headers = _rows(dataset.model_copy(update={"probe": "headers"}), tmp_path / "headers")
     assert {id for id, row in headers.items() if row["reason"]} == {"a_0.00_0.20", "a_1.00_1.04"}

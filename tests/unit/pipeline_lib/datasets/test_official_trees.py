@@ -1,4 +1,4 @@
-"""Official lists against trees as copies of the datasets have them; the files are empty, since none is opened."""
+"""Test official lists against common folder layouts. The video files are empty because they are never opened."""
 
 import csv
 from pathlib import Path
@@ -15,12 +15,12 @@ pytestmark = pytest.mark.media
 
 
 def _found(tmp_path: Path, files: dict[str, str], **settings: Any) -> dict[str, str]:
-    """Paths of the videos that were found, by id, after the files have been made; all others must be missing."""
+    """Create the files and return the paths of the matched videos by ID. All other videos must be missing."""
     for name in files.values():
         path = tmp_path / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.touch()
-        # What macOS leaves beside each file.
+        # macOS leaves a metadata file next to each file.
         (path.parent / f"._{path.name}").touch()
     dataset = DatasetConfig(probe="none", num_shards=1, max_reject_fraction=1.0, **settings)
     build_manifest(ManifestSpec(name="mine", dataset=dataset), tmp_path / "manifest", 1)
@@ -63,7 +63,7 @@ def test_kinetics_in_every_layout(media: Path, tmp_path: Path) -> None:
 
 def test_ucf101_in_class_folders_and_flat(media: Path, tmp_path: Path) -> None:
     files = {
-        # The class is spelled otherwise in the names of its files.
+        # The file names spell this class differently.
         "v_HandStandPushups_g01_c01": "UCF-101/HandstandPushups/v_HandStandPushups_g01_c01.avi",
         "v_ApplyEyeMakeup_g01_c01": "UCF-101/v_ApplyEyeMakeup_g01_c01.avi",
         "v_YoYo_g25_c05": "UCF-101/YoYo/v_YoYo_g25_c05.mp4",
@@ -72,7 +72,7 @@ def test_ucf101_in_class_folders_and_flat(media: Path, tmp_path: Path) -> None:
     assert _found(tmp_path, files, format="ucf101", num_splits=3, **settings) == files
 
 
-def test_hmdb51_with_its_names(media: Path, tmp_path: Path) -> None:
+def test_hmdb51_with_its_official_file_names(media: Path, tmp_path: Path) -> None:
     lists = sorted((media / "annotations/hmdb51").glob("*_test_split1.txt"))
     names = [name.rsplit("_test_split1", 1)[0] for name in (path.name for path in lists)]
     files = {}

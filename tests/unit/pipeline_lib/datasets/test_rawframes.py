@@ -50,7 +50,7 @@ def dataset(tree: Path, **changes: Any) -> DatasetConfig:
 
 
 def packed(tree: Path, root: Path, frames: FrameFormat | None = None, **changes: Any) -> Layout:
-    """The manifest, the frames and the motion of a tree."""
+    """Build the manifest, frame shards and motion shards for a folder tree."""
     layout = Layout(root)
     build_manifest(ManifestSpec(name=NAME, dataset=dataset(tree, **changes)), layout.manifest_folder(NAME), 1)
     path, listed = layout.frames(NAME, FORMAT, "000"), layout.shard_list(NAME, "000")
@@ -63,7 +63,7 @@ def packed(tree: Path, root: Path, frames: FrameFormat | None = None, **changes:
 
 @pytest.mark.slow
 @pytest.mark.media
-def test_a_tree_of_frames_and_flow_trains_teacher_and_student_without_a_video(tree, tmp_path):
+def test_raw_frames_and_flow_train_a_teacher_and_a_student_without_videos(tree, tmp_path):
     lists = {
         "train": "a/one 12 0\n a/two 11 0\nb/one 12 1\n",
         "validation": "b/one 12 1\na/one 15 0\n",
@@ -74,7 +74,7 @@ def test_a_tree_of_frames_and_flow_trains_teacher_and_student_without_a_video(tr
     annotations = {name: str(tmp_path / f"{name}.txt") for name in lists}
     layout = packed(tree, tmp_path / "output", annotations=annotations)
     rows = {row["id"]: row for row in pq.read_table(layout.manifest(NAME)).to_pylist()}
-    # A list of flow counts one less; the second listing of a video is its duplicate.
+    # A flow list has one frame fewer. The second row for a video is a duplicate.
     assert [rows[id]["status"] for id in ("a/one", "a/two", "b/one")] == ["accepted"] * 3
     assert [rows[id]["labels"] for id in ("a/one", "b/one")] == [["x"], ["y"]]
     assert rows["a/one"]["fps"] == 25.0
@@ -82,7 +82,7 @@ def test_a_tree_of_frames_and_flow_trains_teacher_and_student_without_a_video(tr
         Shard(path) for path in (layout.frames(NAME, FORMAT, "000"), layout.motion(NAME, FORMAT, MOTION, "000"))
     )
     for video in frames.videos:
-        # The JPEGs are kept byte for byte; each pair has its flow, and the last row is repeated.
+        # The JPEGs are copied byte for byte. Each frame pair has a flow field, and the last one is repeated.
         files = sorted((tree / video.id).glob("img_*.jpg"))
         assert [bytes(jpeg) for jpeg in frames.read(frames.index[video.id], 0, 12)] == [f.read_bytes() for f in files]
         stored = [bytes(jpeg) for jpeg in motion.read(motion.index[video.id], 0, 12)]
@@ -90,7 +90,7 @@ def test_a_tree_of_frames_and_flow_trains_teacher_and_student_without_a_video(tr
         for number, jpeg in enumerate(stored[:11], 1):
             actual = Quantization(("u", "v"), 20.0).dequantize(decode_image(jpeg, 64))
             written = np.stack([cv2.imread(str(tree / video.id / f"flow_{c}_{number:05d}.jpg"), 0) for c in "xy"])
-            # Half a level, and what one more JPEG of quality 95 costs.
+            # The tolerance is half a quantization level plus the loss of re-encoding at JPEG quality 95.
             assert np.abs(actual - (written / 127.5 - 1) * 20.0).mean() < 0.2
     assert motion.record["parameters"]["boundary"] == {"rows": 1, "side": "end", "rule": "nearest row repeated"}
     assert sorted(motion.record["inputs"]) == [f"frames/{NAME}/{FORMAT}/000.h5", f"manifests/{NAME}/shards/000.json"]
@@ -104,16 +104,16 @@ def test_a_tree_of_frames_and_flow_trains_teacher_and_student_without_a_video(tr
     assert train(student, layout.root, tmp_path / "student", 0) == 0
 
 
-def test_every_byte_has_one_value_and_no_motion_is_exactly_none(tmp_path):
+def test_flow_bytes_decode_consistently_and_zero_motion_is_exact(tmp_path):
     image = np.arange(256, dtype=np.uint8).reshape(16, 16)
     for name in "xy":
         cv2.imwrite(str(tmp_path / f"{name}.png"), image)
     flow = read_flow([tmp_path / "x.png", tmp_path / "y.png"], 20.0)
     stored = Quantization(("u", "v"), 20.0).quantize(torch.from_numpy(flow)).numpy()
     assert np.array_equal(stored[0], np.where(image >= 128, image, image + 1))
-    # denseflow writes 0 as 128, tools that cut off as 127.
+    # denseflow encodes 0 as 128, and tools that truncate encode it as 127.
     assert denseflow_bytes(np.zeros(1))[0] == 128 and set(stored[0].flat[127:129]) == {128}
-    # Every value comes back within a level of each scale.
+    # Every value round-trips to within one level of each scale.
     values = np.linspace(-20, 20, 4001)
     back = (
         (np.where(denseflow_bytes(values) >= 128, denseflow_bytes(values), denseflow_bytes(values) + 1.0) - 128)
@@ -123,7 +123,7 @@ def test_every_byte_has_one_value_and_no_motion_is_exactly_none(tmp_path):
     assert np.abs(back - values).max() <= 20 / 127 + 1e-6
 
 
-def test_flow_of_smaller_frames_is_shorter():
+def test_flow_vectors_shrink_with_the_frames():
     flow = np.stack([np.full((40, 60), 8.0), np.full((40, 60), -4.0)]).astype(np.float32)
     assert resized_flow(flow, 20, 30) == pytest.approx(flow[:, ::2, ::2] / 2)
     with pytest.raises(Exception, match=r"unequal sizes: .*60×40.*30×30"):
@@ -132,7 +132,7 @@ def test_flow_of_smaller_frames_is_shorter():
 
 @pytest.mark.slow
 @pytest.mark.media
-def test_larger_images_are_scaled_as_videos_are_and_their_flow_with_them(tree, tmp_path):
+def test_large_images_and_their_flow_are_resized_like_videos(tree, tmp_path):
     layout = packed(tree, tmp_path, FrameFormat(short_side=32, jpeg_quality=95))
     frames, motion = (
         Shard(path) for path in (layout.frames(NAME, FORMAT, "000"), layout.motion(NAME, FORMAT, MOTION, "000"))
@@ -176,14 +176,14 @@ PROBLEMS: dict[str, tuple[Callable[[Path], None], str]] = {
 
 @pytest.mark.media
 @pytest.mark.parametrize("case", PROBLEMS)
-def test_a_folder_that_disagrees_with_itself_has_one_reason(one, case):
+def test_an_inconsistent_folder_is_rejected_with_a_reason(one, case):
     change, message = PROBLEMS[case]
     change(one)
     assert probe_file(one, decode=True).problem.startswith(message)
 
 
 @pytest.mark.media
-def test_a_damaged_image_and_a_wrong_number_of_flows_reject_one_video(tree, tmp_path):
+def test_a_corrupt_image_or_a_wrong_flow_count_rejects_only_that_video(tree, tmp_path):
     copied_tree = Path(shutil.copytree(tree, tmp_path / "tree"))
     cut(copied_tree / "a" / "one")
     for name in "xy":
@@ -212,19 +212,19 @@ def test_other_layouts_and_rates(one, tmp_path):
     before = frames_digest(old)
     (old / "v" / "00002.jpg").write_bytes(b"other")
     assert frames_digest(old) != before
-    # At half the rate every second image is taken, and encoded anew.
+    # At half the frame rate, every second image is taken and re-encoded.
     frames = FrameFormat(fps=12.5)
     spec = FramesSpec(dataset=NAME, frame_format=FORMAT, frames=frames, on_decode_error="reject")
     half = extract_video({"path": str(one), "images_per_second": 25.0}, spec)
     assert (len(half.frames), half.fps) == (6, 12.5)
-    # ffmpeg knows one pattern for the names, and would take the images before the first other one for all.
+    # ffmpeg takes a single name pattern, and would silently stop at the first image that does not match it.
     (one / "img_00007.jpg").rename(one / "img_00007.JPG")
     with pytest.raises(DecodingError, match=r"unequal names: img_00007\.JPG.*img_00001\.jpg"):
         extract_video({"path": str(one), "images_per_second": 25.0}, spec)
 
 
 @pytest.mark.media
-def test_class_folders_are_listed_and_a_wrong_line_is_named(tree, tmp_path):
+def test_class_folders_are_listed_and_an_invalid_line_is_reported(tree, tmp_path):
     summary = build_manifest(ManifestSpec(name=NAME, dataset=dataset(tree)), tmp_path / "manifest", 1)
     assert summary["classes"] == ["a", "b"]
     assert summary["status"] == {"accepted": 3}
@@ -234,13 +234,13 @@ def test_class_folders_are_listed_and_a_wrong_line_is_named(tree, tmp_path):
         build_manifest(ManifestSpec(name=NAME, dataset=wrong), tmp_path / "manifest", 1)
 
 
-def test_nothing_computes_precomputed_flow_from_a_video():
+def test_precomputed_flow_cannot_be_computed_from_a_video():
     with pytest.raises(UserError, match="student"):
         create_method(KIND, torch.device("cpu"), 1)
 
 
 def experiment(**changes: Any) -> dict[str, Any]:
-    """An overlay: a teacher on precomputed flow of an own dataset."""
+    """Return an overlay that trains a teacher on the precomputed flow of a custom dataset."""
     settings = {"format": "rawframes", "videos": ["tree"], "fps": 25.0} | changes.pop("dataset", {})
     parameters = changes.pop("parameters", {"written_bound": 20.0})
     teacher = {
@@ -276,7 +276,7 @@ def experiment(**changes: Any) -> dict[str, Any]:
         ({"frame_format": "own_12fps", "dataset": {"fps": None}}, "datasets.own.fps"),
     ],
 )
-def test_what_cannot_be_is_refused_before_anything_runs(planned, changes, message):
+def test_invalid_settings_are_refused_before_any_job_runs(planned, changes, message):
     assert planned(experiment()).replicates("teacher_own")
     with pytest.raises(UserError, match=message):
         planned(experiment(**changes))

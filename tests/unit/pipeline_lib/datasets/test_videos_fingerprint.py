@@ -1,4 +1,4 @@
-"""Which changes to a folder of videos make the workflow build the manifest again."""
+"""Test which changes to a video folder make the workflow rebuild the manifest."""
 
 import os
 from collections.abc import Callable
@@ -29,7 +29,7 @@ def write(path: Path, content: bytes, mtime: int = 1000) -> None:
         pytest.param(lambda video: write(video.with_name("notes.txt"), b""), False, False, id="no video"),
     ],
 )
-def test_small_datasets_count_by_content_and_large_ones_by_size_and_time(
+def test_small_datasets_are_hashed_by_content_and_large_ones_by_size_and_mtime(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: Callable[[Path], object], small: bool, large: bool
 ) -> None:
     for limit, expected in ((10, small), (0, large)):
@@ -42,7 +42,7 @@ def test_small_datasets_count_by_content_and_large_ones_by_size_and_time(
         assert (videos_fingerprint([str(root)]) != before) is expected, limit
 
 
-def test_folders_of_frames_notice_a_new_frame_and_a_new_video(tmp_path: Path) -> None:
+def test_a_new_frame_or_video_changes_the_fingerprint_of_frame_folders(tmp_path: Path) -> None:
     write(tmp_path / "run/a/img_00001.jpg", b"frame")
     os.utime(tmp_path / "run/a", (1000, 1000))
     fingerprints = {videos_fingerprint([str(tmp_path)], folders=True) for _ in range(2)}
@@ -53,7 +53,7 @@ def test_folders_of_frames_notice_a_new_frame_and_a_new_video(tmp_path: Path) ->
     assert len(fingerprints) == 3
 
 
-def test_an_image_beside_folders_of_frames_hides_none_of_them(tmp_path: Path) -> None:
+def test_a_stray_image_does_not_hide_frame_folders(tmp_path: Path) -> None:
     for name in ("preview_1.png", "preview_2.png", "preview_3.png"):
         write(tmp_path / name, b"image")
     fingerprints = set()

@@ -1,4 +1,4 @@
-"""Archives as the download stage fetches and extracts them, against a real server."""
+"""Test downloading and extracting archives from a real server."""
 
 import io
 import os
@@ -22,8 +22,8 @@ def tar_of(members: dict[str, bytes], mode: str = "w:gz") -> bytes:
     return buffer.getvalue()
 
 
-def test_archives_in_the_layout_of_cvdf(tmp_path):
-    """A list on the server names numbered parts, which hold the clips flat; the parts drop on the way."""
+def test_archives_in_the_cvdf_layout(tmp_path):
+    """A list on the server names numbered archives of flat clips. The connection drops during their download."""
     first = {f"id{index:09d}_000000_000010.mp4": CONTENT[: 1000 + index] for index in range(20)}
     second = {f"jd{index:09d}_000000_000010.mp4": CONTENT[: 9000 + index] for index in range(20)}
     resources = {
@@ -49,7 +49,7 @@ def test_archives_in_the_layout_of_cvdf(tmp_path):
 
 
 @pytest.mark.slow
-def test_two_who_fetch_to_one_folder_do_not_mix_their_files(tmp_path):
+def test_two_downloads_to_one_folder_do_not_mix_their_files(tmp_path):
     videos = {f"{number}.mp4": CONTENT[number:] for number in range(40)}
     fetching = (
         "import sys; from pathlib import Path; from download_runs import fetch, settings\n"
@@ -67,7 +67,7 @@ def test_two_who_fetch_to_one_folder_do_not_mix_their_files(tmp_path):
     assert {path.name: path.read_bytes() for path in (tmp_path / "videos").glob("[!.]*")} == videos
 
 
-def test_another_output_fetches_nothing_again(tmp_path):
+def test_a_new_output_folder_does_not_download_again(tmp_path):
     with loopback_server({"/part.tar": Resource(tar_of({"a.mp4": CONTENT}))}) as server:
         download = settings(tmp_path, kind="archives", urls=url_list(tmp_path, server, "/part.tar"))
         assert fetch(tmp_path / "one", download)["done"] == 1
@@ -75,8 +75,8 @@ def test_another_output_fetches_nothing_again(tmp_path):
         assert server.requests["/part.tar"] == 1
 
 
-def test_archives_whose_files_are_gone_are_fetched_again(tmp_path):
-    """The ledger alone must not say that they are there: the destination may be new, or emptied."""
+def test_archives_whose_files_are_gone_are_downloaded_again(tmp_path):
+    """The ledger is not enough to skip an archive, because the destination may be new or emptied."""
     resources = {
         f"/part_{part}.tar": Resource(tar_of({f"{part}_{n}.mp4": CONTENT[:99] for n in range(9)})) for part in "ab"
     }
@@ -94,8 +94,8 @@ def test_archives_whose_files_are_gone_are_fetched_again(tmp_path):
         assert len(list((tmp_path / "two").glob("[!.]*"))) == 18
 
 
-def test_several_archives_together_do_not_lead_outside(tmp_path):
-    """Each of two archives is harmless alone; their links together would lead a third one out of the destination."""
+def test_links_across_several_archives_cannot_escape_the_destination(tmp_path):
+    """Two archives are each harmless, but their links combined would let a third write outside the destination."""
 
     def tar(*members: tuple[str, bytes, str]) -> bytes:
         buffer = io.BytesIO()
@@ -126,7 +126,7 @@ def test_several_archives_together_do_not_lead_outside(tmp_path):
     assert not any(path.is_symlink() for path in tmp_path.rglob("*"))
 
 
-def test_a_damaged_archive_is_never_done_and_comes_again_on_request(tmp_path):
+def test_a_corrupt_archive_is_never_marked_done_and_can_be_retried(tmp_path):
     good = tar_of({"a.mp4": CONTENT, "b.mp4": CONTENT})
     with loopback_server({"/part.tar.gz": Resource(good[:-3])}) as server:
         download = settings(tmp_path, kind="archives", urls=url_list(tmp_path, server, "/part.tar.gz"))
@@ -142,7 +142,7 @@ def test_a_damaged_archive_is_never_done_and_comes_again_on_request(tmp_path):
     assert sorted(path.name for path in (tmp_path / "videos").glob("[!.]*")) == ["a.mp4", "b.mp4"]
 
 
-def test_an_archive_that_was_not_extracted_before_a_kill_is_not_fetched_again(tmp_path):
+def test_an_archive_is_not_downloaded_again_after_a_kill_before_extraction(tmp_path):
     (tmp_path / "videos").mkdir()
     (tmp_path / "videos" / "part.tar").write_bytes(tar_of({"a.mp4": CONTENT}))
     (tmp_path / "videos" / ".test.outcomes.jsonl").write_text('{"key": "part.tar", "sta')
@@ -154,7 +154,7 @@ def test_an_archive_that_was_not_extracted_before_a_kill_is_not_fetched_again(tm
     assert [path.name for path in (tmp_path / "videos").glob("[!.]*")] == ["a.mp4"]
 
 
-def test_a_size_that_no_disk_holds_fails_its_item_alone(tmp_path):
+def test_an_impossibly_large_file_fails_only_its_own_item(tmp_path):
     info = tarfile.TarInfo("huge.mp4")
     info.size = 10**18
     resources = {

@@ -1,4 +1,4 @@
-"""Hostile and damaged archives leave no file."""
+"""Test that malicious and corrupt archives leave no files behind."""
 
 import gzip
 import io
@@ -56,7 +56,7 @@ HOSTILE = {
 
 
 @pytest.mark.parametrize("members", HOSTILE.values(), ids=HOSTILE.keys())
-def test_a_hostile_member_refuses_the_whole_archive(tmp_path, members):
+def test_a_malicious_member_rejects_the_whole_archive(tmp_path, members):
     path = archive(tmp_path, member("good.mp4"), *members)
     with pytest.raises(FailedError, match="refused: "):
         run(tmp_path, path)
@@ -64,7 +64,7 @@ def test_a_hostile_member_refuses_the_whole_archive(tmp_path, members):
 
 
 @pytest.mark.parametrize("mode", ["w", "w:gz", "w:bz2", "w:xz"])
-def test_sound_archives_arrive_whole(tmp_path, mode):
+def test_valid_archives_are_extracted_completely(tmp_path, mode):
     members = [member("a.mp4", content=b"1"), member("class one/b.mp4", content=b"2")]
     path = archive(tmp_path, member("class one", tarfile.DIRTYPE), *members, mode=mode)
     (tmp_path / "out").mkdir()
@@ -76,7 +76,7 @@ def test_sound_archives_arrive_whole(tmp_path, mode):
 
 
 CONTENT = {f"{index}.mp4": random.Random(index).randbytes(5000) for index in range(8)}
-BLOCKS = 1 + -(-5000 // tarfile.BLOCKSIZE)  # of a member: its header and its bytes
+BLOCKS = 1 + -(-5000 // tarfile.BLOCKSIZE)  # per member: its header and its data
 
 
 def damaged(kind: str, seed: int) -> bytes:
@@ -88,7 +88,7 @@ def damaged(kind: str, seed: int) -> bytes:
             info, file = member(name, content=content)
             tar.addfile(info, file)
     data = bytearray(buffer.getvalue())
-    begin = choose.randrange(1, 8) * BLOCKS * tarfile.BLOCKSIZE  # of a member
+    begin = choose.randrange(1, 8) * BLOCKS * tarfile.BLOCKSIZE  # per member
     if kind.endswith("flip"):
         data[choose.randrange(100, len(data) - 100)] ^= 1 << choose.randrange(8)
     elif kind == "header":
@@ -103,7 +103,7 @@ def damaged(kind: str, seed: int) -> bytes:
 
 
 @pytest.mark.parametrize("kind", ["gz flip", "gz tail", "bz2 flip", "xz flip", "header", "cut", "no end"])
-def test_a_damaged_archive_is_refused_whole(tmp_path, kind):
+def test_a_corrupt_archive_is_rejected_entirely(tmp_path, kind):
     path = tmp_path / "part_0.tar"
     for seed in range(20):
         path.write_bytes(damaged(kind, seed))
@@ -112,8 +112,8 @@ def test_a_damaged_archive_is_refused_whole(tmp_path, kind):
         assert not list((tmp_path / "out").iterdir())
 
 
-def test_an_end_in_the_middle_is_no_end(tmp_path):
-    """Zeros where a member was (a power cut leaves them), a second archive behind the first, zeros alone."""
+def test_a_premature_end_of_archive_marker_is_an_error(tmp_path):
+    """Cover a member zeroed by a power cut, two concatenated archives, and a file of zeros."""
     whole = archive(tmp_path, *[member(name, content=content) for name, content in CONTENT.items()]).read_bytes()
     size = BLOCKS * tarfile.BLOCKSIZE
     for content in (whole[:size] + bytes(size) + whole[2 * size :], whole + whole, bytes(10240), b""):
@@ -132,11 +132,11 @@ def test_an_end_in_the_middle_is_no_end(tmp_path):
         # These would be read into memory.
         (tarfile.XHDTYPE, 10**9, "claims 1000000000 bytes"),
         (tarfile.GNUTYPE_LONGNAME, 10**9, "claims 1000000000 bytes"),
-        # This one may hold less than it claims.
+        # A sparse file may contain less data than its declared size.
         (tarfile.GNUTYPE_SPARSE, 512, "refused: .* special file"),
     ],
 )
-def test_a_size_that_an_archive_only_claims_costs_nothing(tmp_path, kind, size, message):
+def test_a_huge_declared_size_is_refused_without_allocating_it(tmp_path, kind, size, message):
     info = tarfile.TarInfo("huge.mp4")
     info.size, info.type = size, kind
     content = info.tobuf(format=tarfile.GNU_FORMAT) + bytes(2048)
@@ -147,7 +147,7 @@ def test_a_size_that_an_archive_only_claims_costs_nothing(tmp_path, kind, size, 
     assert not list((tmp_path / "out").iterdir())
 
 
-def test_nothing_is_written_through_a_link_of_the_destination(tmp_path):
+def test_nothing_is_written_through_a_symlink_in_the_destination(tmp_path):
     (tmp_path / "out").mkdir()
     (tmp_path / "elsewhere").mkdir()
     (tmp_path / "out" / "x").symlink_to(tmp_path / "elsewhere")
@@ -155,13 +155,13 @@ def test_nothing_is_written_through_a_link_of_the_destination(tmp_path):
     with pytest.raises(FailedError, match=r"refused: .*x/y/a\.mp4"):
         run(tmp_path, archive(tmp_path, member("c.mp4"), member("x/y/a.mp4")))
     assert not (tmp_path / "out" / "c.mp4").exists()
-    # A link in the place of a file is replaced, not followed.
+    # A symlink at a file's path is replaced, not followed.
     assert run(tmp_path, archive(tmp_path, member("b.mp4"))) == 1
     assert (tmp_path / "out" / "b.mp4").read_bytes() == b"x" and not (tmp_path / "out" / "b.mp4").is_symlink()
     assert not list((tmp_path / "elsewhere").iterdir())
 
 
-def test_a_stop_and_a_reserve_end_the_extraction(tmp_path):
+def test_extraction_ends_on_a_stop_request_or_at_the_disk_reserve(tmp_path):
     path = archive(tmp_path, member("a.mp4"))
     with pytest.raises(StoppedError):
         extract(path, session(tmp_path, 1e9))
@@ -178,14 +178,14 @@ names = st.text(st.sampled_from("ab./\\~"), min_size=1, max_size=12)
 @given(
     st.lists(st.tuples(names, st.sampled_from([tarfile.REGTYPE, tarfile.SYMTYPE, tarfile.LNKTYPE]), names), max_size=6)
 )
-def test_whatever_the_names_nothing_lands_outside(tmp_path_factory, members):
+def test_no_member_name_escapes_the_destination(tmp_path_factory, members):
     folder = tmp_path_factory.mktemp("any")
     path = archive(folder, *[member(name, kind, target) for name, kind, target in members])
     try:
         run(folder, path)
     except FailedError:
         assert not list((folder / "out").iterdir())
-    except OSError:  # a file in the place of a folder
+    except OSError:  # a file where a folder is expected
         pass
     assert {p.name for p in folder.iterdir()} == {"part_0.tar", "out"}
     root = (folder / "out").resolve()

@@ -1,4 +1,4 @@
-"""The stage against a real server: what arrives, what is tried again, what is listed as failed."""
+"""Test the download stage against a real server: successes, retries and failures."""
 
 import errno
 import hashlib
@@ -20,7 +20,7 @@ from pipeline_lib.config.job_specs import DownloadSpec
 from pipeline_lib.utils.errors import UserError
 
 
-def test_every_kind_of_answer(tmp_path):
+def test_every_kind_of_response(tmp_path):
     resources = {
         "/plain.mp4": Resource(CONTENT),
         "/slow.mp4": Resource(CONTENT, delay=0.3),
@@ -50,31 +50,31 @@ def test_every_kind_of_answer(tmp_path):
         done = ["plain", "slow", "busy", "ill", "drops", "cut", "hangs", "moved", "a b"]
         for name in done:
             assert (tmp_path / "videos" / f"{name}.mp4").read_bytes() == CONTENT
-        # Final answers are asked for once, passing ones until they pass.
+        # Permanent errors are not retried. Transient errors are retried until the request succeeds.
         assert server.requests["/forbidden.mp4"] == server.requests["/gone.mp4"] == 1
         assert server.requests["/busy.mp4"] == server.requests["/ill.mp4"] == 3
         assert server.requests["/dead.mp4"] == 4
-        # Four parts of 100,000 bytes: nothing is sent twice.
+        # The file arrives in four parts of 100,000 bytes, and no byte is sent twice.
         assert server.requests["/drops.mp4"] == 4
         assert server.sent["/drops.mp4"] == len(CONTENT)
         assert server.requests["/cut.mp4"] == 3 and server.sent["/cut.mp4"] == len(CONTENT)
         assert {"bytes=100000-", "bytes=200000-", "bytes=300000-", "bytes=1000-"} <= set(server.range_headers)
 
-        # A second run asks for nothing: neither what is there nor what failed.
+        # A second run requests neither the finished nor the failed files.
         before = sum(server.requests.values())
         assert fetch(tmp_path, settings(tmp_path, urls=urls)) == summary
         assert sum(server.requests.values()) == before
         assert read_checked_json(tmp_path / "out" / "summary.json") == summary
 
-        # Only on request, and only the failed.
+        # Failed files are retried only on request.
         resources["/dead.mp4"].statuses = []
         summary = fetch(tmp_path, settings(tmp_path, urls=urls), retry_failed=True)
         assert sorted(causes(summary)) == ["forbidden.mp4", "gone.mp4", "nothing.mp4", "page.mp4"]
-        assert server.requests["/plain.mp4"] == 2  # itself and the redirect
+        assert server.requests["/plain.mp4"] == 2  # the request and its redirect
         assert server.requests["/forbidden.mp4"] == 2
 
 
-def test_more_drops_than_retries_are_survived_while_bytes_come(tmp_path):
+def test_dropped_connections_do_not_use_up_retries_while_the_download_progresses(tmp_path):
     with loopback_server({"/a.mp4": Resource(CONTENT, drop_after=10_000)}) as server:
         summary = fetch(tmp_path, settings(tmp_path, urls=url_list(tmp_path, server, "/a.mp4"), retries=1))
         assert summary["done"] == 1 and server.requests["/a.mp4"] == 40
@@ -83,7 +83,7 @@ def test_more_drops_than_retries_are_survived_while_bytes_come(tmp_path):
 
 
 @pytest.mark.parametrize("broken", ["ranges", "validator"])
-def test_a_server_without_resumption_is_read_from_the_start(tmp_path, broken):
+def test_a_download_restarts_if_the_server_does_not_support_ranges(tmp_path, broken):
     options = {broken: False}
     with loopback_server({"/a.mp4": Resource(CONTENT, drop_after=399_999, num_drops=2, **options)}) as server:
         assert fetch(tmp_path, settings(tmp_path, urls=url_list(tmp_path, server, "/a.mp4")))["done"] == 1
@@ -91,7 +91,7 @@ def test_a_server_without_resumption_is_read_from_the_start(tmp_path, broken):
     assert (tmp_path / "videos" / "a.mp4").read_bytes() == CONTENT
 
 
-def test_a_file_that_changes_on_the_server_is_not_patched_together(tmp_path):
+def test_a_file_that_changes_on_the_server_is_not_resumed(tmp_path):
     with loopback_server({"/a.mp4": Resource(CONTENT, drop_after=100_000, num_drops=1)}) as server:
         urls = url_list(tmp_path, server, "/a.mp4")
         stop = threading.Event()
@@ -109,7 +109,7 @@ def test_a_file_that_changes_on_the_server_is_not_patched_together(tmp_path):
     assert (tmp_path / "videos" / "a.mp4").read_bytes() == changed
 
 
-def test_checksums_and_sizes_of_the_list(tmp_path):
+def test_listed_checksums_and_sizes_are_verified(tmp_path):
     sha256, md5 = hashlib.sha256(CONTENT).hexdigest(), hashlib.md5(CONTENT).hexdigest()
     with loopback_server({f"/{name}": Resource(CONTENT) for name in "abcde"}) as server:
         lines = [
@@ -151,7 +151,7 @@ def test_template_filled_from_official_annotations(tmp_path):
 
 
 @pytest.mark.slow
-def test_rates_and_workers_are_kept(tmp_path):
+def test_rate_and_worker_limits_are_respected(tmp_path):
     names = [f"/{index}.mp4" for index in range(8)]
     with loopback_server({name: Resource(CONTENT[:1000], delay=0.15) for name in names}) as server:
         fetch(tmp_path, settings(tmp_path, urls=url_list(tmp_path, server, *names), workers=4))
@@ -164,11 +164,11 @@ def test_rates_and_workers_are_kept(tmp_path):
     with loopback_server({"/big.mp4": Resource(CONTENT)}) as server:
         begin = time.monotonic()
         fetch(tmp_path, settings(tmp_path, urls=url_list(tmp_path, server, "/big.mp4"), megabytes_per_second=1.0))
-        # The first chunk is free, the others wait for those before them.
+        # The first chunk is not throttled, and each later chunk waits for the previous ones.
         assert time.monotonic() - begin >= (len(CONTENT) - 2 * 65536) / 1e6
 
 
-def test_servers_that_cannot_be_asked_are_named(tmp_path):
+def test_unreachable_servers_are_reported(tmp_path):
     with loopback_server({"/c.mp4": Resource(CONTENT)}) as server:
         urls = ("http://127.0.0.1:99999/a.mp4", "http://127.0.0.1:1/b.mp4", f"{server.url}/c.mp4")
         (tmp_path / "urls.txt").write_text("\n".join(urls))
@@ -177,8 +177,8 @@ def test_servers_that_cannot_be_asked_are_named(tmp_path):
     assert "Connection refused, after 2 attempts" in actual["b.mp4"]
 
 
-def test_the_proxy_of_the_environment_is_asked(tmp_path, monkeypatch):
-    """A server that gets whole addresses, as a proxy does: clusters often let nobody out but through one."""
+def test_proxy_environment_variables_are_respected(tmp_path, monkeypatch):
+    """The server receives absolute URLs, like a proxy. Clusters often have no other route to the internet."""
     with loopback_server({"http://videos.example/a.mp4": Resource(CONTENT)}) as server:
         for name in ("no_proxy", "NO_PROXY", "HTTP_PROXY"):
             monkeypatch.delenv(name, raising=False)
@@ -188,7 +188,7 @@ def test_the_proxy_of_the_environment_is_asked(tmp_path, monkeypatch):
     assert (tmp_path / "videos/a.mp4").read_bytes() == CONTENT
 
 
-def test_a_lost_network_is_no_failure_of_the_videos(tmp_path):
+def test_a_network_outage_does_not_mark_videos_as_failed(tmp_path):
     with loopback_server({"/a.mp4": Resource(CONTENT)}) as server:
         urls = url_list(tmp_path, server, *(f"/{index}.mp4" for index in range(9)))
     download = settings(tmp_path, urls=urls, retries=1)
@@ -198,7 +198,7 @@ def test_a_lost_network_is_no_failure_of_the_videos(tmp_path):
     assert not (tmp_path / "out" / "summary.json").exists()
 
 
-def test_a_faulty_disk_is_no_failure_of_the_videos(tmp_path, monkeypatch):
+def test_a_disk_error_does_not_mark_videos_as_failed(tmp_path, monkeypatch):
     def publish(*_: object) -> None:
         raise OSError(errno.ESTALE, "Stale file handle")
 
@@ -218,7 +218,7 @@ def test_retry_after_is_obeyed(tmp_path):
         assert server.times[1] - server.times[0] >= 1.0
 
 
-def test_a_site_that_refuses_is_left_alone_and_nothing_counts_as_failed(tmp_path):
+def test_persistent_rate_limiting_stops_the_stage_without_marking_videos_as_failed(tmp_path):
     names = [f"/{index}.mp4" for index in range(20)]
     refusal = {"statuses": [429], "forever": True, "retry_after": "some day"}
     with loopback_server({name: Resource(**refusal) for name in names}) as server:
@@ -254,7 +254,7 @@ def run_command(download: Download, output: Path, **options: object) -> subproce
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
-def test_stopped_in_the_middle_it_goes_on_with_what_it_has(tmp_path, number):
+def test_an_interrupted_download_resumes(tmp_path, number):
     with loopback_server({"/a.mp4": Resource(CONTENT * 5), "/b.mp4": Resource(CONTENT)}) as server:
         urls = url_list(tmp_path, server, "/a.mp4", "/b.mp4")
         slow = settings(tmp_path, urls=urls, megabytes_per_second=0.5, workers=1)
@@ -276,7 +276,7 @@ def test_stopped_in_the_middle_it_goes_on_with_what_it_has(tmp_path, number):
     assert (tmp_path / "videos" / "a.mp4").read_bytes() == CONTENT * 5
 
 
-def test_a_full_disk_stops_cleanly_and_is_no_failure_of_the_videos(tmp_path):
+def test_a_full_disk_stops_cleanly_without_marking_videos_as_failed(tmp_path):
     """A file-size limit makes the write fail in the kernel; the free-space check is tested with a reserve."""
     with loopback_server({f"/{name}.mp4": Resource(CONTENT) for name in "abc"}) as server:
         urls = url_list(tmp_path, server, "/a.mp4", "/b.mp4", "/c.mp4")
@@ -294,10 +294,10 @@ def test_a_disk_that_fills_up_while_writing(tmp_path):
     disk.mkdir()
     mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "none", str(disk)], capture_output=True)
     if mounted.returncode:
-        # Only a file system of its own can be filled without harm; containers forbid mounting even to root.
+        # Only a separate file system can be filled safely, and containers forbid mounting even for root.
         pytest.skip(f"a tmpfs cannot be mounted here: {mounted.stderr.decode().strip()}")
     try:
-        # No Content-Length says beforehand that it does not fit in the second case: the archive's members.
+        # The disk cannot hold all five files.
         with loopback_server({f"/{index}.mp4": Resource(CONTENT) for index in range(5)}) as server:
             urls = url_list(tmp_path, server, *server.resources)
             small = settings(tmp_path, urls=urls, destination=str(disk / "videos"), workers=3)
@@ -314,7 +314,7 @@ def test_a_disk_that_fills_up_while_writing(tmp_path):
         subprocess.run(["umount", str(disk)], check=True)
 
 
-def test_mistakes_of_the_user_are_one_message(tmp_path):
+def test_user_mistakes_give_a_clear_error(tmp_path):
     bad = {
         "absolute.csv": "url,path\nhttp://h/a,/etc/passwd\n",
         "climbs.csv": "url,path\nhttp://h/a,../../a.mp4\n",
@@ -338,7 +338,7 @@ def test_mistakes_of_the_user_are_one_message(tmp_path):
         fetch(tmp_path, settings(tmp_path, template="http://h/{id}", annotations=[str(annotation)]))
 
 
-def test_a_file_does_not_land_behind_a_link(tmp_path):
+def test_a_download_is_not_written_through_a_symlink(tmp_path):
     (tmp_path / "elsewhere").mkdir()
     (tmp_path / "videos").mkdir()
     (tmp_path / "videos" / "x").symlink_to(tmp_path / "elsewhere")
@@ -349,7 +349,7 @@ def test_a_file_does_not_land_behind_a_link(tmp_path):
     assert not list((tmp_path / "elsewhere").iterdir())
 
 
-def test_what_does_not_fit_now_leaves_the_others_alone_and_waits_for_room(tmp_path):
+def test_a_file_that_does_not_fit_is_postponed_without_blocking_the_others(tmp_path):
     disk = shutil.disk_usage(tmp_path)
     resources = {
         "/big.mp4": Resource(CONTENT, claims=(disk.free + disk.total) // 2),
@@ -364,7 +364,7 @@ def test_what_does_not_fit_now_leaves_the_others_alone_and_waits_for_room(tmp_pa
         assert fetch(tmp_path, download)["done"] == 3
 
 
-def test_a_file_that_is_whole_but_without_its_name_is_not_fetched_again(tmp_path):
+def test_a_complete_part_file_is_not_downloaded_again(tmp_path):
     with loopback_server({"/a.mp4": Resource(CONTENT)}) as server:
         urls = url_list(tmp_path, server, "/a.mp4")
         assert fetch(tmp_path, settings(tmp_path, urls=urls))["done"] == 1

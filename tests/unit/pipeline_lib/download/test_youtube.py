@@ -1,4 +1,4 @@
-"""yt-dlp on pages of a loopback server, and trimming of real clips through ffmpeg."""
+"""Test yt-dlp against a loopback server, and the trimming of real clips with ffmpeg."""
 
 import socket
 import threading
@@ -20,7 +20,7 @@ CLIP = "aBsEiLiNg01_000000_000010.mp4"
 
 
 def shape_of(path: Path) -> tuple[int, float, int, int]:
-    """Frames, seconds, width, height, as decoded."""
+    """Decode a video and return its frame count, duration in seconds, width and height."""
     with av.open(str(path)) as container:
         stream = container.streams.video[0]
         frames = [frame.time for frame in container.decode(stream)]
@@ -28,7 +28,7 @@ def shape_of(path: Path) -> tuple[int, float, int, int]:
 
 
 @pytest.mark.slow
-def test_the_annotated_interval_is_cut_to_the_frame(tmp_path, media):
+def test_trimming_is_frame_accurate(tmp_path, media):
     source = media / "clips"
     video = sorted(path for path in source.iterdir() if path.suffix == ".mp4")[0]
     num_frames, seconds, width, height = shape_of(video)
@@ -36,7 +36,7 @@ def test_the_annotated_interval_is_cut_to_the_frame(tmp_path, media):
     cut_frames, cut_seconds, *cut_shape = shape_of(tmp_path / "cut.mp4")
     assert abs(cut_frames - num_frames / seconds) <= 1 and abs(cut_seconds - 1.0) <= 0.05
     assert cut_shape == [width, height]
-    # The right second: its first frame is the source's nearest frame, not another.
+    # The clip's first frame must be the source frame closest to the start time.
     with av.open(str(video)) as container:
         frames = [f.to_ndarray(format="gray").astype(float) for f in container.decode(video=0)]
     with av.open(str(tmp_path / "cut.mp4")) as container:
@@ -45,7 +45,7 @@ def test_the_annotated_interval_is_cut_to_the_frame(tmp_path, media):
     assert abs(differences.index(min(differences)) - round(num_frames / seconds)) <= 1
 
 
-def test_an_interval_that_is_not_there_is_a_failure(tmp_path, media):
+def test_an_interval_outside_the_video_fails(tmp_path, media):
     video = media / "kinetics_sample" / "videos" / "train" / CLIP
     for start, end, message in ((1000.0, 1010.0, "ends before"), (3.0, 3.0, "empty")):
         with pytest.raises(FailedError, match=message):
@@ -55,14 +55,14 @@ def test_an_interval_that_is_not_there_is_a_failure(tmp_path, media):
         trim(broken, tmp_path / "cut.mp4", 0.0, 1.0)
 
 
-def test_a_full_disk_is_no_verdict_on_a_video(media):
+def test_a_full_disk_does_not_mark_a_video_as_failed(media):
     video = media / "kinetics_sample" / "videos" / "train" / CLIP
     with pytest.raises(StoppedError, match="disk"):
         trim(video, Path("/dev/full"), 0.0, 1.0)
 
 
 @pytest.mark.slow
-def test_clips_come_through_yt_dlp_and_failures_are_named(tmp_path, media):
+def test_clips_are_downloaded_with_yt_dlp_and_failures_are_reported(tmp_path, media):
     video = next(path for path in sorted((media / "clips").iterdir()) if path.suffix == ".mp4")
     annotation = tmp_path / "train.csv"
     annotation.write_text(
@@ -88,7 +88,7 @@ def test_clips_come_through_yt_dlp_and_failures_are_named(tmp_path, media):
 
 
 @pytest.mark.slow
-def test_a_check_for_robots_stops_the_stage(tmp_path):
+def test_a_bot_check_stops_the_stage(tmp_path):
     annotation = tmp_path / "ids.csv"
     annotation.write_text("id\n" + "\n".join(f"id{index}" for index in range(10)))
     resources = {f"/id{index}.mp4": Resource(statuses=[429], forever=True) for index in range(10)}
@@ -102,10 +102,10 @@ def test_a_check_for_robots_stops_the_stage(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_signal_that_ends_ffmpeg_too_is_no_verdict_on_a_video(tmp_path, media, monkeypatch):
+def test_a_signal_that_also_kills_ffmpeg_does_not_mark_a_video_as_failed(tmp_path, media, monkeypatch):
     video = next(path for path in sorted((media / "clips").iterdir()) if path.suffix == ".mp4").read_bytes()
     (tmp_path / "ids.csv").write_text("id,time_start,time_end\nclip,0,1\n")
-    # Cuts until the stage is told to end, and dies with it, as in a shell after Ctrl-C.
+    # This ffmpeg runs until the stage is interrupted and dies with it, as after Ctrl-C in a shell.
     dying = tmp_path / "ffmpeg"
     dying.write_text(
         f"#!/bin/sh\ntouch {tmp_path}/cutting\nwhile [ ! -e {tmp_path}/over ]; do sleep 0.05; done\nexit 255\n"
@@ -134,8 +134,8 @@ def test_a_signal_that_ends_ffmpeg_too_is_no_verdict_on_a_video(tmp_path, media,
 
 
 @pytest.mark.slow
-def test_a_server_that_never_answers_is_no_verdict_on_the_videos(tmp_path):
-    """Firewalls drop packets, so that nobody even refuses."""
+def test_a_server_timeout_does_not_mark_videos_as_failed(tmp_path):
+    """Firewalls drop packets, so the connection is not even refused."""
     (tmp_path / "ids.csv").write_text("id\nclip\n")
     with socket.create_server(("127.0.0.1", 0), backlog=0) as silent:
         port = silent.getsockname()[1]
@@ -149,7 +149,7 @@ def test_a_server_that_never_answers_is_no_verdict_on_the_videos(tmp_path):
 
 
 @pytest.mark.slow
-def test_all_workers_together_keep_the_rate(tmp_path):
+def test_the_rate_limit_applies_across_all_workers(tmp_path):
     def words(**rates: float) -> str:
         session = DownloadSession(settings(tmp_path, urls="list.txt", workers=4, **rates), threading.Event())
         return " ".join(arguments(tmp_path, session))
@@ -160,7 +160,7 @@ def test_all_workers_together_keep_the_rate(tmp_path):
 
 
 @pytest.mark.slow
-def test_yt_dlp_goes_on_with_what_a_stop_left(tmp_path, media):
+def test_yt_dlp_resumes_an_interrupted_download(tmp_path, media):
     video = next(path for path in sorted((media / "clips").iterdir()) if path.suffix == ".mp4").read_bytes()
     (tmp_path / "ids.csv").write_text("id\nclip\n")
     with loopback_server({"/clip.mp4": Resource(video)}) as server:

@@ -1,4 +1,4 @@
-"""Stored features against a plain mean, their map, and where a report's networks look."""
+"""Test stored features against a plain mean, and their 2D embedding."""
 
 import json
 from pathlib import Path
@@ -36,7 +36,7 @@ def run_stage(stage: str, layout: Layout, spec: EvaluationSpec) -> int:
 
 
 @pytest.mark.slow
-def test_a_video_is_the_mean_of_its_clips_at_every_endpoint(
+def test_video_features_are_the_mean_over_clips_at_every_endpoint(
     layout: Layout, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     training = training_spec("baseline")
@@ -45,7 +45,7 @@ def test_a_video_is_the_mean_of_its_clips_at_every_endpoint(
     spec = FeaturesSpec(training=training, **PROTOCOL, endpoints=["Mixed_3c", last, last, "logits"])
     assert run_stage("features", layout, spec) == 0
     path = layout.features("baseline", "1", "0", "two")
-    # Any reader of Parquet reads it.
+    # The file is plain Parquet.
     table = pd.read_parquet(path)
     assert list(table["id"]) == [f"v{number:02d}" for number in range(12, 24)]
     assert [tuple(labels) for labels in table["labels"]] == [(CLASSES[number % 3],) for number in range(12, 24)]
@@ -55,7 +55,7 @@ def test_a_video_is_the_mean_of_its_clips_at_every_endpoint(
         torch.testing.assert_close(mean / mean.norm(), video_features(layout, network, id), rtol=1e-4, atol=1e-5)
     np.testing.assert_allclose(np.stack(table[f"tsne/{last}"]), tsne(np.stack(table[last])), atol=1e-4)
 
-    # Interrupted after seven videos, it ends with the same bytes.
+    # A run that is interrupted after seven videos resumes to identical bytes.
     def killed(*_: object) -> None:
         raise KeyboardInterrupt
 
@@ -75,7 +75,7 @@ def test_a_video_is_the_mean_of_its_clips_at_every_endpoint(
     assert record is not None and record["stage"] == "features" and "content" in record
     check_table(path)
     whole = bytearray(path.read_bytes())
-    # The middle of the largest column holds values, whereas a page's header has statistics that nothing reads.
+    # Corrupt the middle of the largest column, which holds values. Nothing reads the statistics in a page header.
     group = pq.read_metadata(path).row_group(0)
     column = max(map(group.column, range(group.num_columns)), key=lambda column: column.total_compressed_size)
     whole[(column.dictionary_page_offset or column.data_page_offset) + column.total_compressed_size // 2] ^= 1
@@ -98,12 +98,12 @@ def test_videos_with_similar_features_are_neighbors_on_the_map() -> None:
     np.testing.assert_array_equal(points, tsne(features))
 
 
-def test_alike_videos_and_a_single_feature_have_a_map_too() -> None:
+def test_the_map_handles_identical_videos_and_a_single_feature() -> None:
     assert not tsne(np.ones((12, 16), np.float32)).any()
     assert np.isfinite(tsne(np.arange(12, dtype=np.float32)[:, None])).all()
 
 
-def test_a_map_has_all_videos_or_as_many_as_the_papers() -> None:
+def test_the_map_is_capped_at_the_papers_number_of_videos() -> None:
     assert tsne_rows(7).tolist() == list(range(7))
     drawn = tsne_rows(10_000)
     assert len(set(drawn.tolist())) == 2200 and (np.diff(drawn) > 0).all() and drawn[-1] > 9900

@@ -1,4 +1,4 @@
-"""A killed evaluation command goes on where it stopped and ends with the same bytes."""
+"""Test that a killed evaluation command resumes and writes identical bytes."""
 
 import json
 import signal
@@ -29,7 +29,7 @@ def journal_lines(output: Path) -> int:
 
 
 @pytest.mark.slow
-def test_kill_in_the_middle(tmp_path: Path) -> None:
+def test_a_killed_evaluation_command_resumes(tmp_path: Path) -> None:
     layout = make_tree(tmp_path / "output", num_videos=60)
     make_run(layout, training_spec("baseline"))
     whole, killed = tmp_path / "whole", tmp_path / "killed"

@@ -1,4 +1,4 @@
-"""Nearest-neighbor figures against a plain count, and the stage on real small artifacts."""
+"""Test retrieval metrics against a brute-force count, and run the stage on small real artifacts."""
 
 import json
 from pathlib import Path
@@ -30,7 +30,7 @@ def unit(random: np.random.Generator, rows: int) -> np.ndarray:
 
 
 @given(st.integers(1, 30), st.integers(1, 60), st.integers(0, 2**31))
-def test_figures_are_a_plain_count(num_queries: int, num_gallery: int, seed: int) -> None:
+def test_metrics_match_a_brute_force_count(num_queries: int, num_gallery: int, seed: int) -> None:
     random = np.random.default_rng(seed)
     queries, gallery = unit(random, num_queries), unit(random, num_gallery)
     labels = [
@@ -51,7 +51,7 @@ def test_figures_are_a_plain_count(num_queries: int, num_gallery: int, seed: int
     assert actual == {name: count / num_queries for name, count in expected.items()}
 
 
-def test_features_that_are_no_numbers_are_refused_and_not_ranked() -> None:
+def test_nan_features_are_refused() -> None:
     network = small("s3dg_slim").eval()
     forward = pooled_features(network, "rgb")
     assert forward({"rgb": noise(network)}).shape[0] == 2
@@ -61,7 +61,7 @@ def test_features_that_are_no_numbers_are_refused_and_not_ranked() -> None:
 
 
 @pytest.mark.slow
-def test_the_stage_asks_the_training_videos(
+def test_the_stage_retrieves_from_the_training_videos(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     layout = make_tree(tmp_path / "output", num_videos=24)
@@ -80,7 +80,7 @@ def test_the_stage_asks_the_training_videos(
         hits += near % len(CLASSES) == query % len(CLASSES)
     assert record["metrics"]["recall_at_1"] == pytest.approx(hits / 12, abs=1e-9)
 
-    # Interrupted after three of the asking videos, it ends with the same bytes.
+    # A run that is interrupted after three query videos resumes to identical bytes.
     def killed(*_: object) -> None:
         raise KeyboardInterrupt
 
@@ -96,7 +96,7 @@ def test_the_stage_asks_the_training_videos(
 
 
 def video_features(layout: Layout, network: torch.nn.Module, id: str) -> torch.Tensor:
-    """The mean of a video's first and last clip, by hand."""
+    """Compute the mean feature of a video's first and last clip by hand."""
     for path in sorted(layout.frames("tiny", "small", "x").parent.glob("*.h5")):
         shard = Shard(path)
         if id in shard.index:

@@ -1,4 +1,4 @@
-"""The evaluation stage against clips that are cut and normalized here by other means."""
+"""Test the evaluation stage against clips that are cropped and normalized independently."""
 
 import shutil
 from pathlib import Path
@@ -45,7 +45,7 @@ def run_protocol(layout: Layout, modality: str = "rgb", name: str = "baseline", 
 
 
 def stored_frames(layout: Layout, id: str) -> torch.Tensor:
-    """uint8 (T, 3, H, W)."""
+    """Return the stored frames as uint8 (T, 3, H, W)."""
     for name in shard_names(NUM_SHARDS):
         shard = Shard(layout.frames("tiny", "small", name))
         if id in shard.index:
@@ -80,7 +80,7 @@ def test_rgb_clips_are_uniform_center_crops_and_no_flow_is_read(tree: Layout) ->
         for row, start in zip(rows, scores.starts[rows], strict=True):
             expected = network_logits(network, frames[start : start + 8])
             np.testing.assert_allclose(scores.logits[row], expected, atol=1e-3)
-    # The logits must tell clips apart, or the comparison above compares nothing.
+    # The logits must differ between clips, or the comparison above would be vacuous.
     assert scores.logits.std(axis=0).min() > 1e-2
 
 
@@ -127,7 +127,7 @@ def test_protocol_overrides_the_recipe(tree: Layout) -> None:
 
 
 @pytest.mark.slow
-def test_a_flow_network_sees_flow(tmp_path: Path) -> None:
+def test_a_flow_network_receives_flow(tmp_path: Path) -> None:
     layout = make_tree(tmp_path / "output", motion=True)
     network = make_run(layout, training_spec("teacher", "flow"))
     shutil.rmtree(layout.root / "frames" / "tiny" / "small" / "ignored", ignore_errors=True)
@@ -141,7 +141,7 @@ def test_a_flow_network_sees_flow(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_metrics_count_what_was_not_evaluated(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
+def test_metrics_count_the_videos_that_were_not_evaluated(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
     make_run(tree, training_spec("baseline"))
     spec = EvaluationSpec(training=training_spec("baseline"), protocol_name="p", protocol=EvalConfig(num_clips=1))
     record = runner.evaluate(spec, tree.root, tree.evaluation("baseline", "1", "0", "p"), 1)
@@ -176,14 +176,14 @@ def test_a_killed_evaluation_resumes_to_the_same_bytes(tree: Layout, monkeypatch
     assert not path.exists()
     calls.update(limit=99, made=0)
     run_protocol(tree, num_clips=2)
-    # Two clips of each of four videos, of which a pass has room for three: two videos are left.
+    # Only two of the four videos are left to evaluate after the kill.
     assert calls["made"] == 2
     assert path.read_bytes() == whole
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{"num_clips": 10, "num_frames": 30}, {"num_clips": 7, "num_crops": 3, "crop": 40}])
-def test_equal_clips_are_computed_once_and_stored_as_often_as_before(
+def test_duplicate_clips_are_computed_once_and_stored_for_each_position(
     tree: Layout, monkeypatch: pytest.MonkeyPatch, options: dict[str, int]
 ) -> None:
     make_run(tree, training_spec("baseline"))
@@ -194,23 +194,23 @@ def test_equal_clips_are_computed_once_and_stored_as_often_as_before(
         return original(batch, device)
 
     monkeypatch.setattr(base, "to_model_input", counted)
-    # One clip in a batch: sums over a batch of another size may round differently.
+    # Use one clip per batch, because rounding can depend on the batch size.
     monkeypatch.setattr(protocol_clips, "PIXELS_PER_PASS", 1)
     scores = run_protocol(tree, **options)
     clips = options["num_clips"] * options.get("num_crops", 1)
     assert len(scores.starts) == clips * len(VALIDATION)
     if "num_frames" in options:
-        # Videos of 16 to 19 frames: ten times the same clip of 30.
+        # The videos have 16 to 19 frames, so all ten clips of 30 frames are identical.
         assert sum(batch_sizes) == len(VALIDATION)
         assert all(len(set(map(bytes, scores.logits[of_video(scores, id)]))) == 1 for id in VALIDATION)
     else:
-        # 8 to 11 starts each, so that all seven differ; the crop is as high as the frame and not as wide.
+        # Each video has 8 to 11 possible starts, so all seven clips differ. The crop spans the frame's height only.
         assert sum(batch_sizes) == clips * len(VALIDATION)
     path = tree.evaluation("baseline", "1", "0", "p") / "scores.h5"
     once = path.read_bytes()
     path.unlink()
     batch_sizes.clear()
-    # As if every clip were one of its own.
+    # The result must equal that of computing every clip separately.
     monkeypatch.setattr(protocol_clips, "first_duplicates", lambda requests, height, width: list(range(len(requests))))
     run_protocol(tree, **options)
     assert sum(batch_sizes) == clips * len(VALIDATION)
@@ -218,7 +218,7 @@ def test_equal_clips_are_computed_once_and_stored_as_often_as_before(
 
 
 @pytest.mark.slow
-def test_the_recipe_s_resize_rate_and_end_reach_the_network(tree: Layout) -> None:
+def test_the_recipes_resize_frame_rate_and_padding_reach_the_network(tree: Layout) -> None:
     spec = training_spec("baseline")
     sampling = spec.recipe.sampling.model_copy(
         update={"short_side": None, "resize": (36, 44), "stride": 2, "fps": 20.0, "pad_mode": "clamp"}
@@ -232,11 +232,11 @@ def test_the_recipe_s_resize_rate_and_end_reach_the_network(tree: Layout) -> Non
     scores = whole(ScoreFile(output / "scores.h5"))
     for row, id in enumerate(VALIDATION):
         frames = stored_frames(tree, id)
-        # 25 frames a second at a stride of 2/20 s: 2.5 frames, a half rounded up; then the last one again.
+        # At 25 fps, a stride of 2/20 s is 2.5 frames. Halves are rounded up, and the last frame is repeated.
         chosen = [0, 3, 5, 8, 10, 13, 15, 18]
         start = max(0, len(frames) - 19) // 2
         chosen = [min(start + frame, len(frames) - 1) for frame in chosen]
-        # No side becomes less than half as long, so that all is bilinear.
+        # No side shrinks by more than half, so the resize is purely bilinear.
         small = [cv2.resize(frames[frame].permute(1, 2, 0).numpy(), (44, 36)) for frame in chosen]
         clip = torch.from_numpy(np.stack(small)).permute(0, 3, 1, 2)
         expected = network_logits(network, clip[:, :, 2 : 2 + CROP, 6 : 6 + CROP])
@@ -244,7 +244,7 @@ def test_the_recipe_s_resize_rate_and_end_reach_the_network(tree: Layout) -> Non
 
 
 @pytest.mark.slow
-def test_other_weights_start_afresh(tree: Layout, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_different_weights_restart_the_evaluation(tree: Layout, monkeypatch: pytest.MonkeyPatch) -> None:
     make_run(tree, training_spec("baseline"))
     run_protocol(tree, num_clips=1)
     spec = training_spec("baseline", seed=5)
@@ -255,7 +255,7 @@ def test_other_weights_start_afresh(tree: Layout, monkeypatch: pytest.MonkeyPatc
         run_protocol(tree, num_clips=1)
 
 
-def test_missing_pieces_are_named(tree: Layout) -> None:
+def test_missing_inputs_are_reported(tree: Layout) -> None:
     with pytest.raises(UserError, match=r"weights\.safetensors"):
         run_protocol(tree, num_clips=1)
     make_run(tree, training_spec("baseline"), classes=("a", "b", "c"))

@@ -35,7 +35,7 @@ def seed_torch(purpose: int, counter: int) -> None:
     torch.manual_seed(int(generator(7, purpose, counter).integers(2**62)))
 
 
-def test_rand_augment_is_torchvisions_with_the_same_random_numbers():
+def test_rand_augment_matches_torchvision_with_the_same_seed():
     for sample in range(20):
         seed_torch(RAND_AUGMENT, sample)
         expected = v2.RandAugment(3, 12)(Video(CLIP.permute(0, 3, 1, 2))).permute(0, 2, 3, 1)
@@ -43,8 +43,8 @@ def test_rand_augment_is_torchvisions_with_the_same_random_numbers():
         assert np.array_equal(actual, expected.numpy()), sample
 
 
-def test_color_operations_leave_every_pixel_where_it_is():
-    # One bright pixel on black: where it is, a frame differs most from its other pixels.
+def test_color_operations_do_not_move_pixels():
+    # Each frame has one bright pixel on black, which must remain the pixel that stands out most.
     clip = np.zeros((2, 24, 32, 3), dtype=np.uint8)
     clip[:, 5, 20] = 200
     moved = 0
@@ -58,7 +58,7 @@ def test_color_operations_leave_every_pixel_where_it_is():
     assert moved > 5
 
 
-def test_erasing_takes_torchvisions_rectangle_and_the_same_one_in_all_frames_and_in_flow():
+def test_random_erasing_uses_torchvisions_rectangle_in_all_frames_and_in_flow():
     settings, lost = Erasing(probability=0.6, area=(0.1, 0.4)), 0
     for sample in range(30):
         seed_torch(ERASING, sample)
@@ -77,7 +77,7 @@ def test_erasing_takes_torchvisions_rectangle_and_the_same_one_in_all_frames_and
         (MixupConfig(cutmix_alpha=1.0), v2.CutMix(num_classes=5)),
     ],
 )
-def test_clips_and_labels_are_mixed_as_torchvision_mixes_them(settings, transform):
+def test_mixup_and_cutmix_match_torchvision(settings, transform):
     labels, logits = torch.tensor([0, 3, 3, 1]), torch.randn((4, 5), generator=RANDOM)
     for step in range(5):
         seed_torch(MIXUP, step)
@@ -96,7 +96,7 @@ def test_clips_and_labels_are_mixed_as_torchvision_mixes_them(settings, transfor
         assert float(batch_top1(logits, batch)) == pytest.approx(float(right.mean()), abs=1e-6)
 
 
-def test_both_kinds_take_turns_and_the_probability_is_that_of_a_step():
+def test_mixup_and_cutmix_are_sampled_per_step_with_equal_probability():
     drawn = [
         sample_mixup(MixupConfig(mixup_alpha=0.2, cutmix_alpha=1.0, probability=0.5), 16, 0, step)
         for step in range(400)
@@ -114,7 +114,7 @@ def clips_of(packed: PackedSet, **recipe: object) -> TrainingClips:
 
 
 @pytest.mark.parametrize("mixup", [MixupConfig(mixup_alpha=0.8), MixupConfig(cutmix_alpha=1.0), None])
-def test_a_step_is_the_same_however_it_is_divided_into_passes(packed, mixup):
+def test_a_step_does_not_depend_on_its_micro_batches(packed, mixup):
     clips = clips_of(packed, mixup=mixup)
 
     def network_input(samples: range) -> Batch:
@@ -128,7 +128,7 @@ def test_a_step_is_the_same_however_it_is_divided_into_passes(packed, mixup):
             assert torch.equal(part[name], whole[name][first - 8 : last - 8]), name
 
 
-def test_student_and_teacher_see_the_same_rectangle_and_the_same_mixture(packed):
+def test_student_and_teacher_get_the_same_erasing_and_mixup(packed):
     mixup = MixupConfig(cutmix_alpha=1.0)
     plain = to_model_input(clips_of(packed).__getitems__(list(range(8))), CPU)
     mixed = to_model_input(clips_of(packed, mixup=mixup).__getitems__(list(range(8))), CPU)
@@ -147,7 +147,7 @@ def test_student_and_teacher_see_the_same_rectangle_and_the_same_mixture(packed)
 
 
 @pytest.mark.slow
-def test_an_interrupted_training_ends_with_the_bytes_of_an_undisturbed_one(packed, tmp_path, monkeypatch):
+def test_an_interrupted_run_resumes_to_identical_bytes(packed, tmp_path, monkeypatch):
     sampling = {"rand_augment": {}, "random_erasing": {"probability": 0.5}}
     recipe = {
         "steps": 4,
@@ -168,7 +168,7 @@ def test_an_interrupted_training_ends_with_the_bytes_of_an_undisturbed_one(packe
     with monkeypatch.context() as patch:
         patch.setattr(Trainer, "_forward", stop_in_step_one)
         assert train(spec, packed.root, stopped, 0) == EXIT_INTERRUPTED
-    # The clips of workers are those of the process itself.
+    # Workers produce the same clips as the main process.
     train(spec, packed.root, stopped, 1)
     for name in ("weights.safetensors", "metrics.jsonl"):
         assert (stopped / name).read_bytes() == (whole / name).read_bytes()
@@ -185,6 +185,6 @@ def test_an_interrupted_training_ends_with_the_bytes_of_an_undisturbed_one(packe
         ({"recipe": {"sampling": {"random_erasing": {"area": [0.4, 0.2]}}}}, "area"),
     ],
 )
-def test_what_makes_no_sense_is_refused_with_its_key(packed, changes, message):
+def test_invalid_augmentation_settings_name_their_key(packed, changes, message):
     with pytest.raises(ValueError, match=message):
         tiny_training(packed, **changes)

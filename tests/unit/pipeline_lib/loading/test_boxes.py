@@ -1,4 +1,4 @@
-"""Boxes follow their pixels, and clips lie around their keyframes."""
+"""Test that boxes are transformed with their pixels, and that clips are centered on their keyframes."""
 
 import numpy as np
 import pytest
@@ -16,8 +16,8 @@ def request(**changes: object) -> ClipRequest:
     return ClipRequest(**{"video": 0, "start": 0, "num_frames": 1, "crop": 40, "short_side": 60, **changes})  # type: ignore[arg-type]
 
 
-def test_a_clip_lies_around_its_keyframe_as_in_pyslowfast() -> None:
-    # Second 902 of a video that is cut at 900, at 30 frames a second: index 60; 8 frames at a stride of 8.
+def test_a_clip_is_centered_on_its_keyframe_as_in_pyslowfast() -> None:
+    # In a 30 fps video trimmed at 900 s, second 902 is frame 60. The clip has 8 frames at a stride of 8.
     assert window(60, 8, 8, 27030) == (28, 36, 44, 52, 60, 68, 76, 84)
     assert window(0, 4, 2, 5) == (0, 0, 0, 2) and window(4, 4, 2, 5) == (0, 2, 4, 4)
     assert window(10, 5, 1, 100) == (8, 9, 10, 11, 12)
@@ -56,7 +56,7 @@ def test_a_box_covers_the_same_pixels_after_resize_crop_and_flip(
     assert np.abs(placed[0] - actual).max() <= 1.0
 
 
-def test_flipping_twice_is_nothing_and_what_has_left_the_clip_is_gone() -> None:
+def test_flipping_mirrors_boxes_and_boxes_outside_the_crop_are_dropped() -> None:
     corners = np.array([[0.4, 0.4, 0.6, 0.9], [0.0, 0.0, 0.05, 0.1]])
     whole = request(whole=(60, 107), crop=0)
     placed, is_there = boxes_in_clip(corners, whole, 90, 160)
@@ -66,10 +66,10 @@ def test_flipping_twice_is_nothing_and_what_has_left_the_clip_is_gone() -> None:
     assert boxes_in_clip(corners, request(), 90, 160)[1].tolist() == [True, False]
 
 
-def test_sides_move_as_far_as_alphaction_moves_them() -> None:
+def test_box_jitter_has_the_same_range_as_in_alphaction() -> None:
     corners = np.tile([0.3, 0.4, 0.5, 0.8], (4000, 1))
     moved = jitter_boxes(corners, BoxJitter(), np.random.default_rng(0)) - corners
-    # 20 % of the width out and 10 % in, 10 % of the height out and 5 % in.
+    # Sides move up to 20% of the width outward and 10% inward, and 10% of the height outward and 5% inward.
     assert np.allclose(moved.min(axis=0), [-0.04, -0.04, -0.02, -0.02], atol=1e-3)
     assert np.allclose(moved.max(axis=0), [0.02, 0.02, 0.04, 0.04], atol=1e-3)
     assert np.abs(np.corrcoef(moved.T) - np.eye(4)).max() < 0.1
@@ -77,9 +77,9 @@ def test_sides_move_as_far_as_alphaction_moves_them() -> None:
     assert at_the_edge.min() == 0.0 and at_the_edge.max() == 1.0
 
 
-def test_a_proposal_has_the_labels_of_whom_it_covers() -> None:
+def test_a_proposal_gets_the_labels_of_the_person_it_overlaps() -> None:
     people = People(np.array([[0.0, 0.0, 0.4, 0.4], [0.5, 0.5, 1.0, 1.0]]), np.eye(2, dtype=np.float32))
-    # 95 % and 80 % of the second person, the first one exactly, and nobody.
+    # The proposals cover 95% and 80% of the second person, exactly the first person, and nobody.
     proposed = np.array([[0.5, 0.5, 1.0, 0.975], [0.5, 0.5, 1.0, 0.9], [0.0, 0.0, 0.4, 0.4], [0.4, 0.0, 0.6, 0.2]])
     assert proposal_targets(people, proposed, 0.9).tolist() == [[0, 1], [0, 0], [1, 0], [0, 0]]
     assert proposal_targets(People(np.zeros((0, 4)), np.zeros((0, 2), np.float32)), proposed, 0.9).sum() == 0

@@ -44,7 +44,7 @@ def stored_frame(packed: PackedSet, index, video: int, frame: int) -> np.ndarray
     return simplejpeg.decode_jpeg(shard.read(position, frame, frame + 1)[0])
 
 
-def test_index_takes_what_every_needed_shard_holds(packed):
+def test_the_index_keeps_videos_that_are_in_every_required_shard(packed):
     both, rgb = index_of(packed), index_of(packed, motion=None)
     assert [*rgb.ids] == [f"v{number:03d}" for number in range(12)]
     assert [*both.ids] == [id for id in rgb.ids if id != "v003"]
@@ -55,7 +55,7 @@ def test_index_takes_what_every_needed_shard_holds(packed):
     assert len(index_of(packed, subset="validation")) == 4
 
 
-def test_missing_things_are_named(packed, tmp_path):
+def test_missing_inputs_are_reported(packed, tmp_path):
     with pytest.raises(UserError, match="split 7"):
         build_index(packed.layout, packed.name, "short36", None, packed.num_shards, 7, "train")
     with pytest.raises(UserError, match="nothing"):
@@ -64,7 +64,7 @@ def test_missing_things_are_named(packed, tmp_path):
         build_index(packed.layout, packed.name, "short36", None, packed.num_shards, 1, "test")
 
 
-def test_a_clip_is_the_stored_pixels(packed):
+def test_a_clip_equals_the_stored_pixels(packed):
     index = index_of(packed)
     request = ClipRequest(0, 3, 4, crop=32, short_side=36, stride=2, vertical=0.0, horizontal=1.0, label=2)
     batch = ClipReader(index, ("rgb", "flow")).read([request])
@@ -87,11 +87,11 @@ def test_short_videos_loop_and_reversal_plays_backwards(packed):
     assert not (forwards["rgb"][0, 0] == forwards["rgb"][0, 1]).all()
 
 
-def test_clips_of_one_video_are_those_that_are_read_alone_but_each_frame_is_decoded_once(packed, monkeypatch):
+def test_reading_clips_together_decodes_each_frame_once_and_gives_the_same_clips(packed, monkeypatch):
     index = index_of(packed)
     reader = ClipReader(index, ("rgb", "flow"))
     long, short = (int(np.flatnonzero(index.video_frames == length)[0]) for length in (12, 5))
-    # Clips that overlap, three crops of one, two sizes of the frame, one rectangle, one that runs beyond the end.
+    # Cover overlapping clips, three crops of one clip, two frame sizes, a rectangle, and a clip that runs past the end.
     requests = [
         *(ClipRequest(long, start, 6, 32, 36, horizontal=position) for start in (0, 3) for position in (0.0, 0.5, 1.0)),
         ClipRequest(long, 2, 6, 32, 40),
@@ -123,7 +123,7 @@ def test_resized_crops_equal_opencv_and_scale_the_flow(packed):
     assert (batch["rgb"][0, 0].numpy() == whole[3:51, 12:60]).all()
     assert batch["flow_scale"].tolist() == [[1.5, 1.5]]
     moving = to_model_input(batch, CPU)["flow"]
-    # "right" moves by (2, 0) of a bound of 4: half of the range, 1.5 times as much after the resize.
+    # "right" moves by (2, 0) with a bound of 4, which is half of the range. The resize multiplies that by 1.5.
     label = index.classes[index.labels[2][0]]
     assert label == "right"
     inside = moving[0, 0][moving[0, 0] > 0.6]
@@ -149,7 +149,7 @@ def test_zero_motion_is_exactly_zero_and_a_flip_negates_u(packed):
 
 
 @pytest.mark.slow
-def test_training_clips_depend_on_seed_and_sample_alone(packed):
+def test_training_clips_depend_only_on_the_seed_and_sample_index(packed):
     index = index_of(packed)
     sampling = SamplingConfig(num_frames=4, crop=32, short_side=(36, 40))
 
@@ -169,7 +169,7 @@ def test_training_clips_depend_on_seed_and_sample_alone(packed):
     assert not flips.all()
 
 
-def test_flips_only_where_labels_survive_them(packed):
+def test_flips_are_applied_only_if_they_preserve_labels(packed):
     index = index_of(packed)
     sampling = SamplingConfig(num_frames=4, crop=32, short_side=(36, 36))
     clips = TrainingClips(ClipReader(index, ("rgb",)), sampling, 0, horizontal_flip=False)
@@ -178,7 +178,7 @@ def test_flips_only_where_labels_survive_them(packed):
     assert starts == set(range(9))
 
 
-def test_clips_whose_label_says_left_or_right_are_not_mirrored(packed):
+def test_clips_labeled_left_or_right_are_not_flipped(packed):
     names = (
         "Pushing something from left to right",
         "Turning the camera RIGHT",
@@ -200,7 +200,7 @@ def test_clips_whose_label_says_left_or_right_are_not_mirrored(packed):
 
 
 @pytest.mark.slow
-def test_a_protocols_clips_keep_their_order_and_travel_to_workers(packed):
+def test_evaluation_clips_keep_their_order_across_workers(packed):
     index = index_of(packed)
     sampling = SamplingConfig(num_frames=4, crop=32, short_side=(36, 36))
     clips = ProtocolClips(index, EvalConfig(num_clips=2, num_crops=3), sampling, ("rgb",), [5, 1, 7, 0], 5)
@@ -227,7 +227,7 @@ def test_open_shards_stay_below_their_limit(packed, monkeypatch):
         os.fstat(descriptor)
 
 
-def test_a_damaged_frame_is_named(packed, tmp_path):
+def test_a_corrupt_frame_is_reported(packed, tmp_path):
     broken = make_packed_set(tmp_path, num_train=4, num_validation=0, num_shards=1)
     path = broken.layout.frames(broken.name, "short36", "000")
     import h5py

@@ -14,7 +14,7 @@ def drawn(settings: Colors) -> np.ndarray:
     return np.array([sample_colors(generator(0, COLORS, sample), settings) for sample in range(4000)])
 
 
-def test_draws_follow_the_pretrainings_probabilities():
+def test_color_augmentation_follows_the_pretraining_probabilities():
     actual = drawn(Colors(**MODIST_COLORS))
     assert abs((actual[:, 3] == 1).mean() - 0.2) < 0.03
     assert abs((actual[:, 4] > 0).mean() - 0.5) < 0.03
@@ -25,8 +25,8 @@ def test_draws_follow_the_pretrainings_probabilities():
     assert actual[:, 4].max() <= 2.0
 
 
-def test_each_probability_and_ratio_is_a_key():
-    # The release's full fine-tuning: gray half of the time, no blur.
+def test_each_probability_and_ratio_is_configurable():
+    # These are the released settings for full fine-tuning: grayscale with probability 0.5, and no blur.
     actual = drawn(Colors(brightness=0.1, contrast=0.4, jitter=0.6, grayscale_prob=0.5))
     assert abs((actual[:, 0] != 1).mean() - 0.6) < 0.03
     assert abs((actual[:, 3] == 1).mean() - 0.5) < 0.03
@@ -37,18 +37,18 @@ def test_each_probability_and_ratio_is_a_key():
 
 
 @pytest.mark.parametrize("values", [{"jitter": 0.5}, {"contrast": 0.4}])
-def test_a_ratio_without_a_probability_is_refused_and_the_other_way_round(values):
+def test_a_jitter_ratio_and_its_probability_must_be_set_together(values):
     with pytest.raises(ValueError, match="ratio"):
         Colors(**values)
     with pytest.raises(ValueError, match="color_jitter"):
         SamplingConfig(augmentation="none", color_jitter=Colors(grayscale_prob=0.5))
 
 
-def test_nothing_drawn_changes_nothing():
+def test_clips_are_unchanged_if_no_augmentation_is_sampled():
     assert torch.equal(augment_colors(CLIPS, torch.tensor([[1.0, 1, 1, 0, 0]] * 3)), CLIPS)
 
 
-def test_each_clip_gets_its_own_change_in_all_its_frames():
+def test_augmentation_differs_between_clips_and_is_constant_within_a_clip():
     changed = augment_colors(CLIPS, torch.tensor([[1.0, 1, 1, 0, 0], [1, 1, 1, 1, 0], [0.6, 1, 1, 0, 0]]))
     assert torch.equal(changed[0], CLIPS[0])
     luma = (CLIPS[1].float() @ torch.tensor([0.2989, 0.587, 0.114])).unsqueeze(-1)
@@ -62,6 +62,6 @@ def test_blur_smooths_space_and_not_time():
     blurred = augment_colors(clip, torch.tensor([[1.0, 1, 1, 0, 1.0]]))
     assert blurred[0, 0].max() == 0
     assert blurred[0, 2].max() == 0
-    # Three weights of a Gaussian of σ = 1 px: 1 in the middle, exp(−1/2) beside it.
+    # A three-tap Gaussian with σ = 1 px has the weights exp(−1/2), 1 and exp(−1/2).
     assert abs(int(blurred[0, 1, 12, 12, 0]) - 255 / (1 + 2 * np.exp(-0.5)) ** 2) < 1.5
     assert blurred[0, 1].count_nonzero() == 9 * 3

@@ -1,4 +1,4 @@
-"""An index in flat columns: what it holds, and what another process gets of it."""
+"""Test the columnar index and how it is shared between processes."""
 
 import os
 import pickle
@@ -31,7 +31,7 @@ def index(packed: PackedSet) -> ClipIndex:
 
 
 @given(st.lists(st.text(st.characters(exclude_categories=["Cs"]))) | st.lists(st.lists(st.integers(0, 1000))))
-def test_a_column_holds_what_went_in_and_is_shared_without_a_copy(rows: list) -> None:
+def test_a_column_round_trips_and_is_shared_without_a_copy(rows: list) -> None:
     shared = SharedPickle(Column(rows))
     assert list(shared.load()) == rows
     assert len(pickle.dumps(shared)) < 1000
@@ -51,7 +51,7 @@ def test_another_process_sees_the_same_arrays(types: list[str], data: st.DataObj
         assert not len(array) or not loaded[name].flags.writeable
 
 
-def test_the_digest_is_that_of_all_rows_at_once(packed: PackedSet, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_digest_equals_that_of_all_rows_at_once(packed: PackedSet, monkeypatch: pytest.MonkeyPatch) -> None:
     plain = build_index(packed.layout, packed.name, "short36", "exact", packed.num_shards, 1, "train")
     assert len(plain) > 3
     monkeypatch.setattr(index_module, "_DIGEST_ROWS", 3)
@@ -60,7 +60,7 @@ def test_the_digest_is_that_of_all_rows_at_once(packed: PackedSet, monkeypatch: 
 
 
 @pytest.mark.slow
-def test_a_process_that_is_started_anew_reads_the_same_index(index: ClipIndex, tmp_path: Path) -> None:
+def test_a_spawned_process_reads_the_same_index(index: ClipIndex, tmp_path: Path) -> None:
     (tmp_path / "index").write_bytes(pickle.dumps(index))
     program = (
         "import pickle, sys; index = pickle.load(open(sys.argv[1], 'rb')); "
@@ -76,7 +76,7 @@ def test_a_process_that_is_started_anew_reads_the_same_index(index: ClipIndex, t
     assert printed == " ".join(map(str, expected)) + "\n"
 
 
-def test_the_shared_file_goes_with_its_owner_and_with_nobody_else(index: ClipIndex, tmp_path: Path) -> None:
+def test_only_the_owner_deletes_the_shared_file(index: ClipIndex, tmp_path: Path) -> None:
     program = (
         "import os, sys; import numpy as np; from pipeline_lib.loading.columns import SharedPickle\n"
         "shared = SharedPickle({'a': np.arange(9)})\n"
@@ -90,7 +90,7 @@ def test_the_shared_file_goes_with_its_owner_and_with_nobody_else(index: ClipInd
 
 
 @pytest.mark.slow
-def test_the_files_of_a_killed_process_go_with_the_next_one_and_those_of_a_living_one_stay(tmp_path: Path) -> None:
+def test_files_of_killed_processes_are_cleaned_up_and_those_of_live_ones_are_kept(tmp_path: Path) -> None:
     program = (
         "import sys; import numpy as np; from pipeline_lib.loading.columns import SharedPickle\n"
         "shared = SharedPickle({'a': np.arange(9)}); print(shared._path.parent, flush=True); sys.stdin.read()"

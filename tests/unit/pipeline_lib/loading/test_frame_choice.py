@@ -1,4 +1,4 @@
-"""Which frames a clip holds: rates, the end of a video, segments, and clips of all frames."""
+"""Test frame sampling: frame rates, padding at the end of a video, segments and whole-video clips."""
 
 from dataclasses import replace
 from fractions import Fraction
@@ -46,19 +46,19 @@ def video(num_frames: int = 300, rate: float = 25.0) -> StoredVideo:
 
 
 def rounded(value: Fraction) -> int:
-    """To the nearest whole number, a half upwards, without floats."""
+    """Round half up to the nearest integer, without using floats."""
     return int((value + Fraction(1, 2)).__floor__())
 
 
 @pytest.mark.parametrize(("rate", "span"), [(25, 208), (30, 249), (60, 497), (15, 125)])
-def test_32_frames_at_a_stride_of_8_thirtieths_of_a_second_span_the_same_time_at_every_rate(rate, span):
+def test_a_clip_with_a_stride_in_seconds_has_the_same_duration_at_every_frame_rate(rate, span):
     stride = stored_stride(8, 30.0, video(rate=float(rate)))
     expected = [5 + rounded(Fraction(8 * rate, 30) * k) for k in range(32)]
     assert frame_indices(5, 32, stride, 1000).tolist() == expected
     assert clip_span(32, stride) == span == expected[-1] - expected[0] + 1
     assert latest_start(32, stride, 600) == 600 - span
     assert uniform_starts(3, 32, stride, 600) == [0, round((600 - span) / 2), 600 - span]
-    # Without a rate the stride counts stored frames.
+    # Without a frame rate, the stride is in stored frames.
     assert clip_span(32, stored_stride(8, None, video(rate=float(rate)))) == 249
 
 
@@ -69,13 +69,13 @@ def test_32_frames_at_a_stride_of_8_thirtieths_of_a_second_span_the_same_time_at
     stride=st.integers(1, 16),
     num_frames=st.integers(1, 64),
 )
-def test_frames_lie_at_the_rounded_times_that_the_paper_prints(numerator, denominator, target, stride, num_frames):
+def test_frame_indices_match_the_rounded_times_in_the_paper(numerator, denominator, target, stride, num_frames):
     actual = frame_indices(0, num_frames, stored_stride(stride, target, video(rate=numerator / denominator)), 10**6)
     step = Fraction(numerator, denominator) * stride / Fraction(target)
     assert actual.tolist() == [rounded(step * k) for k in range(num_frames)]
 
 
-def test_a_stride_in_seconds_needs_the_video_s_rate():
+def test_a_stride_in_seconds_requires_the_frame_rate():
     with pytest.raises(UserError, match=r"sampling\.fps: 30"):
         stored_stride(8, 30.0, video(rate=0.0))
     assert stored_stride(8, None, video(rate=0.0)) == 8.0
@@ -91,7 +91,7 @@ def test_beyond_the_end_a_clip_loops_clamps_or_is_padded(pad_mode: PadMode, expe
     (evaluated,) = video_requests(EvalConfig(num_clips=1), sampling, video(10))
     trained = random_request(sampling, np.full(NUM_UNIFORM, 0.9), video(10), 0, -1, False)
     assert evaluated.indices(10).tolist() == trained.indices(10).tolist() == expected
-    # The protocol's word counts if it says one.
+    # The protocol overrides the recipe if it sets a value.
     (looped,) = video_requests(EvalConfig(num_clips=1, pad_mode="loop"), sampling, video(10))
     assert looped.indices(10).tolist() == [0, 3, 6, 9, 2, 5]
 
@@ -103,7 +103,7 @@ def test_beyond_the_end_a_clip_loops_clamps_or_is_padded(pad_mode: PadMode, expe
     pad_mode=st.sampled_from(["loop", "clamp", "pad"]),
     data=st.data(),
 )
-def test_what_follows_the_end_changes_no_frame_before_it(num_frames, stride, total, pad_mode, data):
+def test_padding_does_not_change_the_frames_before_the_end(num_frames, stride, total, pad_mode, data):
     start = data.draw(st.integers(0, latest_start(num_frames, stride, total)))
     indices = frame_indices(start, num_frames, stride, total, pad_mode)
     endless = frame_indices(start, num_frames, stride, 10**6)
@@ -115,7 +115,7 @@ def test_what_follows_the_end_changes_no_frame_before_it(num_frames, stride, tot
     assert (beyond == {"loop": endless[~inside] % total, "clamp": total - 1, "pad": PADDING}[pad_mode]).all()
 
 
-def test_padded_frames_are_exactly_zero_at_the_network_s_input(index: ClipIndex) -> None:
+def test_padded_frames_are_exactly_zero_at_the_network_input(index: ClipIndex) -> None:
     reader = ClipReader(index, ("rgb", "flow"))
     rows = [int(np.flatnonzero(index.video_frames == count)[0]) for count in (5, 12)]
     requests = [ClipRequest(row, 0, 8, 32, 36, pad_mode="pad") for row in rows]
@@ -127,7 +127,7 @@ def test_padded_frames_are_exactly_zero_at_the_network_s_input(index: ClipIndex)
         assert set(inputs) == set(looped)
         for name in ("rgb", "flow"):
             assert (inputs[name][0, :, frames] == 0).all()
-            # A longer video in the same batch has all its frames.
+            # A longer video in the same batch is not padded.
             assert inputs[name][1].abs().amax(dim=(0, 2, 3)).min() > 0
             if padded is requests:
                 assert torch.equal(inputs[name][0, :, :5], looped[name][0, :, :5])
@@ -135,14 +135,14 @@ def test_padded_frames_are_exactly_zero_at_the_network_s_input(index: ClipIndex)
 
 
 def middle_by_hand(num_frames: int, video_frames: int) -> list[int]:
-    """The test mode of PySlowFast's ``ssv2``, written out."""
+    """Reimplement the test-mode sampling of PySlowFast's ``ssv2`` dataset."""
     size = float(video_frames - 1) / num_frames
     bounds = [(int(np.round(size * i)), int(np.round(size * (i + 1)))) for i in range(num_frames)]
     return [(first + last) // 2 for first, last in bounds]
 
 
 @given(num_frames=st.integers(1, 64), video_frames=st.integers(1, 300), seed=st.integers(0, 1000))
-def test_segments_cover_the_video_in_order_with_a_frame_each(num_frames, video_frames, seed):
+def test_segment_sampling_takes_one_frame_per_segment_in_order(num_frames, video_frames, seed):
     middle = segment_frames(num_frames, video_frames)
     assert list(middle) == middle_by_hand(num_frames, video_frames)
     drawn = segment_frames(num_frames, video_frames, np.random.default_rng(seed).random(num_frames))
@@ -153,8 +153,8 @@ def test_segments_cover_the_video_in_order_with_a_frame_each(num_frames, video_f
             assert round(size * number) <= frame <= round(size * (number + 1)) <= video_frames - 1
 
 
-def test_every_frame_of_a_segment_is_drawn_and_45_frames_give_no_jump_back_in_time():
-    # Something-something at 16 frames a stride of 8 apart: 0 8 … 40 and then 3 11 … of a looped video.
+def test_every_frame_of_a_segment_can_be_sampled_and_time_never_runs_backward():
+    # On Something-Something, looping 16 frames at a stride of 8 would give 0, 8, …, 40 and then jump back to 3, 11, ….
     assert (np.diff(frame_indices(0, 16, 8, 45)) < 0).any()
     random = np.random.default_rng(0)
     drawn = np.array([segment_frames(16, 45, random.random(16)) for _ in range(500)])
@@ -163,7 +163,7 @@ def test_every_frame_of_a_segment_is_drawn_and_45_frames_give_no_jump_back_in_ti
         assert set(drawn[:, number]) == set(range(first, last + 1))
 
 
-def test_segments_are_random_in_training_middle_in_evaluation_and_draw_further_numbers_only(index: ClipIndex) -> None:
+def test_segments_are_random_in_training_and_centered_in_evaluation(index: ClipIndex) -> None:
     plain = SamplingConfig(num_frames=4, crop=32, short_side=(36, 44))
     segments = plain.model_copy(update={"spacing": "segments"})
     reader = ClipReader(index, ("rgb",))
@@ -174,7 +174,7 @@ def test_segments_are_random_in_training_middle_in_evaluation_and_draw_further_n
         assert cut.frames is not None
         choices.add(cut.frames)
         assert cut.start == cut.frames[0] and list(cut.frames) == sorted(cut.frames)
-        # What else the sample draws does not change.
+        # The sample's other random choices are unchanged.
         for name in ("video", "short_side", "vertical", "horizontal", "flip", "label"):
             assert getattr(cut, name) == getattr(usual, name)
     assert len(choices) > 20
@@ -196,22 +196,22 @@ def test_segments_are_random_in_training_middle_in_evaluation_and_draw_further_n
         ({"max_frames": 80}, 100, 80),
     ],
 )
-def test_a_clip_of_all_frames_is_padded_to_and_capped_at_what_the_protocol_says(protocol, num_frames, length):
+def test_a_whole_video_clip_is_padded_and_capped_as_the_protocol_specifies(protocol, num_frames, length):
     asked = EvalConfig(num_clips="all_frames", **protocol)
     (request,) = video_requests(asked, SamplingConfig(num_frames=64), video(num_frames))
     assert request.num_frames == length
-    # Something-something's cap takes the first frames, and 250 frames of a short video are the video again.
+    # Something-Something's cap keeps the first frames. A short video is looped to reach 250 frames.
     assert request.indices(num_frames).tolist() == [k % num_frames for k in range(length)]
 
 
-def test_a_clip_of_all_frames_takes_the_recipe_s_rate_to_the_last_frame_that_fits():
+def test_a_whole_video_clip_uses_the_recipes_frame_rate_up_to_the_last_frame():
     sampling = SamplingConfig(num_frames=4, stride=2, fps=30.0)
     (request,) = video_requests(EvalConfig(num_clips="all_frames"), sampling, video(100, 25.0))
     expected = [rounded(Fraction(50, 30) * k) for k in range(100)]
     assert request.indices(100).tolist() == [frame for frame in expected if frame < 100]
 
 
-def test_mirroring_can_be_switched_off_for_a_recipe(index: ClipIndex) -> None:
+def test_a_recipe_can_disable_flips(index: ClipIndex) -> None:
     reader = ClipReader(index, ("rgb",))
     free, still = (
         TrainingClips(reader, SamplingConfig(num_frames=4, flip=flip, **SMALL), 0, True) for flip in (True, False)
@@ -229,6 +229,6 @@ def test_mirroring_can_be_switched_off_for_a_recipe(index: ClipIndex) -> None:
         ({"num_clips": "all_frames", "min_frames": 65, "max_frames": 64}, "min_frames: 65 .*max_frames, 64"),
     ],
 )
-def test_bounds_of_a_protocol_that_cannot_be_met_are_refused(changes, message):
+def test_impossible_protocol_bounds_are_refused(changes, message):
     with pytest.raises(ValueError, match=message):
         EvalConfig(**changes)

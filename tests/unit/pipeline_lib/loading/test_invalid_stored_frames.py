@@ -1,4 +1,4 @@
-"""A stored frame that cannot be used gets a message that names its shard."""
+"""Test that the error for an invalid stored frame names its shard."""
 
 import numpy as np
 import pytest

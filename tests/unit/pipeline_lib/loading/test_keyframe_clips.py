@@ -1,4 +1,4 @@
-"""Clips around keyframes with their boxes: for a training, and of whole frames to be evaluated."""
+"""Test keyframe clips and their boxes, both cropped for training and uncropped for evaluation."""
 
 from typing import Any
 
@@ -33,14 +33,14 @@ def index(packed: PackedSet) -> ClipIndex:
 
 
 def named_color(pixels: np.ndarray) -> str:
-    """The class whose color a patch has; empty for gray."""
+    """Return the class that matches a patch's color, or an empty string for gray."""
     colors = {**COLORS, "": (128, 128, 128)}
     mean = pixels.reshape(-1, 3).mean(axis=0)
     return min(colors, key=lambda name: float(np.abs(mean - colors[name]).sum()))
 
 
 def check_boxes(index: ClipIndex, clip: np.ndarray, boxes: np.ndarray, targets: np.ndarray) -> None:
-    """Each box shows the color of its class at the keyframe."""
+    """Assert that each box contains the color of its class at the keyframe."""
     for (x1, y1, x2, y2), target in zip(boxes[:, 1:], targets, strict=True):
         inside = clip[round(y1) + 1 : round(y2) - 1, round(x1) + 1 : round(x2) - 1]
         if inside.size:
@@ -48,7 +48,7 @@ def check_boxes(index: ClipIndex, clip: np.ndarray, boxes: np.ndarray, targets: 
             assert named_color(inside) == wanted[0]
 
 
-def test_a_sample_is_a_keyframe_whose_boxes_follow_crop_and_flip(index: ClipIndex) -> None:
+def test_keyframe_boxes_follow_the_crop_and_flip(index: ClipIndex) -> None:
     clips = TrainingKeyframes(ClipReader(index, ("rgb",)), SAMPLING, 0, True, global_batch_size=8)
     batch = clips.__getitems__(range(8))
     assert batch["rgb"].shape == (8, 4, 32, 32, 3) and 0 < int(batch["flip"].sum()) < 8
@@ -57,11 +57,11 @@ def test_a_sample_is_a_keyframe_whose_boxes_follow_crop_and_flip(index: ClipInde
         in_clip = (batch["boxes"][:, 0] == clip).numpy()
         check_boxes(index, images[clip, 2], batch["boxes"].numpy()[in_clip], batch["targets"].numpy()[in_clip])
     assert batch["targets"].sum(dim=1).unique().tolist() == [0.0, 1.0]
-    # One epoch has each keyframe with a box once: the second to the fourth of each video.
+    # An epoch visits each keyframe with a box once. These are the second to fourth keyframes of each video.
     assert sorted(clips.keyframe(sample) % 5 for sample in range(24)) == sorted([1, 2, 3] * 8)
 
 
-def test_a_step_counts_its_boxes_however_it_is_divided(index: ClipIndex) -> None:
+def test_the_box_count_of_a_step_does_not_depend_on_its_micro_batches(index: ClipIndex) -> None:
     clips = TrainingKeyframes(ClipReader(index, ("rgb",)), SAMPLING, 0, False, global_batch_size=8)
     whole = clips.__getitems__(range(8, 16))
     parts = [clips.__getitems__(range(first, first + 2)) for first in range(8, 16, 2)]
@@ -70,10 +70,10 @@ def test_a_step_counts_its_boxes_however_it_is_divided(index: ClipIndex) -> None
     assert averages == {len(whole["boxes"]) / 8}
 
 
-def test_proposals_and_moved_boxes_are_learned(packed: PackedSet) -> None:
+def test_training_uses_proposals_and_jittered_boxes(packed: PackedSet) -> None:
     keyframes = pd.read_parquet(packed.layout.keyframes(packed.name))
     people = pd.read_parquet(packed.layout.boxes(packed.name)).drop(columns=["label", "person"])
-    # Everybody is found again, and at every keyframe somebody who is not there, once for sure.
+    # The proposals cover every person, plus false positives at every keyframe, one of which has a high score.
     ghosts = keyframes[["id", "time"]].assign(x1=0.0, y1=0.0, x2=0.9, y2=0.9, score=0.95)
     unsure = ghosts.assign(score=0.5)
     actual = pd.concat([people.assign(score=0.97), ghosts, unsure])
@@ -89,7 +89,7 @@ def test_proposals_and_moved_boxes_are_learned(packed: PackedSet) -> None:
         return TrainingKeyframes(ClipReader(index, ("rgb",)), SAMPLING, 0, False, boxes=TrainingBoxes(**boxes))
 
     both, plain = clips(proposals="found"), clips()
-    # Also the empty keyframe, but not the excluded one.
+    # The empty keyframe is included, but the excluded one is not.
     assert sorted({both.keyframe(sample) % 5 for sample in range(32)}) == [1, 2, 3, 4]
     labels = 0.0
     for sample in range(32):
@@ -107,7 +107,7 @@ def test_proposals_and_moved_boxes_are_learned(packed: PackedSet) -> None:
         clips(proposals="found", min_score=0.99)
 
 
-def test_whole_frames_are_evaluated_at_all_keyframes_but_the_excluded_ones(index: ClipIndex) -> None:
+def test_evaluation_uses_whole_frames_at_all_keyframes_except_excluded_ones(index: ClipIndex) -> None:
     protocol = EvalConfig(num_clips="all_frames")
     clips = KeyframeClips(index, protocol, SAMPLING, ("rgb",), clips_per_pass=2)
     assert [request.sample % 5 for request in clips.of(0)] == [1, 2, 3]
@@ -119,13 +119,13 @@ def test_whole_frames_are_evaluated_at_all_keyframes_but_the_excluded_ones(index
         people = keyframes_of(index).people(request.sample, 3)
         clip_boxes = batch["boxes"][batch["boxes"][:, 0] == clip].numpy()
         check_boxes(index, batch["rgb"][clip, 2].numpy(), clip_boxes, people.targets)
-    # The same frames as one clip alone has.
+    # The frames are the same as when the clip is read alone.
     alone = clips.__getitems__([(1, 2)])
     assert torch.equal(alone["rgb"][0], batch["rgb"][2])
     assert len(KeyframeClips(index, EvalConfig(num_clips=1), SAMPLING, ("rgb",)).of(0)) == 1
 
 
-def test_an_index_with_keyframes_reaches_other_processes(index: ClipIndex) -> None:
+def test_an_index_with_keyframes_can_be_sent_to_other_processes(index: ClipIndex) -> None:
     import pickle
 
     again = pickle.loads(pickle.dumps(index))

@@ -1,4 +1,4 @@
-"""Random resized crops: the rectangles are drawn as torchvision draws them, the pixels and the flow are theirs."""
+"""Test random resized crops against torchvision, for both pixels and flow."""
 
 from dataclasses import replace
 
@@ -48,15 +48,15 @@ def sampling(**changes: object) -> SamplingConfig:
     aspect=st.tuples(st.floats(0.2, 5), st.floats(0.2, 5)).map(sorted).map(tuple),
     seed=st.integers(0, 2**31),
 )
-def test_rectangles_lie_inside_any_frame_and_within_their_ranges(height, width, area, aspect, seed):
+def test_rectangles_stay_inside_the_frame_and_within_their_ranges(height, width, area, aspect, seed):
     uniform = generator(seed, AUGMENTATION, 0).random(NUM_UNIFORM)
     top, left, new_height, new_width = random_rectangle(height, width, area, aspect, uniform)
     assert 0 <= top <= top + new_height <= height and new_height >= 1
     assert 0 <= left <= left + new_width <= width and new_width >= 1
     central = (top, left) == ((height - new_height) // 2, (width - new_width) // 2)
     if central and (new_height == height or new_width == width):
-        return  # Perhaps the fallback, which the comparison with torchvision holds.
-    # Sides are whole pixels: each is half a pixel off at most.
+        return  # This may be the fallback, which is compared with torchvision below.
+    # Sides are rounded to whole pixels, so each is off by at most half a pixel.
     fractions = [(new_height + d) * (new_width + d) / (height * width) for d in (-0.5, 0.5)]
     ratios = [(new_width - 0.5) / (new_height + 0.5), (new_width + 0.5) / max(new_height - 0.5, 1e-9)]
     assert fractions[0] <= area[1] + 1e-9 and fractions[1] >= area[0] - 1e-9
@@ -68,7 +68,7 @@ def test_rectangles_lie_inside_any_frame_and_within_their_ranges(height, width, 
     ("shape", "area", "aspect"),
     [((256, 341), AREA, ASPECT), ((256, 341), (0.08, 1.0), USUAL), ((200, 90), AREA, USUAL)],
 )
-def test_rectangles_are_distributed_as_torchvision_s(shape, area, aspect):
+def test_rectangles_have_the_same_distribution_as_in_torchvision(shape, area, aspect):
     count = 4000
     actual = np.array(
         [
@@ -93,12 +93,12 @@ def test_rectangles_are_distributed_as_torchvision_s(shape, area, aspect):
         }
 
     for name, values in figures(actual).items():
-        # Two samples of one distribution of this size: a distance of 0.0436 in one of a thousand.
+        # 0.0436 is the critical value of the two-sample KS test at p = 0.001 for this sample size.
         assert ks_2samp(values, figures(theirs)[name]).statistic < 0.0436, name
 
 
 @pytest.mark.parametrize("shape", [(20, 200), (200, 20), (7, 90), (30, 40)])
-def test_where_nothing_fits_it_is_torchvision_s_central_rectangle(shape):
+def test_the_fallback_is_torchvisions_center_crop(shape):
     # Twice the area never fits, so torchvision falls back to its central crop whatever it samples.
     crop = RandomResizedCrop(32, scale=(2.0, 2.0), ratio=USUAL)
     expected = crop.make_params([torch.empty(3, *shape)])
@@ -107,9 +107,9 @@ def test_where_nothing_fits_it_is_torchvision_s_central_rectangle(shape):
     assert actual == tuple(expected[name] for name in ("top", "left", "height", "width"))
 
 
-# Both shrink, both grow, one of each, and none changes.
+# Cover both axes shrinking, both growing, one of each, and no change.
 @pytest.mark.parametrize("rectangle", [(10, 20, 90, 120), (3, 7, 20, 24), (5, 0, 24, 130), (40, 60, 48, 48)])
-def test_pixels_are_those_of_an_independent_crop_and_resize(rectangle):
+def test_pixels_match_an_independent_crop_and_resize(rectangle):
     random = np.random.default_rng(0)
     image = cv2.resize(random.integers(0, 256, (12, 16, 3), dtype=np.uint8), (160, 120), interpolation=cv2.INTER_CUBIC)
     encoded = memoryview(simplejpeg.encode_jpeg(image, quality=95))
@@ -119,7 +119,7 @@ def test_pixels_are_those_of_an_independent_crop_and_resize(rectangle):
     top, left, height, width = rectangle
     part = simplejpeg.decode_jpeg(encoded)[top : top + height, left : left + width]
     pixels = torch.from_numpy(part.copy()).permute(2, 0, 1)[None].float()
-    # Antialiased bilinear: a triangle over the shrinking axis where OpenCV averages a box.
+    # When downscaling, antialiased bilinear uses a triangle filter, whereas OpenCV uses a box filter.
     expected = torch.nn.functional.interpolate(pixels, (48, 48), mode="bilinear", antialias=True)[0].permute(1, 2, 0)
     difference = np.abs(out[0].astype(np.float32) - expected.numpy())
     assert difference.mean() < 1.0 and difference.max() < 12
@@ -128,7 +128,7 @@ def test_pixels_are_those_of_an_independent_crop_and_resize(rectangle):
 
 
 @pytest.mark.parametrize("rectangle", [(4, 10, 64, 32), (0, 0, 32, 128), (17, 3, 40, 96)])
-def test_a_constant_flow_is_scaled_by_each_axis_own_factor(rectangle):
+def test_constant_flow_is_scaled_separately_along_each_axis(rectangle):
     height, width, crop, u, v = 90, 150, 64, 1.0, -2.0
     flow = np.broadcast_to(np.array([u, v], np.float32), (height, width, 2))
     out = np.empty((1, crop, crop, 2), dtype=np.uint8)
@@ -143,19 +143,19 @@ def test_a_constant_flow_is_scaled_by_each_axis_own_factor(rectangle):
         "flip": torch.zeros(1, dtype=torch.bool),
     }
     moving = to_model_input(batch, torch.device("cpu"))["flow"][0, :, 0]
-    # A point of the frame that moves by (u, v) moves by that times the stretch in the crop; half a step of 1/127.
+    # A displacement (u, v) is multiplied by the crop's scale. The tolerance is half a quantization step of 1/127.
     for channel, value in enumerate((u * crop / rectangle[3], v * crop / rectangle[2])):
         assert moving[channel].flatten().tolist() == pytest.approx([value / 8] * crop**2, abs=0.6 / 127 * max(factors))
 
 
-def test_only_the_rectangle_differs_from_what_is_drawn_without_it(index):
+def test_random_resized_crops_do_not_change_other_random_choices(index):
     reader = ClipReader(index, ("rgb", "flow"))
     with_area = TrainingClips(reader, sampling(area=AREA, aspect=ASPECT), 3, horizontal_flip=True)
     without = TrainingClips(reader, sampling(), 3, horizontal_flip=True)
     requests = [with_area.request(sample) for sample in range(60)]
     assert [replace(one, rectangle=None) for one in requests] == [without.request(sample) for sample in range(60)]
     assert len({one.rectangle for one in requests}) > 50
-    # What the settings drew before rectangles were: the six numbers that the stream starts with.
+    # Without rectangles, sampling uses the first six numbers of the random stream.
     for sample in range(20):
         uniform = generator(3, AUGMENTATION, sample).random(6)
         one = without.request(sample)
@@ -171,7 +171,7 @@ def test_rgb_and_flow_of_a_clip_have_the_same_crop(index):
     for row, request in enumerate(clips.request(sample) for sample in range(12)):
         _, _, height, width = request.rectangle
         assert batch["flow_scale"][row].tolist() == pytest.approx([32 / width, 32 / height])
-        # The square is what moves: where there is flow, the colors are not the background's.
+        # Only the square moves, so pixels with nonzero flow must differ from the background color.
         moving = (batch["flow"][row].int() - 128).abs().amax(-1) > 30
         colors = batch["rgb"][row].int()
         background = colors[~moving].float().median(0).values
@@ -182,7 +182,7 @@ def test_rgb_and_flow_of_a_clip_have_the_same_crop(index):
     assert num_positions > 6 and np.median(overlaps) > 3
 
 
-def test_views_are_cut_at_random_and_motion_clips_take_the_center(index):
+def test_visual_views_are_randomly_cropped_and_motion_clips_are_center_cropped(index):
     clips = PairedClips(
         ClipReader(index, ("rgb", "flow")),
         sampling(area=AREA),
@@ -208,6 +208,6 @@ def test_views_are_cut_at_random_and_motion_clips_take_the_center(index):
         ({"area": AREA, "augmentation": "none"}, "none.*center"),
     ],
 )
-def test_what_cannot_be_cut_out_is_refused(changes, message):
+def test_impossible_crop_settings_are_refused(changes, message):
     with pytest.raises(ValidationError, match=message):
         sampling(**changes)

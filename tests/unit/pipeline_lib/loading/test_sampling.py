@@ -50,7 +50,7 @@ def test_uniform_starts_cover_the_video_evenly(num_clips, num_frames, total):
 
 
 @given(seed=st.integers(0, 2**31), epoch=st.integers(0, 1000), num_videos=st.integers(1, 300))
-def test_epochs_are_permutations_and_pure(seed, epoch, num_videos):
+def test_epochs_are_deterministic_permutations(seed, epoch, num_videos):
     order = epoch_order(seed, epoch, num_videos)
     assert sorted(order.tolist()) == list(range(num_videos))
     assert (order == epoch_order(seed, epoch, num_videos)).all()
@@ -64,7 +64,7 @@ def test_streams_differ_by_seed_purpose_and_counter():
 @pytest.mark.parametrize(
     ("shape", "expected"), [((240, 320), (256, 341)), ((360, 204), (452, 256)), ((64, 64), (256, 256))]
 )
-def test_resize_keeps_the_aspect(shape, expected):
+def test_resize_preserves_the_aspect_ratio(shape, expected):
     assert resized_shape(*shape, 256) == expected
 
 
@@ -88,7 +88,7 @@ def test_crops_stay_inside_the_resized_frame(height, width, vertical, horizontal
     first=st.integers(0, 5),
     num_steps=st.integers(1, 4),
 )
-def test_a_process_takes_the_same_places_of_every_steps_batch(places, first, num_steps):
+def test_a_rank_takes_the_same_batch_positions_at_every_step(places, first, num_steps):
     actual = list(micro_batch_samples(range(first, first + num_steps), 25, places))
     assert len(actual) == num_steps * len(places)
     for number, samples in enumerate(actual):
@@ -96,7 +96,7 @@ def test_a_process_takes_the_same_places_of_every_steps_batch(places, first, num
         assert samples == [25 * step + position + clip for clip in range(num_clips)]
 
 
-def test_long_orders_lie_in_one_file_that_goes_with_its_owner(monkeypatch):
+def test_long_permutations_are_stored_in_one_file_that_its_owner_deletes(monkeypatch):
     short = EpochOrders(7, 30)
     monkeypatch.setattr(dataset, "_MMAP_MIN_VIDEOS", 20)
     long = EpochOrders(7, 30)

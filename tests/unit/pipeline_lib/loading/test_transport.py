@@ -1,4 +1,4 @@
-"""Batches arrive whole where shared memory is small, and errors of decoding processes are messages."""
+"""Test the data loader's workers: limited shared memory, shutdown and error reporting."""
 
 import os
 import pickle
@@ -23,7 +23,7 @@ from pipeline_lib.utils.errors import UserError
 
 
 class Clips(torch.utils.data.Dataset[Any]):
-    """A batch says which indices it was asked for."""
+    """A dataset whose batches contain the requested indices."""
 
     def __len__(self) -> int:
         return 12
@@ -43,7 +43,7 @@ BATCHES = [[0, 1, 2], [3, 4], [5], [6, 7, 8, 9], [10, 11]]
 
 
 def check_batches() -> None:
-    """Every batch, in order, as one process makes it."""
+    """Assert that the batches and their order match those of a single process."""
     alone, together = (list(clip_loader(Clips(), BATCHES, workers)) for workers in (0, 2))  # type: ignore[arg-type]
     assert [batch["numbers"].tolist() for batch in together] == BATCHES
     for one, other in zip(alone, together, strict=True):
@@ -52,14 +52,16 @@ def check_batches() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(60)
-def test_workers_start_although_opencv_has_threads() -> None:
+def test_workers_start_while_opencv_has_threads() -> None:
     cv2.setNumThreads(4)
-    cv2.resize(np.zeros((2000, 2000, 3), np.uint8), (1500, 1500))  # now they wait for more to do
+    cv2.resize(np.zeros((2000, 2000, 3), np.uint8), (1500, 1500))  # OpenCV's threads are now idle but alive.
     assert len(list(clip_loader(Clips(), BATCHES, 1))) == len(BATCHES)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(("gigabytes", "waiting"), [(0, 4), (1, 4), (2, 2), (9, 1)])
-def test_fewer_large_batches_wait_in_memory(monkeypatch: pytest.MonkeyPatch, gigabytes: int, waiting: int) -> None:
+def test_fewer_batches_are_prefetched_if_they_are_large(
+    monkeypatch: pytest.MonkeyPatch, gigabytes: int, waiting: int
+) -> None:
     monkeypatch.setattr("pipeline_lib.loading.dataset.receive_batches", lambda loader: loader)
     loader = clip_loader(Clips(), BATCHES, 2, batch_bytes=gigabytes * 2**30)  # type: ignore[arg-type]
     assert loader.prefetch_factor == waiting  # type: ignore[attr-defined]
@@ -67,7 +69,7 @@ def test_fewer_large_batches_wait_in_memory(monkeypatch: pytest.MonkeyPatch, gig
 
 @pytest.mark.slow
 def test_workers_end_when_the_main_process_is_killed() -> None:
-    """Also those of a fork server, which stands between the two where flow was computed before."""
+    """This includes workers started by a fork server, which is used after flow has been computed."""
     script = (
         "import numba, os, psutil, signal, test_transport as t\n"
         "batches = iter(t.clip_loader(t.Clips(), t.BATCHES, 1)); next(batches)\n"
@@ -86,14 +88,14 @@ def test_workers_end_when_the_main_process_is_killed() -> None:
 
 
 @pytest.mark.slow
-def test_batches_arrive_whole_where_shared_memory_has_no_room() -> None:
+def test_batches_arrive_intact_when_shared_memory_is_full() -> None:
     script = (
         f"import sys; sys.path.insert(0, {str(Path(__file__).parent)!r}); import test_transport as t; t.check_batches()"
     )
     command = f"mount -t tmpfs -o size=64k tmpfs /dev/shm && exec {shlex.join([sys.executable, '-c', script])}"
     mounted = subprocess.run(["unshare", "-m", "mount", "-t", "tmpfs", "tmpfs", "/dev/shm"], capture_output=True)
     if mounted.returncode:
-        # The machine's own must not be filled; a mount that only this test sees takes root, and containers forbid it.
+        # The machine's /dev/shm must not be filled. A private mount requires root, and containers forbid it.
         pytest.skip(f"a /dev/shm of its own cannot be mounted here: {mounted.stderr.decode().strip()}")
     done = subprocess.run(["unshare", "-m", "bash", "-c", command], capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr[-3000:]
@@ -110,7 +112,7 @@ def test_without_shared_memory_a_batch_is_copied(monkeypatch: pytest.MonkeyPatch
     assert sent.take()["rgb"].unique().tolist() == [3, 4]
 
 
-def test_a_buffer_is_reused_only_after_its_batch_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_buffer_is_reused_only_after_its_batch_is_consumed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "_buffers", [])
 
     def send(value: int) -> tuple[int, SharedBatch]:
@@ -124,14 +126,14 @@ def test_a_buffer_is_reused_only_after_its_batch_is_taken(monkeypatch: pytest.Mo
 
 
 @pytest.mark.slow
-def test_an_error_of_a_decoding_process_is_its_message_alone() -> None:
+def test_a_worker_error_is_raised_without_the_workers_traceback() -> None:
     with pytest.raises(UserError) as caught:
         list(clip_loader(Damaged(), BATCHES, 1))  # type: ignore[arg-type]
     assert str(caught.value) == "shard 000.h5 is damaged at 0: make it again"
 
 
 @pytest.mark.slow
-def test_an_error_that_is_kept_does_not_keep_the_processes() -> None:
+def test_holding_an_exception_does_not_keep_workers_alive() -> None:
     script = (
         f"import sys; sys.path.insert(0, {str(Path(__file__).parent)!r}); import test_transport as t\n"
         "from pipeline_lib.loading.dataset import clip_loader\n"
@@ -140,6 +142,6 @@ def test_an_error_that_is_kept_does_not_keep_the_processes() -> None:
         "except t.UserError as error: kept.append(error)\n"
         "print('the end')"
     )
-    # Python would wait for them for ever.
+    # Otherwise Python would wait for the workers forever at exit.
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60)
     assert done.stdout == "the end\n" and done.returncode == 0, done.stderr

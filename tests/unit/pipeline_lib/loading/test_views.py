@@ -1,4 +1,4 @@
-"""Where motion clips come from, and the two views of a video that are contrasted."""
+"""Test how motion clips are sampled, and the two views of a video used for contrastive learning."""
 
 from dataclasses import replace
 from typing import Literal
@@ -55,7 +55,7 @@ def paired(
     st.booleans(),
     st.sampled_from(["loop", "clamp", "pad"]),
 )
-def test_strong_starts_are_those_whose_clip_moves_enough(
+def test_strong_starts_are_those_with_enough_motion(
     values: list[float], num_frames: int, stride: float, threshold: float, every_frame: bool, pad_mode: PadMode
 ) -> None:
     strengths = np.array(values, np.float32)
@@ -70,25 +70,25 @@ def test_strong_starts_are_those_whose_clip_moves_enough(
     if strong:
         assert actual.starts.tolist() == strong
     else:
-        # Nothing moves enough: the two strongest clips, so that the two views of a video can differ.
+        # If no clip moves enough, the two strongest are used so that the two views can differ.
         assert actual.starts.tolist() == sorted(set(actual.starts.tolist()))
         assert len(actual.starts) == min(2, last + 1)
         assert sorted(means[start] for start in actual.starts) == pytest.approx(sorted(means)[-2:])
 
 
-def test_the_threshold_is_compared_in_the_unit_of_the_motion_with_every_frame(index: ClipIndex) -> None:
-    # A fraction of 0.05 of the bound of 4 px is a mean of 0.2 px: above a γ of 0.1 px, and below 0.1 of the bound.
+def test_the_threshold_is_in_motion_units_and_applies_to_every_frame(index: ClipIndex) -> None:
+    # 0.05 of the 4 px bound is a mean of 0.2 px, which is above γ = 0.1 px but below 0.1 of the bound.
     still = with_burst(index, 6, 10, fraction=0.05)
     every = paired(still, threshold=0.1)
     relative = paired(still, threshold=0.1, threshold_of="clip_fraction")
     for video in range(len(still)):
-        # Frames 6 … 10 alone move: of three frames 2 apart, all lie there only from frame 6 on.
+        # Only frames 6 to 10 move, so a clip of three frames at a stride of 2 must start at frame 6.
         assert every.motion_starts(video).starts.tolist() == [6]
         assert every.motion_starts(video).num_allowed == 1
         assert relative.motion_starts(video).num_allowed == 0
         strongest = relative.motion_starts(video).starts
         assert len(strongest) == 2 and 6 in strongest
-    # One moving frame of three lifts the mean over a clip, but not every frame of it.
+    # One moving frame out of three raises the clip's mean, but the other frames stay below the threshold.
     mean = paired(still, threshold=0.01, threshold_of="clip_fraction").motion_starts(0).starts
     assert mean.tolist() == [2, 3, 4, 5, 6, *range(7, min(11, int(still.video_frames[0]) - 4))]
     starts = sum(int(still.video_frames[video]) - 4 for video in range(len(still)))
@@ -97,10 +97,10 @@ def test_the_threshold_is_compared_in_the_unit_of_the_motion_with_every_frame(in
     assert paired(still).start_counts() is None
 
 
-def test_the_motion_views_are_two_clips_whenever_the_video_has_two_starts(index: ClipIndex) -> None:
+def test_motion_views_differ_whenever_the_video_has_two_starts(index: ClipIndex) -> None:
     still = with_burst(index, 6, 11, fraction=0.05)
     cases = {
-        # Two starts that γ allows; none, so that the two strongest stand in; all.
+        # γ allows two starts, no start (so the two strongest are used), or all starts.
         "allowed": paired(still, threshold=0.1),
         "none": paired(still, threshold=0.5),
         "all": paired(still),
@@ -110,13 +110,13 @@ def test_the_motion_views_are_two_clips_whenever_the_video_has_two_starts(index:
         assert all(first != second for first, second in pairs), name
         assert len({pair[0] for pair in pairs}) > 1 and len({pair[1] for pair in pairs}) > 1, name
     assert {start for pair in pairs for start in pair} >= set(range(8))
-    # One start that γ allows is both views: what it forbids is not taken to tell them apart.
+    # If γ allows only one start, both views use it instead of a start below the threshold.
     lonely = paired(with_burst(index, 6, 10, fraction=0.05), threshold=0.1)
     assert all(request.start == 6 for sample in range(16) for request in lonely.requests(sample)[1])
 
 
 def test_visual_and_motion_clips_span_the_same_time_at_any_rate(index: ClipIndex) -> None:
-    # The set has 25 frames a second; visual clips of 4 at a stride of 4, motion clips of 7 at 2, counted in 1/50 s.
+    # The videos are 25 fps. Visual clips have 4 frames at a stride of 4 and motion clips 7 at a stride of 2, in 1/50 s.
     sampling = SamplingConfig(num_frames=4, stride=4, crop=32, short_side=(36, 40), fps=50.0)
     views = MotionDistillation(motion_frames=7, motion_stride=2, threshold=0.0)
     clips = PairedClips(ClipReader(index, ["rgb", "flow"]), sampling, 0, True, settings=views)
@@ -125,9 +125,9 @@ def test_visual_and_motion_clips_span_the_same_time_at_any_rate(index: ClipIndex
     assert np.diff(motion[0].indices(1000)).tolist() == [1] * 6
 
 
-def test_the_table_holds_the_mean_of_every_frame(packed, index):
+def test_the_strength_table_stores_the_mean_of_every_frame(packed, index):
     assert index.strengths is not None
-    # A square of 14 × 14 in 36 × 48 moves by 2 pixels along one of two axes; the bound is 4.
+    # A 14 × 14 square in a 36 × 48 frame moves by 2 pixels along one axis. The bound is 4.
     expected = 14 * 14 / (36 * 48) * (2 / 4) / 2
     for video in range(len(index)):
         strengths = index.strengths.of_video(video, int(index.video_frames[video]))
@@ -135,7 +135,7 @@ def test_the_table_holds_the_mean_of_every_frame(packed, index):
         assert strengths.dtype == np.float32
 
 
-def test_a_table_of_another_shard_is_refused(packed, tmp_path):
+def test_a_strength_table_from_a_different_shard_is_refused(packed, tmp_path):
     other = make_packed_set(tmp_path, num_train=16, lengths=(9,))
     arguments = (other.layout, other.name, "short36", "exact", other.num_shards, 1, "train", True)
     with pytest.raises(UserError, match="motion_strength"):
@@ -148,7 +148,7 @@ def test_a_table_of_another_shard_is_refused(packed, tmp_path):
 
 
 def with_burst(index: ClipIndex, first: int, last: int, fraction: float = 0.5) -> ClipIndex:
-    """The index as if every video moved in frames first … last alone, by this fraction of the bound."""
+    """Return an index in which videos move only in frames ``first`` to ``last``, by the given fraction of the bound."""
     assert index.strengths is not None
     values = np.zeros_like(index.strengths.values)
     for video, position in enumerate(index.strengths.first.tolist()):
@@ -157,7 +157,7 @@ def with_burst(index: ClipIndex, first: int, last: int, fraction: float = 0.5) -
     return replace(index, strengths=Strengths(values, index.strengths.first))
 
 
-def test_motion_clips_come_from_where_there_is_motion(index):
+def test_motion_clips_are_sampled_where_there_is_motion(index):
     burst = with_burst(index, 6, 10)
     clips = paired(burst, threshold=0.2, threshold_of="clip_fraction")
     free, starts = paired(burst), set()
@@ -169,18 +169,18 @@ def test_motion_clips_come_from_where_there_is_motion(index):
     assert min(starts) < 3 and max(starts) > 10
 
 
-def test_views_are_drawn_apart_and_without_jitter_equation_2_s_pairs_are_aligned(index):
+def test_views_are_sampled_independently_and_equation_2_pairs_align_without_jitter(index):
     apart = [paired(index).requests(sample) for sample in range(64)]
     assert len({tuple(r.start for r in visual) for visual, _ in apart}) > 20
     assert any(visual[0].start != motion[1].start for visual, motion in apart)
     assert all(motion[0].start != motion[1].start for _, motion in apart)
     for visual, motion in (paired(index, jitter=False).requests(sample) for sample in range(64)):
         assert (visual[0].start, visual[1].start) == (motion[1].start, motion[0].start)
-        # Motion clips get no augmentation (section 4.1): the center, never mirrored.
+        # Motion clips are not augmented (section 4.1), so they are center-cropped and never flipped.
         assert all((r.vertical, r.horizontal, r.flip) == (0.5, 0.5, False) for r in motion)
 
 
-def test_a_batch_holds_queries_before_keys_and_depends_on_seed_and_sample_alone(index):
+def test_a_batch_has_queries_before_keys_and_depends_only_on_the_seed_and_sample_index(index):
     clips = paired(index)
     batch = clips.__getitems__([3, 8, 21])
     assert batch["rgb"].shape == (6, 4, 32, 32, 3) and batch["flow"].shape == (6, 3, 32, 32, 2)
@@ -194,7 +194,7 @@ def test_a_batch_holds_queries_before_keys_and_depends_on_seed_and_sample_alone(
     assert inputs["flow"].shape == (6, 2, 3, 32, 32)
     flipped = [sample for sample in range(64) if clips.requests(sample)[0][0].flip]
     assert 16 < len(flipped) < 48
-    # The video's label says where its square goes: motion clips keep their direction whatever the visual ones do.
+    # The label gives the square's direction, which motion clips keep even if the visual clips are flipped.
     mirrored = clips.__getitems__(flipped)
     flow = to_model_input(mirrored, torch.device("cpu"))["flow"][: len(flipped)]
     towards = {"left": (-1, 0), "right": (1, 0), "up": (0, -1), "down": (0, 1)}
@@ -202,7 +202,7 @@ def test_a_batch_holds_queries_before_keys_and_depends_on_seed_and_sample_alone(
     for row, label in enumerate(mirrored["labels"].tolist()):
         u, v = towards[index.classes[label]]
         moved.append(u * flow[row, 0].mean().item() + v * flow[row, 1].mean().item())
-    # A square may lie outside the crop; none goes the other way.
+    # A square may be outside the crop, but none moves in the opposite direction.
     assert min(moved) > -1e-3 and np.mean(moved) > 0.03
 
 
@@ -221,8 +221,8 @@ def test_without_a_motion_pathway_the_views_are_rgb_clips_with_independent_color
     assert not torch.equal(*batch["colors"].chunk(2))
 
 
-def test_visual_and_motion_clips_are_padded_each_by_its_own_length(index: ClipIndex) -> None:
-    # Videos of 12 and 20 frames: visual clips of 4 frames fit at a stride of 2, motion clips of 8 at 2 only into 20.
+def test_visual_and_motion_clips_are_padded_independently(index: ClipIndex) -> None:
+    # The videos have 12 or 20 frames. At a stride of 2, visual clips (4 frames) fit both, but motion clips (8) need 20.
     sampling = SamplingConfig(num_frames=4, stride=2, crop=32, short_side=(36, 40), pad_mode="pad")
     clips = PairedClips(
         ClipReader(index, ["rgb", "flow"]),
@@ -251,9 +251,7 @@ def test_visual_and_motion_clips_are_padded_each_by_its_own_length(index: ClipIn
 @given(
     st.integers(1, 60), st.integers(1, 5), st.lists(st.sampled_from([0.01, 0.05, 0.2, 0.4, 0.6, 0.8, 1.0]), min_size=2)
 )
-def test_smaller_subsets_lie_within_larger_ones_and_no_class_is_empty(
-    num_videos: int, num_classes: int, fractions: list[float]
-) -> None:
+def test_subsets_are_nested_and_no_class_is_empty(num_videos: int, num_classes: int, fractions: list[float]) -> None:
     ids = [f"v{number}" for number in range(num_videos)]
     labels = [(number % num_classes,) for number in range(num_videos)]
     kept = [kept_fraction(ids, labels, fraction) for fraction in sorted(fractions)]
@@ -265,7 +263,7 @@ def test_smaller_subsets_lie_within_larger_ones_and_no_class_is_empty(
             assert len(chosen & set(members)) == max(1, round(fraction * len(members)))
 
 
-def test_a_fraction_of_the_videos_reaches_the_index(packed, index):
+def test_the_index_keeps_the_requested_fraction_of_videos(packed, index):
     arguments = (packed.layout, packed.name, "short36", None, packed.num_shards, 1, "train", False)
     half = build_index(*arguments, fraction=0.5)
     assert len(half) == 8 and set(half.ids) < set(index.ids)

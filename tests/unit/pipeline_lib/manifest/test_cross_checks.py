@@ -1,4 +1,4 @@
-"""The manifest compares every fact that two sources state, and accounts for every row and every file."""
+"""Test that the manifest cross-checks its sources and accounts for every row and every file."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -170,7 +170,7 @@ def test_a_subset_with_one_side_of_a_leaking_split_reports_the_leak() -> None:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_a_sample_of_usable_videos_passes_over_corrupt_files(seed: int) -> None:
+def test_sampling_usable_videos_skips_corrupt_files(seed: int) -> None:
     for path in sorted(Path("k400/train").rglob("*.mp4"))[seed : seed + 4]:
         path.write_bytes(b"<html>")
     build(filter={"total": {"train": 2, "validation": 1}, "each_split": True, "prefer_usable": True, "seed": seed})

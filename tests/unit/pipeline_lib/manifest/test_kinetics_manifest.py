@@ -1,4 +1,4 @@
-"""The manifest of a Kinetics tree: official lists, both layouts, every kind of broken file."""
+"""Test the manifest of a Kinetics folder with official lists, both layouts and every kind of broken file."""
 
 import json
 import shutil
@@ -85,7 +85,7 @@ def test_rows_of_accepted_videos(built: Path) -> None:
     )
 
 
-def test_shard_lists_hold_the_accepted_videos_and_no_labels(built: Path) -> None:
+def test_shard_lists_contain_the_accepted_videos_without_labels(built: Path) -> None:
     rows = {row["id"]: row for row in pq.read_table(built / "manifest.parquet").to_pylist()}
     sharded_ids = []
     for index in range(5):
@@ -99,7 +99,7 @@ def test_shard_lists_hold_the_accepted_videos_and_no_labels(built: Path) -> None
     assert sorted(sharded_ids) == sorted(id for id, row in rows.items() if row["status"] == "accepted")
 
 
-def test_same_content_gives_same_bytes_and_probes_nothing_again(
+def test_an_unchanged_dataset_gives_identical_bytes_without_probing_again(
     sample: Path, built: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = {path: path.read_bytes() for path in built.rglob("*") if path.suffix in (".json", ".parquet")}
@@ -135,7 +135,7 @@ def test_moved_tree_has_the_same_digest_and_a_changed_file_is_probed_again(
     assert again["status"] == {"accepted": 11, "missing": 2, "rejected": 7} and again["digest"] != summary["digest"]
 
 
-def test_keep_takes_a_damaged_video_with_what_decodes(sample: Path, tmp_path: Path) -> None:
+def test_keep_accepts_the_decodable_frames_of_a_damaged_video(sample: Path, tmp_path: Path) -> None:
     build_manifest(_spec(sample, on_decode_error="keep"), tmp_path / "m", 2)
     rows = {row["id"]: row for row in pq.read_table(tmp_path / "m" / "manifest.parquet").to_pylist()}
     assert rows["CoRrUpTeD04_000003_000013"]["status"] == "accepted"
@@ -155,7 +155,7 @@ def test_a_small_sample_can_prefer_usable_videos(sample: Path, tmp_path: Path, b
     assert accepted(tmp_path) == sorted(set(accepted(built)))
 
 
-def test_headers_only_finds_what_needs_no_decoding(sample: Path, tmp_path: Path) -> None:
+def test_header_probing_finds_the_problems_that_need_no_decoding(sample: Path, tmp_path: Path) -> None:
     summary = build_manifest(_spec(sample, probe="headers"), tmp_path / "m", 2)
     assert summary["reasons"] == {
         "empty": 1,
@@ -167,7 +167,7 @@ def test_headers_only_finds_what_needs_no_decoding(sample: Path, tmp_path: Path)
 
 
 @pytest.mark.slow
-def test_a_list_without_any_video_is_no_small_fraction(sample: Path, tmp_path: Path) -> None:
+def test_a_subset_without_any_video_is_refused(sample: Path, tmp_path: Path) -> None:
     only_train = [str(sample / "videos" / "train")]
     with pytest.raises(UserError, match="`validation`"):
         build_manifest(_spec(sample, videos=only_train), tmp_path / "m", 2)
@@ -175,12 +175,12 @@ def test_a_list_without_any_video_is_no_small_fraction(sample: Path, tmp_path: P
     assert build_manifest(meant, tmp_path / "m", 2)["status"]["accepted"] > 0
 
 
-def test_files_named_by_their_source_are_cut_clips_or_whole_videos(media: Path, tmp_path: Path) -> None:
+def test_files_named_by_youtube_id_may_be_trimmed_clips_or_whole_videos(media: Path, tmp_path: Path) -> None:
     clip = media / "kinetics_sample" / "videos" / "val" / "air drumming" / "-AirDrum_02_000030_000040.mp4"
     videos = tmp_path / "videos"
     videos.mkdir()
     shutil.copy(clip, videos / "-CutAlready.mp4")
-    # 1.2 s, thirty times.
+    # Loop the 1.2 s clip 30 times.
     source = ["-stream_loop", "29", "-i", str(clip), "-c", "copy"]
     subprocess.run([ffmpeg_executable(), "-v", "error", *source, str(videos / "WholeVideo1.mp4")], check=True)
     rows = [("-CutAlready", 30), ("-CutAlready", 60), ("WholeVideo1", 3), ("WholeVideo1", 20), ("WholeVideo1", 90)]
@@ -207,7 +207,7 @@ def test_too_many_unusable_videos_fail_with_the_counts(sample: Path, tmp_path: P
     assert not (tmp_path / "m" / "manifest.parquet").exists()
 
 
-def test_if_no_video_is_found_the_message_says_what_lies_there(sample: Path, tmp_path: Path) -> None:
+def test_if_no_video_is_found_the_error_describes_the_folder(sample: Path, tmp_path: Path) -> None:
     videos = tmp_path / "videos"
     videos.mkdir()
     (videos / "part_0.tar.gz").touch()
@@ -244,7 +244,7 @@ def test_command_line_and_table(sample: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_unconfigured_data_set_is_one_message_without_traceback(tmp_path: Path) -> None:
+def test_an_unconfigured_dataset_gives_an_error_without_a_traceback(tmp_path: Path) -> None:
     dataset = DatasetConfig(
         format="kinetics", annotations={"train": None, "validation": "/nowhere/val.csv"}, videos=["/nowhere"]
     )

@@ -1,4 +1,4 @@
-"""Groups, splits and flips follow from the videos, and the data checks say what was found."""
+"""Test how groups, splits and flip safety are inferred from the videos, and what the data checks report."""
 
 import csv
 import itertools
@@ -48,7 +48,7 @@ def texture(seed: int, side: int) -> np.ndarray:
 def square(
     seed: int, path: Callable[[int], tuple[float, float]], scene: int | None = None, spin: int = 0
 ) -> np.ndarray:
-    """Sixteen gray frames of a bright square that follows ``path`` over a still background."""
+    """Render 16 grayscale frames of a bright square that follows ``path`` over a static background."""
     frames = np.repeat([20 + 60 * texture(seed if scene is None else scene, 64)], 16, axis=0)
     subject, start = 120 + 135 * texture(seed + 9999, 24), np.random.default_rng(seed).integers(0, 40, 2)
     for t, frame in enumerate(frames):
@@ -59,7 +59,7 @@ def square(
 
 
 def write(path: Path, seed: int, scene: int | None = None) -> Path:
-    """Write a video of the class that its folder names."""
+    """Write a video of the class given by its folder name."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with av.open(str(path), "w") as container:
         stream = container.add_stream("mpeg4", 25, width=64, height=64, bit_rate=2_000_000)
@@ -74,7 +74,7 @@ def word(seed: int) -> str:
 
 
 def fill(folder: Path, seeds: Iterable[int], scene: Callable[[int], int | None] = lambda _: None) -> list[Path]:
-    """Write videos of alternating classes whose names tell nothing."""
+    """Write videos of alternating classes with uninformative names."""
     return [write(folder / [*SPEEDS][seed % 2] / f"{word(seed)}.mp4", seed, scene(seed)) for seed in seeds]
 
 
@@ -99,7 +99,7 @@ def subsets(row: dict[str, Any]) -> tuple[str, ...]:
     return tuple(value for key, value in row.items() if key.startswith("subset_"))
 
 
-def test_identical_files_stay_on_one_side_and_contradicting_labels_are_named(tmp_path: Path) -> None:
+def test_identical_files_stay_in_one_subset_and_conflicting_labels_are_reported(tmp_path: Path) -> None:
     paths = fill(tmp_path / "videos", range(10))
     for path in paths:
         shutil.copy(path, path.with_stem(f"{path.stem} - Copy"))
@@ -115,7 +115,7 @@ def test_identical_files_stay_on_one_side_and_contradicting_labels_are_named(tmp
 
 @pytest.mark.slow
 @pytest.mark.media
-def test_edited_copies_join_their_original(media: Path, tmp_path: Path) -> None:
+def test_edited_copies_are_grouped_with_their_original(media: Path, tmp_path: Path) -> None:
     copies = ["scale=160:120", "hflip", "fps=15", "eq=brightness=0.1:contrast=0.8", "format=gray"]
     excerpts = ["trim=start_frame=8,setpts=PTS-STARTPTS", "pad=iw:ih+80:0:40", "crop=iw*0.95:ih*0.95"]
     sources = [sorted(folder.glob("*.mp4"))[0] for folder in sorted((media / "jhmdb/videos").iterdir())]
@@ -146,7 +146,9 @@ def test_a_given_split_is_checked_and_kept(tmp_path: Path, evidence: str, held_o
 
 @pytest.mark.slow
 @pytest.mark.parametrize("keys", [{}, {"num_splits": 3}], ids=str)
-def test_recordings_are_found_by_their_scene_and_added_videos_move_none(tmp_path: Path, keys: dict[str, Any]) -> None:
+def test_recordings_are_grouped_by_scene_and_adding_videos_keeps_existing_assignments(
+    tmp_path: Path, keys: dict[str, Any]
+) -> None:
     def scene(seed: int) -> int:
         return 1000 + seed // 4 % 9
 
@@ -161,7 +163,7 @@ def test_recordings_are_found_by_their_scene_and_added_videos_move_none(tmp_path
     assert build(tmp_path / "videos", tmp_path / "out", **keys)[0] == after
 
 
-def test_one_fixed_camera_can_be_split_and_is_named(tmp_path: Path) -> None:
+def test_videos_from_one_fixed_camera_can_be_split_and_are_reported(tmp_path: Path) -> None:
     fill(tmp_path / "videos", range(18), lambda _: 1000)
     rows, findings = build(tmp_path / "videos", tmp_path / "out", num_splits=3)
     for fold in range(3):
@@ -195,19 +197,19 @@ def test_a_test_folder_is_never_trained_or_validated_on(tmp_path: Path, train: s
         (["a/lobby_part1", "a/lobby_part2", "a/yard_part1", "a/yard_part2"], 2),
         (["a/cage1_6_20_77", "b/cage1_6_20_905", "a/cage1_6_22_41", "b/cage1_6_22_3", "a/11232", "b/unnamed"], 4),
         (["up/up_01", "up/up_02", "up/up_03", "down/down_01", "down/down_02", "down/down_03"], 3),
-        # Counters say nothing of sources.
+        # Sequence numbers do not identify a source.
         (["a/a_01", "a/a_02", "a/a_03"], 3),
         (["a/Amelie_0", "a/Babe_0", "a/Cars_1", "b/Dune_0", "b/Elf_1", "b/Fargo_1"], 6),
         (["a/IMG_0001", "a/IMG_0002", "a/MVI_7", "b/IMG_0003", "b/IMG_0004", "b/MVI_8"], 6),
     ],
 )
-def test_names_tell_their_sources(names: list[str], num_groups: int) -> None:
+def test_sources_are_inferred_from_file_names(names: list[str], num_groups: int) -> None:
     videos = [ListedVideo(name, (name.split("/")[0],), ("train",), (f"{name}.mp4",)) for name in names]
     grouping = group_videos(videos, [Probe()] * len(names), [True] * len(names), DatasetConfig(format="folder"))
     assert len({group or name for group, name in zip(grouping.groups, names, strict=True)}) == num_groups
 
 
-def test_one_file_in_another_container_changes_no_source(tmp_path: Path) -> None:
+def test_a_different_container_format_does_not_change_the_sources(tmp_path: Path) -> None:
     (tmp_path / "run").mkdir()
     for name in ("g01_c01.avi", "g01_c01.mp4", "g01_c02.avi", "g02_c01.avi", "g02_c02.avi"):
         (tmp_path / f"run/v_run_{name}").touch()
@@ -267,7 +269,7 @@ def test_every_weak_link_is_found_among_many_videos() -> None:
     assert set(map(frozenset, pairs.tolist())) == set(map(frozenset, planted.tolist()))
 
 
-def test_moved_videos_keep_their_probe_and_fold_and_only_new_ones_are_decoded(tmp_path: Path) -> None:
+def test_moved_videos_keep_their_probe_and_fold_and_only_new_videos_are_decoded(tmp_path: Path) -> None:
     def folds_and_num_decoded() -> tuple[dict[bytes, tuple[str, ...]], int]:
         rows, _ = build(tmp_path / "videos", tmp_path / "out", num_splits=3)
         stats = json.loads((tmp_path / "out/summary.json.run.json").read_text())["figures"]
@@ -276,7 +278,7 @@ def test_moved_videos_keep_their_probe_and_fold_and_only_new_ones_are_decoded(tm
     paths = fill(tmp_path / "videos", range(12))
     before, num_decoded = folds_and_num_decoded()
     assert num_decoded == 12
-    # Each video takes the name of the next, so all change their class, and every name has another fold on record.
+    # Each video is renamed to the next one's name, so every video changes class and every name has a stale fold.
     paths[-1].rename(tmp_path / "spare")
     for earlier, later in reversed(list(itertools.pairwise(paths))):
         earlier.rename(later)
@@ -293,7 +295,7 @@ def build_table(paths: list[Path], groups: list[str], folder: Path, **keys: Any)
     return build(folder, folder / ".out", format="table", annotations={"all": str(folder / "list.csv")}, **keys)[1]
 
 
-def test_one_scene_in_given_groups_weakens_the_verdict_without_asking_for_groups(
+def test_one_scene_across_given_groups_is_a_warning_that_does_not_ask_for_groups(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     paths = fill(tmp_path, range(12), lambda _: 1000)
@@ -306,7 +308,7 @@ def test_one_scene_in_given_groups_weakens_the_verdict_without_asking_for_groups
     assert len(findings_text([note]).splitlines()) == 2
 
 
-def test_given_groups_that_share_a_scene_are_named(tmp_path: Path) -> None:
+def test_given_groups_that_share_a_scene_are_reported(tmp_path: Path) -> None:
     groups = ["ann", "bob", "cy", "dee", "eve", "fay"]
     paths = fill(tmp_path, range(12), lambda seed: 1000 + max(seed // 2, 1))
     findings = build_table(paths, [groups[index // 2] for index in range(12)], tmp_path, num_splits=2)
@@ -316,7 +318,7 @@ def test_given_groups_that_share_a_scene_are_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_no_option_is_advised_that_is_set_or_that_fit_does_not_have(tmp_path: Path) -> None:
+def test_advice_never_suggests_an_option_that_is_already_set_or_that_fit_lacks(tmp_path: Path) -> None:
     fill(tmp_path / "videos", range(6))
     dark = ["-v", "error", "-i", next((tmp_path / "videos/rise").iterdir()), "-vf", "lut=y=val/16+16"]
     subprocess.run([ffmpeg_executable(), *dark, tmp_path / "videos/rise/dark.mp4"], check=True)
@@ -405,7 +407,7 @@ def test_real_recordings_are_found_without_their_group_column(
 
 
 @pytest.mark.parametrize(("held_out_id", "level"), [("aaaaaaaaaaa", "warning"), ("bbbbbbbbbbb", "info")])
-def test_a_youtube_id_on_both_sides_of_kinetics_is_reported_and_stays(
+def test_a_youtube_id_in_both_kinetics_subsets_is_reported_and_kept(
     tmp_path: Path, held_out_id: str, level: str
 ) -> None:
     annotations = {}
@@ -420,7 +422,7 @@ def test_a_youtube_id_on_both_sides_of_kinetics_is_reported_and_stays(
     assert [row["subset_1"] for row in rows.values()] == ["train", "validation"]
 
 
-def test_a_split_whose_sources_are_unknown_is_not_green(tmp_path: Path) -> None:
+def test_a_split_with_unknown_sources_is_not_reported_as_clean(tmp_path: Path) -> None:
     fill(tmp_path / "videos", range(10))
     _, findings = build(tmp_path / "videos", tmp_path / "out", infer_groups=False)
     assert findings["split"].level == "skipped" and split_tile([findings["split"]]).tone == ""

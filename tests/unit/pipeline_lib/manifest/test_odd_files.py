@@ -1,4 +1,4 @@
-"""Odd names, links, pipes and machines: a rejected row at most, and no verdict that outlives its cause."""
+"""Test that odd names, links and pipes reject at most one row, and that transient failures are not cached."""
 
 import json
 import os
@@ -38,7 +38,7 @@ def _clip(path: Path, *filters: str, seconds: float = 1.0, codec: str = "libx264
 
 
 def _cut_without_decoding(path: Path) -> None:
-    """A movie whose sound begins at 3 s of another one, and its image at the next key frame, that of 5 s."""
+    """Trim a movie by stream copy, so that its audio starts at 3 s and its video at the next keyframe, at 5 s."""
     movie = _clip(path.parents[1] / "whole.mkv", "-f", "lavfi", "-i", "sine=duration=12", "-g", "125", seconds=12.0)
     path.parent.mkdir(parents=True, exist_ok=True)
     cut = [ffmpeg_executable(), "-nostdin", "-v", "error", "-i", str(movie), "-ss", "3", "-t", "8", "-c", "copy"]
@@ -79,13 +79,13 @@ ODD_NAMES = [
 ]
 
 
-def test_odd_names_links_and_pipes_cost_a_row_at_most(tmp_path: Path) -> None:
+def test_odd_names_links_and_pipes_reject_at_most_one_row(tmp_path: Path) -> None:
     videos = tmp_path / "videos"
     clip = _clip(tmp_path / "clip.mp4")
     for index, name in enumerate(ODD_NAMES):
         path = videos / "run" / f"{name}.mp4"
         path.parent.mkdir(parents=True, exist_ok=True)
-        # Other bytes for each.
+        # Give each file different bytes.
         path.write_bytes(clip.read_bytes() + bytes(8 * index))
     shutil.copyfile(clip, videos / "run/x.avi")
     (videos / "run/itself.mp4").symlink_to("itself.mp4")
@@ -103,7 +103,7 @@ def test_odd_names_links_and_pipes_cost_a_row_at_most(tmp_path: Path) -> None:
     reasons = {id: row["reason"] for id, row in actual.items()}
     for name in ODD_NAMES:
         assert reasons.pop(f"run/{name}") == "", name
-    # The name of x.avi, which comes before x.mp4.
+    # x.avi sorts before x.mp4, so it gets the ID without an extension.
     assert reasons.pop("run/x.mp4") == ""
     name = "unusable name: it is not UTF-8; rename it"
     assert reasons == {
@@ -125,7 +125,7 @@ def test_odd_names_links_and_pipes_cost_a_row_at_most(tmp_path: Path) -> None:
     assert [video.num_frames for video in shard.videos] == [25] * len(listing) and not shard.rejected
 
 
-def test_a_movie_that_was_cut_without_decoding_is_no_still_image(tmp_path: Path) -> None:
+def test_a_movie_trimmed_by_stream_copy_is_not_mistaken_for_a_still_image(tmp_path: Path) -> None:
     _cut_without_decoding(tmp_path / "videos/run/cut.mp4")
     assert _build(_dataset(tmp_path / "videos"), tmp_path / "manifest")["run/cut"]["num_frames"] == 152
     frames = FramesSpec(
@@ -140,8 +140,8 @@ def test_a_movie_that_was_cut_without_decoding_is_no_still_image(tmp_path: Path)
     assert len(set(map(bytes, shard.read(0, 0, 50)))) >= 47
 
 
-def test_boxes_are_placed_by_the_clock_of_the_movie(tmp_path: Path) -> None:
-    """Times count from the sound, which begins two seconds before the image here."""
+def test_boxes_are_aligned_by_the_movies_timestamps(tmp_path: Path) -> None:
+    """Times are relative to the audio, which starts two seconds before the video here."""
     _cut_without_decoding(tmp_path / "videos/cut.mp4")
     (tmp_path / "boxes.csv").write_text("path,time,x1,y1,x2,y2,label\ncut.mp4,3.0,0.1,0.1,0.9,0.9,run\n")
     lists = {"train": str(tmp_path / "boxes.csv")}
@@ -150,7 +150,7 @@ def test_boxes_are_placed_by_the_clock_of_the_movie(tmp_path: Path) -> None:
     assert seconds == pytest.approx(1.0, abs=0.1)
 
 
-def test_what_cameras_append_to_an_mp4_does_not_make_it_truncated(tmp_path: Path) -> None:
+def test_trailing_camera_data_in_an_mp4_is_not_mistaken_for_truncation(tmp_path: Path) -> None:
     path = _clip(tmp_path / "videos/run/a.mp4")
     whole = path.read_bytes()
     path.write_bytes(whole + b"\x7f" * 4000 + b"8db42d694ccc418790edff439fe026bf")
@@ -159,7 +159,7 @@ def test_what_cameras_append_to_an_mp4_does_not_make_it_truncated(tmp_path: Path
     assert actual["run/a"]["reason"] == "" and actual["run/b"]["reason"]
 
 
-def test_ids_stay_unique_where_a_listed_id_looks_like_that_of_a_duplicate() -> None:
+def test_ids_stay_unique_if_a_listed_id_looks_like_a_duplicates_id() -> None:
     ids = ["a", "a#2", "a", "a#2", "a", "a#3"]
     videos = [ListedVideo(id, ("run",), ("train",), (id,)) for id in ids]
     actual = [video.id for video in reject_unusable(videos, 1, None)]
@@ -168,7 +168,7 @@ def test_ids_stay_unique_where_a_listed_id_looks_like_that_of_a_duplicate() -> N
 
 
 @pytest.mark.slow
-def test_braces_in_the_output_root_are_one_message(tmp_path: Path, repository: Path) -> None:
+def test_braces_in_the_output_root_give_a_clear_error(tmp_path: Path, repository: Path) -> None:
     clip = _clip(tmp_path / "{v}/a.mp4")
     (tmp_path / "{v}/list.csv").write_text(f"path,label\n{clip.name},run\n")
     name, output = "{v}/list.csv", "{out}"
@@ -182,15 +182,15 @@ def test_braces_in_the_output_root_are_one_message(tmp_path: Path, repository: P
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     said = done.stdout + done.stderr
     assert done.returncode != 0 and "braces" in said and "Traceback" not in said, said
-    # A list and a folder of videos may have any name.
+    # Lists and video folders may have any name.
     (tmp_path / "my.yaml").write_text((tmp_path / "my.yaml").read_text().replace("{out}", "out"))
     command[-1] = f"{tmp_path}/out/manifests/few/summary.json"
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_what_the_machine_caused_is_probed_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Rights, a server that is away, a worker that was killed, memory: the next run finds the video good."""
+def test_videos_with_transient_failures_are_probed_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a permission error, a server outage, a killed worker or low memory, the next run accepts the video."""
     for name in ("a", "b"):
         _clip(tmp_path / f"videos/run/{name}.mp4", seconds=1.0 if name == "a" else 1.2)
     output = tmp_path / "manifest"
@@ -215,7 +215,7 @@ def test_what_the_machine_caused_is_probed_again(tmp_path: Path, monkeypatch: py
     assert Counter(row["status"] for row in rows.values()) == {"accepted": 2}
 
 
-def test_a_video_whose_disk_was_away_is_looked_for_again(tmp_path: Path) -> None:
+def test_a_video_on_an_unavailable_disk_is_searched_for_again(tmp_path: Path) -> None:
     for name in ("a", "b"):
         _clip(tmp_path / f"videos/run/{name}.mp4", seconds=1.0 if name == "a" else 1.2)
     video, disk = tmp_path / "videos/run/b.mp4", tmp_path / "disk"
@@ -229,7 +229,7 @@ def test_a_video_whose_disk_was_away_is_looked_for_again(tmp_path: Path) -> None
     assert videos_fingerprint([str(tmp_path / "videos")]) != before
 
 
-def test_a_worker_that_ends_and_a_file_without_rights_are_passing(tmp_path: Path) -> None:
+def test_worker_crashes_and_permission_errors_are_transient(tmp_path: Path) -> None:
     names = ["crash1", "exit1"]
     for _, probe in probe_each(names, 1, True, 5.0, hostile_probe):
         assert probe.transient and probe.problem.startswith("undecodable: ")
@@ -246,7 +246,7 @@ def test_a_worker_that_ends_and_a_file_without_rights_are_passing(tmp_path: Path
 
 
 @pytest.mark.slow
-def test_a_finite_limit_of_the_address_space_changes_nothing(tmp_path: Path) -> None:
+def test_an_address_space_limit_does_not_change_the_result(tmp_path: Path) -> None:
     videos = [_clip(tmp_path / f"{name}.mp4") for name in ("a", "b")]
     script = (
         "import sys; from pipeline_lib.video.probe_pool import probe_each\n"
@@ -260,11 +260,11 @@ def test_a_finite_limit_of_the_address_space_changes_nothing(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-def test_damage_of_every_kind_gives_one_digest_wherever_the_files_lie(tmp_path: Path) -> None:
+def test_the_digest_of_corrupt_files_does_not_depend_on_their_location(tmp_path: Path) -> None:
     one = tmp_path / "one/run"
     good = _clip(one / "good.mp4").read_bytes()
     table = good.index(b"stsz")
-    # The table of sizes claims 2^31 samples; its length, the box's and the image's are cut, flipped and zeroed.
+    # The sample size table claims 2^31 samples. Other variants truncate, flip or zero parts of the file.
     claims = bytearray(good)
     claims[table + 12 : table + 16] = (2**31).to_bytes(4, "big")
     (one / "claims.mp4").write_bytes(claims)

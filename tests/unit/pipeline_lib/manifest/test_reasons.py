@@ -1,4 +1,4 @@
-"""Every reason for which a video is not used, each on a real file."""
+"""Test every reason for rejecting a video on a real file."""
 
 import json
 import multiprocessing
@@ -57,7 +57,7 @@ def _make_files(folder: Path, media: Path) -> None:
     }
     for name, source in copies.items():
         shutil.copyfile(sample / f"{source}.mp4", folder / f"{name}.mp4")
-    # An intact index in front of an image track that is all zeros.
+    # An intact index is followed by a video track of zeros.
     good = folder / "good.mp4"
     _ffmpeg("-i", str(good), "-an", "-c", "copy", "-movflags", "+faststart", str(folder / "zeros.mp4"))
     content = bytearray((folder / "zeros.mp4").read_bytes())
@@ -66,7 +66,7 @@ def _make_files(folder: Path, media: Path) -> None:
     (folder / "zeros.mp4").write_bytes(content)
     _ffmpeg("-i", str(good), "-vf", "scale=40:20", "-an", str(folder / "small.mp4"))
     _ffmpeg("-i", str(good), "-frames:v", "1", "-f", "image2", "-c:v", "mjpeg", str(folder / "image.mp4"))
-    # A video of half a second and a few hundred kilobytes that takes a decoder minutes.
+    # This video lasts half a second and is a few hundred kilobytes, but takes minutes to decode.
     seed = folder / "seed.mp4"
     _ffmpeg("-f", "lavfi", "-i", "color=black:size=4096x4096:rate=50000", "-frames:v", "2", "-c:v", "mpeg4", str(seed))
     _ffmpeg("-stream_loop", "10000", "-i", str(seed), "-c", "copy", str(folder / "endless.mp4"))
@@ -106,11 +106,11 @@ def test_every_reason_is_found_on_a_real_file(media: Path, tmp_path: Path) -> No
         assert row["status"] == status, id
     expected = Counter(reason.partition(":")[0] for reason in REASONS.values() if reason)
     assert summary["reasons"] == dict(expected)
-    # The decoder that was still busy is gone, and so are the others.
+    # No decoder process is left, including the one that timed out.
     assert set(multiprocessing.active_children()) <= earlier_processes
     table = check_table(output)
     assert all(code in table for code in expected)
-    # What timed out is tried again by the next run, and nothing else.
+    # The next run retries only the video that timed out.
     dataset = dataset.model_copy(update={"probe_timeout_seconds": 1.0})
     build_manifest(ManifestSpec(name="mine", dataset=dataset), output, 2)
     assert json.loads((output / "summary.json.run.json").read_text())["figures"]["probed"] == 1

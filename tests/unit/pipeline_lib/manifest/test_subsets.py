@@ -1,4 +1,4 @@
-"""Parts of datasets: the manifest that a dataset of its own with the same filter has, and the shards of the whole."""
+"""Test dataset subsets, which have their own filtered manifest but reuse the parent dataset's shards."""
 
 from pathlib import Path
 from typing import Any
@@ -27,7 +27,9 @@ FILTERS: list[dict[str, Any]] = [
 
 @pytest.mark.media
 @pytest.mark.parametrize("filter", FILTERS)
-def test_a_part_has_the_manifest_of_a_data_set_of_its_own(media: Path, tmp_path: Path, filter: dict[str, Any]) -> None:
+def test_a_subset_has_the_same_manifest_as_a_separately_filtered_dataset(
+    media: Path, tmp_path: Path, filter: dict[str, Any]
+) -> None:
     sample = media / "kinetics_sample"
     settings: dict[str, Any] = {
         "format": "kinetics",
@@ -51,7 +53,7 @@ def test_a_part_has_the_manifest_of_a_data_set_of_its_own(media: Path, tmp_path:
         assert lists[0] == lists[1]
 
 
-def test_the_clips_of_a_part_lie_in_the_shards_of_the_whole(tmp_path: Path) -> None:
+def test_a_subset_reads_clips_from_the_parents_shards(tmp_path: Path) -> None:
     packed = make_packed_set(tmp_path)
     layout = packed.layout
     whole = build_index(layout, packed.name, "short36", "exact", packed.num_shards, 1, "train")
@@ -77,12 +79,12 @@ PROBLEMS: list[tuple[dict[str, Any], str]] = [
 
 
 @pytest.mark.parametrize(("section", "words"), PROBLEMS)
-def test_what_cannot_be_a_part_is_refused(planned: Any, section: dict[str, Any], words: str) -> None:
+def test_invalid_subsets_are_refused(planned: Any, section: dict[str, Any], words: str) -> None:
     with pytest.raises(UserError, match=words):
         planned({"datasets": {"mine": section}})
 
 
-def test_a_part_reads_the_frames_of_the_whole_or_its_own(planned: Any) -> None:
+def test_a_subset_uses_either_the_parents_frames_or_its_own(planned: Any) -> None:
     def folders(**section: Any) -> set[str]:
         plan = planned({"datasets": {"mini_kinetics200": section}})
         assert {plan.configuration.datasets[name].shards for name in ("kinetics400", "mini_kinetics200")} == {256}

@@ -1,4 +1,4 @@
-"""Classification metrics against scikit-learn's."""
+"""Test classification metrics against scikit-learn."""
 
 import tracemalloc
 
@@ -10,7 +10,7 @@ from pipeline_lib.metrics.classification import evaluate_predictions, mean_avera
 
 
 def multi_label(num_videos: int, num_classes: int) -> tuple[np.ndarray, np.ndarray]:
-    """Sample labels, of which the last class has none, and scores with many ties."""
+    """Sample labels with no positives for the last class, and scores with many ties."""
     generator = np.random.default_rng(0)
     labels = generator.random((num_videos, num_classes)) < 0.2
     labels[:, -1] = False

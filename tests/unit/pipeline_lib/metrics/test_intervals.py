@@ -1,4 +1,4 @@
-"""Intervals of metrics and differences where videos come in groups, and where splits share videos."""
+"""Test confidence intervals for grouped videos and for splits that share videos."""
 
 import numpy as np
 import pytest
@@ -16,7 +16,7 @@ from pipeline_lib.metrics.intervals import (
 
 
 def gained(gains: np.ndarray, sizes: np.ndarray | int, first: int = 0) -> Difference:
-    """The difference of one replicate each, in which all videos of group ``first + k`` gain ``gains[k]``."""
+    """Return the difference between two runs in which all videos of group ``first + k`` gain ``gains[k]``."""
     numbers = np.repeat(np.arange(len(gains)), sizes)
     groups = {f"{first + number}_{index}": f"{first + number}" for index, number in enumerate(numbers)}
     values = gains[numbers][None]
@@ -24,17 +24,17 @@ def gained(gains: np.ndarray, sizes: np.ndarray | int, first: int = 0) -> Differ
 
 
 @pytest.mark.parametrize("num_groups", [6, 40])
-def test_groups_of_equal_videos_have_students_interval_over_the_groups(num_groups: int) -> None:
+def test_groups_of_identical_videos_give_a_t_interval_over_groups(num_groups: int) -> None:
     gains = stats.norm.ppf((np.arange(num_groups) + 0.5) / num_groups)
     actual = gained(gains, 25)
     expected = stats.ttest_1samp(gains, 0).confidence_interval(0.95)
-    # The bootstrap of six groups alone is 30 % narrower.
+    # A plain bootstrap over six groups would be 30% narrower.
     assert (actual.low, actual.high) == pytest.approx(tuple(expected), rel=0.06)
     assert actual.over == "groups of videos only; fewer than 3 seeds"
 
 
 @pytest.mark.slow
-def test_a_large_group_weighs_as_many_videos_as_it_has() -> None:
+def test_groups_are_weighted_by_their_number_of_videos() -> None:
     random = np.random.default_rng(0)
     sizes = random.integers(1, 12, size=300)
     gains = random.normal(sizes / 4)
@@ -48,7 +48,7 @@ def test_a_large_group_weighs_as_many_videos_as_it_has() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("num_groups", "num_splits"), [(5, 1), (4, 4), (30, 1)])
-def test_equal_methods_are_seldom_told_apart_by_some_lucky_groups(num_groups: int, num_splits: int) -> None:
+def test_equal_methods_rarely_differ_significantly_with_grouped_videos(num_groups: int, num_splits: int) -> None:
     random = np.random.default_rng(0)
 
     def is_clear() -> bool:
@@ -61,27 +61,27 @@ def test_equal_methods_are_seldom_told_apart_by_some_lucky_groups(num_groups: in
     assert np.mean([is_clear() for _ in range(150)]) <= 0.1
 
 
-def test_splits_that_evaluate_the_same_videos_are_no_surer_than_one() -> None:
+def test_splits_with_the_same_videos_do_not_narrow_the_interval() -> None:
     gains = np.random.default_rng(0).normal(size=200)
     one = gained(gains, 3)
     widths = {
         shared: (both := Difference.of_splits([one, gained(gains, 3, 200 - shared)])).high - both.low
         for shared in (200, 100, 0)
     }
-    # The mean of two equal errors with the correlation r has (1 + r) / 2 of their variance.
+    # The mean of two errors with equal variance and correlation r has (1 + r) / 2 of that variance.
     expected = {shared: (one.high - one.low) * np.sqrt((1 + shared / 200) / 2) for shared in widths}
     assert widths == pytest.approx(expected, rel=0.01)
     few = gained(gains[:4], 3)
     assert Difference.of_splits([few, few]).low == pytest.approx(few.low)
 
 
-def test_a_split_of_few_groups_keeps_its_doubt_beside_one_of_many_videos() -> None:
+def test_a_split_with_few_groups_dominates_the_combined_interval() -> None:
     few, many = gained(np.array([-1.0, 0.0, 0.5, 2.0]), 10), gained(np.linspace(-0.01, 0.01, 500), 1, 4)
     both = Difference.of_splits([few, many])
     assert both.high - both.low == pytest.approx((few.high - few.low) / 2, rel=0.01)
 
 
-def test_videos_without_a_group_and_those_of_too_few_groups_are_drawn_alone() -> None:
+def test_videos_are_resampled_individually_without_enough_groups() -> None:
     ids = ["a", "b", "c", "d"]
     some = ResampledGroups.of(ids, {"a": "video", "c": "video", "unevaluated": "other"})
     assert (some.names, some.of_videos.tolist()) == (("video", "b", "d"), [0, 1, 0, 2])
@@ -97,7 +97,7 @@ def accuracy(correct: np.ndarray, groups: np.ndarray) -> Estimate:
 
 
 @pytest.mark.parametrize("num_groups", [4, 40])
-def test_copies_of_a_source_give_students_interval_over_the_sources(num_groups: int) -> None:
+def test_copies_of_a_source_give_a_t_interval_over_sources(num_groups: int) -> None:
     values = np.linspace(0.4, 0.6, num_groups)
     groups = np.repeat(np.arange(num_groups), 50)
     interval = accuracy(values[groups], groups).interval()
@@ -131,12 +131,12 @@ def significant_fraction(sizes: list[int], spread: float, gain: float, num_trial
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("sizes", "spread"), [([100] * 3, 0.2), ([20, 60, 220], 0.15), ([10] * 3, 0.0)])
-def test_equal_models_are_seldom_told_apart_by_three_groups(sizes: list[int], spread: float) -> None:
+def test_equal_models_rarely_differ_significantly_with_three_groups(sizes: list[int], spread: float) -> None:
     assert significant_fraction(sizes, spread, gain=0.0, num_trials=250) <= 0.08
 
 
 @pytest.mark.slow
-def test_a_true_gain_is_found() -> None:
+def test_a_true_gain_is_detected() -> None:
     assert significant_fraction([20] * 20, spread=0.05, gain=0.15, num_trials=30) >= 0.8
 
 
@@ -148,7 +148,7 @@ def test_the_bootstrap_over_few_groups_gets_bessels_correction() -> None:
     assert (difference.below, difference.above) == pytest.approx(np.array([1.05, 0.85]) * (4 / 3) ** 0.5)
 
 
-def test_draws_on_one_side_of_the_difference_add_no_margin_on_the_other() -> None:
+def test_one_sided_bootstrap_samples_add_no_margin_on_the_other_side() -> None:
     replicates = (np.array([0.6]), np.array([0.5]))
     assert Difference.of_replicates(*replicates, np.array([0.3, 0.4]), 8).low == pytest.approx(0.1)
     assert Difference.of_replicates(*replicates, np.array([-0.3, -0.4]), 8).high == pytest.approx(0.1)
@@ -160,6 +160,6 @@ def test_splits_combine_their_degrees_of_freedom_as_in_welchs_test():
     assert Difference.of_splits(splits).group_dof == pytest.approx(stats.ttest_ind(*samples, equal_var=False).df)
 
 
-def test_the_ends_of_an_interval_are_rounded_outward():
+def test_interval_bounds_are_rounded_outward():
     interval = Interval(0.2, 0.1239, 0.3211)
     assert (interval.format(), interval.format(signed=True)) == ("12.3 to 32.2", "+12.3 to +32.2")

@@ -1,4 +1,4 @@
-"""Pretrained backbones, against transformers' and timm's own preprocessing and forward passes."""
+"""Test pretrained backbones against the preprocessing and forward passes of transformers and timm."""
 
 from pathlib import Path
 
@@ -51,7 +51,7 @@ def test_each_family_gets_its_own_preprocessing_and_can_be_trained(family: str, 
 
 
 @pytest.mark.parametrize("family", [family for family in FAMILIES if family != "resnet"])
-def test_an_intermediate_endpoint_keeps_the_time_and_place_of_each_patch(family: str, tmp_path: Path) -> None:
+def test_an_intermediate_endpoint_keeps_the_time_and_position_of_each_patch(family: str, tmp_path: Path) -> None:
     model = create_model("hub", num_classes=3, backbone=tiny_backbone(family, tmp_path)).eval()
     clips = torch.zeros(2, 3, 4, SIDE, SIDE)
     clips[1, :, -1, :16, 16:] = 1
@@ -78,7 +78,7 @@ def test_timm_features_are_the_mean_over_frames() -> None:
     torch.testing.assert_close(embed("timm/resnet18.a1_in1k", frames)[0], expected, atol=1e-3, rtol=1e-3)
 
 
-def test_xclip_gives_the_video_features_of_its_authors() -> None:
+def test_xclip_matches_the_reference_video_features() -> None:
     from transformers import AutoImageProcessor, XCLIPModel
 
     folder, frames = fetch(DEFAULT_BACKBONE), noise(8, 224)
@@ -88,7 +88,7 @@ def test_xclip_gives_the_video_features_of_its_authors() -> None:
     torch.testing.assert_close(embed(DEFAULT_BACKBONE, frames)[0][-len(expected) :], expected, atol=1e-2, rtol=1e-3)
 
 
-def test_int8_layers_equal_onnxruntimes_own_quantization(tmp_path: Path) -> None:
+def test_int8_layers_match_onnxruntime_quantization(tmp_path: Path) -> None:
     import onnxruntime
     from onnxruntime.quantization import quantize_dynamic
 
@@ -103,7 +103,7 @@ def test_int8_layers_equal_onnxruntimes_own_quantization(tmp_path: Path) -> None
     torch.onnx.export(linear, (features,), input_names=["x"], verbose=False).save(tmp_path / "float.onnx")
     quantize_dynamic(tmp_path / "float.onnx", tmp_path / "reference.onnx", per_channel=True, reduce_range=True)
     torch.onnx.export(Int8Linear(linear).eval(), (features,), input_names=["x"]).save(tmp_path / "ours.onnx")
-    # The reference's weights reach 64, and ours 63.
+    # The reference's quantized weights go up to 64, and ours to 63.
     for name, tolerance in (("reference", 0.03), ("ours", 1e-6)):
         (expected,) = onnxruntime.InferenceSession(tmp_path / f"{name}.onnx").run(None, {"x": features.numpy()})
         np.testing.assert_allclose(output, expected, atol=tolerance)

@@ -1,4 +1,4 @@
-"""Files from elsewhere: read without running anything in them, or refused in one message."""
+"""Test that external checkpoints are read without executing code, or are refused with a clear error."""
 
 import io
 import pickle
@@ -16,7 +16,7 @@ from pipeline_lib.utils.errors import UserError
 
 
 class Malicious:
-    """What a pickle with code in it looks like."""
+    """An object whose pickle executes code."""
 
     def __reduce__(self) -> tuple[Any, tuple[str]]:
         return (eval, ("open('/tmp/pipeline_lib_was_here', 'w')",))
@@ -63,7 +63,7 @@ def object_array() -> bytes:
         pytest.param((100).to_bytes(8, "little") + b'{"a": 1', id="truncated safetensors"),
     ],
 )
-def test_what_is_no_checkpoint_is_refused(content: bytes, tmp_path: Path) -> None:
+def test_a_file_that_is_not_a_checkpoint_is_refused(content: bytes, tmp_path: Path) -> None:
     mark = Path("/tmp/pipeline_lib_was_here")
     mark.unlink(missing_ok=True)
     (tmp_path / "file.pth").write_bytes(content)
@@ -72,7 +72,7 @@ def test_what_is_no_checkpoint_is_refused(content: bytes, tmp_path: Path) -> Non
     assert not mark.exists()
 
 
-def test_tensorflows_old_files_are_answered_with_the_way_to_npz(tmp_path: Path) -> None:
+def test_old_tensorflow_files_get_instructions_for_converting_to_npz(tmp_path: Path) -> None:
     (tmp_path / "model.ckpt").write_bytes(b"anything")
     with pytest.raises(UserError, match=r"numpy\.savez"):
         read_checkpoint(tmp_path / "model.ckpt")
@@ -80,31 +80,31 @@ def test_tensorflows_old_files_are_answered_with_the_way_to_npz(tmp_path: Path) 
         read_checkpoint(tmp_path / "absent.pth")
 
 
-def test_torchs_older_files_are_read(tmp_path: Path) -> None:
+def test_legacy_torch_files_are_read(tmp_path: Path) -> None:
     (tmp_path / "old.pth").write_bytes(saved({"w": torch.arange(3.0)}, _use_new_zipfile_serialization=False))
     assert read_checkpoint(tmp_path / "old.pth")["w"].tolist() == [0, 1, 2]
 
 
-def test_names_of_a_data_parallel_module_are_those_of_the_module_inside(tmp_path: Path) -> None:
+def test_the_data_parallel_prefix_is_stripped(tmp_path: Path) -> None:
     wrapped = nn.DataParallel(nn.Linear(2, 3))
     (tmp_path / "w.pth").write_bytes(saved({"state_dict": wrapped.state_dict()}))
     assert sorted(read_checkpoint(tmp_path / "w.pth")) == ["bias", "weight"]
 
 
 @pytest.mark.parametrize("wrappers", ["model.", "_orig_mod.", "model._orig_mod.", "module.model."])
-def test_names_of_lightning_and_compiled_modules_are_those_of_the_network_inside(wrappers: str, tmp_path: Path) -> None:
+def test_lightning_and_torch_compile_prefixes_are_stripped(wrappers: str, tmp_path: Path) -> None:
     state = {f"{wrappers}{name}": tensor for name, tensor in nn.Linear(2, 3).state_dict().items()}
     (tmp_path / "last.ckpt").write_bytes(saved({"epoch": 3, "state_dict": state}))
     assert sorted(read_checkpoint(tmp_path / "last.ckpt")) == ["bias", "weight"]
 
 
-def test_a_whole_module_is_answered_with_the_way_to_its_tensors(tmp_path: Path) -> None:
+def test_a_pickled_module_gets_instructions_for_saving_its_state_dict(tmp_path: Path) -> None:
     (tmp_path / "mine.pth").write_bytes(saved(nn.Linear(1, 1)))
     with pytest.raises(UserError, match=r"torch\.nn\.modules\.linear\.Linear.*state_dict"):
         read_checkpoint(tmp_path / "mine.pth")
 
 
-def test_a_cut_download_is_noticed_by_its_name(tmp_path: Path) -> None:
+def test_a_truncated_download_is_detected_by_the_hash_in_its_name(tmp_path: Path) -> None:
     (tmp_path / "s3d-d76dad2f.pth").write_bytes(b"half")
     with pytest.raises(UserError, match="d76dad2f"):
         check_digest(tmp_path / "s3d-d76dad2f.pth")

@@ -1,4 +1,4 @@
-"""Parameters and MACs against the papers' and torchvision's."""
+"""Test parameter and MAC counts against the papers and torchvision."""
 
 import json
 
@@ -19,7 +19,7 @@ def test_the_paper_counted_i3d_without_its_second_branch() -> None:
 
 
 @pytest.mark.slow
-def test_torchvisions_counts() -> None:
+def test_counts_match_torchvision() -> None:
     for name, frames, side, parameters, gmacs in (
         ("torchvision/s3d", 16, 224, 8_320_048, 17.979),
         ("torchvision/r3d_18", 16, 112, 33_371_472, 40.697),
@@ -32,7 +32,7 @@ def test_torchvisions_counts() -> None:
 
 
 @pytest.mark.slow
-def test_table_2_of_r2plus1d() -> None:
+def test_counts_match_table_2_of_r2plus1d() -> None:
     table = [row for row in rows() if row.source == "R(2+1)D, Table 2"]
     assert len(table) == 12
     for row in table:
@@ -52,7 +52,7 @@ def test_factorized_pairs_have_about_as_many_weights_as_3d(name: str) -> None:
 
 @pytest.mark.parametrize("depth", [18, 34])
 def test_each_pair_of_r2plus1d_has_its_own_width(depth: int) -> None:
-    """VMZ's add_conv, written anew: M of each convolution from its own channels."""
+    """Reimplement VMZ's add_conv, which computes M for each convolution from that convolution's channels."""
 
     def pair(inside: int, out: int) -> int:
         middle = 27 * inside * out // (9 * inside + 3 * out)
@@ -61,7 +61,7 @@ def test_each_pair_of_r2plus1d_has_its_own_width(depth: int) -> None:
     expected, channels = 3 * 45 * 49 + 45 * 64 * 3 + 512 * 400, 64
     for width, blocks in zip((64, 128, 256, 512), {18: (2, 2, 2, 2), 34: (3, 4, 6, 3)}[depth], strict=True):
         expected += pair(channels, width) + (2 * blocks - 1) * pair(width, width)
-        # The shortcut's projection.
+        # This is the projection shortcut.
         expected += channels * width if channels != width else 0
         channels = width
     assert count(f"r2plus1d_{depth}", 8, 112, counting="weights").parameters == expected
@@ -69,7 +69,7 @@ def test_each_pair_of_r2plus1d_has_its_own_width(depth: int) -> None:
 
 
 @pytest.mark.slow
-def test_every_network_of_the_papers_tables_stands_beside_its_figure() -> None:
+def test_every_network_in_the_papers_tables_is_listed_with_its_reported_count() -> None:
     actual = {(row.name, tuple(row.options)): row for row in rows() if row.source.startswith("S3D-G")}
     assert {name for name, options in actual if not options} == {
         *("i3d", "s3d_paper", "s3d_slim", "s3dg_paper", "s3dg_slim", "fast_s3d")
@@ -83,10 +83,10 @@ def test_every_network_of_the_papers_tables_stands_beside_its_figure() -> None:
 
 @pytest.mark.slow
 def test_gating_never_makes_a_network_cheaper() -> None:
-    """Table 2 has S3D-G above S3D in parameters and in MACs."""
+    """In Table 2, S3D-G has more parameters and MACs than S3D."""
     plain, gated = count("s3d_paper", 64, 224), count("s3dg_paper", 64, 224)
     assert gated.parameters > plain.parameters and gated.gmacs > plain.gmacs
-    # A gate of C channels has C² + C numbers.
+    # A gate over C channels has C² + C parameters.
     widths = [64, 192]
     for name in MIXED.values():
         widths += [name[0], name[2], name[4], name[5]]
@@ -94,7 +94,7 @@ def test_gating_never_makes_a_network_cheaper() -> None:
 
 
 @pytest.mark.slow
-def test_gating_costs_next_to_nothing() -> None:
+def test_gating_adds_negligible_cost() -> None:
     assert count("s3dg_slim", 64, 224).gmacs - count("s3d_slim", 64, 224).gmacs < 0.01
     assert count("s3dg_slim", 64, 224).parameters - count("s3d_slim", 64, 224).parameters == pytest.approx(
         1.22e6, rel=0.01
@@ -117,7 +117,7 @@ def test_the_table_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["list", "models", "nonsense"]) == 2
 
 
-def test_a_new_network_is_counted_on_the_only_clips_that_it_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_network_is_counted_at_its_required_clip_size(monkeypatch: pytest.MonkeyPatch) -> None:
     options = {"depths": [1, 1], "width": 8, "num_frames": 4, "side": 32}
     monkeypatch.setitem(NETWORKS, "new", ModelEntry(MVIT, MViTOptions, options))
     assert describe(next(row for row in rows() if row.name == "new"))["input"] == "3×4×32×32"

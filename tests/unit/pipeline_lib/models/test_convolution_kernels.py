@@ -1,7 +1,7 @@
-"""The CPU's float32 convolutions against float64, for which torch does not use oneDNN.
+"""Test float32 CPU convolutions against float64, for which torch does not use oneDNN.
 
-oneDNN chooses a kernel by instruction set and shape, and some of them give wrong gradients or corrupt the heap. It
-reads its instruction set once, so each check has its own process. ``.ci/run`` restricts the whole suite to AVX2.
+oneDNN selects kernels by instruction set and shape, and some kernels give wrong gradients or corrupt the heap. It reads
+the instruction set only once, so each check runs in its own process. ``.ci/run`` restricts the whole suite to AVX2.
 """
 
 import copy

@@ -1,4 +1,4 @@
-"""Flow decoders: shapes, no temporal reach, learnability, and the polar representation."""
+"""Test flow decoders: output shapes, independence between frames, learnability and the polar representation."""
 
 import pytest
 import torch
@@ -35,13 +35,13 @@ def network(name: str = "s3dg_slim") -> VideoNetwork:
         ("torchvision/swin3d_t", "features.1"),
     ],
 )
-def test_decoders_attach_anywhere(kind: str, name: str, endpoint: str) -> None:
+def test_decoders_attach_to_any_endpoint(kind: str, name: str, endpoint: str) -> None:
     predictor = FlowModule(network(name), FlowRegression(endpoint=endpoint, decoder=kind), 1.0)  # type: ignore[arg-type]
     outputs = predictor(torch.randn(2, 3, 8, 32, 32), ())
     assert outputs[PREDICTION].shape == (2, 3, *outputs[endpoint].shape[2:])
 
 
-def test_channels_of_the_decoders_are_the_papers() -> None:
+def test_decoder_channels_match_the_paper() -> None:
     pwc = FlowDecoder("pwc", 192)
     assert [layer.out_channels for layer in (*pwc.hidden, pwc.output)] == [128, 128, 96, 64, 32, 3]
     assert [layer.in_channels for layer in (*pwc.hidden, pwc.output)] == [192, 320, 448, 544, 608, 640]
@@ -52,7 +52,7 @@ def test_channels_of_the_decoders_are_the_papers() -> None:
 
 
 @pytest.mark.parametrize("kind", ["simple", "spatial", "pwc"])
-def test_no_decoder_looks_at_other_frames(kind: str) -> None:
+def test_decoders_do_not_mix_frames(kind: str) -> None:
     decoder = FlowDecoder(kind, 6)  # type: ignore[arg-type]
     features = torch.randn(1, 6, 5, 8, 8)
     other = features.clone()
@@ -62,7 +62,7 @@ def test_no_decoder_looks_at_other_frames(kind: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_decoder_learns_flow_that_its_features_hold() -> None:
+def test_a_decoder_learns_flow_that_is_encoded_in_its_features() -> None:
     torch.manual_seed(0)
     flow = torch.randn(4, 2, 2, 6, 6)
     target = flow_to_polar(flow)
@@ -87,7 +87,7 @@ def test_polar_flow_is_invertible(u: float, v: float) -> None:
     assert torch.allclose(polar_to_flow(polar), flow, atol=1e-9)
 
 
-def test_polar_parts_are_sine_and_cosine() -> None:
+def test_polar_channels_are_sine_and_cosine() -> None:
     polar = flow_to_polar(torch.tensor([0.0, 2.0]).view(1, 2, 1, 1, 1)).flatten()
     assert polar.tolist() == [2.0, 1.0, 0.0]
     assert flow_to_polar(torch.zeros(1, 2, 1, 1, 1)).flatten().tolist() == [0.0, 0.0, 0.0]

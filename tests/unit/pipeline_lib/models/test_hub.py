@@ -1,4 +1,4 @@
-"""Pinning, completing and verifying pretrained models, against real folders, a real proxy and the real Hub."""
+"""Test pinning, downloading and verifying pretrained models with real folders, a real proxy and the real Hub."""
 
 import json
 import os
@@ -38,12 +38,12 @@ def empty_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
 
 
-def test_a_copy_passes_for_the_original_and_other_weights_do_not(folder: Path, tmp_path: Path) -> None:
+def test_a_copy_matches_the_pin_and_different_weights_do_not(folder: Path, tmp_path: Path) -> None:
     digest = hub.weights_digest(folder)
     copy = shutil.copytree(folder, tmp_path / "copy")
     (copy / "tokenizer.json").write_text("{}")
     assert hub.fetch(str(copy), digest) == copy
-    # The same size and modification time.
+    # Keep the size and modification time the same.
     status = (folder / hub.WEIGHTS).stat()
     save_file({"weight": np.ones(100, np.float32)}, folder / hub.WEIGHTS)
     os.utime(folder / hub.WEIGHTS, ns=(status.st_atime_ns, status.st_mtime_ns))
@@ -78,7 +78,7 @@ def test_every_shard_of_the_weights_is_needed(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["/models/moved", "./moved", "moved"])
-def test_a_moved_folder_is_not_looked_for_on_the_hub(name: str) -> None:
+def test_a_moved_folder_is_not_looked_up_on_the_hub(name: str) -> None:
     with pytest.raises(UserError, match="moved") as error:
         hub.fetch(name)
     assert "hf download" not in str(error.value)
@@ -109,7 +109,7 @@ class RefusingProxy(BaseHTTPRequestHandler):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("proxy", ["http://127.0.0.1:{}", "socks5://127.0.0.1:9", "gopher://127.0.0.1:9"])
-def test_a_proxy_that_does_not_work_is_a_user_error(proxy: str, tmp_path: Path) -> None:
+def test_a_broken_proxy_is_a_user_error(proxy: str, tmp_path: Path) -> None:
     # The Hub's client reads the proxy once per process.
     script = f"from pipeline_lib.models.pretrained import hub; hub.pin({MODEL!r})"
     with HTTPServer(("127.0.0.1", 0), RefusingProxy) as server:

@@ -1,4 +1,4 @@
-"""Image networks as starts: one file of each, inflated over time for every network and modality."""
+"""Test the inflation of 2D image networks into initial weights for every video network and modality."""
 
 import copy
 import functools
@@ -37,14 +37,14 @@ def randomized(network: nn.Module) -> nn.Module:
 
 
 def image_network(source: str) -> nn.Module:
-    """torchvision's image network of a source, with random weights and statistics."""
+    """Build the torchvision image network for a source, with random weights and BatchNorm statistics."""
     torch.manual_seed(0)
     more = {"init_weights": False} if source == "googlenet" else {}
     network: nn.Module = getattr(torchvision.models, source)(weights=None, num_classes=5, **more)
     if source == "googlenet":
         for module in network.modules():
             if isinstance(module, nn.Conv2d):
-                # He's initial weights, so that features neither vanish nor explode over 22 layers.
+                # Use He initialization, so that activations neither vanish nor explode over 22 layers.
                 nn.init.kaiming_normal_(module.weight, mode="fan_in", nonlinearity="relu")
     return randomized(network)
 
@@ -54,7 +54,7 @@ Imported = Callable[[str], tuple[nn.Module, Path]]
 
 @pytest.fixture(scope="module")
 def imported(tmp_path_factory: pytest.TempPathFactory) -> Imported:
-    """A function: an image network and the file that its import makes, each once."""
+    """Return a cached function that builds an image network and imports its weights."""
     folder = tmp_path_factory.mktemp("imported")
 
     @functools.cache
@@ -78,7 +78,7 @@ def googlenet(imported: Imported) -> tuple[nn.Module, Path]:
     return imported("googlenet")
 
 
-def test_an_import_of_an_image_network_is_one_file_of_its_2d_form(googlenet: tuple[nn.Module, Path]) -> None:
+def test_importing_an_image_network_writes_one_2d_weights_file(googlenet: tuple[nn.Module, Path]) -> None:
     tensors, metadata = load_weights(googlenet[1])
     assert metadata["config"]["two_dimensional"] is True
     assert metadata["config"]["model"] == {"name": "i2d", "options": {"norm_scale": True}}
@@ -90,7 +90,7 @@ def test_an_import_of_an_image_network_is_one_file_of_its_2d_form(googlenet: tup
 
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["torchvision/googlenet", "torchvision/resnet18"])
-def test_an_image_network_is_imported_for_no_network_and_no_modality(
+def test_an_imported_image_network_is_not_tied_to_a_network_or_modality(
     source: str, imported: Imported, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     torch.save(imported(source.rpartition("/")[2])[0].state_dict(), tmp_path / "image.pth")
@@ -112,19 +112,19 @@ CAPTURED = {"Conv2d_2c_3x3": "conv3", "Mixed_3c": "inception3b", "Mixed_4f": "in
         ("fast_s3d", {}, None),
         ("s3d_paper", {}, None),
         ("s3dg_paper", {"gates": "none"}, None),
-        # Full kernels see zeros beyond the clip's ends, and pooling carries that inwards from layer to layer.
+        # Full kernels see zero padding at the clip's ends, and pooling spreads that inward with each layer.
         ("s3d_slim", {}, (3, 5, 8)),
         ("i3d", {}, (3, 5, 8)),
     ],
 )
-def test_an_inflated_inception_is_the_image_network_on_a_still_clip(
+def test_an_inflated_inception_matches_the_image_network_on_a_static_clip(
     name: str, options: dict[str, Any], edge: tuple[int, ...] | None, googlenet: tuple[nn.Module, Path]
 ) -> None:
     theirs, path = copy.deepcopy(googlenet[0]).double(), googlenet[1]
     ours, fresh = started(name, path, norm_scale=True, **options)
     ours = ours.double()
     assert all(tensor.startswith("head.") for tensor in fresh)
-    # 63 pixels: TensorFlow's padding and the image network's agree.
+    # At 63 pixels, TensorFlow's padding equals the image network's.
     image = torch.randn(1, 3, 63, 63, dtype=torch.float64)
     features: dict[str, Tensor] = {}
     for ours_name, theirs_name in CAPTURED.items():
@@ -144,7 +144,7 @@ def test_an_inflated_inception_is_the_image_network_on_a_still_clip(
 
 
 @pytest.mark.slow
-def test_an_inflated_resnet_is_the_image_network_on_every_frame(imported: Imported) -> None:
+def test_an_inflated_resnet_matches_the_image_network_on_every_frame(imported: Imported) -> None:
     theirs, path = imported("resnet50")
     theirs = copy.deepcopy(theirs).double()
     ours, fresh = started("slow_r50", path, temporal_kernels=[1, 1, 1, 1])
@@ -155,7 +155,7 @@ def test_an_inflated_resnet_is_the_image_network_on_every_frame(imported: Import
     with torch.no_grad():
         expected = theirs((image - mean) / std)
         actual = ours.double()((image * 2 - 1).unsqueeze(2).expand(-1, -1, 3, -1, -1))
-    # The constants of the normalization are stored in float32.
+    # The normalization constants are stored in float32.
     assert torch.allclose(actual, expected, rtol=1e-5, atol=1e-5 * float(expected.abs().max()))
 
 
@@ -178,7 +178,7 @@ def test_an_inflated_resnet_is_the_image_network_on_every_frame(imported: Import
     ],
 )
 @pytest.mark.parametrize("in_channels", [3, 2])
-def test_one_file_starts_every_network_of_the_family_for_rgb_and_flow(
+def test_one_file_initializes_every_network_of_the_family_for_rgb_and_flow(
     source: str, name: str, options: dict[str, Any], in_channels: int, imported: Imported
 ) -> None:
     theirs, path = imported(source)
@@ -188,7 +188,7 @@ def test_one_file_starts_every_network_of_the_family_for_rgb_and_flow(
     kernel = next(p for p in theirs.parameters() if p.dim() == 4).detach()
     stem = next(t for t in state.values() if t.dim() == 5)
     if in_channels == 2:
-        # TSN's cross-modality start: the mean over the colors for u and for v.
+        # TSN's cross-modality initialization uses the mean over the color channels for both u and v.
         kernel = kernel.mean(1, keepdim=True).expand(-1, 2, -1, -1)
         assert torch.equal(state["input_scale"], torch.ones(2)) and torch.equal(state["input_shift"], torch.zeros(2))
     rows = min(len(stem), len(kernel))
@@ -196,8 +196,8 @@ def test_one_file_starts_every_network_of_the_family_for_rgb_and_flow(
 
 
 @pytest.mark.parametrize("in_channels", [3, 2])
-def test_frames_that_are_channels_get_the_images_filter_each(in_channels: int, imported: Imported) -> None:
-    """R2D on a still clip: its first layer gives what the image network's gives."""
+def test_frames_stacked_as_channels_each_get_the_image_filter(in_channels: int, imported: Imported) -> None:
+    """On a static clip, R2D's first layer gives the same output as the image network's."""
     theirs, path = imported("resnet18")
     ours, _ = started("r2d_18", path, in_channels)
     image = torch.randn(1, in_channels, 32, 32)
@@ -213,7 +213,7 @@ def test_frames_that_are_channels_get_the_images_filter_each(in_channels: int, i
 
 
 @pytest.mark.slow
-def test_gates_of_a_started_network_follow_the_seed_of_its_training(googlenet: tuple[nn.Module, Path]) -> None:
+def test_gates_of_an_inflated_network_are_initialized_from_the_training_seed(googlenet: tuple[nn.Module, Path]) -> None:
     first, second = (started("s3dg_slim", googlenet[1], norm_scale=True) for _ in range(2))
     assert any(".gate." in name for name in first[1])
     for name, tensor in first[0].state_dict().items():
@@ -229,7 +229,7 @@ def test_gates_of_a_started_network_follow_the_seed_of_its_training(googlenet: t
         ("r3d_18", {}, "family"),
     ],
 )
-def test_an_image_network_that_does_not_fit_is_refused(
+def test_an_incompatible_image_network_is_refused(
     name: str, options: dict[str, Any], words: str, googlenet: tuple[nn.Module, Path]
 ) -> None:
     with pytest.raises(UserError, match=f"^init_from: .*{words}"):
@@ -237,7 +237,7 @@ def test_an_image_network_that_does_not_fit_is_refused(
 
 
 @pytest.mark.slow
-def test_slims_inception_has_no_scale_and_starts_a_network_without(tmp_path: Path) -> None:
+def test_slim_inception_initializes_only_networks_without_batch_norm_scale(tmp_path: Path) -> None:
     torch.manual_seed(0)
     expected = {key: torch.randn_like(tensor) for key, tensor in weights_of(built("i2d")).items()}
     # The 2D file has kernels (H, W, in, out).
@@ -260,8 +260,8 @@ def test_slims_inception_has_no_scale_and_starts_a_network_without(tmp_path: Pat
 
 @pytest.mark.slow
 @pytest.mark.media
-def test_public_weights_see_in_a_still_video_what_timm_sees_in_its_image(media: Path, tmp_path: Path) -> None:
-    """Real weights of ImageNet, fetched, inflated, and compared with timm's own network on a frame of a real video."""
+def test_inflated_imagenet_weights_match_timm_on_a_static_video(media: Path, tmp_path: Path) -> None:
+    """Download and inflate real ImageNet weights, and compare them with timm's network on a real video frame."""
     assert main(["weights", "import", "timm/resnet18", "--root", str(tmp_path)]) == 0
     ours, _ = started("modist_r18", Layout(tmp_path).imported("timm/resnet18"))
     theirs = timm.create_model("resnet18.a1_in1k", pretrained=True).eval()
@@ -271,9 +271,9 @@ def test_public_weights_see_in_a_still_video_what_timm_sees_in_its_image(media: 
     mean, std = (torch.tensor(values).view(3, 1, 1) for values in IMAGENET)
     with torch.no_grad():
         maps = theirs.forward_features((pixels - mean) / std)
-        # Equal frames, so many that in their middle no temporal kernel meets the padding.
+        # Repeat the frame often enough that no temporal kernel reaches the padding from the middle of the clip.
         actual = ours.forward_features((2 * pixels - 1)[:, :, None].repeat(1, 1, 24, 1, 1), ["res5"])["res5"]
         classes = theirs.forward_head(maps).softmax(1)
     torch.testing.assert_close(actual[:, :, actual.shape[2] // 2], maps, rtol=1e-3, atol=1e-3)
-    # ImageNet's croquet ball: it has no golfer, and these are weights that have learned something.
+    # The top class is "croquet ball" (ImageNet has no golfer), which shows that the weights are trained.
     assert classes.argmax() == 522

@@ -1,4 +1,4 @@
-"""Single layers against closed forms: gates, normalization, attention, padding, folded convolutions."""
+"""Test individual layers against closed forms: gates, normalization, attention, padding and folded convolutions."""
 
 from typing import Any
 
@@ -24,7 +24,7 @@ def test_temporal_convolutions_start_as_the_identity() -> None:
     assert torch.allclose(temporal(x), x)
 
 
-def test_a_random_temporal_start_mixes_frames_and_keeps_their_size() -> None:
+def test_random_temporal_init_mixes_frames_and_preserves_the_variance() -> None:
     torch.manual_seed(0)
     network = small("s3dg_slim", temporal_init="random")
     temporal = network.stages["Mixed_3b"].Branch_1.Conv2d_0b_3x3.temporal  # type: ignore[union-attr]
@@ -33,22 +33,23 @@ def test_a_random_temporal_start_mixes_frames_and_keeps_their_size() -> None:
     answer = temporal.conv(x)
     assert answer[:, :, 1:4].abs().amin((0, 1, 3, 4)).gt(0).all()
     assert answer[:, :, [0, 4]].abs().max() == 0
-    # He et al. 2015: the variance of a weight is 2 over the number of inputs that it is summed with.
+    # He et al. 2015: the variance of a weight is 2 / fan-in.
     assert 1.5 < temporal.conv.weight.var() * temporal.conv.weight[0].numel() < 2.5
 
 
 @pytest.mark.parametrize("name", ["s3dg_slim", "i3d"])
-def test_a_stem_of_differences_sees_what_moves_and_no_still_background(name: str) -> None:
+def test_a_difference_stem_responds_to_motion_and_not_to_a_static_background(name: str) -> None:
     torch.manual_seed(0)
     stem = small(name, stem_init="differences").stages["Conv2d_1a_7x7"].spatial.conv  # type: ignore[union-attr]
     background, moving = torch.rand(1, 3, 1, 16, 16), torch.rand(1, 3, 8, 16, 16)
     assert torch.allclose(stem(moving + background), stem(moving), atol=1e-4)
-    # 147 weights of σ 1, cut at 2σ (× 0.88), on differences of variance 1/6; the border sees fewer pixels.
+    # 147 weights with σ = 1, truncated at 2σ (× 0.88), act on differences of variance 1/6. The border sees fewer
+    # pixels.
     assert stem(moving)[..., 1:-2, 1:-2].std().item() == pytest.approx(0.88 * (147 / 6) ** 0.5, rel=0.1)
 
 
 @pytest.mark.parametrize(("width", "kernel"), [(16, 3), (64, 5)])
-def test_a_resnets_stem_of_differences_is_as_strong_at_every_width(width: int, kernel: int) -> None:
+def test_a_resnet_difference_stem_has_the_same_scale_at_every_width(width: int, kernel: int) -> None:
     torch.manual_seed(0)
     stem = small("modist_r18", stem_init="differences", width=width, stem_kernel=kernel).stages["conv1"].conv
     assert isinstance(stem, PaddedConv3d)
@@ -60,12 +61,12 @@ def test_a_resnets_stem_of_differences_is_as_strong_at_every_width(width: int, k
 @pytest.mark.parametrize(
     ("name", "options"), [("i2d", {}), ("s3dg_paper", {}), ("s3dg_slim", {"stem_kernel": 1}), ("slow_r50", {})]
 )
-def test_a_stem_that_convolves_single_frames_cannot_start_as_differences(name: str, options: dict[str, int]) -> None:
+def test_a_2d_stem_cannot_be_initialized_as_differences(name: str, options: dict[str, int]) -> None:
     with pytest.raises(UserError, match="convolution"):
         small(name, stem_init="differences", **options)
 
 
-def test_gates_scale_each_channel_by_one_number() -> None:
+def test_gates_scale_each_channel_by_a_scalar() -> None:
     layer = small("s3dg_slim").stages["Conv2d_2c_3x3"]
     gate = layer.gate
     torch.nn.init.normal_(gate.conv.weight)
@@ -86,7 +87,7 @@ def test_gates_average_over_space_time_or_both(pooling: str, axes: tuple[int, ..
 
 
 def gated_layers(name: str, **options: Any) -> set[str]:
-    """The layers, pools and blocks that a gate ends."""
+    """List the layers, pooling layers and blocks that end in a gate."""
     with torch.device("meta"):
         network = built(name, **options)
     return {
@@ -106,11 +107,11 @@ def test_the_papers_gates_follow_every_temporal_convolution() -> None:
     assert len(separable) == 2 + 4 * 9
     assert gated_layers("s3dg_paper") == separable
     assert all(module.conv.bias is not None for module in network.modules() if isinstance(module, SelfGate))
-    # Where time is left out, there is no temporal convolution to gate.
+    # Layers without a temporal convolution have no gate.
     assert len(gated_layers("s3dg_paper", first_temporal_layer=9)) == 4 * 2
 
 
-def test_the_released_gates_stand_at_the_end_of_every_branch_without_bias() -> None:
+def test_the_released_gates_end_every_branch_and_have_no_bias() -> None:
     actual = gated_layers("s3dg_slim")
     assert len(actual) == 1 + 4 * 9 and "Conv2d_2c_3x3" in actual and "Conv2d_1a_7x7" not in actual
     with torch.device("meta"):
@@ -118,7 +119,7 @@ def test_the_released_gates_stand_at_the_end_of_every_branch_without_bias() -> N
     assert all(module.conv.bias is None for module in network.modules() if isinstance(module, SelfGate))
 
 
-def test_gates_may_stand_after_whole_blocks() -> None:
+def test_gates_can_follow_whole_blocks() -> None:
     actual = gated_layers("s3d_paper", gates="blocks")
     assert actual == {"Conv2d_2c_3x3", *MIXED}
     network = small("s3d_paper", gates="blocks").eval()
@@ -142,7 +143,7 @@ def test_a_separable_stem_is_a_spatial_and_a_temporal_convolution() -> None:
 
 @pytest.mark.parametrize("k", slow_except(range(11), [4]))
 @pytest.mark.parametrize("side", ["top", "bottom"])
-def test_both_families_of_figure_4_have_temporal_windows_of_one_length(side: str, k: int) -> None:
+def test_both_families_of_figure_4_have_the_same_temporal_kernel_sizes(side: str, k: int) -> None:
     with torch.device("meta"):
         networks = [built(f"{side}_heavy_{kind}_k{k}") for kind in ("i3d", "s3d")]
     spans = []
@@ -174,7 +175,7 @@ def test_normalization_without_scale_has_no_weight_to_train() -> None:
     assert norm.momentum == 0.1
 
 
-def test_a_non_local_block_starts_as_the_identity_and_sees_everything() -> None:
+def test_a_non_local_block_starts_as_the_identity_and_has_a_global_receptive_field() -> None:
     block = small("nl_s3dg").stages["NonLocal_5b"]
     x = torch.randn(1, block.theta.in_channels, 2, 3, 3)
     assert torch.equal(block(x), x)
@@ -235,7 +236,7 @@ def test_the_padding_of_ported_weights_matters() -> None:
         assert symmetric(x)[0, 0, 0, 0, 0] == 3 * 7 + 3
 
 
-def test_odd_strides_and_short_clips_agree_with_explicit_padding() -> None:
+def test_odd_strides_and_short_clips_match_explicit_padding() -> None:
     x = torch.randn(1, 2, 5, 9, 8)
     for kernel, stride in (((3, 3, 3), (2, 2, 2)), ((2, 2, 2), (2, 2, 2)), ((1, 3, 3), (1, 2, 2))):
         pads = [same_padding(n, k, s) for n, k, s in zip(x.shape[2:], kernel, stride, strict=True)]
@@ -257,7 +258,7 @@ def test_odd_strides_and_short_clips_agree_with_explicit_padding() -> None:
     ],
 )
 @pytest.mark.parametrize("layout", [torch.contiguous_format, torch.channels_last_3d])
-def test_folded_convolutions_are_the_3d_convolution(
+def test_folded_convolutions_match_conv3d(
     kernel: tuple[int, int, int], stride: tuple[int, int, int], padding: str, layout: torch.memory_format
 ) -> None:
     convolution = PaddedConv3d(4, 6, kernel, stride, bias=True, padding=padding)  # type: ignore[arg-type]
@@ -285,12 +286,12 @@ def test_folded_convolutions_are_the_3d_convolution(
 )
 @example(kernel=7, side=1, stride=2, num_frames=6, seed=0)
 @example(kernel=7, side=7, stride=2, num_frames=6, seed=0)
-def test_gradients_over_few_frames_are_those_in_double_precision(
+def test_gradients_on_short_clips_match_float64(
     kernel: int, side: int, stride: int, num_frames: int, seed: int
 ) -> None:
-    """Also where a tap of the kernel meets no frame.
+    """This includes clips so short that a kernel tap overlaps no frame.
 
-    In float32 ``conv3d`` is no reference: on some processors oneDNN gets the two examples wrong.
+    ``conv3d`` in float32 is not a valid reference, because oneDNN gets the two examples wrong on some CPUs.
     """
     torch.manual_seed(seed)
     convolution = PaddedConv3d(3, 4, (kernel, side, side), (stride, 1, 1), bias=True)

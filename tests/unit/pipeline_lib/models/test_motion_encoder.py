@@ -1,4 +1,4 @@
-"""The shipped motion encoder, its targets and its Fisher vectors."""
+"""Test the shipped motion encoder, its training targets and its Fisher vectors."""
 
 from pathlib import Path
 
@@ -24,7 +24,7 @@ def features() -> MotionFeatures:
 
 
 def moving_square(right: int, down: int, contrast: float = 1.0, seed: int = 0) -> torch.Tensor:
-    """Return 16 pairs in which a square moves over a still background, with a texture unlike the training's."""
+    """Return 16 frame pairs of a square moving over a static background, with a texture not seen in training."""
     noise = np.random.default_rng(seed).normal(size=(96, 256))
     background, texture = np.split(cv2.GaussianBlur(noise, (0, 0), 2), 2, axis=1)
     frames = []
@@ -49,7 +49,7 @@ def test_the_targets_of_a_shear_have_a_closed_form() -> None:
     torch.testing.assert_close(cells[0, :, 1, 1], expected, atol=2e-3, rtol=0)
 
 
-def test_mirrored_cells_are_those_of_the_mirrored_flow() -> None:
+def test_flipping_the_cells_equals_flipping_the_flow() -> None:
     flow = torch.randn(2, 2, 32, 48, generator=torch.Generator().manual_seed(0))
     flipped = flow.flip(-1) * torch.tensor([-1, 1])[:, None, None]
     torch.testing.assert_close(mirror(flow_histograms(flow)), flow_histograms(flipped))
@@ -57,7 +57,7 @@ def test_mirrored_cells_are_those_of_the_mirrored_flow() -> None:
 
 @pytest.mark.parametrize("contrast", [1.0, 0.08])
 @pytest.mark.parametrize(("right", "down", "direction"), [(2, 0, 0), (1, 1, 1), (0, -3, 6), (-1, 0, 4)])
-def test_the_encoder_finds_what_moves_and_where_to(
+def test_the_encoder_finds_the_location_and_direction_of_motion(
     features: MotionFeatures, right: int, down: int, direction: int, contrast: float
 ) -> None:
     (hof,) = features.cells(moving_square(right, down, contrast)[8:9])[:, :8]
@@ -104,7 +104,7 @@ def test_fisher_vectors_follow_their_definition(features: MotionFeatures) -> Non
     np.testing.assert_allclose(codebook(cells), expected / np.linalg.norm(expected), atol=1e-3)
 
 
-def test_the_shipped_weights_come_from_the_target(repository: Path) -> None:
+def test_the_shipped_weights_come_from_the_workflow_target(repository: Path) -> None:
     _, metadata = load_weights(WEIGHTS)
     configuration = load_plan(repository).configuration
     spec = metadata["specification"]
@@ -115,7 +115,7 @@ def test_the_shipped_weights_come_from_the_target(repository: Path) -> None:
     assert WEIGHTS.stat().st_size < 1_000_000
 
 
-def test_a_finished_training_has_mixtures_of_whitened_blocks(features: MotionFeatures) -> None:
+def test_training_ends_by_fitting_mixtures_to_whitened_blocks(features: MotionFeatures) -> None:
     network = build(MotionEncoderOptions(), num_classes=1, in_channels=3)
     motion_features_of(network).encoder.load_state_dict(features.encoder.state_dict())
 

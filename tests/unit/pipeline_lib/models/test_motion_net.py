@@ -1,4 +1,4 @@
-"""Two-phase distillation and its parts: frame pairs, compressed flow, and the motion network."""
+"""Test two-phase distillation and its components: frame pairs, compressed flow and the motion network."""
 
 import cv2
 import numpy as np
@@ -23,7 +23,7 @@ def test_dis_recovers_a_shift() -> None:
     assert compute_flow(frames, "dis")[0].flatten(1).median(dim=1).values.tolist() == pytest.approx([2, -1], abs=0.05)
 
 
-def test_compressed_flow_keeps_slow_and_fast_motion_and_loses_the_camera() -> None:
+def test_compressed_flow_keeps_slow_and_fast_motion_and_removes_camera_motion() -> None:
     flow = torch.zeros(1, 2, 8, 8)
     flow[0, :, 0, :3] = torch.tensor([[0.05, -1.0, 12.0], [0.0, 0.5, -5.0]])
     quantization = Quantization.of(Motion(method="dis", bound=16, subtract_median=True, compress=0.05))
@@ -33,7 +33,7 @@ def test_compressed_flow_keeps_slow_and_fast_motion_and_loses_the_camera() -> No
 
 
 @pytest.mark.parametrize("length", [3, 9, 40])
-def test_rgb_pairs_are_the_frames_of_the_flow(length: int) -> None:
+def test_rgb_pairs_are_aligned_with_the_flow(length: int) -> None:
     sampling = SamplingConfig(num_frames=4, spacing="segments", frame_offset=2, crop=16, short_side=(16, 16))
     video = StoredVideo(0, length, 16, 16)
     evaluated = video_requests(EvalConfig(num_clips=3), sampling, video)

@@ -1,4 +1,4 @@
-"""Every network of the catalog: it can be built, run on several sizes, and read at each endpoint."""
+"""Test that every network in the catalog builds, runs at several input sizes and exposes its endpoints."""
 
 from typing import Any
 
@@ -82,16 +82,16 @@ def test_training_reaches_every_parameter(name: str) -> None:
     assert not without
 
 
-def test_an_early_endpoint_computes_nothing_behind_it() -> None:
+def test_an_early_endpoint_skips_the_later_layers() -> None:
     network = small("s3dg_slim").eval()
-    network.stages["Mixed_4c"] = torch.nn.Identity()  # its successor would now get the wrong number of channels
+    network.stages["Mixed_4c"] = torch.nn.Identity()  # The next layer would now get the wrong number of channels.
     clip = torch.randn(1, 3, 8, 32, 32)
     assert list(network.forward_features(clip, ["Mixed_3b", "MaxPool_3a_3x3"])) == ["MaxPool_3a_3x3", "Mixed_3b"]
     with pytest.raises(RuntimeError):
         network.forward_features(clip, ["Mixed_3b", "logits"])
 
 
-def test_endpoints_are_what_forward_computes() -> None:
+def test_endpoints_match_the_forward_pass() -> None:
     network = small("r2plus1d_18").eval()
     clip = torch.randn(1, 3, 8, 32, 32)
     with torch.no_grad():
@@ -109,12 +109,12 @@ def test_endpoints_are_what_forward_computes() -> None:
         (torch.zeros(1, 3, 8, 8, 32), "16×16"),
     ],
 )
-def test_clips_that_do_not_suit_are_refused(clip: torch.Tensor, words: str) -> None:
+def test_incompatible_clips_are_refused(clip: torch.Tensor, words: str) -> None:
     with pytest.raises(UserError, match=words):
         small("s3dg_slim")(clip)
 
 
-def test_r2d_says_how_many_frames_it_wants() -> None:
+def test_r2d_reports_its_required_number_of_frames() -> None:
     with pytest.raises(UserError, match=r"12.*num_frames"):
         small("r2d_18")(torch.zeros(1, 3, 12, 32, 32))
     assert small("r2d_18", num_frames=12)(torch.zeros(2, 3, 12, 32, 32)).shape == (2, 5)
@@ -148,13 +148,13 @@ def test_options_out_of_range_are_refused(name: str, options: dict[str, Any]) ->
         built(name, **options)
 
 
-def test_an_unknown_network_is_answered_with_those_that_sound_alike() -> None:
+def test_an_unknown_network_gets_suggestions() -> None:
     with pytest.raises(UserError, match="s3dg_slim"):
         resolve("s3d_g")
 
 
 @pytest.mark.slow
-def test_shapes_of_endpoints_are_told_without_data() -> None:
+def test_endpoint_shapes_are_computed_without_data() -> None:
     for name in FEW:
         network = small(name).eval()
         clip = noise(network, 1, 8, 32, 32)
@@ -198,7 +198,7 @@ def test_tokens_become_a_grid_of_time_and_space() -> None:
 
 
 @pytest.mark.parametrize("name", ["torchvision/mvit_v2_s", "torchvision/swin3d_t"])
-def test_hooks_change_nothing_and_are_gone_after_the_pass(name: str) -> None:
+def test_hooks_do_not_change_the_output_and_are_removed_afterward(name: str) -> None:
     network = small(name).eval()
     clip = noise(network, height=32, width=32)
     inside = network.endpoints[-3]
@@ -210,14 +210,14 @@ def test_hooks_change_nothing_and_are_gone_after_the_pass(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["torchvision/mvit_v2_s", "torchvision/swin3d_t"])
-def test_an_early_hook_ends_the_pass(name: str) -> None:
+def test_an_early_hook_ends_the_forward_pass(name: str) -> None:
     network = small(name).eval()
     first, last = network.endpoints[0], network.endpoints[-2]
     network.body.get_submodule(last).register_forward_pre_hook(lambda *_: pytest.fail("was run"))
     assert list(network.forward_features(noise(network), [first])) == [first]
 
 
-def test_a_network_of_fixed_size_says_which() -> None:
+def test_a_fixed_size_network_reports_its_input_size() -> None:
     with pytest.raises(UserError, match=r"32×32.*48×48"):
         small("torchvision/mvit_v2_s")(torch.zeros(1, 3, 4, 48, 48))
     with pytest.raises(UserError, match=r"8.*num_frames"):
@@ -226,8 +226,8 @@ def test_a_network_of_fixed_size_says_which() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", slow_except(NAMES, FEW))
-def test_the_options_know_the_endpoints_of_their_network(name: str) -> None:
-    """A plan names a misspelled endpoint without building the network."""
+def test_model_options_list_the_endpoints_of_their_network(name: str) -> None:
+    """This lets the plan report a misspelled endpoint without building the network."""
     model = ModelConfig(name=name)
     with torch.device("meta"):
         network = build_model(model, 3, 3)

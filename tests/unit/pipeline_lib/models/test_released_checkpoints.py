@@ -1,4 +1,4 @@
-"""The authors' checkpoints are imported straight from the files they released."""
+"""Test that the authors' released checkpoints are imported directly."""
 
 import base64
 import hashlib
@@ -63,7 +63,7 @@ def assert_imported(state: dict[str, torch.Tensor], expected: dict[str, torch.Te
 
 
 @pytest.mark.parametrize("name", ["", "model.ckpt", "model.ckpt.index", "model.ckpt.data-00000-of-00001"])
-def test_a_checkpoint_that_tensorflow_wrote_is_read_by_any_of_its_names(checkpoint: Path, name: str) -> None:
+def test_a_tensorflow_checkpoint_is_read_from_any_of_its_paths(checkpoint: Path, name: str) -> None:
     tensors = read_checkpoint(checkpoint_file(checkpoint / name))
     assert tensors.keys() == VARIABLES.keys()
     assert all(np.array_equal(tensors[key].numpy(), array) for key, array in VARIABLES.items())
@@ -128,7 +128,7 @@ def test_d3ds_s3dg_is_imported_from_its_folder(name: str, in_channels: int, rele
 
 
 @pytest.mark.parametrize(("in_channels", "name"), [(2, "rgb"), (3, "flow")])
-def test_the_other_streams_checkpoint_is_refused(in_channels: int, name: str, tmp_path: Path) -> None:
+def test_a_checkpoint_for_the_wrong_modality_is_refused(in_channels: int, name: str, tmp_path: Path) -> None:
     """The authors once released a flow model under an RGB model's name (princeton-vl/d3dhelper, issue 1)."""
     folder = save_tensorflow(
         tmp_path / "ckpt", tensorflow_variables(random_weights("s3dg_slim", 4, in_channels, **NARROW))
@@ -146,7 +146,7 @@ def test_a_released_flow_model_predicts_from_frames(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_released_flow_model_teaches_unchanged(tmp_path: Path) -> None:
+def test_a_released_flow_model_works_as_a_teacher_unchanged(tmp_path: Path) -> None:
     packed = make_packed_set(tmp_path / "output")
     layout, source = packed.layout, "d3d/s3dg_kinetics_400_flow"
     expected = random_weights("s3dg_slim", len(read_summary(layout.summary(packed.name)).classes), 2, **NARROW)
@@ -214,7 +214,7 @@ def test_one_setting_makes_the_released_flow_model_the_teacher(planned: Any) -> 
     assert steps == {"d3d_k400": 140_000, "baseline_k400": 140_000, "released_flow_k400": 0}
 
 
-def test_released_k400_follows_the_papers_protocol_on_validation_videos_alone(planned: Any) -> None:
+def test_released_k400_follows_the_papers_protocol_on_validation_videos_only(planned: Any) -> None:
     plan = planned({})
     assert plan.datasets_behind("released_k400") == ["kinetics400_validation"]
     released, trained = plan.replicate("released_d3d_k400"), plan.replicate("d3d_k400")

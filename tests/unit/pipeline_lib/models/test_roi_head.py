@@ -1,4 +1,4 @@
-"""The head on boxes, and the network whose last stage keeps the grid that it needs."""
+"""Test the RoI head, and the backbone whose dilated last stage provides its feature map."""
 
 import pytest
 import torch
@@ -22,14 +22,14 @@ def test_dilation_doubles_the_grid_of_res5_and_keeps_its_weights() -> None:
     ours, theirs = (network.forward_features(clip, ["res4", "res5"]) for network in (dilated, plain))
     assert torch.equal(ours["res4"], theirs["res4"])
     assert ours["res5"].shape[3:] == ours["res4"].shape[3:] == (4, 4) and theirs["res5"].shape[3:] == (2, 2)
-    # A kernel with gaps of one sees, at every second position, what the plain one sees of the halved grid.
+    # At every second position, a kernel with dilation 2 matches the plain kernel on the subsampled grid.
     block, other = dilated.stages["res5"][0], plain.stages["res5"][0]
     x = torch.randn(1, 32, 2, 8, 8)
     halved = other.shortcut.conv(x)
     assert torch.allclose(block.shortcut.conv(x)[..., ::2, ::2], halved, atol=1e-6)
 
 
-def test_the_head_pools_time_then_the_cells_of_each_box() -> None:
+def test_the_head_pools_over_time_and_then_over_each_box() -> None:
     module = head()
     assert module.stride == 16
     features = torch.randn(2, module.fc.in_features, 3, 6, 7)
@@ -45,7 +45,7 @@ def test_the_head_pools_time_then_the_cells_of_each_box() -> None:
 
 
 @pytest.mark.parametrize("activation", ["sigmoid", "softmax"])
-def test_somebody_who_does_nothing_has_a_place(activation: str) -> None:
+def test_a_person_without_an_action_gets_low_scores_for_all_classes(activation: str) -> None:
     module = head(activation)
     logits = torch.tensor([[5.0, -5, -5, -5, -5, -5], [-9, -5, -5, -5, -5, 5]])[:, : module.fc.out_features]
     scores = box_scores(logits, module.settings.activation)

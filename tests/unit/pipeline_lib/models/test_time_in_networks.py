@@ -1,4 +1,4 @@
-"""Which layers of a network see time, and how far; the networks of the papers against their tables."""
+"""Test which layers are temporal and their receptive fields, and compare the networks with the papers' tables."""
 
 import pytest
 import torch
@@ -13,7 +13,7 @@ from pipeline_lib.models.inception3d import MIXED, SpatioTemporalLayer
 
 
 def temporal_layers(name: str) -> list[int]:
-    """Indices K of the layers of Fig. 2 that have a temporal kernel."""
+    """Return the indices K of the layers in Fig. 2 that have a temporal kernel."""
     with torch.device("meta"):
         network = built(name)
     indices = []
@@ -26,7 +26,7 @@ def temporal_layers(name: str) -> list[int]:
 
 @pytest.mark.parametrize("k", slow_except(range(11), [4]))
 @pytest.mark.parametrize("kind", ["i3d", "s3d"])
-def test_layer_k_itself_convolves_over_time_in_both(kind: str, k: int) -> None:
+def test_layer_k_is_temporal_in_both_top_heavy_and_bottom_heavy_networks(kind: str, k: int) -> None:
     assert temporal_layers(f"top_heavy_{kind}_k{k}") == list(range(k, 11))
     assert temporal_layers(f"bottom_heavy_{kind}_k{k}") == list(range(k + 1))
 
@@ -37,7 +37,7 @@ def test_fast_s3d_has_its_top_two_layers_in_3d() -> None:
 
 
 @pytest.mark.parametrize(("name", "branches"), [("s3d_slim", {1, 2}), ("s3d_paper", {0, 1, 2, 3})])
-def test_temporal_convolutions_lie_in_two_or_four_branches(name: str, branches: set[int]) -> None:
+def test_temporal_convolutions_are_in_two_or_four_branches(name: str, branches: set[int]) -> None:
     with torch.device("meta"):
         mixed = built(name).stages["Mixed_4d"]
     actual = {
@@ -59,7 +59,7 @@ def test_temporal_convolutions_lie_in_two_or_four_branches(name: str, branches: 
         ("rmc5_18", [16, 16, 16, 16, 8]),
     ],
 )
-def test_only_groups_that_convolve_over_time_stride_over_it(name: str, lengths: list[int]) -> None:
+def test_only_groups_with_temporal_convolutions_have_a_temporal_stride(name: str, lengths: list[int]) -> None:
     with torch.device("meta"):
         network = built(name).eval()
         actual = network.forward_features(torch.empty(1, 3, 16, 32, 32), network.endpoints[:-1])
@@ -83,7 +83,7 @@ def test_modist_has_the_shapes_of_table_1() -> None:
 
 
 def test_the_motion_pathway_is_an_eighth_of_resnet_50() -> None:
-    """Counted from torchvision's ResNet-50, whose every width is divided by 8 (MoDist, section 3.3)."""
+    """The reference is torchvision's ResNet-50 with every width divided by 8 (MoDist, section 3.3)."""
     expected = 256 * 128 + 128
     for name, parameter in torchvision.models.resnet50().named_parameters():
         if name == "conv1.weight":
@@ -96,14 +96,14 @@ def test_the_motion_pathway_is_an_eighth_of_resnet_50() -> None:
         motion = built("modist_motion_r50", 128)
         stacked = built("modist_motion_r50_stacked", 128)
     assert sum(parameter.numel() for parameter in motion.parameters()) == expected
-    # Sixteen frames of three channels enter the first convolution instead of one.
+    # The first convolution takes 16 frames of three channels instead of one frame.
     more = 15 * 3 * 8 * 7 * 7
     assert sum(parameter.numel() for parameter in stacked.parameters()) == expected + more
 
 
 @pytest.mark.parametrize("name", ["modist_r50", "modist_r18", "slow_r50", "modist_motion_r50"])
 def test_residual_blocks_start_as_their_shortcuts(name: str) -> None:
-    """ZERO_INIT_FINAL_BN: the last normalization of each block gives 0, so what remains is the shortcut."""
+    """With ZERO_INIT_FINAL_BN, the last BatchNorm of each block outputs 0, which leaves only the shortcut."""
     network = small(name).train()
     for stage in ("res2", "res3", "res4", "res5"):
         for block in network.stages[stage]:
@@ -130,7 +130,7 @@ def reversal_difference(network: VideoNetwork, frames: int = 8) -> float:
 
 
 def with_statistics(network: VideoNetwork) -> VideoNetwork:
-    """Batch statistics of noise, so that the logits of a fresh network depend on its input; then evaluation."""
+    """Set BatchNorm statistics from noise, so that an untrained network's logits depend on its input in eval mode."""
     set_momentum(network, 1.0)
     network.train()
     for _ in range(2):
@@ -138,27 +138,27 @@ def with_statistics(network: VideoNetwork) -> VideoNetwork:
     return network.eval()
 
 
-def test_networks_without_temporal_filters_are_blind_to_the_arrow_of_time() -> None:
+def test_networks_without_temporal_filters_are_invariant_to_time_reversal() -> None:
     assert reversal_difference(with_statistics(small("f_r2d_18"))) < 1e-5
-    # Odd lengths stay even-handed only without temporal strides and pooling (S3D-G, footnote 4).
+    # Odd lengths are symmetric only without temporal strides and pooling (S3D-G, footnote 4).
     assert reversal_difference(with_statistics(small("i2d", temporal_stride=False)), 7) < 1e-5
     assert reversal_difference(with_statistics(small("i2d"))) > 1e-4
 
 
 @pytest.mark.parametrize("name", ["s3d_paper", "r3d_18", "mc2_18", "slow_r50"])
-def test_networks_with_temporal_filters_see_the_arrow_of_time(name: str) -> None:
+def test_networks_with_temporal_filters_are_sensitive_to_time_reversal(name: str) -> None:
     options = {"zero_init_final_norm": False} if name == "slow_r50" else {}
     assert reversal_difference(with_statistics(small(name, dropout=0.0, **options))) > 1e-4
 
 
-def test_r2d_has_no_time_behind_its_first_layer() -> None:
+def test_r2d_has_no_time_axis_after_its_first_layer() -> None:
     network = small("r2d_18").eval()
     actual = network.forward_features(torch.randn(1, 3, 8, 32, 32), network.endpoints[:-1])
     assert {x.shape[2] for x in actual.values()} == {1}
 
 
 @pytest.mark.parametrize(("name", "reach"), [("f_r2d_18", 0), ("mc2_18", 1)])
-def test_a_frame_reaches_as_far_as_the_temporal_kernels(name: str, reach: int) -> None:
+def test_the_temporal_receptive_field_matches_the_kernels(name: str, reach: int) -> None:
     network = with_statistics(small(name))
     clip = torch.randn(1, 3, 9, 32, 32)
     other = clip.clone()

@@ -1,4 +1,4 @@
-"""The networks that torchvision also has: equal parameters, equal logits from equal weights."""
+"""Test that networks also found in torchvision have the same parameters and give the same logits."""
 
 from typing import Any
 
@@ -26,7 +26,7 @@ def built(name: str, num_classes: int = 7, in_channels: int = 3, **options: Any)
 
 
 def pair(name: str) -> tuple[nn.Module, VideoNetwork]:
-    """torchvision's network with random weights and statistics, and ours filled from its state dictionary."""
+    """Build torchvision's network with random weights and statistics, and load its state dict into ours."""
     torch.manual_seed(3)
     theirs: nn.Module = getattr(torchvision.models.video, name)(weights=None, num_classes=7)
     for module in theirs.modules():
@@ -37,14 +37,14 @@ def pair(name: str) -> tuple[nn.Module, VideoNetwork]:
             nn.init.normal_(module.bias, 0, 0.2)
     state, config = convert(SOURCES[f"torchvision/{name}"], theirs.state_dict())
     assert config.num_classes == 7
-    # torchvision's s3d drops features before its classifier; in a training the recipe says how many.
+    # torchvision's s3d has dropout before its classifier. In our training, the recipe sets the rate.
     ours = built(f"torchvision/{name}", dropout=0.2 if name == "s3d" else 0.0)
     ours.load_state_dict(state)
     return theirs.double(), ours.double()
 
 
 def logits(network: nn.Module, clip: Tensor) -> Tensor:
-    """Logits under one seed of the dropout."""
+    """Compute logits with a fixed dropout seed."""
     torch.manual_seed(11)
     with torch.no_grad():
         actual: Tensor = network(clip)
@@ -59,7 +59,7 @@ def test_equal_weights_give_equal_logits(name: str) -> None:
     if name == "s3d":
         clip = torch.rand(1, 3, 16, 224, 224, dtype=torch.float64)
         assert (logits(ours.eval(), clip) - logits(theirs.eval(), clip)).abs().max() < 1e-9
-        # On smaller clips theirs has no window that fits: ours shrinks to the features.
+        # On smaller clips torchvision's pooling window does not fit, whereas ours shrinks to the feature map.
         theirs.avgpool = nn.AvgPool3d((2, 2, 2), 1)
     for training in (True, False):
         theirs.train(training)
@@ -82,14 +82,14 @@ def test_imported_weights_take_clips_between_minus_one_and_one() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "parameters"), [("s3d", 8_320_048), ("r3d_18", 33_371_472)])
-def test_parameters_are_torchvisions(name: str, parameters: int) -> None:
+def test_parameters_match_torchvision(name: str, parameters: int) -> None:
     with torch.device("meta"):
         network = built(f"torchvision/{name}", 400)
     assert sum(p.numel() for p in network.parameters()) == parameters
 
 
 @pytest.mark.slow
-def test_a_torchvision_style_network_learns_as_torchvisions_does() -> None:
+def test_training_matches_torchvision() -> None:
     theirs, ours = pair("r2plus1d_18")
     ours._rescales = False
     clip = torch.rand(2, 3, 4, 32, 32, dtype=torch.float64)

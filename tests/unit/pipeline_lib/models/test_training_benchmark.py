@@ -1,4 +1,4 @@
-"""The benchmark's claim that what it times learns as torchvision's network does."""
+"""Test that the network timed by the benchmark trains identically to torchvision's."""
 
 import importlib
 import sys
@@ -19,8 +19,8 @@ def benchmark(repository: Path, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
 
 
 @pytest.mark.slow
-def test_losses_are_torchvisions_step_by_step(benchmark: ModuleType) -> None:
-    """In float64, where rounding tips no ReLU over: three steps of training, the same losses."""
+def test_losses_match_torchvision_at_every_step(benchmark: ModuleType) -> None:
+    """Three training steps give the same losses in float64, where rounding cannot flip a ReLU."""
     torch.set_default_dtype(torch.float64)
     try:
         actual = benchmark.compare_losses(3, CPU, compiled=False, side=32, frames=8, tolerances=(1e-9, 1e-9))
@@ -30,8 +30,8 @@ def test_losses_are_torchvisions_step_by_step(benchmark: ModuleType) -> None:
 
 
 @pytest.mark.slow
-def test_another_function_is_noticed_in_float32(benchmark: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
-    # One step, because what rounding does to the second depends on the processor.
+def test_a_different_network_is_detected_in_float32(benchmark: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Run only one step, because the rounding errors in the second depend on the CPU.
     actual = benchmark.compare_losses(1, CPU, compiled=False, side=32, frames=8)
     assert actual["first_of_ours"] == pytest.approx(actual["first"], rel=1e-3)
     same = benchmark.with_weights_of

@@ -1,4 +1,4 @@
-"""torchvision's video transformers: its logits from its weights, as students of a flow teacher, and exported."""
+"""Test torchvision's video transformers: parity of logits, distillation from a flow teacher, and export."""
 
 import json
 import re
@@ -48,7 +48,7 @@ def built(name: str, num_classes: int = 5, in_channels: int = 3, **options: Any)
 
 
 def theirs(name: str, num_classes: int = 5) -> nn.Module:
-    """torchvision's class, built small as ``SMALL`` says."""
+    """Build torchvision's model at the reduced size given by ``SMALL``."""
     torch.manual_seed(0)
     if name == MVIT:
         settings = mvit.block_settings([1, 1], 8, 1)
@@ -72,14 +72,15 @@ def test_equal_weights_give_torchvisions_logits(name: str, size: tuple[int, int,
     clip = torch.rand(2, 3, *size)
     mean, std = (torch.tensor(values).view(3, 1, 1, 1) for values in source.normalization)
     with torch.no_grad():
-        # Ours takes [-1, 1] and brings it to the mean and deviation that the weights were trained with.
+        # Our network takes inputs in [-1, 1] and normalizes them to the mean and standard deviation of the pretrained
+        # weights.
         assert torch.allclose(network(clip * 2 - 1), reference((clip - mean) / std), atol=1e-5)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "normalization"), [(MVIT, PYSLOWFAST), (SWIN, IMAGENET)])
-def test_the_named_networks_take_the_public_weights(name: str, normalization: Any) -> None:
-    """Names, shapes and normalization; the weights themselves cannot be fetched in a test."""
+def test_the_named_networks_accept_the_public_weights(name: str, normalization: Any) -> None:
+    """Check names, shapes and normalization, since the weights themselves cannot be downloaded in a test."""
     short = name.removeprefix("torchvision/")
     public = torchvision.models.get_model_weights(short)["KINETICS400_V1"]
     preset = public.transforms()
@@ -97,7 +98,7 @@ def test_the_named_networks_take_the_public_weights(name: str, normalization: An
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [MVIT, SWIN])
-def test_public_weights_start_a_network_for_other_classes_and_for_flow(name: str, tmp_path: Path) -> None:
+def test_public_weights_initialize_networks_for_other_classes_and_for_flow(name: str, tmp_path: Path) -> None:
     reference = theirs(name, 400)
     flow, _ = convert(SOURCES[name], reference.state_dict(), options=SMALL[name], modality="flow")
     save_weights(tmp_path / "start.safetensors", flow, {})
@@ -179,7 +180,7 @@ def test_a_transformer_learns_from_a_flow_teacher_and_resumes_exactly(
     assert train(spec, packed.root, stopped, 0) == 0
     for artifact in ("weights.safetensors", "metrics.jsonl"):
         assert (stopped / artifact).read_bytes() == (whole / artifact).read_bytes()
-    # The adapter is thrown away: these are the tensors of the network alone.
+    # The adapter is discarded, so only the network's own tensors are saved.
     tensors, _ = load_weights(whole / "weights.safetensors")
     assert set(tensors) == set(build_network(spec.model, 4, "rgb").state_dict())
 
@@ -217,7 +218,7 @@ def test_a_transformer_is_evaluated_and_exported(
 
 
 @pytest.mark.slow
-def test_the_documents_overlay_for_an_own_folder_is_valid(repository: Path, planned: Any) -> None:
+def test_the_documented_overlay_for_a_custom_folder_is_valid(repository: Path, planned: Any) -> None:
     (example,) = [
         yaml.safe_load(text)
         for text in re.findall(r"```yaml\n(.*?)```", (repository / "docs" / "models.md").read_text(), re.DOTALL)
@@ -240,7 +241,7 @@ def wider(**options: Any) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-def test_students_of_another_width_learn_through_an_adapter_too(
+def test_students_of_a_different_width_also_train_through_an_adapter(
     packed: PackedSet, teacher: TrainingSpec, tmp_path: Path
 ) -> None:
     settings = {"endpoint": "Mixed_4f", "distill_weight": 100.0}
@@ -262,7 +263,7 @@ def test_equal_shapes_have_no_adapter(adapter: str, packed: PackedSet, teacher: 
 
 
 @pytest.mark.slow
-def test_an_endpoint_that_the_teacher_lacks_is_refused_before_the_training(
+def test_an_endpoint_that_the_teacher_lacks_is_refused_before_training(
     packed: PackedSet, teacher: TrainingSpec, tmp_path: Path
 ) -> None:
     spec = student(packed, teacher, {"name": MVIT, "options": SMALL[MVIT]}, endpoint="blocks.1")

@@ -1,4 +1,4 @@
-"""Two networks that meet at their features."""
+"""Test two-stream networks that are fused at the feature level."""
 
 import torch
 from small_networks import small
@@ -22,7 +22,7 @@ def test_an_endpoint_is_the_mean_of_both_networks_and_reads_both_clips() -> None
     assert len(network.blocks()) == 2 * len(rgb.blocks())
 
 
-def test_without_classifiers_it_ends_in_the_mean_of_both_features() -> None:
+def test_without_classifiers_the_output_is_the_mean_of_both_features() -> None:
     network = TwoStreams(small("slow_r50", depth=18), small("slow_r50", in_channels=2, depth=18)).eval()
     network.remove_classifier()
     clip = torch.randn(1, 5, 4, 48, 48)

@@ -1,4 +1,4 @@
-"""``weights import`` and ``weights list``: what fits, what does not, and where a file is looked for."""
+"""Test ``weights import`` and ``weights list``: compatibility checks, downloads and file locations."""
 
 import hashlib
 from dataclasses import replace
@@ -20,7 +20,7 @@ from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.utils.errors import UserError
 
 
-def test_addresses_and_normalizations_are_torchvisions() -> None:
+def test_urls_and_normalizations_match_torchvision() -> None:
     for name, source in SOURCES.items():
         if source.torchvision is not None:
             weights = next(iter(torchvision.models.get_model_weights(source.torchvision)))
@@ -28,14 +28,14 @@ def test_addresses_and_normalizations_are_torchvisions() -> None:
 
 
 @pytest.mark.parametrize("name", ["d3d/d3d_kinetics_400", "deepmind/i3d_rgb_imagenet", "kylemin/s3d"])
-def test_kinetics_classes_have_names_whoever_published_the_network(name: str) -> None:
-    """The notebook beside D3D's weights finds abseiling as class 0 and air drumming as class 1."""
+def test_kinetics_class_names_are_available_for_every_source(name: str) -> None:
+    """The notebook released with D3D's weights has abseiling as class 0 and air drumming as class 1."""
     actual = classes(SOURCES[name])
     assert actual is not None
     assert len(actual) == 400 and actual[:2] == ["abseiling", "air drumming"]
 
 
-def test_an_experiment_can_start_from_every_source_by_its_name() -> None:
+def test_an_experiment_can_be_initialized_from_every_source_by_name() -> None:
     assert [name for name in SOURCES if not name.startswith(PUBLISHERS)] == []
 
 
@@ -57,7 +57,7 @@ def test_a_mismatch_lists_every_key() -> None:
 
 
 @pytest.mark.slow
-def test_weights_of_another_network_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_weights_of_a_different_network_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "r3d.pth"
     torch.save(torchvision.models.video.r3d_18(weights=None).state_dict(), file)
     out = tmp_path / "out.safetensors"
@@ -72,7 +72,7 @@ def test_weights_of_another_network_are_refused(tmp_path: Path, capsys: pytest.C
 
 
 @pytest.mark.slow
-def test_weights_that_are_not_finite_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_non_finite_weights_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     state = torchvision.models.video.r3d_18(weights=None).state_dict()
     state["layer1.0.conv1.0.weight"][0, 0] = 1e5
     torch.save({name: tensor.half() for name, tensor in state.items()}, tmp_path / "half.pth")
@@ -83,7 +83,7 @@ def test_weights_that_are_not_finite_are_refused(tmp_path: Path, capsys: pytest.
 
 
 @pytest.mark.slow
-def test_imported_weights_start_an_experiment(tmp_path: Path) -> None:
+def test_imported_weights_initialize_an_experiment(tmp_path: Path) -> None:
     torch.manual_seed(0)
     theirs = torchvision.models.video.mc3_18(weights=None)
     torch.save(theirs.state_dict(), tmp_path / "mc3.pth")
@@ -109,7 +109,7 @@ def test_imported_weights_start_an_experiment(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_classifier_of_as_many_other_classes_stays_random(tmp_path: Path) -> None:
+def test_a_classifier_for_different_classes_of_the_same_count_is_reinitialized(tmp_path: Path) -> None:
     source = built("modist_r18", 3, width=8)
     path = tmp_path / "weights.safetensors"
     save_weights(
@@ -121,7 +121,9 @@ def test_a_classifier_of_as_many_other_classes_stays_random(tmp_path: Path) -> N
     assert initialize(built("modist_r18", 3, width=8), path, ("clap", "jump_up", "run")) == []
 
 
-def test_offline_names_the_file_and_its_place(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_offline_error_names_the_file_and_where_to_put_it(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["weights", "import", "torchvision/s3d", "--offline", "--root", str(tmp_path)]) == 2
     message = capsys.readouterr().err
     assert "https://download.pytorch.org/models/s3d-d76dad2f.pth" in message
@@ -130,7 +132,7 @@ def test_offline_names_the_file_and_its_place(tmp_path: Path, capsys: pytest.Cap
     assert "d3dhelper" in capsys.readouterr().err
 
 
-def test_a_file_at_its_place_needs_no_network(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_cached_file_needs_no_network_access(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "imported" / "downloads" / "s3d-d76dad2f.pth"
     path.parent.mkdir(parents=True)
     path.write_bytes(b"not the real one")
@@ -138,10 +140,10 @@ def test_a_file_at_its_place_needs_no_network(tmp_path: Path, capsys: pytest.Cap
     assert "d76dad2f" in capsys.readouterr().err
 
 
-def test_a_download_that_breaks_off_leaves_nothing(
+def test_an_interrupted_download_leaves_no_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise the same command would find the part and refuse it for ever."""
+    """Otherwise every later run would find the partial file and refuse it."""
     content = bytes(3_000_000)
     file = f"s3d-{hashlib.sha256(content).hexdigest()[:8]}.pth"
     with loopback_server({f"/{file}": Resource(content, drop_after=1_000_000, polite=True, num_drops=1)}) as server:

@@ -1,4 +1,4 @@
-"""Names of every public source's tensors find their places in our networks."""
+"""Test that the tensor names of every public checkpoint map onto our networks."""
 
 import pickle
 from pathlib import Path
@@ -18,7 +18,7 @@ from pipeline_lib.models.pretrained.sources import SOURCES
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("source", "name", "stem"), [("slim/s3dg", "s3dg_slim", 7), ("slim/i3d", "i3d", 7)])
-def test_every_slim_name_finds_its_place(source: str, name: str, stem: int, tmp_path: Path) -> None:
+def test_every_slim_name_is_mapped(source: str, name: str, stem: int, tmp_path: Path) -> None:
     torch.manual_seed(0)
     network = built(name, num_classes=6, stem_kernel=stem)
     expected = {key: torch.randn_like(tensor) for key, tensor in weights_of(network).items()}
@@ -83,9 +83,7 @@ def to_caffe2(name: str) -> str:
         ("maclr/slow_r50", "modist_r50", lambda n: "encoder_q." + to_pyslowfast(n), "model_state"),
     ],
 )
-def test_every_pytorch_name_finds_its_place(
-    source: str, name: str, to_theirs: Any, key: str | None, tmp_path: Path
-) -> None:
+def test_every_pytorch_name_is_mapped(source: str, name: str, to_theirs: Any, key: str | None, tmp_path: Path) -> None:
     torch.manual_seed(0)
     expected = {key_: torch.randn_like(tensor) for key_, tensor in weights_of(built(name, 6)).items()}
     theirs = {to_theirs(key_): tensor for key_, tensor in expected.items()}
@@ -98,7 +96,7 @@ def test_every_pytorch_name_finds_its_place(
 
 
 @pytest.mark.parametrize("protocol", [0, 2])
-def test_caffe2_pickles_are_read_without_running_them(protocol: int, tmp_path: Path) -> None:
+def test_caffe2_pickles_are_read_without_executing_code(protocol: int, tmp_path: Path) -> None:
     torch.manual_seed(0)
     expected = {key: torch.randn_like(tensor) for key, tensor in weights_of(built("slow_r50", 6, width=8)).items()}
     blobs: dict[str, Any] = {to_caffe2(key): tensor.numpy() for key, tensor in expected.items()}
@@ -116,7 +114,7 @@ def test_slims_2d_inception_is_read_with_its_misnamed_layer() -> None:
     )
 
 
-def test_a_stem_for_flow_is_the_mean_over_the_colors() -> None:
+def test_a_flow_stem_is_the_mean_over_the_color_channels() -> None:
     theirs = torchvision.models.video.mc3_18(weights=None, num_classes=5)
     source = SOURCES["torchvision/mc3_18"]
     rgb, _ = convert(source, theirs.state_dict())

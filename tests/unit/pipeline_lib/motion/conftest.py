@@ -1,4 +1,4 @@
-"""Real frames for the flow tests."""
+"""Provide real frames for the flow tests."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -11,7 +11,7 @@ from flow_fixtures import read_clip
 
 @pytest.fixture(scope="session")
 def gray_clip(media: Path) -> Callable[[str, int, int, int], np.ndarray]:
-    """Gray uint8 frames (count, H, W) of ``clips/{name}``."""
+    """Return grayscale uint8 frames (count, H, W) from ``clips/{name}``."""
 
     def read(name: str, short_side: int, start: int, count: int) -> np.ndarray:
         clip = read_clip(media / "clips" / name, short_side, start, count)

@@ -1,4 +1,4 @@
-"""The motion stage: same ids, order and rows; rejects, resumption, bytes."""
+"""Test the motion stage: alignment with the frame shard, rejected videos, resuming and determinism."""
 
 import re
 import time
@@ -48,7 +48,7 @@ def test_stage_measures_known_motion(tmp_path: Path, method: str, frame_offset: 
     center = np.s_[:, :, 16:-16, 16:-16]
     np.testing.assert_allclose(np.median(right[center], axis=(0, 2, 3)), [2 * frame_offset, 0], atol=0.2)
     np.testing.assert_allclose(np.median(down[center], axis=(0, 2, 3)), [0, frame_offset], atol=0.2)
-    # OpenCV's Farneback moves some border pixels of a still image.
+    # OpenCV's Farneback reports motion at some border pixels of a static image.
     assert np.abs(still if method == "tvl1" else still[center]).max() == 0
     rows = [bytes(row) for row in shard.read(0, 0, 6)]
     parameters = shard.record["parameters"]
@@ -82,7 +82,7 @@ def test_unusable_videos_are_rejected_with_their_reason(tmp_path: Path) -> None:
     assert "40×12" in shard.rejected["tiny"]
 
 
-def test_damage_of_the_frames_ends_the_stage_and_is_no_rejected_video(tmp_path: Path) -> None:
+def test_corrupt_frames_fail_the_stage_instead_of_rejecting_a_video(tmp_path: Path) -> None:
     path = write_frames_shard(
         tmp_path / "frames.h5", {"bad": moving_frames(3, 32, 32, (1, 0)), "good": moving_frames(3, 32, 32, (1, 0))}
     )
@@ -97,7 +97,7 @@ def test_damage_of_the_frames_ends_the_stage_and_is_no_rejected_video(tmp_path: 
 
 
 @pytest.mark.slow
-def test_bytes_depend_on_nothing_but_the_inputs(tmp_path: Path) -> None:
+def test_output_bytes_depend_only_on_the_inputs(tmp_path: Path) -> None:
     videos = {f"v{index}": moving_frames(5, 40, 48, (index % 3, 1), seed=index) for index in range(6)}
     frames = write_frames_shard(tmp_path / "frames.h5", videos)
     for name, threads in (("one", 1), ("two", 2)):
@@ -106,7 +106,7 @@ def test_bytes_depend_on_nothing_but_the_inputs(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_killed_in_the_middle_goes_on(tmp_path: Path) -> None:
+def test_a_killed_job_resumes(tmp_path: Path) -> None:
     videos = {f"v{index:02d}": moving_frames(8, 96, 128, (1, 0), seed=index) for index in range(16)}
     frames = write_frames_shard(tmp_path / "frames.h5", videos)
     wanted = make_spec(method="farneback", parameters={"num_iterations": 20})
@@ -128,7 +128,7 @@ def test_killed_in_the_middle_goes_on(tmp_path: Path) -> None:
     assert output.read_bytes() == (tmp_path / "whole.h5").read_bytes()
 
 
-def test_long_videos_are_computed_in_overlapping_pieces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_videos_are_computed_in_overlapping_chunks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     frames = write_frames_shard(tmp_path / "frames.h5", {"long": moving_frames(11, 32, 40, (1, 0))})
     wanted = make_spec(method="frame_difference", frame_offset=3, bound=255.0)
     extract_motion(wanted, frames, tmp_path / "whole.h5", 1)
@@ -140,7 +140,7 @@ def test_long_videos_are_computed_in_overlapping_pieces(tmp_path: Path, monkeypa
 
 
 class _SmallDevice(MotionMethod):
-    """Stands for a device whose memory holds two pairs: the real error, raised where a real one raises it."""
+    """Simulate a device that fits two pairs, and raise torch's out-of-memory error where a real device would."""
 
     quantization = Quantization(("u", "v"), 20.0)
     color = False
@@ -173,7 +173,7 @@ def test_batch_is_halved_when_memory_runs_out(capsys: pytest.CaptureFixture[str]
         (torch.AcceleratorError("CUDA error: out of memory\nmore"), "CUDA error: out of memory"),
     ],
 )
-def test_a_gpu_that_others_hold_rejects_no_video(
+def test_a_gpu_filled_by_other_processes_does_not_reject_videos(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -192,7 +192,7 @@ def test_a_gpu_that_others_hold_rejects_no_video(
 
     def motion(self: opencv.OpenCVFlow, images: np.ndarray, frame_offset: int) -> torch.Tensor:
         calls.append(len(images))
-        # Another process takes the memory after six videos, and gives it back after the job has failed.
+        # Another process takes the memory after six videos, and releases it after the job has failed.
         if failing[0] and len(calls) > 6:
             raise error
         return compute(self, images, frame_offset)
@@ -208,7 +208,7 @@ def test_a_gpu_that_others_hold_rejects_no_video(
     assert Shard(output).rejected == {} and output.read_bytes() == (tmp_path / "whole.h5").read_bytes()
 
 
-def test_wrong_parameters_name_the_nearest(tmp_path: Path) -> None:
+def test_unknown_parameters_get_a_suggestion(tmp_path: Path) -> None:
     frames = write_frames_shard(tmp_path / "frames.h5", {"v": moving_frames(3, 32, 32, (1, 0))})
     with pytest.raises(UserError, match="num_levels"):
         extract_motion(make_spec(method="farneback", parameters={"num_level": 3}), frames, tmp_path / "motion.h5", 1)
@@ -220,7 +220,7 @@ def test_wrong_parameters_name_the_nearest(tmp_path: Path) -> None:
 def test_a_job_that_cannot_use_its_gpu_fails(
     device: str, assigned: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # So that a machine with a GPU tests it too.
+    # This makes the test work on a machine with a GPU too.
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setenv("SLURM_JOB_ID", "1")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", assigned)
@@ -241,10 +241,10 @@ def test_a_job_that_cannot_use_its_gpu_fails(
         ("tvl1", {"mode": "opencv"}),
     ],
 )
-def test_what_the_cpu_computes_takes_no_gpu(
+def test_cpu_methods_do_not_use_a_gpu(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str, parameters: dict[str, str]
 ) -> None:
-    """Its job reserves none, so the GPUs of this machine are those of other jobs."""
+    """Such a job reserves no GPU, so any GPUs on the machine belong to other jobs."""
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     frames = write_frames_shard(tmp_path / "frames.h5", {"v": moving_frames(3, 32, 32, (1, 0))})
     wanted = make_spec(device="auto", method=method, parameters=parameters)
@@ -260,7 +260,7 @@ KINDS = {
 
 @pytest.fixture
 def of_one_flow(tmp_path: Path) -> tuple[Path, dict[str, MotionSpec]]:
-    """A frames shard, and a flow and its edges, each made by a job of its own below ``apart``."""
+    """Build a frame shard, then its flow and flow edges in separate jobs under ``apart``."""
     videos = {f"v{index}": moving_frames(6, 48, 64, (index % 3, 1), seed=index) for index in range(5)}
     frames = write_frames_shard(tmp_path / "frames.h5", videos | {"short": textured(48, 64)[None]})
     kinds = {
@@ -273,7 +273,7 @@ def of_one_flow(tmp_path: Path) -> tuple[Path, dict[str, MotionSpec]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("first", "second"), [("edges", "flow"), ("flow", "edges")])
-def test_flow_and_its_edges_are_made_in_one_pass(
+def test_flow_and_its_edges_are_computed_in_one_pass(
     tmp_path: Path, of_one_flow: tuple[Path, dict[str, MotionSpec]], first: str, second: str
 ) -> None:
     frames, kinds = of_one_flow
@@ -283,19 +283,19 @@ def test_flow_and_its_edges_are_made_in_one_pass(
     assert extract_motion(kinds[second], frames, paths[second], 1, also=[kinds[first]])["pairs"] == 0
     for name, path in paths.items():
         assert path.read_bytes() == (tmp_path / "apart" / name / "000.h5").read_bytes()
-        # Nothing is left beside the shard but the sidecar and the lock.
+        # Only the sidecar and the lock remain next to the shard.
         assert {one.name for one in path.parent.iterdir()} == {"000.h5", "000.h5.run.json", ".000.h5.lock"}
 
 
 @pytest.mark.slow
-def test_what_only_trainings_read_is_made_of_training_videos(
+def test_training_only_motion_is_computed_only_for_training_videos(
     tmp_path: Path, of_one_flow: tuple[Path, dict[str, MotionSpec]]
 ) -> None:
     frames, kinds = of_one_flow
     kind = kinds["edges"].motion_kind.model_copy(update={"training_videos_only": True})
     edges = kinds["edges"].model_copy(update={"motion_kind": kind})
     paths = {name: tmp_path / "together" / name / "000.h5" for name in kinds}
-    # The flow is made of all videos, and of its edges what is wanted is made in the same pass.
+    # Flow is computed for all videos, and edges for the training videos in the same pass.
     flow = kinds["flow"], frames, paths["flow"], 1, 1.0, [edges], ["v1", "v3"]
     assert extract_motion(*flow)["pairs"] == 5 * 4
     wanted = edges, frames, paths["edges"], 1, 1.0, (), ["v1", "v3"]
@@ -304,13 +304,13 @@ def test_what_only_trainings_read_is_made_of_training_videos(
     assert [video.id for video in part.videos] == ["v0", "v2", "v4"]
     for video in ("v0", "v4"):
         assert part.read(part.index[video], 0, 6) == whole.read(whole.index[video], 0, 6)
-    # A video that comes to the training list gets its motion.
+    # A video that moves to the training list gets its motion computed.
     extract_motion(*wanted[:-1], ["v3"])
     assert [video.id for video in Shard(paths["edges"]).videos] == ["v0", "v1", "v2", "v4"]
 
 
 @pytest.mark.slow
-def test_an_interrupted_pass_goes_on_for_both(
+def test_an_interrupted_pass_resumes_for_both_outputs(
     tmp_path: Path, of_one_flow: tuple[Path, dict[str, MotionSpec]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from pipeline_lib.motion import opencv
@@ -336,7 +336,7 @@ def test_an_interrupted_pass_goes_on_for_both(
 
 
 @pytest.mark.slow
-def test_what_another_job_has_begun_is_left_to_it(
+def test_an_output_that_another_job_has_started_is_skipped(
     tmp_path: Path, of_one_flow: tuple[Path, dict[str, MotionSpec]]
 ) -> None:
     frames, kinds = of_one_flow

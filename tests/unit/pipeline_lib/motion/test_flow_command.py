@@ -1,4 +1,4 @@
-"""The command line: videos, numbers and comparisons of real videos, and its messages."""
+"""Test the flow command on real videos: visualizations, arrays, comparisons and errors."""
 
 import subprocess
 from fractions import Fraction
@@ -27,7 +27,7 @@ SMALL = ["--short-side", "64", "--max-frames", "5"]
 @pytest.mark.slow
 @pytest.mark.media
 @pytest.mark.parametrize("method", ["tvl1", "farneback", "frame_difference"])
-def test_video_shows_frames_beside_colors(media: Path, tmp_path: Path, method: str) -> None:
+def test_the_video_shows_frames_next_to_color_coded_flow(media: Path, tmp_path: Path, method: str) -> None:
     out = tmp_path / "flow.mp4"
     assert main(["visualize", "flow", str(media / CLIP), "--method", method, "--output", str(out), *SMALL]) == 0
     with av.open(str(out)) as container:
@@ -41,7 +41,7 @@ def test_video_shows_frames_beside_colors(media: Path, tmp_path: Path, method: s
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rate", ["25/2", "30000/1001", "1/2"])
-def test_a_video_lasts_as_long_as_its_source(tmp_path: Path, rate: str) -> None:
+def test_the_video_has_the_same_duration_as_its_source(tmp_path: Path, rate: str) -> None:
     images = np.zeros((6, 64, 64, 3), np.uint8)
     write_video(tmp_path / "video.mp4", iter(images), float(Fraction(rate)))
     with av.open(str(tmp_path / "video.mp4")) as container:
@@ -49,7 +49,7 @@ def test_a_video_lasts_as_long_as_its_source(tmp_path: Path, rate: str) -> None:
 
 
 @pytest.mark.media
-def test_numbers_are_the_flow(media: Path, tmp_path: Path) -> None:
+def test_the_saved_array_contains_the_flow(media: Path, tmp_path: Path) -> None:
     out = tmp_path / "flow.h5"
     assert main(["visualize", "flow", str(media / CLIP), "--frame-offset", "-2", "--output", str(out), *SMALL]) == 0
     with h5py.File(out) as file:
@@ -59,7 +59,7 @@ def test_numbers_are_the_flow(media: Path, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.media
-def test_compare_prints_errors_and_draws_them(media: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_compare_prints_and_plots_errors(media: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "compare.png"
     words = [
         "visualize",
@@ -80,14 +80,16 @@ def test_compare_prints_errors_and_draws_them(media: Path, tmp_path: Path, capsy
 
 @pytest.mark.slow
 @pytest.mark.media
-def test_compare_shows_any_motion_beside_flow(media: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_compare_shows_any_motion_type_next_to_flow(
+    media: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     out = tmp_path / "inputs.png"
     methods = "frame_difference,farneback,flow_edges"
     words = ["visualize", "compare-flow", str(media / CLIP), "--methods", methods, "--output", str(out), *SMALL]
     assert main([*words, "--parameters", '{"flow_edges": {"source": "farneback"}}']) == 0
     told = capsys.readouterr().out
     assert "frame_difference: mean" in told and "flow_edges: mean" in told and "against" not in told
-    # The frame and three images in a row; the difference is gray, flow has colors.
+    # The row has the frame and three panels. The frame difference is gray, and flow is in color.
     panels = np.split(cv2.imread(str(out)).astype(int), 4, axis=1)
     assert panels[0].shape[0] == 64
     colorful = [np.ptp(panel, axis=2).max() > 30 for panel in panels]
@@ -97,7 +99,9 @@ def test_compare_shows_any_motion_beside_flow(media: Path, tmp_path: Path, capsy
 
 @pytest.mark.slow
 @pytest.mark.media
-def test_messages_instead_of_tracebacks(media: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_errors_are_reported_without_tracebacks(
+    media: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     clip = str(media / CLIP)
     cases = [
         (["visualize", "flow", clip], "--output"),
@@ -124,8 +128,8 @@ def test_messages_instead_of_tracebacks(media: Path, tmp_path: Path, capsys: pyt
 
 
 @pytest.mark.slow
-def test_a_video_whose_size_changes_has_that_of_its_first_frames(tmp_path: Path) -> None:
-    """As broadcasts and joined recordings do."""
+def test_a_video_that_changes_resolution_keeps_its_initial_size(tmp_path: Path) -> None:
+    """This happens in broadcasts and concatenated recordings."""
     parts = []
     for size in ("64x48", "80x40"):
         part = tmp_path / f"{size}.ts"
@@ -139,14 +143,14 @@ def test_a_video_whose_size_changes_has_that_of_its_first_frames(tmp_path: Path)
 
 
 @pytest.mark.slow
-def test_no_motion_keeps_its_gray_in_a_video_of_differences() -> None:
+def test_zero_motion_stays_gray_in_a_frame_difference_video() -> None:
     fields = np.zeros((3, 1, 16, 16), np.float32)
     fields[1, 0, 0, 0], fields[2, 0, 0, 0] = -9.0, 9.0
     images = side_by_side(np.zeros((4, 16, 16, 3), np.uint8), fields, 1)
     assert [int(image[-1, -1, 0]) for image in images] == [128, 128, 128]
 
 
-def test_a_gpu_without_room_is_a_message(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_out_of_memory_gives_a_clear_error(monkeypatch: pytest.MonkeyPatch) -> None:
     def motion(*_: object) -> torch.Tensor:
         raise torch.OutOfMemoryError("CUDA out of memory")
 

@@ -1,4 +1,4 @@
-"""Coloring and comparing flow fields."""
+"""Test the visualization and comparison of flow fields."""
 
 import numpy as np
 
@@ -15,7 +15,7 @@ def test_endpoint_error_closed_form() -> None:
     assert summarize(flow, reference)["fraction_within_0.1"] == 0.75
 
 
-def test_colors_tell_directions_apart() -> None:
+def test_colors_distinguish_directions() -> None:
     flow = np.zeros((2, 1, 5), np.float32)
     flow[:, 0] = [[10, -10, 0, 0, 0], [0, 0, 10, -10, 0]]
     right, left, down, up, still = flow_to_rgb(flow, 10.0)[0].astype(int)
@@ -26,7 +26,7 @@ def test_colors_tell_directions_apart() -> None:
     assert up[2] > 200 and up[0] > 60 and up[1] < 30  # violet
 
 
-def test_beyond_the_max_is_darkened() -> None:
+def test_flow_above_the_maximum_is_darkened() -> None:
     flow = np.array([[[5.0, 20.0]], [[0.0, 0.0]]], np.float32)
     at_most, beyond = flow_to_rgb(flow, 5.0)[0].astype(int)
     assert beyond[0] < at_most[0]

@@ -1,4 +1,4 @@
-"""The script that takes all figures of a GPU, with a stand-in for Python: what it runs, keeps and says."""
+"""Test the GPU benchmark script with a fake Python interpreter: what it runs, saves and prints."""
 
 import json
 import os
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-# Names the GPU when it is asked for, and answers as the benchmarks do: raft fails, flow_stage prints no JSON.
+# This fake prints the GPU name on request and imitates the benchmarks: raft fails, and flow_stage prints no JSON.
 _PYTHON = """#!/usr/bin/env bash
 case "$1 $2" in
     "- ") echo some_gpu ;;
@@ -36,7 +36,7 @@ def test_one_failing_benchmark_does_not_stop_the_others(repository: Path, tmp_pa
     assert {path.name for path in results.iterdir()} == {f"{name}_some_gpu.json" for name in kept}
     large = json.loads((results / "training_step_64x224_some_gpu.json").read_text())
     assert large == {"name": "benchmarks/training_step.py --sizes 64x224 --loss-steps 0"}
-    # An interpreter that does not have the project installed finds it.
+    # The project must be importable even if it is not installed.
     loader = json.loads((results / "loader_some_gpu.json").read_text())
     assert loader["path"].split(os.pathsep)[0] == str(repository)
     outcome = subprocess.run([script, "loader"], env=environment, capture_output=True, text=True)
@@ -45,7 +45,7 @@ def test_one_failing_benchmark_does_not_stop_the_others(repository: Path, tmp_pa
     assert outcome.returncode == 1 and "failed: lodaer" in outcome.stderr
 
 
-def test_the_times_allowed_add_up_to_half_an_hour(repository: Path) -> None:
+def test_the_timeouts_add_up_to_half_an_hour(repository: Path) -> None:
     text = (repository / "benchmarks" / "gpu.sh").read_text()
     seconds = [int(number) for number in re.findall(r"^measure \w+ (\d+) ", text, re.MULTILINE)]
     assert len(seconds) == text.count("\nmeasure ") > 0 and sum(seconds) <= 1800
@@ -53,7 +53,7 @@ def test_the_times_allowed_add_up_to_half_an_hour(repository: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.media
-def test_raft_is_measured_against_torchvisions(repository: Path, media: Path, weights: Path) -> None:
+def test_raft_is_benchmarked_against_torchvision(repository: Path, media: Path, weights: Path) -> None:
     command = [sys.executable, repository / "benchmarks" / "raft.py", "--clip", media / "clips" / "abseiling.mp4"]
     command += ["--weights", weights / "raft-small.pth", "--pairs", "1", "--iterations", "1", "--short-side", "128"]
     outcome = subprocess.run(command, capture_output=True, text=True, check=True)

@@ -1,4 +1,4 @@
-"""Motion as bytes and back."""
+"""Test the quantization of motion to bytes and back."""
 
 import numpy as np
 import pytest
@@ -17,7 +17,7 @@ from pipeline_lib.video.shards import padded, unstack_channels
 FLOW = Quantization(("u", "v"), 20.0)
 
 
-def test_formula_against_its_closed_form() -> None:
+def test_quantization_matches_its_closed_form() -> None:
     values = torch.tensor([-100.0, -20.0, -10.0, -0.01, 0.0, 0.01, 10.0, 20.0, 100.0])
     assert FLOW.quantize(values).tolist() == [1, 1, 64, 128, 128, 128, 192, 255, 255]
     edges = Quantization(("edges",), 10.0, zero=0, scale=255, unit="px/px")
@@ -57,13 +57,13 @@ def test_channels_do_not_mix(height: int, width: int) -> None:
     assert images.shape == (3, 2 * padded(height), width)
     for image, expected in zip(images, quantized.numpy(), strict=True):
         assert np.array_equal(unstack_channels(image, height), expected)
-    # A still u under a wild v stays exactly still through JPEG: no block holds both.
+    # A zero u stays exactly zero through JPEG next to a noisy v, because no block contains both channels.
     quantized[:, 0] = 128
     jpeg = encode_image(stack_channels(quantized).numpy()[0], 30)
     assert np.array_equal(decode_image(jpeg, height)[0], np.full((height, width), 128))
 
 
-def test_not_a_number_is_refused() -> None:
+def test_nan_is_refused() -> None:
     with pytest.raises(ValueError, match="finite"):
         FLOW.quantize(torch.tensor([0.0, float("nan")]))
 

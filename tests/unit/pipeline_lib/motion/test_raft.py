@@ -1,4 +1,4 @@
-"""RAFT with real weights, and the tricks that make it cheaper, against torchvision's own forward."""
+"""Test RAFT and its optimizations against torchvision's forward pass, with real weights."""
 
 from contextlib import nullcontext
 from dataclasses import replace
@@ -50,7 +50,7 @@ def small(weights: Path) -> RAFT:
 
 
 def chairs(media: Path, index: int) -> tuple[torch.Tensor, np.ndarray]:
-    """A FlyingChairs pair, uint8 (2, 3, H, W) RGB, and its true flow."""
+    """Return a FlyingChairs pair as uint8 RGB (2, 3, H, W), and its ground-truth flow."""
     folder = media / "flow_pairs"
     frames = [cv2.imread(str(folder / f"{index}img{side}.ppm"))[..., ::-1].copy() for side in (0, 1)]
     return torch.from_numpy(np.stack(frames)).permute(0, 3, 1, 2), read_flo(folder / f"{index}flow.flo")
@@ -59,7 +59,7 @@ def chairs(media: Path, index: int) -> tuple[torch.Tensor, np.ndarray]:
 @pytest.mark.slow
 @pytest.mark.media
 @pytest.mark.parametrize("index", [0, 1])
-def test_trained_weights_give_a_trained_networks_error(media: Path, small: RAFT, index: int) -> None:
+def test_pretrained_weights_reach_the_expected_error(media: Path, small: RAFT, index: int) -> None:
     frames, truth = chairs(media, index)
     flow = small.pairs(frames, [(0, 1)], 1)[0].numpy()
     assert endpoint_error(flow, truth).mean() < 2.0
@@ -70,8 +70,8 @@ def test_trained_weights_give_a_trained_networks_error(media: Path, small: RAFT,
 
 @pytest.mark.media
 @pytest.mark.slow
-def test_equals_torchvisions_forward(media: Path, small: RAFT) -> None:
-    """Features shared along the video, only the last iteration upsampled: the same flow, forwards and backwards."""
+def test_flow_matches_torchvision(media: Path, small: RAFT) -> None:
+    """Reusing features across pairs and upsampling only the last iteration gives the same flow in both directions."""
     frames, _ = chairs(media, 0)
     third = torch.roll(frames[1], 3, dims=2)
     video = torch.stack([frames[0], frames[1], third])[:, :, 100:252, 60:260]
@@ -86,8 +86,8 @@ def test_equals_torchvisions_forward(media: Path, small: RAFT) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("model", ["large", "small"])
-def test_less_work_gives_torchvisions_flow(tmp_path: Path, model: Literal["large", "small"]) -> None:
-    """The context's share of the units and the look-ups, computed another way: both networks, random weights."""
+def test_the_optimized_update_matches_torchvision(tmp_path: Path, model: Literal["large", "small"]) -> None:
+    """Check the precomputed context term of the GRU and the correlation lookups, for both sizes with random weights."""
     torch.manual_seed(3)
     plain = getattr(torchvision.models.optical_flow, f"raft_{model}")(weights=None).eval()
     torch.save(plain.state_dict(), tmp_path / "random.pth")
@@ -104,8 +104,8 @@ def test_less_work_gives_torchvisions_flow(tmp_path: Path, model: Literal["large
 
 
 @pytest.mark.slow
-def test_a_call_that_runs_out_of_memory_leaves_none_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Tensors without values go the way of a GPU's: torchvision's correlations, which take most of the memory."""
+def test_memory_is_released_after_an_out_of_memory_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Meta tensors follow the GPU code path, whose correlation volumes take most of the memory."""
     torch.save(torchvision.models.optical_flow.raft_small(weights=None).state_dict(), tmp_path / "random.pth")
     monkeypatch.setattr(RAFT, "_autocast", nullcontext)
     raft = RAFT(RAFTParameters(model="small", weights=str(tmp_path / "random.pth")), torch.device("meta"))
@@ -121,8 +121,8 @@ def test_a_call_that_runs_out_of_memory_leaves_none_behind(tmp_path: Path, monke
     assert sum(level.numel() for level in raft.network.corr_block.corr_pyramid) <= 1
 
 
-def test_look_ups_are_torchvisions_also_outside() -> None:
-    """Points far outside every level, on its rim and between pixels; the values of ``CorrBlock``."""
+def test_correlation_lookups_match_torchvision_outside_the_frame_too() -> None:
+    """Compare with ``CorrBlock`` at points far outside each level, on its border and between pixels."""
     generator = torch.Generator().manual_seed(1)
     first, second = (torch.randn(2, 16, 17, 20, generator=generator) for _ in range(2))
     points = torch.rand(2, 2, 17, 20, generator=generator) * 60 - 20
@@ -137,10 +137,10 @@ def test_look_ups_are_torchvisions_also_outside() -> None:
 @pytest.mark.slow
 @pytest.mark.media
 @pytest.mark.parametrize("backend", ["eager", pytest.param("inductor", marks=pytest.mark.soak)])
-def test_compiled_is_the_same_flow(
+def test_compilation_does_not_change_the_flow(
     media: Path, weights: Path, small: RAFT, monkeypatch: pytest.MonkeyPatch, backend: str
 ) -> None:
-    """What is compiled is traced whole, runs on other sizes and batches, and gives the same values."""
+    """The model compiles without graph breaks, and gives the same values for other frame and batch sizes."""
     torch._dynamo.reset()
     monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=backend, fullgraph=True))
     parameters = RAFTParameters(model="small", weights=str(weights / "raft-small.pth"), iterations=2, compile=True)
@@ -160,13 +160,13 @@ def test_compiled_is_the_same_flow(
         difference = endpoint_error(compiled.pairs(part, pairs, 2).numpy(), few.pairs(part, pairs, 2).numpy())
         assert difference.mean() < 1e-3
         counts.append(torch._dynamo.utils.counters["stats"]["unique_graphs"])
-    # Encoders and update, for several pairs and for one: not again for other sizes.
+    # The encoders and the update block compile for one pair and for several, but do not recompile for other sizes.
     assert counts == [3, 5, 5, 5]
     torch._dynamo.reset()
 
 
 def every_fifth_frame(label: str) -> Scene:
-    """A synthetic scene at five times its speed: the true flow is exact, some 10–40 px."""
+    """Return a synthetic scene at five times its speed, with exact ground-truth flow of about 10–40 px."""
     synthetic = SyntheticConfig(num_frames=6, short_side=128, seed=5)
     scene = sample_scene(synthetic, "validation", CLASSES["motions"].index(label))
     only, kept = scene.objects[0], slice(None, None, 5)
@@ -184,7 +184,7 @@ def every_fifth_frame(label: str) -> Scene:
 @pytest.mark.slow
 @pytest.mark.media
 @pytest.mark.parametrize("label", ["move_left", "move_right", "move_up", "move_down"])
-def test_fast_motion_is_raft_s_and_not_tvl1_s(small: RAFT, label: str) -> None:
+def test_raft_beats_tvl1_on_fast_motion(small: RAFT, label: str) -> None:
     scene = every_fifth_frame(label)
     frames, (truth, valid) = render(scene), true_flow(scene)
     moving = valid[0] & (np.hypot(*truth[0].transpose(2, 0, 1)) > 5)
@@ -200,7 +200,7 @@ def test_fast_motion_is_raft_s_and_not_tvl1_s(small: RAFT, label: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.media
-def test_sixteen_bits_stay_near_float32(media: Path, weights: Path, small: RAFT) -> None:
+def test_half_precision_is_close_to_float32(media: Path, weights: Path, small: RAFT) -> None:
     reduced = RAFT(RAFTParameters(model="small", weights=str(weights / "raft-small.pth"), autocast_cpu="bfloat16"), CPU)
     frames = chairs(media, 0)[0][:, :, 100:292, 60:316]
     exact, rounded = (raft.pairs(frames, [(0, 1)], 1)[0].numpy() for raft in (small, reduced))
@@ -227,7 +227,7 @@ def test_padding_is_whole_blocks_and_at_least_128() -> None:
 
 @pytest.mark.slow
 def test_key_map_covers_the_large_network() -> None:
-    """Every name of torchvision's raft_large comes from exactly one name of the original (core/extractor.py)."""
+    """Each tensor of torchvision's raft_large maps to exactly one tensor of the original code (core/extractor.py)."""
     state = torchvision.models.optical_flow.raft_large(weights=None).state_dict()
     original: dict[str, torch.Tensor] = {}
     for key, value in state.items():
@@ -258,7 +258,7 @@ def test_key_map_covers_the_large_network() -> None:
 
 
 @pytest.mark.media
-def test_wrong_weights_say_what_is_wrong(tmp_path: Path, weights: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_weights_give_a_specific_error(tmp_path: Path, weights: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     models = torchvision.models.optical_flow
     good = weights / "raft-small.pth"
     with pytest.raises(UserError, match=r"\.pth"):
@@ -307,7 +307,7 @@ def test_named_weights_come_from_the_hub_cache(tmp_path: Path, weights: Path, mo
 
 @pytest.mark.slow
 @pytest.mark.media
-def test_other_weights_in_the_same_file_make_the_motion_again(planned: Any, tmp_path: Path, weights: Path) -> None:
+def test_changed_weights_at_the_same_path_recompute_the_motion(planned: Any, tmp_path: Path, weights: Path) -> None:
     file = tmp_path / "mine.pth"
     state = from_original(torch.load(weights / "raft-small.pth", map_location="cpu", weights_only=True))
     torch.save(state, file)
@@ -321,7 +321,7 @@ def test_other_weights_in_the_same_file_make_the_motion_again(planned: Any, tmp_
     assert decide(plan, motion).action == "done"
     torch.save(dict(reversed(state.items())), file)
     assert decide(plan, motion).action == "run" and "motions.mine" in decide(plan, motion).reason
-    # The motion that is there does not need them.
+    # Existing motion does not need the weights file.
     file.unlink()
     assert decide(plan, motion).action == "done"
 
@@ -342,14 +342,14 @@ def test_sobel_against_opencv() -> None:
     image = np.random.default_rng(0).random((20, 30), dtype=np.float32)
     gx = cv2.Sobel(image, cv2.CV_32F, 1, 0, borderType=cv2.BORDER_REPLICATE)
     gy = cv2.Sobel(image, cv2.CV_32F, 0, 1, borderType=cv2.BORDER_REPLICATE)
-    # As on a GPU, where convolutions have fewer bits.
+    # Mimic a GPU, where convolutions run at lower precision.
     with torch.autocast("cpu", torch.bfloat16):
         ours = sobel_magnitude(torch.from_numpy(image)[None, None])[0, 0].numpy()
     np.testing.assert_allclose(ours, np.hypot(gx, gy), atol=1e-5)
 
 
-def test_flow_edges_outline_what_moves_alone(tmp_path: Path) -> None:
-    """A square that moves over a still ground: edges around it, none inside it or far away."""
+def test_flow_edges_outline_only_the_moving_object(tmp_path: Path) -> None:
+    """A square that moves over a static background has edges around it, and none inside it or far away."""
     ground, thing = textured(96, 96, 1), textured(40, 40, 2)
     frames = np.repeat(ground[None], 3, axis=0)
     for t in range(3):
@@ -370,7 +370,7 @@ def test_flow_edges_outline_what_moves_alone(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.media
 def test_rafts_flow_edges_outline_the_true_motion(media: Path, weights: Path, tmp_path: Path) -> None:
-    """MoDist's edges from trained weights on FlyingChairs: near those of the true flow, and in the strength table."""
+    """On FlyingChairs, MoDist's edges from pretrained RAFT match the ground truth and appear in the strength table."""
     source = {"model": "small", "weights": str(weights / "raft-small.pth")}
     wanted = make_spec(
         method="flow_edges", frame_offset=1, bound=10.0, parameters={"source": "raft", "source_parameters": source}
@@ -387,7 +387,7 @@ def test_rafts_flow_edges_outline_the_true_motion(media: Path, weights: Path, tm
         edges = quantization.dequantize(stored)[0]
         magnitude = torch.from_numpy(np.linalg.norm(truth, axis=0))[None, None].float()
         true_edges = sobel_magnitude(magnitude)[0, 0].clamp(0, 10).numpy()
-        # Blurred a little: an edge that lies a pixel beside the true one is found all the same.
+        # Blur slightly, so that an edge that is off by one pixel still matches.
         ours, theirs = (cv2.GaussianBlur(image.astype(np.float32), (0, 0), 3) for image in (edges, true_edges))
         assert np.corrcoef(ours.ravel(), theirs.ravel())[0, 1] > 0.5
         stats = measure_strength(folder / "edges.h5", folder / "edges.strength.parquet")
@@ -399,7 +399,7 @@ def test_rafts_flow_edges_outline_the_true_motion(media: Path, weights: Path, tm
 
 
 @pytest.mark.media
-def test_device_batches_shrink_with_the_frames(weights: Path) -> None:
+def test_larger_frames_get_smaller_batches(weights: Path) -> None:
     kind = Motion(method="raft", parameters={"model": "small", "weights": str(weights / "raft-small.pth")})
     method = create(kind, CPU, 1)
     assert method.pairs_per_call(256, 340) == 16
@@ -407,7 +407,7 @@ def test_device_batches_shrink_with_the_frames(weights: Path) -> None:
     assert method._batch(1024, 1360) < method._batch(512, 680) < method._batch(256, 340)
 
 
-def test_convex_upsampling_picks_the_neighbor_that_the_mask_names() -> None:
+def test_convex_upsampling_picks_the_neighbor_selected_by_the_mask() -> None:
     flow = torch.randn(1, 2, 3, 4)
     # Each cell takes its own flow, except that its last column takes the right neighbor's.
     mask = torch.zeros(1, 9, 8, 8, 3, 4)

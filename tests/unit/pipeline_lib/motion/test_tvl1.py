@@ -1,4 +1,4 @@
-"""TV-L1: the definition and the compiled loops against OpenCV, against each other, and against true flow."""
+"""Test the reference and compiled TV-L1 implementations against OpenCV, each other and ground-truth flow."""
 
 import itertools
 from collections.abc import Callable
@@ -28,13 +28,13 @@ from pipeline_lib.synthetic.videos import render, sample_scene
 OPENCV, FIXED = TVL1Parameters(mode="opencv"), TVL1Parameters()
 GrayClip = Callable[[str, int, int, int], np.ndarray]
 
-# Clip, first frame, frames apart: slow motion, and fast motion by skipping frames.
+# Each case is a clip, a first frame and a frame gap. Skipping frames simulates fast motion.
 SLOW = [("abseiling.mp4", 10, 1), ("airdrum.mp4", 60, 1), ("flipping_a_pancake.mkv", 90, 1)]
 FAST = [("abseiling.mp4", 40, 12)]
 
 
 def reference(first: np.ndarray, second: np.ndarray) -> np.ndarray:
-    """OpenCV's flow, (2, H, W); a fresh object, which remembers the fewest scales that it has seen."""
+    """Return OpenCV's flow (2, H, W). Use a new solver, because it remembers the fewest scales it has used."""
     flow: np.ndarray = opencv_object(TVL1Parameters()).calc(first, second, None)  # type: ignore[call-overload]
     return flow.transpose(2, 0, 1)
 
@@ -82,7 +82,7 @@ def test_agrees_with_opencv_on_fast_motion(gray_clip: GrayClip, name: str, start
 @pytest.mark.slow
 @pytest.mark.media
 @pytest.mark.parametrize("index", [pytest.param(0, marks=pytest.mark.soak), 1])
-def test_error_against_flying_chairs_is_opencvs(media: Path, index: int) -> None:
+def test_error_on_flying_chairs_matches_opencv(media: Path, index: int) -> None:
     folder = media / "flow_pairs"
     frames = [cv2.imread(str(folder / f"{index}img{side}.ppm"), cv2.IMREAD_GRAYSCALE) for side in (0, 1)]
     truth = read_flo(folder / f"{index}flow.flo")
@@ -94,8 +94,8 @@ def test_error_against_flying_chairs_is_opencvs(media: Path, index: int) -> None
 
 
 @pytest.mark.slow
-def test_error_against_the_synthetic_sets_true_flow_is_opencvs() -> None:
-    """One pair of each of eight videos: the sums of the errors, since a single small pair is a matter of luck."""
+def test_error_on_synthetic_videos_matches_opencv() -> None:
+    """Sum the errors over one pair from each of eight videos, because a single small pair is too noisy."""
     errors = {"reference": 0.0, "opencv": 0.0, "fixed": 0.0}
     for index in range(8):
         scene = sample_scene(SyntheticConfig(), "validation", index)
@@ -112,8 +112,8 @@ def test_error_against_the_synthetic_sets_true_flow_is_opencvs() -> None:
 
 
 @pytest.mark.slow
-def test_the_demos_shorter_solution_is_as_good_where_something_moves() -> None:
-    """Over whole small videos; docs/flow.md has the figures."""
+def test_the_demos_faster_settings_are_as_accurate_on_moving_pixels() -> None:
+    """Compare whole small videos. See docs/flow.md for the results."""
     motion = yaml.safe_load((REPOSITORY / "workflow/presets/motions.yaml").read_text())["motions"]["tvl1_small"]
     errors = {"whole": 0.0, "shorter": 0.0}
     for index in range(6):
@@ -125,14 +125,14 @@ def test_the_demos_shorter_solution_is_as_good_where_something_moves() -> None:
             fields = np.stack([fast(*pair, parameters) for pair in itertools.pairwise(video)])
             distance = np.hypot(*(np.moveaxis(fields, 1, 0) - np.moveaxis(truth, -1, 0)))
             errors[name] += float(distance[moving].mean())
-    # On these six it errs by 2.0 % more, and rounding moves that by a tenth of a percent.
+    # On these six videos the error is 2.0% higher, and rounding changes that by about 0.1%.
     assert errors["shorter"] <= 1.03 * errors["whole"]
 
 
 @pytest.mark.slow
 @pytest.mark.media
 def test_only_slow_motion_gets_few_iterations(gray_clip: GrayClip) -> None:
-    """It changes by less than storing it in 8 bits does, and fast motion does not change at all."""
+    """Slow motion changes by less than the 8-bit quantization error, and fast motion does not change at all."""
     for (name, start, frame_offset), is_far in [*((case, False) for case in SLOW), *((case, True) for case in FAST)]:
         frames = gray_clip(name, 128, start, frame_offset + 1)[[0, frame_offset]]
         chosen = fast(*frames, TVL1Parameters(iterations="auto"))
@@ -142,7 +142,7 @@ def test_only_slow_motion_gets_few_iterations(gray_clip: GrayClip) -> None:
 
 @pytest.mark.slow
 @pytest.mark.media
-def test_definition_agrees_with_opencv_and_with_the_loops(gray_clip: GrayClip) -> None:
+def test_the_reference_implementation_agrees_with_opencv_and_the_compiled_loops(gray_clip: GrayClip) -> None:
     frames = gray_clip("abseiling.mp4", 128, 10, 2)
     assert summarize(defined(frames[0], frames[1], OPENCV), reference(frames[0], frames[1]))["mean"] <= 0.02
     assert summarize(defined(frames[0], frames[1], FIXED), fast(frames[0], frames[1], FIXED))["mean"] <= 0.005
@@ -150,8 +150,8 @@ def test_definition_agrees_with_opencv_and_with_the_loops(gray_clip: GrayClip) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["opencv", "fixed"])
-def test_loops_equal_the_definition_step_by_step(mode: str) -> None:
-    """Few iterations, so that rounding has no time to grow: any wrong term shows."""
+def test_the_compiled_loops_match_the_reference_step_by_step(mode: str) -> None:
+    """Use few iterations, so that rounding errors stay small and any wrong term is visible."""
     frames = moving_frames(2, 61, 83, (2, 1), seed=4).astype(np.float32)
     frames += np.random.default_rng(0).normal(0, 3, frames.shape).astype(np.float32)
     parameters = TVL1Parameters(
@@ -163,7 +163,7 @@ def test_loops_equal_the_definition_step_by_step(mode: str) -> None:
 
 @settings(max_examples=25, deadline=None)
 @given(st.integers(-3, 3), st.integers(-3, 3), st.sampled_from(["opencv", "fixed"]), st.integers(0, 5))
-def test_whole_translations_are_found(dx: int, dy: int, mode: str, seed: int) -> None:
+def test_integer_translations_are_recovered(dx: int, dy: int, mode: str, seed: int) -> None:
     frames = moving_frames(2, 56, 72, (dx, dy), seed=seed)
     flow = fast(frames[0], frames[1], TVL1Parameters(mode=mode))
     assert np.median(flow[0, 12:-12, 12:-12]) == pytest.approx(dx, abs=0.15)
@@ -192,7 +192,7 @@ def test_smallest_and_refused_sizes() -> None:
                 solve(small, small, FIXED)
 
 
-def test_not_a_number_is_refused() -> None:
+def test_nan_is_refused() -> None:
     frames = moving_frames(2, 32, 32, (1, 0)).astype(np.float32)
     frames[1, 3, 4] = np.nan
     with pytest.raises(ValueError, match="finite"):
@@ -200,7 +200,7 @@ def test_not_a_number_is_refused() -> None:
 
 
 @pytest.mark.slow
-def test_a_batch_is_its_pairs() -> None:
+def test_batched_flow_equals_per_pair_flow() -> None:
     pairs = [moving_frames(2, 32, 40, step, seed=seed) for seed, step in enumerate([(1, 0), (0, 2), (0, 0)])]
     first, second = (torch.from_numpy(np.stack([pair[i] for pair in pairs]))[:, None] for i in (0, 1))
     for parameters in (FIXED, OPENCV):
@@ -217,7 +217,7 @@ def test_pyramids_are_shared_between_pairs() -> None:
     torch.testing.assert_close(shared, defined_tvl1(frames[:2], frames[1:], FIXED), atol=1e-4, rtol=0)
 
 
-def test_pieces_equal_opencvs() -> None:
+def test_building_blocks_match_opencv() -> None:
     generator = np.random.default_rng(1)
     image = (generator.random((50, 70)) * 255).astype(np.float32)
     tensor = torch.from_numpy(image)[None, None]
@@ -232,7 +232,7 @@ def test_pieces_equal_opencvs() -> None:
 
 @settings(max_examples=25, deadline=None)
 @given(st.integers(1, 40), st.integers(1, 40), st.integers(0, 1000))
-def test_median_network_equals_opencvs(height: int, width: int, seed: int) -> None:
+def test_the_median_sorting_network_matches_opencv(height: int, width: int, seed: int) -> None:
     image = np.random.default_rng(seed).integers(0, 9, (height, width)).astype(np.float32)
     median = np.empty_like(image)
     median_network(image, median, np.empty((5, width + 4), np.float32))

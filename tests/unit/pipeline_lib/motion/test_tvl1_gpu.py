@@ -1,4 +1,4 @@
-"""The GPU kernels, in Triton's interpreter on the CPU and on a GPU where there is one, against the definition."""
+"""Test the GPU kernels against the reference implementation, in Triton's interpreter and on a GPU if available."""
 
 import inspect
 import json
@@ -25,7 +25,7 @@ from pipeline_lib.motion.tvl1.gpu import BLOCK, TILES, Tile
 from pipeline_lib.motion.tvl1.method import TVL1OnGPU
 from pipeline_lib.motion.tvl1.pyramid import MAX_ITERATIONS, MIN_ITERATIONS
 
-# Triton decides at import whether it compiles or interprets: the interpreter needs a process of its own.
+# Triton chooses between compiling and interpreting at import time, so the interpreter needs its own process.
 _SCRIPT = """
 import sys
 import torch
@@ -44,7 +44,7 @@ torch.save(method.motion(case["frames"].numpy(), case["frame_offset"]), sys.argv
 def interpreted(
     folder: Path, frames: torch.Tensor, frame_offset: int, tile: Tile, values: dict[str, int]
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """The kernels' flow and the definition's."""
+    """Return the flow from the interpreted kernels and from the reference implementation."""
     case = {"frames": frames, "frame_offset": frame_offset, "parameters": values, "tile": asdict(tile)}
     torch.save(case, folder / "case.pt")
     environment = os.environ | {"TRITON_INTERPRET": "1"}
@@ -63,8 +63,8 @@ def noisy(frames: np.ndarray) -> torch.Tensor:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("frame_offset", [1, -2])
-def test_kernels_in_the_interpreter_equal_the_definition(tmp_path: Path, frame_offset: int) -> None:
-    """Tiles of 16 px with halos of 3 and 1 (4 iterations) on a frame of 3 × 3 tiles: seams and borders would show."""
+def test_interpreted_kernels_match_the_reference(tmp_path: Path, frame_offset: int) -> None:
+    """Use 3 × 3 tiles of 16 px with halos of 3 and 1 (4 iterations), so that errors at seams and borders would show."""
     frames = noisy(moving_frames(4, 21, 27, (1, 1), seed=2))
     values = {"num_scales": 2, "num_warps": 2, "iterations": 4}
     flow, wanted = interpreted(tmp_path, frames, frame_offset, Tile(16, 16, 3, 4), values)
@@ -76,8 +76,8 @@ def test_kernels_in_the_interpreter_equal_the_definition(tmp_path: Path, frame_o
 @pytest.mark.parametrize(
     "tile", [TILES[0], *(pytest.param(tile, marks=pytest.mark.soak) for tile in TILES[1:])], ids=str
 )
-def test_the_tiles_that_a_gpu_runs_equal_the_definition(tmp_path: Path, tile: Tile) -> None:
-    """At full size, over several tiles; the last go does fewer iterations than fit."""
+def test_production_tile_sizes_match_the_reference(tmp_path: Path, tile: Tile) -> None:
+    """Use several full-size tiles, with a last launch that runs fewer iterations than the halo allows."""
     frames = noisy(moving_frames(2, 40, 66, (1, -1), seed=4))
     values = {"num_scales": 1, "num_warps": 1, "iterations": tile.iterations + 2}
     flow, wanted = interpreted(tmp_path, frames, 1, tile, values)
@@ -86,8 +86,8 @@ def test_the_tiles_that_a_gpu_runs_equal_the_definition(tmp_path: Path, tile: Ti
 
 
 @pytest.mark.slow
-def test_only_pairs_that_move_far_get_all_iterations(tmp_path: Path) -> None:
-    """``iterations: auto`` on a still pair and one that jumps by 9 px: neither changes the other's planes."""
+def test_only_pairs_with_large_motion_get_all_iterations(tmp_path: Path) -> None:
+    """With ``iterations: auto``, a static pair and a pair that moves by 9 px do not affect each other."""
     far = moving_frames(2, 32, 40, (9, 0), seed=3)
     frames = noisy(np.stack([far[0], far[0], far[1]]))
     values: dict[str, int] = {"num_scales": 2, "num_warps": 1}
@@ -131,7 +131,7 @@ print(re.search(r"(\\d+) bytes spill stores", outcome.stderr)[1])
 @pytest.mark.parametrize("capability", [80, 90])
 @pytest.mark.parametrize("kernel", ["iterate_tiles", "prepare_warp"])
 def test_kernels_fit_the_registers_of_a_gpu(kernel: str, capability: int) -> None:
-    """Compiled to machine code for an A100 and an H100, for which no GPU is needed: the first tile spills nothing."""
+    """Compile for an A100 and an H100, which needs no GPU, and check that the first tile size spills no registers."""
     tile = TILES[0]
     constants = {"COUNT": tile.iterations, "ROWS": tile.rows, "COLUMNS": tile.columns}
     if kernel == "prepare_warp":
@@ -163,8 +163,8 @@ except UserError as error:
 
 
 @pytest.mark.slow
-def test_a_machine_without_a_compiler_is_told_so(tmp_path: Path) -> None:
-    """Triton compiles the start of its kernels in C, where it has not done so before."""
+def test_a_missing_c_compiler_gives_a_clear_error(tmp_path: Path) -> None:
+    """Triton compiles its kernel launchers in C unless they are cached."""
     environment = {key: value for key, value in os.environ.items() if key not in ("CC", "TRITON_INTERPRET")}
     environment |= dict.fromkeys(("PATH", "TRITON_CACHE_DIR", "TRITON_LIBCUDA_PATH"), str(tmp_path))
     command = [sys.executable, "-c", _CREATED]
@@ -172,10 +172,10 @@ def test_a_machine_without_a_compiler_is_told_so(tmp_path: Path) -> None:
     assert "needs a C compiler and Python's headers" in told and "hardware.device: cpu" in told
 
 
-def test_running_out_of_memory_gives_the_graphs_back(
+def test_running_out_of_memory_releases_the_cuda_graphs(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """A device with room for four pairs in all: three are captured, and two are given back for the next three."""
+    """The device fits four pairs. Three are captured, and two of them are released to make room for the next three."""
     solvers: weakref.WeakSet[Any] = weakref.WeakSet()
 
     class Solver:
@@ -214,14 +214,14 @@ def test_videos_of_mixed_sizes_solve_each_pair_once(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU here")
-def test_captured_graph_equals_the_definition_on_a_gpu() -> None:
+def test_the_captured_graph_matches_the_reference_on_a_gpu() -> None:
     from pipeline_lib.motion.tvl1.gpu import BatchedTVL1
 
     device = torch.device("cuda")
     solver = BatchedTVL1(4, 120, 160, 1, TVL1Parameters(), device)
     for step in ((2, 1), (-1, 0)):
         frames = torch.from_numpy(moving_frames(4, 120, 160, step)).to(device)[:, None].float()
-        # Run again it gives the same; every tile gives the same.
+        # The result is the same on a second run and for every tile size.
         flow = solver(frames).clone()
         assert all(torch.equal(flow, solver(frames)) for _ in range(tvl1_gpu.CALLS_BEFORE_CAPTURE))
         for tile in TILES:

@@ -50,7 +50,7 @@ def test_gradient_reaches_queries_only_and_masked_negatives_do_not_matter() -> N
 
 @given(st.integers(1, 7), st.lists(st.integers(1, 9), min_size=1, max_size=6))
 @settings(max_examples=50, deadline=None)
-def test_the_bank_is_a_ring_of_the_newest(size: int, batches: list[int]) -> None:
+def test_the_bank_is_a_ring_buffer_of_the_newest_keys(size: int, batches: list[int]) -> None:
     bank = MemoryBank(size, 2)
     pushed: list[int] = []
     for batch in batches:
@@ -65,7 +65,7 @@ def test_the_bank_is_a_ring_of_the_newest(size: int, batches: list[int]) -> None
     assert torch.equal(bank.embeddings[bank.video_index != EMPTY][:, 0].long(), filled)
 
 
-def test_rows_of_the_same_video_and_empty_rows_are_no_negatives() -> None:
+def test_keys_from_the_same_video_and_empty_rows_are_not_negatives() -> None:
     bank = MemoryBank(5, 2)
     bank.enqueue(torch.ones(3, 2), torch.tensor([4, 7, 4]), torch.zeros(3, dtype=torch.int64))
     assert bank.allowed(torch.tensor([4, 7, 9])).tolist() == [
@@ -88,7 +88,7 @@ def test_momentum_is_the_moving_average() -> None:
 
 @given(st.integers(1, 40), st.integers(0, 30), st.integers(0, 2**31))
 @settings(max_examples=40, deadline=None)
-def test_the_monitor_votes_as_the_nearest_rows_of_other_videos_do(size: int, filled: int, seed: int) -> None:
+def test_the_knn_monitor_votes_among_the_nearest_keys_from_other_videos(size: int, filled: int, seed: int) -> None:
     generator = torch.Generator().manual_seed(seed)
     bank = MemoryBank(size, 4)
     keys = embed(torch.randn(filled, 4, generator=generator))

@@ -11,7 +11,7 @@ from pipeline_lib.utils.errors import UserError
 
 STUDENT = torch.tensor([[1.0, 2.0, 3.0], [0.0, -1.0, 1.0], [2.0, 2.0, 2.0]])
 TEACHER = torch.tensor([[1.0, 0.0, 3.0], [1.0, -1.0, -1.0], [2.0, 5.0, 2.0]])
-# By hand: squared differences 4, 1 + 4, 9: 18 in all, over 9 elements, or over N − 1 = 2.
+# The squared differences are 4, 1 + 4 and 9. Their sum of 18 is divided by 9 elements, or by N − 1 = 2.
 
 
 def fixed(**outputs: torch.Tensor):
@@ -25,7 +25,7 @@ def test_equation_2_by_hand():
 
 
 @pytest.mark.parametrize("temperature", [1.0, 2.5])
-def test_kl_is_torchs(temperature):
+def test_kl_matches_torch(temperature):
     expected = F.kl_div(
         F.log_softmax(STUDENT / temperature, 1), F.softmax(TEACHER / temperature, 1), reduction="batchmean"
     )
@@ -35,13 +35,13 @@ def test_kl_is_torchs(temperature):
     assert distance("kl", TEACHER, TEACHER, temperature).item() == pytest.approx(0.0, abs=1e-6)
 
 
-def test_every_distance_that_can_be_asked_for_is_one_of_its_own():
+def test_all_builtin_distances_differ():
     names = BUILTIN_DISTANCES
     assert len({round(distance(name, STUDENT, TEACHER).item(), 4) for name in names}) == len(names)
 
 
 @pytest.mark.parametrize(("weight", "ce_weight"), [(1.0, 1.0), (100.0, 1.0), (1.0, 0.0), (0.3, 2.5)])
-def test_equation_1_weighs_the_parts_and_only_the_student_learns(weight, ce_weight):
+def test_equation_1_weights_its_terms_and_trains_only_the_student(weight, ce_weight):
     student, teacher = STUDENT.clone().requires_grad_(), TEACHER.clone().requires_grad_()
     labels = torch.tensor([2, 0, 1])
     objective = objective_of(Distillation(distill_weight=weight, ce_weight=ce_weight))
@@ -71,7 +71,7 @@ def test_an_endpoint_is_distilled_where_the_shapes_agree():
         objective.losses(fixed(logits=STUDENT, Mixed_4f=features), batch, fixed(logits=TEACHER, Mixed_4f=wider))
 
 
-def test_classification_is_torchs_cross_entropy():
+def test_classification_loss_matches_torch_cross_entropy():
     labels = torch.tensor([2, 0, 1])
     objective = objective_of(Classification(label_smoothing=0.1), "flow")
     losses = objective.losses(fixed(logits=STUDENT), {"flow": torch.zeros(3), "labels": labels})
@@ -81,7 +81,7 @@ def test_classification_is_torchs_cross_entropy():
 
 
 @pytest.mark.parametrize(("size", "target"), [(2, 6), (6, 2), (5, 3), (3, 5), (4, 4)])
-def test_an_axis_is_averaged_where_it_gets_shorter_and_interpolated_where_it_gets_longer(size, target):
+def test_an_axis_is_averaged_when_shrinking_and_interpolated_when_growing(size, target):
     x = torch.randn(1, 1, size)
     shorter = F.adaptive_avg_pool1d(x, target)
     expected = shorter if target < size else F.interpolate(x, target, mode="linear")
@@ -95,11 +95,11 @@ def test_an_adapter_projects_the_channels_and_resamples_the_grid():
     expected = F.interpolate(projected, (4, 14, 7), mode="trilinear").unflatten(2, (2, 2)).mean(3)
     assert torch.allclose(adapter(x), expected, atol=1e-5)
     assert set(adapter.state_dict()) == {"convolution.weight", "convolution.bias"}
-    # Before a validation the processes send each other their buffers, of which nccl takes no others.
+    # Ranks broadcast their buffers before validation, and NCCL requires contiguous tensors.
     assert all(buffer.is_contiguous() for buffer in adapter.buffers())
 
 
-def test_pooled_features_need_the_teachers_channels_alone():
+def test_pooled_features_only_need_to_match_the_teachers_channels():
     settings = Distillation(endpoint="a", teacher_endpoint="b", pooled=True, adapter="none")
     objective = objective_of(settings)
     batch = {"rgb": torch.zeros(3), "flow": torch.zeros(3), "labels": torch.tensor([0, 1, 2])}
@@ -109,14 +109,14 @@ def test_pooled_features_need_the_teachers_channels_alone():
     assert losses["distillation"].item() == pytest.approx(expected.item())
 
 
-def test_logits_are_distilled_from_logits_alone():
+def test_logits_can_only_be_distilled_from_logits():
     with pytest.raises(ValueError, match="teacher_endpoint: "):
         Distillation(endpoint="blocks.1", teacher_endpoint="logits")
     with pytest.raises(ValueError, match="teacher_endpoint: "):
         Distillation(teacher_endpoint="Mixed_4f")
 
 
-def test_class_weights_weigh_clips_and_leave_the_smoothed_targets_alone() -> None:
+def test_class_weights_scale_clip_losses_without_changing_the_smoothed_targets() -> None:
     labels, weights = torch.tensor([0, 0, 1]), torch.tensor([0.5, 1.0, 100.0])
     targets = 0.9 * torch.eye(3)[labels] + 0.1 / 3
     logits = targets.log().requires_grad_()

@@ -1,4 +1,4 @@
-"""What each objective trains, and its loss on given outputs."""
+"""Test which parameters each objective trains, and its loss on given outputs."""
 
 import math
 
@@ -73,7 +73,7 @@ def test_a_probe_folds_its_feature_normalization_into_the_classifier(network):
 
 
 @pytest.mark.parametrize(("pooled", "channels"), [(False, 5), (True, 5), (True, 3), (True, 2)])
-def test_only_the_distilled_endpoint_is_adapted_and_only_if_it_must_be(pooled, channels, network):
+def test_only_the_distilled_endpoint_is_adapted_and_only_if_needed(pooled, channels, network):
     objective = objective_of(Distillation(endpoint="stem", pooled=pooled, adapter="none"))
     objective.clip = (2, 16)
     objective.target = (channels, 1, 2, 2)
@@ -144,7 +144,7 @@ def test_boxes_are_averaged_over_the_global_batch_and_an_unlabeled_one_is_backgr
     assert losses["top1"].item() == pytest.approx(1 / 5)
 
 
-def test_a_stem_that_gives_the_teachers_mean_has_a_relative_error_of_one():
+def test_predicting_the_teachers_mean_gives_a_relative_error_of_one():
     flow = torch.arange(24.0).view(3, 2, 1, 2, 2) / 100
 
     def model(clip, names):
@@ -205,7 +205,7 @@ def test_flow_histograms_grow_linearly_with_noise_and_as_the_square_root_of_moti
     assert (totals[1::2] / totals[::2]).tolist() == pytest.approx([4, 2], rel=0.02)
 
 
-def test_the_estimated_size_of_a_sample_is_that_of_its_pixels(packed):
+def test_the_estimated_sample_size_matches_its_pixels(packed):
     spec = tiny_training(packed)
     objective = build_objective(spec)
     clips = training_clips(open_train_index(spec, packed.layout, objective), objective, spec)

@@ -1,4 +1,4 @@
-"""What a user's experiment differs in from the paper's is found key by key, and inherited."""
+"""Test how differences from a paper's experiment are found key by key and inherited by dependent experiments."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ def found(plan: Any, published: Any, name: str) -> list[str]:
     return differences(plan.replicates(name)[0], as_published(published.configuration))
 
 
-def test_an_experiment_as_it_is_brought_differs_in_nothing(planned: Any) -> None:
+def test_an_unmodified_experiment_has_no_differences(planned: Any) -> None:
     plan = planned()
     for name in {one for table in plan.configuration.tables.values() for one in table.experiments}:
         assert found(plan, plan, name) == []
@@ -47,12 +47,12 @@ def test_an_experiment_as_it_is_brought_differs_in_nothing(planned: Any) -> None
         ),
     ],
 )  # fmt: skip
-def test_each_kind_of_change_is_named(planned: Any, overlay: dict[str, Any], name: str, expected: list[str]) -> None:
+def test_each_kind_of_change_is_reported(planned: Any, overlay: dict[str, Any], name: str, expected: list[str]) -> None:
     for text in expected:
         assert text in found(planned(overlay), planned(), name)
 
 
-def test_where_the_data_lie_makes_no_difference(planned: Any) -> None:
+def test_the_data_location_is_not_a_difference(planned: Any) -> None:
     overlay = {
         "output": "elsewhere",
         "hardware": {"device": "cpu"},
@@ -64,7 +64,7 @@ def test_where_the_data_lie_makes_no_difference(planned: Any) -> None:
     assert found(planned(overlay), planned(), "d3d_k400") == []
 
 
-def test_differences_are_inherited_from_starts_teachers_and_members(planned: Any) -> None:
+def test_differences_are_inherited_from_initial_weights_teachers_and_members(planned: Any) -> None:
     overlay = {"experiments": {"teacher_k400": {"overrides": {"steps": 130_000}}}}
     plan = planned(overlay)
     text = "steps 130,000 instead of 140,000 (in teacher_k400)"
@@ -72,7 +72,7 @@ def test_differences_are_inherited_from_starts_teachers_and_members(planned: Any
     for name in ("d3d_k400", "d3d_ucf101", "two_stream_k400", "d3d_d3d_ucf101"):
         assert found(plan, planned(), name) == [text], name
     assert found(plan, planned(), "baseline_k400") == []
-    # What all have in common is said once.
+    # A difference that all members have is reported once.
     random = planned({"init_from": "random"})
     (inherited,) = found(random, planned(), "d3d_d3d_ucf101")
     assert inherited.startswith("random initialization instead of ImageNet weights (in ")
@@ -96,7 +96,7 @@ def test_many_differing_keys_are_counted(planned: Any) -> None:
     assert texts[-1].endswith("more keys")
 
 
-def test_an_experiment_of_the_users_own_has_no_paper(planned: Any) -> None:
+def test_a_custom_experiment_has_no_paper(planned: Any) -> None:
     experiment = {
         "description": "own",
         "stage": "train_baseline",

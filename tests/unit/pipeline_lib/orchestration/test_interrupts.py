@@ -7,7 +7,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-# A process that waits for its job after an interrupt, as Snakemake does, and one more child that is no job.
+# This process waits for its job after an interrupt, as Snakemake does. It also has a child that is not a job.
 SCRIPT = '''
 import subprocess, sys, time
 from pipeline_lib.orchestration import interrupts
@@ -31,7 +31,7 @@ except KeyboardInterrupt:
 @pytest.mark.parametrize(("kind", "status"), [("willing", -signal.SIGTERM), ("stubborn", -signal.SIGKILL)])
 def test_an_interrupt_that_reaches_only_the_parent_ends_jobs_and_their_children(kind: str, status: int) -> None:
     command = [sys.executable, "-c", SCRIPT, kind]
-    # As a terminal starts it: a shell's background jobs ignore interrupts, and so would what they start.
+    # Restore the default SIGINT handler, because a shell's background jobs and their children ignore interrupts.
     with subprocess.Popen(
         command,
         stdout=subprocess.PIPE,
@@ -43,7 +43,7 @@ def test_an_interrupt_that_reaches_only_the_parent_ends_jobs_and_their_children(
         grandchild = psutil.Process(int(process.stdout.readline()))
         began = time.monotonic()
         process.send_signal(signal.SIGINT)
-        # A command of a cluster, such as scancel, is let finish.
+        # A cluster command such as scancel is allowed to finish.
         assert process.stdout.readline().split() == ["interrupted", str(status), "0"]
         assert process.wait(20) == 0 and time.monotonic() - began < 15
         psutil.wait_procs([grandchild], timeout=5)

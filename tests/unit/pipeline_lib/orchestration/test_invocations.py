@@ -1,4 +1,4 @@
-"""Runs that share an output root: conflicts are refused, `gc` keeps what is in use, and dead runs count for nothing."""
+"""Test runs that share an output root: conflicts are refused, `gc` keeps files in use, and dead runs are ignored."""
 
 import json
 import os
@@ -58,7 +58,7 @@ def test_only_conflicting_runs_are_refused(planned: Planner, tmp_path: Path) -> 
         assert len(list(layout.active_invocations().glob("*.json"))) == 1
 
 
-def test_a_run_is_active_while_its_process_its_job_or_its_heartbeat_lasts(tmp_path: Path) -> None:
+def test_a_run_is_active_while_its_process_job_or_heartbeat_is_alive(tmp_path: Path) -> None:
     layout = Layout(tmp_path)
     layout.active_invocations().mkdir(parents=True)
     path = layout.active_invocations() / "test.json"
@@ -158,7 +158,9 @@ def test_a_run_that_was_confirmed_dead_stays_dead_when_slurm_is_unreachable(tmp_
 
 
 @pytest.mark.parametrize("link", ["frames", "frames/synthetic", "frames/synthetic/short64_native"])
-def test_nothing_behind_a_link_to_another_output_folder_is_deleted(link: str, repository: Path, tmp_path: Path) -> None:
+def test_symlinks_to_another_output_folder_are_not_followed_when_deleting(
+    link: str, repository: Path, tmp_path: Path
+) -> None:
     owner, mine = tmp_path / "owner", tmp_path / "mine"
     shard = Path("frames/synthetic/short64_native/000.h5")
     files = [owner / shard, version_folder(owner / shard, "old") / shard.name, owner / "frames/other/format/000.h5"]

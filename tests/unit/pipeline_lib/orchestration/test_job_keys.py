@@ -47,7 +47,7 @@ def job_keys(repository: Path) -> dict[str, str]:
     assert main(reruns.arguments(MANIFEST, "run-test", 1)) == 0
 
     def parts(name: str) -> dict[str, str]:
-        # The content of a shard or of weights is the business of the other golden records.
+        # The contents of shards and weights are covered by the other golden records.
         return read_state(plan.layout, name).parts if name == MANIFEST else {ledger.CONTENT: name}
 
     keys = {}

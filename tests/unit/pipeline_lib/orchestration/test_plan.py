@@ -1,4 +1,4 @@
-"""The plan: what each job gets, and that an edit reaches exactly the jobs that it concerns."""
+"""Test the inputs of each planned job, and that an edit reruns exactly the affected jobs."""
 
 import inspect
 from contextlib import suppress
@@ -23,7 +23,7 @@ from pipeline_lib.utils.errors import UserError
 
 
 def trainings(plan: Plan) -> dict[str, str]:
-    """The spec of every training run."""
+    """Return the spec of every training run."""
     return {str(replicate): replicate.training.model_dump_json() for replicate in plan.replicates(*trained_names(plan))}
 
 
@@ -38,7 +38,7 @@ def evaluations(plan: Plan) -> dict[str, str]:
 
 
 def shards(plan: Plan) -> dict[str, str]:
-    """What the stages before the training get."""
+    """Return the specs of the stages before training."""
     configuration = plan.configuration
     specs = {f"manifest {name}": plan.manifest(name).model_dump_json() for name in configuration.datasets}
     for name in configuration.datasets:
@@ -54,7 +54,7 @@ def differing(first: dict[str, str], second: dict[str, str]) -> set[str]:
     return {key for key, value in first.items() if second[key] != value}
 
 
-def test_another_device_computes_nothing_again_that_needs_none(planned: Any) -> None:
+def test_changing_the_device_does_not_rerun_device_independent_jobs(planned: Any) -> None:
     first, second = planned(), planned({"hardware": {"device": "cpu"}})
     kinds = {key.rpartition(" ")[2] for key in differing(shards(first), shards(second))}
     assert "tvl1" in kinds and not {"farneback", "frame_difference"} & kinds
@@ -63,7 +63,7 @@ def test_another_device_computes_nothing_again_that_needs_none(planned: Any) -> 
     assert first.proposals(*path_parts, "persons") != second.proposals(*path_parts, "persons")
 
 
-def test_only_flow_to_the_next_frame_is_compared_with_the_drawn_one(planned: Any) -> None:
+def test_only_next_frame_flow_is_compared_with_synthetic_ground_truth(planned: Any) -> None:
     name = "d3d_flow_probe_3a_demo"
     assert planned().replicate(name, 1, 0).evaluation("one_clip").synthetic is not None
     of_all_videos = {"motions": {"raft_back5": {"training_videos_only": False}}}
@@ -71,18 +71,18 @@ def test_only_flow_to_the_next_frame_is_compared_with_the_drawn_one(planned: Any
     assert changed.replicate(name, 1, 0).evaluation("one_clip").synthetic is None
 
 
-def test_a_trial_has_another_identity_and_so_does_not_replace_the_full_training(planned: Any) -> None:
+def test_a_trial_run_does_not_replace_the_full_training_run(planned: Any) -> None:
     full, trial = (planned(changes).replicate("d3d_demo", 1, 0) for changes in ({}, {"debug_scale": 0.1}))
     assert full.training.identity != trial.training.identity
 
 
-def test_a_detector_is_not_evaluated_backwards(planned: Any) -> None:
+def test_a_detector_is_not_evaluated_on_reversed_clips(planned: Any) -> None:
     changes = {"protocols": {"backwards": {"num_clips": "all_frames", "reverse": True}}}
     with pytest.raises(UserError, match="`backwards` sets `reverse`, but detectors are evaluated on whole frames"):
         planned(changes | {"experiments": {"d3d_demo_boxes": {"protocols": ["backwards"]}}})
 
 
-def test_the_specification_of_a_distillation_holds_all_that_shapes_it(planned: Any) -> None:
+def test_a_distillation_spec_contains_every_setting_that_affects_it(planned: Any) -> None:
     spec = planned().replicate("d3d_demo", 1, 0).training
     assert spec.stage == "distill"
     assert spec.dataset == "synthetic"
@@ -90,7 +90,7 @@ def test_the_specification_of_a_distillation_holds_all_that_shapes_it(planned: A
     assert (spec.modality, spec.motion) == ("rgb", "tvl1_small")
     assert spec.motion_kind.bound == 8.0
     assert spec.model.name == "s3dg_slim"
-    # The catalog's options of the name beside the experiment's own.
+    # The catalog's options for the model are merged with the experiment's.
     assert spec.model.options["gates"] == "branches"
     assert spec.model.options["depth_multiplier"] == 0.25
     assert (spec.objective.endpoint, spec.objective.distill_weight) == ("Mixed_4f", 100.0)
@@ -100,11 +100,11 @@ def test_the_specification_of_a_distillation_holds_all_that_shapes_it(planned: A
 
 
 @pytest.mark.slow
-def test_one_weight_changes_its_own_distillation_alone(planned: Any) -> None:
+def test_a_loss_weight_changes_only_its_own_distillation_job(planned: Any) -> None:
     before = planned()
     after = planned({"experiments": {"d3d_k400": {"objective": {"distill_weight": 10.0}}}})
     assert differing(trainings(before), trainings(after)) == {"d3d_k400/1-0"}
-    # What starts from its weights has them as inputs, and runs again when they change; its own text stays.
+    # Downstream jobs take these weights as inputs and rerun when they change, so their specs stay the same.
     assert after.replicate("d3d_ucf101", 1, 0).source_weights == [after.replicate("d3d_k400", 1, 0).weights]
     assert differing(evaluations(before), evaluations(after)) == {"d3d_k400/1-0/all_frames_250"}
     assert differing(shards(before), shards(after)) == set()
@@ -117,7 +117,7 @@ def test_a_teachers_recipe_changes_its_students_too(planned: Any) -> None:
 
 
 @pytest.mark.slow
-def test_what_only_people_read_changes_no_job_but_the_report(planned: Any) -> None:
+def test_descriptions_affect_only_the_report(planned: Any) -> None:
     before = planned()
     after = planned({"experiments": {"d3d_demo": {"description": "Other words"}}})
     assert trainings(before) == trainings(after)
@@ -127,7 +127,7 @@ def test_what_only_people_read_changes_no_job_but_the_report(planned: Any) -> No
     assert before.report("distill_k400") == after.report("distill_k400")
 
 
-def test_flips_reach_the_trainer_and_no_earlier_stage(planned: Any) -> None:
+def test_flip_settings_affect_only_training(planned: Any) -> None:
     before = planned()
     after = planned({"datasets": {"synthetic": {"horizontal_flip": "allowed"}}})
     assert differing(shards(before), shards(after)) == set()
@@ -145,7 +145,7 @@ def test_flips_reach_the_trainer_and_no_earlier_stage(planned: Any) -> None:
         ({"datasets": {"synthetic": {"min_frames": 9}}}, "manifest synthetic"),
     ],
 )
-def test_a_stages_value_changes_that_stage_alone(planned: Any, overlay: dict[str, Any], expected: str) -> None:
+def test_a_stage_setting_affects_only_that_stage(planned: Any, overlay: dict[str, Any], expected: str) -> None:
     changed = differing(shards(planned()), shards(planned(overlay)))
     assert expected in changed
     kind = expected.split()[0]
@@ -165,7 +165,7 @@ def test_the_trial_factor_shrinks_every_recipe_in_proportion(planned: Any) -> No
         assert part.micro_batch_size is None or part.micro_batch_size <= part.global_batch_size
 
 
-def test_flow_is_an_input_only_where_it_is_seen(planned: Any) -> None:
+def test_flow_is_an_input_only_to_jobs_that_use_it(planned: Any) -> None:
     plan = planned()
 
     def seen(paths: list[Path]) -> set[str]:
@@ -178,7 +178,7 @@ def test_flow_is_an_input_only_where_it_is_seen(planned: Any) -> None:
     assert seen(teacher.evaluation_shards) == {"frames", "motion"}
 
 
-def test_runs_meet_the_run_that_they_start_from(planned: Any) -> None:
+def test_each_run_is_initialized_from_the_matching_split_and_seed(planned: Any) -> None:
     plan = planned(
         {
             "experiments": {
@@ -191,44 +191,44 @@ def test_runs_meet_the_run_that_they_start_from(planned: Any) -> None:
     )
     assert plan.replicate("d3d_demo", 1, 4).training.init_from == "baseline_demo/1-4"
     assert plan.replicate("d3d_demo", 1, 0).training.init_from == "baseline_demo/1-3"
-    # Another dataset: its only split, whatever the follower's.
+    # A source on a different dataset has only one split, which is used for every split here.
     assert plan.replicate("d3d_ucf101", 3, 0).training.init_from == "d3d_k400/1-0"
     with pytest.raises(UserError, match=r"d3d_ucf101 has the splits"):
         plan.replicate("d3d_ucf101", 4, 0)
 
 
-def test_a_source_that_has_seen_the_validation_clips_is_refused(planned: Any) -> None:
+def test_a_source_trained_on_the_validation_clips_is_refused(planned: Any) -> None:
     plan = planned({"experiments": {"d3d_k600_ucf101": {"splits": [1, 2], "init_from": "d3d_ucf101"}}})
     assert plan.replicate("d3d_k600_ucf101", 1, 0).training.init_from == "d3d_ucf101/1-0"
     with pytest.raises(UserError, match="has no split 2"):
         plan.replicate("d3d_k600_ucf101", 2, 0)
-    # A part of a dataset has the lists of the whole.
+    # A dataset subset has the same splits as its parent.
     part = {"datasets": {"ucf101_small": {"subset_of": "ucf101", "filter": {"per_class": {"train": 5}}}}}
     tuned = {"dataset": "ucf101_small", "splits": [1, 2], "init_from": "d3d_ucf101"}
     with pytest.raises(UserError, match="has no split 2"):
         planned(part | {"experiments": {"d3d_k600_ucf101": tuned}}).replicate("d3d_k600_ucf101", 2, 0)
 
 
-def test_a_network_on_flow_can_learn_from_one_on_rgb(planned: Any) -> None:
+def test_a_flow_student_can_learn_from_an_rgb_teacher(planned: Any) -> None:
     student = {"modality": "flow", "motion": "tvl1_small", "teacher": "baseline_demo", "recipe": "demo_flow"}
     replicate = planned({"experiments": {"d3d_demo": student}}).replicate("d3d_demo", 1, 0)
     assert (replicate.training.motion, replicate.training.teacher.modality) == ("tvl1_small", "rgb")
 
 
-def test_who_has_a_teacher_is_no_baseline(planned: Any) -> None:
+def test_an_experiment_with_a_teacher_is_not_a_baseline(planned: Any) -> None:
     plan = planned({"experiments": {"d3d_demo": {"stage": "train_baseline"}}})
     assert plan.reported("baseline_demo").is_baseline
     assert not plan.reported("d3d_demo").is_baseline
 
 
-def test_what_is_taken_away_is_a_change_too() -> None:
+def test_a_removed_key_counts_as_a_difference() -> None:
     few, all = {"per_class": {"train": 5}}, {"per_class": {}}
     (difference,) = differences({"filter": few}, {"filter": all})
     assert difference.startswith("filter.per_class.train: 5")
     assert not list(differences({"filter": all}, {"filter": all}))
 
 
-def test_what_is_left_of_an_ensemble_without_runs_stops_nobody_else(
+def test_leftovers_of_an_invalid_ensemble_do_not_block_other_targets(
     planned: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -257,12 +257,12 @@ def test_an_ensemble_combines_the_common_runs_of_its_members(planned: Any) -> No
         planned().replicate("rgb_rgb_demo").evaluation("two_clips")
 
 
-def test_the_data_sets_behind_a_target_are_those_of_all_that_it_starts_from(planned: Any) -> None:
+def test_a_target_depends_on_the_datasets_of_all_upstream_experiments(planned: Any) -> None:
     assert planned().datasets_behind("finetune_ucf101") == ["ucf101", "kinetics400"]
     assert planned().datasets_behind("demo_d3d") == ["synthetic", "synthetic_transfer"]
 
 
-def test_the_intermediates_of_a_target_reach_back_to_the_teachers_shards(
+def test_the_intermediates_of_a_target_include_the_teachers_shards(
     planned: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pipeline_lib.orchestration.jobs.check_data", lambda *_: None)
@@ -282,14 +282,14 @@ def test_the_intermediates_of_a_target_reach_back_to_the_teachers_shards(
         "motion/kinetics400/square256_25fps/tvl1",
         "imported/torchvision",
     }
-    # Nothing is listed here, so that each has the most shards.
+    # No videos are listed here, so each dataset gets the maximum number of shards.
     assert len(keys) == 3 + 256 + 256 + 256 + 1
     members = set(reruns.closure(map(reruns.jobs.name, plan.results("rgb_rgb_demo"))))
     assert {plan.layout.key(plan.replicate("baseline_demo", 1, seed).weights) for seed in (0, 1)} <= members
 
 
 @pytest.mark.slow
-def test_rewording_a_recipes_source_trains_nothing_again(planned: Any) -> None:
+def test_rewording_a_recipes_citation_does_not_retrain(planned: Any) -> None:
     first, second = planned(), planned()
     recipe = second.configuration.recipes["demo_rgb"]
     second.configuration.recipes["demo_rgb"] = recipe.model_copy(update={"source": "Other words."})
@@ -297,7 +297,7 @@ def test_rewording_a_recipes_source_trains_nothing_again(planned: Any) -> None:
 
 
 @pytest.mark.slow
-def test_how_a_training_is_looked_after_is_no_part_of_it(planned: Any) -> None:
+def test_runtime_options_do_not_retrain(planned: Any) -> None:
     runtime_options = {
         "save_every_minutes": 3.0,
         "keep_checkpoints": 5,
@@ -315,13 +315,13 @@ def test_how_a_training_is_looked_after_is_no_part_of_it(planned: Any) -> None:
 
 def test_the_report_reads_what_its_rule_writes(planned: Any) -> None:
     report = planned().report("demo_d3d")
-    # Of a long target only what differs from the defaults fits onto a command line.
+    # A large target fits on a command line only if default values are omitted.
     written = report.model_dump_json(exclude_defaults=True)
     assert ReportSpec.model_validate_json(written) == report
 
 
-def test_an_unknown_name_in_a_path_is_told_with_the_nearest(planned: Any) -> None:
-    """Snakemake's rules take any name, and ask these for it."""
+def test_an_unknown_name_in_a_path_gets_a_suggestion(planned: Any) -> None:
+    """Snakemake's wildcards match any name, and pass it to these functions."""
     plan = planned()
     with pytest.raises(UserError, match=r"There is no experiment `d3d_dmo`\. Did you mean `d3d_demo`\?"):
         plan.replicate("d3d_dmo", 1, 0)
@@ -329,7 +329,7 @@ def test_an_unknown_name_in_a_path_is_told_with_the_nearest(planned: Any) -> Non
         plan.datasets_behind("distil_k400")
 
 
-def test_public_weights_in_an_experiments_place_are_told_what_takes_them(planned: Any, tmp_path: Path) -> None:
+def test_public_weights_used_as_an_experiment_name_get_a_usage_hint(planned: Any, tmp_path: Path) -> None:
     for name in ("torchvision/r2plus1d_18", "imported/mine"):
         with pytest.raises(UserError, match=f"`predict VIDEO --weights {name}`"):
             planned().replicate(name)
@@ -338,7 +338,7 @@ def test_public_weights_in_an_experiments_place_are_told_what_takes_them(planned
 
 
 @pytest.mark.slow
-def test_a_manifest_of_another_list_is_made_again(
+def test_the_manifest_is_rebuilt_when_its_list_changes(
     planned: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -401,8 +401,8 @@ def test_a_training_job_declares_the_subsets_and_shards_that_it_reads(
             assert set(map(plan.layout.key, shards)) <= names, replicate
 
 
-def test_a_report_reads_the_images_of_the_run_that_has_them(planned: Any) -> None:
-    """That is the first seed as written, which need not be the lowest."""
+def test_a_report_reads_images_from_the_run_that_has_them(planned: Any) -> None:
+    """That run is the first seed listed, which need not be the lowest."""
     plan = planned({"experiments": {"baseline_demo": {"seeds": [42, 0, 1]}}})
     assert plan.reported("baseline_demo").seeds == [42, 0, 1]
     made = [path for path in plan.report_inputs("demo_d3d") if path.name == "features.parquet"]
@@ -411,10 +411,10 @@ def test_a_report_reads_the_images_of_the_run_that_has_them(planned: Any) -> Non
 
 @pytest.mark.parametrize(
     ("experiment", "available", "used"),
-    # 64 micro-batches; ten, which eight GPUs finish no sooner than five; no micro-batches.
+    # The cases have 64 micro-batches, ten (which take as long on eight GPUs as on five), and none.
     [("d3d_k400", 8, 8), ("d3d_k400", 3, 3), ("d3d_k400", 0, 1), ("d3d_ucf101", 8, 5), ("d3d_demo", 8, 1)],
 )
-def test_a_training_takes_the_gpus_that_make_it_faster(
+def test_training_requests_only_as_many_gpus_as_speed_it_up(
     planned: Any, experiment: str, available: int, used: int
 ) -> None:
     assert planned({}).replicate(experiment).useful_gpus(available) == used

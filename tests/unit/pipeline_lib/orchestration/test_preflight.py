@@ -1,4 +1,4 @@
-"""Errors that can be known in advance stop a run before its jobs start, and their remedies work."""
+"""Test that predictable errors stop a run before any job starts, and that the suggested remedies work."""
 
 import json
 import re
@@ -181,7 +181,7 @@ def test_unusable_weights_of_a_person_detector_are_refused() -> None:
 
 
 @pytest.mark.slow
-def test_a_hub_student_is_told_which_clips_to_sample(tmp_path: Path) -> None:
+def test_a_hub_student_reports_the_clip_shape_it_needs(tmp_path: Path) -> None:
     model = timm.create_model("test_resnet")
     config = {"architecture": "test_resnet", "num_classes": 1000, "pretrained_cfg": model.pretrained_cfg}
     (tmp_path / "backbone").mkdir()

@@ -1,4 +1,4 @@
-"""Imported first weights: what does not fit, and what cannot be fetched, is said before anything runs."""
+"""Test that incompatible or unavailable pretrained weights are reported before any job runs."""
 
 import socket
 from pathlib import Path
@@ -20,7 +20,7 @@ GOOGLENET = "torchvision/googlenet"
 
 
 def preflight(plan: Plan, target: str) -> Preflight:
-    """Plan a target, as the workflow does while none of its jobs has finished."""
+    """Plan a target as the workflow does before any job has finished."""
     reruns = Reruns(plan)
     reruns.request([plan.layout.report(target)])
     return Preflight(reruns, print)
@@ -36,7 +36,7 @@ def starting(init_from: str, name: str = "baseline_demo", **more: Any) -> dict[s
 
 
 def full(**options: Any) -> dict[str, Any]:
-    """The demo's network at full width."""
+    """Return the demo network at full width."""
     return {"name": "s3dg_slim", "options": {"depth_multiplier": 1.0, **options}}
 
 
@@ -46,7 +46,7 @@ def imported(plan: Plan, name: str, **config: Any) -> Path:
     return path
 
 
-def test_a_public_source_is_compared_with_the_network_before_it_is_fetched(planned: Any) -> None:
+def test_a_public_source_is_checked_against_the_network_before_downloading(planned: Any) -> None:
     with pytest.raises(
         UserError, match=r"experiments\.baseline_demo\.init_from: .*norm_scale is True there and False here"
     ):
@@ -61,7 +61,7 @@ def test_a_public_source_is_compared_with_the_network_before_it_is_fetched(plann
     planned(starting("imagenet", model=full())).datasets_behind("baseline_demo")
 
 
-def test_what_starts_from_a_network_that_started_from_imagenet_has_its_scale(planned: Any) -> None:
+def test_batch_norm_scale_is_inherited_through_a_chain_of_initializations(planned: Any) -> None:
     model = {"name": "s3dg_predicted_flow", "options": {"depth_multiplier": 1.0}}
     overlay = starting("imagenet", "teacher_demo", model=full())
     overlay["experiments"] |= starting("teacher_demo", "d3d_demo_transfer", model=model)["experiments"]
@@ -72,7 +72,7 @@ def test_what_starts_from_a_network_that_started_from_imagenet_has_its_scale(pla
     assert plan.replicate("teacher_demo").first_weights == f"imported/{GOOGLENET}"
 
 
-def test_a_file_that_is_there_is_evaluated_by_its_header(planned: Any, tmp_path: Path) -> None:
+def test_an_existing_file_is_checked_by_its_header(planned: Any, tmp_path: Path) -> None:
     plan = planned(starting("imported/mine", model=full()) | {"output": str(tmp_path / "output")})
     image = {"two_dimensional": True, "modality": "rgb"}
     for model, words in (
@@ -96,7 +96,7 @@ def test_a_file_that_is_there_is_evaluated_by_its_header(planned: Any, tmp_path:
         plan.datasets_behind("baseline_demo")
 
 
-def test_the_switch_for_all_starts_is_the_key_that_is_named(planned: Any, tmp_path: Path) -> None:
+def test_errors_name_the_global_init_from_key_if_it_set_the_value(planned: Any, tmp_path: Path) -> None:
     plan = planned(starting("imagenet", model=full()), changes={"init_from": "imported/mine", "output": str(tmp_path)})
     imported(plan, "mine", model={"name": "resnet_50", "options": {}}, two_dimensional=True)
     with pytest.raises(UserError, match=r"init_from: the weights of `imported/mine`") as caught:
@@ -104,7 +104,7 @@ def test_the_switch_for_all_starts_is_the_key_that_is_named(planned: Any, tmp_pa
     assert "experiments.baseline_demo.init_from" not in str(caught.value)
 
 
-def test_without_a_network_a_real_run_is_refused_with_three_ways_out(
+def test_an_offline_run_is_refused_with_three_remedies(
     planned: Any, tmp_path: Path, offline: None, capsys: pytest.CaptureFixture[str]
 ) -> None:
     plan = planned(starting("imagenet", model=full()) | {"output": str(tmp_path)})
@@ -124,7 +124,7 @@ def test_without_a_network_a_real_run_is_refused_with_three_ways_out(
     for _ in range(2):
         checks.warn_about_missing_weights()
     assert capsys.readouterr().out.count("warning: experiments.baseline_demo.init_from") == 1
-    # A target that does not need the file, a file that lies where it would be downloaded, and an imported one.
+    # These pass: a target that does not need the file, a file already in the download cache, and an imported file.
     preflight(plan, "teacher_demo").fetch_weights()
     path = plan.layout.public_checkpoints() / "googlenet-1378be20.pth"
     path.parent.mkdir(parents=True)
@@ -135,7 +135,7 @@ def test_without_a_network_a_real_run_is_refused_with_three_ways_out(
     preflight(plan, "baseline_demo").fetch_weights()
 
 
-def test_a_file_that_no_address_leads_to_is_said_to_be_absent(planned: Any, tmp_path: Path, offline: None) -> None:
+def test_a_file_without_a_download_url_is_reported_as_missing(planned: Any, tmp_path: Path, offline: None) -> None:
     for init_from, words in (
         (
             "slim/inception_v1",
@@ -148,15 +148,13 @@ def test_a_file_that_no_address_leads_to_is_said_to_be_absent(planned: Any, tmp_
             preflight(plan, "baseline_demo").fetch_weights()
 
 
-def test_who_trains_nothing_is_not_told_to_start_from_random_weights(
-    planned: Any, tmp_path: Path, offline: None
-) -> None:
+def test_random_init_is_not_suggested_when_nothing_is_trained(planned: Any, tmp_path: Path, offline: None) -> None:
     plan = planned({"output": str(tmp_path)})
     (problem,) = unfetchable_weights(plan.replicates(*plan.experiments_of("public_s3d")))
     assert "or leave out the experiment" in problem and "random" not in problem
 
 
-def test_one_message_names_all_that_read_an_absent_file(planned: Any, tmp_path: Path, offline: None) -> None:
+def test_one_error_lists_all_experiments_that_need_a_missing_file(planned: Any, tmp_path: Path, offline: None) -> None:
     both = starting("imagenet", model=full())
     both["experiments"] |= starting("imagenet", "teacher_demo", model=full())["experiments"]
     plan = planned(both | {"output": str(tmp_path)})
@@ -166,14 +164,14 @@ def test_one_message_names_all_that_read_an_absent_file(planned: Any, tmp_path: 
     assert str(caught.value).count("three options") == 1
 
 
-def test_a_file_of_an_older_version_is_to_be_imported_again(planned: Any, tmp_path: Path) -> None:
+def test_a_file_from_an_older_version_must_be_imported_again(planned: Any, tmp_path: Path) -> None:
     plan = planned(starting("imported/mine", model=full()) | {"output": str(tmp_path)})
     imported(plan, "mine", model={"name": "s3dg_slim", "options": {"gating": True}})
     with pytest.raises(UserError, match=r"mine\.safetensors .*gating"):
         plan.datasets_behind("baseline_demo")
 
 
-def test_a_host_is_reached_through_the_proxy_that_the_environment_names(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_reachability_check_uses_the_proxy_environment_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         monkeypatch.setenv("https_proxy", f"http://127.0.0.1:{server.getsockname()[1]}")
         monkeypatch.delenv("no_proxy", raising=False)

@@ -1,4 +1,4 @@
-"""Weights of RAFT and of detectors of people are fetched before anything runs, and only where they will be used."""
+"""Test that RAFT and person detector weights are downloaded before any job runs, and only if they are needed."""
 
 from pathlib import Path
 from typing import Any
@@ -16,7 +16,7 @@ PERSONS = "fasterrcnn_mobilenet_v3_large_320_fpn"
 
 @pytest.fixture
 def asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The addresses that are asked for; each gives a file of weights."""
+    """Record the requested URLs, and serve a weights file for each."""
     addresses: list[str] = []
 
     def download(url: str, file: str, *_: object, **__: object) -> None:
@@ -41,7 +41,7 @@ def fetch(plan: Plan, target: str) -> None:
     fetch_named_weights(plan.configuration, scheduled(plan, plan.layout.report(target)))
 
 
-def test_they_are_fetched_once_for_what_is_still_to_be_computed(planned: Any, tmp_path: Path, asked: list[str]) -> None:
+def test_weights_are_downloaded_once_for_pending_jobs(planned: Any, tmp_path: Path, asked: list[str]) -> None:
     plan = planned(_overlay(tmp_path))
     fetch(plan, "baseline_demo")
     assert not asked
@@ -53,7 +53,7 @@ def test_they_are_fetched_once_for_what_is_still_to_be_computed(planned: Any, tm
 
 
 @pytest.mark.slow
-def test_motion_that_exists_is_not_scheduled_and_so_needs_no_weights(planned: Any, tmp_path: Path) -> None:
+def test_existing_motion_needs_no_weights(planned: Any, tmp_path: Path) -> None:
     videos = {"family": "directions", "num_train": 1, "num_validation": 1, "num_frames": 8, "short_side": 32}
     overlay = {"datasets": {"synthetic": {"synthetic": videos, "num_shards": 1}}}
     overlay |= {"experiments": {"teacher_demo": {"motion": "farneback"}}}
@@ -64,7 +64,7 @@ def test_motion_that_exists_is_not_scheduled_and_so_needs_no_weights(planned: An
     assert scheduled(plan, replicate.weights) == [plan.layout.key(replicate.weights)]
 
 
-def test_what_cannot_be_fetched_is_refused_with_its_key(
+def test_a_failed_download_names_its_key(
     planned: Any, tmp_path: Path, asked: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def unreachable(*_: object, **__: object) -> None:

@@ -1,4 +1,4 @@
-"""The number of shards follows the number of videos, and stays."""
+"""Test that the number of shards depends on the number of videos, and is fixed once used."""
 
 from pathlib import Path
 from typing import Any
@@ -26,15 +26,15 @@ def overlay(path: Path, num_videos: int, **changes: Any) -> dict[str, Any]:
 
 @pytest.mark.parametrize(
     ("num_videos", "expected"),
-    # The last ones are the complete lists of HMDB51, UCF101, Something-Something v2, Kinetics-400 and -600.
+    # The last counts are the sizes of HMDB51, UCF101, Something-Something v2, Kinetics-400 and Kinetics-600.
     [(1, 1), (6, 1), (7, 2), (12, 2), (24, 2), (25, 4), (100, 8), (224, 8), (400, 16), (6_766, 64), (13_320, 64)]
     + [(193_690, 256), (266_440, 256), (422_623, 256)],
 )
-def test_shards_double_at_each_fourfold(num_videos: int, expected: int) -> None:
+def test_shards_double_when_videos_quadruple(num_videos: int, expected: int) -> None:
     assert shards_for(num_videos) == expected
 
 
-def test_twelve_videos_are_two_jobs_a_stage_unless_it_is_set(planned: Any, tmp_path: Path) -> None:
+def test_twelve_videos_get_two_shards_by_default(planned: Any, tmp_path: Path) -> None:
     assert planned(overlay(tmp_path, 12)).configuration.datasets["mine"].shards == 2
     assert planned(overlay(tmp_path, 12, num_shards=7)).configuration.datasets["mine"].shards == 7
     filtered = overlay(tmp_path, 30, filter={"per_class": {"train": 2}, "largest_classes": 1}, validation_fraction=0.0)
@@ -42,7 +42,7 @@ def test_twelve_videos_are_two_jobs_a_stage_unless_it_is_set(planned: Any, tmp_p
     assert planned().configuration.datasets["synthetic"].shards == 2
 
 
-def test_more_videos_do_not_change_a_number_that_was_used(planned: Any, tmp_path: Path) -> None:
+def test_adding_videos_does_not_change_a_shard_count_in_use(planned: Any, tmp_path: Path) -> None:
     plan = planned(overlay(tmp_path, 12))
     summary = plan.layout.summary("mine")
     summary.parent.mkdir(parents=True)
@@ -55,13 +55,13 @@ def test_more_videos_do_not_change_a_number_that_was_used(planned: Any, tmp_path
     write_state(plan.layout, name, State(), {"parameters": Reruns(plan).job(name).parameters})
     summary.unlink()
     assert planned(more).configuration.datasets["mine"].shards == 2
-    # Planning alone, as in a dry run, fixes no number.
+    # Planning alone, as in a dry run, does not fix the count.
     plan.layout.token(name, "state.json").unlink()
     Reruns(plan).request([summary])
     assert planned(more).configuration.datasets["mine"].shards == 8
 
 
-def test_each_selection_has_a_page_of_its_own(planned: Any) -> None:
+def test_each_selection_has_its_own_report_page(planned: Any) -> None:
     pages = []
     for select in (
         ["demo"],

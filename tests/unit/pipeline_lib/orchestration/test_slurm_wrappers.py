@@ -1,4 +1,4 @@
-"""The `sacct` wrapper. tests/integration/test_slurm.py covers the others, on a SLURM that has no accounting."""
+"""Test the `sacct` wrapper. tests/integration/test_slurm.py covers the others, on SLURM without accounting."""
 
 import os
 import subprocess

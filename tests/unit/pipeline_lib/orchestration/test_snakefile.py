@@ -1,4 +1,4 @@
-"""The workflow as people who know Snakemake use it: without a target, with conda, and through its public API only."""
+"""Test the workflow as Snakemake users run it: without a target, with conda, and through the public API only."""
 
 import json
 import os
@@ -19,14 +19,14 @@ def snakemake(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]
 
 
 def planned(folder: Path, *arguments: str) -> str:
-    """What a dry run in a folder prints."""
+    """Return the output of a dry run in a folder."""
     outcome = snakemake(folder, "--quiet", "rules", "--dry-run", *arguments)
     assert outcome.returncode == 0, outcome.stderr
     return outcome.stdout
 
 
 @pytest.mark.slow
-def test_without_a_target_the_demo_is_made(repository: Path, tmp_path: Path) -> None:
+def test_the_default_target_is_the_demo(repository: Path, tmp_path: Path) -> None:
     text = planned(tmp_path, "--snakefile", str(repository / "Snakefile"))
     assert "\nwrite_report " in text and "\ndistill " in text
 
@@ -42,7 +42,7 @@ def test_without_a_target_the_demo_is_made(repository: Path, tmp_path: Path) -> 
         (["--profile", "mine"], "d3d_k400 needs a built-in experiment"),
     ],
 )
-def test_an_experiment_of_a_paper_is_loaded_or_explained(
+def test_a_paper_experiment_is_loaded_or_gives_a_helpful_error(
     repository: Path, tmp_path: Path, arguments: list[str], message: str
 ) -> None:
     (tmp_path / "mine").mkdir()
@@ -60,7 +60,7 @@ def test_an_experiment_of_a_paper_is_loaded_or_explained(
         (["--configfile", "a.yaml"], "output"),
     ],
 )
-def test_what_snakemake_would_drop_or_misread_is_one_message(
+def test_arguments_that_snakemake_would_drop_or_misread_give_a_clear_error(
     repository: Path, tmp_path: Path, arguments: list[str], named: str
 ) -> None:
     (tmp_path / "a.yaml").write_text('output: "two\\nlines"')
@@ -70,7 +70,7 @@ def test_what_snakemake_would_drop_or_misread_is_one_message(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["-a b'c\"d$e:f[g]*(h)é%s#&;\\x,+?", "{a}"])
-def test_any_folder_name_works_or_is_one_message(repository: Path, tmp_path: Path, name: str) -> None:
+def test_any_folder_name_works_or_gives_a_clear_error(repository: Path, tmp_path: Path, name: str) -> None:
     for part in ("rules", "profiles", "workflow", "envs", "pipeline_lib"):
         shutil.copytree(repository / part, tmp_path / name / part)
     for part in ("Snakefile", "config.yaml"):
@@ -104,7 +104,7 @@ def test_only_the_public_api_of_snakemake_is_used(repository: Path, pattern: str
     assert not matches
 
 
-# What Snakemake asks of conda. The environment's Python says where it would look for the library.
+# This fake conda answers Snakemake's calls. The environment's Python prints where it would look for the library.
 CONDA = """#!/bin/bash
 case "$1 $2" in
 "--version "*) echo "conda 25.1.0";;
@@ -142,7 +142,7 @@ rule save_environment:
     output: "environment"
     shell: "env -0 > {output}"
 """
-# The public names of `flowdistill` are imported on first use, which is here inside the job.
+# The public names of `flowdistill` are imported lazily, in this case inside the job.
 READER = """
 import sys
 from pathlib import Path

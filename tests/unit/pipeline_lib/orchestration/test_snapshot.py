@@ -1,4 +1,4 @@
-"""An invocation's jobs see the configuration and the plug-ins that it started with."""
+"""Test that jobs see the configuration and plug-ins as they were when the run started."""
 
 import os
 import subprocess
@@ -28,7 +28,7 @@ def test_a_node_builds_the_planned_jobs_after_an_edit(repository: Path, tmp_path
     for name in planned.closure(["report/d3d_demo.html"]):
         assert on_node.arguments(name, "run-first", 1) == planned.arguments(name, "run-first", 1)
 
-    # The next run shares the code, and repairs it.
+    # The next run reuses the code snapshot, and repairs it.
     purged = code_folder(folder) / "pipeline_lib/__main__.py"
     purged.unlink()
     assert code_folder(take_snapshot(plan, repository, "second")) == code_folder(folder) and purged.is_file()
@@ -85,7 +85,7 @@ def test_a_job_sees_the_plug_in_files_that_its_run_started_with(tmp_path: Path) 
 
 
 def key_of(code: str, folder: Path, monkeypatch: pytest.MonkeyPatch, content: str = "") -> object:
-    """Return the code identity of a plug-in that has the file assets/w.json beside it, and in its options."""
+    """Return the code fingerprint of a plug-in whose options refer to the adjacent file assets/w.json."""
     (folder / "lab/assets").mkdir(parents=True, exist_ok=True)
     (folder / "lab/assets/w.json").write_text(content)
     (folder / "lab/my_lab.py").write_text(code.replace("FOLDER", str(folder)))

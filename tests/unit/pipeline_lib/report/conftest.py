@@ -1,4 +1,4 @@
-"""Small artifacts that a report is made from."""
+"""Provide small artifacts for building reports."""
 
 import pytest
 from report_tree import PROTOCOL

@@ -1,4 +1,4 @@
-"""What a report counts of a dataset."""
+"""Test the dataset counts in a report."""
 
 from pathlib import Path
 

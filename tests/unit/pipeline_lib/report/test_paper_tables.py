@@ -1,4 +1,4 @@
-"""A paper's table in the report: its rows as printed, ours beside them, what differs marked."""
+"""Test the report's copies of the papers' tables, which show our results next to the published ones."""
 
 from pathlib import Path
 
@@ -62,7 +62,7 @@ def report(tmp_path_factory: pytest.TempPathFactory) -> Report:
     return collect(spec, layout.root)
 
 
-def test_a_tables_rows_stand_as_printed_with_ours_beside_them(report: Report) -> None:
+def test_published_rows_are_shown_next_to_our_results(report: Report) -> None:
     (view,) = paper_views(report)
     (quoted, quoted_cells), (_, cells), (missing, _) = view.rows
     assert (quoted.standing(), quoted_cells[0].reported, quoted_cells[0].ours) == (
@@ -86,11 +86,11 @@ def test_parameters_are_counted_from_the_experiments_own_network(report: Report)
     assert view.rows[1][1][1].reported == "11.56"
     assert view.rows[1][1][1].ours == f"{expected.parameters / 1e6:.2f}"
     assert view.headers == ["Top-1", "Params (M)", "Training (h)"]
-    # Artifacts hold no time, so that ours is not shown.
+    # Artifacts do not store timings, so our value is blank.
     assert (view.rows[1][1][2].reported, view.rows[1][1][2].ours) == ("3.0", "")
 
 
-def test_what_differs_is_marked_and_said(report: Report) -> None:
+def test_differences_from_the_paper_are_marked_and_explained(report: Report) -> None:
     (view,) = paper_views(report)
     assert view.rows[1][1][0].marks == (1,)
     ((note, mark),) = view.footnotes.items()

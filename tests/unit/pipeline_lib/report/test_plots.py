@@ -1,4 +1,4 @@
-"""Plots of results with known values."""
+"""Test plots of results with known values."""
 
 import dataclasses
 from itertools import pairwise
@@ -58,7 +58,7 @@ def network(name: str, length: int = 8, **options: object) -> ReportedExperiment
     return reported(f"{name}_{length}f", "train_baseline", **trained)
 
 
-def test_networks_of_a_family_are_a_line_from_the_cheapest_to_the_dearest() -> None:
+def test_networks_of_a_family_form_a_line_ordered_by_cost() -> None:
     assert list(families([result(network("top_heavy_s3d_k10"), "clips_1", 0.5)])) == ["top_heavy_s3d_k*"]
     scores = {"mc5_18": (0.5, 0.7), "mc2_18": (0.4,), "r3d_18": (0.3,)}
     results = [result(network(name), "clips_1", *values) for name, values in scores.items()]
@@ -71,16 +71,16 @@ def test_networks_of_a_family_are_a_line_from_the_cheapest_to_the_dearest() -> N
     assert [len(one.lines[0].get_xydata()) for one in bars] == [2, 1]
     (_, low), (_, high) = bars[0].lines[2][0].get_segments()[-1]
     assert ((low + high) / 2, (high - low) / 2) == pytest.approx((60.0, 100 * np.std([0.5, 0.7], ddof=1)))
-    # Clips of another length, or one network under two names, are nothing to compare.
+    # Different clip lengths, or one network under two names, give nothing to compare.
     assert draw_cost(report(results[0], result(network("r3d_18", 16), "clips_1", 0.5))) == []
     assert draw_cost(report(results[0], results[0])) == []
 
 
-def test_networks_of_one_kind_are_told_apart_by_what_they_see() -> None:
+def test_networks_of_the_same_type_are_distinguished_by_modality() -> None:
     assert [input_suffix(modality) for modality in ("rgb", "flow", "rgb+flow")] == ["", " on flow", " on RGB + flow"]
 
 
-def test_accuracy_over_the_number_of_clips_is_of_protocols_that_differ_in_it_alone() -> None:
+def test_the_clip_count_plot_uses_protocols_that_differ_only_in_clip_count() -> None:
     one = network("r3d_18")
     scores = {"clips_10": 0.7, "clips_1": 0.5, "clips_5": 0.6, "whole": 0.9}
     evaluated = report(*(result(one, name, score) for name, score in scores.items()))
@@ -92,19 +92,21 @@ def test_accuracy_over_the_number_of_clips_is_of_protocols_that_differ_in_it_alo
     np.testing.assert_allclose(clips, [[1, 25], [5, 30], [10, 35]])
 
 
-def test_accuracy_over_the_length_of_clips_joins_one_network_trained_on_several() -> None:
+def test_the_clip_length_plot_connects_runs_of_the_same_network() -> None:
     lengths = {8: 0.5, 32: 0.7, 16: 0.6}
     results = [result(network("r2d_18", n, num_frames=n), "clips_1", score) for n, score in lengths.items()]
     lines = by_length(report(*results, result(network("r3d_18", 8), "clips_1", 0.9)))
     assert {name: list(values) for name, values in lines.items()} == {"r2d_18": [8, 16, 32]}
 
 
-def test_a_network_that_is_evaluated_in_two_ways_has_two_lines() -> None:
+def test_a_network_with_two_protocols_has_two_lines() -> None:
     results = [result(network("r2d_18", n), name, 0.5) for name in ("clips_1", "clips_5") for n in (8, 16, 32)]
     assert list(by_length(report(*results))) == ["r2d_18, tiny, clips_1", "r2d_18, tiny, clips_5"]
 
 
-def test_a_class_is_better_or_worse_by_more_than_a_tenth_of_a_point(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_class_must_change_by_over_a_tenth_of_a_point_to_count_as_better_or_worse(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     changes = (0.002, 0.0005, 0.0, -0.0005, -0.002, -0.5)
     rows = [ClassDifference(str(index), 9, 0.5 + change, 0.5) for index, change in enumerate(changes)]
     monkeypatch.setattr(of_classes.PRESENTATION, "class_differences", lambda *_: rows)
@@ -121,7 +123,7 @@ def per_class_result(per_class: list[dict[str, Any]], task: str = "classificatio
     return Result(network(name), "clips_1", [EvaluatedReplicate(1, 0, metrics, Path())])
 
 
-def test_classes_gain_and_lose_over_the_videos_of_all_splits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_class_differences_are_pooled_over_all_splits(monkeypatch: pytest.MonkeyPatch) -> None:
     rows = {1: ClassDifference("a", 9, 1.0, 0.5), 2: ClassDifference("a", 3, 0.0, 0.5)}
     monkeypatch.setattr(of_classes.PRESENTATION, "class_differences", lambda split: [rows[int(split.first[0].name)]])
     tables = {split: [{"class": "a", "num_videos": row.num_examples, "num_correct": 0}] for split, row in rows.items()}
@@ -144,20 +146,20 @@ def test_classes_gain_and_lose_over_the_videos_of_all_splits(monkeypatch: pytest
         ((5, 1), -0.2, "worse in these runs"),
     ],
 )
-def test_a_single_training_tells_no_methods_apart(replicates: tuple[int, int], mean: float, expected: str) -> None:
+def test_a_single_run_gives_no_significant_difference(replicates: tuple[int, int], mean: float, expected: str) -> None:
     both = result(network("r3d_18"), "clips_1", 0.5)
     actual = Difference(mean, 0.1, 0.1, 100, num_first=replicates[0], num_second=replicates[1], error=0.01, degrees=8.0)
     assert Comparison(both, both, actual).verdict == expected
 
 
-def test_one_video_of_each_split_tells_nothing() -> None:
+def test_one_video_per_split_gives_no_significant_difference() -> None:
     both = result(network("r3d_18"), "clips_1", 0.5)
     alone = Difference(0.2, 0.0, 0.0, 1, num_first=5, num_second=5, error=0.01, degrees=8.0)
     assert Comparison(both, both, alone).verdict == "too few videos"
     assert Comparison(both, both, Difference.of_splits([alone, alone])).verdict == "too few videos"
 
 
-def test_the_videos_of_a_result_are_those_of_all_its_splits() -> None:
+def test_a_result_counts_the_videos_of_all_its_splits() -> None:
     metrics = {1: {"num_videos": 59, "counts": {"listed": 60}}, 2: {"num_videos": 54, "counts": {"listed": 54}}}
     replicates = [EvaluatedReplicate(split, seed, metrics[split], Path()) for split in (1, 2) for seed in (0, 1)]
     actual = Result(network("r3d_18"), "clips_1", replicates)
@@ -165,7 +167,7 @@ def test_the_videos_of_a_result_are_those_of_all_its_splits() -> None:
 
 
 @pytest.mark.slow
-def test_of_many_classes_the_25_best_and_the_25_worst_are_drawn() -> None:
+def test_only_the_25_best_and_25_worst_classes_are_plotted() -> None:
     def classes(num_classes: int) -> Result:
         per_class = [
             {"class": f"c{index:02d}", "num_videos": 100, "num_correct": index} for index in range(num_classes)
@@ -183,8 +185,8 @@ def test_of_many_classes_the_25_best_and_the_25_worst_are_drawn() -> None:
 
 
 @pytest.mark.slow
-def test_long_names_of_classes_leave_room_for_the_bars() -> None:
-    # As long as those of Something-something.
+def test_long_class_names_leave_room_for_the_bars() -> None:
+    # These are as long as Something-Something's class names.
     name = "Putting something that can't roll onto a slanted surface, so it stays where it is"
     per_class = [{"class": f"{name} {index}", "num_videos": 100, "num_correct": index} for index in range(60)]
     shown = per_class_result(per_class)
@@ -199,7 +201,7 @@ def test_long_names_of_classes_leave_room_for_the_bars() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("task", ["classification", "detection"])
-def test_of_many_classes_the_table_has_those_that_differ_or_the_worst_of_one_experiment(task: str) -> None:
+def test_a_long_class_table_shows_the_most_different_or_the_worst_classes(task: str) -> None:
     def shown(*results: Result) -> list[str]:
         (table,) = class_report.class_tables(report(*results))
         return list(table.scores.index)
@@ -220,7 +222,7 @@ def test_of_many_classes_the_table_has_those_that_differ_or_the_worst_of_one_exp
 
 @pytest.mark.slow
 def test_two_networks_show_the_same_frame_of_a_looped_clip() -> None:
-    """A video of two frames in a clip of six: each time comes three times, with maps of its own."""
+    """A two-frame video is looped to six frames, so each frame appears three times with different saliency maps."""
     random = np.random.default_rng(0)
     first, second = (
         GradCam(name, "Mixed_5c", "run", 0.5, random.random((1, 6, 4, 4), np.float32),
@@ -234,7 +236,7 @@ def test_two_networks_show_the_same_frame_of_a_looped_clip() -> None:
 
 
 @pytest.mark.slow
-def test_on_a_map_of_many_classes_every_video_is_drawn(tmp_path: Path) -> None:
+def test_a_feature_map_with_many_classes_shows_every_video(tmp_path: Path) -> None:
     layout, count = Layout(tmp_path), 12
     one = reported("net", "train_baseline", features="two")
     table = pa.table(
@@ -261,7 +263,7 @@ def test_the_command_lists_every_plot(capsys: pytest.CaptureFixture[str]) -> Non
 
 
 @pytest.mark.slow
-def test_dollar_signs_in_names_make_no_formulas() -> None:
+def test_dollar_signs_in_names_are_not_rendered_as_math() -> None:
     with mpl.rc_context(STYLE):
         figure = Figure()
         figure.subplots().set_title("take_$5_of_$10")

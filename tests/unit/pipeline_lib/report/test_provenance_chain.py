@@ -1,4 +1,4 @@
-"""The chain from a figure to the annotations, and what it says when an input changed."""
+"""Test the provenance chain from a metric back to the annotations, and how it reports changed inputs."""
 
 import json
 import shutil
@@ -44,11 +44,11 @@ def whole(tmp_path_factory: pytest.TempPathFactory) -> Layout:
 
 @pytest.fixture
 def tree(whole: Layout, tmp_path: Path) -> Layout:
-    """A copy for one test to change."""
+    """Return a copy of the output folder that a test may modify."""
     return Layout(Path(shutil.copytree(whole.root, tmp_path / "output")))
 
 
-def test_a_metric_leads_to_the_annotations(tree: Layout) -> None:
+def test_a_metric_traces_back_to_the_annotations(tree: Layout) -> None:
     link = chain_of(tree.metrics("both", "1", "0", "p"))
     text = "\n".join(link.lines())
     order = [
@@ -65,15 +65,15 @@ def test_a_metric_leads_to_the_annotations(tree: Layout) -> None:
     assert link.problems() == []
 
 
-def test_changed_and_missing_inputs_are_told(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
+def test_changed_and_missing_inputs_are_reported(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
     path = tree.metrics("baseline", "1", "0", "p")
     assert main(["provenance", str(path)]) == 0
-    # Weights of another seed in the place of those that were evaluated.
+    # Replace the evaluated weights with those of another seed.
     make_run(tree, training_spec("baseline", seed=3))
     shutil.copy(tree.weights("baseline", "1", "3"), tree.weights("baseline", "1", "0"))
     assert main(["provenance", str(path)]) == 1
     assert "weights.safetensors   !! changed since" in capsys.readouterr().out
-    # A list that was made again alone: the frames, and all that follows, are of the earlier one.
+    # Rebuild only the manifest, so that the frames and everything downstream come from the old one.
     videos = read_shard_list(tree.shard_list("tiny", "001"))
     write_shard_list(tree.shard_list("tiny", "001"), "tiny", "001", videos[1:])
     problems = chain_of(path).problems()
@@ -111,7 +111,7 @@ def test_every_artifact_has_a_chain(tree: Layout, capsys: pytest.CaptureFixture[
         assert '"name": "train.csv"' in json.dumps(record), path
 
 
-def test_metrics_of_other_scores_are_told(tree: Layout) -> None:
+def test_metrics_from_different_scores_are_reported(tree: Layout) -> None:
     path = tree.metrics("baseline", "1", "0", "p")
     content = json.loads(path.read_text())
     content["provenance"]["digest"] = "0" * 64
@@ -119,7 +119,7 @@ def test_metrics_of_other_scores_are_told(tree: Layout) -> None:
     assert chain_of(path).state == "does not belong to this scores.h5"
 
 
-def test_shards_of_several_versions_are_told(tree: Layout) -> None:
+def test_shards_of_mixed_versions_are_reported(tree: Layout) -> None:
     path = tree.frames("tiny", "small", "001")
     with h5py.File(path, "r+") as file:
         record = json.loads(file.attrs["provenance"])
@@ -129,7 +129,7 @@ def test_shards_of_several_versions_are_told(tree: Layout) -> None:
     assert all(part in told for part in ("1 of", "9.9", "version 7", "ffmpeg 8.0"))
 
 
-def test_a_file_from_outside_is_found_through_the_sidecar(tree: Layout, tmp_path: Path) -> None:
+def test_an_external_file_is_found_through_the_sidecar(tree: Layout, tmp_path: Path) -> None:
     listing = tmp_path / "elsewhere/train.csv"
     listing.parent.mkdir()
     listing.write_text("id,label\n")
@@ -143,7 +143,7 @@ def test_a_file_from_outside_is_found_through_the_sidecar(tree: Layout, tmp_path
     ]
     listing.write_text("id,label\nmore,1\n")
     assert chain_of(tree.summary("tiny")).inputs[0].state.startswith("changed since")
-    # On another machine it does not lie there, which is no mistake.
+    # On another machine the file is absent, which is not an error.
     listing.unlink()
     (actual,) = chain_of(tree.summary("tiny")).inputs
     assert actual.facts[-1] == "not on this machine" and actual.state == ""
@@ -164,7 +164,7 @@ def test_imported_weights_end_a_chain_with_their_source(tree: Layout) -> None:
     )
 
 
-def test_other_paths_are_refused(tree: Layout, tmp_path: Path) -> None:
+def test_paths_that_are_not_artifacts_are_refused(tree: Layout, tmp_path: Path) -> None:
     with pytest.raises(UserError, match="no such file"):
         chain_of(tree.root / "evaluations" / "absent")
     with pytest.raises(UserError, match="not an artifact"):

@@ -1,4 +1,4 @@
-"""The report from real small artifacts: self-contained, deterministic, and saying what the artifacts say."""
+"""Test that a report built from small real artifacts is self-contained, deterministic and accurate."""
 
 import dataclasses
 import json
@@ -41,7 +41,7 @@ pytestmark = pytest.mark.slow
 
 
 class Checker(HTMLParser):
-    """Collects what a page refers to, and that its tags are closed in order."""
+    """Collect the references in a page, and check that its tags are properly nested."""
 
     VOID = frozenset({"meta", "img", "br", "link", "input", "hr", "path", "use", "rect", "line", "circle", "stop"})
 
@@ -76,18 +76,18 @@ def test_the_page_is_self_contained_and_well_formed(tree: Layout, tmp_path: Path
     assert all(target.startswith(("#", "data:image/")) for target in checker.targets)
     assert "url(http" not in content
     assert "@import" not in content
-    # The one script is the page's record, which no browser runs.
+    # The only script element holds the provenance record, which browsers do not execute.
     assert checker.tags.count("script") == 1 and content.count('<script type="application/json"') == 1
     assert {"svg", "img", "table", "details"} <= set(checker.tags)
-    # Every anchor of the navigation exists.
+    # Every navigation anchor exists.
     for anchor in set(re.findall(r'<a href="#(\w+)"', content)):
         assert f'id="{anchor}"' in content
     assert "&lt;d3d&gt; &amp; co" in content
-    # A split that leaks is named in a tile, and again among the data checks.
+    # A leaking split is reported in a tile, and again in the data checks.
     assert content.count("Groups &lt;leak&gt;.") == 2 and content.index("Groups &lt;") < content.index("<table")
 
 
-def test_the_page_carries_its_record(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_page_embeds_its_provenance_record(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
     output = tree.report("demo")
     ending = SPECIFICATION.model_copy(update={"title": "</script><script>alert(1)</script>"})
     write_report(ending, tree.root, output)
@@ -105,7 +105,7 @@ def test_the_page_carries_its_record(tree: Layout, capsys: pytest.CaptureFixture
     assert output.stat().st_mtime_ns == written and "is up to date" in capsys.readouterr().err
     write_report(SPECIFICATION, tree.root, output)
     assert output.stat().st_mtime_ns > written
-    # The walk back begins at the page too.
+    # The provenance chain can also start from the page.
     link = chain_of(output)
     assert {one.name.partition("/")[0] for one in link.inputs} >= {"evaluations", "experiments", "manifests", "motion"}
     assert link.problems() == []
@@ -113,7 +113,7 @@ def test_the_page_carries_its_record(tree: Layout, capsys: pytest.CaptureFixture
 
 def test_equal_artifacts_give_equal_bytes(tree: Layout, tmp_path: Path) -> None:
     write_report(SPECIFICATION, tree.root, tmp_path / "one.html")
-    # Another process, with another hash seed.
+    # Build it again in another process with a different hash seed.
     command = [
         sys.executable,
         "-m",
@@ -130,7 +130,7 @@ def test_equal_artifacts_give_equal_bytes(tree: Layout, tmp_path: Path) -> None:
     assert "rgb_flow" in done.stdout
 
 
-def test_the_page_says_what_the_score_files_say(tree: Layout) -> None:
+def test_the_page_matches_the_score_files(tree: Layout) -> None:
     report = collect(SPECIFICATION, tree.root)
     text = text_of(page(report))
     scores = ScoreFile(tree.scores("d3d", "1", "0", "two_clips"))
@@ -140,7 +140,7 @@ def test_the_page_says_what_the_score_files_say(tree: Layout) -> None:
     baseline = ScoreFile(tree.scores("baseline", "1", "0", "two_clips"))
     difference = classification_report.PRESENTATION.difference(SplitReplicates([scores.path], [baseline.path]), {})
     assert "d3d baseline two_clips " + f"{100 * difference.mean:+.1f}".replace("-", "−") in text
-    # What was not used, and why.
+    # The page lists the rejected videos and the reasons.
     assert "gone" in text
     assert "absent" in text
     assert "1 frame" in text
@@ -151,7 +151,7 @@ def test_the_page_says_what_the_score_files_say(tree: Layout) -> None:
         assert name in text
 
 
-def test_paper_numbers_are_marked_with_what_differs(tree: Layout) -> None:
+def test_published_results_are_annotated_with_the_differences_in_setup(tree: Layout) -> None:
     (table,) = result_tables(collect(SPECIFICATION, tree.root))
     rows = {row.result.name: row for row in table.rows}
     assert rows["d3d"].reported == "75.9"
@@ -170,13 +170,13 @@ def test_paper_numbers_are_marked_with_what_differs(tree: Layout) -> None:
 
 
 def of_one(stage: str, numbers: list[dict[str, object]], **more: object) -> ReportSpec:
-    """A report of the experiment of this stage alone, beside these numbers."""
+    """Build a report for this stage's experiment only, with the given published results."""
     (original,) = (one for one in SPECIFICATION.experiments if one.stage == stage)
     experiment = ReportedExperiment.model_validate(original.model_dump() | {"reported": numbers} | more)
     return SPECIFICATION.model_copy(update={"experiments": [experiment]})
 
 
-def test_a_papers_number_stands_beside_its_own_protocol_alone() -> None:
+def test_a_published_result_is_shown_only_for_its_own_protocol() -> None:
     numbers = [printed("A", "all_frames", video_top1=71.1), printed("B", "reversed", video_top1=15.2)]
     (experiment,) = of_one("train_baseline", numbers).experiments
     assert [(one.source, one.figures) for one in reported_for(experiment, "all_frames")] == [
@@ -186,7 +186,7 @@ def test_a_papers_number_stands_beside_its_own_protocol_alone() -> None:
     assert reported_for(experiment, "ten_clips") == []
 
 
-def test_an_experiment_of_several_tables_shows_each_tables_number(tree: Layout) -> None:
+def test_an_experiment_in_several_tables_shows_each_published_result(tree: Layout) -> None:
     numbers = [printed("S3D-G, Table 2", video_top1=71.1), printed("D3D, Table 2", video_top1=70.6)]
     report = collect(of_one("distill", numbers), tree.root)
     (row,) = result_tables(report)[0].rows
@@ -195,11 +195,11 @@ def test_an_experiment_of_several_tables_shows_each_tables_number(tree: Layout) 
         "71.1",
         ["D3D, Table 2: Video@1 70.6"],
     )
-    # The number, its own table, then the other one's.
+    # The result is followed by its own table, and then by the other table's result.
     assert re.search(r"71\.1 2 S3D-G, Table 2 D3D, Table 2: Video@1 70\.6", text_of(page(report)))
 
 
-def test_every_figure_of_a_paper_is_shown(tree: Layout) -> None:
+def test_every_published_metric_is_shown(tree: Layout) -> None:
     numbers = [printed("R(2+1)D, Table 2", clip_top1=52.8, video_top5=99.1)]
     report = collect(of_one("train_baseline", numbers), tree.root)
     (row,) = result_tables(report)[0].rows
@@ -211,20 +211,20 @@ def test_every_figure_of_a_paper_is_shown(tree: Layout) -> None:
     assert "Video@5 99.1 [2]" in results_text(report)
 
 
-def test_an_error_in_pixels_is_compared_with_as_many_decimals_as_the_paper_prints() -> None:
+def test_endpoint_error_is_compared_at_the_papers_precision() -> None:
     probe = load_plan(Path()).reported("baseline_flow_probe_pwc_k400")
     metrics = {"end_point_error": 2.413, "end_point_error_zeros": 2.6}
     replicate = EvaluatedReplicate(1, 0, {"task": "flow", "manifest": "m", "num_videos": 9, "metrics": metrics}, Path())
     spec = ReportSpec(name="x", title="x", experiments=[probe])
     report = Report(spec, Layout(Path()), [Result(probe, "one_clip", [replicate])])
     ((row,),) = (table.rows for table in result_tables(report))
-    # Table 1 begins with the error of no motion, which is not what a probe is about.
+    # Table 1 starts with the zero-flow baseline, which is not the probe's main metric.
     assert (row.reported, row.difference) == ("2.08", "+0.33")
     assert row.also_reported[0] == "D3D, Table 1: No motion 2.92"
     assert results_text(report).endswith(" 2.08")
 
 
-def test_rows_of_another_manifest_are_marked_and_not_compared(
+def test_rows_from_a_different_manifest_are_marked_and_not_compared(
     tree: Layout, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     layout = Layout(tmp_path / "copy")
@@ -242,7 +242,7 @@ def test_rows_of_another_manifest_are_marked_and_not_compared(
     (table,) = result_tables(report)
     rows = {row.result.name: row for row in table.rows}
     assert {name: row.marks for name, row in rows.items() if row.marks} == {"d3d": [2]}
-    # In the terminal and on the page, at the name: also where no paper's number stands in the row.
+    # The mark follows the name in the terminal and on the page, even in rows without a published result.
     for shown in (results_text(report), text_of(page(report))):
         assert re.search(r"d3d ?\[?2\b", shown), shown[:2000]
     without = SPECIFICATION.model_copy(
@@ -259,7 +259,7 @@ def test_rows_of_another_manifest_are_marked_and_not_compared(
     assert "different manifests" in capsys.readouterr().err
 
 
-def test_differences_follow_the_groups_of_the_manifest(tree: Layout, tmp_path: Path) -> None:
+def test_differences_use_the_groups_of_the_manifest(tree: Layout, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "output")
     shutil.copytree(tree.root, layout.root)
     path = layout.manifest(SPECIFICATION.experiments[0].dataset)
@@ -271,7 +271,7 @@ def test_differences_follow_the_groups_of_the_manifest(tree: Layout, tmp_path: P
     assert "groups of videos" not in text_of(page(collect(SPECIFICATION, tree.root)))
 
 
-def test_rows_of_other_splits_are_marked_and_not_ranked(tree: Layout) -> None:
+def test_rows_from_different_splits_are_marked_and_not_ranked(tree: Layout) -> None:
     report = collect(SPECIFICATION, tree.root)
     student = report.results[2]
     student.replicates[0].metrics["metrics"]["video_top1"] = 1.0
@@ -282,7 +282,7 @@ def test_rows_of_other_splits_are_marked_and_not_ranked(tree: Layout) -> None:
     assert "d3d [2]" in results_text(report) and "other splits (2) than the first row (1)" in results_text(report)
 
 
-def test_what_is_evaluated_in_two_ways_says_everywhere_in_which(tree: Layout, tmp_path: Path) -> None:
+def test_results_with_two_protocols_always_name_their_protocol(tree: Layout, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "copy")
     for folder in ("manifests", "evaluations", "experiments"):
         copy_folder(tree, layout, folder)
@@ -299,7 +299,7 @@ def test_what_is_evaluated_in_two_ways_says_everywhere_in_which(tree: Layout, tm
     assert "d3d baseline two_clips" in text and "d3d baseline reversed" in text
 
 
-def test_tiles_do_not_rank_one_data_set_against_another(tree: Layout) -> None:
+def test_tiles_do_not_rank_across_datasets(tree: Layout) -> None:
     report = collect(SPECIFICATION, tree.root)
     report.comparisons = []
     names = [result.name for result in report.results]
@@ -312,7 +312,7 @@ def test_tiles_do_not_rank_one_data_set_against_another(tree: Layout) -> None:
     assert detail.startswith(f"{names[0]} ") and "easier" not in detail
 
 
-def test_confusion_says_what_it_shows(tree: Layout, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_confusion_matrix_is_captioned(tree: Layout, monkeypatch: pytest.MonkeyPatch) -> None:
     report = collect(SPECIFICATION, tree.root)
     matrix, pairs = "Rows are labels, columns are predictions", "the pairs that are confused most"
     text = text_of(page(report))
@@ -322,8 +322,8 @@ def test_confusion_says_what_it_shows(tree: Layout, monkeypatch: pytest.MonkeyPa
     assert pairs in text and matrix not in text
 
 
-def test_on_paper_tables_are_whole() -> None:
-    # What scrolls on a screen is cut off on paper.
+def test_tables_are_not_clipped_in_print() -> None:
+    # Content that scrolls on screen would be cut off in print.
     on_paper = Path("pipeline_lib/report/page.css").read_text(encoding="utf-8").partition("@media print")[2]
     assert ".scroll { overflow: visible; }" in on_paper
     assert "h2, h3 { break-after: avoid; }" in on_paper
@@ -334,7 +334,7 @@ def test_grids_are_no_wider_than_a_phone() -> None:
     assert [width for width in widths if "100%" not in width and int(width.removesuffix("px")) > 300] == []
 
 
-def test_numbers_on_color_are_readable_in_both_themes() -> None:
+def test_numbers_on_colored_cells_are_readable_in_both_themes() -> None:
     style = Path("pipeline_lib/report/page.css").read_text(encoding="utf-8")
     themes = [dict(re.findall(r"--(\w+): (#\w{6})", part)) for part in style.split("@media (prefers-color")[:2]]
     written = re.search(r"\.heat td\.strong { color: ([^;]*); }", style)
@@ -344,7 +344,7 @@ def test_numbers_on_color_are_readable_in_both_themes() -> None:
         return np.array([int(text[index : index + 2], 16) for index in (1, 3, 5)]) / 255
 
     def luminance(rgb: np.ndarray) -> float:
-        """WCAG's relative luminance."""
+        """Return the WCAG relative luminance."""
         return float(np.where(rgb <= 0.04045, rgb / 12.92, ((rgb + 0.055) / 1.055) ** 2.4) @ [0.2126, 0.7152, 0.0722])
 
     for theme in themes:
@@ -360,11 +360,11 @@ def test_default_comparisons(tree: Layout) -> None:
     assert [entry.label for entry in report.comparisons] == ["d3d − baseline", "rgb_flow − baseline"]
 
 
-def test_a_figure_that_no_network_can_miss_is_left_out(tree: Layout) -> None:
+def test_a_trivially_perfect_metric_is_hidden(tree: Layout) -> None:
     unprinted = SPECIFICATION.model_copy(update={"experiments": [reported("d3d", "distill", init_from="random")]})
     report = collect(unprinted, tree.root)
     (table,) = result_tables(report)
-    # Three classes: the five most probable ones hold every label.
+    # With three classes, top-5 accuracy is always 100%.
     assert "video_top5" not in [column.name for column in table.columns]
     assert "Video@5" not in results_text(report) + text_of(page(report))
     (replicate,) = report.results[0].replicates
@@ -372,14 +372,14 @@ def test_a_figure_that_no_network_can_miss_is_left_out(tree: Layout) -> None:
     assert "video_top5" in [column.name for column in result_tables(report)[0].columns]
 
 
-def test_a_row_without_a_figure_that_others_have_shows_a_dash(tree: Layout) -> None:
+def test_a_missing_metric_is_shown_as_a_dash(tree: Layout) -> None:
     report = collect(SPECIFICATION, tree.root)
     result = next(one for one in report.results if one.name == "baseline")
     for index, replicate in enumerate(result.replicates):
         metrics = {name: value for name, value in replicate.metrics["metrics"].items() if name != "clip_top1"}
         result.replicates[index] = dataclasses.replace(replicate, metrics={**replicate.metrics, "metrics": metrics})
     assert re.search(r"^baseline .* –( |$)", results_text(report), re.MULTILINE)
-    # No ground truth at all, as where nobody is annotated.
+    # There is no ground truth, as in a dataset without annotated people.
     result.replicates = [
         dataclasses.replace(replicate, metrics={**replicate.metrics, "metrics": {}}) for replicate in result.replicates
     ]
@@ -387,7 +387,7 @@ def test_a_row_without_a_figure_that_others_have_shows_a_dash(tree: Layout) -> N
     assert not re.search(r"\bnan\b", text_of(page(report)))
 
 
-def test_the_start_of_a_network_stands_in_its_row(tree: Layout) -> None:
+def test_each_row_shows_its_initial_weights(tree: Layout) -> None:
     starting = [
         reported("d3d", "distill", init_from="imagenet (torchvision/r3d_18)"),
         reported("baseline", "train_baseline", init_from="random"),
@@ -418,7 +418,7 @@ def test_terminal_tables_are_aligned(tree: Layout) -> None:
     assert len({len(line.split("  ")[0]) for line in shown.splitlines()[2:3]}) == 1
 
 
-def test_a_pretraining_shows_its_neighbors_and_its_monitor(tree: Layout, tmp_path: Path) -> None:
+def test_pretraining_shows_its_retrieval_results_and_knn_monitor(tree: Layout, tmp_path: Path) -> None:
     layout = Layout(shutil.copytree(tree.root, tmp_path / "output"))
     log = layout.experiment("baseline", "1", "0") / "metrics.jsonl"
     log.write_text("".join(json.dumps({"step": n, "total": 1.0 / n, "knn_top1": 0.01 * n}) + "\n" for n in range(1, 9)))

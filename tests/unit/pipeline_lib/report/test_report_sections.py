@@ -1,4 +1,4 @@
-"""The sections of the report: motion, mistakes, costs beside the page, and curves."""
+"""Test the report's sections on motion, mistakes, costs and learning curves."""
 
 import json
 import shutil
@@ -36,11 +36,11 @@ def test_flow_images_show_the_stored_flow(tree: Layout) -> None:
     assert len(gallery.strips) == 4
     assert len({strip.labels for strip in gallery.strips}) == 3
     strip = next(strip for strip in gallery.strips if strip.id == "v08")
-    # u = 18 and v = −20 of 127 steps to 20 px.
+    # u = 18 and v = −20, where 127 steps are 20 px.
     assert strip.max_magnitude == pytest.approx(np.hypot(18, 20) * 20 / 127, rel=0.02)
 
 
-def test_without_shards_there_are_no_images_but_a_page(tree: Layout, tmp_path: Path) -> None:
+def test_without_shards_the_page_is_built_without_images(tree: Layout, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "copy")
     for folder in ("manifests", "evaluations", "experiments"):
         copy_folder(tree, layout, folder)
@@ -50,7 +50,7 @@ def test_without_shards_there_are_no_images_but_a_page(tree: Layout, tmp_path: P
 
 
 def wrong_videos(path: Path) -> list[tuple[float, str, str, str]]:
-    """Confidence (negative), id, truth and prediction of the mistakes of a score file, read with h5py alone."""
+    """Read the negated confidence, ID, label and prediction of each mistake from a score file, using only h5py."""
     with h5py.File(path) as file:
         logits, video = file["clips/logits"][:].astype(np.float64), file["clips/video"][:]
         classes, ids = json.loads(file["classes"].asstr()[()]), file["videos/id"].asstr()[:]
@@ -75,7 +75,7 @@ def test_the_most_confident_mistakes_are_shown_with_images(tree: Layout, tmp_pat
     assert [(one.id, one.truth, one.prediction) for one in actual] == [entry[1:] for entry in wrong]
     np.testing.assert_allclose([one.confidence for one in actual], [-entry[0] for entry in wrong])
 
-    # The clip is what the loader gives the network.
+    # The clip shown is the one that the loader gives to the network.
     index = build_index(tree, "tiny", "small", None, len(list(gallery.shards[0].parent.glob("*.h5"))), 1, "validation")
     sampling = SamplingConfig(**report.trainings["d3d/1-0"]["config"]["sampling"])
     requests = video_requests(EvalConfig(num_clips=1), sampling, index.video(list(index.ids).index(actual[0].id)))
@@ -94,7 +94,7 @@ def test_the_most_confident_mistakes_are_shown_with_images(tree: Layout, tmp_pat
     assert "image/webp" not in bare and wrong[0][1] in text_of(bare)
 
 
-def test_costs_are_beside_the_page_and_never_in_it(tree: Layout, tmp_path: Path) -> None:
+def test_costs_are_stored_outside_the_page(tree: Layout, tmp_path: Path) -> None:
     layout = Layout(shutil.copytree(tree.root, tmp_path / "output"))
     output = layout.report("demo")
 
@@ -110,7 +110,7 @@ def test_costs_are_beside_the_page_and_never_in_it(tree: Layout, tmp_path: Path)
         stats = {"device": "cpu", "processes": 2, "cpu_seconds": 72.0}
         weights = layout.weights("d3d", "1", "0")
         write_checked_json(weights.with_name("weights.safetensors.run.json"), {"seconds": 90, "figures": stats})
-        # A job that was killed had evaluated three quarters of the videos.
+        # A killed job had evaluated three quarters of the videos.
         stats = {"videos": 8, "resumed_videos": 6}
         write_checked_json(sidecar_path(layout.scores("d3d", "1", "0", "two_clips")), {"seconds": 5, "figures": stats})
 
@@ -118,7 +118,7 @@ def test_costs_are_beside_the_page_and_never_in_it(tree: Layout, tmp_path: Path)
     write_report(SPECIFICATION, layout.root, output)
     report = collect(SPECIFICATION, layout.root)
     teacher, baseline, student, ensemble = (cost_cells(report, entry) for entry in SPECIFICATION.experiments)
-    # Two replicates of 60 and 120 seconds on two GPUs are 360 seconds of one.
+    # Two replicates of 60 and 120 seconds on two GPUs take 360 GPU-seconds.
     expected = {"runs": "2", "training": "0:01:30", "on": "2 × NVIDIA H100", "cost": "0.1 GPU h"}
     assert baseline.items() >= (expected | {"memory": "4.5 GiB", "validation": "25.0 %"}).items()
     expected = {"runs": "1", "training": "0:01:30", "on": "2 CPU threads", "cost": "0.02 core h"}
@@ -136,11 +136,11 @@ def test_costs_are_beside_the_page_and_never_in_it(tree: Layout, tmp_path: Path)
 
 
 def written(plots: Sequence[RenderedPlot]) -> set[str]:
-    """The texts in some plots."""
+    """Collect the text in the given plots."""
     return {text.get_text() for drawn in plots for text in drawn.figure.findobj(Text)}
 
 
-def test_curves_show_the_validation_and_no_empty_panel(tmp_path: Path) -> None:
+def test_curves_include_validation_and_have_no_empty_panel(tmp_path: Path) -> None:
     def curve(*lines: dict[str, float]) -> TrainingLog:
         (tmp_path / "log.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
         return read_log(tmp_path / "log.jsonl")
@@ -150,7 +150,7 @@ def test_curves_show_the_validation_and_no_empty_panel(tmp_path: Path) -> None:
     full, short = curve(*steps, *evaluated), curve({"step": 1, "total": 2.0, "lr": 0.1, "top1": 0.5})
     assert written(losses({"whole": [full], "one_line": [short]})) >= {"whole", "validation", "loss"}
     assert not {"one_line"} & written(losses({"whole": [full], "one_line": [short]}))
-    # A part that is the whole loss would lie over its line.
+    # A loss term that equals the total loss would hide its line.
     probe = curve(*({"step": n, "total": 1 / n, "flow": 1 / n, "endpoint_error": 2 / n} for n in range(1, 9)))
     assert {"loss", "endpoint_error"} <= written(losses({"probe": [probe]}))
     assert "flow" not in written(losses({"probe": [probe]}))
@@ -158,7 +158,7 @@ def test_curves_show_the_validation_and_no_empty_panel(tmp_path: Path) -> None:
     assert losses({"one_line": [short]}) == losses({}) == errors({"one_line": [short]}) == []
 
 
-def test_errors_are_what_is_missing_to_the_logged_shares() -> None:
+def test_error_curves_are_the_complement_of_the_logged_accuracy() -> None:
     top1, validation_top1 = pd.Series({10: 0.25, 20: 0.5, 30: 1.0, 40: 1.0}), pd.Series({20: 0.5, 30: 0.75, 40: 0.75})
     (drawn,) = errors({"first": [{"top1": top1, "validation_top1": validation_top1}], "unvalidated": [{"top1": top1}]})
     training, validation = drawn.figure.axes
@@ -168,8 +168,8 @@ def test_errors_are_what_is_missing_to_the_logged_shares() -> None:
     assert {"first", "unvalidated"} <= written([drawn])
 
 
-def test_many_runs_are_their_mean_and_range() -> None:
-    """At the steps that all of them have logged."""
+def test_many_runs_are_plotted_as_their_mean_and_range() -> None:
+    """Only the steps that all runs have logged are used."""
     replicates = [{"top1": pd.Series({10: n / 10, 30: n / 5})} for n in (2, 3)]
     replicates.append({"top1": pd.Series({10: 0.1, 20: 0.5, 30: 0.2})})
     (drawn,) = errors({"three": replicates})
@@ -191,7 +191,7 @@ def test_a_training_log_becomes_a_curve(tmp_path: Path) -> None:
         read_log(path)
 
 
-def test_smoothing_is_a_moving_mean() -> None:
+def test_smoothing_is_a_moving_average() -> None:
     values = pd.Series(np.arange(50.0) ** 2)
     np.testing.assert_allclose(smoothed(values)[:3], [1 / 2, 5 / 3, 14 / 3])
     np.testing.assert_allclose(smoothed(values[:49]), values[:49])

@@ -1,4 +1,4 @@
-"""Weights by their offset in time: the closed forms of fresh networks, known quantiles, and the image."""
+"""Test the plot of weights by temporal offset, on untrained networks and known quantiles."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -20,7 +20,7 @@ def arrays(tensors: Mapping[str, torch.Tensor]) -> dict[str, np.ndarray]:
     return {name: tensor.numpy() for name, tensor in tensors.items()}
 
 
-def test_a_fresh_separable_layer_is_the_identity_at_offset_0() -> None:
+def test_an_untrained_separable_layer_is_the_identity_at_offset_0() -> None:
     actual = {entry.layer: entry for entry in temporal_weights(arrays(small("s3d_paper").state_dict()))}
     temporal = [entry for name, entry in actual.items() if name.endswith("temporal") and "Mixed" in name]
     assert len(temporal) == 4 * 9
@@ -28,7 +28,7 @@ def test_a_fresh_separable_layer_is_the_identity_at_offset_0() -> None:
     for entry in temporal:
         width = len(tensors[f"stages.{entry.layer}.conv.weight"])
         assert entry.offsets == (-1, 0, 1)
-        # One weight of each row is 1, all others are 0.
+        # One weight in each row is 1, and all others are 0.
         np.testing.assert_allclose(entry.spread, [0, width**-0.5, 0])
 
 
@@ -41,7 +41,7 @@ def test_an_inflated_network_has_equal_weights_at_all_offsets() -> None:
         assert entry.spread.min() > 0
 
 
-def test_quantiles_are_those_of_the_raw_weights() -> None:
+def test_quantiles_match_the_raw_weights() -> None:
     kernel = np.zeros((1, 1001, 3, 1, 1))
     kernel[0, :, 0, 0, 0] = np.linspace(-1, 1, 1001)
     kernel[0, :, 2, 0, 0] = 0.5
@@ -53,16 +53,14 @@ def test_quantiles_are_those_of_the_raw_weights() -> None:
         temporal_weights({"flat.weight": np.ones((2, 2, 1, 3, 3))})
 
 
-def test_layers_stand_from_the_pixels_up() -> None:
+def test_layers_are_ordered_from_input_to_output() -> None:
     names = ("body.blocks.10.pool", "body.blocks.2.pool", "body.conv_proj")
     actual = temporal_weights({f"{name}.weight": np.ones((1, 1, 3, 1, 1)) for name in names})
     assert [entry.layer for entry in actual] == ["body.conv_proj", "body.blocks.2.pool", "body.blocks.10.pool"]
 
 
 @pytest.mark.slow
-def test_the_command_draws_layers_of_a_training_or_of_a_file(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_the_command_plots_the_layers_of_a_run_or_a_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     layout = make_tree(tmp_path / "output")
     make_run(layout, training_spec("student"))
     command = ["visualize", "weights", "student", "--root", str(layout.root)]
@@ -78,7 +76,7 @@ def test_the_command_draws_layers_of_a_training_or_of_a_file(
     assert (tmp_path / "a.png").read_bytes() == (tmp_path / "b.png").read_bytes()
     assert main([*command, "--layer", "Mixed_9z", "--output", str(tmp_path / "c.png")]) == 2
     assert "Mixed_9z" in capsys.readouterr().err
-    # A file from elsewhere has no checksum that would tell.
+    # An external file has no checksum that would reveal the damage.
     cut = tmp_path / "cut.safetensors"
     cut.write_bytes(save({"conv.weight": torch.ones(2, 2, 3, 1, 1)})[:-8])
     assert main(["visualize", "weights", str(cut), "--output", str(tmp_path / "d.png")]) == 2

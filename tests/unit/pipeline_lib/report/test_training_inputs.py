@@ -1,4 +1,4 @@
-"""A report says what each model was given, and charges a student for all of its phases."""
+"""Test that a report lists each model's inputs, and counts all phases in a student's cost."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ from pipeline_lib.report.results_table import cost_cells
 from pipeline_lib.report.training_inputs import count_videos, read_phases, training_inputs
 
 
-def test_a_student_is_charged_for_both_phases_with_its_teacher_and_flow_beside_them(tmp_path: Path) -> None:
+def test_a_students_cost_includes_both_phases_and_lists_teacher_and_flow_separately(tmp_path: Path) -> None:
     packed = make_packed_set(tmp_path, num_train=16, num_validation=4, lengths=(2,))
     layout = packed.layout
     teacher = tiny_teacher(packed, train_fraction=0.25)

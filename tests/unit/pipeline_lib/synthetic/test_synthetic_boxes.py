@@ -1,4 +1,4 @@
-"""Synthetic videos with several objects: the box around each, and the lists that hold them."""
+"""Test the bounding boxes and annotation lists of synthetic videos with several objects."""
 
 import csv
 from dataclasses import replace
@@ -25,13 +25,13 @@ COMPANY = SyntheticConfig(num_objects=3, num_frames=8, short_side=64, seed=3, nu
 
 
 def without(scene: Scene, number: int) -> Scene:
-    """The scene with one object moved out of sight."""
+    """Return the scene with one object moved out of view."""
     others = tuple(one for position, one in enumerate(scene.objects) if position != number)
     return replace(scene, objects=others)
 
 
 @pytest.mark.slow
-def test_a_box_holds_all_pixels_that_change_without_its_object() -> None:
+def test_a_box_contains_all_pixels_of_its_object() -> None:
     num_checked = 0
     for index in range(12):
         scene = sample_scene(COMPANY, "train", index)
@@ -42,7 +42,7 @@ def test_a_box_holds_all_pixels_that_change_without_its_object() -> None:
             x1, y1, x2, y2 = np.rint(np.array(box[1:]) * size).astype(int)
             assert 0 <= x1 < x2 <= scene.width and 0 <= y1 < y2 <= scene.height
             inside = changed[y1:y2, x1:x2]
-            # Half of the object may lie elsewhere on the torus, and soft edges reach a pixel beyond the box.
+            # Half of the object may wrap around the frame, and soft edges extend one pixel beyond the box.
             assert inside.sum() >= 0.45 * changed.sum() > 0
             hidden = any(other.number > box.number for other in object_boxes(scene, 4))
             if not hidden and inside.sum() >= 0.98 * changed.sum():
@@ -52,7 +52,7 @@ def test_a_box_holds_all_pixels_that_change_without_its_object() -> None:
     assert num_checked >= 3
 
 
-def test_objects_of_a_scene_move_in_ways_of_their_own() -> None:
+def test_objects_in_a_scene_move_independently() -> None:
     scenes = [sample_scene(COMPANY, "train", index) for index in range(60)]
     counts = {len(scene.objects) for scene in scenes}
     assert counts == {2, 3}
@@ -66,14 +66,14 @@ def test_objects_of_a_scene_move_in_ways_of_their_own() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("family", CLASSES)
-def test_every_family_makes_company(family: str) -> None:
+def test_every_family_supports_several_objects(family: str) -> None:
     scenes = [sample_scene(COMPANY.model_copy(update={"family": family}), "train", index) for index in range(20)]
     assert min(len(scene.objects) for scene in scenes) == 2
     assert {label for scene in scenes for one in scene.objects for label in one.labels} == set(CLASSES[family])
 
 
 @pytest.mark.slow
-def test_the_flow_of_several_objects_leads_to_the_same_colors() -> None:
+def test_the_flow_of_several_objects_maps_pixels_to_the_same_colors() -> None:
     errors = []
     for index in range(6):
         scene = sample_scene(COMPANY, "train", index)
@@ -94,7 +94,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return output
 
 
-def test_the_lists_hold_every_keyframe_with_its_boxes(folder: Path) -> None:
+def test_the_lists_contain_every_keyframe_with_its_boxes(folder: Path) -> None:
     with (folder / "train.csv").open(newline="") as file:
         rows = list(csv.DictReader(file))
     assert {(row["path"], row["frame"]) for row in rows} == {
@@ -112,7 +112,7 @@ def test_the_lists_hold_every_keyframe_with_its_boxes(folder: Path) -> None:
     ]
 
 
-def test_keyframes_without_an_object_and_excluded_ones_are_named_without_corners() -> None:
+def test_empty_and_excluded_keyframes_are_listed_without_coordinates() -> None:
     ends = set()
     for index in range(40):
         scene = sample_scene(COMPANY, "train", index)

@@ -1,4 +1,4 @@
-"""The folder of a synthetic dataset: videos, lists, marker."""
+"""Test the videos, lists and completion marker of a synthetic dataset."""
 
 import csv
 import json
@@ -83,14 +83,16 @@ def test_bytes_depend_on_the_seed_and_not_on_threads(folder: Path, tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_marker_lists_every_file_and_comes_last(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_marker_lists_every_file_and_is_written_last(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     marker = json.loads((folder / "synthetic.json").read_text())
     files = _files(folder)
     del files["synthetic.json"]
     assert marker["files"] == files
     assert marker["provenance"]["parameters"]["seed"] == 3 and marker["provenance"]["versions"]["ffmpeg"]
 
-    # An interrupted run leaves no list and no marker of an earlier one; the next run completes and tidies up.
+    # An interrupted run leaves no stale list or marker. The next run completes the dataset and cleans up.
     output = tmp_path / "interrupted"
     generate("first", SMALL.model_copy(update={"num_train": 40}), output)
     calls = []
@@ -122,7 +124,7 @@ def test_command_writes_videos(tmp_path: Path, capsys: pytest.CaptureFixture[str
     assert "spec.dataset" in capsys.readouterr().err
 
 
-def test_a_folder_with_videos_of_ones_own_is_left_alone(tmp_path: Path) -> None:
+def test_a_folder_with_user_videos_is_not_modified(tmp_path: Path) -> None:
     mine = tmp_path / "train" / "run" / "mine.mp4"
     mine.parent.mkdir(parents=True)
     mine.write_bytes(b"mine")
@@ -132,7 +134,7 @@ def test_a_folder_with_videos_of_ones_own_is_left_alone(tmp_path: Path) -> None:
     assert mine.read_bytes() == b"mine" and len(list(tmp_path.rglob("*"))) == 4
 
 
-def test_an_encoder_that_fails_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_encoder_failure_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     broken = tmp_path / "ffmpeg"
     broken.write_text("#!/bin/sh\necho Unknown encoder libx264 >&2\nexit 1\n")
     broken.chmod(0o755)

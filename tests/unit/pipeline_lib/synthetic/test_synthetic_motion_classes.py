@@ -1,4 +1,4 @@
-"""The pose gives no class away: its marginals are the same for every class, in closed form."""
+"""Test that an object's pose does not reveal its class, because its marginals are the same for every class."""
 
 import numpy as np
 import pytest
@@ -24,13 +24,13 @@ def test_marginals_are_uniform_at_every_frame(label: str) -> None:
             "radius": np.log(radius / MIN_RADIUS) / np.log(MAX_RADIUS / MIN_RADIUS),
         }
         for name, values in uniforms.items():
-            # 16 classes × 4 frames × 4 marginals: 1e-4 leaves about 2 % of false alarms over all seeds.
+            # With 16 classes × 4 frames × 4 marginals, a threshold of 1e-4 gives a false alarm for about 2% of seeds.
             assert stats.kstest(values, "uniform").pvalue > 1e-4, (label, frame, name)
         assert abs(np.corrcoef(list(uniforms.values()))[np.triu_indices(4, 1)]).max() < 0.12, label
 
 
 def _typical(label: str) -> tuple[float, float, float, float]:
-    """Median displacement, turn and growth per frame over many clips."""
+    """Return the median displacement, rotation and growth per frame over many clips."""
     generator = np.random.default_rng(3)
     drawn = [pose(label, NUM_FRAMES, HEIGHT, WIDTH, 1.0, generator, HEIGHT) for _ in range(200)]
     series = [(np.diff(one.x), np.diff(one.y), np.diff(one.angle), np.diff(np.log(one.radius))) for one in drawn]
@@ -40,7 +40,7 @@ def _typical(label: str) -> tuple[float, float, float, float]:
 
 def test_each_class_moves_as_its_name_says() -> None:
     typical = {label: _typical(label) for label in ALL}
-    # Image coordinates: u to the right, v down; a growing angle is clockwise as seen.
+    # In image coordinates u points right and v down, so an increasing angle appears clockwise.
     assert typical["move_left"][0] < -0.8 and typical["move_right"][0] > 0.8
     assert typical["move_up"][1] < -0.8 and typical["move_down"][1] > 0.8
     assert typical["rotate_clockwise"][2] > 0.05 and typical["rotate_counterclockwise"][2] < -0.05

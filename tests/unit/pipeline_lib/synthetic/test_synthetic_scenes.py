@@ -1,4 +1,4 @@
-"""Rendering and true flow of synthetic scenes."""
+"""Test the rendering and ground-truth flow of synthetic scenes."""
 
 import cv2
 import numpy as np
@@ -14,7 +14,7 @@ from pipeline_lib.synthetic.videos import render, render_frame, sample_scene
 
 
 @pytest.mark.parametrize("family", slow_except(CLASSES, ["motions"]))
-def test_true_flow_warps_each_frame_onto_the_one_before(family: str) -> None:
+def test_true_flow_warps_each_frame_onto_the_previous_one(family: str) -> None:
     synthetic = SyntheticConfig(family=family)
     ratios = []
     for index in range(2 * len(CLASSES[family])):
@@ -25,12 +25,13 @@ def test_true_flow_warps_each_frame_onto_the_one_before(family: str) -> None:
         y, x = np.mgrid[0 : scene.height, 0 : scene.width].astype(np.float32)
         for t in range(0, scene.num_frames - 1, 3):
             warped = cv2.remap(frames[t + 1], x + flow[t, ..., 0], y + flow[t, ..., 1], cv2.INTER_CUBIC)
-            # Two resamplings and a flicker of 1 % remain; outlines are left out, where they mix two layers.
+            # The residual comes from two resamplings and 1% flicker. Outlines are excluded because they blend two
+            # layers.
             inner = cv2.erode(valid[t].astype(np.uint8), np.ones((3, 3))).astype(bool)
             error = np.abs(warped - frames[t])[inner].mean()
             assert error < 4.0, (scene.label, t)
             ratios.append(error / np.abs(frames[t + 1] - frames[t])[inner].mean())
-    assert np.mean(ratios) < 0.5  # without the flow the frames differ more than twice as much
+    assert np.mean(ratios) < 0.5  # Without warping, the frames differ more than twice as much.
 
 
 def test_flow_of_the_object_has_the_direction_of_its_class() -> None:
@@ -66,7 +67,7 @@ def test_scenes_are_deterministic_and_encodable(
     assert other.background.shape != one.background.shape or not np.array_equal(other.background, one.background)
 
 
-def test_only_misled_training_videos_have_the_hue_of_their_class() -> None:
+def test_only_training_videos_with_the_misleading_cue_have_their_class_hue() -> None:
     synthetic = SyntheticConfig(misleading_fraction=1.0)
 
     def mean_hue(subset: str, index: int) -> float:
@@ -82,7 +83,7 @@ def test_only_misled_training_videos_have_the_hue_of_their_class() -> None:
     assert np.mean([distance("validation", index) for index in range(40)]) > 0.15
 
 
-def test_object_stands_out_and_leaves_its_place_to_the_background() -> None:
+def test_the_object_is_brighter_than_the_background() -> None:
     scene = sample_scene(SyntheticConfig(), "train", 0)
     frame = render_frame(scene, 0)
     assert frame.dtype == np.uint8 and frame.shape == (scene.height, scene.width, 3)
@@ -98,7 +99,7 @@ def test_patterns_have_contrast_and_stay_in_range(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", [kind for kinds in SHAPES.values() for kind in kinds])
-def test_shapes_fill_a_good_part_of_their_disc(kind: str) -> None:
+def test_shapes_fill_much_of_their_bounding_disc(kind: str) -> None:
     assert np.hypot(*outline(kind).T).max() <= 1.001
     opacity = mask(kind, 20)
     assert opacity.shape == (44, 44) and opacity.min() == 0 and opacity.max() == 1

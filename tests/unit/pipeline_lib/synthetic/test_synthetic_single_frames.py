@@ -1,4 +1,4 @@
-"""A small CNN on single frames stays at chance on validation, and is tempted by the misleading cue where it is on."""
+"""Test that a single-frame CNN stays at chance on validation, and learns the misleading cue if it is enabled."""
 
 import cv2
 import numpy as np
@@ -59,20 +59,22 @@ def test_single_frames_carry_no_information_about_the_class(family: str) -> None
     train = _frames(synthetic, "train", num_train, frames)
     validation = _frames(synthetic, "validation", num_validation, frames)
     network = _train(num_classes, list(train.values()), num_epochs=4)
-    assert sum(_num_correct(network, sample) for sample in train.values()) > 0.5 * 3 * num_train  # it did learn
+    assert (
+        sum(_num_correct(network, sample) for sample in train.values()) > 0.5 * 3 * num_train
+    )  # It did fit the training set.
     low, high = stats.binom.interval(0.999, num_validation, 1 / num_classes)
     for frame in frames:
         assert low <= _num_correct(network, validation[frame]) <= high, frame
 
 
 @pytest.mark.slow
-def test_misleading_hue_tempts_in_training_and_misleads_in_validation() -> None:
+def test_the_misleading_hue_helps_in_training_and_hurts_in_validation() -> None:
     misleading = SyntheticConfig(misleading_fraction=0.8)
     train = _frames(misleading, "train", 480, (10,))
     same = _frames(misleading.model_copy(update={"seed": 1}), "train", 240, (10,))
     honest = _frames(misleading, "validation", 240, (10,))
     network = _train(8, list(train.values()), num_epochs=15)
     low, high = stats.binom.interval(0.999, 240, 1 / 8)
-    # The same network and frames find the cue where it is: the test above has the power to see one.
+    # The same network finds the cue when it is present, so the test above is sensitive enough to detect one.
     assert _num_correct(network, same[10]) > 1.5 * high
     assert low <= _num_correct(network, honest[10]) <= high

@@ -1,4 +1,4 @@
-"""Average precision in four variants: known cases, and a plain evaluator that goes through the boxes one by one."""
+"""Test four variants of average precision on known cases and against a naive box-by-box evaluator."""
 
 import math
 from typing import NamedTuple
@@ -23,7 +23,7 @@ Row = tuple[int, tuple[float, float, float, float], int, float]
 
 
 def boxes(*rows: Row) -> Boxes:
-    """Boxes of rows of keyframe, corners, class and score."""
+    """Build boxes from rows of keyframe, corners, class and score."""
     return Boxes(
         np.array([row[0] for row in rows], np.int32),
         np.array([row[1] for row in rows], float).reshape(-1, 4),
@@ -33,7 +33,7 @@ def boxes(*rows: Row) -> Boxes:
 
 
 class Case(NamedTuple):
-    """A case whose mean AP the official script and PySlowFast's were seen to print."""
+    """A case with the mAP that the official script and PySlowFast printed for it."""
 
     truth: list[Row]
     detections: list[Row]
@@ -95,22 +95,22 @@ def mean(truth: Boxes, detections: Boxes, status: tuple[str, ...], variant: str)
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_ava_and_pyslowfast_give_what_their_scripts_print(name: str) -> None:
+def test_ava_and_pyslowfast_variants_match_their_scripts(name: str) -> None:
     case = CASES[name]
     truth, detections = boxes(*case.truth), boxes(*case.detections)
     assert mean(truth, detections, case.status, "ava") == pytest.approx(case.ava)
     assert mean(truth, detections, case.status, "pyslowfast") == pytest.approx(case.pyslowfast)
 
 
-def test_act_gives_a_second_choice_and_joins_its_points_by_straight_lines() -> None:
+def test_act_falls_back_to_the_second_best_match_and_uses_the_trapezoidal_rule() -> None:
     case = CASES["whose best box is taken gets no other"]
     assert mean(boxes(*case.truth), boxes(*case.detections), case.status, "act") == 1.0
-    # Precision is 1, 0 and 1/2 at recalls of 0, 0 and 1: a triangle and a half.
+    # Precision is 1, 0 and 1/2 at recalls of 0, 0 and 1, so the area is a triangle of height 1/2.
     assert mean(boxes(*HERE), boxes((0, F, 0, 0.9), (0, B, 0, 0.8)), (LABELED,), "act") == pytest.approx(0.25)
 
 
 def random_boxes(generator: np.random.Generator, count: int, scored: bool) -> Boxes:
-    """Boxes on a coarse grid, so that many overlap by the same share, each with a score of its own."""
+    """Sample boxes with distinct scores on a coarse grid, so that many have the same IoU."""
     corners = generator.integers(0, 4, (count, 4)) / 8
     corners[:, 2:] += 0.5
     scores = generator.permutation(count) / count if scored else np.ones(count)
@@ -120,7 +120,7 @@ def random_boxes(generator: np.random.Generator, count: int, scored: bool) -> Bo
 
 @settings(max_examples=25, deadline=None)
 @given(seed=st.integers(0, 1 << 32), variant=st.sampled_from(["ava", "pascal", "pyslowfast", "act"]))
-def test_every_variant_equals_an_evaluator_that_goes_box_by_box(seed: int, variant: str) -> None:
+def test_every_variant_matches_a_naive_evaluator(seed: int, variant: str) -> None:
     generator = np.random.default_rng(seed)
     truth, detections = random_boxes(generator, 30, False), random_boxes(generator, 300, True)
     status = generator.choice([LABELED, "empty", "unnamed", "excluded"], 5)
@@ -129,7 +129,7 @@ def test_every_variant_equals_an_evaluator_that_goes_box_by_box(seed: int, varia
     np.testing.assert_allclose(actual, plain_average_precisions(truth, detections, 3, status, variant), atol=1e-12)
 
 
-def test_the_order_of_the_rows_says_nothing_where_scores_differ() -> None:
+def test_row_order_does_not_matter_if_scores_differ() -> None:
     generator = np.random.default_rng(3)
     truth, detections = random_boxes(generator, 30, False), random_boxes(generator, 200, True)
     shuffled = detections.take(generator.permutation(200))
@@ -137,13 +137,13 @@ def test_the_order_of_the_rows_says_nothing_where_scores_differ() -> None:
         assert mean(truth, detections, (LABELED,) * 5, variant) == mean(truth, shuffled, (LABELED,) * 5, variant)
 
 
-def test_keyframes_beyond_sixteen_bits_are_told_apart() -> None:
+def test_keyframe_indices_above_16_bits_do_not_collide() -> None:
     truth = boxes((0, B, 0, 1.0), (65536, F, 0, 1.0), (65537, B, 0, 1.0))
     detections = boxes((65537, B, 0, 0.7), (0, B, 0, 0.9), (65536, F, 0, 0.8))
     assert mean(truth, detections, (LABELED,) * 65538, "ava") == 1.0
 
 
-def test_the_interval_lies_around_the_mean_and_closes_where_all_videos_are_alike() -> None:
+def test_the_interval_contains_the_mean_and_has_zero_width_for_identical_videos() -> None:
     truth = boxes(*((keyframe, B, 0, 1.0) for keyframe in range(20)))
     rows = [(keyframe, F if keyframe % 4 == 0 else B, 0, 0.5 + keyframe / 100) for keyframe in range(20)]
     matches = match_detections(truth, boxes(*rows), 1, np.full(20, LABELED))
@@ -153,22 +153,22 @@ def test_the_interval_lies_around_the_mean_and_closes_where_all_videos_are_alike
     assert right.interval(np.arange(20)) == (1.0, 1.0)
 
 
-def test_nothing_is_known_without_truth() -> None:
+def test_average_precision_is_undefined_without_ground_truth() -> None:
     assert math.isnan(mean(boxes(), boxes((0, B, 0, 0.5)), ("empty",), "pascal"))
 
 
-def test_what_is_found_where_nobody_is() -> None:
+def test_false_positives_on_empty_keyframes_are_counted() -> None:
     status = np.array([LABELED, "empty", "unnamed", "excluded"])
     rows = [(keyframe, B, 0, score) for keyframe in range(4) for score in (0.4, 0.9)]
     assert false_positives_on_empty(boxes(*HERE), boxes(*rows), status) == (2, 2)
 
 
 @pytest.mark.slow
-def test_the_interval_holds_what_the_detector_reaches_on_very_many_videos() -> None:
+def test_the_interval_covers_the_population_map() -> None:
     generator, num_classes = np.random.default_rng(0), 12
 
     def videos(count: int, keyframes: int) -> tuple[MatchedDetections, np.ndarray]:
-        """A person per keyframe who does one thing in a video; the scores have an offset of their own in each video."""
+        """Simulate one person per keyframe and one action per video, with a random score offset for each video."""
         label = np.repeat(generator.integers(num_classes, size=count), keyframes).astype(np.int32)
         rows, offsets = len(label), generator.normal(size=(count, num_classes))
         score = np.repeat(offsets, keyframes, axis=0) + generator.normal(0, 0.5, size=(rows, num_classes))

@@ -1,4 +1,4 @@
-"""Boxes as columns, and their overlap."""
+"""Test the columnar box format and IoU."""
 
 import numpy as np
 
@@ -11,7 +11,7 @@ def boxes(*keyframes: int) -> Boxes:
     return Boxes(np.array(keyframes, np.int32), corners, np.arange(count, dtype=np.int32), np.ones(count))
 
 
-def test_boxes_joined_and_taken_apart_are_the_same_boxes() -> None:
+def test_concatenating_and_splitting_boxes_round_trips() -> None:
     first, second = boxes(0, 0, 2), boxes(1)
     joined = Boxes.concatenate([first, second])
     assert joined.keyframe.tolist() == [0, 0, 2, 1]
@@ -20,7 +20,7 @@ def test_boxes_joined_and_taken_apart_are_the_same_boxes() -> None:
     assert len(joined.take(joined.keyframe == 1)) == 1
 
 
-def test_half_a_box_overlaps_the_whole_by_one_half() -> None:
+def test_half_a_box_has_an_iou_of_one_half() -> None:
     whole = np.array([0.0, 0.0, 1.0, 1.0])
     others = np.array([[0.0, 0.0, 1.0, 0.5], [0.0, 0.0, 1.0, 1.0], [1.0, 0.0, 2.0, 1.0], [0.3, 0.3, 0.3, 0.5]])
     assert overlap(whole, others).tolist() == [0.5, 1.0, 0.0, 0.0]

@@ -1,4 +1,4 @@
-"""A detector from its training to its figures, its ensemble and its part of the report."""
+"""Test a detector from training through metrics, ensembles and the report."""
 
 import dataclasses
 from typing import Any
@@ -47,9 +47,9 @@ def run_evaluation(packed: PackedSet, spec: TrainingSpec, **protocol: Any) -> di
 
 
 @pytest.mark.slow
-def test_a_trained_detector_knows_what_is_in_its_boxes(packed, spec):
+def test_a_trained_detector_classifies_its_boxes(packed, spec):
     actual = run_evaluation(packed, spec)
-    # A guess reaches the share of the people who do it.
+    # Chance level is the fraction of people who perform the action.
     assert actual["metrics"]["frame_map"] > 0.9 > 2 * actual["metrics"]["class_fraction"]
     assert actual["metrics"]["proposal_recall"] == 1.0
     assert (actual["num_videos"], actual["num_clips"], actual["num_boxes"]) == (3, 12, 27)
@@ -61,7 +61,7 @@ def test_a_trained_detector_knows_what_is_in_its_boxes(packed, spec):
 
 
 @pytest.mark.slow
-def test_truth_that_is_shuffled_between_people_leaves_a_detector_a_guess(packed, spec):
+def test_shuffled_labels_put_a_detector_at_chance(packed, spec):
     run_evaluation(packed, spec)
     evaluation = DetectionMetrics(packed.layout.scores("tiny", "1", "0", "all"))
     file, actual = evaluation.file, evaluation.detections
@@ -85,7 +85,7 @@ def test_truth_that_is_shuffled_between_people_leaves_a_detector_a_guess(packed,
 
 
 @pytest.mark.slow
-def test_the_loss_of_a_step_is_the_mean_over_its_boxes_however_it_is_divided(packed):
+def test_the_loss_is_the_mean_over_boxes_for_any_micro_batch_size(packed):
     class Alone:
         @staticmethod
         def log(_: str) -> None:
@@ -117,7 +117,7 @@ def test_automatic_flips_follow_the_data_check(packed, tmp_path):
 
 
 @pytest.mark.slow
-def test_an_ensemble_is_the_mean_of_the_scores_and_damage_is_noticed(packed, spec, tmp_path):
+def test_an_ensemble_averages_scores_and_corruption_is_detected(packed, spec, tmp_path):
     run_evaluation(packed, spec)
     path = packed.layout.scores("tiny", "1", "0", "all")
     file = DetectionFile(path)
@@ -134,7 +134,7 @@ def test_an_ensemble_is_the_mean_of_the_scores_and_damage_is_noticed(packed, spe
 
 
 @pytest.mark.slow
-def test_a_network_that_detects_has_no_classifier_of_clips(packed, spec):
+def test_a_detector_has_no_clip_classifier(packed, spec):
     from pipeline_lib.models.build import load_network
 
     network, config = load_network(packed.layout.weights("tiny", "1", "0"))
@@ -144,7 +144,7 @@ def test_a_network_that_detects_has_no_classifier_of_clips(packed, spec):
 
 
 @pytest.mark.slow
-def test_a_detector_does_not_name_whole_videos(packed, spec):
+def test_a_detector_refuses_to_classify_whole_videos(packed, spec):
     from flowdistill import load_model
 
     path = packed.layout.weights("tiny", "1", "0")

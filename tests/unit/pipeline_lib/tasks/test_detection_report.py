@@ -1,4 +1,4 @@
-"""Figures of files of detections that are written by hand: tubes, the best and the worst keyframes, AVA's rows."""
+"""Test metrics on handwritten detection files: tubes, the best and worst keyframes, and the AVA export."""
 
 import json
 from dataclasses import replace
@@ -30,13 +30,13 @@ LEFT, RIGHT = (0.0, 0.1, 0.4, 0.9), (0.5, 0.1, 0.9, 0.9)
 
 
 def write_videos(path: Path, scores: list[np.ndarray], num_clips: str | int = "all_frames", **rules: Any) -> Path:
-    """Videos of 16 frames in which somebody runs on the left and somebody sits on the right.
+    """Write detections for 16-frame videos in which one person runs on the left and another sits on the right.
 
     Args:
-        path: the new file.
-        scores: of each video, (2 · FRAMES, 2): who is on the left and who on the right, frame by frame, runs and sits.
-        num_clips: of the protocol.
-        rules: its other keys.
+        path: The file to write.
+        scores: One (2 · FRAMES, 2) array per video. Rows alternate left and right, and columns are "run" and "sit".
+        num_clips: The protocol's number of clips.
+        rules: The protocol's other settings.
     """
     videos, boxes = [], []
     keyframe = np.repeat(np.arange(FRAMES, dtype=np.int32), 2)
@@ -56,52 +56,53 @@ def write_videos(path: Path, scores: list[np.ndarray], num_clips: str | int = "a
 
 @pytest.fixture
 def written(tmp_path: Path) -> Path:
-    """Two videos; the detector knows both people in the first and takes them for each other in the second."""
+    """Write two videos. The detector is right about both people in the first, and swaps them in the second."""
     right = np.array([[0.9, 0.2], [0.1, 0.8]])
     return write_videos(tmp_path / "scores.h5", [np.tile(right, (FRAMES, 1)), np.tile(right[:, ::-1], (FRAMES, 1))])
 
 
-def test_tubes_and_boxes_are_evaluated_alike_where_people_keep_their_places(written: Path) -> None:
+def test_frame_and_video_map_are_computed_for_stationary_people(written: Path) -> None:
     actual = compute_metrics(written)
-    # "run": 16 right boxes, 16 wrong ones, 16 right ones. "sit": 16 wrong, 16 right, 16 wrong, 16 right.
+    # By rank, "run" has 16 correct, 16 wrong and 16 correct boxes. "sit" has 16 wrong, 16 correct, 16 wrong and 16
+    # correct.
     assert actual["metrics"]["frame_map"] == pytest.approx((0.5 + 1 / 3 + 0.5) / 2, abs=1e-6)
     assert set(actual["video_maps"]) == {"0.2", "0.5", "0.75", "0.5:0.95"}
     assert actual["metrics"]["video_map"] == actual["video_maps"]["0.5"] > 0.3
     assert actual["metrics"]["class_fraction"] == 0.5 and actual["metrics"]["proposal_recall"] == 1.0
 
 
-def test_without_whole_videos_there_are_no_tubes(written: Path) -> None:
+def test_tubes_require_whole_videos(written: Path) -> None:
     evaluation = DetectionMetrics(written)
     object.__setattr__(evaluation.file.videos[0], "frames", np.arange(0, 2 * FRAMES, 2))
     assert evaluation.tubes() == {}
 
 
-def test_a_single_keyframe_of_each_video_makes_no_tubes(written: Path) -> None:
+def test_one_keyframe_per_video_gives_no_tubes(written: Path) -> None:
     evaluation = DetectionMetrics(written)
     for video in evaluation.file.videos:
         object.__setattr__(video, "frames", np.zeros(1, np.int64))
     assert evaluation.tubes() == {}
 
 
-def test_somebody_whose_action_does_not_count_is_still_somebody(tmp_path: Path) -> None:
+def test_a_person_with_an_unevaluated_action_is_not_a_false_positive(tmp_path: Path) -> None:
     path = write_videos(tmp_path / "scores.h5", [np.tile(np.eye(2), (FRAMES, 1))], eval_classes=["run"])
     actual = compute_metrics(path)
     assert actual["empty_keyframes"] == {"keyframes": 0, "detections": 0}
     assert actual["num_classes"] == 1 and actual["metrics"]["frame_map"] == 1.0
-    # A table of one class still has its first column.
+    # The first column is shown even with a single class.
     column = load_presentation("detection").columns[0]
     assert column.is_informative(actual)
 
 
-def test_a_box_may_cover_two_people_who_stand_close_together(written: Path) -> None:
+def test_a_box_may_match_two_people_who_stand_close_together(written: Path) -> None:
     evaluation = DetectionMetrics(written)
     close = np.tile([LEFT, (0.02, 0.1, 0.42, 0.9)], (FRAMES, 1))
     evaluation.people = replace(evaluation.people, corners=np.tile(close, (2, 1)))
-    # The boxes on the left cover both; those on the right cover nobody.
+    # The left boxes cover both people, and the right boxes cover nobody.
     assert evaluation.recall == 1.0
 
 
-def test_the_best_and_the_worst_keyframes_are_of_different_videos(written: Path) -> None:
+def test_the_best_and_worst_keyframes_come_from_different_videos(written: Path) -> None:
     best, worst = chosen_keyframes(DetectionMetrics(written).file)
     assert [one.row for one in best] == [0, 1] and [one.row for one in worst] == [1, 0]
     assert best[0].score == pytest.approx(0.85) and worst[0].score == pytest.approx(0.15)
@@ -117,9 +118,9 @@ def test_a_single_video_has_no_interval(written: Path, tmp_path: Path) -> None:
     }
 
 
-def test_videos_are_shown_in_the_order_of_their_own_best_and_worst_keyframes(tmp_path: Path) -> None:
+def test_videos_are_ranked_by_their_best_and_worst_keyframes(tmp_path: Path) -> None:
     def known(*levels: float) -> np.ndarray:
-        """Scores of which the true ones are at the first level in the first frame, then at the second one."""
+        """Return scores whose true classes have the first level in the first frame, and the second level afterward."""
         return np.concatenate([np.eye(2) * levels[min(frame, 1)] for frame in range(FRAMES)])
 
     videos = [known(0.9, 0.1), known(0.5, 0.4), known(0.8, 0.7)]
@@ -128,7 +129,7 @@ def test_videos_are_shown_in_the_order_of_their_own_best_and_worst_keyframes(tmp
     assert [(one.row, round(one.score, 3)) for one in worst] == [(0, 0.1), (1, 0.4)]
 
 
-def test_avas_script_gets_every_class_of_every_box_unless_fewer_are_asked_for(tmp_path: Path) -> None:
+def test_the_ava_export_has_every_class_of_every_box_unless_limited(tmp_path: Path) -> None:
     classes = [f"c{number}" for number in range(8)]
     (tmp_path / "actions.pbtxt").write_text(
         "".join(f'item {{ name: "{one}" id: {n} }}\n' for n, one in enumerate(classes))
@@ -153,8 +154,8 @@ def test_avas_script_gets_every_class_of_every_box_unless_fewer_are_asked_for(tm
         assert len((tmp_path / "ava.csv").read_text().splitlines()) == count
 
 
-def test_a_box_that_another_one_stands_for_makes_no_keyframe_the_worst(tmp_path: Path) -> None:
-    """A network that finds its own boxes has 0 where another box of the class was better."""
+def test_a_box_suppressed_by_nms_does_not_lower_a_keyframes_score(tmp_path: Path) -> None:
+    """A detector with its own proposals scores 0 for a box that NMS suppressed in that class."""
     times, near = np.zeros(1), (0.0, 0.1, 0.4, 0.85)
     truth = Boxes(np.zeros(1, np.int32), np.array([LEFT]), np.zeros(1, np.int32), np.ones(1))
     video = EvalVideo("video", "validation", times, times.astype(int), np.zeros(1, np.int8), truth, np.zeros(1, int))
@@ -200,11 +201,11 @@ def test_classes_are_shown_over_all_splits(tmp_path: Path) -> None:
         evaluated = Result(first.experiment, "p", [EvaluatedReplicate(1, 0, metrics, first.replicates[0].predictions)])
         return str(DetectionPresentation().sections([evaluated])[0].html)
 
-    # Annotated boxes are where somebody is, so that the other keyframes were not looked at.
+    # With ground-truth boxes as proposals, empty keyframes are never evaluated.
     assert "Where nobody is" in actions(proposals="persons") and "Where nobody is" not in actions()
 
 
-def test_detectors_are_compared_on_the_videos_that_both_could_use(tmp_path: Path) -> None:
+def test_detectors_are_compared_on_their_common_videos(tmp_path: Path) -> None:
     right, wrong = np.tile(np.eye(2), (FRAMES, 1)), np.tile(np.eye(2)[::-1], (FRAMES, 1))
     paths = {name: tmp_path / f"{name}.h5" for name in ("rgb", "part", "flow")}
     write_videos(paths["rgb"], [right, right, wrong])
@@ -219,7 +220,7 @@ def test_detectors_are_compared_on_the_videos_that_both_could_use(tmp_path: Path
     assert [row.num_examples for row in classes] == [2 * FRAMES] * 2
 
 
-def test_videos_of_one_group_count_as_one_in_the_interval_of_two_detectors(tmp_path: Path) -> None:
+def test_the_interval_between_two_detectors_resamples_groups(tmp_path: Path) -> None:
     right, wrong = np.tile(np.eye(2), (FRAMES, 1)), np.tile(np.eye(2)[::-1], (FRAMES, 1))
     ours = write_videos(tmp_path / "ours.h5", [right] * 12)
     theirs = write_videos(tmp_path / "theirs.h5", [right] * 8 + [wrong] * 4)
@@ -227,11 +228,11 @@ def test_videos_of_one_group_count_as_one_in_the_interval_of_two_detectors(tmp_p
     alone, grouped = (
         DetectionPresentation().difference(SplitReplicates([ours], [theirs]), one) for one in ({}, groups)
     )
-    # All of the gain is that of one camera.
+    # All of the gain comes from one camera.
     assert alone.mean == grouped.mean and alone.low > 0 > grouped.low
 
 
-def test_detectors_that_are_evaluated_by_different_rules_are_not_compared(
+def test_detectors_with_different_evaluation_rules_are_not_compared(
     written: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     other = write_videos(tmp_path / "other.h5", [np.tile(np.eye(2), (FRAMES, 1))] * 2, evaluator="pyslowfast")
@@ -239,13 +240,13 @@ def test_detectors_that_are_evaluated_by_different_rules_are_not_compared(
     assert "`pascal` and `pyslowfast`" in capsys.readouterr().err
 
 
-def test_scores_that_are_no_numbers_are_refused_and_not_evaluated_as_nothing(tmp_path: Path) -> None:
+def test_nan_scores_are_refused(tmp_path: Path) -> None:
     path = write_videos(tmp_path / "scores.h5", [np.full((2 * FRAMES, 2), np.nan)])
     with pytest.raises(UserError, match=r"video0.*finite"):
         compute_metrics(path)
 
 
-def test_figures_of_videos_without_labels_are_json(tmp_path: Path) -> None:
+def test_metrics_of_unlabeled_videos_are_valid_json(tmp_path: Path) -> None:
     nobody = Boxes(*(np.zeros(shape, kind) for shape, kind in ((0, "i4"), ((0, 4), "f8"), (0, "i4"), (0, "f8"))))
     times, status = np.zeros(1), np.zeros(1, np.int8)
     video = EvalVideo("video", "validation", times, times.astype(int), status, nobody, np.zeros(0, np.int32))
@@ -257,7 +258,7 @@ def test_figures_of_videos_without_labels_are_json(tmp_path: Path) -> None:
     json.dumps(compute_metrics(tmp_path / "scores.h5"), allow_nan=False)
 
 
-def test_an_ensemble_has_the_videos_that_all_its_members_have(tmp_path: Path) -> None:
+def test_an_ensemble_covers_the_videos_common_to_all_members(tmp_path: Path) -> None:
     right = np.tile(np.eye(2), (FRAMES, 1))
     members = {
         name: write_videos(tmp_path / f"{name}.h5", [right] * count) for name, count in (("rgb", 3), ("flow", 2))
@@ -267,7 +268,7 @@ def test_an_ensemble_has_the_videos_that_all_its_members_have(tmp_path: Path) ->
     assert [video.id for video in actual.videos] == ["video0", "video1"] and len(actual.read(1).scores) == 2 * FRAMES
 
 
-def test_the_rows_of_avas_script_name_actions_by_their_numbers(written: Path, tmp_path: Path) -> None:
+def test_the_ava_export_uses_action_ids(written: Path, tmp_path: Path) -> None:
     (tmp_path / "actions.pbtxt").write_text('item {\n  name: "sit"\n  id: 11\n}\n')
     out = ["--output", str(tmp_path / "ava.csv"), "--format", "ava", "--top", "2"]
     assert (
@@ -282,7 +283,7 @@ def test_the_rows_of_avas_script_name_actions_by_their_numbers(written: Path, tm
     assert (tmp_path / "all.csv").read_text().splitlines()[1].endswith(",run,0.900000")
 
 
-def test_a_detector_without_boxes_or_with_one_size_of_clips_is_refused_before_anything_runs(planned: Any) -> None:
+def test_a_detector_without_boxes_or_with_a_fixed_clip_size_is_refused_before_any_job_runs(planned: Any) -> None:
     entry = {
         "description": "No boxes",
         "stage": "finetune",

@@ -1,4 +1,4 @@
-"""The validation of a detector while it trains."""
+"""Test the validation of a detector during training."""
 
 from pathlib import Path
 

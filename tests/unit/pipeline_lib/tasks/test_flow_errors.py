@@ -1,4 +1,4 @@
-"""Errors of predicted flow: sums of clips, their files, and the true flow of synthetic videos."""
+"""Test the error metrics of predicted flow, their files, and the ground-truth flow of synthetic videos."""
 
 import math
 from dataclasses import replace
@@ -35,8 +35,8 @@ from pipeline_lib.utils.errors import UserError
 SYNTHETIC = SyntheticConfig(family="motions", num_train=8, num_validation=8, num_frames=5, short_side=64, seed=3)
 
 
-def test_the_sums_of_two_positions_by_hand() -> None:
-    """A position that moves by (3, 4) and one that rests, read from a short and from a long (sine, cosine)."""
+def test_error_sums_for_two_positions_by_hand() -> None:
+    """One position moves by (3, 4) and one is static. Neither predicted (sine, cosine) has unit length."""
     reference = torch.zeros(1, 2, 1, 1, 2)
     reference[0, :, 0, 0, 0] = torch.tensor([3.0, 4.0])
     polar = torch.tensor([[5.0, 0.4, 0.3], [2.0, 0.0, 0.5]]).T.reshape(1, 3, 1, 1, 2)
@@ -44,20 +44,20 @@ def test_the_sums_of_two_positions_by_hand() -> None:
     true[0, :, 0, 0, 0] = torch.tensor([3.0, 3.0])
     actual = Sums(*error_sums(polar, reference, torch.ones(1, 2), true)[0].tolist())
     assert (actual.positions, actual.moving, actual.true_positions) == (2, 1, 1)
-    # Raw: 5 · (0.3, 0.4) = (1.5, 2) and 2 · (0.5, 0) = (1, 0). With a direction of length 1: (3, 4) and (2, 0).
+    # Raw: 5 · (0.3, 0.4) = (1.5, 2) and 2 · (0.5, 0) = (1, 0). With normalized directions: (3, 4) and (2, 0).
     assert actual.raw == pytest.approx(2.5 + 1.0)
     assert actual.unit == pytest.approx(0.0 + 2.0)
     assert (actual.zeros, actual.moving_zeros, actual.moving_raw) == pytest.approx((5.0, 5.0, 2.5))
-    # The clip's mean flow is (1.5, 2), half of the vector away from both.
+    # The clip's mean flow is (1.5, 2), halfway between the two vectors.
     assert actual.mean == pytest.approx(2.5 + 2.5)
     assert (actual.true_reference, actual.true_zeros) == pytest.approx((1.0, math.hypot(3, 3)))
-    # (5 − 5)² + 5 · (0.8 − 0.4)² + 5 · (0.6 − 0.3)² and 2², a third each.
+    # The two terms are (5 − 5)² + 5 · (0.8 − 0.4)² + 5 · (0.6 − 0.3)² and 2², each divided by 3.
     assert actual.loss == pytest.approx((5 * 0.16 + 5 * 0.09 + 4.0) / 3)
 
 
 @settings(max_examples=25, deadline=None)
 @given(st.floats(0.3, 3.0), st.floats(0.3, 3.0), st.integers(0, 2**31))
-def test_a_resize_before_the_network_changes_no_error_in_stored_pixels(x: float, y: float, seed: int) -> None:
+def test_resizing_the_input_does_not_change_errors_in_stored_pixels(x: float, y: float, seed: int) -> None:
     random = torch.Generator().manual_seed(seed)
     flow, other = torch.randn(2, 2, 2, 2, 3, 4, generator=random, dtype=torch.float64) * 2
     plain = error_sums(flow_to_polar(other), flow, torch.ones(2, 2), flow)
@@ -68,7 +68,7 @@ def test_a_resize_before_the_network_changes_no_error_in_stored_pixels(x: float,
     torch.testing.assert_close(plain[:, kept], resized[:, kept], rtol=1e-6, atol=1e-6)
 
 
-def test_the_true_flow_of_stored_frames_is_the_drawn_one_in_their_pixels() -> None:
+def test_ground_truth_flow_is_scaled_to_the_stored_frames() -> None:
     for number in range(8):
         scene = sample_scene(SYNTHETIC, "validation", number)
         drawn, _ = true_flow(scene)
@@ -124,7 +124,7 @@ def test_a_sample_on_a_grid_of_one_position_matches_its_digest(tmp_path: Path) -
     np.testing.assert_array_equal(FlowScores(tmp_path / "scores.h5").samples()["a"].predicted, field)
 
 
-def test_a_file_is_finished_after_a_kill_and_says_when_it_is_damaged(tmp_path: Path) -> None:
+def test_a_file_resumes_after_a_kill_and_detects_corruption(tmp_path: Path) -> None:
     whole = write(tmp_path / "whole.h5", {"a": 1.0, "b": 2.0, "c": 3.0})
     killed = tmp_path / "killed.h5"
     with PartialPredictions(killed, "origin") as part:
@@ -142,7 +142,7 @@ def test_a_file_is_finished_after_a_kill_and_says_when_it_is_damaged(tmp_path: P
         FlowScores(whole)
 
 
-def test_figures_and_differences_are_means_over_videos(tmp_path: Path) -> None:
+def test_metrics_and_differences_are_means_over_videos(tmp_path: Path) -> None:
     first = write(tmp_path / "first.h5", {"a": 1.0, "b": 2.0, "c": 3.0})
     second = write(tmp_path / "second.h5", {"b": 2.5, "c": 3.5, "d": 9.0})
     actual = compute_metrics(first)
@@ -163,7 +163,7 @@ def test_figures_and_differences_are_means_over_videos(tmp_path: Path) -> None:
         PRESENTATION.difference(SplitReplicates([first], [other]), {})
 
 
-def test_a_clip_of_a_synthetic_video_is_cut_like_its_frames() -> None:
+def test_synthetic_ground_truth_is_cropped_like_the_frames() -> None:
     from pipeline_lib.loading.decoding import cut
 
     flow = stored_flow(SYNTHETIC, "train_000002", 5, 64, 80)
@@ -174,7 +174,7 @@ def test_a_clip_of_a_synthetic_video_is_cut_like_its_frames() -> None:
 
 
 def probe(folder: Path, init_from: str, endpoint: str, errors: list[dict[str, float]]) -> Result:
-    """The results of a flow probe, a run per seed."""
+    """Build the results of a flow probe, with one run per seed."""
     name = f"{init_from}_{endpoint}"
     runs = []
     for seed, seed_errors in enumerate(errors):
@@ -221,7 +221,7 @@ def test_the_plot_has_a_line_per_network_and_a_point_per_layer(tmp_path: Path) -
     points, _, (bars,) = axes.containers[0].lines
     mean = points.get_ydata()[0]
     low, high = bars.get_segments()[0][:, 1]
-    # Student's interval over three runs with a standard deviation of 0.1, combined with ±0.1 over the two videos.
+    # The t interval over three runs with a standard deviation of 0.1 is combined with ±0.1 over the two videos.
     assert mean == pytest.approx(1.5) and mean - low == pytest.approx(high - mean) == pytest.approx(
         np.hypot(4.303 * 0.1 / 3**0.5, 0.1), rel=0.02
     )
@@ -230,7 +230,7 @@ def test_the_plot_has_a_line_per_network_and_a_point_per_layer(tmp_path: Path) -
     assert curves(results[:1]) is None
 
 
-def test_layers_stand_from_the_pixels_up_whatever_was_asked_for_first(tmp_path: Path) -> None:
+def test_layers_are_ordered_from_input_to_output_regardless_of_request_order(tmp_path: Path) -> None:
     names = ["Mixed_4f", "MaxPool_3a_3x3", "Conv2d_1a_7x7", "Mixed_3c"]
     results = [probe(tmp_path, "student", name, [{"a": 1.0}]) for name in names]
     assert layers(curves(results)) == ["1A", "3A", "3C", "4F"]
@@ -247,7 +247,7 @@ def test_probes_of_different_flow_do_not_replace_each_other(tmp_path: Path) -> N
     assert len(curves([*tvl1, *raft]).containers) == 2
 
 
-def test_the_error_of_several_splits_is_the_mean_of_theirs(tmp_path: Path) -> None:
+def test_the_error_over_several_splits_is_their_mean(tmp_path: Path) -> None:
     first = probe(tmp_path, "student", "Mixed_4f", [{"a": 1.0, "b": 1.2}, {"c": 2.0, "d": 2.2}])
     # Splits evaluate different videos.
     first.replicates = [replace(replicate, split=split) for split, replicate in enumerate(first.replicates, start=1)]

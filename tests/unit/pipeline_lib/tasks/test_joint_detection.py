@@ -1,4 +1,4 @@
-"""A detector that finds its own boxes, from its losses to its figures."""
+"""Test a detector with its own region proposals, from losses to metrics."""
 
 import math
 import signal
@@ -75,7 +75,7 @@ def specified(packed: PackedSet, **recipe: Any) -> TrainingSpec:
 
 
 @pytest.mark.slow
-def test_two_networks_that_see_rgb_and_flow_use_one_detector(packed: PackedSet) -> None:
+def test_rgb_and_flow_streams_share_one_detection_head(packed: PackedSet) -> None:
     starts = {}
     for experiment, modality in (("rgb_boxes", "rgb"), ("flow_boxes", "flow")):
         objective = {"name": "detection", "endpoint": "res3"}
@@ -103,7 +103,7 @@ def test_two_networks_that_see_rgb_and_flow_use_one_detector(packed: PackedSet) 
     assert moved == {"rgb", "flow"}
     metrics = evaluate(evaluation(wanted), packed.root, packed.layout.evaluation("both", "1", "0", "all"), 0)
     assert metrics["num_clips"] == 2 and metrics["num_boxes"] > 0
-    # Its features are those of both networks too.
+    # The features also come from both streams.
     stored = FeaturesSpec(**dict(evaluation(wanted)), endpoints=["res3"])
     assert set(store_features(stored, packed.root, packed.root / "features.parquet", 0)) == {"res3"}
 
@@ -119,7 +119,7 @@ def prepared(packed: PackedSet, **objective_settings: Any) -> tuple[Any, Any, An
 
 @pytest.mark.slow
 @pytest.mark.parametrize("class_agnostic", [True, False])
-def test_it_learns_two_keyframes_and_finds_who_does_what(packed: PackedSet, class_agnostic: bool) -> None:
+def test_the_detector_overfits_two_keyframes(packed: PackedSet, class_agnostic: bool) -> None:
     objective, clips, module = prepared(packed, class_agnostic_boxes=class_agnostic)
     batch = to_model_input(clips.__getitems__([0, 1]), torch.device("cpu"))
     optimizer = torch.optim.Adam([one for one in module.parameters() if one.requires_grad], lr=0.01)
@@ -142,14 +142,14 @@ def test_it_learns_two_keyframes_and_finds_who_does_what(packed: PackedSet, clas
 
 @pytest.fixture(scope="module")
 def detectors(packed: PackedSet) -> dict[str, tuple[Any, Any, Any]]:
-    """The results of ``prepared`` by activation. Tests must copy a module before they change it."""
+    """Return the results of ``prepared`` by activation. Tests must copy a module before they change it."""
     return {
         "sigmoid": prepared(packed, activation="sigmoid", class_agnostic_boxes=True),
         "softmax": prepared(packed, activation="softmax", class_agnostic_boxes=False),
     }
 
 
-def test_the_losses_of_a_step_do_not_depend_on_how_it_is_divided(detectors: dict) -> None:
+def test_losses_do_not_depend_on_the_micro_batch_size(detectors: dict) -> None:
     objective, clips, module = detectors["sigmoid"]
     module = deepcopy(module)
     freeze(module)
@@ -169,7 +169,7 @@ def test_the_losses_of_a_step_do_not_depend_on_how_it_is_divided(detectors: dict
 
 
 @pytest.mark.slow
-def test_a_resumed_training_ends_with_the_same_bytes_and_its_file_has_boxes_of_its_own(
+def test_a_resumed_run_gives_identical_bytes_and_predicts_its_own_boxes(
     packed: PackedSet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     spec = specified(packed, steps=3, save_every=100)
@@ -190,10 +190,10 @@ def test_a_resumed_training_ends_with_the_same_bytes_and_its_file_has_boxes_of_i
 
     metrics = evaluate(evaluation(spec), packed.root, packed.layout.evaluation("tiny", "1", "0", "all"), 0)
     detections = DetectionFile(packed.layout.scores("tiny", "1", "0", "all")).read(0)
-    # Of its two keyframes one is empty, and it looks there too.
+    # One of the two keyframes is empty, and it is evaluated too.
     assert metrics["num_clips"] == 2 and set(detections.keyframe.tolist()) == {0, 1}
     assert metrics["num_boxes"] == len(detections.corners) > 2
-    # In a video it shows those of which it is sure.
+    # Prediction on a video returns only the confident boxes.
     index = build_index(packed.layout, packed.name, spec.frame_format, None, 2, 1, "validation")
     experiment = load_model(packed.layout.weights("tiny", "1", "0"))
     monkeypatch.setattr(detection, "MIN_ACTION_SCORE", float(np.median(detections.proposal)))

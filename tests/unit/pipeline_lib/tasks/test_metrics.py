@@ -1,4 +1,4 @@
-"""Figures against scikit-learn, scipy and closed forms."""
+"""Test metrics against scikit-learn, SciPy and closed forms."""
 
 import re
 import tempfile
@@ -93,7 +93,7 @@ def test_videos_are_read_whole_across_checksum_blocks(monkeypatch: pytest.Monkey
     np.testing.assert_array_equal(logits, whole(scores).logits.reshape(60, 3, -1)[rows])
 
 
-def test_added_logits_are_what_i3ds_authors_add(tmp_path: Path) -> None:
+def test_a_logit_ensemble_averages_logits_as_in_i3d(tmp_path: Path) -> None:
     first, second = random_scores(1, clips=2), random_scores(2, clips=2)
     actual = whole(combine({"a": first, "b": second}, tmp_path, "logits")).logits
     expected = special.softmax((whole(first).logits + whole(second).logits) / 2, axis=1)
@@ -108,7 +108,7 @@ def test_ties_are_broken_by_the_class_order() -> None:
 
 
 def test_the_video_score_averages_probabilities_not_logits() -> None:
-    # Two clips vote mildly for class 1, one is sure of class 0: the mean of the logits says 0, that of softmax 1.
+    # Two clips mildly favor class 1 and one strongly favors class 0. Mean logits predict 0, and mean probabilities 1.
     scores = random_scores(0, num_videos=1, num_classes=2, clips=3)
     logits = np.array([[0, 2.0], [0, 2.0], [30.0, 0]], dtype=np.float32)
     scores = replaced(scores, logits=logits)
@@ -116,7 +116,7 @@ def test_the_video_score_averages_probabilities_not_logits() -> None:
     assert ClassificationMetrics(scores).videos["prediction"].tolist() == [1]
 
 
-def test_several_labels_count_once_when_one_is_hit() -> None:
+def test_a_video_with_several_labels_is_correct_if_any_is_predicted() -> None:
     videos = (LabeledVideo("a", "validation", ("x", "y")), LabeledVideo("b", "validation", ("z",)))
     logits = np.array([[0, 5, 0], [0, 5, 0]], dtype=np.float32)
     scores = score_file(videos, ("x", "y", "z"), logits, {})
@@ -141,7 +141,7 @@ def test_calibration_error_equals_its_definition(seed: int, bins: int) -> None:
 
 
 @pytest.mark.parametrize(("correct", "trials"), [(0, 10), (7, 10), (160, 160), (83, 160)])
-def test_the_interval_holds_the_shares_that_a_score_test_does_not_reject(correct: int, trials: int) -> None:
+def test_the_interval_contains_the_proportions_that_a_score_test_does_not_reject(correct: int, trials: int) -> None:
     low, high = wilson_interval(correct, trials)
     for bound in {low, high} - {0.0, 1.0}:
         distance = abs(correct / trials - bound) / np.sqrt(bound * (1 - bound) / trials)
@@ -149,7 +149,7 @@ def test_the_interval_holds_the_shares_that_a_score_test_does_not_reject(correct
     assert (low == 0.0) == (correct == 0) and (high == 1.0) == (correct == trials)
 
 
-def test_the_bootstrap_over_videos_agrees_with_scipys_and_covers_the_normal_interval() -> None:
+def test_the_bootstrap_over_videos_matches_scipy_and_covers_the_normal_interval() -> None:
     values = np.random.default_rng(1).choice([-1.0, 0.0, 1.0], p=[0.1, 0.6, 0.3], size=400)
     actual = difference_of_videos(np.maximum(values, 0)[None], np.maximum(-values, 0)[None])
     expected = stats.bootstrap((values,), np.mean, n_resamples=10_000, method="percentile", random_state=2)
@@ -173,7 +173,7 @@ def test_paired_difference_is_the_difference_of_the_accuracies() -> None:
 
 
 @pytest.mark.slow
-def test_on_very_many_videos_the_interval_is_students_over_the_runs() -> None:
+def test_with_very_many_videos_the_interval_is_a_t_interval_over_runs() -> None:
     random = np.random.default_rng(0)
     ours = np.stack([random.random(200_000) < share for share in (0.2, 0.5, 0.8)]).astype(float)
     theirs = np.stack([random.random(200_000) < share for share in (0.1, 0.3, 0.6)]).astype(float)
@@ -194,11 +194,11 @@ def test_on_very_many_videos_the_interval_is_students_over_the_runs() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("runs", "videos", "splits"), [(3, 160, 1), (5, 2000, 1), (3, 54, 4)])
-def test_equal_methods_are_seldom_told_apart(runs: int, videos: int, splits: int) -> None:
+def test_equal_methods_rarely_differ_significantly(runs: int, videos: int, splits: int) -> None:
     random = np.random.default_rng(runs)
 
     def evaluated(easiness: np.ndarray) -> np.ndarray:
-        # How good a network becomes is chance, too: some 5 points from run to run.
+        # Accuracy also varies by about 5 points from run to run.
         probabilities = special.expit(easiness + random.normal(0, 0.5, size=(runs, 1)))
         return (random.random((runs, videos)) < probabilities).astype(float)
 
@@ -210,7 +210,7 @@ def test_equal_methods_are_seldom_told_apart(runs: int, videos: int, splits: int
         together = Difference.of_splits(actual)
         return together.low > 0 or together.high < 0
 
-    # The interval holds the truth in 95 of 100 cases; a bootstrap over the runs would be wrong in 10 to 29.
+    # The interval has 95% coverage. A bootstrap over runs would miss in 10 to 29% of cases.
     assert np.mean([is_clear() for _ in range(200)]) <= 0.08
 
 
@@ -239,7 +239,7 @@ def test_the_difference_is_that_of_the_means_over_all_runs() -> None:
     assert result.over == "videos only; fewer than 3 seeds"
 
 
-def test_the_difference_of_several_splits_is_their_mean_and_as_sure_as_all_their_videos() -> None:
+def test_the_difference_over_splits_is_their_mean_with_an_interval_over_all_videos() -> None:
     random = np.random.default_rng(0)
     actual = []
     for _ in range(4):
@@ -248,26 +248,26 @@ def test_the_difference_of_several_splits_is_their_mean_and_as_sure_as_all_their
     together = Difference.of_splits(actual)
     assert together.mean == pytest.approx(np.mean([one.mean for one in actual]))
     assert (together.num_videos, together.num_splits) == (1600, 4)
-    # Independent splits: half the width of one of them.
+    # Independent splits halve the width of the interval.
     width = np.mean([one.high - one.low for one in actual])
     assert together.high - together.low == pytest.approx(width / 2, rel=0.1)
     assert together.over == "videos only; fewer than 3 seeds; mean of 4 splits"
     assert Difference.of_splits(actual[:1]) is actual[0]
 
 
-def test_runs_that_differ_on_one_split_alone_tell_less_than_all_runs_together() -> None:
+def test_unequal_variances_across_splits_give_welchs_interval() -> None:
     random = np.random.default_rng(0)
     splits = [random.normal(0, spread, size=5) for spread in (0.09, 0.01)]
-    # Videos without chance, so that the interval is that of the runs.
+    # The videos add no variance, so the interval depends only on the runs.
     actual = [Difference.of_replicates(runs, np.zeros(5), np.full(9, runs.mean()), 100) for runs in splits]
     together = Difference.of_splits(actual)
-    # The mean of two splits is half the difference of the first and the mirrored second.
+    # The mean of two splits is half the difference between the first and the negated second.
     expected = stats.ttest_ind(splits[0], -splits[1], equal_var=False).confidence_interval(0.95)
     assert (together.low, together.high) == pytest.approx((expected.low / 2, expected.high / 2))
 
 
 def test_pairing_is_narrower_than_independent_samples() -> None:
-    # Two networks that agree on nearly all videos: pairing removes what they share.
+    # The two networks agree on nearly all videos, so pairing removes most of the variance.
     first = random_scores(3, num_videos=400, signal=1.0)
     logits = whole(first).logits.copy()
     logits[:30] = 0
@@ -287,7 +287,7 @@ def test_different_manifests_are_refused(tmp_path: Path) -> None:
 
 
 def without(scores: ScoreFile, lacking: set[str]) -> ScoreFile:
-    """The scores of the other videos, computed apart from the library."""
+    """Return the scores of the remaining videos, computed independently of the library."""
     kept = [row for row, video in enumerate(scores.videos) if video.id not in lacking]
     logits = whole(scores).logits[np.isin(whole(scores).video, kept)]
     return replaced(scores, videos=[scores.videos[row] for row in kept], logits=logits)
@@ -296,9 +296,7 @@ def without(scores: ScoreFile, lacking: set[str]) -> ScoreFile:
 @pytest.mark.slow
 @settings(max_examples=20, deadline=None)
 @given(st.sets(st.integers(0, 59), max_size=30), st.sets(st.integers(0, 59), max_size=28))
-def test_an_ensemble_and_a_difference_take_the_videos_that_all_have(
-    first_lacks: set[int], second_lacks: set[int]
-) -> None:
+def test_ensembles_and_differences_use_the_common_videos(first_lacks: set[int], second_lacks: set[int]) -> None:
     first, second = random_scores(1), random_scores(2)
     lacks = [{f"v{row:04d}" for row in rows} for rows in (first_lacks, second_lacks)]
     one, other = without(first, lacks[0]), without(second, lacks[1])
@@ -333,7 +331,7 @@ def test_per_class_differences_add_up() -> None:
     assert all(table[row.name] == pytest.approx(row.first, abs=1e-6) for row in rows)
 
 
-def test_a_single_video_of_a_class_is_no_certainty(tmp_path: Path) -> None:
+def test_a_class_with_one_video_has_no_interval(tmp_path: Path) -> None:
     names, truth = ("walk", "run"), [0, 1, 1, 1]
     videos = [LabeledVideo(f"v{row}", "validation", (names[label],)) for row, label in enumerate(truth)]
     index = np.arange(4)
@@ -378,14 +376,14 @@ def test_ensemble_of_different_clips_and_class_orders(tmp_path: Path) -> None:
     assert whole(ensemble).starts.tolist() == [-1] * 60
 
 
-def test_ensemble_of_sure_members_does_not_underflow(tmp_path: Path) -> None:
+def test_an_ensemble_of_confident_members_does_not_underflow(tmp_path: Path) -> None:
     first = random_scores(1, num_videos=1, num_classes=2, clips=1)
     sure = replaced(first, logits=np.array([[500.0, -500.0]], dtype=np.float32))
     ensemble = combine({"a": sure, "b": sure}, tmp_path)
     np.testing.assert_allclose(whole(ensemble).logits, [[0, -1000]])
 
 
-def test_scores_that_are_no_numbers_are_refused_and_not_taken_for_right() -> None:
+def test_nan_scores_are_refused_instead_of_counted_as_correct() -> None:
     scores = random_scores(1)
     logits = whole(scores).logits.copy()
     logits[7] = np.nan
@@ -393,7 +391,7 @@ def test_scores_that_are_no_numbers_are_refused_and_not_taken_for_right() -> Non
         ClassificationMetrics(replaced(scores, logits=logits))
 
 
-def test_an_ensemble_of_different_clips_has_no_accuracy_of_clips(tmp_path: Path) -> None:
+def test_an_ensemble_of_different_clips_has_no_clip_accuracy(tmp_path: Path) -> None:
     first, second = random_scores(1), random_scores(2, clips=2)
     (tmp_path / "same").mkdir()
     assert (

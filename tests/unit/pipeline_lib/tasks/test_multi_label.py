@@ -1,4 +1,4 @@
-"""Multi-label metrics, ensembles and losses agree with scikit-learn and PyTorch, and work from training to report."""
+"""Test multi-label metrics, ensembles and losses against scikit-learn and PyTorch, and from training to report."""
 
 from pathlib import Path
 
@@ -43,7 +43,7 @@ def reference_map(probabilities: np.ndarray) -> float:
     return average_precision_score(LABELS[:, :3], probabilities[:, :3])
 
 
-def test_the_metrics_and_their_difference_are_those_of_scikit_learn(tmp_path: Path) -> None:
+def test_metrics_and_their_difference_match_scikit_learn(tmp_path: Path) -> None:
     good, bad = tmp_path / "good.h5", tmp_path / "bad.h5"
     probabilities, noise = write(good, 2.0), write(bad, 0.0)
     check_predictions(good)

@@ -1,4 +1,4 @@
-"""Predicted classes as text, also of a list whose labels are not public."""
+"""Test the export of predicted classes, including for test sets without public labels."""
 
 import csv
 from pathlib import Path
@@ -24,7 +24,7 @@ EXPORT = ("analyze", "export-predictions")
 
 @pytest.fixture(scope="module")
 def scores(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Scores of a list without labels."""
+    """Write scores for an unlabeled subset."""
     layout = make_tree(tmp_path_factory.mktemp("predictions") / "output", num_videos=8)
     table = pd.read_parquet(layout.manifest("tiny"))
     asked = table["subset_1"] == "validation"
@@ -45,7 +45,7 @@ def scores(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def expected(path: Path) -> tuple[list[str], np.ndarray]:
-    """Ids and mean probabilities, by scipy."""
+    """Return the IDs and mean probabilities, computed with SciPy."""
     score_file = ScoreFile(path)
     clips = whole(score_file)
     probabilities = special.softmax(clips.logits.astype(float), axis=1)
@@ -55,7 +55,7 @@ def expected(path: Path) -> tuple[list[str], np.ndarray]:
 
 
 @pytest.mark.slow
-def test_the_csv_holds_the_most_probable_classes_of_each_video(scores: Path, tmp_path: Path) -> None:
+def test_the_csv_lists_the_most_probable_classes_of_each_video(scores: Path, tmp_path: Path) -> None:
     assert main([*EXPORT, str(scores), "-o", str(tmp_path / "all.csv"), "--top", "2"]) == 0
     ids, probabilities = expected(scores)
     classes = ScoreFile(scores).classes
@@ -69,7 +69,7 @@ def test_the_csv_holds_the_most_probable_classes_of_each_video(scores: Path, tmp
         assert float(row["probability"]) == pytest.approx(video_probs[label], abs=1e-6)
 
 
-def test_somethings_form_is_that_of_its_own_lists(scores: Path, tmp_path: Path) -> None:
+def test_the_something_format_matches_the_official_lists(scores: Path, tmp_path: Path) -> None:
     assert main([*EXPORT, str(scores), "-o", str(tmp_path / "test.csv"), "--format", "something"]) == 0
     ids, probabilities = expected(scores)
     classes = ScoreFile(scores).classes
@@ -80,7 +80,9 @@ def test_somethings_form_is_that_of_its_own_lists(scores: Path, tmp_path: Path) 
     assert main([*EXPORT, str(scores), "--output", str(tmp_path / "x"), "--top", "0"]) == 2
 
 
-def test_csv_is_not_called_json(scores: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_csv_output_is_refused_for_a_json_file_name(
+    scores: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main([*EXPORT, str(scores), "--output", str(tmp_path / "all.json")]) == 2
     assert ".csv" in capsys.readouterr().err
     assert not list(tmp_path.iterdir())

@@ -1,4 +1,4 @@
-"""The stage ``propose``, on synthetic videos that went through the stages before it."""
+"""Test the ``propose`` stage on synthetic videos that went through the earlier stages."""
 
 import json
 import pickle
@@ -58,7 +58,7 @@ def layout(tmp_path_factory: pytest.TempPathFactory) -> Layout:
 
 
 def proposed(layout: Layout, settings: Proposals, name: str) -> tuple[pd.DataFrame, float]:
-    """The table of a source, and the recall that its sidecar tells."""
+    """Return the proposals from a source, and the recall recorded in their sidecar."""
     spec = ProposalsSpec(dataset="scenes", frame_format="small", name=name, proposals=settings, device="cpu")
     output = layout.proposals("scenes", "small", name, "000")
     propose(spec, layout.frames("scenes", "small", "000"), layout.manifest_folder("scenes"), output)
@@ -66,12 +66,12 @@ def proposed(layout: Layout, settings: Proposals, name: str) -> tuple[pd.DataFra
 
 
 def annotated(layout: Layout) -> pd.DataFrame:
-    """Everybody once."""
+    """Return the annotated boxes, one per person."""
     table = read_table(layout.boxes("scenes")).to_pandas()
     return table[["id", "time", *CORNERS]].drop_duplicates()
 
 
-def test_annotated_boxes_are_proposals_that_miss_nobody(layout: Layout) -> None:
+def test_ground_truth_proposals_have_full_recall(layout: Layout) -> None:
     table, recall = proposed(layout, AnnotatedBoxes(source="ground_truth"), "truth")
     assert recall == 1.0 and (table["score"] == 1.0).all()
     expected = annotated(layout).sort_values(["id", "time", *CORNERS], ignore_index=True)
@@ -81,14 +81,14 @@ def test_annotated_boxes_are_proposals_that_miss_nobody(layout: Layout) -> None:
     assert str(layout.root) not in json.dumps(record)
 
 
-def test_a_proposal_may_cover_two_people_as_an_evaluated_box_does() -> None:
+def test_a_proposal_may_match_two_people_as_in_evaluation() -> None:
     keyframes = pd.DataFrame({"id": ["a"], "time": [1.0], "status": ["labeled"]})
     people = pd.DataFrame([["a", 1.0, 0.1, 0.1, 0.5, 0.5], ["a", 1.0, 0.12, 0.1, 0.52, 0.5]])
     people.columns = pd.Index(["id", "time", *CORNERS])
     assert _stats(keyframes, people, people[:1].assign(score=1.0))["recall"] == 1.0
 
 
-def test_more_jitter_misses_more(layout: Layout) -> None:
+def test_more_jitter_lowers_recall(layout: Layout) -> None:
     recalls = []
     for shift in (0.0, 0.1, 0.3, 0.49):
         table, recall = proposed(layout, JitteredBoxes(source="jittered", shift=shift), f"jitter{int(100 * shift)}")
@@ -97,7 +97,7 @@ def test_more_jitter_misses_more(layout: Layout) -> None:
     assert recalls[0] == recalls[1] == 1.0 > recalls[2] > recalls[3] > 0
 
 
-def test_files_of_others_give_the_same_boxes(layout: Layout, tmp_path: Path) -> None:
+def test_third_party_proposal_files_give_the_same_boxes(layout: Layout, tmp_path: Path) -> None:
     people = annotated(layout).reset_index(drop=True)
     people["score"] = np.linspace(0.2, 1.0, len(people))
     lines = [
@@ -129,7 +129,7 @@ def test_annotations_are_not_read_as_detections(layout: Layout, tmp_path: Path) 
         proposed(layout, BoxFile(source="file", path=str(tmp_path / "missing.csv")), "wrong")
 
 
-def test_a_list_in_pixels_is_refused_and_a_spreadsheets_marks_lose_no_box(tmp_path: Path) -> None:
+def test_pixel_coordinates_are_refused_and_a_byte_order_mark_is_ignored(tmp_path: Path) -> None:
     path = tmp_path / "boxes.csv"
     path.write_text("a,1,0.1,0.1,0.5,1.001,,0.9\n\n", encoding="utf-8-sig")
     assert list(read_boxes(path, ["a"])) == [("a", 1.0, 0.1, 0.1, 0.5, 1.001, 0.9)]
@@ -143,7 +143,7 @@ def test_a_list_in_pixels_is_refused_and_a_spreadsheets_marks_lose_no_box(tmp_pa
         list(read_boxes(pickled, ["a"]))
 
 
-def test_keyframes_whose_place_nobody_knows_are_named(layout: Layout) -> None:
+def test_keyframes_without_timestamps_give_a_clear_error(layout: Layout) -> None:
     shard = Shard(layout.frames("scenes", "small", "000"))
     keyframes, _ = read_annotated(layout.manifest_folder("scenes"), [video.id for video in shard.videos])
     with pytest.raises(UserError, match="`probe`"):
@@ -151,7 +151,7 @@ def test_keyframes_whose_place_nobody_knows_are_named(layout: Layout) -> None:
 
 
 @pytest.mark.slow
-def test_a_detector_of_torchvisions_proposes_what_it_sees(layout: Layout, tmp_path: Path) -> None:
+def test_a_torchvision_detector_proposes_boxes(layout: Layout, tmp_path: Path) -> None:
     torch.manual_seed(0)
     name = "fasterrcnn_mobilenet_v3_large_320_fpn"
     network = getattr(torchvision.models.detection, name)(weights=None, weights_backbone=None)
@@ -167,7 +167,7 @@ def test_a_detector_of_torchvisions_proposes_what_it_sees(layout: Layout, tmp_pa
     table, _ = proposed(layout, settings, "seen")
     keyframes = read_table(layout.keyframes("scenes")).to_pandas()
     evaluated = keyframes[keyframes["status"] != "excluded"]
-    # Random weights see something everywhere, and all of it lies in the frame.
+    # Random weights detect objects everywhere, and all boxes must be inside the frame.
     assert set(zip(table["id"], table["time"], strict=True)) <= set(
         zip(evaluated["id"], evaluated["time"], strict=True)
     )
@@ -180,8 +180,8 @@ def test_a_detector_of_torchvisions_proposes_what_it_sees(layout: Layout, tmp_pa
 
 @pytest.mark.slow
 @pytest.mark.media
-def test_a_detector_of_the_hub_finds_the_people_of_real_videos(media: Path, tmp_path: Path) -> None:
-    """DETR at the first frame of twelve clips of JHMDB, whose people are annotated by hand."""
+def test_a_hub_detector_finds_people_in_real_videos(media: Path, tmp_path: Path) -> None:
+    """Run DETR on the first frame of 12 JHMDB clips, which have manual person annotations."""
     people = pd.read_csv(media / "jhmdb/annotations/boxes.csv.gz")
     people = people[people["frame"] == 1].drop_duplicates("label")[:12]
     rows = people.assign(path=people["video"] + ".mp4", time=0.0, width=320, height=240)

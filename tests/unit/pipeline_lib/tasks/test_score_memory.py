@@ -1,4 +1,4 @@
-"""No process holds the logits of a dataset: written, read, evaluated and combined, they pass through."""
+"""Test that logits are streamed, so that no step holds those of a whole dataset in memory."""
 
 import tracemalloc
 from collections.abc import Callable
@@ -21,7 +21,7 @@ VIDEOS = [LabeledVideo(f"v{row:05d}", "validation", (CLASSES[row % NUM_CLASSES],
 
 
 def peak_of(work: Callable[[], object]) -> int:
-    """Bytes allocated by ``work`` at its worst moment, above what was there before."""
+    """Return the peak memory that ``work`` allocates, in bytes."""
     tracemalloc.start()
     before = tracemalloc.get_traced_memory()[0]
     work()
@@ -46,7 +46,7 @@ def test_memory_does_not_grow_with_the_clips(tmp_path: Path) -> None:
     first, second = tmp_path / "first.h5", tmp_path / "second.h5"
     assert FILE_BYTES > 38e6
     assert peak_of(lambda: make(first, 1)) < FILE_BYTES / 8
-    # Killed before its last video, and resumed.
+    # Kill the job before its last video, and resume it.
     make(second, 2, NUM_VIDEOS - 1)
     assert peak_of(lambda: make(second, 3)) < FILE_BYTES / 8
     members = {"a": ScoreFile(first), "b": ScoreFile(second)}

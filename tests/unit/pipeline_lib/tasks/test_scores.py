@@ -1,4 +1,4 @@
-"""The score file: same bytes for the same content, and an interrupted one goes on."""
+"""Test that score files are deterministic and resumable."""
 
 from pathlib import Path
 
@@ -50,14 +50,14 @@ def test_round_trip_and_order_does_not_matter(tmp_path: Path) -> None:
     assert sorted(entry.name for entry in tmp_path.iterdir()) == ["a.h5", "b.h5"]
 
 
-def test_an_interrupted_evaluation_goes_on_and_gives_the_same_bytes(tmp_path: Path) -> None:
+def test_an_interrupted_evaluation_resumes_to_identical_bytes(tmp_path: Path) -> None:
     make(tmp_path / "whole.h5", [0, 1, 2])
     path = tmp_path / "killed.h5"
     with PartialPredictions(path, "digest") as part:
         part.add(VIDEOS[0].id, *clips(0, 1))
         part.add(VIDEOS[1].id, *clips(1, 2))
     folder = tmp_path / ".killed.h5.part"
-    # The kill fell between the logits and the journal's newline: both tails must go.
+    # The kill came between the logits and the journal's newline, so both files must be truncated.
     with open(folder / "blob", "ab") as blob:
         blob.write(b"\x01\x02\x03\x04\x05")
     journal = (folder / "journal").read_bytes()
@@ -69,7 +69,7 @@ def test_an_interrupted_evaluation_goes_on_and_gives_the_same_bytes(tmp_path: Pa
     assert path.read_bytes() == (tmp_path / "whole.h5").read_bytes()
 
 
-def test_a_part_of_other_weights_is_not_resumed(tmp_path: Path) -> None:
+def test_a_partial_file_from_different_weights_is_not_resumed(tmp_path: Path) -> None:
     with PartialPredictions(tmp_path / "a.h5", "digest") as part:
         part.add("zzz", *clips(2))
     with PartialPredictions(tmp_path / "a.h5", "another") as part:
@@ -78,7 +78,7 @@ def test_a_part_of_other_weights_is_not_resumed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("has_marker", [True, False])
-def test_a_part_in_another_format_is_not_resumed(tmp_path: Path, has_marker: bool) -> None:
+def test_a_partial_file_in_a_different_format_is_not_resumed(tmp_path: Path, has_marker: bool) -> None:
     with Journal(tmp_path / "a.h5", "digest") as journal:
         journal.store({"id": VIDEOS[0].id, "clips": 2}, [b"raw logits"])
     if not has_marker:
@@ -88,7 +88,7 @@ def test_a_part_in_another_format_is_not_resumed(tmp_path: Path, has_marker: boo
     assert (tmp_path / "a.h5").read_bytes() == (tmp_path / "whole.h5").read_bytes()
 
 
-def test_a_journal_ahead_of_its_blob_is_cut(tmp_path: Path) -> None:
+def test_a_journal_ahead_of_its_blob_is_truncated(tmp_path: Path) -> None:
     with PartialPredictions(tmp_path / "a.h5", "digest") as part:
         part.add("a", *clips(0))
         part.add("b", *clips(1))

@@ -1,4 +1,4 @@
-"""Tubes and their average precision, against a plain linker that goes through one video and class after the other."""
+"""Test tube linking and video mAP against a naive linker that handles one video and class at a time."""
 
 import numpy as np
 import pytest
@@ -14,7 +14,7 @@ def tube(start: int, length: int, score: float = 1.0, left: float = 0.0, video: 
 
 
 def walks(generator: np.random.Generator, noise: float) -> Boxes:
-    """In every frame of some videos three boxes that wander, some of them missing, in every class."""
+    """Generate three randomly walking boxes per frame and class, with some of them missing."""
     rows = []
     for video in range(VIDEOS):
         position = generator.uniform(0, 0.6, (3, 2))
@@ -29,7 +29,7 @@ def walks(generator: np.random.Generator, noise: float) -> Boxes:
 
 
 def plainly_linked(boxes: Boxes) -> list[tuple[int, int, int, int, float]]:
-    """Video, class, first frame, length and score of the tubes, by the steps of the release with single frames."""
+    """Link tubes frame by frame as the released code does, and return their video, class, start, length and score."""
     tubes = []
     for video in range(VIDEOS):
         for label in range(CLASSES):
@@ -61,7 +61,7 @@ def plainly_linked(boxes: Boxes) -> list[tuple[int, int, int, int, float]]:
     return sorted(tubes)
 
 
-def test_tubes_are_those_of_a_plain_linker() -> None:
+def test_tubes_match_a_naive_linker() -> None:
     video, frame = np.repeat(np.arange(VIDEOS), FRAMES), np.tile(np.arange(FRAMES), VIDEOS)
     total = 0
     for seed in range(8):
@@ -75,7 +75,7 @@ def test_tubes_are_those_of_a_plain_linker() -> None:
     assert total > 30
 
 
-def test_a_missed_frame_gets_a_box_between_its_neighbors() -> None:
+def test_a_missed_frame_gets_an_interpolated_box() -> None:
     frames = [frame for frame in range(16) if frame != 7]
     corners = np.array([[frame / 100, 0.0, 0.5 + frame / 100, 0.5] for frame in frames])
     boxes = Boxes(np.array(frames, np.int32), corners, np.zeros(15, np.int32), np.ones(15))
@@ -83,7 +83,7 @@ def test_a_missed_frame_gets_a_box_between_its_neighbors() -> None:
     assert len(actual.corners) == 16 and actual.corners[7].tolist() == pytest.approx([0.07, 0, 0.57, 0.5])
 
 
-def test_overlap_of_tubes_is_that_of_boxes_times_that_of_intervals() -> None:
+def test_tube_iou_is_spatial_iou_times_temporal_iou() -> None:
     assert tube_iou(tube(0, 10), tube(5, 10)) == pytest.approx(5 / 15)
     assert tube_iou(tube(0, 10), tube(0, 10, left=0.25)) == pytest.approx(1 / 3)
     assert tube_iou(tube(0, 10), tube(10, 10)) == 0.0
@@ -102,7 +102,7 @@ def test_annotated_boxes_become_a_tube_per_person_and_action() -> None:
     ]
 
 
-def test_somebody_who_stops_and_begins_again_has_two_tubes() -> None:
+def test_an_action_that_stops_and_restarts_gives_two_tubes() -> None:
     frames = np.r_[0:20, 60:80]
     boxes = Boxes(frames.astype(np.int32), np.tile([0.1, 0.1, 0.5, 0.5], (40, 1)), np.zeros(40, np.int32), np.ones(40))
     position = np.zeros(80, np.int64), np.arange(80)
@@ -111,12 +111,12 @@ def test_somebody_who_stops_and_begins_again_has_two_tubes() -> None:
     assert video_average_precisions(truth, link(boxes, 1, *position), 1)["0.75"][0] == 1.0
 
 
-def test_a_stricter_overlap_finds_less() -> None:
+def test_a_stricter_iou_threshold_lowers_average_precision() -> None:
     truth = [tube(0, 20), tube(0, 20, video=1), tube(0, 20, label=1)]
-    # The second hits at 0.6, the third is a double of the first, the fourth is where nothing is.
+    # The second tube has an IoU of 0.6, the third duplicates the first, and the fourth is a false positive.
     actual = [tube(0, 20, 0.9), tube(0, 12, 0.8, video=1), tube(0, 19, 0.7), tube(0, 20, 0.95, video=2)]
     areas = video_average_precisions(truth, actual, 3)
-    # A wrong one, then two right ones: the trapezoids end at precisions of 0, 1/2 and 2/3.
+    # One false positive precedes two true positives, so the trapezoids end at precisions of 0, 1/2 and 2/3.
     assert areas["0.2"][0] == areas["0.5"][0] == pytest.approx((1 / 4 + 7 / 12) / 2)
     assert areas["0.75"][0] == pytest.approx(1 / 8)
     assert areas["0.5:0.95"][0] == pytest.approx((3 * (1 / 4 + 7 / 12) / 2 + 7 / 8) / 10)

@@ -1,4 +1,4 @@
-"""Activations that are computed again: the same gradients, statistics and weights, with less memory."""
+"""Test that activation checkpointing saves memory without changing gradients, statistics or weights."""
 
 import copy
 import math
@@ -25,7 +25,7 @@ FAMILIES = ["s3dg_slim", "r2plus1d_18", "slow_r50", "torchvision/mvit_v2_s", "to
 
 @contextmanager
 def fake_gpu(room: float = math.inf) -> Iterator[Callable[[], int]]:
-    """A GPU's memory for what is kept for the backward pass, in bytes; the count of those that are."""
+    """Limit the bytes saved for the backward pass as a GPU's memory would, and count them."""
     kept: dict[int, int] = {}
 
     def pack(tensor: torch.Tensor) -> torch.Tensor:
@@ -40,7 +40,7 @@ def fake_gpu(room: float = math.inf) -> Iterator[Callable[[], int]]:
 
 
 def kept_bytes(network: nn.Module, clip: torch.Tensor) -> tuple[int, dict[str, torch.Tensor]]:
-    """Bytes that a step keeps for its backward pass; its gradients, and the statistics after it."""
+    """Run a step, and return the bytes saved for backward along with the resulting gradients and statistics."""
     torch.manual_seed(3)
     with fake_gpu() as kept:
         loss = network(clip).square().sum()
@@ -52,11 +52,11 @@ def kept_bytes(network: nn.Module, clip: torch.Tensor) -> tuple[int, dict[str, t
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", FAMILIES)
-def test_gradients_and_statistics_are_the_same_and_less_is_kept(name: str) -> None:
+def test_checkpointing_saves_memory_with_the_same_gradients_and_statistics(name: str) -> None:
     plain = small(name, dropout=0.5).train()
     checkpointed = copy.deepcopy(plain)
     apply_activation_checkpointing(checkpointed)
-    # The moving average of the weights is a copy too.
+    # The EMA model is also a copy.
     copied = copy.deepcopy(checkpointed)
     clip = noise(plain, batch=4)
     kept, expected = kept_bytes(plain, clip)
@@ -73,7 +73,7 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
 
 
 @pytest.mark.slow
-def test_a_training_ends_with_the_same_weights(packed: PackedSet, tmp_path: Path) -> None:
+def test_training_ends_with_the_same_weights(packed: PackedSet, tmp_path: Path) -> None:
     recipe = {"steps": 3, "dropout": 0.5, "ema_decay": 0.9, "precise_bn_batches": 1}
     plain = tiny_training(packed, recipe=recipe)
     hardware = plain.hardware.model_copy(update={"activation_checkpointing": "always"})
@@ -85,13 +85,13 @@ def test_a_training_ends_with_the_same_weights(packed: PackedSet, tmp_path: Path
 
 
 @pytest.mark.slow
-def test_it_is_no_part_of_a_specification_and_comes_beside_it(
+def test_checkpointing_is_a_command_line_option_and_not_part_of_the_spec(
     packed: PackedSet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plain = tiny_training(packed, recipe={"steps": 1})
     hardware = plain.hardware.model_copy(update={"activation_checkpointing": "always"})
     written = plain.model_copy(update={"hardware": hardware}).model_dump_json()
-    # So a teacher that is finished stays when the key is set for its student.
+    # A finished teacher is therefore not retrained when the key is set for its student.
     assert written == plain.model_dump_json()
     used = []
     monkeypatch.setattr("pipeline_lib.training.train.apply_activation_checkpointing", used.append)
@@ -103,7 +103,7 @@ def test_it_is_no_part_of_a_specification_and_comes_beside_it(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("room", "computed_again"), [(math.inf, False), (1e5, True)])
-def test_a_small_gpu_computes_them_again_and_gives_the_same_weights(
+def test_a_small_gpu_enables_checkpointing_and_gives_the_same_weights(
     packed: PackedSet,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -118,7 +118,7 @@ def test_a_small_gpu_computes_them_again_and_gives_the_same_weights(
     def tried(module: nn.Module, total_loss: Callable[[], torch.Tensor], device: torch.device) -> bool:
         with fake_gpu(room):
             fits_in_memory = fits(module, total_loss, 0, device)
-        # Another process may try a single clip, which has no deviation to divide by.
+        # Another rank may test a single clip, for which BatchNorm has no variance.
         assert not any(norm.training for norm in batch_norms(module))
         return fits_in_memory
 
@@ -130,16 +130,16 @@ def test_a_small_gpu_computes_them_again_and_gives_the_same_weights(
 
 
 @pytest.mark.slow
-def test_all_processes_compute_them_again_if_one_has_no_room(
+def test_all_ranks_enable_checkpointing_if_one_runs_out_of_memory(
     packed: PackedSet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # This process has room, and what another one says is added.
+    # This rank has enough memory, but the all-reduce reports that another one does not.
     monkeypatch.setattr(DistContext, "sum", lambda _, values: values + 1)
     used: list[nn.Module] = []
 
     def noted(module: nn.Module) -> None:
         used.append(module)
-        # It is decided; with such sums nothing can be trained.
+        # Stop once the decision is made, because training cannot work with the patched sum.
         raise KeyboardInterrupt
 
     monkeypatch.setattr("pipeline_lib.training.train.apply_activation_checkpointing", noted)
@@ -148,7 +148,7 @@ def test_all_processes_compute_them_again_if_one_has_no_room(
     assert len(used) == 1
 
 
-def test_a_trial_that_fails_otherwise_is_no_full_gpu() -> None:
+def test_other_errors_in_the_memory_check_are_not_treated_as_out_of_memory() -> None:
     network = small("s3dg_slim")
 
     def broken() -> torch.Tensor:
@@ -159,7 +159,7 @@ def test_a_trial_that_fails_otherwise_is_no_full_gpu() -> None:
 
 
 @pytest.mark.parametrize("micro_batch_size", [None, 2])
-def test_a_full_gpu_is_one_message_with_remedies(
+def test_gpu_out_of_memory_gives_one_error_with_remedies(
     packed: PackedSet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, micro_batch_size: int | None
 ) -> None:
     def full(*_: object) -> None:
@@ -170,5 +170,5 @@ def test_a_full_gpu_is_one_message_with_remedies(
         plain = tiny_training(packed, recipe={"micro_batch_size": micro_batch_size})
         hardware = plain.hardware.model_copy(update={"activation_checkpointing": "never"})
         train(plain.model_copy(update={"hardware": hardware}), packed.root, tmp_path / "run", 0)
-    # A pass of a fixed size stays as large on any number of GPUs.
+    # A fixed micro-batch size does not shrink with more GPUs.
     assert ("use more GPUs" in str(refused.value)) == (micro_batch_size is None)

@@ -1,4 +1,4 @@
-"""Normalizations that several processes share: their arithmetic, and back to plain ones for one process alone."""
+"""Test synchronized BatchNorm: its arithmetic, and its conversion back to plain BatchNorm."""
 
 import copy
 
@@ -23,7 +23,7 @@ from pipeline_lib.utils.errors import UserError
 
 
 @pytest.mark.parametrize("scale", [True, False])
-def test_synchronized_norms_hold_the_same_tensors_and_can_be_undone(scale):
+def test_synchronized_norms_keep_the_same_tensors_and_can_be_reverted(scale):
     network = nn.Sequential(nn.Conv3d(3, 4, 1), nn.Sequential(batch_norm(4, eps=0.01, momentum=0.3, scale=scale)))
     network.eval()
     before = network.state_dict(keep_vars=True)
@@ -53,7 +53,7 @@ def one_rank():
 @pytest.mark.usefixtures("one_rank")
 @pytest.mark.parametrize("affine", [True, False])
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float32, 1e-4), (torch.bfloat16, 0.05)])
-def test_outputs_gradients_and_statistics_are_those_of_torch(affine, dtype, tolerance):
+def test_outputs_gradients_and_statistics_match_torch(affine, dtype, tolerance):
     torch.manual_seed(0)
     reference = nn.BatchNorm3d(4, affine=affine)
     for parameter in reference.parameters():
@@ -113,7 +113,7 @@ def test_two_ranks_of_a_timm_network_normalize_as_one(name, tmp_path):
 
 
 @pytest.mark.slow
-def test_timm_networks_get_the_layers_that_timm_converts_them_to():
+def test_timm_networks_are_converted_as_timm_converts_them():
     from timm.layers import convert_sync_batchnorm
 
     network = timm_network("efficientnet_b0")
@@ -135,7 +135,7 @@ def test_a_norm_with_its_own_forward_is_not_replaced_silently():
         synchronize(nn.Sequential(Doubled(3)))
 
 
-def test_a_standardized_classifier_sees_the_clips_of_all_processes():
+def test_a_standardized_classifier_sees_the_clips_of_all_ranks():
     network = build_network(ModelConfig(name="slow_r50", options={"depth": 18, "width": 8}), 3, "rgb", 0.0)
     module = LinearProbe(network, normalize_features=True)
     synchronize(module)
@@ -154,8 +154,8 @@ def test_frozen_norms_do_not_change_in_training():
     assert all(torch.equal(before[name], tensor) for name, tensor in network.state_dict().items())
 
 
-def test_layers_that_no_batch_passes_keep_their_statistics():
-    # As behind the endpoint that a detector or a flow decoder reads.
+def test_unused_layers_keep_their_statistics():
+    # This happens after the endpoint that a detector or a flow decoder reads.
     torch.manual_seed(0)
     network = build_network(ModelConfig(name="slow_r50", options={"depth": 18, "width": 8}), 4, "rgb")
     for norm in network.modules():
@@ -171,7 +171,7 @@ def test_layers_that_no_batch_passes_keep_their_statistics():
     assert torch.allclose(first.norm.running_mean, outputs.mean(dim=(0, 1, 3, 4, 5)), atol=1e-5)
 
 
-def test_statistics_that_a_skipped_step_has_spoilt_are_replaced():
+def test_statistics_corrupted_by_a_skipped_step_are_replaced():
     norm = nn.BatchNorm3d(2)
     norm(torch.full((2, 2, 1, 1, 2), torch.nan))
     assert norm.running_mean.isnan().all()

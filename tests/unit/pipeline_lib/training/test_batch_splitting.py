@@ -1,4 +1,4 @@
-"""With BatchNorm frozen, no objective's gradient depends on how the global batch is split."""
+"""Test that, with BatchNorm frozen, no objective's gradient depends on how the global batch is split."""
 
 from pathlib import Path
 from unittest.mock import patch

@@ -1,4 +1,4 @@
-"""The best checkpoint stays beside the last ones, and its weights are the final ones where the recipe says so."""
+"""Test that the best checkpoint is kept, and provides the final weights if the recipe asks for it."""
 
 import hashlib
 import json
@@ -31,7 +31,7 @@ from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer
 from pipeline_lib.training.validation import Score
 
-# Behind step 8 the rate is forty times what is good: the last weights are bad ones.
+# After step 8 the learning rate is 40 times too high, so the last weights are bad.
 SPOILT = {"lr": 0.05, "milestones": [8], "gamma": 40.0}
 
 
@@ -48,7 +48,7 @@ def state(value: float) -> dict[str, object]:
     return {"module": {"w": torch.full((3,), value)}}
 
 
-def test_a_loss_that_is_no_number_is_never_the_best_for_long(tmp_path):
+def test_a_nan_loss_is_replaced_as_best_by_any_finite_loss(tmp_path):
     recipe = load_plan(Path()).configuration.recipes["demo_rgb"].model_copy(update={"val_every": 1})
     checkpoints = Checkpoints(tmp_path / "c", "origin", keep=1)
     saving = CheckpointPolicy(recipe, checkpoints, writes=True)
@@ -59,7 +59,7 @@ def test_a_loss_that_is_no_number_is_never_the_best_for_long(tmp_path):
     assert best == [1, 2, 2, 2, 5]
 
 
-def test_the_best_one_outlives_the_last_ones(tmp_path):
+def test_the_best_checkpoint_is_not_rotated_out(tmp_path):
     checkpoints = Checkpoints(tmp_path / "c", "origin", keep=1)
     assert checkpoints.best() is None
     for step in (5, 10, 15):
@@ -76,7 +76,7 @@ def test_the_best_one_outlives_the_last_ones(tmp_path):
 
 
 def tensors_of(packed: PackedSet, output: Path, steps: int) -> dict[str, torch.Tensor]:
-    """What the same training has after so many steps."""
+    """Return the tensors of the same run after the given number of steps."""
     spec = tiny_training(packed, recipe={"schedule": SPOILT, "steps": steps})
     train(spec, packed.root, output, 0)
     return load_weights(output / "weights.safetensors")[0]
@@ -87,7 +87,7 @@ def equal(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> bool:
 
 
 @pytest.mark.slow
-def test_the_least_training_loss_decides_and_an_interruption_does_not(packed, tmp_path, monkeypatch):
+def test_the_lowest_training_loss_selects_the_best_checkpoint_across_interruptions(packed, tmp_path, monkeypatch):
     recipe = {"schedule": SPOILT, "steps": 12, "save_every": 2, "keep_checkpoints": 1, "final_weights": "best"}
     spec = tiny_training(packed, recipe=recipe)
     train(spec, packed.root, tmp_path / "whole", 0)
@@ -116,7 +116,7 @@ def test_the_least_training_loss_decides_and_an_interruption_does_not(packed, tm
 
 
 @pytest.mark.slow
-def test_validation_decides_where_there_is_one_and_changes_nothing_else(packed, tmp_path):
+def test_validation_selects_the_best_checkpoint_without_affecting_training(packed, tmp_path):
     recipe = {"schedule": SPOILT, "steps": 12}
     train(tiny_training(packed, recipe=recipe), packed.root, tmp_path / "plain", 0)
     watched = {**recipe, "val_every": 3, "final_weights": "best"}
@@ -129,7 +129,7 @@ def test_validation_decides_where_there_is_one_and_changes_nothing_else(packed, 
     weights = load_weights(tmp_path / "watched" / "weights.safetensors")[0]
     assert equal(weights, tensors_of(packed, tmp_path / "short", int(best)))
 
-    # The figures, by the evaluation's own clips.
+    # Recompute the metrics on the evaluation stage's clips.
     network, _ = load_network(tmp_path / "watched" / "weights.safetensors")
     index = build_index(packed.layout, packed.name, "short36", None, packed.num_shards, 1, "validation")
     sampling = tiny_training(packed).recipe.sampling
@@ -144,7 +144,7 @@ def test_validation_decides_where_there_is_one_and_changes_nothing_else(packed, 
 
 
 @pytest.mark.slow
-def test_a_curve_is_drawn_by_default_from_a_fixed_part_of_the_list_and_changes_nothing(packed, tmp_path, monkeypatch):
+def test_default_validation_uses_a_fixed_subset_and_does_not_affect_training(packed, tmp_path, monkeypatch):
     monkeypatch.setattr(validation, "CLIPS_PER_CURVE_VIDEO", 4)
     monkeypatch.setattr(validation, "CURVE_VIDEOS", (2, 3))
     recipe = {"schedule": {"lr": 0.01}, "steps": 20, "save_every": 8, "precise_bn_batches": 0}
@@ -169,7 +169,7 @@ def test_a_curve_is_drawn_by_default_from_a_fixed_part_of_the_list_and_changes_n
     weights = [load_weights(tmp_path / name / "weights.safetensors")[0] for name in ("plain", "drawn", "stopped")]
     assert equal(weights[0], weights[1]) and equal(weights[0], weights[2])
     assert lines(tmp_path / "stopped") == log
-    # Another validation list makes no other training.
+    # A different validation list does not change the trained weights.
     record = read_record(tmp_path / "drawn" / "weights.safetensors")
     assert record is not None and "validation" not in record["parameters"]
 
@@ -185,13 +185,13 @@ def test_a_curve_is_drawn_by_default_from_a_fixed_part_of_the_list_and_changes_n
 
 
 @pytest.mark.parametrize("multi_label", [False, True])
-def test_both_kinds_of_classifier_get_a_curve(packed, multi_label):
+def test_both_kinds_of_classifier_get_a_validation_curve(packed, multi_label):
     objective = {"name": "classification", "multi_label": multi_label}
     spec = tiny_training(packed, objective=objective, recipe={"steps": 400})
     assert open_val_index(spec, packed.layout) is not None
 
 
-def test_a_curve_costs_at_most_a_twentieth_of_the_trained_clips_and_a_short_training_has_none():
+def test_validation_costs_at_most_5_percent_of_training_and_short_runs_skip_it():
     for name, recipe in load_plan(Path()).configuration.recipes.items():
         count = validation.curve_videos(recipe)
         assert validation.CURVE_CHECKS * count <= recipe.steps * recipe.global_batch_size / 20, name
@@ -212,7 +212,7 @@ def test_validation_counts_every_label_of_a_video(tmp_path):
     manifest = pd.read_parquet(packed.layout.manifest(packed.name))
     rows = manifest.index[manifest["subset_1"] == "validation"]
     for row in rows:
-        # Three of the four labels: whatever is predicted, it is seldom the first of them and often one.
+        # Give each video three of the four labels, so that a prediction often matches one but rarely the first.
         first = CLASSES.index(manifest.at[row, "labels"][0])
         manifest.at[row, "labels"] = [CLASSES[(first + other) % 4] for other in range(3)]
     write_table(packed.layout.manifest(packed.name), pa.Table.from_pandas(manifest))

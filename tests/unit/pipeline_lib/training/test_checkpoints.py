@@ -23,7 +23,7 @@ def state(value: float) -> dict[str, object]:
     return {"module": {"w": torch.full((3,), value)}, "log_size": 7}
 
 
-def test_the_last_ones_are_kept_and_the_latest_comes_back(tmp_path):
+def test_recent_checkpoints_are_kept_and_the_latest_is_restored(tmp_path):
     checkpoints = Checkpoints(tmp_path / "c", "origin", keep=2)
     claim(checkpoints.folder, checkpoints.digest)
     assert checkpoints.latest() is None
@@ -36,7 +36,7 @@ def test_the_last_ones_are_kept_and_the_latest_comes_back(tmp_path):
 
 
 @pytest.mark.parametrize("damage", ["truncate", "flip", "empty", "header"])
-def test_a_damaged_last_one_is_passed_over(tmp_path, damage, capsys):
+def test_a_corrupt_latest_checkpoint_is_skipped(tmp_path, damage, capsys):
     checkpoints = Checkpoints(tmp_path / "c", "origin", keep=2)
     claim(checkpoints.folder, checkpoints.digest)
     for step in (5, 10):
@@ -58,7 +58,7 @@ def test_a_damaged_last_one_is_passed_over(tmp_path, damage, capsys):
     assert not path.exists()
 
 
-def test_a_damaged_one_that_another_process_removes_is_passed_over_too(tmp_path, monkeypatch):
+def test_a_corrupt_checkpoint_that_another_process_removes_is_skipped(tmp_path, monkeypatch):
     checkpoints = Checkpoints(tmp_path / "c", "origin", keep=2)
     for step in (1, 2):
         checkpoints.save(step, {"w": torch.full((3,), float(step))})
@@ -75,7 +75,7 @@ def test_a_damaged_one_that_another_process_removes_is_passed_over_too(tmp_path,
     assert checkpoints.latest()[0] == 1
 
 
-def test_an_error_of_reading_removes_no_checkpoint(tmp_path, monkeypatch):
+def test_a_read_error_does_not_delete_a_checkpoint(tmp_path, monkeypatch):
     checkpoints = Checkpoints(tmp_path / "c", "origin", keep=2)
     checkpoints.save(1, {"w": torch.zeros(3)})
 
@@ -88,7 +88,7 @@ def test_an_error_of_reading_removes_no_checkpoint(tmp_path, monkeypatch):
     assert checkpoints.latest()[0] == 1
 
 
-def test_checkpoints_of_another_origin_are_set_aside(tmp_path):
+def test_checkpoints_from_a_different_origin_are_set_aside(tmp_path):
     first = Checkpoints(tmp_path / "c", "lambda1", keep=2)
     claim(first.folder, first.digest)
     first.save(5, state(5))
@@ -102,12 +102,12 @@ def test_checkpoints_of_another_origin_are_set_aside(tmp_path):
     assert first.latest()[0] == 5
 
 
-def test_a_kill_while_a_run_starts_again_forgets_no_checkpoint(tmp_path, monkeypatch):
+def test_a_kill_during_a_restart_loses_no_checkpoint(tmp_path, monkeypatch):
     checkpoints = Checkpoints(tmp_path / "c", "origin", keep=2)
     claim(checkpoints.folder, checkpoints.digest)
     checkpoints.save(5, state(5))
 
-    # Whatever is written now is cut off in the middle.
+    # Any write from now on is cut off partway.
     for name in ("write_text", "write_bytes"):
         original = getattr(Path, name)
 
@@ -154,7 +154,7 @@ def metrics_log(folder: Path) -> MetricsLog:
     return MetricsLog(recipe, "test", torch.device("cpu"), folder / "metrics.jsonl", folder / "tensorboard")
 
 
-def test_the_log_is_what_the_checkpoint_holds_whatever_lies_there(tmp_path):
+def test_the_log_is_restored_from_the_checkpoint(tmp_path):
     log = metrics_log(tmp_path)
     with log.open(0):
         log.write(1, {"total": 2.0}, clips_per_second=3.0)
@@ -170,7 +170,7 @@ def test_the_log_is_what_the_checkpoint_holds_whatever_lies_there(tmp_path):
     assert log.path.read_text() == '{"step": 1, "total": 2.0}\n{"step": 2, "total": 1.5}\n'
 
 
-def test_tensorboard_keeps_the_resumed_step_and_no_earlier_training(tmp_path):
+def test_tensorboard_keeps_the_resumed_step_and_drops_earlier_runs(tmp_path):
     def shown(first, last):
         log = metrics_log(tmp_path)
         with log.open(first):
@@ -182,11 +182,11 @@ def test_tensorboard_keeps_the_resumed_step_and_no_earlier_training(tmp_path):
 
     assert shown(0, 6) == [1, 2, 3, 4, 5, 6]
     assert shown(4, 5) == [1, 2, 3, 4, 5]
-    time.sleep(1.1)  # the files' names have seconds
+    time.sleep(1.1)  # Event file names have a resolution of one second.
     assert shown(0, 3) == [1, 2, 3]
 
 
-def test_tensorboard_groups_the_figures(tmp_path):
+def test_tensorboard_groups_the_metrics(tmp_path):
     log = metrics_log(tmp_path)
     with log.open(0):
         log.write(1, {"lr": 0.1, "total": 2.0, "top1": 0.5}, clips_per_second=3.0, gigabytes=1.0)
@@ -199,7 +199,7 @@ def test_tensorboard_groups_the_figures(tmp_path):
     assert events.Scalars("train/loss")[0].value == 2.0
 
 
-def test_means_survive_a_checkpoint_to_the_bit():
+def test_running_means_survive_a_checkpoint_exactly():
     whole, first = AverageMeter(), AverageMeter()
     values = [{"total": torch.tensor(v, dtype=torch.float64)} for v in (0.1, 0.7, 1e-9)]
     for value in values:

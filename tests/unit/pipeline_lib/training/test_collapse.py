@@ -1,4 +1,4 @@
-"""A training that learns nothing says so."""
+"""Test that a training run that learns nothing is detected."""
 
 import pytest
 import torch
@@ -19,7 +19,7 @@ def packed(tmp_path_factory):
 
 
 @pytest.mark.slow
-def test_a_short_training_gives_a_usable_teacher_and_a_constant_one_is_refused(packed, tmp_path, monkeypatch):
+def test_a_short_run_gives_a_usable_teacher_and_a_constant_teacher_is_refused(packed, tmp_path, monkeypatch):
     monkeypatch.setattr("pipeline_lib.training.train._SMOKE_TEST_STEPS", 1)
     model = {"name": "s3dg_slim", "options": {"depth_multiplier": 0.5}}
 
@@ -69,7 +69,7 @@ def test_a_collapse_stops_every_attempt_and_can_be_resumed(packed, tmp_path, mon
         ({"grad_norm": 0.0, "total": 0.0}, 400, 0, None),
     ],
 )
-def test_only_a_lasting_symptom_after_the_warm_up_stops_a_classifier(packed, values, steps, warmup, expected):
+def test_only_a_persistent_collapse_after_warmup_stops_a_classifier(packed, values, steps, warmup, expected):
     spec = tiny_training(packed, recipe={"steps": steps, "schedule": {"warmup_steps": warmup, "milestones": []}})
     monitor = collapse.CollapseMonitor(spec.recipe, build_objective(spec), [[label] for label in range(100)])
     values = {"total": 4.6, "grad_norm": 1.0} | values

@@ -1,4 +1,4 @@
-"""Detectors on the one trainer: a stop, several processes and the order of people change nothing."""
+"""Test that detector training does not depend on interruptions, the number of ranks or the order of boxes."""
 
 import dataclasses
 import json
@@ -28,8 +28,8 @@ def losses(folder: Path) -> list[float]:
 
 
 @pytest.mark.slow
-def test_a_detector_that_was_interrupted_ends_with_the_same_bytes(packed, tmp_path, monkeypatch):
-    # Dropout draws random numbers, which depend on the step alone.
+def test_interrupted_detector_training_resumes_to_identical_bytes(packed, tmp_path, monkeypatch):
+    # Dropout's random numbers depend only on the step.
     recipe = {"steps": 5, "save_every": 2, "dropout": 0.5, "val_every": 0}
     spec = tiny_detector(packed, recipe=recipe)
     assert train(spec, packed.root, tmp_path / "whole", 0) == 0
@@ -50,8 +50,8 @@ def test_a_detector_that_was_interrupted_ends_with_the_same_bytes(packed, tmp_pa
 
 
 @pytest.mark.slow
-def test_two_processes_give_a_detector_the_losses_of_one(packed, tmp_path):
-    # Their shares of a step have unequal numbers of people, and each person counts alike.
+def test_detector_losses_on_two_ranks_match_one_process(packed, tmp_path):
+    # The ranks get different numbers of people, and each person must have the same weight.
     recipe = {"steps": 4, "global_batch_size": 6, "micro_batch_size": 3, "val_every": 0}
     spec = tiny_detector(packed, recipe=recipe)
     train(spec, packed.root, tmp_path / "one", 0)
@@ -60,7 +60,7 @@ def test_two_processes_give_a_detector_the_losses_of_one(packed, tmp_path):
     assert losses(tmp_path / "two") == pytest.approx(losses(tmp_path / "one"), rel=1e-4)
 
 
-def test_the_order_of_a_clips_people_changes_nothing(packed):
+def test_the_order_of_people_in_a_clip_does_not_matter(packed):
     index = build_index(packed.layout, packed.name, "short36", None, 2, 1, "train", with_keyframes=True)
     keyframes = keyframes_of(index)
     order = np.arange(len(keyframes.labels))

@@ -16,7 +16,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     folder.mkdir()
     mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=12m", "tmpfs", str(folder)], capture_output=True)
     if mounted.returncode:
-        # Only a file system of its own can be filled without harm; mounting takes root; containers forbid it.
+        # Only a separate file system can be filled safely. Mounting one requires root, and containers forbid it.
         pytest.skip(f"a tmpfs cannot be mounted here: {mounted.stderr.decode().strip()}")
     yield folder
     subprocess.run(["umount", str(folder)], check=True)
@@ -35,7 +35,7 @@ def fill(folder: Path) -> Path:
 
 
 @pytest.mark.slow
-def test_a_full_disk_costs_a_checkpoint_and_nothing_else(small_disk, tmp_path, monkeypatch, capsys):
+def test_a_full_disk_loses_only_one_checkpoint(small_disk, tmp_path, monkeypatch, capsys):
     packed = make_packed_set(tmp_path / "set")
     spec = tiny_training(packed, recipe={"steps": 8, "save_every": 2})
     assert train(spec, packed.root, tmp_path / "free", 0) == 0

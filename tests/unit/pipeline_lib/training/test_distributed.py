@@ -47,8 +47,8 @@ ENVIRONMENT = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
 
 
 @pytest.mark.slow
-def test_two_processes_give_the_losses_of_one(packed, tmp_path):
-    # Three videos: the processes' shares of the validation are not equal.
+def test_losses_on_two_ranks_match_one_process(packed, tmp_path):
+    # With three videos, the ranks get validation sets of different sizes.
     spec = synchronized(packed, precise_bn_batches=2, val_every=3, validation_videos=3)
     train(spec, packed.root, tmp_path / "one", 0)
     printed = train_in_processes(spec, packed, tmp_path / "two", 2)
@@ -64,7 +64,7 @@ def test_two_processes_give_the_losses_of_one(packed, tmp_path):
         assert torch.allclose(two[name].float(), tensor.float(), rtol=1e-2, atol=1e-3), name
 
 
-# R(2+1)D's 4 groups, S3D-G's 56 in small, and a smaller last group.
+# The cases are R(2+1)D's 4 groups, a scaled-down version of S3D-G's 56, and a smaller last group.
 PLANS: dict[str, dict[str, object]] = {
     "4 groups": {"global_batch_size": 8, "micro_batch_size": 2},
     "7 groups": {"global_batch_size": 14, "micro_batch_size": 2},
@@ -72,7 +72,7 @@ PLANS: dict[str, dict[str, object]] = {
 }
 RUNS = [
     ("7 groups", 2),
-    # One process more than there are groups.
+    # There is one more rank than there are groups.
     ("3, 3, 2 clips", 4),
     pytest.param("4 groups", 3, marks=pytest.mark.soak),
     # Eight processes on two cores take a minute.
@@ -84,7 +84,7 @@ RUNS = [
 
 @pytest.fixture(scope="module")
 def alone(packed, tmp_path_factory):
-    """Losses and weights of one process, by plan."""
+    """Return the losses and weights of single-process training for each plan."""
     folder = tmp_path_factory.mktemp("alone")
     for name, recipe in PLANS.items():
         train(uneven(packed, recipe), packed.root, folder / name, 0)
@@ -97,8 +97,8 @@ def uneven(packed: PackedSet, recipe: dict[str, object]) -> TrainingSpec:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("plan", "world_size"), RUNS)
-def test_any_number_of_processes_gives_the_losses_of_one(packed, alone, tmp_path, plan, world_size):
-    # With dropout: the random numbers of a group are the same too.
+def test_losses_on_any_number_of_ranks_match_one_process(packed, alone, tmp_path, plan, world_size):
+    # Dropout is on, so this also checks that each group gets the same random numbers.
     train_in_processes(uneven(packed, PLANS[plan]), packed, tmp_path / "run", world_size)
     expected, weights = alone[plan]
     assert losses(tmp_path / "run") == pytest.approx(expected, rel=1e-4)
@@ -109,7 +109,7 @@ def test_any_number_of_processes_gives_the_losses_of_one(packed, alone, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("objective", ["classification", "modist"])
-def test_three_processes_split_eight_clips_of_a_batch_normalization(packed, tmp_path, objective):
+def test_three_ranks_split_a_batch_norm_group_of_eight_clips(packed, tmp_path, objective):
     recipe = {"global_batch_size": 8, "steps": 5}
     spec = tiny_modist(packed, recipe=recipe) if objective == "modist" else synchronized(packed, **recipe)
     if objective == "modist":
@@ -121,7 +121,7 @@ def test_three_processes_split_eight_clips_of_a_batch_normalization(packed, tmp_
 
 
 def asked_to_stop(forward: Callable[..., Outputs]) -> Callable[..., Outputs]:
-    """A trainer's ``_forward`` that gets a signal in step one."""
+    """Wrap a trainer's ``_forward`` so that it receives a signal in the first step."""
 
     def stop_in_step_one(self, *arguments):
         if self.step == 1:
@@ -132,7 +132,7 @@ def asked_to_stop(forward: Callable[..., Outputs]) -> Callable[..., Outputs]:
 
 
 @pytest.mark.slow
-def test_a_training_goes_on_with_another_number_of_processes(packed, alone, tmp_path, monkeypatch):
+def test_training_resumes_with_a_different_number_of_ranks(packed, alone, tmp_path, monkeypatch):
     monkeypatch.setattr(Trainer, "_forward", asked_to_stop(Trainer._forward))
     spec = uneven(packed, PLANS["7 groups"])
     assert train(spec, packed.root, tmp_path / "run", 0) == EXIT_INTERRUPTED
@@ -149,23 +149,23 @@ def stop_with_a_slow_disk(environment: dict[str, str], spec: str, root: Path, ou
         time.sleep(2)
         return save(*arguments, **named)
 
-    # The process is this test's own, so that nothing has to be put back.
+    # This process belongs to the test, so the patch need not be undone.
     Checkpoints.save = slow_save
     Trainer._forward = asked_to_stop(Trainer._forward)
     train_as_rank(environment, spec, root, output, log)
-    # Where one process ends, torchrun and srun end the others.
+    # When one rank exits, torchrun and srun kill the others.
     assert list(output.glob("checkpoints/step_*.pt"))
 
 
 @pytest.mark.slow
-def test_no_process_ends_before_the_first_has_saved(packed, tmp_path):
+def test_no_rank_exits_before_rank_0_has_saved(packed, tmp_path):
     spec = synchronized(packed)
     train_in_processes(spec, packed, tmp_path / "run", 2, stop_with_a_slow_disk)
 
 
 @pytest.mark.slow
-def test_three_processes_resume_to_the_same_bytes(packed, tmp_path):
-    # From three summands on, the order of the gradients' sum matters.
+def test_three_ranks_resume_to_identical_bytes(packed, tmp_path):
+    # With three or more ranks, the order in which gradients are summed matters.
     spec = uneven(packed, {"global_batch_size": 6, "micro_batch_size": 2})
     train_in_processes(spec, packed, tmp_path / "whole", 3)
     train_in_processes(spec, packed, tmp_path / "resumed", 3, stop_with_a_slow_disk)
@@ -187,7 +187,7 @@ def start_nodes(spec: TrainingSpec, packed: PackedSet, output: Path, num_nodes: 
 
 
 def end(nodes: "list[subprocess.Popen[bytes]]") -> None:
-    """Kill -9: the agents and their workers, which live in sessions of their own."""
+    """Send SIGKILL to the agents and their workers, which run in separate sessions."""
     for node in nodes:
         family = [node.pid]
         for pid in family:
@@ -201,7 +201,7 @@ def end(nodes: "list[subprocess.Popen[bytes]]") -> None:
 
 @pytest.mark.slow
 @pytest.mark.soak
-def test_a_job_of_four_nodes_survives_the_loss_of_one(packed, tmp_path):
+def test_a_four_node_job_survives_the_loss_of_one_node(packed, tmp_path):
     spec = synchronized(packed, steps=30, save_every=2)
     whole, killed = tmp_path / "whole", tmp_path / "killed"
     nodes = start_nodes(spec, packed, whole, 4)
@@ -213,7 +213,7 @@ def test_a_job_of_four_nodes_survives_the_loss_of_one(packed, tmp_path):
             assert time.monotonic() < deadline
             time.sleep(0.02)
         end(nodes[2:3])
-        # The others notice the lost connection and fail; a job manager ends the rest of the job.
+        # The other nodes notice the lost connection and fail. A scheduler would then kill the rest of the job.
         time.sleep(1)
         end(nodes)
         assert not (killed / "weights.safetensors").exists()

@@ -1,4 +1,4 @@
-"""Every experiment's network takes the clips of its recipe, and has the endpoints that its objective names."""
+"""Test that every experiment's network accepts its recipe's clips and has the endpoints that its objective uses."""
 
 import functools
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""A flow probe from training to its figures, and what it costs."""
+"""Test a flow probe from training to metrics, and its compute cost."""
 
 import json
 from pathlib import Path
@@ -40,7 +40,7 @@ KIND = {"method": "farneback", "frame_offset": 1, "bound": 4.0}
 
 @pytest.fixture(scope="module")
 def trained(tmp_path_factory: pytest.TempPathFactory) -> tuple[PackedSet, TrainingSpec]:
-    """A network that was never trained, and a probe on it."""
+    """Train a probe on an untrained network."""
     packed = make_packed_set(tmp_path_factory.mktemp("probe"), num_train=16, num_validation=8)
     start = tiny_training(packed, recipe={"steps": 1, "schedule": {"lr": 1e-9}})
     assert train(start, packed.root, packed.layout.experiment("tiny", "1", "0"), 0) == 0
@@ -58,7 +58,7 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> tuple[PackedSet, Traini
 
 
 @pytest.mark.slow
-def test_a_probe_keeps_its_decoder_and_leaves_the_network_as_it_was(
+def test_a_probe_saves_its_decoder_and_leaves_the_network_unchanged(
     trained: tuple[PackedSet, TrainingSpec],
 ) -> None:
     packed, probe = trained
@@ -66,7 +66,7 @@ def test_a_probe_keeps_its_decoder_and_leaves_the_network_as_it_was(
     before, _ = load_weights(packed.layout.weights("tiny", "1", "0"))
     assert all(torch.equal(tensors[name], tensor) for name, tensor in before.items())
     assert {name.partition(".")[0] for name in set(tensors) - set(before)} == {"aux_head"}
-    # Another training that starts from it takes the network alone.
+    # A run that is initialized from the probe loads only the network.
     network = build_network(probe.model, 4, "rgb")
     assert initialize(network, packed.layout.weights("probe", "1", "0")) == []
 
@@ -81,10 +81,10 @@ def test_the_evaluation_measures_held_out_flow_in_stored_pixels(
     actual = evaluate(spec, packed.root, folder, 0)
     assert (actual["task"], actual["num_videos"], actual["counts"]["evaluated"]) == ("flow", 8, 8)
     metrics = actual["metrics"]
-    # The squares of 14 × 14 pixels move by 2; the clip shows 32 × 32 of 36 × 48 pixels, and some squares leave it.
+    # The 14 × 14 squares move by 2 pixels. The crop covers 32 × 32 of 36 × 48 pixels, and some squares leave it.
     assert 0.1 < metrics["end_point_error_zeros"] <= 2 * 14**2 / 32**2 + 0.02
     assert metrics["moving_end_point_error"] > metrics["end_point_error"]
-    # By other means: the network's flow and the stored flow of the first video.
+    # Recompute the error from the predicted and stored flow of the first video.
     network, _ = load_network(packed.layout.weights("probe", "1", "0"))
     assert network.aux_head.endpoint == "MaxPool_3a_3x3"
     scores = FlowScores(packed.layout.scores("probe", "1", "0", "p"))
@@ -94,7 +94,7 @@ def test_the_evaluation_measures_held_out_flow_in_stored_pixels(
         assert sample.frames.shape == (len(sample.seconds), 32, 32, 3) and sample.frames.std() > 10
         error = np.linalg.norm(sample.predicted - sample.reference, axis=1).mean()
         assert error == pytest.approx(scores.means["raw"][id], rel=1e-4)
-    # The report shows the figures in their unit.
+    # The report shows the metrics with their unit.
     reported = ReportedExperiment(
         name="probe",
         description="",
@@ -123,7 +123,7 @@ def test_the_evaluation_measures_held_out_flow_in_stored_pixels(
 
 
 @pytest.mark.slow
-def test_the_flow_of_any_video_is_drawn_beside_its_reference(
+def test_predicted_flow_for_any_video_is_drawn_next_to_its_reference(
     trained: tuple[PackedSet, TrainingSpec], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     packed, _ = trained
@@ -141,9 +141,9 @@ def test_the_flow_of_any_video_is_drawn_beside_its_reference(
         assert sum(1 for _ in container.decode(video=0)) == 5
     actual = load_model("probe", packed.root).flow(frames)
     assert actual.predicted.shape == actual.reference.shape == (4, 2, 4, 4)
-    # The whole frame moves to the left by 2 pixels a frame.
+    # The whole frame moves left by 2 pixels per frame.
     assert np.median(actual.reference[:, 0]) == pytest.approx(-2.0, abs=0.3)
-    # Of a video that is shorter than the clip each step of the decoder stands beside its own frame.
+    # If the video is shorter than the clip, each decoder step is still shown next to the matching frame.
     short = load_model("probe", packed.root).flow(frames[:3])
     steps = np.arange(len(short.seconds), dtype=np.float32).reshape(-1, 1, 1, 1)
     numbered = short._replace(predicted=np.broadcast_to(steps, short.predicted.shape))
@@ -157,7 +157,7 @@ def test_the_flow_of_any_video_is_drawn_beside_its_reference(
 
 
 @pytest.mark.parametrize(("freeze", "trains"), [(True, 0), (False, 1)])
-def test_a_probe_pays_for_the_layers_up_to_its_own_alone(freeze: bool, trains: int) -> None:
+def test_a_probes_cost_includes_only_the_layers_up_to_its_endpoint(freeze: bool, trains: int) -> None:
     """S3D-G up to 3A takes 33.9 of the network's 64 billion MACs (64 frames of 224²)."""
     with torch.device("meta"):
         network = build_network(ModelConfig(name="s3dg_slim"), 400, "rgb")
@@ -171,8 +171,8 @@ def test_a_probe_pays_for_the_layers_up_to_its_own_alone(freeze: bool, trains: i
     backbone = forward.get_total_flops() / 2e9
     assert backbone == pytest.approx(33.9, abs=0.1)
     assert flow.shape[2] == 64
-    # The decoder is 3 × 192 weights at 32 × 28² positions, forward and backward. A tuned backbone is passed backward
-    # too, but for the gradient of the pixels.
+    # The decoder applies 3 × 192 weights at 32 × 28² positions, forward and backward. A fine-tuned backbone also needs
+    # a backward pass, except for the gradient of the input.
     if freeze:
         assert step.get_total_flops() / 2e9 == pytest.approx(backbone, abs=0.05)
     else:

@@ -24,7 +24,7 @@ NETWORK = ModelConfig(name="s3dg_slim", options={"depth_multiplier": 0.0625, "mi
 def test_the_loss_by_hand():
     flow = torch.zeros(1, 2, 1, 1, 2)
     flow[0, :, 0, 0, 0] = torch.tensor([0.3, 0.4])
-    # Magnitude 0.5, sin 0.8, cos 0.6 in the first pixel, zero motion in the second.
+    # The first pixel has magnitude 0.5, sin 0.8 and cos 0.6. The second has no motion.
     predicted = torch.zeros(1, 3, 1, 1, 2)
     predicted[0, :, 0, 0, 0] = torch.tensor([0.7, 1.0, 0.0])
     predicted[0, :, 0, 0, 1] = torch.tensor([0.1, 5.0, 5.0])
@@ -33,7 +33,7 @@ def test_the_loss_by_hand():
     assert error.item() == pytest.approx((math.dist((0.0, 0.7), (0.3, 0.4)) + 0.1) / 2)
 
 
-def test_a_perfect_prediction_at_a_coarser_grid_has_no_loss():
+def test_a_perfect_prediction_on_a_coarser_grid_has_zero_loss():
     flow = torch.full((2, 2, 8, 32, 32), 0.25)
     root = math.sqrt(0.5)
     polar = torch.tensor([0.25 * math.sqrt(2), root, root]).view(1, 3, 1, 1, 1).expand(2, 3, 4, 8, 8)
@@ -43,7 +43,7 @@ def test_a_perfect_prediction_at_a_coarser_grid_has_no_loss():
 
 
 @pytest.mark.parametrize(("decoder", "endpoint"), [("simple", "MaxPool_3a_3x3"), ("none", "predicted_flow")])
-def test_in_pixels_the_loss_is_that_of_flow_in_pixels(decoder, endpoint):
+def test_the_pixel_unit_computes_the_loss_on_flow_in_pixels(decoder, endpoint):
     torch.manual_seed(0)
     clip, flow = torch.rand(2, 3, 8, 32, 32), torch.rand(2, 2, 8, 32, 32) - 0.5
     batch = {"rgb": clip, "flow": flow, "labels": torch.tensor([0, 1])}
@@ -57,7 +57,7 @@ def test_in_pixels_the_loss_is_that_of_flow_in_pixels(decoder, endpoint):
         return objective_of(settings, **changes).losses(student, batch)
 
     actual = losses(bound=20.0)
-    # What a decoder says is in pixels. A network's own flow is in units of the bound, as its temporal stream reads it.
+    # A decoder outputs pixels. A network's own predicted flow is in units of the bound, as its temporal stream expects.
     factor = torch.tensor([1.0 if decoder == "simple" else 20.0, 1.0, 1.0]).view(1, 3, 1, 1, 1)
     loss, error = flow_loss(predicted * factor, flow * 20.0)
     assert actual["flow"].item() == pytest.approx(loss.item(), rel=1e-6)
@@ -74,12 +74,12 @@ def configuration(repository: Path) -> Config:
 
 
 @pytest.mark.parametrize("name", ["baseline_flow_probe_pwc_k400", "s3dg_flow_loss_k400", "flow_predictor_k400"])
-def test_the_papers_flow_losses_stay_finite_at_their_rates(configuration, name):
+def test_the_papers_flow_losses_stay_finite_at_their_learning_rates(configuration, name):
     training = Replicate(name, 1, 0, configuration).training
     objective = objective_of(training.objective, "rgb", 20.0)
     torch.manual_seed(0)
     decoder = FlowDecoder("pwc", 192)
-    # As large as the features at 3A, after normalization, ReLU and pooling; flow of 1.5 pixels.
+    # The features have the scale of those at 3A after BatchNorm, ReLU and pooling. The flow is 1.5 pixels.
     features = 0.75 * torch.randn(4, 192, 1, 4, 4).abs()
     flow = (1.2 / 20.0 * torch.randn(4, 2, 1, 1, 1)).expand(-1, -1, -1, 4, 4)
     batch = {"rgb": features, "flow": flow, "labels": torch.zeros(4, dtype=torch.int64)}
@@ -99,7 +99,7 @@ def test_the_papers_flow_losses_stay_finite_at_their_rates(configuration, name):
     assert max(losses) < 4 * losses[0], losses
 
 
-def test_pixels_are_the_default_and_need_the_motion_kinds_bound(tmp_path):
+def test_pixels_are_the_default_unit_and_require_the_motion_bound(tmp_path):
     packed = PackedSet(tmp_path, "squares", 1)
     kind = {"method": "tvl1", "frame_offset": 1, "bound": 4.0}
 
@@ -108,7 +108,7 @@ def test_pixels_are_the_default_and_need_the_motion_kinds_bound(tmp_path):
         return build(tiny_training(packed, objective=objective, motion="exact", motion_kind=motion_kind))
 
     assert (built(kind).bound, built(kind).pixels) == (4.0, 1.0)
-    # In units of the bound the loss is that of the stored flow.
+    # In units of the bound, the loss is computed directly on the stored flow.
     assert built(kind, unit="bound").pixels == 4.0
     assert built(None, unit="bound").pixels == 1.0
     with pytest.raises(UserError, match=r"objective\.unit"):
@@ -120,7 +120,7 @@ def test_pixels_are_the_default_and_need_the_motion_kinds_bound(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("decoder", ["simple", "spatial", "pwc"])
 @pytest.mark.parametrize("freeze", [False, True])
-def test_what_learns(decoder, freeze):
+def test_the_decoder_always_trains_and_the_backbone_only_if_not_frozen(decoder, freeze):
     torch.manual_seed(0)
     network = build_network(NETWORK, 4, "rgb")
     objective = objective_of(FlowRegression(decoder=decoder, freeze_backbone=freeze, ce_weight=0.0))
@@ -141,7 +141,7 @@ def test_what_learns(decoder, freeze):
     assert moved != freeze
 
 
-def test_a_network_decodes_the_flow_that_it_sees():
+def test_a_flow_network_can_decode_its_own_input():
     torch.manual_seed(0)
     objective = objective_of(FlowRegression(endpoint="stem", decoder="simple", ce_weight=0.0), "flow")
     assert objective.modalities == ("flow",)

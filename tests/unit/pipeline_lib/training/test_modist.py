@@ -49,7 +49,7 @@ def batches(packed: PackedSet, spec: TrainingSpec, count: int) -> list[dict[str,
 
 
 class Bank:
-    """A memory bank in plain Python: the newest rows, oldest first."""
+    """A reference memory bank in plain Python, which keeps the newest rows in order of insertion."""
 
     def __init__(self, size: int) -> None:
         self.size = size
@@ -69,10 +69,10 @@ class Bank:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("terms", [["visual", "motion", "cross"], ["visual", "cross"], ["visual"]])
-def test_the_loss_is_equation_3_with_banks_that_know_the_videos(packed, terms):
+def test_the_loss_matches_equation_3_with_same_video_negatives_masked(packed, terms):
     spec = tiny_modist(packed, objective={"losses": terms, "temperature": 0.2})
     objective, module = attached(spec)
-    # Fixed statistics: an embedding is then a function of its clip alone.
+    # With frozen statistics, an embedding depends only on its own clip.
     module.eval()
     pathways = ["visual", "motion"] if "cross" in terms else ["visual"]
     banks = {name: Bank(10) for name in pathways}
@@ -106,7 +106,7 @@ def test_the_loss_is_equation_3_with_banks_that_know_the_videos(packed, terms):
     assert masked > 0, "no batch met one of its own videos in the bank: the masks were not put to the test"
 
 
-def test_gradients_reach_both_online_pathways_and_no_slow_one(packed):
+def test_gradients_reach_both_online_encoders_and_no_momentum_encoder(packed):
     spec = tiny_modist(packed)
     objective, module = attached(spec)
     module.train()
@@ -116,7 +116,7 @@ def test_gradients_reach_both_online_pathways_and_no_slow_one(packed):
         module.begin_step()
         losses = objective.losses(module, batch)
         if batch is first:
-            # Nothing to be told apart from: the banks' empty rows are masked.
+            # There are no negatives yet, because the empty rows of the banks are masked.
             assert losses["total"].item() == pytest.approx(0.0, abs=1e-6)
             module.end_step(DistContext())
     losses["total"].backward()
@@ -134,7 +134,7 @@ def test_gradients_reach_both_online_pathways_and_no_slow_one(packed):
 
 
 @pytest.mark.slow
-def test_a_pretraining_leaves_the_visual_backbone(packed, tmp_path):
+def test_pretraining_saves_the_visual_backbone(packed, tmp_path):
     spec = tiny_modist(packed, recipe={"steps": 12, "precise_bn_batches": 2})
     assert train(spec, packed.root, tmp_path / "a", 0) == 0
     assert train(spec, packed.root, tmp_path / "b", 2) == 0
@@ -155,7 +155,7 @@ class StoppedError(Exception):
 
 
 @pytest.mark.slow
-def test_a_resumed_run_is_the_uninterrupted_one_banks_included(packed, tmp_path, monkeypatch):
+def test_a_resumed_run_matches_an_uninterrupted_one_including_the_banks(packed, tmp_path, monkeypatch):
     spec = tiny_modist(packed, recipe={"steps": 9, "save_every": 4})
     finals: list[dict[str, torch.Tensor]] = []
     original = Trainer.final_network
@@ -200,9 +200,9 @@ def test_a_resumed_run_is_the_uninterrupted_one_banks_included(packed, tmp_path,
 
 
 @pytest.mark.slow
-def test_two_processes_give_the_losses_of_one(packed, tmp_path):
-    # The banks' ten rows are no multiple of the batch of four: a wrong order of the gathered keys would overwrite
-    # other rows, and the losses would part.
+def test_losses_on_two_ranks_match_one_process(packed, tmp_path):
+    # The bank size of 10 is not a multiple of the batch size of 4, so gathering keys in the wrong order would overwrite
+    # different rows and change the losses.
     spec = tiny_modist(packed, recipe={"steps": 8, "schedule": {"milestones": [20]}})
     train(spec, packed.root, tmp_path / "one", 0)
     printed = train_in_processes(spec, packed, tmp_path / "two", 2)
@@ -216,7 +216,7 @@ def test_two_processes_give_the_losses_of_one(packed, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("normalize_features", [False, True])
-def test_a_linear_classifier_leaves_the_backbone_as_it_is(packed, tmp_path, monkeypatch, normalize_features):
+def test_a_linear_probe_leaves_the_backbone_unchanged(packed, tmp_path, monkeypatch, normalize_features):
     pretraining = tiny_modist(packed, recipe={"steps": 4})
     source = packed.layout.experiment("modist_tiny", "1", "0")
     train(pretraining, packed.root, source, 0)
@@ -246,7 +246,7 @@ def test_a_linear_classifier_leaves_the_backbone_as_it_is(packed, tmp_path, monk
         assert torch.equal(value, trained[name]), name
     assert trained["head.fc.weight"].abs().sum() > 0 and trained["head.fc.bias"].abs().sum() > 0
     assert any(key.startswith("experiments/") for key in metadata["provenance"]["inputs"])
-    # What is kept is one linear layer, and it says what the trained module said.
+    # The saved classifier is a single linear layer with the same outputs as the trained module.
     network, _ = load_network(tmp_path / "linear" / "weights.safetensors")
     assert torch.allclose(network(clip), trained_with["logits"], atol=1e-4)
 
@@ -255,10 +255,8 @@ CLIPS = {"num_frames": 4, "crop": 32, "short_side": [36, 40]}
 
 
 @pytest.mark.slow
-def test_videos_without_a_start_that_the_threshold_allows_are_counted_in_the_log_and_in_the_weights(
-    packed, tmp_path, capsys
-):
-    # The squares move 14 × 14 of 36 × 48 pixels by 2 px along one of two axes: 0.11 px on average, in every frame.
+def test_videos_below_the_motion_threshold_are_counted_in_the_log_and_the_weights_file(packed, tmp_path, capsys):
+    # Squares of 14 × 14 in 36 × 48 frames move by 2 px along one of two axes, which averages 0.11 px in every frame.
     for name, threshold, none in (("low", 0.05, 0), ("high", 0.5, 24)):
         spec = tiny_modist(packed, objective={"threshold": threshold}, recipe={"steps": 1})
         train(spec, packed.root, tmp_path / name, 0)
@@ -296,7 +294,7 @@ def test_the_motion_pathway_takes_any_kind_of_motion():
 
 
 @pytest.mark.slow
-def test_a_compiled_pass_is_compiled_once_for_all_accumulated_passes(packed: PackedSet) -> None:
+def test_a_model_is_compiled_once_for_all_micro_batches(packed: PackedSet) -> None:
     spec = tiny_modist(packed, objective={"losses": ["visual"]})
     objective, module = attached(spec)
     compiled = []

@@ -1,6 +1,6 @@
-"""A power cut: the last writes of whatever can be continued come to the disk as zeros, cut, in parts, or not at all.
+"""Test recovery from a power cut, which can leave the last writes zeroed, truncated, partial or missing.
 
-What continues after it ends with the bytes of an undisturbed run.
+A resumed run must produce the same bytes as an uninterrupted one.
 """
 
 import json
@@ -32,7 +32,7 @@ QUIETLY = settings(max_examples=60, deadline=None, suppress_health_check=list(He
 
 
 def cut(content: bytes, safe: int, data: st.DataObject) -> bytes:
-    """What a power cut leaves of a file of which ``safe`` bytes are on the disk: zeros, a cut, a late part."""
+    """Simulate a power cut on a file whose first ``safe`` bytes are on disk: zero, truncate or partly keep the rest."""
     late = content[safe:]
     how = data.draw(st.sampled_from(["zero", "cut", "reorder", "nothing", "longer"]), label="how")
     middle = data.draw(st.integers(0, len(late)), label="where")
@@ -73,7 +73,7 @@ def scores(final: Path, ids: Iterable[str], finish: bool) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("make", [frames, scores])
-def test_parts_of_frames_motion_and_scores_go_on_to_the_same_bytes(
+def test_partial_frames_motion_and_scores_resume_to_identical_bytes(
     make: Callable[[Path, Iterable[str], bool], None], tmp_path: Path
 ) -> None:
     make(tmp_path / "whole.h5", IDS, True)
@@ -104,7 +104,7 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
 
 
 @pytest.mark.slow
-def test_a_training_goes_on_from_any_ruin_of_its_checkpoints_and_log(
+def test_training_resumes_after_any_corruption_of_its_checkpoints_and_log(
     packed: PackedSet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     spec = tiny_training(packed, recipe={"steps": 4, "save_every": 1, "keep_checkpoints": 2})
@@ -137,7 +137,7 @@ def test_a_training_goes_on_from_any_ruin_of_its_checkpoints_and_log(
             path = folder / name
             path.write_bytes(ruins[name](path.read_bytes()))
         if number == 2:
-            # The header of the one before says another step: it is not believed either, and the training starts again.
+            # Give the previous checkpoint a wrong step in its header. It is rejected too, so training restarts.
             path = folder / "checkpoints/step_000000002.pt"
             path.write_bytes(path.read_bytes().replace(b'"step": 2', b'"step": 3', 1))
         assert train(spec, packed.root, folder, 0) == 0
@@ -145,7 +145,7 @@ def test_a_training_goes_on_from_any_ruin_of_its_checkpoints_and_log(
             assert (folder / name).read_bytes() == (tmp_path / "whole" / name).read_bytes(), (ruined, name)
 
 
-def test_a_synthetic_set_is_made_again_from_any_ruin(tmp_path: Path) -> None:
+def test_a_synthetic_dataset_is_regenerated_after_any_corruption(tmp_path: Path) -> None:
     small = SyntheticConfig(num_train=3, num_validation=1, num_frames=4, short_side=32)
     generate("whole", small, tmp_path / "whole")
 
@@ -159,7 +159,7 @@ def test_a_synthetic_set_is_made_again_from_any_ruin(tmp_path: Path) -> None:
     for ruined in ("synthetic.json", "train.csv", "train/train_000000.mp4"):
         folder = tmp_path / f"ruin of {Path(ruined).name}"
         shutil.copytree(tmp_path / "whole", folder)
-        # The mark of a finished set is written last; what came before it may be zeros.
+        # The completion marker is written last, but files written before it may still be zeroed.
         (folder / "synthetic.json").write_bytes(bytes(100))
         (folder / ruined).write_bytes(bytes(100))
         generate("again", small, folder)
@@ -169,7 +169,7 @@ def test_a_synthetic_set_is_made_again_from_any_ruin(tmp_path: Path) -> None:
 @pytest.mark.slow
 @QUIETLY
 @given(st.data())
-def test_a_ledger_of_downloads_believes_whole_lines_alone(data: st.DataObject) -> None:
+def test_the_download_ledger_trusts_only_complete_lines(data: st.DataObject) -> None:
     with tempfile.TemporaryDirectory() as name, loopback_server({}) as server:
         folder = Path(name)
         urls = [f"{server.url}/{id}.tar" for id in IDS]
@@ -191,7 +191,7 @@ def test_a_ledger_of_downloads_believes_whole_lines_alone(data: st.DataObject) -
                 "min_free_gigabytes": 0.0,
             }
         )  # fmt: skip
-        # The server has nothing: what the ledger does not hold is tried, and fails with another cause.
+        # The server is empty, so any item missing from the ledger is retried and fails with a different reason.
         summary = run_download("test", download, folder / "out/summary.json")
         told = {failure["path"]: failure["cause"] for failure in summary["failures"]}
         assert list(told) == [f"{id}.tar" for id in IDS]

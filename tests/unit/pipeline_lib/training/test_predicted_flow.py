@@ -1,4 +1,4 @@
-"""A temporal stream on predicted flow: pretrained on flow, then trained end to end (D3D, section 4.1)."""
+"""Test a temporal stream on predicted flow, pretrained on flow and then trained end to end (D3D, section 4.1)."""
 
 import json
 from pathlib import Path
@@ -23,7 +23,7 @@ NETWORK = {"name": "s3dg_predicted_flow", "options": WIDTHS}
 PREDICTOR = "stages.predicted_flow."
 
 
-def test_resampling_gives_the_flow_of_the_clips_grid():
+def test_predicted_flow_is_resampled_to_the_clips_grid():
     flow = torch.zeros(1, 2, 2, 3, 3)
     flow[:, 0], flow[:, 1] = 0.3, -0.4
     polar = torch.stack(
@@ -33,7 +33,7 @@ def test_resampling_gives_the_flow_of_the_clips_grid():
     finer = Resampling((2, 8, 8))(polar)
     assert finer.shape == (1, 2, 4, 24, 24)
     assert torch.allclose(finer, flow[..., :1, :1, :1].expand_as(finer), atol=1e-3)
-    # A direction of no length has a gradient all the same.
+    # A zero-length direction still has a gradient.
     still = torch.zeros(1, 3, 2, 3, 3, requires_grad=True)
     Resampling((2, 8, 8))(still).sum().backward()
     assert torch.isfinite(still.grad).all()
@@ -79,7 +79,7 @@ def test_the_predictor_learns_flow_and_both_train_end_to_end(packed):
     teacher_tensors, pretrained = (
         load_weights(folders[name] / "weights.safetensors")[0] for name in ("flow_tiny", "predictor")
     )
-    # The temporal stream came from the teacher, and a loss on the flow alone does not train it.
+    # The temporal stream comes from the teacher, and the flow loss alone does not train it.
     for name, tensor in teacher_tensors.items():
         if name.startswith(("stages.", "head.")) and "running" not in name and "num_batches" not in name:
             assert torch.equal(pretrained[name], tensor), name
@@ -104,7 +104,7 @@ def test_the_predictor_learns_flow_and_both_train_end_to_end(packed):
     assert network(torch.zeros(1, 3, 8, 32, 32)).shape == (1, 4)
 
 
-def test_only_flow_is_taken_for_flow():
+def test_only_the_predicted_flow_endpoint_works_without_a_decoder():
     network = build_network(ModelConfig.model_validate(NETWORK), 4, "rgb")
     objective_of(FlowRegression(endpoint="predicted_flow", decoder="none")).attach(network)
     with pytest.raises(UserError, match="Mixed_3b"):
@@ -113,7 +113,7 @@ def test_only_flow_is_taken_for_flow():
         FlowRegression(endpoint="predicted_flow", decoder="none", freeze_backbone=True)
 
 
-def test_many_names_are_told_by_the_parts_that_hold_them():
+def test_long_key_lists_are_summarized_by_module():
     few = ["head.fc.bias", "head.fc.weight"]
     assert summarize_keys(few) == "head.fc.bias, head.fc.weight"
     layers = [f"stages.predicted_flow.decoder.{layer}.{kind}" for layer in range(8) for kind in ("bias", "weight")]

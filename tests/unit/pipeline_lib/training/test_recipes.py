@@ -8,7 +8,7 @@ from pipeline_lib.training.inputs import plan_batches
 from pipeline_lib.training.optimizers import learning_rate, scaled
 
 RECIPES = Path(__file__).resolve().parents[4] / "workflow" / "recipes"
-# All but the one of networks that stay as they are published.
+# Skip the recipe for public networks, which are not trained.
 TRAINING = sorted({path.stem for path in RECIPES.glob("*.yaml")} - {"public"})
 
 
@@ -21,13 +21,13 @@ def rate(recipe: Recipe, step: int) -> float:
 
 
 @pytest.mark.parametrize("name", TRAINING)
-def test_every_recipe_runs_on_any_number_of_devices_and_shrinks(name):
+def test_every_recipe_runs_on_any_number_of_devices_and_can_be_scaled_down(name):
     recipe = load(name)
     for world_size in (1, 2, 3, 8):
         plan = plan_batches(recipe, world_size, recipe.sync_bn)
         assert sum(part.num_clips for parts in plan.parts for part in parts if part.counts) == recipe.global_batch_size
     assert rate(recipe, 0) <= scaled(recipe.schedule, recipe.global_batch_size).lr
-    # On Something-something S3D-G trains "at learning rate of 0.1 for 10k steps" (section 3.2).
+    # On Something-Something, S3D-G trains "at learning rate of 0.1 for 10k steps" (section 3.2).
     ends_lower = rate(recipe, recipe.steps - 1) < rate(recipe, recipe.steps // 4)
     assert ends_lower == (name != "something_something")
     assert recipe.downscaled(0.001).steps == max(1, round(recipe.steps * 0.001))
@@ -35,7 +35,7 @@ def test_every_recipe_runs_on_any_number_of_devices_and_shrinks(name):
 
 
 @pytest.mark.parametrize("name", TRAINING)
-def test_a_job_reads_the_recipe_of_a_trial_of_a_few_steps(name):
+def test_a_trial_recipe_with_few_steps_is_valid_in_a_job(name):
     recipe = load(name)
     for steps in (1, 2, 3, 4, 8, 40):
         short = recipe.downscaled(min(1.0, steps / recipe.steps))
@@ -55,15 +55,15 @@ def test_a_job_reads_the_recipe_of_a_trial_of_a_few_steps(name):
             {0: 0.1, 97_000: 0.01, 104_500: 0.001, 114_999: 0.001, 115_000: 0.1, 139_999: 0.1}
             | {140_000: 0.01, 149_999: 0.01, 150_000: 0.001, 154_999: 0.001},
         ),
-        # R(2+1)D: 0.01 of 32 clips is 0.64 of 2,048. An epoch has 488 steps.
+        # For R(2+1)D, 0.01 per 32 clips is 0.64 per 2,048 clips. An epoch has 488 steps.
         ("r2plus1d", {2_439: 0.32, 4_879: 0.64, 9_759: 0.64, 9_760: 0.064, 14_640: 0.0064, 21_959: 0.00064}),
         ("r2plus1d_finetune", {0: 0.064, 1_951: 0.064, 1_952: 0.0064, 3_904: 0.00064, 7_319: 0.000064}),
-        # VMZ multiplies by its 8 GPUs.
+        # VMZ multiplies the learning rate by its 8 GPUs.
         ("r2plus1d_ucf101", {0: 0.0008, 6_249: 0.0008, 6_250: 0.00008, 12_500: 8e-6, 24_999: 8e-7}),
         ("r2plus1d_hmdb51", {0: 0.0016, 2_499: 0.0016, 2_500: 0.00016, 5_000: 1.6e-5, 9_999: 1.6e-6}),
     ],
 )
-def test_rates_are_the_papers(name, rates):
+def test_learning_rates_match_the_papers(name, rates):
     recipe = load(name)
     for step, expected in rates.items():
         assert rate(recipe, step) == pytest.approx(expected, rel=1e-4), step
@@ -90,14 +90,15 @@ def test_rates_are_the_papers(name, rates):
         ("slow_r50", 8, 8),
     ],
 )
-def test_on_the_papers_devices_nothing_is_accumulated(name, devices, clips):
+def test_no_gradient_accumulation_is_needed_on_the_papers_hardware(name, devices, clips):
     plan = plan_batches(load(name), devices)
     assert (plan.micro_batch, plan.accum_steps) == (clips, 1)
     assert all(len(parts) == 1 and parts[0].counts for parts in plan.parts)
 
 
-def test_lengths_are_the_papers():
-    # R(2+1)D, section 4.1: 45 epochs of a million clips; Table 3's hours for the fine-tuning on longer clips.
+def test_training_lengths_match_the_papers():
+    # R(2+1)D trains for 45 epochs of a million clips (section 4.1). Fine-tuning on longer clips follows Table 3's
+    # hours.
     epoch = 1_000_000 // 2_048
     assert load("r2plus1d").steps == 45 * epoch and load("r2plus1d_finetune").steps == 15 * epoch
     hours = (20.5 - 11.8) / (59.8 / 45)
@@ -105,17 +106,17 @@ def test_lengths_are_the_papers():
     for name, clips in (("ucf101", 100_000), ("hmdb51", 40_000)):
         recipe = load(f"r2plus1d_{name}")
         assert recipe.steps * recipe.global_batch_size == 8 * clips
-    # D3D, sections 5.2 and 5.3: the probes, and one length for student, baseline and teacher.
+    # D3D, sections 5.2 and 5.3, gives the length for probes, and a common length for student, baseline and teacher.
     probe = load("d3d_flow_probe")
     assert (probe.steps, probe.global_batch_size) == (100_000, 12)
     assert (load("d3d").steps, load("d3d").global_batch_size) == (140_000, 384)
-    # MaCLR: 10 and 4 epochs, of 20 and 50 rounds over UCF101's 9,537 training videos.
+    # MaCLR trains for 10 and 4 epochs, which repeat UCF101's 9,537 training videos 20 and 50 times.
     full, linear = load("modist_full"), load("modist_linear")
     assert full.steps == 200 * (9_537 // 64) and full.schedule.warmup_steps == 34 * (9_537 // 64)
     assert linear.steps == pytest.approx(200 * 9_537 / 256, rel=1e-3)
 
 
-def test_geometry_and_time_are_the_papers():
+def test_clip_shapes_and_frame_rates_match_the_papers():
     for path in RECIPES.glob("*.yaml"):
         sampling = load(path.stem).sampling
         if path.stem.startswith("r2plus1d"):
@@ -128,7 +129,7 @@ def test_geometry_and_time_are_the_papers():
             assert (sampling.fps, sampling.pad_mode) == (30.0, "clamp"), path.stem
 
 
-def test_modists_fine_tuning_has_the_releases_colors_and_precise_statistics():
+def test_modist_fine_tuning_uses_the_released_color_jitter_and_precise_bn():
     full = load("modist_full")
     assert full.sampling.color_jitter == Colors(
         brightness=0.4, contrast=0.4, saturation=0.4, jitter=0.6, grayscale_prob=0.5
@@ -138,6 +139,6 @@ def test_modists_fine_tuning_has_the_releases_colors_and_precise_statistics():
     assert load("modist_linear").sampling.color_jitter is None
     precise = {path.stem for path in RECIPES.glob("*.yaml") if load(path.stem).precise_bn_batches == 200}
     assert precise == {"modist_full", "modist_ssv2", "slow_r50"}
-    # Sync-BN over 4 GPUs of 2 clips.
+    # SyncBatchNorm spans 4 GPUs with 2 clips each.
     ssv2 = plan_batches(load("modist_ssv2"), 8, synchronized=True)
     assert (ssv2.groups, ssv2.micro_batch) == ((8, 8), 1)

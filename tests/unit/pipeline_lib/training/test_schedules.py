@@ -24,7 +24,7 @@ def recipe(**changes: object) -> Recipe:
     return Recipe.model_validate(values)
 
 
-def test_step_schedule_is_the_papers():
+def test_the_step_schedule_matches_the_paper():
     schedule = recipe().schedule
     rates = {step: learning_rate(schedule, step, 80_000) for step in (0, 59_999, 60_000, 70_000, 75_000, 79_999)}
     expected = {0: 0.1, 59_999: 0.1, 60_000: 0.01, 70_000: 0.001, 75_000: 0.1, 79_999: 0.1}
@@ -39,7 +39,7 @@ def test_cosine_and_warm_up():
     assert warmup[:10] == sorted(warmup[:10])
     assert warmup[0] == pytest.approx(0.1 + 0.9 / 10, abs=1e-4)
     assert warmup[9] == pytest.approx(1.0, abs=1e-4)
-    # Linear also where the cosine falls meanwhile: to its value at the end, in equal steps.
+    # Warmup stays linear while the cosine decays, and ends at the cosine's value for that step.
     long = schedule.model_copy(update={"warmup_steps": 50})
     warmup = [learning_rate(long, step, 100) for step in range(51)]
     assert warmup[:50] == pytest.approx([0.1 + 0.4 * (step + 1) / 50 for step in range(50)])
@@ -47,8 +47,8 @@ def test_cosine_and_warm_up():
     assert learning_rate(long, 9, 10) == learning_rate(long, 9, 50) == pytest.approx(0.1 + 0.9 * 10 / 50)
 
 
-def test_rates_per_clips_grow_with_the_batch():
-    # R(2+1)D: 0.01 for the 32 clips of a GPU, on 4, 64 and one GPU.
+def test_per_clip_learning_rates_scale_with_the_batch_size():
+    # R(2+1)D uses 0.01 per GPU of 32 clips. Check it on 4 GPUs, 64 GPUs and one GPU.
     schedule = Schedule(lr=0.01, warmup_start_lr=0.001, warmup_steps=10, base_batch_size=32)
     for batch, rate in ((128, 0.04), (2048, 0.64), (32, 0.01), (16, 0.005)):
         large = scaled(schedule, batch)
@@ -64,10 +64,10 @@ def test_rates_per_clips_grow_with_the_batch():
 
 
 @given(debug_scale=st.floats(0.0005, 1.0))
-def test_one_number_shrinks_a_recipe_and_keeps_its_shape(debug_scale):
+def test_one_factor_scales_down_a_recipe_and_keeps_its_shape(debug_scale):
     whole, short = recipe(), recipe().downscaled(debug_scale)
     assert short.steps == max(1, round(80_000 * debug_scale))
-    # Whole groups of batch normalization, at least two clips, and rates in proportion to the batch.
+    # The batch keeps whole BatchNorm groups and at least two clips, and the learning rate scales with it.
     assert 2 <= short.global_batch_size <= max(2, round(336 * debug_scale))
     assert short.global_batch_size % short.micro_batch_size == 0
     rates = [scaled(r.schedule, r.global_batch_size).lr for r in (whole, short)]
@@ -83,14 +83,16 @@ def test_one_number_shrinks_a_recipe_and_keeps_its_shape(debug_scale):
     ("world_size", "synchronized", "micro", "accumulated"),
     [(1, False, 6, 56), (4, False, 6, 14), (56, False, 6, 1), (2, True, 3, 56), (6, True, 1, 56)],
 )
-def test_accumulation_gives_the_papers_batch_on_any_devices(world_size, synchronized, micro, accumulated):
+def test_accumulation_gives_the_papers_batch_size_on_any_number_of_devices(
+    world_size, synchronized, micro, accumulated
+):
     plan = plan_batches(recipe(), world_size, synchronized)
     assert (plan.micro_batch, plan.accum_steps) == (micro, accumulated)
     assert plan.micro_batch * plan.accum_steps * plan.world_size == 336
     assert "336" in plan.describe()
 
 
-def test_without_a_batch_norm_batch_a_device_takes_its_part():
+def test_without_a_batch_norm_size_the_batch_is_divided_among_devices():
     assert plan_batches(recipe(micro_batch_size=None), 4).micro_batch == 84
     assert plan_batches(recipe(micro_batch_size=None), 4, synchronized=True).micro_batch == 84
 
@@ -106,7 +108,7 @@ def every_clip(plan: BatchPlan) -> list[int]:
     world_size=st.integers(1, 12),
     synchronized=st.booleans(),
 )
-def test_every_clip_is_counted_once_with_one_weight_on_any_number_of_processes(total, size, world_size, synchronized):
+def test_every_clip_has_equal_weight_on_any_number_of_ranks(total, size, world_size, synchronized):
     if size is not None and size > total:
         return
     settings = recipe(global_batch_size=total, micro_batch_size=size)
@@ -118,13 +120,13 @@ def test_every_clip_is_counted_once_with_one_weight_on_any_number_of_processes(t
     assert every_clip(plan) == list(range(total))
     assert len(plan.parts) == world_size and all(plan.parts)
     assert sum(plan.groups) == total
-    # A pass's loss is the mean over its clips; weighted, it counts as its share of the global batch.
+    # A micro-batch's loss is the mean over its clips, weighted by its fraction of the global batch.
     weights = {
         part: plan.weight(part) / plan.total_weight for rank_parts in plan.parts for part in rank_parts if part.counts
     }
     assert all(weight == pytest.approx(part.num_clips / total) for part, weight in weights.items())
     assert sum(weights.values()) == pytest.approx(1.0)
-    # Random numbers and groups are those of one process, unless all clips of a device are one group.
+    # Random numbers and groups match single-process training, unless each device's clips form one group.
     numbers = [part.number for rank_parts in plan.parts for part in rank_parts if part.counts]
     assert len(set(numbers)) == len(numbers)
     if size is not None:
@@ -144,12 +146,12 @@ def test_every_clip_is_counted_once_with_one_weight_on_any_number_of_processes(t
         ({}, 64, "56 × 1, 8 × 0"),
     ],
 )
-def test_the_papers_batches_are_said_where_they_do_not_divide(changes, world_size, passes):
+def test_uneven_micro_batches_are_described(changes, world_size, passes):
     plan = plan_batches(recipe(**changes), world_size)
     assert f"clips: {passes}; batch normalization sees {plan.groups[0]} clips" in plan.describe()
 
 
-def test_only_what_means_nothing_is_refused():
+def test_only_impossible_batch_settings_are_refused():
     with pytest.raises(ValueError, match=r"micro_batch_size: 512.*global_batch_size.*336"):
         recipe(micro_batch_size=512)
     with pytest.raises(UserError, match=r"6 clips.*8 GPUs"):

@@ -1,4 +1,4 @@
-"""A training can read its shards from copies on a local disk."""
+"""Test training from copies of the shards on a local disk."""
 
 import shutil
 import time

@@ -1,4 +1,4 @@
-"""Times of phases on a GPU: its events are stood in for, since timing must not wait for a device."""
+"""Test the timing of training phases with fake CUDA events, since timing must never synchronize the device."""
 
 import subprocess
 import sys
@@ -11,7 +11,7 @@ from pipeline_lib.training.metrics_log import PhaseTimes
 
 
 class Event:
-    """An event of a device that is three events behind the host; each phase takes two milliseconds there."""
+    """A CUDA event on a device that lags three events behind the host and takes 2 ms per phase."""
 
     recorded: list["Event"] = []
 
@@ -26,13 +26,13 @@ class Event:
         return self.place < len(self.recorded) - 3
 
     def synchronize(self) -> None:
-        """Nothing to wait for."""
+        """Return immediately."""
 
     def elapsed_time(self, end: "Event") -> float:
         return 2.0 * (end.place - self.place)
 
 
-def test_events_are_read_on_the_way_and_none_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_events_are_read_during_training_and_none_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "Event", Event)
     times = PhaseTimes(torch.device("cuda"))
     for _ in range(500):
@@ -60,7 +60,7 @@ print(running, cpu_seconds() - before)
 
 
 @pytest.mark.slow
-def test_cpu_time_counts_workers_and_no_waiting() -> None:
+def test_cpu_time_includes_workers_and_excludes_waiting() -> None:
     # In this process, the threads and child processes of earlier tests would count too.
     output = subprocess.check_output([sys.executable, "-c", MEASURE_A_WORKER])
     running, finished = map(float, output.split())

@@ -58,7 +58,7 @@ def student(packed: PackedSet, teacher: TrainingSpec, **changes: object) -> Trai
     return tiny_training(packed, **{**defaults, "objective": {"name": "distillation"}, **changes})
 
 
-def test_a_network_learns_and_its_file_says_all(packed, teacher):
+def test_a_network_learns_and_its_weights_file_is_self_describing(packed, teacher):
     folder = packed.layout.experiment("flow_tiny", "1", "0")
     log = lines(folder)
     assert [line["step"] for line in log] == list(range(1, 41))
@@ -81,7 +81,7 @@ def test_a_network_learns_and_its_file_says_all(packed, teacher):
 
 
 @pytest.mark.slow
-def test_two_runs_are_identical_to_the_bit_on_any_number_of_workers(packed, tmp_path):
+def test_runs_are_bitwise_identical_with_any_number_of_workers(packed, tmp_path):
     spec = tiny_training(packed, horizontal_flip="allowed")
     for name, workers in (("a", 0), ("b", 2)):
         assert train(spec, packed.root, tmp_path / name, workers) == 0
@@ -98,7 +98,7 @@ def test_automatic_flips_follow_the_data_check(tmp_path):
     summary = {key: value for key, value in read_checked_json(path).items() if key != CHECKSUM}
     for is_safe, mode in ((True, "allowed"), (False, "forbidden")):
         write_checked_json(path, summary | {"is_flip_safe": is_safe})
-        # The same folder both times: another verdict must train again.
+        # Use the same folder both times, because a different check result must trigger retraining.
         for name in ("auto", mode):
             train(tiny_training(packed, horizontal_flip=name, recipe={"steps": 2}), packed.root, tmp_path / name, 0)
         assert lines(tmp_path / "auto") == lines(tmp_path / mode)
@@ -124,7 +124,7 @@ def start(spec: TrainingSpec, packed: PackedSet, output: Path) -> ForkServerProc
 
 
 def end_of(process: ForkServerProcess, output: Path) -> str:
-    """Wait for the end of a training; returns what it printed."""
+    """Wait for a training process to exit, and return its output."""
     process.join(120)
     return output.with_suffix(".log").read_text()
 
@@ -146,7 +146,7 @@ STEPS = 28
 
 @pytest.fixture(scope="module")
 def undisturbed(packed, teacher, tmp_path_factory):
-    """A training, and the folder in which it ran to its end at once."""
+    """Return a training spec and the folder of its uninterrupted run."""
     recipe = {"save_every": 3, "log_every": 4, "ema_decay": 0.9, "precise_bn_batches": 3, "steps": STEPS}
     spec, folder = student(packed, teacher, recipe=recipe), tmp_path_factory.mktemp("undisturbed")
     assert train(spec, packed.root, folder, 0) == 0
@@ -155,7 +155,7 @@ def undisturbed(packed, teacher, tmp_path_factory):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [0, *(pytest.param(n, marks=pytest.mark.soak) for n in range(1, 11))])
-def test_a_killed_run_ends_with_the_same_bytes(packed, undisturbed, tmp_path, number):
+def test_a_killed_run_resumes_to_identical_bytes(packed, undisturbed, tmp_path, number):
     spec, whole = undisturbed
     killed = tmp_path / "killed"
     process = start(spec, packed, killed)
@@ -174,20 +174,20 @@ def test_a_killed_run_ends_with_the_same_bytes(packed, undisturbed, tmp_path, nu
 
 
 @pytest.mark.slow
-def test_a_run_that_is_asked_to_stop_saves_and_ends_with_the_same_bytes(packed, undisturbed, tmp_path):
+def test_a_stopped_run_saves_a_checkpoint_and_resumes_to_identical_bytes(packed, undisturbed, tmp_path):
     spec, whole = undisturbed
     stopped, step = tmp_path / "stopped", 0
     for asked in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
         process = start(spec, packed, stopped)
         wait_for_checkpoint(stopped, process, step)
-        # The whole group, the loader's worker too: so does a terminal's Ctrl-C, and a cluster.
+        # Signal the whole process group, including the loader's worker, as Ctrl-C and cluster schedulers do.
         os.killpg(process.pid, asked)
         error = end_of(process, stopped)
         assert process.exitcode == EXIT_INTERRUPTED, error
         assert "Traceback" not in error
         assert (f"resuming after step {step}\n" in error) == (step > 0)
         earlier, step = step, int(error.split("stopped after step ")[1].split(";")[0])
-        # It saved the very step that it finished.
+        # The checkpoint is from the last completed step.
         assert earlier < step == last_step(stopped) < STEPS
         assert not (stopped / "weights.safetensors").exists()
     process = start(spec, packed, stopped)
@@ -197,7 +197,7 @@ def test_a_run_that_is_asked_to_stop_saves_and_ends_with_the_same_bytes(packed, 
     assert contents(stopped) == contents(whole)
 
 
-def test_an_interrupted_run_repeats_no_step_and_ends_with_the_same_bytes(packed, tmp_path):
+def test_an_interrupted_run_repeats_no_step_and_resumes_to_identical_bytes(packed, tmp_path):
     model = {"name": "r2plus1d_18", "options": {"width": 8}}
     spec = tiny_training(packed, model=model, recipe={"steps": 5, "ema_decay": 0.9})
     assert train(spec, packed.root, tmp_path / "whole", 0) == 0
@@ -217,7 +217,7 @@ def test_an_interrupted_run_repeats_no_step_and_ends_with_the_same_bytes(packed,
 
 
 @pytest.mark.slow
-def test_a_changed_weight_does_not_resume_the_old_checkpoints(packed, teacher, tmp_path, monkeypatch):
+def test_a_changed_loss_weight_does_not_resume_old_checkpoints(packed, teacher, tmp_path, monkeypatch):
     recipe = {"steps": 6, "save_every": 2}
     stopped = tmp_path / "run"
 
@@ -240,7 +240,7 @@ def test_a_changed_weight_does_not_resume_the_old_checkpoints(packed, teacher, t
 
 
 @pytest.mark.slow
-def test_earlier_weights_never_lie_beside_the_log_of_another_training(packed, tmp_path, monkeypatch):
+def test_old_weights_are_never_left_next_to_the_log_of_a_new_run(packed, tmp_path, monkeypatch):
     first, second = (tiny_training(packed, recipe={"steps": steps}) for steps in (2, 3))
     assert train(first, packed.root, tmp_path, 0) == 0
     before = contents(tmp_path)
@@ -261,7 +261,7 @@ def test_earlier_weights_never_lie_beside_the_log_of_another_training(packed, tm
     [{"name": "distillation"}, {"name": "distillation", "endpoint": "Mixed_4f", "distill_weight": 100.0}],
     ids=["logits", "Mixed_4f"],
 )
-def test_distillation_nears_the_teacher_and_leaves_it_as_it_is(packed, teacher, tmp_path, monkeypatch, objective):
+def test_distillation_approaches_the_teacher_and_leaves_it_unchanged(packed, teacher, tmp_path, monkeypatch, objective):
     teachers: list[torch.nn.Module] = []
     original = Trainer.run
 
@@ -278,7 +278,7 @@ def test_distillation_nears_the_teacher_and_leaves_it_as_it_is(packed, teacher, 
 
     monkeypatch.setattr(Trainer, "run", run)
     recipe = {"steps": 60, "global_batch_size": 8, "dropout": 0.0, "schedule": {"lr": 0.01, "milestones": [40]}}
-    # It sees flow as well, so that a few steps suffice.
+    # The student also takes flow as input, so that a few steps suffice.
     changes = {"modality": "flow", "model": teacher.model.model_dump(), "objective": objective}
     spec = student(packed, teacher, recipe=recipe, **changes)
     train(spec, packed.root, tmp_path / "d3d", 0)
@@ -286,7 +286,7 @@ def test_distillation_nears_the_teacher_and_leaves_it_as_it_is(packed, teacher, 
     log = lines(tmp_path / "d3d")
     weighted = objective.get("distill_weight", 1.0) * log[0]["distillation"]
     assert log[0]["total"] == pytest.approx(log[0]["action"] + weighted, rel=1e-5)
-    # So small a teacher is extreme on single videos, which a mean would follow.
+    # Such a small teacher gives outliers on single videos, which would dominate a mean.
     early, late = (median(line["distillation"] for line in part) for part in (log[:15], log[-15:]))
     assert late < 0.9 * early
     provenance = read_metadata(tmp_path / "d3d" / "weights.safetensors")["provenance"]
@@ -313,31 +313,31 @@ def test_fine_tuning_starts_from_the_sources_weights(packed, teacher, tmp_path):
         train(tiny_training(packed, init_from="nothing/1-0"), packed.root, tmp_path / "none", 0)
 
 
-def test_logits_of_other_classes_teach_nobody(packed, teacher, tmp_path):
+def test_a_teacher_with_different_classes_is_refused(packed, teacher, tmp_path):
     source = packed.layout.experiment("flow_tiny", "1", "0") / "weights.safetensors"
     tensors, metadata = load_weights(source)
     other = teacher.model_copy(update={"experiment": "flow_other"})
     path = packed.layout.experiment("flow_other", "1", "0") / "weights.safetensors"
     path.parent.mkdir(parents=True)
-    # As many classes, so that the shapes tell nothing.
+    # Keep the number of classes, so that a shape check would not catch the mismatch.
     save_weights(path, tensors, metadata | {"config": metadata["config"] | {"classes": ["jump", "run", "sit", "walk"]}})
     with pytest.raises(UserError, match=r"flow_other.*classes"):
         train(student(packed, other), packed.root, tmp_path / "wrong", 0)
 
 
-def test_accumulated_passes_give_the_gradient_of_the_whole_batch(packed, tmp_path):
+def test_accumulated_micro_batches_give_the_full_batch_gradient(packed, tmp_path):
     whole = tiny_training(packed, recipe={"steps": 1, "dropout": 0.0, "global_batch_size": 8})
     parts = tiny_training(packed, recipe={"steps": 1, "dropout": 0.0, "global_batch_size": 8, "micro_batch_size": 2})
     for name, spec in (("whole", whole), ("parts", parts)):
         train(spec, packed.root, tmp_path / name, 0)
-    # Batch normalization sees 8 clips in one and 2 in the other: close, and not equal.
+    # BatchNorm sees 8 clips in one run and 2 in the other, so the results are close but not equal.
     left, right = lines(tmp_path / "whole")[0], lines(tmp_path / "parts")[0]
     assert left["total"] == pytest.approx(right["total"], rel=0.2)
     assert left != right
 
 
 @pytest.mark.slow
-def test_the_rate_of_another_batch_is_scaled_and_said(packed, tmp_path, capsys):
+def test_the_learning_rate_is_scaled_to_the_batch_size_and_logged(packed, tmp_path, capsys):
     recipe = {"steps": 2, "global_batch_size": 8, "schedule": {"lr": 0.01, "base_batch_size": 2}}
     train(tiny_training(packed, recipe=recipe), packed.root, tmp_path / "scaled", 0)
     assert "rate 0.01 per 2 clips × 8 clips = 0.04; global batch 8" in capsys.readouterr().err
@@ -353,8 +353,8 @@ def test_a_non_finite_loss_names_the_videos(packed, tmp_path):
         train(wild, packed.root, tmp_path / "wild", 0)
 
 
-def test_weights_that_are_not_finite_are_never_kept(packed, tmp_path):
-    # The loss of the only step is still finite; what the rate makes of the weights is not.
+def test_non_finite_weights_are_never_saved(packed, tmp_path):
+    # The loss of the only step is finite, but the learning rate makes the weights overflow.
     spec = tiny_training(packed, recipe={"steps": 1, "schedule": {"lr": 1e39}})
     with pytest.raises(UserError, match=r"weights.*finite.*step 1\b"):
         train(spec, packed.root, tmp_path / "run", 0)
@@ -363,13 +363,13 @@ def test_weights_that_are_not_finite_are_never_kept(packed, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_compiled_network_learns_the_same(packed, tmp_path, monkeypatch):
+def test_a_compiled_network_trains_identically(packed, tmp_path, monkeypatch):
     compiled: list[object] = []
     original = torch.compile
 
     def traced(module, **settings):
         compiled.append(module)
-        # Traced as for any compiler, as a whole, then run as it is: what a compiler would make of it takes minutes.
+        # Trace the full graph but run it eagerly, because real compilation takes minutes.
         return original(module, backend="eager", fullgraph=True, **settings)
 
     plain = tiny_training(packed, recipe={"steps": 3})
@@ -421,7 +421,7 @@ def test_a_nan_gradient_under_a_finite_loss_is_skipped_too(packed, tmp_path, mon
 
 
 @pytest.mark.slow
-def test_a_training_that_stopped_goes_on_when_more_steps_may_be_skipped(packed, tmp_path, monkeypatch):
+def test_a_stopped_run_resumes_when_more_skipped_steps_are_allowed(packed, tmp_path, monkeypatch):
     original, steps = Trainer._forward, []
 
     def poisoned(self, batch):
@@ -440,7 +440,7 @@ def test_a_training_that_stopped_goes_on_when_more_steps_may_be_skipped(packed, 
 
 
 @pytest.mark.slow
-def test_a_training_on_a_few_videos_reads_no_other_one(packed, tmp_path, monkeypatch):
+def test_training_on_a_few_videos_reads_no_others(packed, tmp_path, monkeypatch):
     video_ids: set[int] = set()
     original = Trainer._forward
 
@@ -452,14 +452,14 @@ def test_a_training_on_a_few_videos_reads_no_other_one(packed, tmp_path, monkeyp
     spec = tiny_training(packed, recipe={"steps": 5, "global_batch_size": 4})
     assert train(spec, packed.root, tmp_path / "run", 0, overfit=3) == 0
     assert video_ids == {0, 1, 2}
-    # Another number is another training, not a finished one.
+    # A different number of videos is a new run, not a finished one.
     assert train(spec, packed.root, tmp_path / "run", 0, overfit=5) == 0
     assert video_ids == {0, 1, 2, 3, 4}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("normalize_features", [False, True])
-def test_validation_changes_nothing_of_a_classifier_on_a_frozen_backbone(packed, tmp_path, normalize_features):
+def test_validation_does_not_affect_a_classifier_on_a_frozen_backbone(packed, tmp_path, normalize_features):
     changes = {
         "objective": {"name": "classification", "freeze_backbone": True, "normalize_features": normalize_features}
     }
@@ -485,7 +485,7 @@ def test_no_flow_is_read_where_none_is_needed(packed, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_the_command_reports_a_users_mistake_without_a_traceback(packed, tmp_path):
+def test_the_command_reports_a_user_error_without_a_traceback(packed, tmp_path):
     spec = tiny_training(packed, dataset="absent")
     process = start(spec, packed, tmp_path / "run")
     error = end_of(process, tmp_path / "run")
@@ -496,8 +496,8 @@ def test_the_command_reports_a_users_mistake_without_a_traceback(packed, tmp_pat
 
 
 @pytest.mark.slow
-def test_deterministic_kernels_include_those_of_cublas(packed, tmp_path, monkeypatch):
-    # Set first, so that it is put back.
+def test_deterministic_mode_also_covers_cublas(packed, tmp_path, monkeypatch):
+    # Set the variable first, so that monkeypatch restores it.
     monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", "")
     monkeypatch.delenv("CUBLAS_WORKSPACE_CONFIG")
     command = ["job", "train", "--root", str(packed.root), "--num-workers", "0"]
@@ -510,7 +510,7 @@ def test_deterministic_kernels_include_those_of_cublas(packed, tmp_path, monkeyp
 
 @pytest.mark.parametrize("capability", [(7, 5), (8, 0)])
 def test_a_gpu_without_bfloat16_trains_in_float32(monkeypatch, capability):
-    """Turing's (T4, RTX 20) emulate it: `torch.cuda.is_bf16_supported()` is true, and a convolution takes for ever."""
+    """Turing GPUs (T4, RTX 20) emulate it: `torch.cuda.is_bf16_supported()` is true, but convolutions are very slow."""
     properties = SimpleNamespace(major=capability[0], minor=capability[1])
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "current_device", lambda: 0)

@@ -1,4 +1,4 @@
-"""What one optimizer step does to the weights: clipped gradients, averaged weights, against their formulas."""
+"""Test gradient clipping and weight averaging against their formulas."""
 
 from pathlib import Path
 
@@ -21,20 +21,20 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
 
 
 def trained(packed: PackedSet, output: Path, **recipe: object) -> dict[str, torch.Tensor]:
-    """Tensors after a training that is the same but for the changes."""
+    """Train with the given changes to the recipe, and return the tensors."""
     defaults = {"optimizer": PLAIN, "steps": 1, "save_every": 100}
     train(tiny_training(packed, recipe={**defaults, **recipe}), packed.root, output, 0)
     return load_weights(output / "weights.safetensors")[0]
 
 
 def movement(before: dict[str, torch.Tensor], after: dict[str, torch.Tensor]) -> torch.Tensor:
-    """The change of all trained weights, one vector in float64."""
+    """Return the change in all trained weights as one float64 vector."""
     names = [name for name in before if "running" not in name and "num_batches" not in name]
     return torch.cat([(after[name].double() - before[name].double()).flatten() for name in names])
 
 
 @pytest.mark.slow
-def test_a_gradient_is_clipped_to_its_norm(packed, tmp_path):
+def test_gradients_are_clipped_to_the_maximum_norm(packed, tmp_path):
     rate, norm = 0.5, 0.05
     schedule = {"lr": rate}
     first = trained(packed, tmp_path / "first", schedule={"lr": NO_STEP})
@@ -56,7 +56,7 @@ def test_averaged_weights_follow_their_formula(packed, tmp_path):
     for step in range(1, num_steps + 1):
         weights = trained(packed, tmp_path / str(step), steps=step)
         for name in weights:
-            # Statistics of batch normalization are not averaged: they are means over batches already.
+            # BatchNorm statistics are not averaged, because they are already running means.
             keep = 0.0 if "running" in name or "num_batches" in name else decay
             average[name] = keep * average[name] + (1 - keep) * weights[name]
     averaged = trained(packed, tmp_path / "averaged", steps=num_steps, ema_decay=decay)
@@ -66,7 +66,7 @@ def test_averaged_weights_follow_their_formula(packed, tmp_path):
     assert any(not torch.equal(averaged[name], weights[name]) for name in averaged)
 
 
-def test_the_average_is_the_formula_to_the_bit_and_takes_buffers_as_they_are():
+def test_the_weight_average_is_exact_and_copies_buffers():
     torch.manual_seed(0)
     module = torch.nn.Sequential(torch.nn.Conv3d(3, 4, 3), torch.nn.BatchNorm3d(4))
     average = averaged(module, 0.9)

@@ -1,11 +1,11 @@
-"""What a command frees is used again, instead of being mapped anew page by page."""
+"""Test that freed memory is reused instead of being mapped again page by page."""
 
 import subprocess
 import sys
 
 import pytest
 
-# Each round writes 128 MiB, which are 32,768 pages.
+# Each round writes 128 MiB, which is 32,768 pages.
 SCRIPT = """
 import resource
 from pipeline_lib.utils.platforms import keep_freed_memory

@@ -1,4 +1,4 @@
-"""The GPUs of one machine are shared out: each job has its own, and a killed job gives its own back."""
+"""Test GPU allocation on one machine: each job gets its own GPUs, and a killed job releases them."""
 
 import os
 import signal
@@ -19,7 +19,7 @@ from pipeline_lib.utils.errors import UserError
 
 @pytest.fixture
 def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A machine with three GPUs: what the driver's program prints there."""
+    """Simulate a machine with three GPUs by faking the output of nvidia-smi."""
     pretend_gpus(tmp_path, monkeypatch, "0, GPU-a", "1, GPU-b", "2, GPU-c")
     return tmp_path
 
@@ -29,7 +29,7 @@ def uuids(letters: str) -> list[str]:
 
 
 def use_memory(machine: Path, used_gib: list[int]) -> None:
-    """Let other programs use this much of each GPU's 40 GiB."""
+    """Make other programs use the given amount of each GPU's 40 GiB."""
     with (machine / "bin" / "nvidia-smi").open("a") as program:
         for uuid, used in zip(uuids("abc"), used_gib, strict=True):
             program.write(
@@ -42,7 +42,7 @@ def start(count: int | str, command: str) -> subprocess.Popen[str]:
     return subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
-def test_the_driver_or_the_user_says_which_gpus_there_are(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpus_are_listed_by_the_driver_or_by_the_user(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert gpu.visible_gpus() == {str(index): f"GPU-{name}-{os.getpid()}" for index, name in enumerate("abc")}
     for named, visible in (
         ("2,1", ["2", "1"]),
@@ -68,14 +68,14 @@ def test_the_driver_or_the_user_says_which_gpus_there_are(machine: Path, monkeyp
         ("Failed to initialize NVML: Driver/library version mismatch", 18, 0),
     ],
 )
-def test_a_warning_of_the_driver_hides_no_gpu(machine: Path, last: str, status: int, count: int) -> None:
+def test_a_driver_warning_does_not_hide_gpus(machine: Path, last: str, status: int, count: int) -> None:
     program = machine / "bin" / "nvidia-smi"
     listed = program.read_text() if count else "#!/bin/sh\n"
     program.write_text(f"{listed}echo '{last}'\nexit {status}\n")
     assert len(gpu.visible_gpus()) == count
 
 
-def test_no_two_jobs_have_a_gpu_at_the_same_time(machine: Path) -> None:
+def test_no_two_jobs_hold_the_same_gpu_at_once(machine: Path) -> None:
     stamp = 'printf "%s %s\\n" "$CUDA_VISIBLE_DEVICES" "$(date +%s%N)"'
     jobs = [start(count, f"{stamp}; sleep 0.3; {stamp}") for count in (1, 2, 1, 3, 1, 2, 1)]
     spans: dict[str, list[tuple[int, int]]] = {}
@@ -103,7 +103,9 @@ def test_a_gpu_is_held_until_the_last_child_of_a_killed_job_has_ended(machine: P
     assert waited.returncode == 7 and time.monotonic() - began > 1
 
 
-def test_two_jobs_of_a_cluster_have_different_gpus_of_one_name(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_jobs_with_the_same_gpu_index_can_hold_different_gpus(
+    machine: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     first = start(3, "echo begun; exec sleep 60")
     assert first.stdout is not None and first.stdout.readline() == "begun\n"
     pretend_gpus(machine, monkeypatch, "0, GPU-d")
@@ -116,9 +118,7 @@ def test_two_jobs_of_a_cluster_have_different_gpus_of_one_name(machine: Path, mo
     assert text.split() == uuids("d")
 
 
-def test_jobs_with_folders_for_temporary_files_of_their_own_see_the_same_gpus(
-    machine: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_jobs_with_different_temp_folders_share_gpu_locks(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with start(3, "echo begun; exec sleep 60") as first:
         assert first.stdout is not None and first.stdout.readline() == "begun\n"
         monkeypatch.setenv("TMPDIR", str(machine))
@@ -130,7 +130,7 @@ def test_jobs_with_folders_for_temporary_files_of_their_own_see_the_same_gpus(
                 first.kill()
 
 
-def test_more_gpus_than_there_are_is_refused(machine: Path) -> None:
+def test_requesting_more_gpus_than_exist_is_refused(machine: Path) -> None:
     with pytest.raises(UserError, match=r"4 GPUs.*0, 1, 2.*hardware\.gpus_per"):
         gpu.hold(4, gpu.visible_gpus())
 
@@ -145,7 +145,7 @@ def test_more_gpus_than_there_are_is_refused(machine: Path) -> None:
         ({}, 64),
     ],
 )
-def test_a_container_has_the_cores_whose_time_it_is_given(
+def test_the_core_count_respects_a_containers_cpu_quota(
     files: dict[str, str], expected: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, content in files.items():
@@ -163,13 +163,13 @@ def test_a_container_has_the_cores_whose_time_it_is_given(
     [
         ("The NVIDIA driver on your system is too old (found version 12040). Please …", None, "(found version 12040)"),
         ("Unexpected error from cudaGetDeviceCount(). … Error 803: system has …", None, "(Error 803: system has …)"),
-        # The machine's GPU is there all the same.
+        # The machine's GPU is still visible.
         ("Torch not compiled with CUDA enabled", None, "not compiled with CUDA"),
         ("", (6, 1), "GeForce GTX 1080, compute capability 6.1"),
     ],
     ids=["old driver", "driver updated", "built for the CPU", "old GPU"],
 )
-def test_a_gpu_that_torch_cannot_use_is_none_and_the_user_hears_it(
+def test_an_unusable_gpu_is_ignored_with_a_warning(
     machine: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -177,7 +177,7 @@ def test_a_gpu_that_torch_cannot_use_is_none_and_the_user_hears_it(
     capability: tuple[int, int] | None,
     reason: str,
 ) -> None:
-    """With most faults torch sees no GPU. An old GPU it sees, and fails at the first kernel."""
+    """With most faults torch sees no GPU. It does see an outdated GPU, but fails at the first kernel."""
     monkeypatch.setattr(torch.cuda, "init", Mock(side_effect=RuntimeError(told)))
     monkeypatch.setattr(torch.cuda, "is_available", lambda: capability is not None)
     monkeypatch.setattr(torch.cuda, "get_arch_list", lambda: ["sm_75", "sm_120"])
@@ -191,7 +191,7 @@ def test_a_gpu_that_torch_cannot_use_is_none_and_the_user_hears_it(
     assert choose_device("cpu").type == "cpu" and not capsys.readouterr().err
 
 
-def test_a_machine_without_a_gpu_hears_nothing(
+def test_a_machine_without_a_gpu_gets_no_warning(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")

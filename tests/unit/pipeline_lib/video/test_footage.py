@@ -1,4 +1,4 @@
-"""Time means seconds, and frames look as a player shows them, whatever the file and the way of reading it."""
+"""Test that timing is in seconds and frames look as they do in a player, for every kind of file and reader."""
 
 import math
 import os
@@ -182,20 +182,22 @@ def test_a_segment_starts_at_its_exact_frame(tmp_path: Path, name: str, options:
         ([1, 0, 40, 1, 1, 40, 0, 0, 40, 1, 1], [1, 2, 4, 5, 7, 8, 10, 11]),
         ([30, 30, 2, 30, 30], [3]),
         ([0] * 9 + [50] + [0] * 9 + [50] + [0] * 9, [t for t in range(30) if t % 10]),
-        # A subject that stops and goes on, a still scene with a keyframe, one without any change, one with a cut.
+        # The cases are a subject that pauses, and static scenes with a keyframe, without any change, and with a cut.
         ([30, 30, 0, 0, 0, 0, 30, 30], []),
         ([0, 0, 3, 0, 0], []),
         ([0, 0, 0], []),
         ([0] * 9 + [50] + [0] * 9, []),
     ],
 )
-def test_repeats_are_told_from_a_still_scene(changes: list[float], repeats: list[int]) -> None:
+def test_repeated_frames_are_distinguished_from_a_static_scene(changes: list[float], repeats: list[int]) -> None:
     assert sorted(set(range(len(changes) + 1)) - set(distinct_frames(changes).tolist())) == repeats
 
 
 @pytest.mark.parametrize(("repeats", "frame_offset"), [(3, 1), (3, -2), (1, 2)])
-def test_a_slow_camera_gives_its_speed_in_every_flow_field(tmp_path: Path, repeats: int, frame_offset: int) -> None:
-    """It takes 10 frames a second of a motion of 30 px/s, and may be exported at 30 fps."""
+def test_a_low_frame_rate_camera_gives_the_true_speed_in_every_flow_field(
+    tmp_path: Path, repeats: int, frame_offset: int
+) -> None:
+    """The camera records motion of 30 px/s at 10 fps, and the video may be exported at 30 fps."""
     path = write(tmp_path / "a.mp4", np.repeat(panning(8, 3), repeats, 0), 10 * repeats)
     assert probe_file(path, decode=True).num_repeats == 8 * (repeats - 1)
     frame_format = NATIVE.model_copy(update={"fps": 30.0})
@@ -214,14 +216,14 @@ def test_a_slow_camera_gives_its_speed_in_every_flow_field(tmp_path: Path, repea
 
 @pytest.fixture(scope="module")
 def predictor(tmp_path_factory: pytest.TempPathFactory) -> Predictor:
-    """A model that was trained on videos at their own rate, all but one at 25 fps."""
+    """Return a model trained on videos at their native frame rates, all but one at 25 fps."""
     layout, spec = Layout(tmp_path_factory.mktemp("footage")), training_spec("b")
     make_run(layout, spec)
     config = InferenceConfig.from_training(spec, CLASSES, NATIVE.model_dump(), [25.0] * 19 + [75.0])
     return Predictor(ClipAdapter(replace(load_trained(layout.weights("b", "1", "0"), "cpu"), config=config)))
 
 
-def test_every_way_of_predicting_resamples_to_the_rate_of_the_training(predictor: Predictor, tmp_path: Path) -> None:
+def test_every_prediction_path_resamples_to_the_training_frame_rate(predictor: Predictor, tmp_path: Path) -> None:
     fast = np.repeat(panning(24)[..., None], 3, 3)
     assert predictor.config.fps == 25
     expected = predictor.predict(fast[::3], num_clips=1).probabilities
@@ -234,7 +236,7 @@ def test_every_way_of_predicting_resamples_to_the_rate_of_the_training(predictor
         np.testing.assert_array_equal(prediction.probabilities, expected)
 
 
-def test_rates_that_the_training_had_are_kept() -> None:
+def test_frame_rates_seen_in_training_are_not_resampled() -> None:
     config = InferenceConfig.from_training(training_spec("b"), CLASSES, {}, [15.0, 25.0, 30.0])
     assert [config.frame_format_for(fps).fps for fps in (10, 15, 29.97, 60)] == [25, None, None, 25]
 
@@ -284,8 +286,10 @@ def test_hdr_has_the_colors_of_the_same_scene_in_sdr(tmp_path: Path, transfer: s
     [(10, "a.avi", "gray16le"), (12, "a.mkv", "rgb48le"), (16, "a.avi", "gray16le"), (14, "%05d.png", "gray16le")],
 )
 @SLOW
-def test_fewer_bits_in_sixteen_look_as_eight_bits_do(tmp_path: Path, bits: int, name: str, pixels: str) -> None:
-    # The first frame does not tell the depth.
+def test_low_bit_depths_stored_in_16_bits_look_like_8_bit_video(
+    tmp_path: Path, bits: int, name: str, pixels: str
+) -> None:
+    # The bit depth cannot be inferred from the first frame.
     frames = panning(4) // np.array([8, 1, 1, 1], np.uint8)[:, None, None]
     deep = (frames.astype(int) << (bits - 8)).astype("<u2")
     deep = np.repeat(deep[..., None], 3, 3) if pixels == "rgb48le" else deep
@@ -294,8 +298,10 @@ def test_fewer_bits_in_sixteen_look_as_eight_bits_do(tmp_path: Path, bits: int, 
     assert np.abs(grays(video).astype(int) - frames).mean() < 2
 
 
-def test_flat_frames_get_a_warning_and_a_setting(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """A thermal camera counts hundredths of a kelvin."""
+def test_low_contrast_frames_get_a_warning_that_suggests_a_setting(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A thermal camera records hundredths of a kelvin."""
     frames = panning(4)
     path = write(tmp_path / "a.avi", (29315 + frames * 6.5).astype("<u2"), 25, "-c:v ffv1", "gray16le")
     normalized = NATIVE.model_copy(update={"normalize_contrast": True})
@@ -305,14 +311,14 @@ def test_flat_frames_get_a_warning_and_a_setting(tmp_path: Path, caplog: pytest.
     assert np.ptp(grays(decode_file(path, NATIVE, 1))) < 16 and "normalize_contrast" in caplog.text
 
 
-def test_interlaced_video_has_no_combs(tmp_path: Path) -> None:
+def test_interlaced_video_has_no_combing_artifacts(tmp_path: Path) -> None:
     path = write(tmp_path / "a.mkv", panning(8, 6), 50, "-vf interlace=lowpass=0 -c:v ffv1")
     shown = grays(stored(path)).astype(int)
     assert np.abs(shown - panning(8, 6)[::2]).mean() < 6
 
 
 @SLOW
-def test_the_data_checks_name_unusual_footage(tmp_path: Path) -> None:
+def test_the_data_checks_report_unusual_footage(tmp_path: Path) -> None:
     (folder := tmp_path / "videos" / "a").mkdir(parents=True)
     write(folder / "plain.mp4", panning(9))
     write(folder / "fast.mp4", panning(9), 240)
@@ -335,7 +341,7 @@ def test_the_data_checks_name_unusual_footage(tmp_path: Path) -> None:
     assert [video["id"] for video in videos if video.get("hdr_transfer")] == ["a/wide"]
 
 
-# One reader
+# Consistency between readers
 
 
 @SLOW
@@ -355,7 +361,7 @@ def test_files_pipes_and_the_flow_command_read_the_same_frames(predictor: Predic
 
 
 @SLOW
-def test_the_flow_command_reads_all_frames_or_says_so(
+def test_the_flow_command_reads_all_frames_or_reports_why_not(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     path, output = write(tmp_path / "a.mp4", panning(300)[:, :32, :32]), tmp_path / "flow.h5"
@@ -368,7 +374,7 @@ def test_the_flow_command_reads_all_frames_or_says_so(
 
 
 @pytest.mark.usefixtures("forked_prober")
-def test_a_crash_of_the_decoder_is_an_error_of_one_video(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_decoder_crash_fails_only_one_video(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = write(tmp_path / "a.mp4", panning(2))
     monkeypatch.setattr(probing, "_probe_container", lambda *_: os.kill(os.getpid(), signal.SIGKILL))
     with pytest.raises(UserError, match=r"a\.mp4.*crashed"):

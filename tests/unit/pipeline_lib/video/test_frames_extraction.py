@@ -1,4 +1,4 @@
-"""The frames stage on real and on made videos."""
+"""Test frame extraction on real and generated videos."""
 
 import json
 import math
@@ -65,7 +65,7 @@ def _decode(jpegs: Any) -> np.ndarray:
     ],
 )
 def test_real_clips_against_pyav(media: Path, file: str, shape: tuple[int, int, int]) -> None:
-    """Every frame is there, in order, turned, scaled (never up) and of the colors that PyAV finds."""
+    """All frames are present, in order, rotated and downscaled as needed, with the same colors as in PyAV."""
     video = extract_video({"id": "v", "path": str(media / file)}, _spec(jpeg_quality=95))
     assert (len(video.frames), video.height, video.width) == shape
     with av.open(str(media / file)) as container:
@@ -82,12 +82,12 @@ def test_real_clips_against_pyav(media: Path, file: str, shape: tuple[int, int, 
     assert error.mean() < 2.5 and error.mean(axis=(1, 2, 3)).max() < 4
 
 
-def test_colors_are_those_of_the_source(tmp_path: Path) -> None:
-    """Limited-range BT.709 becomes the full-range BT.601 of a JPEG: pure colors stay pure."""
+def test_colors_match_the_source(tmp_path: Path) -> None:
+    """Limited-range BT.709 is converted to JPEG's full-range BT.601, so pure colors stay pure."""
     for name, rgb in {"red": (255, 0, 0), "lime": (0, 255, 0), "blue": (0, 0, 255), "white": (255, 255, 255)}.items():
         for matrix in ("bt709", "smpte170m"):
             path = tmp_path / f"{name}_{matrix}.mp4"
-            # swscale's name of SMPTE 170M's matrix is bt601.
+            # swscale calls the SMPTE 170M matrix bt601.
             conversion = (
                 f"scale=out_color_matrix={'bt709' if matrix == 'bt709' else 'bt601'}:out_range=tv,format=yuv420p"
             )
@@ -99,8 +99,8 @@ def test_colors_are_those_of_the_source(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("color_range", ["tv", "pc"])
-def test_either_range_becomes_full(tmp_path: Path, color_range: str) -> None:
-    """Every level of a lossless gray ramp, those below black and above white too, against the formula of BT.601."""
+def test_limited_and_full_range_both_become_full_range(tmp_path: Path, color_range: str) -> None:
+    """Compare a lossless gray ramp, including levels below black and above white, with the BT.601 formula."""
     levels = np.arange(256, dtype=np.uint8)
     raw = tmp_path / "ramp.yuv"
     luma = np.tile(levels, (16, 1))
@@ -188,7 +188,7 @@ def test_a_variable_rate_keeps_every_frame_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.media
-def test_bad_videos_are_rejected_with_a_reason_and_the_others_stay(media: Path, tmp_path: Path) -> None:
+def test_bad_videos_are_rejected_with_a_reason_and_the_rest_are_kept(media: Path, tmp_path: Path) -> None:
     train = media / "kinetics_sample/videos/train"
     files = [
         train / "-AirDrum_02_000000_000010.mp4",
@@ -249,7 +249,7 @@ def test_an_empty_shard_and_a_finished_one(tmp_path: Path, monkeypatch: pytest.M
 
 @pytest.mark.slow
 @pytest.mark.parametrize("waiting_bytes", [10**9, 1000])
-def test_videos_come_in_their_order_until_many_bytes_wait(
+def test_videos_are_yielded_in_order_until_the_buffer_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, waiting_bytes: int
 ) -> None:
     files = [_make(tmp_path / "0.mp4", "-c:v", "libx264", size="1280x720", seconds=12)]
@@ -262,7 +262,7 @@ def test_videos_come_in_their_order_until_many_bytes_wait(
 
 
 @pytest.mark.slow
-def test_killed_in_the_middle_it_goes_on_and_ends_with_the_same_bytes(tmp_path: Path) -> None:
+def test_a_killed_job_resumes_to_identical_bytes(tmp_path: Path) -> None:
     files = [_make(tmp_path / f"{i}.mp4", "-c:v", "libx264", size="640x360", seconds=3) for i in range(6)]
     shard_list = _list(tmp_path / "000.json", files)
     whole, output = tmp_path / "whole.h5", tmp_path / "killed" / "000.h5"
@@ -286,7 +286,7 @@ def test_killed_in_the_middle_it_goes_on_and_ends_with_the_same_bytes(tmp_path: 
 
 
 def _with_ffmpeg(folder: Path, script: str, variable: str) -> tuple[str, str]:
-    """The ffmpeg that is used if this script is on the PATH or named by the variable, and what is said about it."""
+    """Put this script on the PATH or in the variable, and return the selected ffmpeg and any message about it."""
     path = folder / "ffmpeg"
     path.write_text(f"#!/bin/sh\n{script}\n")
     path.chmod(0o755)
@@ -298,7 +298,7 @@ def _with_ffmpeg(folder: Path, script: str, variable: str) -> tuple[str, str]:
 
 
 @pytest.mark.slow
-def test_the_pinned_ffmpeg_decodes_unless_a_good_one_is_named(tmp_path: Path) -> None:
+def test_the_pinned_ffmpeg_is_used_unless_a_working_one_is_specified(tmp_path: Path) -> None:
     real = ffmpeg_executable()
     assert _with_ffmpeg(tmp_path, f'exec "{real}" "$@"', "PATH") == (real, "")
     assert _with_ffmpeg(tmp_path, f'exec "{real}" "$@"', "IMAGEIO_FFMPEG_EXE") == (str(tmp_path / "ffmpeg"), "")
@@ -306,7 +306,7 @@ def test_the_pinned_ffmpeg_decodes_unless_a_good_one_is_named(tmp_path: Path) ->
     faults = {
         version % "4.4.2-0ubuntu": "version 4.4.2-0ubuntu is older than 5.1",
         version % "5.1.6" + "echo 'Unrecognized option bsf' >&2; exit 1": "Unrecognized option bsf",
-        # It overlooks the matrix that the video names.
+        # This ffmpeg ignores the video's color matrix.
         version % "6.1"
         + f'for word; do shift; set -- "$@" "$(echo "$word" | sed s/=bt709:/=bt470bg:/)"; done; exec "{real}" "$@"': (
             "version 6.1 produces wrong colors"
@@ -321,7 +321,7 @@ def test_the_pinned_ffmpeg_decodes_unless_a_good_one_is_named(tmp_path: Path) ->
 
 @pytest.mark.parametrize("side", [16, 32, 63])
 def test_small_sizes_keep_the_luma_of_bt709(tmp_path: Path, side: int) -> None:
-    """Flat colors of a large image, against the two matrices: ITU-R BT.709 item 3 and BT.601 item 2.5."""
+    """Compare flat colors in a large image with both matrices: ITU-R BT.709 item 3 and BT.601 item 2.5."""
     red, blue = {"bt709": (0.2126, 0.0722), "bt601": (0.299, 0.114)}.values()
 
     def matrix(kr: float, kb: float) -> np.ndarray:
@@ -346,7 +346,7 @@ def test_small_sizes_keep_the_luma_of_bt709(tmp_path: Path, side: int) -> None:
         assert np.abs(u - (128 + 255 * wanted[1])).max() <= 1.5 and np.abs(v - (128 + 255 * wanted[2])).max() <= 1.5
 
 
-def test_a_disk_that_is_away_is_no_verdict_on_the_last_video(tmp_path: Path) -> None:
+def test_an_unavailable_disk_does_not_reject_the_last_video(tmp_path: Path) -> None:
     disk, output = tmp_path / "disk", tmp_path / "s.h5"
     disk.mkdir()
     videos = _list(tmp_path / "v.json", [disk / "a.mp4"])

@@ -1,4 +1,4 @@
-"""``max_seconds``: of a long video only its middle is used."""
+"""Test ``max_seconds``, which keeps only the middle of a long video."""
 
 import subprocess
 from pathlib import Path
@@ -19,7 +19,7 @@ FRAMES = FramesSpec(dataset="d", frame_format="f", frames=FrameFormat(short_side
 
 
 @pytest.mark.parametrize("probe", ["decode", "headers"])
-def test_of_a_long_video_the_middle_is_stored(tmp_path: Path, probe: str) -> None:
+def test_only_the_middle_of_a_long_video_is_stored(tmp_path: Path, probe: str) -> None:
     folder = tmp_path / "videos/run"
     folder.mkdir(parents=True)
     for name, seconds in (("long", 12), ("short", 3)):
@@ -41,13 +41,13 @@ def test_of_a_long_video_the_middle_is_stored(tmp_path: Path, probe: str) -> Non
     assert middle["run/short"] == whole["run/short"]
 
 
-def test_a_video_that_was_cut_before_is_as_long_as_its_file() -> None:
+def test_an_already_trimmed_video_keeps_its_file_duration() -> None:
     video = ListedVideo("a", ("run",), ("train",), ("a",), 902.0, 1798.0, trim=True, path="a.mp4")
     for seconds, expected in ((896.0, 896.0), (5400.0, 896.0)):
         assert _mean_seconds([video], {"a.mp4": Probe(seconds=seconds)}) == expected
 
 
-def test_it_is_refused_where_it_cannot_hold() -> None:
+def test_max_seconds_is_refused_where_it_cannot_be_applied() -> None:
     with pytest.raises(ValidationError, match="probe"):
         DatasetConfig(format="folder", probe="none", max_seconds=60)
     with pytest.raises(ValidationError, match="annotations"):

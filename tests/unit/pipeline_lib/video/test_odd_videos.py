@@ -1,4 +1,4 @@
-"""Intact videos of unusual kinds give every frame; hostile ones cost one row, and read no other file."""
+"""Test that unusual videos decode fully, and that malicious ones are rejected without reading other files."""
 
 import itertools
 import math
@@ -50,8 +50,8 @@ def _num_frames(path: Path, **changes: Any) -> int:
     return len(extract_video({"id": "v", "path": str(path)}, _spec(**changes)).frames)
 
 
-# Clocks as browsers (milliseconds), phones (90 kHz) and joined recordings have them: two frames lie closer together
-# than one tick of the nominal rate.
+# These time bases are typical of browsers (milliseconds), phones (90 kHz) and concatenated recordings. Two frames are
+# closer together than one frame period at the nominal rate.
 CLOCKS = {
     "browser.webm": (1000, "N*33+16*sin(N*1.7)+16", ["-c:v", "libvpx"]),
     "phone.mp4": (90000, "90000*(N/30+0.012*sin(N*2.3)+0.012)", ["-c:v", "libx264", "-bf", "0"]),
@@ -74,14 +74,14 @@ def test_a_variable_rate_gives_every_frame_once_at_the_native_rate(tmp_path: Pat
     assert _num_frames(path) == 60
 
 
-def test_a_recording_of_a_browser_has_the_rate_of_its_frames(tmp_path: Path) -> None:
-    """Its WebM names no rate, so that ffmpeg takes the ticks of its clock: 1,000 a second."""
+def test_a_browser_recording_gets_its_actual_frame_rate(tmp_path: Path) -> None:
+    """Its WebM file declares no frame rate, so ffmpeg falls back to the time base of 1,000 ticks per second."""
     path = tmp_path / "browser.webm"
     ticks, clock, codec = CLOCKS[path.name]
     times = ["-vf", f"settb=1/{ticks},setpts='{clock}'", "-fps_mode", "passthrough", "-enc_time_base", f"1/{ticks}"]
     _ffmpeg(*_source(), *times, *codec, "-pix_fmt", "yuv420p", str(path))
     content = path.read_bytes()
-    # The element DefaultDuration, four bytes long, becomes a void one.
+    # Replace the four-byte DefaultDuration element with a Void element.
     named = re.compile(rb"\x23\xe3\x83\x84.{4}", re.DOTALL)
     assert named.search(content)
     path.write_bytes(named.sub(b"\xec\x86" + bytes(6), content, count=1))
@@ -93,8 +93,8 @@ def test_a_recording_of_a_browser_has_the_rate_of_its_frames(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("codec", ["mpeg4", "mjpeg"])
-def test_an_avi_with_empty_chunks_is_whole_and_a_cut_one_is_not(tmp_path: Path, codec: str) -> None:
-    """25 frames a second stored as 30, as in JHMDB: one chunk in six is empty."""
+def test_an_avi_with_empty_chunks_is_complete_and_a_truncated_one_is_not(tmp_path: Path, codec: str) -> None:
+    """As in JHMDB, 25 fps is stored as 30 fps, so one chunk in six is empty."""
     path = tmp_path / "a.avi"
     times = "settb=1/30,setpts=floor(N*6/5)"
     _ffmpeg(
@@ -111,8 +111,8 @@ def test_an_avi_with_empty_chunks_is_whole_and_a_cut_one_is_not(tmp_path: Path, 
     assert probe_file(path, decode=True).problem.startswith("truncated: ")
 
 
-def test_a_size_that_changes_on_the_way_gives_the_count_of_the_fixed_rate(tmp_path: Path) -> None:
-    """Many changes, none of them at a multiple of the rate: the count follows the clock, as if the size were one."""
+def test_resolution_changes_do_not_affect_the_resampled_frame_count(tmp_path: Path) -> None:
+    """The size changes many times between output frames, but the frame count depends only on the timestamps."""
     sizes = ["96x64", "64x48", "96x64", "48x96", "64x48", "32x32"]
     parts = []
     for index, size in enumerate(sizes):
@@ -132,7 +132,7 @@ def test_a_size_that_changes_on_the_way_gives_the_count_of_the_fixed_rate(tmp_pa
         assert shapes == {(video.height, video.width)} == {(64, 96)}
 
 
-def test_a_gap_of_hours_in_the_clock_is_one_row(tmp_path: Path) -> None:
+def test_a_timestamp_gap_of_hours_rejects_only_that_video(tmp_path: Path) -> None:
     path = tmp_path / "gap.mp4"
     clock = "setpts='PTS+if(gte(N,25),21600,0)/TB'"
     _ffmpeg(*_source(rate=25), "-vf", clock, "-fps_mode", "passthrough", "-c:v", "libx264", str(path))
@@ -141,20 +141,20 @@ def test_a_gap_of_hours_in_the_clock_is_one_row(tmp_path: Path) -> None:
     with pytest.raises(DecodingError, match=r"clock gap: .*25.*21600"):
         extract_video({"id": "v", "path": str(path)}, _spec(fps=25.0))
     assert time.monotonic() - began < 10
-    # At the native rate nothing is filled.
+    # At the native frame rate, gaps are not filled.
     assert _num_frames(path) == 50
 
 
 @pytest.mark.parametrize(("name", "codec"), [("a.avi", "mpeg4"), ("a.mpg", "mpeg2video"), ("a.m2v", "mpeg2video")])
-def test_packets_without_a_time_are_no_gap_of_the_clock(tmp_path: Path, name: str, codec: str) -> None:
-    """XviD and MPEG-2 with B-frames: the frames between which those lie have a time of decoding alone."""
+def test_packets_without_timestamps_are_not_a_gap(tmp_path: Path, name: str, codec: str) -> None:
+    """In XviD and MPEG-2 with B-frames, the reference frames have only a decoding timestamp."""
     path = tmp_path / name
     _ffmpeg(*_source(rate=25), "-c:v", codec, "-bf", "2", str(path))
     assert abs(_num_frames(path, fps=25.0) - 50) <= 1
 
 
 def _playlists(folder: Path) -> dict[str, Path]:
-    """Files called .mp4 that name other files, among them one that repeats a video 500 times."""
+    """Write playlists with an .mp4 extension, including one that repeats a video 500 times."""
     private = folder / "private"
     private.mkdir()
     _ffmpeg(*_source(seconds=1, size="64x64"), "-c:v", "libx264", "-pix_fmt", "yuv420p", str(private / "secret.ts"))
@@ -181,7 +181,7 @@ def _playlists(folder: Path) -> dict[str, Path]:
     return paths
 
 
-def test_a_playlist_called_mp4_opens_no_other_file(tmp_path: Path) -> None:
+def test_a_playlist_disguised_as_mp4_opens_no_other_file(tmp_path: Path) -> None:
     for name, path in _playlists(tmp_path).items():
         began = time.monotonic()
         assert probe_file(path, decode=True).problem.startswith("not a video"), name
@@ -191,15 +191,15 @@ def test_a_playlist_called_mp4_opens_no_other_file(tmp_path: Path) -> None:
         assert time.monotonic() - began < 10, name
 
 
-def test_every_reader_of_files_names_protocols_and_formats(repository: Path) -> None:
-    """A call of ffmpeg or PyAV that opens a file by its name must say what it accepts."""
+def test_every_file_reader_restricts_protocols_and_formats(repository: Path) -> None:
+    """Every ffmpeg or PyAV call that opens a file by name must pass a whitelist."""
     for path in [*repository.glob("pipeline_lib/**/*.py"), *repository.glob("flowdistill/**/*.py")]:
         for line in path.read_text(encoding="utf-8").splitlines():
             if "av.open(" in line and '"w"' not in line and "``" not in line:
                 assert "options=" in line, f"{path.name}: {line.strip()}"
         text = path.read_text(encoding="utf-8")
         if '"-i"' in text:
-            # A pipe's format is named; nothing is guessed from its content.
+            # A pipe's format is explicit, so it is never guessed from the content.
             assert "-format_whitelist" in text or '"-f", "rawvideo"' in text, path.name
     command = decoder.decoding_command(Path("a.mp4"), DecodingOptions(64))
     before = command[: command.index("-i")]
@@ -225,7 +225,7 @@ def test_frames_memory_and_time_of_one_video_are_bounded(tmp_path: Path, monkeyp
         with pytest.raises(DecodingError, match="too large: 96×64"):
             extract_video(video, _spec())
     with monkeypatch.context() as change:
-        # Not enough memory to start.
+        # This is too little memory for the decoder to start.
         change.setattr(decoder, "DECODER_BYTES", 1 << 20)
         change.setattr(decoder, "_MEMORY_BYTES_PER_THREAD", 0)
         with pytest.raises(DecodingError):
@@ -245,18 +245,18 @@ def test_frames_memory_and_time_of_one_video_are_bounded(tmp_path: Path, monkeyp
     assert time.monotonic() - began < 5
 
 
-def test_a_machine_that_stood_still_costs_no_video(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_suspended_machine_does_not_reject_a_video(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "a.mp4"
     _ffmpeg("-f", "lavfi", "-i", "testsrc2=size=96x64:rate=25:duration=1", str(path))
     looks = itertools.count()
-    # Stopped for two hours in the middle, as by Ctrl-Z.
+    # Simulate a two-hour suspension, as with Ctrl-Z.
     clock = SimpleNamespace(monotonic=lambda: time.monotonic() + 7200 * (next(looks) > 20))
     monkeypatch.setattr(decoder, "time", clock)
     assert len(extract_video({"id": "v", "path": str(path)}, _spec()).frames) == 25
     assert next(looks) > 20
 
 
-def test_a_killed_decoder_is_no_verdict_on_the_video(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_killed_decoder_does_not_reject_the_video(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     script = tmp_path / "ffmpeg"
     script.write_text("#!/bin/sh\nkill -KILL $$\n")
     script.chmod(0o755)
@@ -266,7 +266,7 @@ def test_a_killed_decoder_is_no_verdict_on_the_video(tmp_path: Path, monkeypatch
             list(raw)
 
 
-def test_other_bytes_than_the_manifest_found_are_rejected(tmp_path: Path) -> None:
+def test_a_file_that_changed_since_the_manifest_is_rejected(tmp_path: Path) -> None:
     files = [tmp_path / f"{name}.mp4" for name in ("same", "swapped", "sampled")]
     for file in files:
         _ffmpeg(*_source(seconds=0.5), "-c:v", "libx264", "-pix_fmt", "yuv420p", str(file))
@@ -282,7 +282,7 @@ def test_other_bytes_than_the_manifest_found_are_rejected(tmp_path: Path) -> Non
     assert shard.rejected["swapped"].startswith("changed: ")
 
 
-def test_a_movie_is_not_read_whole_for_each_of_its_parts(tmp_path: Path) -> None:
+def test_a_movie_is_not_read_in_full_for_each_segment(tmp_path: Path) -> None:
     movie = tmp_path / "movie.mp4"
     _ffmpeg(*_source(seconds=3), "-c:v", "libx264", "-pix_fmt", "yuv420p", str(movie))
     (tmp_path / "list.csv").write_text("path,label,start,end\nmovie.mp4,a,0,1\nmovie.mp4,b,1.5,2.5\n")
@@ -291,7 +291,7 @@ def test_a_movie_is_not_read_whole_for_each_of_its_parts(tmp_path: Path) -> None
     build_manifest(ManifestSpec(name="d", dataset=dataset), tmp_path / "manifest", 1)
     for video in read_shard_list(tmp_path / "manifest/shards/000.json"):
         assert video["digest"] == file_digest(movie) and video["sampled_digest"].startswith("sampled-")
-        # The digest of the whole file is not looked at.
+        # The digest of the whole file is not checked.
         assert len(extract_video(video | {"digest": "0"}, _spec()).frames) == 30
         with pytest.raises(DecodingError, match="changed: "):
             extract_video(video | {"sampled_digest": "sampled-0"}, _spec())
@@ -308,9 +308,7 @@ def test_images_that_changed_since_the_manifest_are_rejected(tmp_path: Path) -> 
         extract_video(video, _spec())
 
 
-def test_a_file_that_is_written_while_it_is_decoded_is_rejected(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_file_that_is_modified_during_decoding_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "a.mp4"
     _ffmpeg(*_source(seconds=0.5), "-c:v", "libx264", "-pix_fmt", "yuv420p", str(path))
     encode = frames_stage._encode
@@ -325,10 +323,12 @@ def test_a_file_that_is_written_while_it_is_decoded_is_rejected(
         extract_video({"id": "v", "path": str(path)}, _spec())
 
 
-def test_a_video_is_not_missing_because_something_else_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_missing_files_are_not_reported_as_a_missing_video(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path = tmp_path / "a.mp4"
     _ffmpeg(*_source(seconds=0.5), "-c:v", "libx264", "-pix_fmt", "yuv420p", str(path))
-    # A job's folder for temporary files may be taken away while it runs.
+    # A job's temporary folder may be deleted while it runs.
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "gone"))
     assert len(extract_video({"id": "v", "path": str(path)}, _spec()).frames) == 15
     monkeypatch.setattr(decoder, "decoding_command", lambda *_: [str(tmp_path / "ffmpeg")])
@@ -339,7 +339,7 @@ def test_a_video_is_not_missing_because_something_else_is(tmp_path: Path, monkey
         extract_video({"id": "v", "path": str(path)}, _spec())
 
 
-def test_a_disk_that_fails_for_a_while_costs_no_video(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_temporary_disk_failure_does_not_reject_a_video(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "a.mp4"
     _ffmpeg(*_source(seconds=0.5), "-c:v", "libx264", "-pix_fmt", "yuv420p", str(path))
     command, calls = decoder.decoding_command, []
@@ -356,7 +356,7 @@ def test_a_disk_that_fails_for_a_while_costs_no_video(tmp_path: Path, monkeypatc
     assert len(calls) == 4
 
 
-def test_a_pipe_and_a_file_without_rights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_pipe_and_an_unreadable_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     os.mkfifo(tmp_path / "pipe.mp4")
     with pytest.raises(DecodingError, match=r"not a video: .*pipe"):
         extract_video({"id": "v", "path": str(tmp_path / "pipe.mp4")}, _spec())
@@ -374,8 +374,10 @@ def test_a_pipe_and_a_file_without_rights(tmp_path: Path, monkeypatch: pytest.Mo
 @pytest.mark.slow
 @pytest.mark.parametrize("container", ["mkv", "mp4"])
 @pytest.mark.parametrize("order", [("small", "movie"), ("movie", "small")])
-def test_of_two_images_the_one_that_players_take(tmp_path: Path, container: str, order: tuple[str, str]) -> None:
-    """The default stream, then the larger one; a stream of one frame is no movie, whatever its flags."""
+def test_the_video_stream_is_chosen_as_players_choose_it(
+    tmp_path: Path, container: str, order: tuple[str, str]
+) -> None:
+    """Prefer the default stream, then the larger one. A single-frame stream is never chosen, whatever its flags."""
     _ffmpeg(*_source(seconds=1, size="48x32"), "-c:v", "libx264", "-pix_fmt", "yuv420p", str(tmp_path / "small.mp4"))
     _ffmpeg(*_source(seconds=1, size="96x64"), "-c:v", "libx264", "-pix_fmt", "yuv420p", str(tmp_path / "movie.mp4"))
     _ffmpeg(*_source(seconds=1, size="640x480"), "-frames:v", "1", "-c:v", "libx264", str(tmp_path / "cover.mp4"))
@@ -401,7 +403,7 @@ def test_of_two_images_the_one_that_players_take(tmp_path: Path, container: str,
         assert size(path) == (30, 64, 96)
 
 
-def test_colors_do_not_depend_on_which_image_is_the_movie(tmp_path: Path) -> None:
+def test_colors_do_not_depend_on_the_position_of_the_video_stream(tmp_path: Path) -> None:
     path = tmp_path / "two.mkv"
     red = ["-f", "lavfi", "-i", "color=red:size=32x32:rate=25:duration=0.4"]
     blue = ["-f", "lavfi", "-i", "color=blue:size=64x64:rate=25:duration=0.4"]
@@ -413,7 +415,7 @@ def test_colors_do_not_depend_on_which_image_is_the_movie(tmp_path: Path) -> Non
 
 
 def _fault_of(video: Video, folder: Path) -> str:
-    """What probe or frames say of a video of the corpus that is not right; empty if all is."""
+    """Describe what probing or extraction gets wrong about a corpus video, or return an empty string."""
     path, size = video.make(folder), video.shown or video.size
     probe = probe_file(path, decode=True)
     row = {"id": "v", "path": str(path), "stream": probe.stream, "digest": probe.content_digest}
@@ -437,7 +439,7 @@ def _fault_of(video: Video, folder: Path) -> str:
             return f"frame {number} has the gray {middle:.1f}, not {level(video.first + number)}"
         if video.tolerance is None:
             continue
-        # The middles of the quarters' outer halves, away from every edge.
+        # Sample the outer half of each quadrant, away from all edges.
         rows, columns = (height // 8, height - 1 - height // 8), (width // 8, width - 1 - width // 8)
         for corner, (y, x) in enumerate((y, x) for y in rows for x in columns):
             off = np.abs(image[y, x] - video.expected_color(corner)).max()
@@ -448,7 +450,7 @@ def _fault_of(video: Video, folder: Path) -> str:
 
 @pytest.mark.slow
 def test_every_kind_of_video_gives_its_frames_size_rate_and_colors(tmp_path: Path) -> None:
-    """The right values are those of the movie that was encoded, in closed form, and not another reader's."""
+    """The expected values come from the generated movie in closed form, not from another decoder."""
     videos = corpus()
     assert len(videos) >= 150 and len({video.name for video in videos}) == len(videos)
     folders = [tmp_path / str(number) for number in range(len(videos))]

@@ -1,4 +1,4 @@
-"""Single files: what is found, and processes that hang or crash."""
+"""Test the probing of single files, including decoders that hang or crash."""
 
 import gc
 import json
@@ -36,7 +36,7 @@ def test_a_container_without_frame_count(media: Path) -> None:
 
 
 @pytest.mark.parametrize("ending", ["mp4", "mkv", "webm", "avi"])
-def test_whole_files_and_files_cut_short(tmp_path: Path, ending: str) -> None:
+def test_complete_and_truncated_files(tmp_path: Path, ending: str) -> None:
     codec = ["-c:v", "libvpx", "-b:v", "400k"] if ending == "webm" else ["-c:v", "mpeg4", "-q:v", "3"]
     # An MP4 with its index in front still opens when its end is missing.
     path = _make(tmp_path / f"a.{ending}", *codec, "-g", "5", "-movflags", "+faststart", seconds=4)
@@ -52,17 +52,17 @@ def test_whole_files_and_files_cut_short(tmp_path: Path, ending: str) -> None:
 
 
 @pytest.mark.parametrize("ending", ["mp4", "mkv", "flv"])
-def test_a_video_of_a_variable_rate_is_as_long_as_its_clock_says(tmp_path: Path, ending: str) -> None:
-    # 25 frames in the first second, and then one a second.
+def test_the_duration_of_a_variable_rate_video_comes_from_its_timestamps(tmp_path: Path, ending: str) -> None:
+    # There are 25 frames in the first second, and then one per second.
     rare = ["-vf", "select='lt(t,1)+not(mod(n,25))'", "-fps_mode", "vfr", "-c:v", "libx264"]
     probe = probe_file(_make(tmp_path / f"a.{ending}", *rare, seconds=12), decode=True)
     assert probe.num_frames == 36 and probe.seconds == pytest.approx(11.1, abs=0.3)
 
 
-def test_an_intended_cut_by_an_edit_list_is_no_truncation(tmp_path: Path) -> None:
+def test_trimming_by_an_edit_list_is_not_truncation(tmp_path: Path) -> None:
     source = _make(tmp_path / "a.mp4", "-c:v", "mpeg4", "-g", "50", seconds=4)
     cut = tmp_path / "b.mp4"
-    # Copied from between two key frames: the file holds frames that its edit list leaves out.
+    # A stream copy that starts between keyframes contains frames that its edit list hides.
     command = [ffmpeg_executable(), "-v", "error", "-ss", "1.0", "-i", str(source), "-t", "2", "-c", "copy", str(cut)]
     subprocess.run(command, check=True)
     probe = probe_file(cut, decode=True)
@@ -81,7 +81,7 @@ def test_an_intended_cut_by_an_edit_list_is_no_truncation(tmp_path: Path) -> Non
         (bytes(range(256)) * 40, "not a video: "),
     ],
 )
-def test_files_that_are_no_videos(tmp_path: Path, content: bytes, problem: str) -> None:
+def test_files_that_are_not_videos(tmp_path: Path, content: bytes, problem: str) -> None:
     path = tmp_path / "-a:b.mp4"
     path.write_bytes(content)
     for decode in (True, False):
@@ -92,7 +92,7 @@ def test_files_that_are_no_videos(tmp_path: Path, content: bytes, problem: str) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [1, 4])
-def test_hanging_and_crashing_decoders_cost_one_file_each(num_workers: int) -> None:
+def test_a_hanging_or_crashing_decoder_rejects_only_its_file(num_workers: int) -> None:
     paths = [
         "a",
         "hang1",
@@ -117,17 +117,17 @@ def test_hanging_and_crashing_decoders_cost_one_file_each(num_workers: int) -> N
 
 
 @pytest.mark.slow
-def test_a_video_may_take_longer_than_it_lasts() -> None:
+def test_probing_may_take_longer_than_the_timeout_while_it_progresses() -> None:
     assert list(probe_each(["long clip"], 1, True, 4.0, hostile_probe)) == [("long clip", Probe(num_frames=9))]
 
 
 @pytest.mark.parametrize("what", ["stall", "pause"])
-def test_a_file_server_that_stalls_or_a_stopped_machine_costs_no_video(tmp_path: Path, what: str) -> None:
+def test_a_stalled_file_server_or_suspended_machine_does_not_reject_a_video(tmp_path: Path, what: str) -> None:
     ((_, probe),) = probe_each([str(tmp_path / what)], 1, True, 2.0, hostile_probe)
     assert probe == Probe(num_frames=5)
 
 
-def test_probing_processes_find_what_the_function_finds(tmp_path: Path) -> None:
+def test_worker_processes_give_the_same_probes_as_a_direct_call(tmp_path: Path) -> None:
     good, bad = _make(tmp_path / "good.mp4", "-c:v", "mpeg4"), tmp_path / "bad.mp4"
     bad.write_bytes(b"nothing")
     names = [str(good), str(bad), str(tmp_path / "absent.mp4")]

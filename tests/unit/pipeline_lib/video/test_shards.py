@@ -1,4 +1,4 @@
-"""Packed shards: what goes in comes out, whatever the order and wherever a kill fell."""
+"""Test that shards round-trip their contents, regardless of write order and interruptions."""
 
 import pickle
 import tempfile
@@ -31,7 +31,7 @@ def _write(
         part.finish({"made": "here"}, [*sorted(videos), *sorted(rejected or {})])
 
 
-def test_the_order_of_arrival_changes_no_byte(tmp_path: Path) -> None:
+def test_write_order_does_not_change_the_bytes(tmp_path: Path) -> None:
     videos = {"a": [b"first", b"second"], "b": [b"third"]}
     _write(tmp_path / "in_order.h5", videos, ["a", "b"])
     _write(tmp_path / "reordered.h5", videos, ["b", "a"])
@@ -69,7 +69,7 @@ def test_round_trip_and_equal_bytes_in_any_order(videos: dict[str, list[bytes]],
 @pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(st.data())
-def test_a_part_cut_anywhere_goes_on_and_ends_with_the_same_bytes(data: st.DataObject) -> None:
+def test_a_partial_shard_truncated_anywhere_resumes_to_identical_bytes(data: st.DataObject) -> None:
     videos = {f"v{i}": [bytes([i]) * (5 + j) for j in range(3)] for i in range(4)}
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
@@ -79,7 +79,7 @@ def test_a_part_cut_anywhere_goes_on_and_ends_with_the_same_bytes(data: st.DataO
             part.reject("w", "bad")
             for id in ("v2", "v0", "v3"):
                 part.append(id, videos[id], 10, 20, 25.0)
-        # A kill leaves any prefix of the journal, and a blob at least as long as the journal's last line says.
+        # A kill can leave any prefix of the journal, and a blob at least as long as its last entry requires.
         journal = folder / ".cut.h5.part" / "journal"
         content = journal.read_bytes()
         journal.write_bytes(content[: data.draw(st.integers(0, len(content)))])
@@ -97,7 +97,7 @@ def test_a_part_cut_anywhere_goes_on_and_ends_with_the_same_bytes(data: st.DataO
         assert Shard(final).rejected == {"w": "bad"}
 
 
-def test_a_part_of_another_origin_is_not_resumed(tmp_path: Path) -> None:
+def test_a_partial_shard_from_a_different_origin_is_not_resumed(tmp_path: Path) -> None:
     with ShardPart(tmp_path / "a.h5", "one") as part:
         part.append("v", [b"x"], 1, 1, 25.0)
     with ShardPart(tmp_path / "a.h5", "one") as part:
@@ -106,7 +106,7 @@ def test_a_part_of_another_origin_is_not_resumed(tmp_path: Path) -> None:
         assert part.done == set()
 
 
-def test_nothing_has_the_final_name_before_the_end(tmp_path: Path) -> None:
+def test_the_final_path_does_not_exist_until_the_shard_is_complete(tmp_path: Path) -> None:
     final = tmp_path / "a.h5"
     with ShardPart(final, "one") as part:
         part.append("v", [b"x"], 1, 1, 25.0)
@@ -115,8 +115,8 @@ def test_nothing_has_the_final_name_before_the_end(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["a.h5"]
 
 
-def test_frames_in_their_order_are_written_once(tmp_path: Path) -> None:
-    """The part's own file becomes the shard; only another order needs a copy."""
+def test_frames_that_arrive_in_order_are_written_once(tmp_path: Path) -> None:
+    """The partial file is renamed to become the shard. Only out-of-order frames need a copy."""
     contents = []
     for name, order in (("in_order", "vw"), ("other", "wv")):
         final = tmp_path / f"{name}.h5"
@@ -131,7 +131,7 @@ def test_frames_in_their_order_are_written_once(tmp_path: Path) -> None:
     assert contents[0] == contents[1]
 
 
-def test_a_shard_is_closed_when_it_gets_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_shard_is_closed_before_it_is_renamed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def check(temporary: Path, final: Path) -> None:
         assert temporary not in [path.readlink() for path in Path("/proc/self/fd").iterdir() if path.is_symlink()]
         temporary.replace(final)
@@ -158,7 +158,7 @@ def test_a_kill_while_the_tables_are_written_loses_no_video(tmp_path: Path, monk
     assert final.read_bytes() == (tmp_path / "whole.h5").read_bytes()
 
 
-def test_reading_outside_a_video_and_reading_what_is_no_shard(tmp_path: Path) -> None:
+def test_out_of_range_reads_and_invalid_shards_are_refused(tmp_path: Path) -> None:
     _write(tmp_path / "a.h5", {"v": [b"x", b"y"]}, ["v"])
     shard = Shard(tmp_path / "a.h5")
     for start, stop in ((0, 3), (-1, 1), (1, 1)):
@@ -170,7 +170,7 @@ def test_reading_outside_a_video_and_reading_what_is_no_shard(tmp_path: Path) ->
             Shard(tmp_path / name).videos  # noqa: B018
 
 
-def test_a_shard_crosses_to_another_process_without_its_handle(tmp_path: Path) -> None:
+def test_a_shard_is_pickled_without_its_file_handle(tmp_path: Path) -> None:
     _write(tmp_path / "a.h5", {"v": [b"x", b"yy"]}, ["v"])
     shard = Shard(tmp_path / "a.h5")
     assert bytes(shard.read(0, 1, 2)[0]) == b"yy"
@@ -178,14 +178,14 @@ def test_a_shard_crosses_to_another_process_without_its_handle(tmp_path: Path) -
     assert bytes(again.read(0, 1, 2)[0]) == b"yy"
 
 
-def test_the_file_holds_no_time(tmp_path: Path) -> None:
+def test_a_shard_contains_no_timestamps(tmp_path: Path) -> None:
     _write(tmp_path / "a.h5", {"v": [b"x"]}, ["v"])
     time.sleep(1.1)
     _write(tmp_path / "b.h5", {"v": [b"x"]}, ["v"])
     assert (tmp_path / "a.h5").read_bytes() == (tmp_path / "b.h5").read_bytes()
 
 
-def test_too_many_rejects_fail_the_shard_and_are_tried_again(tmp_path: Path) -> None:
+def test_too_many_rejected_videos_fail_the_shard_and_are_retried(tmp_path: Path) -> None:
     final = tmp_path / "a.h5"
     with ShardPart(final, "one") as part:
         part.append("v", [b"x"], 1, 1, 25.0)
