@@ -1,4 +1,4 @@
-"""Act as a user at a desktop does, on any platform: press Ctrl-C, keep a table open in Excel, and run `review`."""
+"""Imitate a desktop user on any platform: press Ctrl-C, keep a table open in Excel, and run `review`."""
 
 import ctypes
 import os
@@ -34,7 +34,7 @@ assert kernel32.GenerateConsoleCtrlEvent(0, 0)
 
 @contextmanager
 def in_terminal(command: Sequence[str | Path], folder: Path) -> Iterator[subprocess.Popen[str]]:
-    """Start a command as if it had a terminal of its own, with all of its output in ``stdout``."""
+    """Start a command as if it had its own terminal, with all of its output in ``stdout``."""
     options: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     # Tests that run in the background ignore Ctrl-C, and the command would inherit that.
     if IS_WINDOWS:
@@ -89,7 +89,7 @@ def wait_until(condition: Callable[[], object], seconds: float = 600) -> None:
 
 def has_exited(process: psutil.Process) -> bool:
     try:
-        # In a container, nobody may be there to reap an orphan.
+        # A container may have no init process to reap an orphan.
         return not process.is_running() or process.status() == psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
         return True

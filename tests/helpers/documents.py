@@ -1,4 +1,4 @@
-"""The documents' code blocks: what each holds, the commands in it, and the mark of those that no test runs."""
+"""Parse the code blocks of the documentation, the commands in them, and their "not run" markers."""
 
 import re
 import shlex
@@ -13,20 +13,20 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 DOCUMENTS = [*sorted((REPOSITORY / "docs").glob("*.md")), REPOSITORY / "README.md"]
 RUN = ("sh", "python", "yaml")
 MARK = re.compile(r"^\s*<!-- not run: (\S.*) -->$")
-# Programs that a shell block may call besides the project's own; they cost nothing and change nothing elsewhere.
+# Shell blocks may call these programs in addition to the project's own. They are cheap and have only local effects.
 PROGRAMS = ("grep", "ls", "cat", "cp", "mkdir", "echo", "head", "ffmpeg", "cd")
 
 
 @dataclass(frozen=True)
 class Block:
-    """One fenced block.
+    """One fenced code block.
 
     Attributes:
-        path: the document.
-        line: where the block begins, counted from 1.
-        language: the word after the fence, perhaps empty.
-        text: what stands inside.
-        reason: why no test runs it; None if one does.
+        path: The document.
+        line: The line on which the block begins, counted from 1.
+        language: The language tag after the fence, which may be empty.
+        text: The content of the block.
+        reason: Why the tests do not run the block, or None if they do.
     """
 
     path: Path
@@ -40,7 +40,7 @@ class Block:
 
 
 def blocks(path: Path) -> list[Block]:
-    """The fenced blocks of a document, in order."""
+    """Return the fenced code blocks of a document, in order."""
     lines = path.read_text(encoding="utf-8").splitlines()
     fenced = []
     begin: int | None = None
@@ -59,10 +59,10 @@ def blocks(path: Path) -> list[Block]:
 
 
 def commands(text: str) -> Iterator[list[str]]:
-    """The words of each simple command of a shell block, redirections included, comments left out.
+    """Split a shell block into the words of each simple command, with redirections but without comments.
 
     Raises:
-        ValueError: a quotation has no end.
+        ValueError: If a quote is not closed.
     """
     pending = ""
     for line in text.replace("\\\n", " ").splitlines():
@@ -86,10 +86,10 @@ def commands(text: str) -> Iterator[list[str]]:
 
 
 def settings(path: Path) -> dict[str, Any]:
-    """What a document's YAML blocks configure together, as the overlay ``my.yaml`` of a reader who copied them all.
+    """Merge the YAML blocks of a document, as a reader who copies them all into ``my.yaml`` would.
 
-    docs/configuration.md comes first, because other documents take its datasets for known. Its output root counts
-    there alone.
+    The blocks of docs/configuration.md come first, because other documents assume its datasets. Its output root applies
+    only to that document.
     """
     merged: dict[str, Any] = {}
     for document in dict.fromkeys((REPOSITORY / "docs" / "configuration.md", path)):
@@ -103,7 +103,7 @@ def settings(path: Path) -> dict[str, Any]:
 
 
 def merge(into: dict[str, Any], overlay: dict[str, Any]) -> None:
-    """Lay one configuration over another, key by key, as Snakemake does."""
+    """Merge ``overlay`` into a configuration recursively, as Snakemake does."""
     for key, value in overlay.items():
         if isinstance(value, dict) and isinstance(into.get(key), dict):
             merge(into[key], value)
@@ -112,6 +112,6 @@ def merge(into: dict[str, Any], overlay: dict[str, Any]) -> None:
 
 
 def rule_names() -> set[str]:
-    """The rules of the project's files."""
+    """Return the names of all Snakemake rules in the project."""
     text = "".join(path.read_text(encoding="utf-8") for path in (REPOSITORY / "rules").glob("*.smk"))
     return set(re.findall(r"^ *(?:rule|checkpoint|use rule \w+ as) (\w+)", text, re.MULTILINE))

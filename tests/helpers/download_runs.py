@@ -1,4 +1,4 @@
-"""Runs of the download stage against a server on loopback, for its tests."""
+"""Run the download stage against a local HTTP server."""
 
 import random
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""A machine with GPUs, as far as the driver's program says; torch sees none, so that the CPU computes."""
+"""Fake the GPU list of ``nvidia-smi``. torch still sees no GPU, so all computation runs on the CPU."""
 
 import os
 from pathlib import Path
@@ -7,9 +7,9 @@ import pytest
 
 
 def pretend_gpus(folder: Path, patch: pytest.MonkeyPatch, *names: str) -> None:
-    """Let ``nvidia-smi`` print these GPUs, ``INDEX, UUID``.
+    """Make ``nvidia-smi`` print these GPUs, each given as ``INDEX, UUID``.
 
-    The number of this process is added to each UUID, because the whole machine shares the GPUs.
+    The process ID is appended to each UUID, because GPU reservations are shared by the whole machine.
     """
     program = folder / "bin" / "nvidia-smi"
     program.parent.mkdir(exist_ok=True)

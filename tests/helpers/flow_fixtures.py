@@ -13,12 +13,12 @@ from pipeline_lib.video.shards import ShardPart
 
 
 def read_flo(path: Path) -> np.ndarray:
-    """The true flow of a pair, float32 (2, H, W), from Middlebury's .flo file."""
+    """Read ground-truth flow, float32 (2, H, W), from a Middlebury .flo file."""
     return np.ascontiguousarray(cv2.readOpticalFlow(str(path)).transpose(2, 0, 1))
 
 
 def read_clip(path: Path, short_side: int, start: int, count: int) -> np.ndarray:
-    """Frames of a real clip, BGR uint8 (count, H, W, 3), scaled so that the short side has ``short_side`` px."""
+    """Read frames of a real clip as BGR uint8 (count, H, W, 3), resized to a short side of ``short_side`` pixels."""
     capture = cv2.VideoCapture(str(path))
     frames = []
     while len(frames) < start + count:
@@ -33,7 +33,7 @@ def read_clip(path: Path, short_side: int, start: int, count: int) -> np.ndarray
 
 
 def textured(height: int, width: int, seed: int = 0) -> np.ndarray:
-    """A smooth random texture, uint8 (H, W)."""
+    """Generate a smooth random texture, uint8 (H, W)."""
     noise = np.random.default_rng(seed).random((height, width)).astype(np.float32)
     smooth = cv2.GaussianBlur(noise, (0, 0), 3)
     smooth = (smooth - smooth.min()) / (smooth.max() - smooth.min())
@@ -41,7 +41,7 @@ def textured(height: int, width: int, seed: int = 0) -> np.ndarray:
 
 
 def moving_frames(num_frames: int, height: int, width: int, step: tuple[int, int], seed: int = 0) -> np.ndarray:
-    """A texture that moves by ``step`` = (dx, dy) whole pixels a frame, cut from a larger one: uint8 (T, H, W)."""
+    """Crop uint8 (T, H, W) frames from a larger texture, so that it moves by ``step`` = (dx, dy) pixels per frame."""
     margin = num_frames * max(abs(step[0]), abs(step[1])) + 1
     large = textured(height + 2 * margin, width + 2 * margin, seed)
     cuts = []
@@ -52,7 +52,7 @@ def moving_frames(num_frames: int, height: int, width: int, step: tuple[int, int
 
 
 def write_frames_shard(path: Path, videos: dict[str, Sequence[np.ndarray]], digest: str = "frames-digest") -> Path:
-    """A frames shard of gray or RGB frames, as the frames stage writes it."""
+    """Write a shard of gray or RGB frames, in the format of the frames stage."""
     with ShardPart(path, digest) as part:
         for id, frames in videos.items():
             jpegs = []
@@ -65,5 +65,5 @@ def write_frames_shard(path: Path, videos: dict[str, Sequence[np.ndarray]], dige
 
 
 def make_spec(device: str = "cpu", **kind: object) -> MotionSpec:
-    """A motion spec as a rule passes it."""
+    """Build a motion spec like the one that a rule passes to the stage."""
     return MotionSpec(dataset="set", frame_format="short64", motion="kind", motion_kind=Motion(**kind), device=device)

@@ -1,9 +1,11 @@
-"""Python programs without their start: one process has the imports done, and forks for each program.
+"""Run Python programs without their import time, by forking them from a server with preloaded imports.
 
-Snakemake and torch take seconds to import, and a run has many jobs. ``python()`` is the path of a program that stands
-for ``python``: same folder, variables, standard input and outputs, and exit status. Where the project's library is
-another than this clone's (an edited copy), the program reads its own. It has a group of processes of its own, so a
-signal does not reach it through the caller, whose name is the program's number: ``small_project.program`` finds it.
+Snakemake and torch take seconds to import, and a run has many jobs. ``python()`` returns the path of a drop-in
+replacement for ``python``, which preserves the working directory, environment, standard streams and exit status. If the
+project's library differs from this clone's (an edited copy), the program imports the edited version.
+
+The program runs in its own process group, so signals to the caller do not reach it. The caller sets its own process
+name to the program's PID, which is how ``small_project.program`` finds the program.
 """
 
 import contextlib
@@ -22,19 +24,19 @@ IMPORTS = (
     *("pipeline_lib.video.extract_frames", "pipeline_lib.synthetic.stage", "pipeline_lib.motion.extract"),
     *("pipeline_lib.training.train", "pipeline_lib.evaluation.evaluate", "pipeline_lib.evaluation.ensemble"),
     *("pipeline_lib.report.build", "pipeline_lib.orchestration.reruns"),
-    # What these import only when they need it.
+    # The modules above import these lazily.
     *("scipy.stats", "sklearn.metrics", "torch.utils.tensorboard", "matplotlib.figure"),
-    # This also brings torch's compiler, which every training imports.
+    # This also loads torch's compiler, which every training job imports.
     "torchvision",
 )
 PACKAGES = ("pipeline_lib", "flowdistill")
 REIMPORT = "FORKSERVER_REIMPORT"
-"""With this environment variable, a program imports the library anew, and shares only its dependencies."""
-# What compilers leave beside the sources.
+"""If this environment variable is set, a program reimports the library, and shares only its dependencies."""
+# Python and Numba write these cache files next to the sources.
 _COMPILED = {".pyc", ".nbi", ".nbc"}
 Sources = dict[str, tuple[int, int]]
-# What starts otherwise (`python -c …`, as multiprocessing does) starts as always; so does the program that becomes
-# another one, because nobody would tell how that ended.
+# Other invocations, such as multiprocessing's `python -c …`, use the real interpreter. So does the GPU launcher, which
+# calls exec and could therefore not report its exit status.
 SCRIPT = """#!/bin/bash
 case "$1 $2" in "-m pipeline_lib.utils.gpu") exec {python} "$@";; esac
 case "$1" in -m|*.py) WARM_PYTHON=$0 exec {python} -I -S {file} ask {socket} "$@";; *) exec {python} "$@";; esac
@@ -42,17 +44,17 @@ case "$1" in -m|*.py) WARM_PYTHON=$0 exec {python} -I -S {file} ask {socket} "$@
 
 
 class Program:
-    """A program that the warm process runs."""
+    """A program that runs in a fork of the server."""
 
     def __init__(self, path: str, arguments: list[str], folder: Path, environment: dict[str, str], output: int) -> None:
-        """Start it.
+        """Start the program.
 
         Args:
-            path: socket of the warm process.
-            arguments: what stands behind ``python``.
-            folder: to run it in.
-            environment: its variables.
-            output: descriptor of its messages; standard output goes there too unless it is 2.
+            path: The socket of the server.
+            arguments: The arguments to ``python``.
+            folder: The working directory.
+            environment: The environment variables.
+            output: The file descriptor for standard error. Standard output goes there too, unless it is 2.
         """
         self._connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._connection.connect(path)
@@ -62,7 +64,7 @@ class Program:
         self.pid = int.from_bytes(self._connection.recv(8), "big")
 
     def status(self) -> int:
-        """Wait for its end: its exit status, or 1 if it was killed."""
+        """Wait for the program to exit, and return its exit status, or 1 if it was killed."""
         with self._connection:
             return int(self._connection.recv(8) or b"1")
 
@@ -107,7 +109,7 @@ def warm_process() -> str:
 
 
 def python() -> str:
-    """Path of the program that stands for ``python``. Only on Linux is it safe to fork after importing torch."""
+    """Return the path of the replacement for ``python``. Forking after importing torch is safe only on Linux."""
     if sys.platform != "linux":
         return sys.executable
     return str(Path(warm_process()).with_name("python"))
@@ -126,9 +128,9 @@ def serve(path: str, owner: int) -> None:
     gc.set_threshold(50_000)
     for name in IMPORTS:
         importlib.import_module(name)
-    # It imports Snakemake's plugins.
+    # Building the parser imports Snakemake's plugins.
     sys.modules["snakemake.cli"].get_argument_parser()
-    # A copy of the project is no clone. With this one's commit, its artifacts would differ from those of a cold start.
+    # A copy of the project is not a git clone. With this clone's commit, its artifacts would differ from a cold start.
     vars(sys.modules["pipeline_lib.artifacts.provenance"])["project_commit"] = lambda: None
     sources = state(REPOSITORY)
 
@@ -157,7 +159,7 @@ def serve(path: str, owner: int) -> None:
 
 
 def answer(connection: socket.socket, sources: Sources) -> None:
-    """In the child: become the program that was asked for, and tell how it ended."""
+    """Run the requested program in the forked child, and send back its exit status."""
     import random
     import signal
 
@@ -188,21 +190,21 @@ def answer(connection: socket.socket, sources: Sources) -> None:
     finally:
         with contextlib.suppress(OSError):
             sys.stdout.flush()
-        # Nobody may wait for it.
+        # The client may have disconnected.
         with contextlib.suppress(OSError):
             connection.sendall(str(status).encode())
         os._exit(status)
 
 
 def state(folder: Path) -> Sources:
-    """When the sources of the library in a folder were written, and their sizes; copies keep both."""
+    """Return the modification time and size of each library source in a folder. Copies preserve both."""
     paths = [path for package in PACKAGES for path in (folder / package).rglob("*")]
     files = [file for file in paths if file.is_file() and file.suffix not in _COMPILED]
     return {str(file.relative_to(folder)): (file.stat().st_mtime_ns, file.stat().st_size) for file in files}
 
 
 def run(arguments: list[str], sources: Sources) -> int:
-    """``python -m MODULE …`` or ``python FILE …``; returns the exit status."""
+    """Run ``python -m MODULE …`` or ``python FILE …``, and return the exit status."""
     import runpy
     import traceback
 

@@ -1,4 +1,4 @@
-"""What the experiments of a paper are, resolved, as text that a person can review and a diff can show."""
+"""Render the resolved experiments of a paper as text that is easy to review and to diff."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -13,18 +13,18 @@ PAPERS = {"D3D": "d3d", "S3D-G": "s3dg", "R(2+1)D": "r2plus1d", "MoDist": "modis
 
 
 def trained_names(plan: Plan) -> list[str]:
-    """The experiments that have weights of their own."""
+    """Return the names of the experiments that train their own weights."""
     return [name for name, entry in plan.configuration.experiments.items() if isinstance(entry, Experiment)]
 
 
 def _values(values: dict[str, Any]) -> str:
-    """Keys and values; what is not set is left out."""
+    """Format keys and values, omitting those that are None."""
     shown = {key: value for key, value in values.items() if value is not None}
     return ", ".join(f"{key} {f'{value:.4g}' if isinstance(value, float) else value}" for key, value in shown.items())
 
 
 def _rates(replicate: Replicate) -> str:
-    """The rate at the first step, at the end of the warm-up, on both sides of each change, and at the last step."""
+    """Format the learning rate at the first and last step, and around the end of warmup and each milestone."""
     recipe = replicate.training.recipe
     schedule, steps = recipe.schedule, recipe.steps
     marks = {0, steps - 1}
@@ -41,7 +41,7 @@ def _rates(replicate: Replicate) -> str:
 
 
 def lines(replicate: Replicate) -> Iterator[str]:
-    """One replicate, a fact a line."""
+    """Describe one replicate, with one fact per line."""
     configuration = replicate.configuration
     entry = replicate.entry
     if isinstance(entry, Ensemble):
@@ -87,13 +87,13 @@ def lines(replicate: Replicate) -> Iterator[str]:
     yield f"splits     {entry.splits if not isinstance(entry, Ensemble) else 'of its members'}"
     for name in entry.protocols:
         protocol = configuration.protocols[name]
-        # What only detectors have says nothing of the others.
+        # Omit the settings that apply only to detectors from the other tasks.
         detection_keys = set() if TASKS[replicate.task].needs_keyframes else {"min_score", "evaluator"}
         yield f"protocol   {name}: {_values(protocol.model_dump(mode='json', exclude=detection_keys))}"
 
 
 def text(plan: Plan, paper: str) -> str:
-    """The experiments behind a paper's tables with what they start from or learn from, in the tables' order."""
+    """Describe the experiments in a paper's tables in order, including their teachers and initializations."""
     tables = {name: table for name, table in plan.configuration.tables.items() if table.paper == paper}
     locations: dict[str, list[str]] = {}
     for table in tables.values():

@@ -1,4 +1,4 @@
-"""A decoder that some files hang, abort or end; in a module of its own, which a probing process imports quickly."""
+"""A decoder that hangs, aborts or exits on certain files. It has its own module so that it imports quickly."""
 
 import os
 import signal
@@ -9,7 +9,7 @@ from pipeline_lib.video.probe import Probe
 
 
 def hostile_probe(path: Path, decode: bool) -> Probe:
-    """Stands in for ``probe_file``: what becomes of a file stands in its name."""
+    """Replace ``probe_file`` with a function whose behavior is selected by the file name."""
     if "stall" in path.name and not path.exists():
         path.touch()
         time.sleep(60)

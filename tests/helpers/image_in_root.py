@@ -1,9 +1,9 @@
-"""Build the image of the Dockerfile without Docker: its steps one after the other in a fresh Debian root, then run it.
+"""Build the Dockerfile without Docker, by executing its instructions in a fresh Debian root, and run the result.
 
     python tests/helpers/image_in_root.py ROOT [--volume FOLDER:INSIDE …] [-- ARGUMENTS …]
 
-Debian bookworm with its own Python of the same version, made with debootstrap, stands for the base image. Needs root,
-the network, Debian (debootstrap is installed if it is missing) and 10 GB. The folder ROOT stays; --built uses it again.
+The base image is replaced by Debian bookworm from debootstrap, which has the same Python version. This needs root,
+network access, a Debian host (debootstrap is installed if missing) and 10 GB. ROOT is kept, and --built reuses it.
 """
 
 import argparse
@@ -19,12 +19,12 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-# What says on this machine how the network is reached. The base image would have its own.
+# The network configuration of the host, which is copied into the root. A container would get its own.
 OF_THIS_MACHINE = ("/etc/resolv.conf", "/etc/hosts", "/etc/pip.conf", "/etc/ssl/certs/ca-certificates.crt")
 
 
 def instructions(text: str) -> Iterator[tuple[str, str]]:
-    """The instructions of a Dockerfile and what follows each, continued lines joined, without comments."""
+    """Yield each instruction of a Dockerfile with its arguments, joining continued lines and skipping comments."""
     lines = [line for line in text.splitlines() if not line.lstrip().startswith("#")]
     for line in re.sub(r"\\\n\s*", "", "\n".join(lines)).splitlines():
         if line.strip():
@@ -33,7 +33,7 @@ def instructions(text: str) -> Iterator[tuple[str, str]]:
 
 
 def base_root(root: Path, image: str) -> None:
-    """Make ``root`` a Debian with Python, as the base image ``python:VERSION-slim-SUITE`` is one."""
+    """Install Debian and Python in ``root``, as a stand-in for the base image ``python:VERSION-slim-SUITE``."""
     match = re.fullmatch(r"python:(\d+\.\d+)-slim-(\w+)", image)
     assert match is not None, f"FROM {image}: this script knows python:VERSION-slim-SUITE"
     version, suite = match.groups()
@@ -41,7 +41,7 @@ def base_root(root: Path, image: str) -> None:
         subprocess.run(["apt-get", "install", "--yes", "--no-install-recommends", "debootstrap"], check=True)
     packages = f"python{version},python{version}-dev,python3-pip,python-is-python3,ca-certificates"
     subprocess.run(["debootstrap", "--variant=minbase", f"--include={packages}", suite, str(root)], check=True)
-    # Debian's pip refuses to install beside apt; the base image's Python is not Debian's.
+    # Debian's pip refuses system-wide installs, whereas the Python of the base image allows them.
     for marker in root.glob("usr/lib/python3*/EXTERNALLY-MANAGED"):
         marker.unlink()
     for path in OF_THIS_MACHINE:
@@ -50,12 +50,12 @@ def base_root(root: Path, image: str) -> None:
 
 
 class Root:
-    """A root folder in which the steps of an image are taken.
+    """A root file system in which the instructions of a Dockerfile are executed.
 
     Args:
-        folder: of the root.
-        context: folder that COPY copies from.
-        volumes: what is mounted when the image runs, as ``FOLDER:INSIDE``.
+        folder: The root folder.
+        context: The build context, from which COPY reads.
+        volumes: The folders to mount when the image runs, as ``FOLDER:INSIDE``.
     """
 
     def __init__(self, folder: Path, context: Path, volumes: Sequence[str] = ()) -> None:
@@ -66,10 +66,10 @@ class Root:
         self.command: list[str] = []
 
     def call(self, command: Sequence[str]) -> None:
-        """Run a command inside, as the image's user in its folder.
+        """Run a command in the root, as the image's user and in its working directory.
 
         Raises:
-            CalledProcessError: it fails.
+            CalledProcessError: If the command fails.
         """
         inside = " ".join(shlex.quote(word) for word in command)
         script = f"cd {shlex.quote(self.place)} && exec {inside}"
@@ -80,12 +80,12 @@ class Root:
         for source, inside in places:
             target = self.folder / inside.lstrip("/")
             mounts += f"mount --rbind {shlex.quote(source)} {shlex.quote(str(target))} && "
-        # In a mount space of its own, which is gone with the command, also if that is killed.
+        # Use a private mount namespace, so that the mounts disappear with the command even if it is killed.
         whole = mounts + "exec " + " ".join(shlex.quote(word) for word in chroot)
         subprocess.run(["unshare", "--mount", "/bin/sh", "-c", whole], env=self.environment, check=True)
 
     def take(self, name: str, rest: str) -> None:
-        """One step of a Dockerfile."""
+        """Execute one Dockerfile instruction."""
         if name == "RUN":
             self.call(["/bin/sh", "-c", rest])
         elif name == "COPY":
@@ -114,7 +114,7 @@ class Root:
 
 
 def build(image: Root, built: bool = False) -> None:
-    """Take every step of the Dockerfile; if the root is built already, only those that say how it runs."""
+    """Execute the Dockerfile. If the root is already built, apply only the instructions that configure it."""
     for name, rest in instructions((image.context / "Dockerfile").read_text(encoding="utf-8")):
         if built and name in ("FROM", "RUN", "COPY"):
             continue
@@ -140,7 +140,7 @@ def main() -> int:
     parser.add_argument("--context", type=Path, default=REPOSITORY, help="the clone (default: this one)")
     parser.add_argument("--volume", action="append", default=[], metavar="FOLDER:INSIDE", help="mounted when it runs")
     parser.add_argument("--built", action="store_true", help="ROOT was built before: only run it")
-    # What follows -- is what the image is run with.
+    # The arguments after -- are passed to the image.
     end = sys.argv.index("--") if "--" in sys.argv else len(sys.argv)
     options = parser.parse_args(sys.argv[1:end])
     if os.geteuid() != 0:

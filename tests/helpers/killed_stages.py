@@ -1,4 +1,4 @@
-"""Every stage of a finished project as a command, killed at random moments until it ends with the same bytes."""
+"""Kill each stage of a finished project at random moments, and check that it still produces the same bytes."""
 
 import io
 import json
@@ -20,9 +20,9 @@ from forkserver import Program, warm_process
 from loopback_server import Resource, loopback_server
 from small_project import Project
 
-# The signal goes to the stage and to all that it has started, or to it alone; its helpers must end by themselves then.
+# A signal goes either to the whole process group, or to the stage alone, whose children must then exit by themselves.
 WAYS = ("SIGKILL", "SIGTERM", "SIGINT", "STOP/CONT", "SIGKILL alone", "SIGTERM alone")
-# What holds times, hosts, progress or the ledger, and what the bytes of an artifact do not depend on.
+# These files record times, hosts, progress or the ledger, and are excluded from the comparison.
 _PASSING = (
     *(".run.json", ".lock", ".partial", ".probes.jsonl", "tensorboard", "outcomes.jsonl", ".log"),
     "/.jobs/",
@@ -30,7 +30,7 @@ _PASSING = (
 
 
 def made(place: Path) -> dict[str, bytes]:
-    """What a file or folder holds, by path."""
+    """Read a file or all files of a folder, and return their contents by path."""
     files = sorted(place.rglob("*")) if place.is_dir() else [place]
     return {
         str(file.relative_to(place)): file.read_bytes()
@@ -40,13 +40,13 @@ def made(place: Path) -> dict[str, bytes]:
 
 
 def difference(one: dict[str, bytes], other: dict[str, bytes]) -> list[str]:
-    """The paths at which two contents differ."""
+    """Return the paths whose contents differ."""
     return sorted(name for name in one.keys() | other if one.get(name) != other.get(name))
 
 
 @dataclass
 class Tally:
-    """How many kills there were, of which stages and in which ways, and what differed after them."""
+    """The number of kills per stage and per kind of signal, and the failures that followed."""
 
     kills: Counter[str] = field(default_factory=Counter)
     ways: Counter[str] = field(default_factory=Counter)
@@ -63,12 +63,12 @@ class StageCommand:
     """One stage of a project.
 
     Attributes:
-        name: of the stage.
-        words: the command line behind ``python``.
-        output: the file or folder that it makes.
-        seconds: how long it takes without disturbance.
-        content: what it makes: bytes by path below ``output``.
-        spent: seconds that all its runs took.
+        name: The name of the stage.
+        words: The arguments to ``python``.
+        output: The file or folder that the stage produces.
+        seconds: The duration of an undisturbed run.
+        content: The expected bytes of each path below ``output``.
+        spent: The total duration of all runs so far, in seconds.
     """
 
     name: str
@@ -79,13 +79,13 @@ class StageCommand:
     spent: float = 0.0
 
     def start(self, project: Project) -> Program:
-        """Start it in a process that has its imports done, so that the kills fall into its work."""
+        """Start the stage with preloaded imports, so that the kills hit its actual work."""
         environment = os.environ | {"PYTHONPATH": str(project.folder), "OMP_NUM_THREADS": "1"}
         with open(project.folder / "killed.log", "wb") as log:
             return Program(warm_process(), self.words, project.folder, environment, log.fileno())
 
     def clear(self) -> None:
-        """Remove what the stage makes, and what it has left of unfinished work."""
+        """Remove the output of the stage, including any partial results."""
         for leftover in self.output.parent.glob(f".{self.output.name}.*"):
             shutil.rmtree(leftover) if leftover.is_dir() else leftover.unlink()
         if self.output.is_dir():
@@ -94,7 +94,7 @@ class StageCommand:
             self.output.unlink(missing_ok=True)
 
     def learn(self, project: Project) -> None:
-        """Run it once without disturbance."""
+        """Run the stage once undisturbed, and record its duration and output."""
         self.clear()
         begin = time.monotonic()
         assert self.start(project).status() == 0, (project.folder / "killed.log").read_text()[-3000:]
@@ -103,7 +103,7 @@ class StageCommand:
 
 
 def stage_commands(project: Project) -> list[StageCommand]:
-    """One command of each stage of the finished demo, as Snakemake runs it, and a training of two processes."""
+    """Return one command per stage of the finished demo as Snakemake runs it, and a two-process training command."""
     text = project.plan("demo", options=("--forceall", "--printshellcmds")).text
     commands: dict[str, StageCommand] = {}
     for line in text.splitlines():
@@ -112,12 +112,12 @@ def stage_commands(project: Project) -> list[StageCommand]:
             continue
         _, root, _, job, *words = shlex.split(rest.split(" &> ")[0])
         output = project.folder / words[words.index("--output") + 1]
-        # Another token than the forced one, with which every restart would set the result aside.
+        # Replace the token of the forced run, with which every restart would discard the previous result.
         command = ["-m", "pipeline_lib", "job", root, "run-killed", job, *words]
         commands.setdefault(words[0], StageCommand(words[0], command, output))
     training = commands["train"]
     ranks = project.output / "experiments" / "teacher_demo" / "9-0"
-    # The stage alone, because the ledger has no job for this folder.
+    # Run the stage directly, because the ledger has no job for this folder.
     words = ["-m", "pipeline_lib", "job", *training.words[training.words.index("train") :]]
     words[words.index("--output") + 1] = str(ranks)
     launcher = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
@@ -127,7 +127,7 @@ def stage_commands(project: Project) -> list[StageCommand]:
 
 @contextmanager
 def download_commands(project: Project) -> Iterator[list[StageCommand]]:
-    """Downloads of files and of archives from a real server, whose connections break on the way."""
+    """Yield commands that download files and archives from a real server that keeps dropping connections."""
     draw = random.Random(0)
     resources = {}
     for number in range(4):
@@ -167,17 +167,17 @@ def _disturb(process: psutil.Process, way: str, pause: float) -> None:
 
 
 def kill_stages(project: Project, commands: list[StageCommand], num_kills: int, seed: int) -> Tally:
-    """Kill the stages, each several times before it may end; compare what it has made then.
+    """Kill each stage several times before letting it finish, and compare its output with an undisturbed run.
 
     Args:
-        project: finished.
-        commands: the stages.
-        num_kills: how many kills at least.
-        seed: of the moments and ways.
+        project: A finished project.
+        commands: The stages to kill.
+        num_kills: The minimum total number of kills.
+        seed: The seed for the number and timing of the kills.
     """
     draw, tally = random.Random(seed), Tally()
     while tally.count < num_kills:
-        # All get the same time, so the quick ones are killed most often.
+        # Every stage gets the same total time, so the fast ones are killed most often.
         command = min(commands, key=lambda command: command.spent)
         begin = time.monotonic()
         if not command.content:
@@ -188,7 +188,7 @@ def kill_stages(project: Project, commands: list[StageCommand], num_kills: int, 
             process = process or psutil.Process(command.start(project).pid)
             try:
                 process.wait(draw.uniform(0.01, command.seconds))
-                process = None  # it was finished already
+                process = None  # The stage has already finished.
                 continue
             except psutil.TimeoutExpired:
                 way = WAYS[tally.count % len(WAYS)]

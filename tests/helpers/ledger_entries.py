@@ -8,13 +8,13 @@ from pipeline_lib.orchestration.reruns import Decision, Reruns
 
 
 def decide(plan: Plan, path: Path) -> Decision:
-    """Decide about a file as a new Snakemake process would."""
+    """Decide whether a file needs a job, as a new Snakemake process would."""
     reruns = Reruns(plan)
     return reruns.decide(reruns.jobs.name(path))
 
 
 def run_jobs(plan: Plan, path: Path) -> None:
-    """Run the job of a file after those that it depends on. Each records its result."""
+    """Run the job of a file after the jobs that it depends on. Each job records its result."""
     reruns, finished = Reruns(plan), set()
 
     def run(name: str) -> None:

@@ -1,4 +1,4 @@
-"""A real HTTP server on loopback that misbehaves on demand."""
+"""A real local HTTP server with configurable faults."""
 
 import email.utils
 import hashlib
@@ -16,20 +16,20 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 @dataclass
 class Resource:
-    """What one path serves, and how badly.
+    """The content of one URL path, and the faults to inject when serving it.
 
     Attributes:
-        content: the bytes.
-        statuses: answers of this many first requests instead of the content; the last repeats if ``forever``.
-        drop_after: bytes per request after which the connection is reset; None serves all.
-        polite: that connection is closed as if all had been sent, not reset.
-        num_drops: how many requests are dropped so.
-        delay: seconds before the answer.
-        stall_after: bytes after which the server falls silent.
-        ranges: whether range requests are honored.
-        validator: whether an ETag is sent.
-        retry_after: the header of an error answer.
-        claims: bytes that the header announces; None tells the truth.
+        content: The response body.
+        statuses: Error statuses with which the first requests are answered. The last one repeats if ``forever``.
+        drop_after: The number of bytes per request after which the connection is dropped, or None to send everything.
+        polite: Whether a dropped connection is closed normally instead of being reset.
+        num_drops: The number of requests to drop.
+        delay: The delay before the response, in seconds.
+        stall_after: The number of bytes after which the server stops sending.
+        ranges: Whether range requests are honored.
+        validator: Whether an ETag is sent.
+        retry_after: The Retry-After header of an error response.
+        claims: The size to announce in the header, or None for the true size.
     """
 
     content: bytes = b""
@@ -79,7 +79,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
 
     def _reset(self) -> None:
-        # A reset, not a polite end: linger 0.
+        # A linger time of 0 makes close() send a reset.
         self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self.close_connection = True
         self.connection.close()
@@ -149,7 +149,7 @@ class _Handler(BaseHTTPRequestHandler):
             if resource.polite:
                 self.close_connection = True
                 return None
-            time.sleep(0.05)  # what was written arrives before the reset discards it
+            time.sleep(0.05)  # Let the written data arrive before the reset discards it.
             return self._reset()
         if resource.stall_after is not None and number == 1:
             self.wfile.write(body[: resource.stall_after])
@@ -165,7 +165,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 @contextmanager
 def loopback_server(resources: dict[str, Resource]) -> Iterator[Server]:
-    """Serve ``resources`` by path on a free port of loopback."""
+    """Serve ``resources`` by path on a free port of localhost."""
     state = Server("", resources)
     handler = type("Handler", (_Handler,), {"server_state": state})
     server = ThreadingHTTPServer(("127.0.0.1", 0), handler)

@@ -1,4 +1,4 @@
-"""Run an export as someone who has only its folder would."""
+"""Run an exported model using nothing but its folder."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""A small packed dataset for detectors: squares whose colors, and whose flow, are their classes, with exact boxes."""
+"""A small packed detection dataset of squares with exact boxes, whose color and flow indicate their class."""
 
 from pathlib import Path
 
@@ -28,9 +28,9 @@ def make_packed_boxes(
     shape: tuple[int, int] = (36, 64),
     seed: int = 0,
 ) -> PackedSet:
-    """Videos ``f000`` … with a keyframe every second frame; the last keyframe is empty, the first one excluded.
+    """Write videos ``f000``, … with a keyframe on every second frame.
 
-    A third square, gray, has a box and no class.
+    The first keyframe is excluded and the last one is empty. A third, gray square has a box but no class.
     """
     layout, random = Layout(root), np.random.default_rng(seed)
     height, width = shape
@@ -82,7 +82,7 @@ def make_packed_boxes(
 
 
 def tiny_detector(packed: PackedSet, **changes: object) -> TrainingSpec:
-    """As ``tiny_training``, with a head on boxes; ``objective`` changes are merged too."""
+    """Build a spec like ``tiny_training`` with a detection head. Changes to ``objective`` are merged too."""
     objective = {"name": "detection", "endpoint": "res3", **changes.pop("objective", {})}  # type: ignore[dict-item]
     sampling = {"num_frames": 2, "crop": 32, "short_side": [36, 40], "pad_mode": "clamp"}
     recipe = {"dropout": 0.0, **changes.pop("recipe", {})}  # type: ignore[dict-item]

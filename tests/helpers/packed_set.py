@@ -1,4 +1,4 @@
-"""A small packed dataset, written without the stages that normally make one: frames, exact flow, manifest."""
+"""A small packed dataset with frames, exact flow and a manifest, written without running the usual stages."""
 
 import json
 import math
@@ -92,7 +92,7 @@ def make_packed_set(
     seed: int = 0,
     without_motion: tuple[str, ...] = (),
 ) -> PackedSet:
-    """Videos ``v000`` … of moving squares; ``lengths`` are used in turn."""
+    """Write videos ``v000``, … of moving squares, cycling through ``lengths``."""
     layout = Layout(root)
     random = np.random.default_rng(seed)
     shards = shard_names(num_shards)
@@ -138,7 +138,7 @@ def make_packed_set(
 
 
 def tiny_training(packed: PackedSet, **changes: object) -> TrainingSpec:
-    """A spec that trains on ``packed`` in seconds; ``recipe`` changes are merged, others replace."""
+    """Build a spec that trains on ``packed`` in seconds. Changes to ``recipe`` are merged, and others replace."""
     recipe = {
         "source": "test",
         "optimizer": {"name": "sgd", "momentum": 0.9, "weight_decay": 1e-4},
@@ -181,26 +181,26 @@ def tiny_training(packed: PackedSet, **changes: object) -> TrainingSpec:
 
 
 def tiny_teacher(packed: PackedSet, **changes: object) -> TrainingSpec:
-    """As ``tiny_training``, on the exact flow."""
+    """Build a spec like ``tiny_training`` that trains on the exact flow."""
     flow = {"experiment": "flow_tiny", "stage": "train_teacher", "modality": "flow", "motion": "exact"}
     return tiny_training(packed, **{**flow, **changes})
 
 
 def measure_strengths(packed: PackedSet) -> None:
-    """The strength tables beside the motion shards, as the rule ``motion_strength`` makes them."""
+    """Write the strength tables next to the motion shards, as the rule ``motion_strength`` does."""
     for shard in shard_names(packed.num_shards):
         path_parts = (packed.name, "short36", "exact", shard)
         measure_strength(packed.layout.motion(*path_parts), packed.layout.strength(*path_parts))
 
 
 def tiny_modist(packed: PackedSet, **changes: object) -> TrainingSpec:
-    """As ``tiny_training``: two pathways that learn by contrast; ``objective`` changes are merged too."""
+    """Build a spec like ``tiny_training`` with two contrastive pathways. Changes to ``objective`` are merged too."""
     objective = {
         "name": "modist",
         "bank_size": 10,
         "momentum": 0.9,
         "dimension": 8,
-        # The recorded losses belong to heads as wide as the features and to blocks that do not start as shortcuts.
+        # The recorded losses assume heads as wide as the features, and residual blocks that are not zero-initialized.
         "hidden_width": None,
         "projection_norm": False,
         "motion_network": {

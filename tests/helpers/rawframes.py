@@ -1,4 +1,4 @@
-"""Folders of frames and flow as denseflow and MMAction2 write them, from a real clip; flow from OpenCV's DIS."""
+"""Write frames and flow in the layout of denseflow and MMAction2, from a real clip and OpenCV's DIS flow."""
 
 import subprocess
 from pathlib import Path
@@ -12,14 +12,14 @@ BOUND = 20.0
 
 
 def denseflow_bytes(flow: np.ndarray, bound: float = BOUND) -> np.ndarray:
-    """denseflow's ``convertFlowToImage``: cvRound(255 · (v + bound) / (2 · bound)), clipped; a half rounds to even."""
+    """Quantize flow like denseflow: cvRound(255 · (v + bound) / (2 · bound)), clipped, with ties rounded to even."""
     return np.rint(255 * (np.clip(flow, -bound, bound) + bound) / (2 * bound)).astype(np.uint8)
 
 
 def write_raw_frames(
     video: Path, folder: Path, num_frames: int = 12, start: float = 0.0, size: str = "96:64", flows: bool = True
 ) -> list[np.ndarray]:
-    """Write ``img_00001.jpg`` … and the flow of each pair; returns the flow fields, (H, W, 2)."""
+    """Write ``img_00001.jpg``, … and the flow of each pair, and return the (H, W, 2) flow fields."""
     folder.mkdir(parents=True)
     source = ["-ss", str(start), "-i", str(video), "-vf", f"scale={size}", "-frames:v", str(num_frames)]
     command = [ffmpeg_executable(), "-v", "error", *source, "-q:v", "3", str(folder / "img_%05d.jpg")]

@@ -1,4 +1,4 @@
-"""Trainings in processes of their own, also over several gloo processes, which talk through real sockets."""
+"""Run training in separate processes, including distributed runs that communicate through gloo sockets."""
 
 import multiprocessing
 import os
@@ -15,7 +15,7 @@ from pipeline_lib.config.job_specs import TrainingSpec
 
 
 def start(work: Callable[..., None], *arguments: object) -> ForkServerProcess:
-    """Run a module's own function in a process that is forked from one that has imported torch, which takes seconds."""
+    """Run a module-level function in a process forked from a server that has already imported torch."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["pipeline_lib.training.train", "torch.utils.tensorboard"])
     process = context.Process(target=work, args=arguments)
@@ -24,11 +24,11 @@ def start(work: Callable[..., None], *arguments: object) -> ForkServerProcess:
 
 
 def run_command(words: list[str], log: Path) -> None:
-    """``python -m pipeline_lib …`` in a session of its own, as a terminal starts it; its messages go to ``log``."""
+    """Run a command in a new session, as a terminal would, with its standard error redirected to ``log``."""
     from flowdistill.__main__ import main
 
     os.setsid()
-    # The loader's processes are forked too, as they are there.
+    # Fork the data loader workers, as a normal process on Linux does.
     multiprocessing.set_start_method("fork", force=True)
     with open(log, "wb") as file:
         os.dup2(file.fileno(), 2)
@@ -42,7 +42,7 @@ def free_port() -> int:
 
 
 def train_as_rank(environment: dict[str, str], spec: str, root: Path, output: Path, log: Path) -> None:
-    """One process of a training, as torchrun starts it."""
+    """Run one rank of a training job, as torchrun would."""
     os.environ |= environment
     from pipeline_lib.training.train import train
 
@@ -59,7 +59,7 @@ def train_in_processes(
     world_size: int,
     work: Callable[[dict[str, str], str, Path, Path, Path], None] = train_as_rank,
 ) -> str:
-    """What a training printed. ``work`` is what each process does, with the arguments of ``train_as_rank``."""
+    """Train with ``world_size`` ranks that each call ``work``, and return the output of rank 0."""
     shared = {"WORLD_SIZE": world_size, "LOCAL_WORLD_SIZE": world_size, "MASTER_ADDR": "127.0.0.1"}
     shared |= {"MASTER_PORT": free_port(), "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": 1}
     logs = [output.with_name(f"{output.name}-{world_size}-{rank}.log") for rank in range(world_size)]

@@ -9,7 +9,7 @@ from pipeline_lib.tasks.detection.boxes import Boxes, Doubles, overlap
 
 
 def _takes(boxes: Doubles, rows: list[tuple[float, Doubles]], second_choice: bool, threshold: float) -> list[bool]:
-    """Which detections of a keyframe and class get a box, one after the other."""
+    """Match the detections of one keyframe and class greedily, and return whether each one is a true positive."""
     free = np.ones(len(boxes), bool)
     taken = []
     for _, corners in rows:
@@ -25,7 +25,7 @@ def _takes(boxes: Doubles, rows: list[tuple[float, Doubles]], second_choice: boo
 
 
 def _area(marks: list[tuple[float, bool]], num_truth: int, area: str) -> float:
-    """Area under precision over recall, point by point."""
+    """Compute the area under the precision-recall curve point by point."""
     true_positives, precisions, recalls = 0, [1.0], [0.0]
     for rank, (_, right) in enumerate(marks, 1):
         true_positives += right
@@ -42,7 +42,7 @@ def _area(marks: list[tuple[float, bool]], num_truth: int, area: str) -> float:
 def plain_average_precisions(
     truth: Boxes, detections: Boxes, num_classes: int, status: np.ndarray, variant: str, threshold: float = 0.5
 ) -> Doubles:
-    """AP of each class, from keyframe to keyframe and box to box."""
+    """Compute the AP of each class with plain loops over keyframes and boxes."""
     rules = VARIANTS[variant]
     ignored = {"excluded"} if rules.unnamed_count else {"excluded", "unnamed"}
     rows_of: list[list[tuple[float, int]]] = [[] for _ in status]

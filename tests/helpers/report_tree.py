@@ -1,4 +1,4 @@
-"""What the tests of a report ask for: four small experiments, as a spec and as text."""
+"""Shared inputs of the report tests: a spec with four small experiments, and helpers to read the report."""
 
 import html
 import re

@@ -1,4 +1,4 @@
-"""A real S3 server on loopback: SeaweedFS, with one user."""
+"""A real local S3 server (SeaweedFS) with one user."""
 
 import json
 import socket
@@ -15,7 +15,7 @@ BUCKET = "footage"
 
 
 class S3Server:
-    """Keeps its objects in ``folder``, so that it can be killed and started again. ``weed`` is SeaweedFS's program."""
+    """A server that keeps its objects in ``folder`` across restarts. ``weed`` is the SeaweedFS executable."""
 
     def __init__(self, weed: Path, folder: Path) -> None:
         credentials = [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}]
@@ -49,7 +49,7 @@ class S3Server:
         )
 
     def start(self) -> None:
-        """Start the server, and wait until it stores an object and gives it back."""
+        """Start the server, and wait until it can store and return an object."""
         with open(self._folder / "log", "ab") as log:
             self._process = subprocess.Popen(self._command, cwd=self._folder, stdout=log, stderr=log)
         deadline = time.monotonic() + 180
@@ -66,7 +66,7 @@ class S3Server:
                 time.sleep(0.5)
 
     def kill(self) -> None:
-        """End the server at once, as a crash would."""
+        """Kill the server immediately, as a crash would."""
         self._process.kill()
         self._process.wait()
 

@@ -43,7 +43,7 @@ def score_file(
 
 
 def replaced(scores: ScoreFile, **changes: Any) -> ScoreFile:
-    """Copy a ``score_file`` with other logits, videos, classes or record."""
+    """Copy a ``score_file`` with different logits, videos, classes or record."""
     values = {
         "videos": scores.videos,
         "classes": scores.classes,

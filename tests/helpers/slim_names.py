@@ -1,8 +1,8 @@
-"""TF-slim's names of our tensors, written apart from the map under test."""
+"""TF-slim's names for our tensors, written independently of the mapping under test."""
 
 
 def to_slim(name: str) -> str:
-    """Our name → TF-slim's, written from s3dg.py and i3d_utils.py, independent of the map under test."""
+    """Convert one of our tensor names to TF-slim's, following s3dg.py and i3d_utils.py."""
     if name.startswith("head.conv."):
         return "InceptionV1/Logits/Conv2d_0c_1x1/" + {"weight": "weights", "bias": "biases"}[name.split(".")[-1]]
     *path, half, kind, leaf = name.removeprefix("stages.").split(".")

@@ -1,4 +1,4 @@
-"""The small project with the cluster profile, its sizes those of one small node."""
+"""Run the small project with the cluster profile, scaled down to one small node."""
 
 import re
 import subprocess
@@ -8,22 +8,23 @@ from typing import Any
 import yaml
 from small_project import Outcome, Project, Run
 
-# What a cluster's node has and this one has not.
+# These resources replace the profile's, which the test node cannot provide.
 SMALLER = {"gres": "gpu:1", "mem_mb": 4000, "runtime": 10}
 
 
 def site_profile(project: Project, retries: int = 3, source: str = "slurm", **training: Any) -> None:
-    """Write ``profiles/site``: a profile of the project with fewer cores, GPUs and minutes, nothing else changed.
+    """Write ``profiles/site``, a copy of one of the project's profiles with fewer cores, GPUs and minutes.
 
     Args:
-        project: whose profile.
-        source: its name.
-        retries: of every job.
-        training: resources of the training rules that the test is about.
+        project: The project whose profile is copied.
+        retries: The number of retries of every job.
+        source: The name of the profile to copy.
+        **training: Resources to set on the training rules.
     """
     path = project.folder / "profiles" / source / "config.yaml"
     profile = yaml.safe_load(path.read_text(encoding="utf-8"))
-    # The executor asks after 3 seconds and 13 later: then a small job has ended. After 8 it has not, and waits 18 more.
+    # With a 3 s delay the executor polls again 13 s later, when a small job has finished. With 8 s it would wait 18 s
+    # more.
     profile |= {"latency-wait": 5, "slurm-init-seconds-before-status-checks": 3, "slurm-keep-successful-logs": True}
     profile["retries"] = retries
     profile["default-resources"] |= {key: SMALLER[key] for key in ("mem_mb", "runtime")}
@@ -31,7 +32,7 @@ def site_profile(project: Project, retries: int = 3, source: str = "slurm", **tr
     for rule, resources in profile["set-resources"].items():
         changed = {key: SMALLER.get(key, value) for key, value in resources.items()}
         profile["set-resources"][rule] = changed | (training if "launcher" in changed else {})
-    # The nodes' GPUs exist in name only.
+    # The GPUs of the test nodes are declared but do not exist.
     config = project.folder / "config.yaml"
     config.write_text(config.read_text().replace("device: auto", "device: cpu"))
     folder = project.folder / "profiles/site"
@@ -40,7 +41,7 @@ def site_profile(project: Project, retries: int = 3, source: str = "slurm", **tr
 
 
 def start(project: Project, *targets: str, options: tuple[str, ...] = ()) -> Run:
-    """Snakemake on the login node."""
+    """Start Snakemake on the login node."""
     command = [sys.executable, "-m", "snakemake", "--profile", "profiles/site", "--configfile", "small.yaml"]
     return Run(
         [*command, *options, "--", *targets],
@@ -52,30 +53,30 @@ def start(project: Project, *targets: str, options: tuple[str, ...] = ()) -> Run
 
 
 def finish(run: Run, seconds: float = 900) -> Outcome:
-    """Wait for its end; its jobs end with it if it does not come."""
+    """Wait for Snakemake to exit. On a timeout, terminate it together with its jobs."""
     try:
         text, _ = run.communicate(timeout=seconds)
     except BaseException:
-        # Also when the tests are interrupted: it would go on without them.
+        # This includes an interrupted test session, which Snakemake would otherwise outlive.
         run.terminate()
         raise
     return Outcome(run.returncode, text)
 
 
 def succeed(project: Project, *targets: str, options: tuple[str, ...] = ()) -> Outcome:
-    """Run to the end without a failure."""
+    """Run Snakemake, and assert that it succeeds."""
     outcome = finish(start(project, *targets, options=options))
     assert outcome.status == 0, outcome.text[-6000:]
     return outcome
 
 
 def job_ids(text: str) -> list[str]:
-    """The numbers of the SLURM jobs that a run submitted, in order."""
+    """Return the IDs of the SLURM jobs that a run submitted, in order."""
     return re.findall(r"SLURM jobid '?(\d+)", text)
 
 
 def queue(*columns: str) -> list[list[str]]:
-    """Rows of ``squeue`` on this user's running and waiting jobs."""
+    """Return the given ``squeue`` columns for all running and pending jobs."""
     form = "|".join(columns)
     command = ["squeue", "--noheader", "--states=pending,running", f"--format={form}"]
     text = subprocess.run(command, check=True, capture_output=True, text=True).stdout
@@ -83,13 +84,13 @@ def queue(*columns: str) -> list[list[str]]:
 
 
 def nodes_of(job: str) -> int:
-    """How many nodes a job had, running or ended."""
+    """Return the number of nodes of a running or finished job."""
     command = ["squeue", "--noheader", "--states=all", f"--jobs={job}", "--format=%D"]
     return int(subprocess.run(command, check=True, capture_output=True, text=True).stdout)
 
 
 def answers() -> bool:
-    """Whether a SLURM with a usable node is here."""
+    """Return whether SLURM is available and has a usable node."""
     try:
         command = ["sinfo", "--noheader", "--format=%T"]
         states = subprocess.run(command, capture_output=True, text=True, timeout=20, check=True).stdout.split()

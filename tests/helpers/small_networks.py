@@ -1,4 +1,4 @@
-"""Networks of the catalog, narrow enough for a test, and clips that they take."""
+"""Narrow versions of the catalog's networks, and matching input clips."""
 
 from typing import Any
 
@@ -24,7 +24,7 @@ def built(name: str, num_classes: int = 5, in_channels: int = 3, **options: Any)
 
 
 def weights_of(network: VideoNetwork) -> dict[str, torch.Tensor]:
-    """The network's weights without its normalization of the input and without counters."""
+    """Return the state dict of a network without its input normalization and BatchNorm counters."""
     left_out = ("input_scale", "input_shift", "num_batches_tracked")
     return {name: tensor for name, tensor in network.state_dict().items() if not name.endswith(left_out)}
 
@@ -35,6 +35,6 @@ def small(name: str, in_channels: int = 3, **options: Any) -> VideoNetwork:
 
 
 def noise(network: VideoNetwork, batch: int = 2, frames: int = 8, height: int = 48, width: int = 48) -> torch.Tensor:
-    """A clip that the network takes; the given length and size hold where it takes any."""
+    """Return a batch of random clips. The given length and size apply unless the network requires fixed ones."""
     takes = network.input
     return torch.randn(batch, takes.channels, takes.num_frames or frames, takes.side or height, takes.side or width)

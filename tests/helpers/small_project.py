@@ -34,7 +34,7 @@ SOURCES = (
     "constraints.txt",
 )
 
-# `demo` stands for `demo_d3d` in small, which has more kinds of jobs: a network of the least width, a few steps.
+# Here `demo` is a tiny version of `demo_d3d`, which has more kinds of jobs. It trains minimal networks for a few steps.
 SMALL = """
 targets:
   demo:
@@ -72,25 +72,25 @@ experiments:
 
 @dataclass
 class Outcome:
-    """What a run of Snakemake printed, and how it ended."""
+    """The exit status and output of a Snakemake run."""
 
     status: int
     text: str
 
     @property
     def jobs(self) -> Counter[str]:
-        """How often each rule ran, or would run. The rules that stand for a requested file are left out."""
+        """Count how often each rule ran or would run, excluding the rules that only stand for a requested file."""
         rules = re.findall(r"^(?:local)?(?:rule|checkpoint) ([\w/]+):$", self.text, re.MULTILINE)
         return Counter(rule for rule in rules if not rule.endswith("file"))
 
     @property
     def folders(self) -> set[str]:
-        """The folders of the artifacts that were made, or would be, below the output root."""
+        """Return the folders of the artifacts that were or would be made, relative to the output root."""
         return set(re.findall(r"^    output: output/\.jobs/(.*)/[^/]+/[^/]+$", self.text, re.MULTILINE))
 
 
 class Run(subprocess.Popen[str]):
-    """A running Snakemake that a failing test does not wait for."""
+    """A Snakemake process that is killed if the test fails."""
 
     def __exit__(self, *raised: object) -> None:
         if raised[0] is not None:
@@ -116,7 +116,7 @@ class Project:
         return [forkserver.python(), "-m", "flowdistill", *arguments]
 
     def log(self, *parts: str) -> str:
-        """Read the newest log of a job; empty if there is none yet."""
+        """Read the newest log of a job, or return an empty string if there is none yet."""
         paths = list(self.output.joinpath("logs", *parts).glob("*.log"))
         # Snakemake removes a job's log before a retry.
         with suppress(FileNotFoundError):
@@ -135,9 +135,10 @@ class Project:
         output: IO[str] | int = subprocess.PIPE,
         cold: bool = False,
     ) -> Run:
-        """Start Snakemake. A pipe that is not read while it runs holds it up after 64 KiB: a long run needs a file.
+        """Start Snakemake.
 
-        It and its jobs need no start, unless ``cold``: then they are each other's parents and children, as a user's.
+        A long run needs a file as ``output``, because an unread pipe blocks after 64 KiB. Snakemake and its jobs are
+        forked from the fork server, unless ``cold`` is set, which gives the same process tree as a user's run.
         """
         command = [sys.executable if cold else forkserver.python(), *self.command(*arguments)[1:]]
         command[3:3] = options
@@ -152,12 +153,12 @@ class Project:
             stderr=subprocess.STDOUT,
             text=True,
             env=environment,
-            # As a terminal starts it: a shell's background jobs ignore interrupts, and so would what they start.
+            # Restore the default SIGINT handler, because background jobs of a shell and their children ignore it.
             preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
         )
 
     def run(self, *arguments: str, options: tuple[str, ...] = (), seconds: float = 600) -> Outcome:
-        """Run Snakemake to its end."""
+        """Run Snakemake until it exits."""
         with self.start(*arguments, options=options) as process:
             text, _ = process.communicate(timeout=seconds)
         return Outcome(process.returncode, text)
@@ -168,11 +169,11 @@ class Project:
         return outcome
 
     def plan(self, *arguments: str, options: tuple[str, ...] = ()) -> Outcome:
-        """A dry run: what would be made."""
+        """Do a dry run, and return the jobs that would run."""
         return self.succeed(*arguments, options=("--dry-run", *options))
 
     def copy(self, folder: Path) -> "Project":
-        """The whole project with output and Snakemake's records, times kept."""
+        """Copy the whole project, including its output and Snakemake's records, and preserve modification times."""
         shutil.copytree(self.folder, folder, symlinks=True)
         return Project(folder)
 
@@ -184,7 +185,7 @@ class Project:
 
 
 def program(pid: int) -> psutil.Process:
-    """The process itself, or the one that the warm process runs for it."""
+    """Return the process with this PID, or the process that the fork server runs on its behalf."""
     process = psutil.Process(pid)
     return psutil.Process(int(process.name())) if process.name().isdigit() else process
 
@@ -222,5 +223,5 @@ def wait_for(condition: Callable[[], object], seconds: float = 120.0) -> None:
     """Poll quickly until a condition holds."""
     deadline = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < deadline, "waited in vain"
+        assert time.monotonic() < deadline, f"the condition did not hold within {seconds} s"
         time.sleep(0.002)

@@ -1,4 +1,4 @@
-"""A tiny output root for tests: a manifest, frames and motion shards, and trained-looking runs, all made here."""
+"""Build a tiny output root for tests, with a manifest, frame and motion shards, and runs with random weights."""
 
 import json
 import subprocess
@@ -35,7 +35,7 @@ CROP = 32
 
 
 def frames_of(seed: int, num_frames: int, height: int, width: int) -> np.ndarray:
-    """Smooth random frames (T, H, W, 3), so that JPEG keeps them nearly as they are."""
+    """Generate smooth random frames (T, H, W, 3), which JPEG compression barely changes."""
     coarse = np.random.default_rng(seed).uniform(0, 255, size=(num_frames, 3, 5, 6)).astype(np.float32)
     fine = torch.nn.functional.interpolate(torch.from_numpy(coarse), (height, width), mode="bicubic").clamp(0, 255)
     return np.ascontiguousarray(fine.permute(0, 2, 3, 1).numpy().astype(np.uint8))
@@ -50,7 +50,7 @@ def write_video(frames: np.ndarray, fps: float, path: Path) -> None:
 
 
 def make_tree(root: Path, num_videos: int = 8, motion: bool = False) -> Layout:
-    """Manifest and shards of the dataset ``tiny``: the first half trains, the rest validates, one is portrait."""
+    """Write the dataset ``tiny``. Half of its videos are for training and half for validation, and one is portrait."""
     layout = Layout(root)
     names = shard_names(NUM_SHARDS)
     rows: list[dict[str, Any]] = [
@@ -133,7 +133,7 @@ def training_spec(
     stage: str = "train_baseline",
     teacher: TrainingSpec | None = None,
 ) -> TrainingSpec:
-    """A spec on the dataset ``tiny``."""
+    """Build a training spec on the dataset ``tiny``."""
     return TrainingSpec(
         experiment=experiment,
         stage=stage,
@@ -168,14 +168,14 @@ def with_tiny_model(spec: TrainingSpec) -> TrainingSpec:
 
 
 def make_run(layout: Layout, spec: TrainingSpec, classes: Sequence[str] = CLASSES) -> torch.nn.Module:
-    """Random weights under the run's name, with a training log; returns the network in evaluation mode."""
+    """Save random weights and a training log as a run, and return the network in eval mode."""
     torch.manual_seed(sum(spec.experiment.encode()) + spec.seed)
     network = build_network(spec.model, len(classes), spec.modality)
     for module in network.modules():
         if isinstance(module, torch.nn.BatchNorm3d):
-            # Fresh statistics would shrink the activations layer by layer until all logits are equal.
+            # With the initial BatchNorm statistics, the activations shrink layer by layer until all logits are equal.
             module.running_var.fill_(1e-3)  # type: ignore[union-attr]
-    # Logits that differ clearly from clip to clip.
+    # Make the logits differ clearly between clips.
     parameters = dict(network.named_parameters())
     parameters[[name for name in parameters if name.endswith("weight")][-1]].data.mul_(40)
     folder = layout.experiment(spec.experiment, str(spec.split), str(spec.seed))

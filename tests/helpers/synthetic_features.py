@@ -28,7 +28,7 @@ def motion_spec(run: Path, videos: list[Path], window: float | None, **settings:
 
 
 class SyntheticFeatures:
-    """Gaussian features around a center per class. ``kinds`` maps each name to its width and its centers' norm."""
+    """Gaussian features with one center per class. ``kinds`` maps each name to its width and its centers' norm."""
 
     def __init__(self, present: np.ndarray, kinds: dict[str, tuple[int, float]], seed: int = 0) -> None:
         self.present = present

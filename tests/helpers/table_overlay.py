@@ -1,4 +1,4 @@
-"""The experiments of the papers' tables in small: least widths, one step, a few videos in each dataset's layout."""
+"""Scale down the experiments of the papers' tables to minimal widths, one step and a few videos per dataset."""
 
 import csv
 import json
@@ -23,16 +23,16 @@ CLASSES = ("Applauding", "Basketball")
 
 
 def _clips(media: Path) -> list[Path]:
-    """Six intact clips of three classes, two of each."""
+    """Return six intact clips, two for each of three classes."""
     folder = media / "kinetics_sample" / "videos" / "train"
     return sorted(path for path in folder.glob("*.mp4") if path.name.split("_0")[0] in ("aBsEiLiNg01", "pAnCaKe_-03"))
 
 
 def make_data(media: Path, folder: Path) -> dict[str, Any]:
-    """Trees as UCF101, HMDB51, Something-something v1 and v2 and Sports-1M come, of the same few clips.
+    """Arrange the same few clips in the layouts of UCF101, HMDB51, Something-Something v1 and v2, and Sports-1M.
 
     Returns:
-        The section ``datasets`` of an overlay.
+        The ``datasets`` section of an overlay.
     """
     clips = _clips(media)
     sections: dict[str, Any] = {
@@ -119,7 +119,7 @@ def _table(name: str, clips: list[Path], folder: Path) -> dict[str, Any]:
 
 
 def _boxes(clips: list[Path], folder: Path) -> dict[str, Any]:
-    """Two keyframes a clip, with a person in each half of the image."""
+    """Annotate two keyframes per clip, with a person in each half of the image."""
     folder.mkdir(parents=True)
     lines = ["path,time,x1,y1,x2,y2,label,subset"]
     for number, clip in enumerate(clips):
@@ -132,7 +132,7 @@ def _boxes(clips: list[Path], folder: Path) -> dict[str, Any]:
 
 
 def _recipe(changes: dict[str, Any]) -> dict[str, Any]:
-    """What every recipe becomes, apart from the frames of its clips."""
+    """Return the scaled-down settings that every recipe gets, apart from its clip length."""
     return {
         "global_batch_size": 4,
         "micro_batch_size": 2,
@@ -142,7 +142,7 @@ def _recipe(changes: dict[str, Any]) -> dict[str, Any]:
 
 
 def overlay(plan: Plan, tables: list[str], media: Path, folder: Path) -> dict[str, Any]:
-    """An overlay with which the targets of these tables run in minutes on two cores."""
+    """Build an overlay with which the targets of these tables run in minutes on two cores."""
     replicates = with_sources(
         plan.replicates(*dict.fromkeys(one for name in tables for one in plan.experiments_of(name)))
     )
@@ -171,7 +171,7 @@ def overlay(plan: Plan, tables: list[str], media: Path, folder: Path) -> dict[st
             name: {"short_side": SIDE, "fps": 5.0, "square": False}
             for name in ("short256_25fps", "square256_25fps", "short256_native", "short128_native", "short320_30fps")
         },
-        # Machines without RAFT's weights have TV-L1.
+        # Use TV-L1, because RAFT's weights may be unavailable.
         "motions": {
             "flow_edges": {"parameters": {"source": "tvl1"}},
             "raft_back5": {"method": "tvl1", "frame_offset": -5, "parameters": {}},
@@ -181,7 +181,7 @@ def overlay(plan: Plan, tables: list[str], media: Path, folder: Path) -> dict[st
             **{name: {"min_frames": 16} for name in ("all_frames_250", "all_frames_250_reversed")},
             **{name: {"min_frames": 16, "max_frames": 24} for name in ("all_frames_64", "all_frames_64_reversed")},
             **{name: {"num_clips": 1, "crop": 32} for name in ("thirty_views", "thirty_views_128", "one_view_256")},
-            # No detector's weights: the annotated boxes.
+            # Use the annotated boxes, so that no person detector has to be downloaded.
             **{
                 name: {"proposals": None, "eval_classes": None}
                 for name in ("person_boxes", "ava_boxes", "ava_boxes_slowfast")

@@ -7,7 +7,7 @@ FAMILIES = ("vit", "clip", "resnet", "xclip", "videomae", "timesformer", "vivit"
 
 
 def tiny_backbone(family: str, folder: Path) -> str:
-    """Save a model and its processor in ``folder``, and return that."""
+    """Save a model and its processor in ``folder``, and return the folder."""
     import torch
     import transformers as hf
 

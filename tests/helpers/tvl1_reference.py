@@ -153,5 +153,5 @@ def tvl1_from_pyramids(
 
 
 def defined_tvl1(first: torch.Tensor, second: torch.Tensor, parameters: TVL1Parameters) -> torch.Tensor:
-    """TV-L1 by its definition: gray frames (B, 1, H, W) to flow (B, 2, H, W)."""
+    """Compute reference TV-L1 flow (B, 2, H, W) from gray frames (B, 1, H, W)."""
     return tvl1_from_pyramids(pyramid(first, parameters), pyramid(second, parameters), parameters)

@@ -1,7 +1,7 @@
-"""Some two hundred small videos of every kind, each with what is right of it in closed form.
+"""About two hundred small videos in many formats, each with its expected properties.
 
-Every video shows the same video: four flat quarters and a square in the middle whose gray says the number of the frame.
-So the number of frames, their order, size, orientation and colors are known without any reader.
+All videos show the same content: four solid quadrants, and a central square whose gray level encodes the frame number.
+The frame count, order, size, orientation and colors are therefore known without decoding.
 """
 
 import subprocess
@@ -17,21 +17,21 @@ from pipeline_lib.video.ffmpeg import ffmpeg_executable
 NUM_FRAMES = 24
 RATE = 24
 HEIGHT, WIDTH = 48, 64
-# The quarters from left to right and down, as a viewer sees them without rotation.
+# The colors of the quadrants in row-major order, before any rotation.
 QUARTERS = ((190, 60, 50), (60, 170, 80), (50, 70, 180), (130, 130, 130))
 H264 = ("-c:v", "libx264", "-pix_fmt", "yuv420p")
-# DV has one size for each of its two rates.
+# DV supports a single frame size at each of its two frame rates.
 PAL = ("-c:v", "dvvideo", "-pix_fmt", "yuv420p", "-vf", "setpts=N/25/TB", "-r", "25")
 _READ = ("-nostdin", "-v", "error", "-y")
 
 
 def level(frame: int) -> int:
-    """The gray of the square in a frame's middle."""
+    """Return the gray level of the central square in a frame."""
     return 40 + 7 * frame
 
 
 def source_frames(height: int = HEIGHT, width: int = WIDTH, num_frames: int = NUM_FRAMES) -> npt.NDArray[np.uint8]:
-    """The video: uint8 (T, H, W, 3) RGB."""
+    """Render the content of the videos as RGB uint8 (T, H, W, 3)."""
     frames = np.empty((num_frames, height, width, 3), np.uint8)
     frames[:, : height // 2, : width // 2] = QUARTERS[0]
     frames[:, : height // 2, width // 2 :] = QUARTERS[1]
@@ -44,24 +44,24 @@ def source_frames(height: int = HEIGHT, width: int = WIDTH, num_frames: int = NU
 
 @dataclass(frozen=True)
 class Video:
-    """A video and what is right of it.
+    """A test video and its expected properties.
 
     Attributes:
-        name: of its file; unique.
-        output: ffmpeg's options of the output.
-        num_frames: that decode; None if the manifest must reject the video.
-        size: height and width as displayed, pixels.
-        shown: the same after stretching non-square pixels.
-        turns: clockwise quarter turns that a viewer sees.
-        rate: frames per second; None if the container states none or a nominal one.
-        tolerance: levels by which a color may differ. None: the colors are not looked at.
-        first: the number of the first frame that is shown.
-        inputs: ffmpeg's further inputs and, in front, options of the video's own input.
-        before: options of the video's input.
-        again: commands that make the final file from the one before, as options with ``{}`` for the file before.
-        cut: the share of the bytes that is left; None leaves all.
-        reason: what the manifest's reason begins with, of a video that it must reject; empty takes any.
-        content: bytes in place of a video.
+        name: The unique file name.
+        output: ffmpeg's output options.
+        num_frames: The number of decodable frames, or None if the manifest must reject the video.
+        size: The displayed height and width in pixels.
+        shown: The displayed size after stretching non-square pixels.
+        turns: The display rotation in clockwise quarter turns.
+        rate: The frame rate, or None if the container states none or only a nominal one.
+        tolerance: The allowed color error in 8-bit levels, or None to skip the color check.
+        first: The number of the first displayed frame.
+        before: ffmpeg's options for the video input.
+        inputs: Additional ffmpeg inputs.
+        again: The options of further ffmpeg passes, in which ``{}`` stands for the output of the previous pass.
+        cut: The fraction of the bytes to keep, or None to keep all.
+        reason: The expected prefix of the manifest's rejection reason. An empty string matches any reason.
+        content: Raw bytes to write instead of a video.
     """
 
     name: str
@@ -81,15 +81,15 @@ class Video:
     content: bytes | None = None
 
     def make(self, folder: Path) -> Path:
-        """Write the video; returns its path."""
+        """Write the video, and return its path."""
         path = folder / self.name
         if self.content is not None:
             path.write_bytes(self.content)
             return path
         turned = self.turns % 2 == 1
-        # The video is stored as it is; a flag turns it. So its size is the displayed one turned back.
+        # Rotation is only a metadata flag, so the stored size is the displayed size before rotation.
         height, width = self.size[::-1] if turned else self.size
-        # Several files are made in one folder at the same time.
+        # Intermediate files are named after the video, because several videos are written to one folder concurrently.
         steps = [path if not self.again else folder / f"0-{self.name}"]
         source = ("-f", "rawvideo", "-pix_fmt", "rgb24", "-video_size", f"{width}x{height}", "-framerate", str(RATE))
         command = [ffmpeg_executable(), *_READ, *self.before, *source, "-i", "pipe:0", *self.inputs, *self.output]
@@ -107,7 +107,7 @@ class Video:
         return path
 
     def expected_color(self, corner: int) -> tuple[int, int, int]:
-        """RGB of the quarter that a viewer sees at a corner (0 … 3, from left to right and down)."""
+        """Return the RGB color of the quadrant that is displayed at a corner (0 to 3, in row-major order)."""
         # Corners around the image, clockwise from the upper left.
         around = (0, 1, 3, 2)
         return QUARTERS[around[(around.index(corner) - self.turns) % 4]]
@@ -195,7 +195,7 @@ def _codecs() -> Iterator[Video]:
 
 
 def _frame_layouts() -> Iterator[Video]:
-    """Pixel formats, color matrices and ranges, depths, sizes, rotation."""
+    """Yield videos that vary in pixel format, color matrix, color range, bit depth, size and rotation."""
     for pixels in (
         *("yuv420p", "yuv422p", "yuv444p", "yuv411p", "yuv440p", "yuv410p", "yuva420p", "yuva422p", "yuva444p"),
         *("yuv420p10le", "yuv422p10le", "yuv444p10le", "yuv420p12le", "yuv422p16le", "yuv444p16le", "bgr0", "bgra"),
@@ -249,7 +249,7 @@ def _frame_layouts() -> Iterator[Video]:
 
 
 def _clocks() -> Iterator[Video]:
-    """Rates, GOPs, edit lists, starts other than 0, and headers that are written before the video ends."""
+    """Yield videos that vary in frame rate, GOP, edit list and start time, or whose headers were written early."""
     for rate in ("1", "5", "12", "23.976", "25", "29.97", "30", "50", "60", "120"):
         number = {"23.976": "24000/1001", "29.97": "30000/1001"}.get(rate, rate)
         yield Video(f"rate-{rate}.mp4", H264, before=("-r", number), rate=float(rate))
@@ -304,7 +304,7 @@ def _clocks() -> Iterator[Video]:
 
 
 def _streams() -> Iterator[Video]:
-    """Sound, subtitles, covers, chapters; one frame and many; names."""
+    """Yield videos with audio, subtitles, cover art, chapters, unusual lengths and unusual names."""
     sound = ("-f", "lavfi", "-i", "sine=duration=1")
     long = ("-f", "lavfi", "-i", "sine=duration=3")
     for ending in ("mp4", "mov", "mkv", "avi", "ts", "mpg"):
@@ -364,7 +364,7 @@ def _damaged() -> Iterator[Video]:
         "mxf": ("-c:v", "mpeg2video", "-q:v", "2", "-g", "4"),
         "rm": ("-c:v", "rv20", "-q:v", "2"),
         "ivf": ("-c:v", "libvpx", "-b:v", "400k", "-g", "8"),
-        # These state no length: what tells is a packet that is not whole, or an end mark that is missing.
+        # These formats store no duration, so truncation shows only as an incomplete packet or a missing end marker.
         "ts": ("-c:v", "mpeg2video", "-q:v", "2"),
         "mpg": ("-c:v", "mpeg2video", "-q:v", "2"),
         "ogv": ("-c:v", "libtheora", "-q:v", "10"),
@@ -372,14 +372,14 @@ def _damaged() -> Iterator[Video]:
         "gif": ("-c:v", "gif"),
         "mjpeg": ("-c:v", "mjpeg", "-q:v", "2", "-pix_fmt", "yuvj420p"),
     }.items():
-        # Half a second of 30 frames is left out, or more.
-        for share in (0.02, 0.25, 0.5, 0.75):
-            yield Video(f"cut-{share}.{ending}", codec, num_frames=None, cut=share)
+        # Each cut removes at least a quarter of the file.
+        for fraction in (0.02, 0.25, 0.5, 0.75):
+            yield Video(f"cut-{fraction}.{ending}", codec, num_frames=None, cut=fraction)
     yield Video("cut-sound-0.5.mkv", H264, None, inputs=("-f", "lavfi", "-i", "sine=duration=1"), cut=0.5)
     yield Video("cut-sound-0.5.mpg", ("-q:v", "2"), None, inputs=("-f", "lavfi", "-i", "sine=duration=1"), cut=0.5)
     yield Video("cut-sound-0.5.wmv", ("-q:v", "2"), None, inputs=("-f", "lavfi", "-i", "sine=duration=1"), cut=0.5)
     yield Video("cut-0.51.dv", PAL, None, (576, 720), cut=0.51)
-    # Its whole packets, of which ffmpeg writes 32 at a time, end at a half.
+    # ffmpeg writes 32 packets at a time, so a cut at exactly one half would fall on a packet boundary.
     yield Video("cut-0.51.m2ts", ("-c:v", "mpeg2video", "-q:v", "2"), None, cut=0.51)
     contents = {
         "empty.mp4": (b"", "empty"),
@@ -400,5 +400,5 @@ def _damaged() -> Iterator[Video]:
 
 
 def corpus() -> list[Video]:
-    """All videos."""
+    """Return all videos of the corpus."""
     return [*_codecs(), *_frame_layouts(), *_clocks(), *_streams(), *_damaged()]

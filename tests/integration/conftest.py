@@ -1,4 +1,4 @@
-"""A finished run of the small project, from which tests start."""
+"""Provide a finished run of the small project as the starting point of integration tests."""
 
 import os
 import shutil
@@ -14,7 +14,7 @@ from small_project import SMALL, Project, copy_sources
 
 
 def made_once(factory: pytest.TempPathFactory, name: str, make: Callable[[Path], Project]) -> Project:
-    """What ``make`` puts into a new folder: once for all processes that share the tests among them."""
+    """Build a project with ``make`` once, and share it among all pytest-xdist workers."""
     base = factory.getbasetemp()
     shared = base.parent if "PYTEST_XDIST_WORKER" in os.environ else base
     with FileLock(shared / f"{name}.lock"):
@@ -39,7 +39,7 @@ def with_small_overlay(folder: Path, repository: Path) -> Project:
         check=True,
         capture_output=True,
     )
-    # One video is left out of the list at first: a test adds it.
+    # Leave one video out of the list, so that a test can add it later.
     train = project.folder / "data" / "train.csv"
     lines = train.read_text().splitlines(keepends=True)
     (project.folder / "data" / "left_out.csv").write_text(lines[-1])
@@ -49,13 +49,13 @@ def with_small_overlay(folder: Path, repository: Path) -> Project:
 
 @pytest.fixture(scope="session")
 def sources(repository: Path, tmp_path_factory: pytest.TempPathFactory) -> Project:
-    """The sources with the small overlay and its videos, nothing run yet."""
+    """Return a copy of the sources with the small overlay and its videos, before any job has run."""
     return made_once(tmp_path_factory, "sources", lambda folder: with_small_overlay(folder, repository))
 
 
 @pytest.fixture(scope="session")
 def finished(sources: Project, tmp_path_factory: pytest.TempPathFactory) -> Project:
-    """The small demo, run to its end once."""
+    """Return the project after the small demo has finished. The demo runs once per session."""
 
     def run_to_its_end(folder: Path) -> Project:
         project = sources.copy(folder)
@@ -67,7 +67,7 @@ def finished(sources: Project, tmp_path_factory: pytest.TempPathFactory) -> Proj
 
 @pytest.fixture
 def project(finished: Project, tmp_path: Path) -> Project:
-    """A copy of the finished run for one test to change."""
+    """Return a copy of the finished project that a test may modify."""
     return finished.copy(tmp_path / "project")
 
 

@@ -1,4 +1,4 @@
-"""A network on RGB and one on flow as one, which needs no training and teaches what both know."""
+"""Combine a trained RGB and a trained flow network without further training, and use the pair as a teacher."""
 
 import json
 from pathlib import Path
@@ -43,7 +43,7 @@ def logits(project: Project, name: str) -> np.ndarray:
     return clip_logits
 
 
-def test_two_trained_streams_predict_and_teach_as_one(project: Project) -> None:
+def test_two_trained_streams_predict_and_teach_as_one_model(project: Project) -> None:
     with (project.folder / "small.yaml").open("a") as small:
         small.write(BOTH)
     outcome = project.succeed("taught_by_both", "output/evaluations/both/1-0/two_clips/metrics.json")

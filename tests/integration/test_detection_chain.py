@@ -1,4 +1,4 @@
-"""Action detection through Snakemake: videos with boxes, two detectors, their ensemble, the report with keyframes."""
+"""Run action detection through Snakemake, from videos with boxes to two detectors, their ensemble and the report."""
 
 import json
 from pathlib import Path
@@ -32,18 +32,18 @@ experiments:
 """
 
 
-def test_two_detectors_and_their_ensemble_become_a_report(repository: Path, tmp_path: Path) -> None:
+def test_two_detectors_and_their_ensemble_are_trained_evaluated_and_reported(repository: Path, tmp_path: Path) -> None:
     project = copy_sources(repository, tmp_path / "project")
     (project.folder / "small.yaml").write_text(SMALL, encoding="utf-8")
     jobs = project.succeed("both_demo_boxes").jobs
     assert (jobs["finetune"], jobs["evaluate_run"], jobs["ensemble"]) == (2, 2, 1)
     metrics = json.loads((project.output / "evaluations/both_demo_boxes/1-0/keyframes/metrics.json").read_text())
-    # Keyframes at frames 2, 6 and 10 of three videos, as far as none is excluded.
+    # Each of the three videos has keyframes at frames 2, 6 and 10, unless they are excluded.
     assert 7 <= metrics["num_clips"] <= 9 and metrics["num_boxes"] > 0
     assert set(metrics["evaluators"]) == {"pascal", "ava", "pyslowfast", "act"}
     page = (project.output / "report/both_demo_boxes.html").read_text(encoding="utf-8")
     assert "Frame-mAP" in page and page.count("<image href=") > 0
-    # Whose rules count is the affair of the evaluation alone.
+    # Changing the evaluator reruns only the evaluation.
     project.edit(
         "workflow/presets/protocols.yaml",
         "keyframes: {num_clips: all_frames}",

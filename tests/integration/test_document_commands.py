@@ -1,9 +1,9 @@
-"""Every block of the documents that is not marked runs, as printed, on a small finished demo.
+"""Run every code block in the documentation that is not marked "not run", on a small finished demo.
 
-What stands for the reader's machine: the demo is the small project's; ``my.yaml`` holds what the document shows, after
-docs/configuration.md's; ``/data`` and ``/scratch`` lie in a temporary folder and have the lists and folders that
-my.yaml names; ``my_video.mp4`` and ``videos/CLASS/…`` are synthetic videos. Snakemake plans (``--dry-run``) unless the
-document asks for something that trains nothing, and make only prints what it would do.
+The reader's machine is simulated as follows. The demo is the small project's. ``my.yaml`` contains the YAML blocks of
+docs/configuration.md and of the document under test. ``/data`` and ``/scratch`` are mapped to a temporary folder with
+the lists and folders that my.yaml names. ``my_video.mp4`` and ``videos/CLASS/…`` are synthetic videos. Snakemake gets
+``--dry-run`` unless the command trains nothing, and make always does.
 """
 
 import itertools
@@ -24,9 +24,9 @@ from small_project import Project
 
 pytestmark = pytest.mark.slow
 
-# What makes Snakemake print and train nothing, and the targets that take a second to make.
+# Commands with one of these options or targets are cheap, so they run without --dry-run.
 CHEAP = ("--dry-run", "--unlock", "--lint", "--list", "--rulegraph", "--dag", "summary.json")
-# test_tutorials.py runs the two on `fit`.
+# test_tutorials.py runs the two tutorials on `fit`.
 RUNNABLE = [
     path
     for path in DOCUMENTS
@@ -42,18 +42,18 @@ KINETICS = "label,youtube_id,time_start,time_end,split\n"
 
 @dataclass
 class Reader:
-    """A reader's folder: the project with its finished demo, and what the documents take for given."""
+    """A reader's folder, with the finished demo and the files that the documentation assumes."""
 
     project: Project
     data: Path
     programs: Path
 
     def printed(self, text: str) -> str:
-        """A block's text, with the two folders that only a cluster has."""
+        """Redirect /data and /scratch in the text of a block to the temporary folder."""
         return text.replace("/data/", f"{self.data}/data/").replace("/scratch/", f"{self.data}/scratch/")
 
     def run(self, block: Block) -> str | None:
-        """Run a block; what went wrong, if anything did."""
+        """Run a block, and return a description of its failure, or None if it succeeds."""
         text = self.printed(block.text)
         if block.language == "python":
             file = self.programs / f"block_{block.path.stem}_{block.line}.py"
@@ -83,7 +83,7 @@ def videos_of(project: Project) -> list[Path]:
 
 
 def make_data(reader: Reader, overlay: dict[str, Any]) -> None:
-    """The lists and folders that an overlay names, with two videos in Kinetics' folders."""
+    """Create the lists and folders that an overlay names, with two videos per Kinetics subset."""
     clips = videos_of(reader.project)
     for name, dataset in overlay.get("datasets", {}).items():
         for folder in [*dataset.get("videos", []), *dataset.get("replacements", [])]:
@@ -102,7 +102,7 @@ def make_data(reader: Reader, overlay: dict[str, Any]) -> None:
                 names = {"left": f"{subset}_left_", "right": f"{subset}_right", "gone": f"{subset}_gone_"}
                 rows = [f"{'right' if word == 'right' else 'left'},{names[word]},0,10,{subset}\n" for word in names]
                 path.write_text(KINETICS + "".join(rows), encoding="utf-8")
-                # Of the third there is no file, so that the manifest has a reason to show.
+                # The third video has no file, so that the manifest has a problem to report.
                 for word, clip in zip(("left", "right"), clips, strict=False):
                     shutil.copyfile(
                         clip, Path(reader.printed(dataset["videos"][0])) / f"{names[word]}_000000_000010.mp4"
@@ -118,15 +118,15 @@ def make_data(reader: Reader, overlay: dict[str, Any]) -> None:
 
 @pytest.fixture(scope="module")
 def reader(finished: Project, repository: Path, tmp_path_factory: pytest.TempPathFactory) -> Reader:
-    """The small finished project as the reader's."""
+    """Set up the small finished project as a reader's folder."""
     folder = tmp_path_factory.mktemp("reader")
     project = finished.copy(folder / "project")
-    # The small sizes belong to the project itself, since a document's command names no overlay for them.
+    # Merge the small overlay into config.yaml, because the documented commands do not pass it.
     configuration = yaml.safe_load((project.folder / "workflow/presets/datasets.yaml").read_text(encoding="utf-8"))
     documents.merge(configuration, yaml.safe_load((project.folder / "config.yaml").read_text(encoding="utf-8")))
     small = yaml.safe_load((project.folder / "small.yaml").read_text(encoding="utf-8"))
     documents.merge(configuration, small)
-    # Planning a few hundred shards takes seconds and says nothing more.
+    # Planning a few hundred shards takes seconds and tests nothing more.
     for dataset in configuration["datasets"].values():
         if "subset_of" not in dataset:
             dataset["num_shards"] = 2
@@ -162,7 +162,7 @@ def reader(finished: Project, repository: Path, tmp_path_factory: pytest.TempPat
 
 
 @pytest.mark.parametrize("path", RUNNABLE, ids=lambda path: path.name)
-def test_a_documents_commands_run_as_printed(path: Path, reader: Reader) -> None:
+def test_documented_commands_run_as_written(path: Path, reader: Reader) -> None:
     mine = reader.printed(yaml.safe_dump(settings(path), sort_keys=False, allow_unicode=True))
     (reader.project.folder / "my.yaml").write_text(mine, encoding="utf-8")
     runnable = [block for block in blocks(path) if block.reason is None and block.language != "yaml"]

@@ -1,4 +1,4 @@
-"""The optional download stage through Snakemake, from a server on loopback."""
+"""Run the optional download stage through Snakemake, against a local HTTP server."""
 
 import functools
 import json
@@ -21,7 +21,7 @@ class Quiet(SimpleHTTPRequestHandler):
 
 @pytest.fixture
 def mirror(sources: Project, tmp_path: Path) -> Iterator[tuple[Project, str]]:
-    """A project, and the address under which its videos are served."""
+    """Yield a project and the URL at which its videos are served."""
     project = sources.copy(tmp_path / "project")
     handler = functools.partial(Quiet, directory=str(project.folder / "data"))
     with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
@@ -30,7 +30,7 @@ def mirror(sources: Project, tmp_path: Path) -> Iterator[tuple[Project, str]]:
         server.shutdown()
 
 
-def test_videos_come_from_a_mirror_and_what_fails_is_listed(mirror: tuple[Project, str]) -> None:
+def test_videos_are_downloaded_from_a_mirror_and_failures_are_listed(mirror: tuple[Project, str]) -> None:
     project, address = mirror
     videos = sorted((project.folder / "data/train").glob("*.mp4"))
     urls = project.folder / "urls.txt"
@@ -64,7 +64,7 @@ def test_videos_come_from_a_mirror_and_what_fails_is_listed(mirror: tuple[Projec
         assert "download gone --retry-failed" in nothing.text and "Traceback" not in nothing.text
 
 
-def test_without_configuration_the_target_says_what_to_write(sources: Project) -> None:
+def test_an_unconfigured_download_target_points_to_the_docs(sources: Project) -> None:
     outcome = sources.run("download", options=("--dry-run",))
     assert outcome.status != 0
     assert "`downloads` in the configuration is empty" in outcome.text and "docs/download.md" in outcome.text

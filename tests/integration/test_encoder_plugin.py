@@ -1,4 +1,4 @@
-"""The encoder of docs/plugins.md in `fit`, `predict`, streams, the report and the export, for clips and recordings."""
+"""Use the encoder from docs/plugins.md in `fit`, `predict`, streams, the report and the export."""
 
 import shutil
 from collections.abc import Iterator
@@ -39,7 +39,7 @@ def tinted(label: str, seed: int) -> np.ndarray:
     return square_frames("fall", seed) // 2 + np.array(shift, np.uint8)
 
 
-def test_clips(plugin: Path, tmp_path: Path) -> None:
+def test_the_plugin_works_on_clips(plugin: Path, tmp_path: Path) -> None:
     for seed, label in enumerate(["red", "green"] * 6):
         video = write_video(tmp_path / "clips" / label / f"{seed}x.mp4", tinted(label, seed))
     flowdistill(tmp_path, "fit", "clips", *OPTIONS)
@@ -69,7 +69,7 @@ def test_clips(plugin: Path, tmp_path: Path) -> None:
         load_model("run", plugins=[plugin])
 
 
-def test_recordings(plugin: Path, tmp_path: Path) -> None:
+def test_the_plugin_works_on_recordings(plugin: Path, tmp_path: Path) -> None:
     labels = (["green"] * 5 + ["red"] * 5) * 2 + ["green"] * 3
     for seed in range(3):
         write_video(tmp_path / f"{seed}x.mp4", np.concatenate([tinted(label, seed) for label in labels]))

@@ -1,4 +1,4 @@
-"""The loop of `flowdistill fit` on synthetic videos: train, predict, export, correct labels and add videos."""
+"""Test the `flowdistill fit` loop on synthetic videos: train, predict, export, correct labels and add videos."""
 
 import itertools
 import json
@@ -54,7 +54,7 @@ def copied(fitted: Path, tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_motion_alone_tells_rising_from_falling(fitted: Path) -> None:
+def test_motion_alone_distinguishes_rising_from_falling(fitted: Path) -> None:
     held_out = pd.read_csv(fitted / "my run/held_out.csv")
     clips = [f"../{path.relative_to(fitted).as_posix()}" for path in fitted.glob("my clips/*/*.mp4")]
     assert sorted(held_out["video"]) == sorted(clips)
@@ -113,7 +113,7 @@ def test_a_second_export_gives_the_same_files_without_loading_the_encoders(
 
 
 @pytest.mark.slow
-def test_a_running_or_killed_refit_leaves_the_model(copied: Path) -> None:
+def test_a_running_or_killed_refit_keeps_the_current_model(copied: Path) -> None:
     run = copied / "my run"
     before = (run / "model.safetensors").read_bytes()
     (copied / "my clips/fall").rename(copied / "my clips/drop")
@@ -141,7 +141,7 @@ def test_two_frames_per_clip_suffice(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("option", ["cores=2", "profile='default'"], ids=["process_pool", "snakemake"])
-def test_other_processes_give_the_same_model_from_an_unguarded_script(copied: Path, option: str) -> None:
+def test_worker_processes_give_the_same_model_from_a_script_without_a_main_guard(copied: Path, option: str) -> None:
     run = copied / "my run"
     shutil.rmtree(run / "cache")
     (copied / "script.py").write_text(f"{POOL_SCRIPT}flowdistill.fit('my run', {option})")
@@ -229,7 +229,7 @@ def test_a_dataframe_is_fitted_and_no_model_is_lost(
     model = Path("run/model.safetensors")
     load_model("run").export("elsewhere", onnx=False)
 
-    # With one group there is nothing to hold out, which only the training step finds.
+    # With one group there is nothing to hold out, which is detected only in the training step.
     too_few = fit(labels.assign(label=["fall", *[""] * 6, "rise"], group="a"), "run", backbone="none")
     assert too_few.needs and too_few.weights is None
     assert model.read_bytes() == first.weights.read_bytes()

@@ -31,7 +31,7 @@ LABELS = ["fall_gray", "fall_red", "rise_gray", "rise_red"]
 
 
 def frames_of(label: str, seed: int) -> np.ndarray:
-    """The direction needs motion, and the color appearance."""
+    """Render a clip whose direction requires motion features, and whose color requires appearance features."""
     direction, color = label.split("_")
     frames = square_frames(direction, seed)
     if color == "red":
@@ -75,7 +75,7 @@ def test_predict_gives_the_probabilities_of_the_evaluation(predictor: Predictor)
     np.testing.assert_allclose(actual, expected, atol=2e-3)
 
 
-def test_the_model_card_alone_gives_the_labels_of_predict(
+def test_the_model_card_script_reproduces_the_labels_of_predict(
     predictor: Predictor, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     predictor.export(tmp_path / "export")
@@ -104,7 +104,7 @@ def test_the_model_card_alone_gives_the_labels_of_predict(
     np.testing.assert_array_equal(copy.predict(video).probabilities, prediction.probabilities)
 
 
-def test_unrelated_video_is_marked(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unrelated_videos_are_marked_unfamiliar(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     ffmpeg("-f", "lavfi", "-i", "color=blue:size=96x72:rate=15:duration=1", tmp_path / "blue.mp4")
     ffmpeg("-f", "lavfi", "-i", "testsrc2=size=96x72:rate=15:duration=1", tmp_path / "pattern.mp4")
     frames = frames_of(LABELS[0], 0)
@@ -143,7 +143,7 @@ def test_a_stream_follows_a_change_of_action(predictor: Predictor, tmp_path: Pat
         assert [prediction.labels[0][0] for prediction in predictions] == LABELS
 
 
-def test_features_over_time_are_those_of_each_window(predictor: Predictor, tmp_path: Path) -> None:
+def test_features_over_time_match_the_features_of_each_window(predictor: Predictor, tmp_path: Path) -> None:
     clips = [frames_of(label, 40) for label in LABELS]
     video = write_video(tmp_path / "long.mp4", np.concatenate(clips))
     assert main(["features", "run", str(video), "-o", str(tmp_path), "--stride", "12"]) == 0
@@ -154,14 +154,14 @@ def test_features_over_time_are_those_of_each_window(predictor: Predictor, tmp_p
 
 
 @pytest.mark.parametrize(("num_frames", "fps", "warns"), [(12, 15, False), (2, 15, True), (12, 3, True)])
-def test_too_few_or_too_slow_frames_get_a_warning(
+def test_too_few_frames_or_a_low_frame_rate_get_a_warning(
     predictor: Predictor, num_frames: int, fps: int, warns: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     predictor.predict(frames_of(LABELS[0], 0)[:num_frames], fps=fps)
     assert ("but a typical" in caplog.text or "but the training videos" in caplog.text) == warns
 
 
-def test_no_option_is_ignored_and_no_file_of_the_user_is_replaced(tmp_path: Path) -> None:
+def test_no_option_is_ignored_and_no_user_file_is_overwritten(tmp_path: Path) -> None:
     assert main(["predict", "run", "clips", "--clips", "3"]) == 2
     for name in ("earlier.csv", "README.md", "model.onnx"):
         (tmp_path / name).write_text("mine")
@@ -170,7 +170,7 @@ def test_no_option_is_ignored_and_no_file_of_the_user_is_replaced(tmp_path: Path
     assert [path.read_text() for path in tmp_path.iterdir()] == ["mine"] * 3
 
 
-def test_the_server_of_the_tutorial_answers(predictor: Predictor) -> None:
+def test_the_tutorial_server_responds(predictor: Predictor) -> None:
     (script,) = [block.text for block in blocks(REPOSITORY / "docs/serving.md") if "HTTPServer" in block.text]
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))

@@ -1,4 +1,4 @@
-"""At their full size, the demos of the papers' recipes pass the checks for a training that learns nothing."""
+"""Check that the full-size demos of the papers' recipes do not collapse or stay at chance."""
 
 import json
 

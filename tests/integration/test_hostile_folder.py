@@ -1,4 +1,4 @@
-"""No command changes a file outside a colleague's run, or executes code, because of what the run contains."""
+"""Check that the contents of an untrusted run cannot make any command execute code or modify files outside it."""
 
 import json
 import os
@@ -44,7 +44,7 @@ COMMANDS = (
 
 @pytest.fixture(scope="module")
 def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A project whose run has been used by every command, so that it holds every kind of file."""
+    """Build a project whose run has been used by every command, so that it contains every kind of file."""
     project = tmp_path_factory.mktemp("original")
     labels = (["fall"] * 3 + ["rise"] * 3) * 2
     for seed in range(2):
@@ -62,7 +62,7 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def run(original: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A copy of the run on a machine without any approvals. The test fails if its code gets executed."""
+    """Copy the run to a machine without any approvals. The test fails if the run's code is executed."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     shutil.copytree(original, tmp_path / "project")
     (tmp_path / "outside").mkdir()
@@ -115,7 +115,7 @@ def retrain(session: Session) -> dict:
     return session.training()
 
 
-def test_hard_links_to_every_file(run: Path, tmp_path: Path) -> None:
+def test_files_are_never_written_through_hard_links(run: Path, tmp_path: Path) -> None:
     shutil.copytree(run, tmp_path / "outside" / "backup", copy_function=os.link)
     before = contents(tmp_path / "outside")
     assert use(run) == []
@@ -125,7 +125,7 @@ def test_hard_links_to_every_file(run: Path, tmp_path: Path) -> None:
     assert contents(tmp_path / "outside") == before
 
 
-def test_symbolic_links_in_place_of_every_file_at_the_top(run: Path, tmp_path: Path) -> None:
+def test_files_are_never_written_through_symlinks(run: Path, tmp_path: Path) -> None:
     for path in filter(Path.is_file, list(run.iterdir())):
         path.symlink_to(path.rename(tmp_path / "outside" / path.name))
     before = contents(tmp_path / "outside")
@@ -133,7 +133,7 @@ def test_symbolic_links_in_place_of_every_file_at_the_top(run: Path, tmp_path: P
     assert contents(tmp_path / "outside") == before
 
 
-def test_a_symbolic_link_in_place_of_each_folder(run: Path, tmp_path: Path) -> None:
+def test_folders_are_never_written_through_symlinks(run: Path, tmp_path: Path) -> None:
     for folder in filter(Path.is_dir, list(run.rglob("*"))):
         target = folder.rename(tmp_path / "outside" / "target")
         folder.symlink_to(target)
@@ -147,7 +147,7 @@ def test_a_symbolic_link_in_place_of_each_folder(run: Path, tmp_path: Path) -> N
         target.rename(folder)
 
 
-def test_paths_in_the_cache_and_the_records(run: Path, tmp_path: Path) -> None:
+def test_paths_in_the_cache_and_the_records_cannot_escape_the_run(run: Path, tmp_path: Path) -> None:
     outside = tmp_path / "outside"
     shutil.copytree(run / "export", outside / "export")
     shutil.copy(run / "sheet.csv", outside)

@@ -1,4 +1,4 @@
-"""The image of the Dockerfile, built step by step in a fresh root, runs the demo as an ordinary user.
+"""Build the Dockerfile step by step in a fresh root, and run the demo in it as an ordinary user.
 
 pytest --soak tests/integration/test_image.py     # as root on Debian, with network: 8 minutes, 10 GB
 """
@@ -12,7 +12,7 @@ from image_in_root import Root, build, run
 
 pytestmark = pytest.mark.slow
 
-# The demo with few videos, and a hundredth of its training.
+# Run the demo with a few videos and 1% of its training steps.
 SMALL = """
 debug_scale: 0.01
 datasets:

@@ -1,4 +1,4 @@
-"""The workflow under other installations: the oldest and newest Snakemake, other Pythons, and conda environments.
+"""Run the workflow with the oldest and newest Snakemake, other Python versions, and conda environments.
 
 These tests download packages. ``PIPELINE_TEST_CACHE`` names a folder in which they are kept between runs.
 """
@@ -52,12 +52,12 @@ def run(python: Path | str, project: Project, *arguments: str) -> Outcome:
 
 
 @pytest.mark.parametrize("release", ["oldest", "newest"])
-def test_every_declared_snakemake_reruns_the_same_jobs(
+def test_every_supported_snakemake_version_reruns_the_same_jobs(
     project: Project, repository: Path, cache: Path, release: str
 ) -> None:
     dependencies = tomllib.loads((repository / "pyproject.toml").read_text())["project"]["dependencies"]
     (oldest,) = [match[1] for name in dependencies if (match := re.fullmatch(r"snakemake>=(.*)", name))]
-    # Only Snakemake and its plug-ins are installed anew; all other packages are those of this environment.
+    # Only Snakemake and its plug-ins are reinstalled. All other packages come from this environment.
     python = cache / f"snakemake-{release}" / "bin" / "python"
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", python.parents[1]], check=True)
     (packages,) = python.parents[1].glob("lib/*/site-packages")
@@ -89,11 +89,11 @@ def test_a_storage_provider_is_refused(sources: Project, tmp_path: Path, monkeyp
 
 @needs_micromamba
 @pytest.mark.parametrize("version", ["3.12", "3.13"])
-def test_another_python_finds_no_edit(repository: Path, cache: Path, version: str) -> None:
+def test_another_python_version_detects_no_code_change(repository: Path, cache: Path, version: str) -> None:
     python = conda_environment(cache / f"python-{version}", f"python={version}") / "python"
     script = "from pipeline_lib.artifacts.fingerprint import *; print(sorted(package_hashes(PACKAGE).items()))"
     hashes = [
-        # Another folder for temporary files, so that neither reads what the other has cached.
+        # Use a separate temporary folder, so that the two interpreters do not share a cache.
         subprocess.check_output([one, "-c", script], cwd=repository, env={"TMPDIR": str(folder)})
         for one, folder in ((python, python.parent), (sys.executable, cache))
     ]

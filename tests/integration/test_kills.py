@@ -1,4 +1,4 @@
-"""Killed in the middle and started again: completes, does less work, and ends with the same bytes."""
+"""Check that a killed stage resumes, reuses its finished work, and produces byte-identical output."""
 
 import json
 import os
@@ -34,14 +34,14 @@ def journal_lines(project: Project, shard: str) -> int:
 
 
 def begun(project: Project, artifact: str) -> bool:
-    """Whether the stage that makes an artifact is in its middle."""
+    """Return whether the stage that produces an artifact has saved partial progress."""
     if artifact == TEACHER:
         return bool(list((project.folder / TEACHER).parent.glob("checkpoints/step_*.pt")))
     return journal_lines(project, artifact) >= 1
 
 
 def drop(project: Project, artifact: str) -> bytes:
-    """Remove a finished artifact; returns what it was."""
+    """Delete a finished artifact, and return its content."""
     path = project.folder / artifact
     content = path.read_bytes()
     path.unlink()
@@ -54,7 +54,7 @@ def drop(project: Project, artifact: str) -> bytes:
 
 
 def did_less(project: Project, artifact: str) -> bool:
-    """Whether the second run took over work of the first."""
+    """Return whether the second run resumed from the progress of the first."""
     if artifact == TEACHER:
         return 0 < project.resumed_step("teacher_demo") < 10
     sidecar = json.loads((project.folder / f"{artifact}.run.json").read_text())
@@ -62,7 +62,7 @@ def did_less(project: Project, artifact: str) -> bool:
 
 
 @pytest.mark.parametrize("artifact", [FRAMES, MOTION, TEACHER])
-def test_a_killed_stage_goes_on(project: Project, artifact: str) -> None:
+def test_a_killed_stage_resumes(project: Project, artifact: str) -> None:
     original = drop(project, artifact)
     with project.start(artifact) as snakemake:
         wait_for(lambda: begun(project, artifact))
@@ -80,7 +80,7 @@ def kill_snakemake(project: Project, artifact: str) -> list[psutil.Process]:
     """Kill Snakemake in the middle of a job, and return that job's processes, suspended."""
     with project.start(artifact) as snakemake:
         wait_for(lambda: begun(project, artifact))
-        # Held in the middle, so that the orphan certainly still runs when the second run starts.
+        # Suspend the job, so that the orphan is guaranteed to be alive when the second run starts.
         orphans = workers(project, COMMANDS[artifact])
         for orphan in orphans:
             orphan.suspend()
@@ -90,7 +90,7 @@ def kill_snakemake(project: Project, artifact: str) -> list[psutil.Process]:
     return orphans
 
 
-def test_an_orphan_that_finishes_is_not_redone(project: Project) -> None:
+def test_a_finished_orphan_job_is_not_repeated(project: Project) -> None:
     original = drop(project, TEACHER)
     orphans = kill_snakemake(project, TEACHER)
     for orphan in orphans:
@@ -101,7 +101,7 @@ def test_an_orphan_that_finishes_is_not_redone(project: Project) -> None:
 
 
 @pytest.mark.parametrize("artifact", [FRAMES, MOTION, TEACHER])
-def test_a_killed_snakemake_leaves_an_orphan_that_spoils_nothing(project: Project, artifact: str) -> None:
+def test_an_orphan_job_of_a_killed_snakemake_does_not_corrupt_the_output(project: Project, artifact: str) -> None:
     original = drop(project, artifact)
     orphans = kill_snakemake(project, artifact)
     with project.start(artifact) as second:
@@ -119,7 +119,7 @@ def test_a_killed_snakemake_leaves_an_orphan_that_spoils_nothing(project: Projec
         assert not project.succeed(artifact).jobs
 
 
-def test_an_interrupt_that_reaches_snakemake_alone_ends_its_training(project: Project) -> None:
+def test_interrupting_only_snakemake_also_stops_its_training_job(project: Project) -> None:
     longer = "  demo_flow:\n    <<: *recipe\n    steps: 5000\n    save_every: 2\n"
     project.edit("small.yaml", "  demo_flow: *recipe\n", longer)
     drop(project, TEACHER)
@@ -128,13 +128,13 @@ def test_an_interrupt_that_reaches_snakemake_alone_ends_its_training(project: Pr
         os.kill(snakemake.pid, signal.SIGINT)
         snakemake.communicate(timeout=30)
     assert snakemake.returncode != 0 and not workers(project, "train")
-    # It is asked to stop and saves its state; a second run goes on from there.
+    # The training job was asked to stop, and saved a checkpoint for the next run.
     assert "stopped after step" in project.log(LOGS[TEACHER])
 
 
 @pytest.mark.parametrize("script", ['exec "$@"', '"$@" & wait $!'], ids=["foreground", "background"])
-def test_a_run_ends_with_its_minutes(project: Project, script: str) -> None:
-    """Also in a shell's background, where interrupts are ignored."""
+def test_a_run_stops_at_its_time_limit(project: Project, script: str) -> None:
+    """The limit also applies in a background job of a shell, which ignores SIGINT."""
     assert not project.succeed(TEACHER, options=("--config", "time_limit_minutes=5")).jobs
     project.edit("small.yaml", "  demo_flow: *recipe\n", "  demo_flow:\n    <<: *recipe\n    steps: 5000\n")
     command = project.command(TEACHER)
@@ -146,11 +146,11 @@ def test_a_run_ends_with_its_minutes(project: Project, script: str) -> None:
     assert "rule train_teacher" in done.stderr and not workers(project, "train")
 
 
-def test_who_runs_out_of_memory_is_told_so(sources: Project, tmp_path: Path) -> None:
+def test_an_out_of_memory_kill_is_explained(sources: Project, tmp_path: Path) -> None:
     project = sources.copy(tmp_path / "project")
     with project.start("output/manifests/synthetic_transfer/summary.json", cold=True) as snakemake:
         wait_for(lambda: workers(project, "generate"))
-        # As the kernel does where memory is full.
+        # Imitate the kernel's OOM killer.
         for worker in workers(project, "generate"):
             worker.kill()
         text, _ = snakemake.communicate(timeout=120)

@@ -1,4 +1,4 @@
-"""The main job on real video: from a small Kinetics tree with broken files to an evaluated D3D, with no other step."""
+"""Run the main workflow on real video, from a small Kinetics tree with broken files to an evaluated D3D model."""
 
 import json
 import shutil
@@ -58,7 +58,7 @@ def kinetics(media: Path, repository: Path, tmp_path_factory: pytest.TempPathFac
 
 
 @pytest.mark.media
-def test_every_listed_clip_is_accepted_or_has_its_own_reason(kinetics: Project) -> None:
+def test_every_listed_clip_is_accepted_or_has_a_specific_reason(kinetics: Project) -> None:
     table = pd.read_parquet(kinetics.output / "manifests/kinetics400/manifest.parquet")
     assert Counter(table["status"]) == {"accepted": 12, "rejected": 6, "missing": 2}
     rejected = table[table["status"] == "rejected"]
@@ -72,16 +72,17 @@ def test_every_listed_clip_is_accepted_or_has_its_own_reason(kinetics: Project) 
 
 @pytest.mark.media
 @pytest.mark.parametrize("experiment", ["teacher_k400", "d3d_k400"])
-def test_networks_know_their_own_training_clips(kinetics: Project, experiment: str) -> None:
+def test_networks_memorize_their_training_clips(kinetics: Project, experiment: str) -> None:
     path = kinetics.output / "evaluations" / experiment / "1-0/memorized/metrics.json"
     metrics = json.loads(path.read_text())
     assert metrics["num_videos"] == 9
-    # Of 400 classes. After 70 steps, five seeds of each network knew all nine, but for a teacher that knew six.
+    # There are 400 classes. After 70 steps, five seeds of each network got all nine clips right, except for one teacher
+    # that got six.
     assert metrics["metrics"]["video_top1"] >= 6 / 9 - 1e-6
 
 
 @pytest.mark.media
-def test_the_report_is_one_readable_file(kinetics: Project) -> None:
+def test_the_report_is_a_single_self_contained_file(kinetics: Project) -> None:
     text = (kinetics.output / "report/distill_k400.html").read_text()
     assert "d3d_k400" in text and "nOtOnDiSk10" in text
     assert 'src="http' not in text and 'href="http' not in text
@@ -115,7 +116,7 @@ experiments:
 
 
 @pytest.mark.media
-def test_a_part_of_kinetics_extracts_no_frames_again(kinetics: Project, tmp_path: Path) -> None:
+def test_a_subset_of_kinetics_reuses_the_extracted_frames(kinetics: Project, tmp_path: Path) -> None:
     copy = kinetics.copy(tmp_path / "project")
     overlay = yaml.safe_load((copy.folder / "small.yaml").read_text())
     documents.merge(overlay, yaml.safe_load(PART))
@@ -139,7 +140,9 @@ def test_a_part_of_kinetics_extracts_no_frames_again(kinetics: Project, tmp_path
         ),
     ],
 )
-def test_missing_data_are_named_in_one_message(repository: Path, tmp_path: Path, overlay: str, told: str) -> None:
+def test_missing_data_is_reported_without_a_traceback(
+    repository: Path, tmp_path: Path, overlay: str, told: str
+) -> None:
     project = copy_sources(repository, tmp_path / "project")
     if overlay:
         (project.folder / "small.yaml").write_text(overlay)
@@ -163,7 +166,9 @@ def test_missing_data_are_named_in_one_message(repository: Path, tmp_path: Path,
         ),
     ],
 )
-def test_a_wrong_configuration_is_one_message(repository: Path, tmp_path: Path, overlay: str, told: str) -> None:
+def test_an_invalid_configuration_is_reported_without_a_traceback(
+    repository: Path, tmp_path: Path, overlay: str, told: str
+) -> None:
     project = copy_sources(repository, tmp_path / "project")
     (project.folder / "small.yaml").write_text(overlay)
     outcome = project.run("demo_d3d")

@@ -1,4 +1,4 @@
-"""A lab's second week: checking on a run, sharing frames and flow, and trusting what the commands print."""
+"""Test everyday use in a lab: monitoring a run, sharing frames and flow, and the accuracy of printed results."""
 
 import json
 import os
@@ -58,7 +58,7 @@ def test_status_follows_a_job_from_stale_to_running_to_failed(project: Project, 
     assert job["debug_command"] in cli(project, "status")
 
 
-def test_the_debug_command_repeats_a_failure(project: Project, tmp_path: Path) -> None:
+def test_the_debug_command_reproduces_a_failure(project: Project, tmp_path: Path) -> None:
     project.edit("small.yaml", "  d3d_demo: {", "  d3d_demo: {objective: {distill_weight: 1.0e+38}, ")
     assert project.run(f"output/{STUDENT}/weights.safetensors").status != 0
     (job,) = stages(project)[STUDENT]["jobs"]
@@ -76,12 +76,12 @@ def test_results_describe_what_was_evaluated_and_say_if_it_is_stale(project: Pro
         text = cli(project, *results)
         assert "stale" in text and f"{STUDENT}: " in text
         assert "teacher_demo (optical flow, 10 steps" in text and "9 steps" not in text
-        # The student also remembers a teacher that is gone.
+        # The second pass checks the same after the student's original teacher has been deleted.
         shutil.rmtree(project.output / TEACHER / ".versions", ignore_errors=True)
 
 
 @pytest.mark.parametrize(("subset", "is_counted"), [("validation", True), ("train", False)])
-def test_videos_are_counted_only_in_a_manifest_that_fits(project: Project, subset: str, is_counted: bool) -> None:
+def test_videos_are_counted_only_from_a_matching_manifest(project: Project, subset: str, is_counted: bool) -> None:
     path = project.folder / f"data/{subset}.csv"
     path.write_text("".join(path.read_text().splitlines(keepends=True)[:-1]))
     project.succeed("output/manifests/synthetic/summary.json")
@@ -138,7 +138,7 @@ def test_a_partly_failed_download_is_reported_every_time(project: Project, monke
     assert all(re.search("^warning: .*2 of 3.*--retry-failed", text, re.MULTILINE) for text in texts)
 
 
-def test_an_interrupted_job_has_not_failed(project: Project, tmp_path: Path) -> None:
+def test_an_interrupted_job_is_not_reported_as_failed(project: Project, tmp_path: Path) -> None:
     shutil.rmtree(project.output / FLOW)
     with open(tmp_path / "log", "w") as log, project.start("demo/flow", output=log, cold=True) as run:
         status_file = project.output / ".jobs" / FLOW / "000.h5/status.json"

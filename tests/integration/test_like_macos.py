@@ -1,4 +1,4 @@
-"""`fit` and `predict` without the system calls, ``/proc``, fork and Triton of Linux."""
+"""Run `fit` and `predict` without Linux-only features: system calls, ``/proc``, fork and Triton."""
 
 import os
 import subprocess
@@ -11,7 +11,7 @@ from small_fit import write_clips
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="there is nothing to take away")
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the features that this test disables")
 def test_fit_and_predict(repository: Path, tmp_path: Path) -> None:
     python_path = [repository / "tests/helpers/like_macos", repository]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, python_path))}

@@ -1,4 +1,4 @@
-"""On a machine with GPUs, each job of Snakemake has a GPU of its own, without a cluster."""
+"""Check that each Snakemake job gets its own GPU on a single machine."""
 
 import os
 import re
@@ -15,20 +15,20 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def machine(sources: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Project:
-    """The small project on a machine whose driver names two GPUs; torch sees none, so that the CPU computes."""
+    """Return the small project on a machine where nvidia-smi lists two GPUs. torch sees none, and uses the CPU."""
     pretend_gpus(tmp_path, monkeypatch, "0, GPU-a", "1, GPU-b")
     project = sources.copy(tmp_path / "project")
     project.edit("pipeline_lib/utils/device.py", " or _was_given_gpus()", "")
     return project
 
 
-def test_a_lock_is_removed_without_a_number_of_cores(machine: Project) -> None:
+def test_unlock_works_without_the_cores_option(machine: Project) -> None:
     command = [sys.executable, "-m", "snakemake", "--unlock"]
     done = subprocess.run(command, cwd=machine.folder, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_jobs_get_gpus_of_their_own(machine: Project) -> None:
+def test_each_job_gets_its_own_gpus(machine: Project) -> None:
     shards = [f"output/motion/synthetic/short64_native/tvl1_small/{shard:03d}.h5" for shard in range(2)]
     outcome = machine.succeed(*shards)
     assert outcome.jobs["extract_motion"] == 2 and "Provided resources: gpu_permille=" in outcome.text
@@ -40,7 +40,7 @@ def test_jobs_get_gpus_of_their_own(machine: Project) -> None:
     small = overlay.read_text()
     overlay.write_text("hardware: {gpus_per_training: 2, activation_checkpointing: always}\n" + small)
     plan = machine.plan(training, options=("--printshellcmds",)).text
-    # The loader's processes keep to the cores that Snakemake may use.
+    # The data loader workers are limited to the cores that Snakemake may use.
     assert "env PIPELINE_CORES=2 python -m pipeline_lib.utils.gpu 2 torchrun --standalone -m" in plan
     assert "gpu_permille=1000" in plan and "--activation-checkpointing always" in plan
     # By default a recipe with several micro-batches takes all free GPUs.
@@ -57,8 +57,8 @@ def test_jobs_get_gpus_of_their_own(machine: Project) -> None:
     assert "pipeline_lib.utils.gpu" not in machine.plan(training, options=("--printshellcmds",)).text
 
 
-def test_a_driver_that_is_too_old_for_torch_is_told_before_the_cpu_computes(machine: Project) -> None:
-    # Instead of the driver's library, what it says.
+def test_an_outdated_driver_is_reported_before_falling_back_to_the_cpu(machine: Project) -> None:
+    # Replace the call into the driver library with the version that an old driver returns.
     machine.edit("pipeline_lib/utils/gpu.py", 'ctypes.CDLL("libcuda.so.1")', "ctypes.CDLL(None)")
     machine.edit(
         "pipeline_lib/utils/gpu.py",
@@ -71,10 +71,12 @@ def test_a_driver_that_is_too_old_for_torch_is_told_before_the_cpu_computes(mach
     assert "pipeline_lib.utils.gpu" not in text
 
 
-def test_no_gpu_waits_until_all_frames_are_extracted(machine: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flow_extraction_starts_before_all_frames_are_extracted(
+    machine: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
     overlay = machine.folder / "small.yaml"
     overlay.write_text(overlay.read_text().replace("num_shards: 2", "num_shards: 4", 1))
-    # A job with the only GPU needs both cores.
+    # With a single GPU, a GPU job needs both cores.
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
     shards = [f"output/motion/synthetic/short64_native/tvl1_small/{shard:03d}.h5" for shard in range(4)]
     text = machine.succeed(*shards).text
@@ -82,20 +84,20 @@ def test_no_gpu_waits_until_all_frames_are_extracted(machine: Project, monkeypat
     assert rules == ["extract_frames", "extract_motion"] * 4
 
 
-def test_cores_that_a_job_with_a_gpu_could_not_use_are_left_to_others(machine: Project) -> None:
+def test_cores_that_a_gpu_job_cannot_use_are_left_to_other_jobs(machine: Project) -> None:
     command = [sys.executable, "-m", "snakemake", "--cores", "128", "--configfile", "small.yaml", "--dry-run"]
     training = "output/experiments/teacher_demo/1-0/weights.safetensors"
     command += ["--printshellcmds", "--", training]
     done = subprocess.run(command, cwd=machine.folder, capture_output=True, text=True, check=False)
     assert "env PIPELINE_CORES=17 python -m pipeline_lib.utils.gpu 1 python" in done.stdout, done.stdout + done.stderr
     assert "threads: 17" in done.stdout
-    # Seven such jobs fit, or as many of those without a GPU: the frames of two shards do not wait for trainings to end.
+    # Seven GPU or CPU jobs fit at once, so frame extraction does not have to wait for training to finish.
     assert done.stdout.count("threads: 18") >= 2 and "threads: 64" not in done.stdout
 
 
-def test_all_cores_are_those_of_the_container(sources: Project, tmp_path: Path) -> None:
+def test_cores_all_respects_the_cpu_quota_of_the_container(sources: Project, tmp_path: Path) -> None:
     project = sources.copy(tmp_path / "project")
-    # A container of one core's time on a machine with more, in which Snakemake counts two at least.
+    # Imitate a container with a quota of one core, on a machine where Snakemake counts at least two.
     (tmp_path / "cpu.max").write_text("100000 100000\n")
     project.edit("pipeline_lib/utils/cpu.py", 'Path("/sys/fs/cgroup")', f'Path("{tmp_path}")')
     command = [sys.executable, "-m", "snakemake", "--cores", "all", "--configfile", "small.yaml", "-np", "--"]

@@ -1,4 +1,4 @@
-"""Pre-training without labels through Snakemake: strengths, two pathways, linear classifiers, retrieval."""
+"""Run self-supervised pretraining through Snakemake: motion strengths, two pathways, linear probes and retrieval."""
 
 import json
 import shutil
@@ -37,7 +37,7 @@ experiments:
 """
 
 
-def test_the_demo_of_pretraining_runs_and_knows_what_an_edit_concerns(repository: Path, tmp_path: Path) -> None:
+def test_the_pretraining_demo_runs_and_an_edit_reruns_only_affected_jobs(repository: Path, tmp_path: Path) -> None:
     project = copy_sources(repository, tmp_path / "project")
     (project.folder / "small.yaml").write_text(SMALL, encoding="utf-8")
     jobs = project.succeed("demo_modist").jobs
@@ -51,15 +51,15 @@ def test_the_demo_of_pretraining_runs_and_knows_what_an_edit_concerns(repository
         assert f"{name}_demo_linear" in page
     assert "Nearest neighbors" in page and "k-NN" in page
 
-    # An experiment is a target of its own name; what it needs is there.
+    # Each experiment is also a target, and its dependencies already exist.
     project.succeed("random_demo_linear")
-    # γ is the training's affair: the table of strengths knows nothing of it.
+    # The threshold γ affects only training, not the table of motion strengths.
     project.edit("workflow/experiments/modist.yaml", "    bank_size:", "    threshold: 0.1\n    bank_size:")
     planned = project.plan("demo_modist").jobs
     assert (planned["pretrain"], planned["finetune"], planned["retrieve"]) == (1, 1, 1)
     assert not {"motion_strength", "extract_motion", "extract_frames", "generate_videos"} & set(planned)
 
-    # What else somebody wants of the same flow is made in the same pass.
+    # Motion representations that derive from the same flow are computed in one pass.
     shutil.rmtree(project.output / "motion")
     edges, flow = (
         f"output/motion/synthetic_long/short64_native/{kind}/000.h5" for kind in ("flow_edges_small", "flow_back5")

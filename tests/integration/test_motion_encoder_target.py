@@ -1,4 +1,4 @@
-"""The target that makes the shipped motion encoder, through Snakemake."""
+"""Run the Snakemake target that trains the bundled motion encoder."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Source videos in object storage, on a real S3 server and on an emulator of Google Cloud Storage."""
+"""Read source videos from object storage, using a real S3 server and a Google Cloud Storage emulator."""
 
 import json
 import os
@@ -61,7 +61,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
 
 @pytest.fixture(scope="module")
 def videos(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """MP4s of two classes with awkward names and their index at the end, a truncated one, and a CSV without it."""
+    """Write two classes of MP4s with awkward names and a trailing index, a truncated MP4, and a CSV that omits it."""
     folder = tmp_path_factory.mktemp("videos")
     rows = ["path,label"]
     for index, name in enumerate(["a b", "c+d", "e%20f", "größe", "g#h", "i=j&k", *"lmnopq"]):
@@ -129,7 +129,7 @@ def google_url(videos: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, re
     emulator = subprocess.Popen([sys.executable, "-m", "gcp_storage_emulator", "start", *options], cwd=tmp_path)
     request.addfinalizer(emulator.wait)
     request.addfinalizer(emulator.kill)
-    # A service account signs its own tokens, so nothing is asked of Google.
+    # A service account signs its own tokens, so no request goes to Google.
     key = subprocess.check_output(["openssl", "genpkey", "-algorithm", "RSA"], text=True)
     account = {"type": "service_account", "private_key": key, "private_key_id": "1", "client_email": "a@example.com"}
     (tmp_path / "account.json").write_text(json.dumps(account))
@@ -155,13 +155,13 @@ def test_downloads_of_killed_processes_do_not_accumulate(google_url: str, videos
     [leftover] = temporary.rglob("*.mp4")
     assert leftover.read_bytes() == (videos / "rise/l.mp4").read_bytes()
 
-    # Folders are spared during their first minute.
+    # Folders that are less than a minute old are not deleted.
     os.utime(leftover.parent, (0, 0))
     subprocess.run([sys.executable, "-c", read], env=environment, check=True)
     assert not list(temporary.rglob("*.mp4"))
 
 
-def test_google_storage_gives_the_frames_of_local_files(google_url: str, videos: Path, tmp_path: Path) -> None:
+def test_google_storage_gives_the_same_frames_as_local_files(google_url: str, videos: Path, tmp_path: Path) -> None:
     build(google_url, tmp_path / "remote")
     build(str(videos), tmp_path / "local")
     frames = extract(tmp_path / "remote")
@@ -195,7 +195,7 @@ def test_a_server_that_dies_fails_the_job_and_rejects_no_video(
     if stage == "frames":
         build(url, tmp_path)
     with monkeypatch.context() as patch, pytest.raises(StorageError, match=url):
-        # It dies as soon as one video is finished.
+        # Kill the server as soon as one video is finished.
         patch.setattr(Progress, "advance", lambda *_: server.kill())
         build(url, tmp_path) if stage == "manifest" else extract(tmp_path)
     server.start()
@@ -207,9 +207,7 @@ def test_a_server_that_dies_fails_the_job_and_rejects_no_video(
     assert stage == "manifest" or stats(tmp_path / "frames.h5")["videos_resumed"] >= 1
 
 
-def test_a_short_outage_is_waited_out(
-    server: S3Server, url: str, videos: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_short_outage_is_retried(server: S3Server, url: str, videos: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class RestartingClock:
         sleep = staticmethod(lambda _: server.start())
 
@@ -226,7 +224,7 @@ def test_a_short_outage_is_waited_out(
         f"https://{BUCKET}.example.com/a.mp4?X-Amz-Signature={SECRET_KEY}",
     ],
 )
-def test_a_url_with_a_secret_is_refused_without_repeating_it(source: str) -> None:
+def test_a_url_with_a_secret_is_refused_without_printing_it(source: str) -> None:
     with pytest.raises(UserError) as caught:
         parsed(DatasetConfig, {"format": "folder", "videos": [source]}, "datasets.own")
     assert SECRET_KEY not in str(caught.value)
@@ -257,7 +255,7 @@ def test_fit_and_predict_read_a_bucket(server: S3Server, videos: Path, tmp_path:
     assert remote.count(url) >= NUM_VIDEOS / 2
     assert remote.replace(url, str(videos)) == (tmp_path / "local.csv").read_text()
 
-    # A wrong key fails the command. It does not make the videos unreadable rows.
+    # A wrong access key fails the command, instead of marking every video as unreadable.
     (tmp_path / "list.txt").write_text(f"{url}/rise/l.mp4\n")
     run("predict", "run", "list.txt", "-o", "denied.csv", status=2, AWS_SECRET_ACCESS_KEY=f"{SECRET_KEY}-wrong")
     assert not (tmp_path / "denied.csv").exists()

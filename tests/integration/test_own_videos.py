@@ -1,4 +1,4 @@
-"""Videos that arrive after a first run."""
+"""Test videos that are added after the first run."""
 
 import json
 from pathlib import Path
@@ -9,7 +9,7 @@ from small_project import Project
 pytestmark = pytest.mark.slow
 
 
-def test_a_missing_video_that_arrives_is_found(sources: Project, tmp_path: Path) -> None:
+def test_a_missing_video_is_found_once_it_is_added(sources: Project, tmp_path: Path) -> None:
     project, summary = sources.copy(tmp_path / "project"), "output/manifests/synthetic/summary.json"
     project.edit("small.yaml", "    videos: [data]\n", "    videos: [data]\n    max_reject_fraction: 1.0\n")
     video = min((project.folder / "data/train").rglob("*.mp4"))

@@ -1,4 +1,4 @@
-"""Every kind of target runs to its report on a small part of its dataset."""
+"""Check that every kind of target runs through to its report on a small part of its dataset."""
 
 import json
 import shutil
@@ -105,7 +105,7 @@ def partial_config(experiments: list[str], media: Path, output: Path) -> dict[st
 
 
 def run_to_the_report(config: dict[str, Any]) -> None:
-    """Run the jobs in this process, which saves the seconds that each of them would take to start."""
+    """Run the jobs in this process, which avoids several seconds of startup time per job."""
     plan = load_plan(None, changes=config, requested=[])
     reruns = Reruns(plan)
     reruns.request([plan.layout.report(plan.selected)])

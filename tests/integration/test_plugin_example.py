@@ -1,4 +1,4 @@
-"""examples/plugin through real Snakemake."""
+"""Run examples/plugin through Snakemake."""
 
 import json
 import shutil
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 def test_the_example_trains_predicts_and_reruns_after_an_edit(repository: Path, tmp_path: Path) -> None:
     project = copy_sources(repository, tmp_path / "project")
     example = repository / "examples" / "plugin"
-    # A folder of its own, so that jobs cannot import the plug-in from their working directory.
+    # Use a separate folder, so that jobs cannot import the plug-in from their working directory.
     (project.folder / "lab").mkdir()
     shutil.copy(example / "my_lab.py", project.folder / "lab")
     shutil.copy(example / "my_lab.yaml", project.folder / "small.yaml")
@@ -27,7 +27,7 @@ def test_the_example_trains_predicts_and_reruns_after_an_edit(repository: Path, 
     project.succeed("tiny_attention")
     assert (project.output / "report" / "tiny_attention.html").is_file()
     run = project.output / "experiments" / "tiny_attention" / "1-0"
-    # 30 epochs of 36 videos in batches of 12, at a fifth of the length.
+    # The recipe has 30 epochs of 36 videos in batches of 12, scaled to a fifth of its length.
     assert json.loads((run / "specification.json").read_text())["recipe"]["steps"] == 18
     assert '"attention"' in (run / "metrics.jsonl").read_text()
 

@@ -1,4 +1,4 @@
-"""Frames and flow that exist already go through Snakemake to motion shards, and an edit of theirs is noticed."""
+"""Pack precomputed frames and flow into motion shards through Snakemake, and detect changes to them."""
 
 import pytest
 import yaml
@@ -15,7 +15,7 @@ MOTION = "output/motion/own/short64_native/own_flow/000.h5"
 
 
 @pytest.mark.media
-def test_flow_beside_frames_becomes_a_shard_and_another_bound_makes_it_again(repository, media, tmp_path):
+def test_precomputed_flow_is_packed_and_repacked_when_its_bound_or_files_change(repository, media, tmp_path):
     project = copy_sources(repository, tmp_path / "project")
     for number, label in enumerate(("a", "b")):
         folder = project.folder / "tree" / label / "one"
@@ -28,7 +28,7 @@ def test_flow_beside_frames_becomes_a_shard_and_another_bound_makes_it_again(rep
     assert set(edited.jobs) == {"extract_motion_on_cpu"}
     assert "parameters.written_bound" in edited.text
     project.edit("small.yaml", "written_bound: 10.0", "written_bound: 20.0")
-    # Other bytes of one flow image: the next manifest sees them.
+    # The next manifest detects that the content of one flow image has changed.
     flow = project.folder / "tree" / "b" / "one" / "flow_x_00003.jpg"
     flow.write_bytes(flow.read_bytes() + b" ")
     forced = project.succeed(MOTION, options=("--forcerun", "manifest"))

@@ -1,4 +1,4 @@
-"""From a metric of a real run back to the annotation files, through every artifact's own record."""
+"""Trace a metric of a real run back to the annotation files, through the provenance record of each artifact."""
 
 import json
 import subprocess
@@ -32,8 +32,10 @@ def links(link: dict[str, Any]) -> Iterator[dict[str, Any]]:
         yield from links(source)
 
 
-def test_a_metric_leads_to_the_annotation_files_and_a_change_is_told(finished: Project, project: Project) -> None:
-    # The copy's sidecar names the lists where the original lies: the copy gets lists of its own.
+def test_a_metric_is_traced_to_the_annotation_files_and_changes_are_flagged(
+    finished: Project, project: Project
+) -> None:
+    # The copied sidecar refers to the original project's lists, so point it at the copy's lists.
     sidecar = project.output / "manifests/synthetic/summary.json.run.json"
     moved = json.loads(sidecar.read_text().replace(str(finished.folder), str(project.folder)))
     write_checked_json(sidecar, moved)
@@ -41,7 +43,7 @@ def test_a_metric_leads_to_the_annotation_files_and_a_change_is_told(finished: P
     chain = list(links(json.loads(text)))
     assert status == 0 and not [link for link in chain if link["state"]]
     actual = {link["name"].split(" (")[0]: link for link in chain}
-    # The two members, and what each was made from.
+    # The chain includes both ensemble members and their inputs.
     for name in (
         "evaluations/rgb_flow_demo/1-0/two_clips/metrics.json",
         "evaluations/baseline_demo/1-0/two_clips/scores.h5",
@@ -53,7 +55,7 @@ def test_a_metric_leads_to_the_annotation_files_and_a_change_is_told(finished: P
         "manifests/synthetic/summary.json",
     ):
         assert name in actual, sorted(actual)
-    # The end of the chain is the user's own file.
+    # The chain ends at the user's annotation files.
     for file in ("train.csv", "validation.csv"):
         path = project.folder / "data" / file
         assert actual[str(path)]["facts"] == [f"sha256 {file_digest(path)}"]
@@ -82,22 +84,22 @@ def test_a_metric_leads_to_the_annotation_files_and_a_change_is_told(finished: P
     for room in ("motion", "experiments", "evaluations"):
         assert {"torch", "opencv-contrib-python-headless"} <= versions[room], room
 
-    # A student's weights lead on to its teacher's.
+    # A student's weights link to its teacher's weights.
     status, text = provenance(project, METRICS.replace("rgb_flow_demo", "d3d_demo"))
     assert status == 0
     assert text.index("experiments/d3d_demo") < text.index("experiments/teacher_demo")
     assert manifest["digest"] in text and str(project.folder / "data/train.csv") in text
 
-    # One edit of the annotations after the run: the chain says which file is not what it was.
+    # After the annotations are edited, the chain flags the changed file.
     with open(project.folder / "data/train.csv", "a", encoding="utf-8") as file:
         file.write("data/train/another.mp4,left\n")
     status, text = provenance(project, METRICS)
     assert status == 1
     assert f"{project.folder / 'data/train.csv'}   !! changed since" in text
-    # Another video in the manifest, made again alone: the frames and all that follows are of the earlier one.
+    # If only the manifest is rebuilt with different videos, the frames and all later artifacts are out of date.
     path = project.output / "manifests/synthetic/shards/001.json"
     write_shard_list(path, "synthetic", "001", read_shard_list(path)[1:])
     assert "manifests/synthetic/shards/*.json (2 files)   !! changed since: 001.json" in provenance(project, METRICS)[1]
-    # A report leads to all that it shows.
+    # A report links to every result that it shows.
     status, text = provenance(project, "output/report/demo.html")
     assert status == 1 and "evaluations/rgb_flow_demo/1-0/two_clips/scores.h5" in text

@@ -1,4 +1,4 @@
-"""An experiment that starts from public weights, through Snakemake."""
+"""Run an experiment that starts from public weights through Snakemake."""
 
 import json
 import subprocess
@@ -48,14 +48,14 @@ EVAL_ONLY = "datasets:\n  eval_set: {subset_of: synthetic_transfer, own_shards: 
 
 @pytest.fixture
 def public(sources: Project, tmp_path: Path) -> Project:
-    """The small project with an experiment that starts from torchvision's S3D."""
+    """Return the small project with an experiment that starts from torchvision's S3D."""
     project = sources.copy(tmp_path / "project")
     small = project.folder / "small.yaml"
     small.write_text(small.read_text().replace("\nexperiments:\n", EXPERIMENT, 1).replace("datasets:\n", EVAL_ONLY, 1))
     return project
 
 
-def test_without_network_the_message_names_the_file_and_its_place(
+def test_an_offline_download_error_names_the_file_and_where_to_put_it(
     public: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("http_proxy", "https_proxy", "HTTPS_PROXY", "HTTP_PROXY"):
@@ -70,9 +70,7 @@ def test_without_network_the_message_names_the_file_and_its_place(
     assert not (public.output / "imported/torchvision/s3d.safetensors").exists()
 
 
-def test_without_network_a_target_is_refused_before_anything_runs(
-    public: Project, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_offline_target_is_refused_before_any_job_runs(public: Project, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("http_proxy", "https_proxy", "HTTPS_PROXY", "HTTP_PROXY"):
         monkeypatch.setenv(name, "http://127.0.0.1:9")
     dry = public.run("from_public", options=("--dry-run",))
@@ -84,12 +82,12 @@ def test_without_network_a_target_is_refused_before_anything_runs(
     assert "download.pytorch.org cannot be reached" in message and "Traceback" not in outcome.text
     assert "https://download.pytorch.org/models/s3d-d76dad2f.pth" in message
     assert "flowdistill weights import torchvision/s3d FILE" in message
-    # What needs no public weights runs.
+    # Targets that need no public weights still run.
     assert public.run("demo", options=("--dry-run",)).status == 0
 
 
 def pyslowfast_name(name: str) -> str:
-    """Our name of a tensor of ``modist_r50`` → PySlowFast's (its resnet_helper.py and stem_helper.py)."""
+    """Convert a ``modist_r50`` tensor name to PySlowFast's name (see its resnet_helper.py and stem_helper.py)."""
     if name.startswith("head.fc."):
         return "head.projection." + name.rpartition(".")[2]
     parts = name.removeprefix("stages.").split(".")
@@ -100,10 +98,10 @@ def pyslowfast_name(name: str) -> str:
     return f"s{stage[-1]}.pathway0_res{block}.{where}{'_bn' if kind == 'norm' else ''}.{leaf}"
 
 
-def test_a_file_that_was_put_at_its_place_is_imported_by_its_rule(
+def test_a_manually_downloaded_checkpoint_is_imported_by_its_rule(
     public: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What the message asks for, done: no network is used, and a file that is not what its name says is refused."""
+    """Following the error message works offline, and a file that does not match the hash in its name is refused."""
     for name in ("http_proxy", "https_proxy", "HTTPS_PROXY", "HTTP_PROXY"):
         monkeypatch.setenv(name, "http://127.0.0.1:9")
     torch.manual_seed(3)
@@ -136,14 +134,14 @@ def test_training_starts_from_weights_that_were_imported_from_a_file(public: Pro
     imported = load_file(public.output / "imported/torchvision/s3d.safetensors")
     trained = load_file(public.output / "experiments/from_public/1-0/weights.safetensors")
     kernels = [name for name, tensor in trained.items() if tensor.dim() == 5 and tensor.shape == imported[name].shape]
-    # Every convolution but the classifier, whose six classes are new.
+    # Every convolution is loaded except the classifier, which has six new classes.
     assert len(kernels) == sum(tensor.dim() == 5 for tensor in theirs.values()) - 1
     for name in kernels:
         torch.testing.assert_close(trained[name], imported[name], rtol=0, atol=1e-6)
     assert {name for name in trained if trained[name].shape != imported[name].shape}
 
 
-def test_a_public_network_is_evaluated_as_it_is_on_a_validation_list_alone(public: Project) -> None:
+def test_a_public_network_is_evaluated_without_training_on_a_validation_only_dataset(public: Project) -> None:
     torch.manual_seed(7)
     torch.save(torchvision.models.video.r3d_18(weights=None, num_classes=6).state_dict(), public.folder / "mine.pth")
     command = [sys.executable, "-m", "flowdistill", "weights", "import", "torchvision/r3d_18", "mine.pth"]

@@ -1,4 +1,4 @@
-"""A training that is killed again and again at random moments, under Snakemake with retries."""
+"""Kill training repeatedly at random moments, under Snakemake with retries."""
 
 import os
 import random
@@ -22,13 +22,13 @@ CHECKPOINT_STEPS = 4
 
 
 def checkpoint_step(project: Project) -> int:
-    """The step of the last checkpoint; 0 if there is none."""
+    """Return the step of the last checkpoint, or 0 if there is none."""
     files = (project.folder / TEACHER).parent.glob("checkpoints/step_*.pt")
     return max((int(file.stem.removeprefix("step_")) for file in files), default=0)
 
 
 def command_lines(project: Project) -> list[list[str]]:
-    """Of every process that works in a project's folder."""
+    """Return the command lines of all processes whose working directory is the project's folder."""
     lines = []
     for process in psutil.process_iter():
         with suppress(psutil.NoSuchProcess, psutil.AccessDenied, psutil.ZombieProcess):
@@ -38,7 +38,7 @@ def command_lines(project: Project) -> list[list[str]]:
 
 
 def stages(project: Project) -> list[str]:
-    """Names of the commands that run in a project."""
+    """Return the names of the stage commands that are running in a project."""
     lines = [line for line in command_lines(project) if "--spec" in line and "pipeline_lib" in line]
     # pipeline_lib job ROOT TOKEN JOB COMMAND …
     return [line[line.index("pipeline_lib") + 5] for line in lines]
@@ -49,11 +49,11 @@ def trainings(project: Project) -> list[psutil.Process]:
 
 
 def kill_after(project: Project, step: int, num_steps: int, pause: float, number: signal.Signals) -> int:
-    """Wait for a checkpoint of ``step`` or later, and a moment more, and kill. Returns the step at the kill."""
+    """Kill training ``pause`` seconds after it saves a checkpoint of ``step`` or later. Return the step reached."""
     wait_for(lambda: checkpoint_step(project) >= step)
     time.sleep(pause)
     (training,) = trainings(project)
-    # Held while it is looked at, so that the kill certainly falls into a training that is not finished.
+    # Suspend the process during the checks, so that the kill is guaranteed to hit an unfinished training run.
     training.suspend()
     reached = checkpoint_step(project)
     assert step <= reached < num_steps
@@ -67,7 +67,9 @@ def kill_after(project: Project, step: int, num_steps: int, pause: float, number
 
 
 @pytest.mark.parametrize(("num_kills", "num_steps"), [(2, 120), pytest.param(20, 240, marks=pytest.mark.soak)])
-def test_random_kills_change_no_bit(project: Project, tmp_path: Path, num_kills: int, num_steps: int) -> None:
+def test_random_kills_give_bit_identical_weights(
+    project: Project, tmp_path: Path, num_kills: int, num_steps: int
+) -> None:
     longer = f"  demo_flow:\n    <<: *recipe\n    steps: {num_steps}\n    save_every: {CHECKPOINT_STEPS}\n"
     project.edit("small.yaml", "  demo_flow: *recipe\n", longer)
     drop(project, TEACHER)
@@ -85,7 +87,7 @@ def test_random_kills_change_no_bit(project: Project, tmp_path: Path, num_kills:
             earliest = kill * part + CHECKPOINT_STEPS
             step = moments.randint(earliest, max(earliest, (kill + 1) * part - CHECKPOINT_STEPS))
             reached = kill_after(project, step, num_steps, moments.uniform(0, 0.1), number)
-            # The retry goes on where the killed attempt had come to, neither earlier nor from the start.
+            # The retry resumes from the last checkpoint of the killed attempt.
             wait_for(lambda: len(trainings(project)) == 1 and project.resumed_step("teacher_demo"))
             resumed = project.resumed_step("teacher_demo")
             assert 0 < reached <= resumed < num_steps, (reached, resumed)
@@ -100,8 +102,8 @@ def test_random_kills_change_no_bit(project: Project, tmp_path: Path, num_kills:
 
 @pytest.mark.soak
 @pytest.mark.timeout(4 * 3600)
-def test_two_hundred_kills_of_all_stages_change_no_byte(project: Project) -> None:
-    """Every stage of the demo, downloads and a training of two processes, in turn and in six ways."""
+def test_two_hundred_kills_across_all_stages_give_identical_artifacts(project: Project) -> None:
+    """Disturb every stage of the demo, the downloads and a two-process training run in turn, in six different ways."""
     with download_commands(project) as downloads:
         commands = downloads + stage_commands(project)
         names = {command.name for command in commands}
@@ -113,10 +115,10 @@ def test_two_hundred_kills_of_all_stages_change_no_byte(project: Project) -> Non
 
 @pytest.mark.soak
 @pytest.mark.timeout(2 * 3600)
-def test_twenty_interrupts_of_snakemake_end_everything_and_change_no_byte(
+def test_twenty_interrupts_of_snakemake_stop_all_jobs_and_give_identical_artifacts(
     sources: Project, finished: Project, tmp_path: Path
 ) -> None:
-    """The whole demo from nothing; what comes after one interrupt goes on from there until the next."""
+    """Run the whole demo from scratch, resuming after each interrupt."""
     project = sources.copy(tmp_path / "project")
     moments, interrupted = random.Random(0), Counter[str]()
     while interrupted.total() < 20:
@@ -131,7 +133,7 @@ def test_twenty_interrupts_of_snakemake_end_everything_and_change_no_byte(
             if snakemake.poll() is None and running:
                 interrupted.update(running[:1])
                 os.kill(snakemake.pid, signal.SIGINT)
-                assert snakemake.wait(timeout=30) != 0, "it took no notice of the interrupt"
+                assert snakemake.wait(timeout=30) != 0, "Snakemake ignored the interrupt"
                 assert not command_lines(project)
                 print(interrupted, flush=True)
             else:

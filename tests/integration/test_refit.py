@@ -1,4 +1,4 @@
-"""Whatever has happened to a project, a refit gives the model of a fresh run and decodes only what has changed.
+"""Check that a refit always gives the same model as a fresh run, and decodes only the videos that have changed.
 
 A Hypothesis state machine changes a project on disk, and keeps its own description of what the project should contain.
 Fresh runs are built from that description, so they share neither a cache nor stored options with the run under test.
@@ -78,7 +78,7 @@ STEPS: Counter[str] = Counter()
 
 @dataclass(frozen=True)
 class Video:
-    """A video with its labels. ``file`` is where it is below the folder of videos."""
+    """A video with its labels. ``file`` is its path relative to the video folder."""
 
     file: str
     seed: int
@@ -585,7 +585,7 @@ def test_the_features_command_gives_the_windows_that_the_model_was_trained_on(pr
 
 
 @pytest.mark.slow
-def test_the_error_of_an_encoder_is_not_blamed_on_the_video(project: Project) -> None:
+def test_an_encoder_error_is_not_blamed_on_the_video(project: Project) -> None:
     project.start("recordings")
     project.gain = 10**6
     with pytest.raises(UserError, match=r"^The features tint\.mean"):
@@ -663,7 +663,7 @@ def test_review_gives_a_restored_model_the_features_of_its_own_encoders(project:
     labels.to_csv(project.folder / "labels.csv", index=False)
     first = fit(project.run, cores=1).weights
 
-    # The new features have the same name and size, but red is in another column.
+    # The new features have the same name and size, but red is in a different column.
     (project.folder / "tint.py").write_text(PLUGIN.format(shift=1))
     project.restart_python()
     assert fit(project.run, cores=1).weights != first

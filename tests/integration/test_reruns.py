@@ -1,4 +1,4 @@
-"""The rerun matrix: what real Snakemake runs after each kind of change to a finished small demo."""
+"""Check which jobs Snakemake reruns after each kind of change to a finished small demo."""
 
 import json
 import os
@@ -35,7 +35,7 @@ STUDENT_AND_FOLLOWERS = {
 
 
 def computed(project: Project, *arguments: str, options: tuple[str, ...] = ()) -> set[str]:
-    """Run Snakemake, and return the artifacts that were really computed: their sidecars are new."""
+    """Run Snakemake, and return the artifacts that were actually recomputed, as shown by their new sidecars."""
     before = {path.read_text() for path in project.output.rglob("*.run.json")}
     project.succeed(*arguments, options=options)
     sidecars = [path for path in project.output.rglob("*.run.json") if path.read_text() not in before]
@@ -53,7 +53,7 @@ def command(project: Project, *words: str) -> str:
 
 
 def refresh_lock(project: Project) -> None:
-    """Do what a maintainer does before a commit."""
+    """Refresh the stage lock, as a maintainer does before a commit."""
     subprocess.run([sys.executable, "-m", "pipeline_lib.artifacts.fingerprint"], cwd=project.folder, check=True)
 
 
@@ -79,7 +79,7 @@ def test_another_clone_with_any_file_times_has_nothing_to_do(finished: Project, 
     before = snapshot(clone.output)
     assert not clone.succeed("demo").jobs
     assert snapshot(clone.output) == before
-    # No links, so that every way of copying works and costs the same.
+    # The output contains no links, so every way of copying it works and takes the same space.
     assert all(
         not path.is_symlink() and (path.is_dir() or path.stat().st_nlink == 1) for path in finished.output.rglob("*")
     )
@@ -164,7 +164,7 @@ def test_a_parameter_reruns_what_depends_on_it_and_reverting_it_computes_nothing
     assert project.succeed("demo").jobs == {"restore": 2, "demo": 1}
     assert {path: (project.folder / path).read_bytes() for path in original} == original
 
-    # The other run is kept until somebody asks for its space.
+    # The results of the other setting are kept until `gc` removes them.
     stored = list(project.output.glob("experiments/d3d_demo/1-0/.versions/*/*/weights.safetensors"))
     assert len(stored) == 1
     (project.folder / "other.yaml").write_text(
@@ -193,7 +193,7 @@ def test_gc_removes_an_experiment_that_the_configuration_no_longer_has(project: 
 
 
 @pytest.mark.slow
-def test_a_description_reruns_the_report_and_an_ensemble_follows_its_members(project: Project) -> None:
+def test_a_description_change_reruns_the_report_and_an_ensemble_follows_its_members(project: Project) -> None:
     project.edit(DEMO, "Temporal stream (TV-L1 flow), the teacher", "The teacher")
     assert project.plan("demo").folders == {"report"}
     project.edit(DEMO, "members: [baseline_demo, teacher_demo]", "members: [d3d_demo, teacher_demo]")
@@ -201,7 +201,7 @@ def test_a_description_reruns_the_report_and_an_ensemble_follows_its_members(pro
 
 
 @pytest.mark.slow
-def test_configuration_code_that_runs_in_a_job_reruns_trainings_and_no_data_stage(project: Project) -> None:
+def test_configuration_code_that_runs_in_a_job_reruns_training_but_no_data_stage(project: Project) -> None:
     project.edit(
         "pipeline_lib/config/objectives.py",
         "teacher_endpoint or self.endpoint",
@@ -230,7 +230,7 @@ def test_the_version_of_an_option_recomputes_only_the_jobs_that_set_it(project: 
 
 
 @pytest.mark.slow
-def test_a_code_edit_reruns_its_stage_and_equal_content_stops_there(project: Project) -> None:
+def test_a_code_edit_reruns_its_stage_and_identical_output_stops_the_rerun_there(project: Project) -> None:
     append(project, "pipeline_lib/motion/quantize.py", "\nEDITED = 1\n")
     outcome = project.plan("demo")
     assert outcome.jobs["extract_motion"] == 2 and "pipeline_lib.motion.quantize" in outcome.text
@@ -244,7 +244,7 @@ def test_a_code_edit_reruns_its_stage_and_equal_content_stops_there(project: Pro
 
 @pytest.mark.parametrize("options", [(), ("--persistence-backend", "db")])
 @pytest.mark.slow
-def test_a_new_video_redoes_one_shard_per_stage(project: Project, options: tuple[str, ...]) -> None:
+def test_a_new_video_recomputes_one_shard_per_stage(project: Project, options: tuple[str, ...]) -> None:
     add_video(project, "train")
     jobs = project.succeed(TEACHER, options=options).jobs
     assert jobs == {"manifest": 1, "extract_frames": 1, "extract_motion": 1, "train_teacher": 1}
@@ -256,7 +256,7 @@ def test_a_new_validation_video_trains_nothing(project: Project) -> None:
     assert {path.split("/")[1] for path in computed(project, BASELINE)} == {"manifests", "frames"}
 
 
-def test_a_video_replaced_under_its_name_and_time_is_noticed(project: Project) -> None:
+def test_a_replaced_video_with_the_same_name_and_mtime_is_detected(project: Project) -> None:
     first, second = sorted((project.folder / "data/train").rglob("*.mp4"))[:2]
     times = first.stat()
     first.write_bytes(second.read_bytes())
@@ -265,7 +265,7 @@ def test_a_video_replaced_under_its_name_and_time_is_noticed(project: Project) -
     assert outcome.jobs == {"manifest": 1, "extract_frames": 1} and "videos changed" in outcome.text
 
 
-def test_moved_videos_and_a_corrected_validation_label_keep_all_trainings(project: Project) -> None:
+def test_moved_videos_and_a_corrected_validation_label_do_not_retrain(project: Project) -> None:
     rows = (project.folder / "data/validation.csv").read_text().splitlines()
     project.edit("data/validation.csv", rows[1], f"{rows[1].split(',')[0]},{rows[2].split(',')[1]}")
     (project.folder / "data").rename(project.folder / "moved")
@@ -275,7 +275,7 @@ def test_moved_videos_and_a_corrected_validation_label_keep_all_trainings(projec
 
 
 @pytest.mark.slow
-def test_a_corrected_training_label_trains_again_and_keeps_the_shards(project: Project) -> None:
+def test_a_corrected_training_label_retrains_and_keeps_the_shards(project: Project) -> None:
     rows = (project.folder / "data/train.csv").read_text().splitlines()
     project.edit("data/train.csv", rows[1], f"{rows[1].split(',')[0]},{rows[2].split(',')[1]}")
     assert computed(project, TEACHER) == {"output/manifests/synthetic/summary.json", TEACHER}
@@ -361,7 +361,7 @@ def test_a_failed_forcerun_loses_nothing(project: Project) -> None:
 
 
 @pytest.mark.slow
-def test_a_cancelled_forcerun_is_undone(project: Project) -> None:
+def test_a_canceled_forcerun_is_undone(project: Project) -> None:
     weights = project.folder / STUDENT
     original = weights.read_bytes()
     with project.start("demo", options=("--forcerun", "distill")) as snakemake:
@@ -376,19 +376,19 @@ def test_a_cancelled_forcerun_is_undone(project: Project) -> None:
 
 
 @pytest.mark.slow
-def test_a_shard_that_comes_back_with_other_videos_reruns_what_reads_it(project: Project) -> None:
+def test_a_shard_that_is_rebuilt_with_different_videos_reruns_its_consumers(project: Project) -> None:
     frames, flow = f"{FRAMES}/000.h5", f"{FLOW}/000.h5"
     (project.folder / frames).unlink()
     listed = read_shard_list(project.output / "manifests/synthetic/shards/000.json")
     video, away = project.folder / listed[0]["path"], project.folder / "away"
     with project.start(frames) as snakemake:
-        # After planning has seen the video, and before the job reads it.
+        # Remove the video after planning has seen it, and before the job reads it.
         assert snakemake.stdout is not None
         next(line for line in snakemake.stdout if "Job stats" in line)
         video.rename(away)
         snakemake.communicate(timeout=120)
     away.rename(video)
-    assert len(Shard(project.folder / frames).rejected) == 1, "the video left too late"
+    assert len(Shard(project.folder / frames).rejected) == 1, "the video was removed too late"
     assert project.succeed(flow).jobs == {"extract_motion": 1}
     (project.folder / frames).unlink()
     project.succeed(frames)
@@ -432,7 +432,9 @@ def test_an_ensemble_counts_a_rejected_video_although_its_members_predict_the_sa
     ("options", "target", "named"),
     [(("--config", "output=s3://bucket/output"), "demo", "s3://bucket/output"), ((), "d3d_dmeo", "d3d_demo")],
 )
-def test_a_mistake_gets_one_message(project: Project, options: tuple[str, ...], target: str, named: str) -> None:
+def test_a_configuration_mistake_gives_a_single_error_message(
+    project: Project, options: tuple[str, ...], target: str, named: str
+) -> None:
     outcome = project.run(target, options=options)
     assert outcome.status != 0 and named in outcome.text and "Traceback" not in outcome.text
     assert not (project.folder / "s3:").exists()

@@ -1,4 +1,4 @@
-"""`flowdistill review` in Chromium: from a folder without labels to a model, and what must never happen on the way."""
+"""Test `flowdistill review` in Chromium, from an unlabeled folder to a model, including its safety guarantees."""
 
 import http.client
 import io
@@ -54,7 +54,7 @@ FIT = ("-o", "run", "--backbone", "none")
 
 @pytest.fixture(scope="module")
 def embedded(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A run on 12 videos without labels. Their names begin with the class, and contain HTML."""
+    """Create a run on 12 unlabeled videos, whose names begin with the class and contain HTML."""
     folder = tmp_path_factory.mktemp("review")
     for label in CLASSES:
         for seed in range(6):
@@ -76,7 +76,7 @@ def shared_session(embedded: Path, tmp_path_factory: pytest.TempPathFactory) -> 
 
 @pytest.fixture
 def session(shared_session: Session) -> Session:
-    """The 12 clips, without any edits."""
+    """Return a session on the 12 clips, without any edits."""
     shutil.rmtree(shared_session.store.folder, ignore_errors=True)
     return shared_session
 
@@ -105,7 +105,7 @@ def fetch(url: str, body: object = None, **headers: str) -> tuple[int, bytes]:
     return response.status, response.read()
 
 
-def test_keys_label_skip_and_undo_and_nobody_else_gets_in(browser: Browser, folder: Path) -> None:
+def test_keys_label_skip_and_undo_and_foreign_requests_are_refused(browser: Browser, folder: Path) -> None:
     with served(folder) as url:
         page = open_page(browser, url)
         names = page.locator(".file").all_inner_texts()
@@ -143,7 +143,9 @@ def test_keys_label_skip_and_undo_and_nobody_else_gets_in(browser: Browser, fold
 
 
 @pytest.mark.slow
-def test_from_no_labels_to_a_model_whose_labels_survive_moved_videos(browser: Browser, folder: Path) -> None:
+def test_labeling_from_scratch_gives_a_model_and_the_labels_survive_moved_videos(
+    browser: Browser, folder: Path
+) -> None:
     with served(folder) as url:
         page = open_page(browser, url)
         keys = {}
@@ -268,7 +270,8 @@ def test_a_canceled_retraining_hides_neither_the_old_model_nor_a_later_one(folde
     [("a.avi", "mpeg4", "yuv420p"), ("a.wmv", "wmv2", "yuv420p"), ("a.mkv", "ffv1", "gray16le")],
 )
 def test_a_preview_shows_the_frames_of_its_part(tmp_path: Path, name: str, codec: str, pixels: str) -> None:
-    # A bar whose position tells the time. In 16 bits it is too faint to see as it is. The frames overfill a pipe.
+    # The position of a bar encodes the time. The 16-bit video is too faint without contrast adjustment, and its frames
+    # exceed the buffer of a pipe.
     low, high = (7000, 7400) if pixels == "gray16le" else (5000, 60000)
     with av.open(tmp_path / name, "w") as video:
         stream = video.add_stream(codec, 10, width=256, height=480, pix_fmt=pixels)
@@ -363,7 +366,7 @@ def shown_frame(page: Page) -> int:
 
 @pytest.fixture
 def uncoded(tmp_path: Path) -> Path:
-    """A run on two recordings of 60 frames at 15 fps, without labels or features."""
+    """Create a run on two recordings of 60 frames at 15 fps, without labels or features."""
     for seed, name in enumerate(["=a.mp4", "b.avi"]):
         frames = np.concatenate([square_frames("fall", seed)] * 5)
         frames[np.arange(60), :8, np.arange(60)] = 255
@@ -373,7 +376,7 @@ def uncoded(tmp_path: Path) -> Path:
 
 
 @pytest.mark.usefixtures("uncoded")
-def test_unlabeled_recordings_are_coded_to_the_frame_and_tabulated(browser: Browser, tmp_path: Path) -> None:
+def test_unlabeled_recordings_are_coded_frame_accurately_and_tabulated(browser: Browser, tmp_path: Path) -> None:
     bouts = [(4, 11), (20, 22), (31, 52)]
 
     with served(tmp_path) as url:

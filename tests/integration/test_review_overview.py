@@ -1,4 +1,4 @@
-"""The Overview sorts and filters by the columns of the sheet, and the page shows when it is waiting."""
+"""Check that the Overview sorts and filters by the columns of the sheet, and that the page shows when it is busy."""
 
 import threading
 from collections.abc import Iterator
@@ -28,7 +28,7 @@ d.mp4,m1,saline,10
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A run on four recordings without features."""
+    """Create a run on four recordings without features."""
     folder = tmp_path_factory.mktemp("study")
     for level, name in enumerate("abcd"):
         write_video(folder / "videos" / f"{name}.mp4", np.full((30, 32, 32, 3), 40 * level, np.uint8))

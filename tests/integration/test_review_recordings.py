@@ -76,7 +76,7 @@ def columns(rows: list[dict[str, Any]], *names: str) -> list[tuple]:
 
 @pytest.fixture(scope="module")
 def study(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A run without features on recordings at 2 fps. `same_rat` is hidden, because its subject is held out."""
+    """Create a run without features on recordings at 2 fps. `same_rat` is hidden, because its subject is held out."""
     folder = tmp_path_factory.mktemp("recordings")
     rng = np.random.default_rng(0)
     for name, seconds in SECONDS.items():
@@ -95,7 +95,7 @@ def study(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def run(study: Path) -> Iterator[Path]:
-    """A copy of the run next to the original, so that the videos need not be probed again."""
+    """Copy the run next to the original, so that the videos need not be probed again."""
     yield shutil.copytree(study / "run", study / "copy")
     shutil.rmtree(study / "copy")
 
@@ -107,7 +107,7 @@ def shared_client(study: Path) -> Client:
 
 @pytest.fixture
 def client(shared_client: Client) -> Iterator[Client]:
-    """A client for tests that change only the codings. Other tests open their own copy of the ``run``."""
+    """Return a client for tests that change only the codings. Other tests open their own copy of the ``run``."""
     yield shared_client
     shutil.rmtree(shared_client.session.store.folder, ignore_errors=True)
 
@@ -285,7 +285,7 @@ def test_errors_give_their_reason_unless_it_could_unblind_the_coder(run: Path, i
     client.get("previews/{a}", status=400)
 
 
-def test_a_valid_sheet_applies_at_once_and_any_other_leaves_the_file_unchanged(run: Path) -> None:
+def test_a_valid_sheet_applies_immediately_and_an_invalid_one_leaves_the_file_unchanged(run: Path) -> None:
     client = Client(run)
     sheet = client.get("sheet")
     header = ["file", "subject", "start", "end"]
@@ -303,7 +303,7 @@ def test_a_valid_sheet_applies_at_once_and_any_other_leaves_the_file_unchanged(r
     assert set(columns(state["recordings"], "subject", "duration")) >= {("x", 45), ("y", 20), ("z", 18)}
 
 
-def test_the_regions_of_one_video_take_precedence_over_those_for_all(run: Path) -> None:
+def test_per_video_regions_take_precedence_over_global_regions(run: Path) -> None:
     client = Client(run)
 
     def draw(name: str, region: str, for_all: bool) -> list[str]:
@@ -359,7 +359,9 @@ def test_results_are_grouped_by_the_first_factor_unless_the_page_chooses(client:
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="a shell script stands in for a long fit")
-def test_retraining_runs_once_at_a_time_and_reports_how_it_ended(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_one_retraining_runs_at_a_time_and_its_outcome_is_reported(
+    run: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     client = Client(run)
 
     def status(training: dict[str, Any]) -> tuple[bool, str]:

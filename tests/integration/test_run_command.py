@@ -1,4 +1,4 @@
-"""``flowdistill run``: progress instead of Snakemake's bookkeeping, in a clone and from a wheel in any folder."""
+"""Test the progress output of ``flowdistill run``, both in a clone and when installed from a wheel."""
 
 import json
 import os
@@ -113,7 +113,7 @@ def test_a_second_run_is_refused_until_the_first_is_killed_and_then_resumes(proj
 def test_the_wheel_runs_the_workflow_outside_the_clone(finished: Project, repository: Path, tmp_path: Path) -> None:
     environment, folder = tmp_path / "environment", tmp_path / "work"
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", environment], check=True)
-    # The dependencies of this environment, but not its link to the clone: a .pth file's own .pth files are not read.
+    # Expose this environment's dependencies but not its editable install. Nested .pth files are not processed.
     (packages,) = environment.glob("lib/*/site-packages")
     (packages / "dependencies.pth").write_text("\n".join(site.getsitepackages()))
     clean = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
@@ -128,7 +128,7 @@ def test_the_wheel_runs_the_workflow_outside_the_clone(finished: Project, reposi
         repository,
     ]
     subprocess.run(install, check=True, env=clean, cwd=tmp_path)
-    # Jobs run a snapshot of the code, in which this comment tells the wheel from the clone.
+    # Jobs run a snapshot of the code, in which this comment distinguishes the wheel from the clone.
     installed = packages / "pipeline_lib/__main__.py"
     installed.write_text(installed.read_text() + "# From the wheel.\n")
     folder.mkdir()
@@ -143,7 +143,7 @@ def test_the_wheel_runs_the_workflow_outside_the_clone(finished: Project, reposi
         assert done.returncode == 0, done.stdout
         return done.stdout
 
-    # The clone's results count for the wheel too.
+    # The wheel reuses the results of the clone.
     text = flowdistill("run", "demo", "--configfile", "small.yaml")
     assert re.findall(r"^done +(experiments/\S+)", text, re.MULTILINE) == ["experiments/d3d_demo/1-0"]
     script = json.loads((folder / f"{STUDENT}.run.json").read_text())["command"][0]

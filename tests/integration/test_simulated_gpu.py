@@ -1,4 +1,4 @@
-"""The CUDA code paths on a simulated GPU, with the CPU as the reference. ``on_gpus`` runs a function in each rank."""
+"""Compare the CUDA code paths on a simulated GPU with the CPU. ``on_gpus`` runs a function in each rank."""
 
 import importlib
 import json
@@ -101,7 +101,7 @@ def assert_same_training(actual: Path, expected: Path, tolerance: float) -> None
 
 
 def training(spec: TrainingSpec, root: Path, output: Path, plant=None) -> dict:
-    """Train in a rank, and return the driver's counters, the warnings and the dtypes that convolutions gave."""
+    """Train in a rank, and return the driver's counters, the warnings and the output dtypes of the convolutions."""
     warnings, dtypes = [], set()
     logging.getLogger("pipeline_lib.training.trainer").addFilter(lambda record: warnings.append(record.getMessage()))
     torch.nn.modules.module.register_module_forward_hook(
@@ -144,7 +144,7 @@ def logged_precision(*arguments) -> tuple[list[tuple[int, str]], set[torch.dtype
     ("major", "precision", "levels"),
     [("9", "bfloat16", []), ("9", "float32", [logging.INFO]), ("7", "bfloat16", [logging.WARNING])],
 )
-def test_a_gpu_says_when_it_trains_in_float32(major, precision, levels, packed, tmp_path):
+def test_training_in_float32_on_a_gpu_is_logged(major, precision, levels, packed, tmp_path):
     spec = on_cuda(specified(packed, steps=1, precision=precision))
     ((messages, dtypes),) = on_gpus(
         logged_precision, spec, packed.root, tmp_path, values=False, SIMULATED_GPU_MAJOR=major
@@ -196,7 +196,7 @@ def stop_after_two_steps() -> None:
 
 
 @pytest.mark.slow
-def test_graphs_keep_accumulation_dropout_and_resuming_on_more_gpus(packed, eager, tmp_path):
+def test_cuda_graphs_preserve_accumulation_dropout_and_resuming_on_more_gpus(packed, eager, tmp_path):
     spec = on_cuda(specified(packed, **UNEVEN))
     (result,) = on_gpus(training, spec, packed.root, tmp_path / "whole")
     assert result["captures"] == 2 and result["replays"] == 5 * 3 + 2 * 3 and not result["warnings"]
@@ -255,14 +255,14 @@ def test_a_graph_that_fails_or_differs_is_dropped_with_a_warning(plant, packed, 
 
 @pytest.fixture
 def profiled(repository, packed, tmp_path, monkeypatch):
-    """A function that trains an experiment with two passes per rank, and returns each rank's figures of a step."""
+    """Return a function that trains an experiment with two passes per rank, and returns each rank's step profile."""
     monkeypatch.syspath_prepend(repository / "benchmarks")
     server().submit(exec, f"import sys; sys.path.append({str(repository / 'benchmarks')!r})").result()
     benchmark = importlib.import_module("training_pass")
 
     def profile(experiment: str, world_size: int = 1, share_of: int = 32, **variables: str) -> list[dict[str, float]]:
         spec, num_passes = load_plan(repository).replicate(experiment).training, 2 * world_size
-        if spec.recipe.sync_bn:  # Each rank gets the share of one of `share_of` GPUs.
+        if spec.recipe.sync_bn:  # Each rank gets the batch that it would get among `share_of` GPUs.
             plan = plan_batches(spec.recipe, share_of, synchronized=True)
             num_passes = plan.accum_steps
             recipe = spec.recipe.model_copy(update={"micro_batch_size": plan.micro_batch * world_size})
@@ -277,10 +277,10 @@ def profiled(repository, packed, tmp_path, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("experiment", "world_size", "gib"),
-    # In GiB: the graph's memory, and as much again for the eager pass that it is compared with.
+    # The limit in GiB covers the graph's memory, and the same again for the eager pass that it is compared with.
     [("teacher_k400", 1, 13), *(("d3d_k400", size, 16) for size in (1, 2, 8)), ("r2plus1d_34_rgb_k400", 1, 56)],
 )
-def test_a_step_at_the_papers_size_synchronizes_once(experiment, world_size, gib, profiled):
+def test_a_step_at_paper_scale_synchronizes_once(experiment, world_size, gib, profiled):
     for step in profiled(experiment, world_size):
         assert step["syncs"] == 1 and step["collectives"] == (0 if world_size == 1 else 2)
         assert step["replays"] == 2 and step["launches"] < 150
@@ -294,7 +294,7 @@ def test_synchronizations_and_memory_of_modist(profiled):
 
 
 @pytest.mark.slow
-def test_modist_communicates_little_with_the_share_of_64_gpus(profiled):
+def test_modist_communicates_little_at_the_per_gpu_batch_size_of_64_gpus(profiled):
     for step in profiled("modist_k400", 2, share_of=64):
         assert (step["syncs"], step["collectives"]) == (1, 336)
 
@@ -309,12 +309,12 @@ def test_synchronized_batch_norm_on_uneven_gpus_equals_one_cpu(packed, tmp_path)
 
 
 @pytest.mark.slow
-def test_a_gpu_without_room_for_the_comparison_trains_d3d_eagerly(profiled):
+def test_d3d_trains_eagerly_if_the_gpu_lacks_memory_to_verify_the_graph(profiled):
     (step,) = profiled("d3d_k400", SIMULATED_GPU_MIB=str(12 * 1024))
     assert step["replays"] == 0 and step["syncs"] == 1 and step["launches"] > 2 * 2000
 
 
-# Planted errors
+# Injected faults
 
 
 def leave_labels_on_the_cpu() -> None:
@@ -338,7 +338,7 @@ def skip_a_collective() -> None:
         pytest.param(skip_a_collective, 2, "NCCL", marks=pytest.mark.slow),
     ],
 )
-def test_a_planted_error_fails(plant, world_size, message, packed, tmp_path):
+def test_an_injected_fault_is_detected(plant, world_size, message, packed, tmp_path):
     with pytest.raises(RuntimeError, match=message):
         on_gpus(training, on_cuda(specified(packed)), packed.root, tmp_path, plant, world_size=world_size, values=False)
 
@@ -354,7 +354,7 @@ def numbers(metrics) -> list[float]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("objective", ["classification", "flow_regression", "detection", "joint_detection"])
-def test_evaluation_gives_the_cpus_predictions(objective, packed, boxes, tmp_path):
+def test_evaluation_matches_the_cpu(objective, packed, boxes, tmp_path):
     data = boxes if objective.endswith("detection") else packed
     spec = specified(data, objective).model_copy(update={"experiment": objective})
     if objective == "flow_regression":
@@ -372,7 +372,7 @@ def predicted(weights: Path, device: str) -> np.ndarray:
 
 
 @pytest.mark.slow
-def test_predict_gives_the_cpus_probabilities(packed, tmp_path):
+def test_predict_matches_the_cpu(packed, tmp_path):
     train(specified(packed), packed.root, tmp_path, 0)
     (actual,) = on_gpus(predicted, tmp_path / "weights.safetensors", "cuda")
     np.testing.assert_allclose(actual, predicted(tmp_path / "weights.safetensors", "cpu"), atol=0.01)
@@ -413,7 +413,7 @@ def extracted(motion: Motion, frames: Path, output: Path, device: str) -> tuple[
     if device == "cuda" and motion.method == "tvl1":
         from pipeline_lib.motion.tvl1 import gpu
 
-        # Triton's interpreter takes its time per tile, and would need minutes to tune their size.
+        # Triton's interpreter is slow per tile, and would need minutes to autotune the tile size.
         gpu.fastest_tile, gpu.BLOCK = lambda _: gpu.Tile(64, 64, 4, 4), 2048
     spec = MotionSpec(dataset="squares", frame_format="short36", motion="m", motion_kind=motion, device=device)
     extract_motion(spec, frames, output, 1, 0.0)
@@ -424,7 +424,7 @@ def extracted(motion: Motion, frames: Path, output: Path, device: str) -> tuple[
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["tvl1", pytest.param("raft", marks=pytest.mark.media)])
-def test_the_flow_stage_gives_the_cpus_flow(method, weights, tmp_path):
+def test_the_flow_stage_matches_the_cpu(method, weights, tmp_path):
     frames = make_packed_set(tmp_path, "squares", 6, 0, 1, lengths=(2,)).layout.frames("squares", "short36", "000")
     parameters = {
         "tvl1": {"num_scales": 2, "num_warps": 1, "iterations": 4},
@@ -483,7 +483,7 @@ def test_tvl1_runs_eagerly_if_its_graph_cannot_be_captured(failure, tmp_path):
         extracted_with_failing_capture, failure, motion, frames, tmp_path / "gpu.h5", "cuda"
     )
     assert expected.std() > 1 and np.abs(actual - expected.astype(float)).mean() < 0.5
-    # Only a lack of memory depends on the shape, of which the self-test has one and the videos have another.
+    # Only out-of-memory failures depend on the shape, and the self-test and the videos have different shapes.
     assert replays == 0 and captures == (2 if failure == "memory" else 1)
 
 
@@ -537,7 +537,7 @@ def test_doctor_checks_two_gpus_and_writes_their_rates(repository, tmp_path):
     assert set(rates) == {"gpu_pairs", "gpu_teraflops", "core_frames"} and all(rates.values())
 
 
-# It runs in every process of the command. Triton's interpreter would need minutes to tune tiles and for the self-test.
+# This runs in every process of the command. Triton's interpreter would need minutes for tuning and the self-test.
 SMALL_TILES = """
 import os, sys
 exec(open({sitecustomize!r}).read())
@@ -580,7 +580,7 @@ def test_flow_spreads_one_video_over_the_gpus_that_are_not_full(tmp_path, monkey
 
 @pytest.fixture
 def flowdistill(tmp_path, tmp_path_factory):
-    """A function that runs a command on two simulated GPUs, from a process that has the imports done."""
+    """Return a function that runs a command on two simulated GPUs, in a process with preloaded imports."""
     variables, socket = os.environ | environment(2), tmp_path_factory.mktemp("warm") / "socket"
     python = socket.with_name("python")
     python.write_text(forkserver.SCRIPT.format(python=sys.executable, file=forkserver.__file__, socket=socket))

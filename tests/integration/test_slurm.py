@@ -1,4 +1,4 @@
-"""The cluster profile on a real SLURM: the stages, two tasks of one training, jobs that end before their work does."""
+"""Run the cluster profile on a real SLURM: all stages, two-task training, and jobs that are stopped early."""
 
 import os
 import re
@@ -36,26 +36,26 @@ WEIGHTS = "output/experiments/baseline_demo/1-0/weights.safetensors"
 METRICS = "output/evaluations/baseline_demo/1-0/two_clips/metrics.json"
 TWO_TASKS = {"tasks": 2, "mpi": "srun", "tasks_per_gpu": 0}
 LONG = 240
-"""Steps of a training that is still running when something happens to it."""
+"""Enough steps for training to still be running when a test disturbs it."""
 
 
 def num_nodes() -> int:
-    """Nodes that the two tasks of a training share out: two where there are two."""
+    """Return the number of nodes for a two-task training job: two if the cluster has that many."""
     return min(2, len(slurm_nodes()))
 
 
 @pytest.fixture(scope="module")
 def trained(sources: Project, tmp_path_factory: pytest.TempPathFactory) -> tuple[Project, str]:
-    """The RGB network, trained by two tasks on two nodes, with all that comes before; and what Snakemake said."""
+    """Train the RGB network with two tasks on two nodes, and return the project and Snakemake's output."""
     project = sources.copy(tmp_path_factory.mktemp("slurm") / "project")
-    # So that one process computes the same: groups of clips that batch normalization sees in any case, no dropout.
+    # Fix the BatchNorm groups and disable dropout, so that a single process computes the same result.
     project.edit(
         "small.yaml",
         "    global_batch_size: 4\n",
         "    global_batch_size: 4\n    micro_batch_size: 2\n    dropout: 0.0\n",
     )
     slurm.site_profile(project, nodes=num_nodes(), **TWO_TASKS)
-    # As with a large dataset: more shards are ready than jobs may be in the queue.
+    # As with a large dataset, more shards are ready than the job limit allows in the queue.
     project.edit("small.yaml", "    num_shards: 2\n", "    num_shards: 3\n")
     project.edit("profiles/site/config.yaml", "jobs: 100\n", "jobs: 2\n")
     return project, slurm.succeed(project, WEIGHTS).text
@@ -63,7 +63,7 @@ def trained(sources: Project, tmp_path_factory: pytest.TempPathFactory) -> tuple
 
 @pytest.fixture
 def longer(trained: tuple[Project, str], tmp_path: Path) -> Iterator[Project]:
-    """A copy whose network trains long enough to be disturbed, in one process."""
+    """Yield a copy of the project whose single-process training runs long enough to be disturbed."""
     project = trained[0].copy(tmp_path / "project")
     project.edit("small.yaml", "    steps: 10\n", f"    steps: {LONG}\n")
     slurm.site_profile(project)
@@ -71,13 +71,13 @@ def longer(trained: tuple[Project, str], tmp_path: Path) -> Iterator[Project]:
     for job, name in slurm.queue("%i", "%Z"):
         if name == str(project.folder):
             subprocess.run(["scancel", job], check=False)
-    # Without cgroups SLURM does not find every process of a job whose node it took for dead.
+    # Without cgroups, SLURM misses some processes of a job on a node that it has marked as down.
     subprocess.run(["pkill", "-9", "-f", str(project.folder)], check=False)
 
 
 @pytest.fixture
 def undisturbed(longer: Project, tmp_path: Path) -> Callable[[], bytes]:
-    """The weights that the same training gives on one machine."""
+    """Return a function that runs the same training locally, and returns its weights."""
 
     def weights() -> bytes:
         project = longer.copy(tmp_path / "undisturbed")
@@ -88,40 +88,40 @@ def undisturbed(longer: Project, tmp_path: Path) -> Callable[[], bytes]:
 
 
 def steps_done(project: Project) -> int:
-    """Steps that the running training has written to its log of metrics."""
+    """Return the last step in the metrics log of the running training job."""
     metrics = project.folder / "output/experiments/baseline_demo/1-0/checkpoints/metrics.jsonl"
     matches = re.findall(r'"step": (\d+)', metrics.read_text(encoding="utf-8")) if metrics.exists() else []
     return int(matches[-1]) if matches else 0
 
 
 def training_job(project: Project) -> str:
-    """The SLURM job that trains."""
+    """Return the ID of the SLURM job that is training."""
     jobs = [job for job, folder, state in slurm.queue("%i", "%Z", "%T") if folder == str(project.folder)]
     assert len(jobs) == 1, jobs
     return jobs[0]
 
 
 def resumed(project: Project) -> bool:
-    """Whether the training's last start went on from a checkpoint."""
+    """Return whether the latest training attempt resumed from a checkpoint."""
     return project.resumed_step("baseline_demo") > 0
 
 
-def test_stages_and_two_tasks_of_a_training_run_through_slurm(trained: tuple[Project, str], tmp_path: Path) -> None:
+def test_stages_and_two_task_training_run_through_slurm(trained: tuple[Project, str], tmp_path: Path) -> None:
     project, text = trained
     log = project.log("train", "baseline_demo", "1-0")
     assert "2 clips per forward pass × 2 processes × 1 accumulated passes" in log
     assert slurm.nodes_of(slurm.job_ids(text)[-1]) == num_nodes()
-    # SLURM's own output lies below the output root.
+    # SLURM's own logs are stored in the output root.
     assert list((project.output / "logs/slurm").rglob("*.log"))
-    # Nothing left to do, and the number of tasks is no reason to train again.
+    # Changing the number of tasks does not trigger retraining.
     slurm.site_profile(project)
     assert not slurm.succeed(project, WEIGHTS).jobs
-    # The profile for one GPU takes over: it evaluates, and submits nothing else.
+    # After a switch to the single-GPU profile, only the evaluation is submitted.
     slurm.site_profile(project, source="small")
     outcome = slurm.succeed(project, METRICS)
     assert outcome.jobs == {"evaluate_run": 1}
     assert len(set(slurm.job_ids(outcome.text))) == 1
-    # One process on one machine, from the same shards, comes to the same weights.
+    # A single local process gets the same weights from the same shards.
     alone = project.copy(tmp_path / "alone")
     (alone.folder / WEIGHTS).unlink()
     assert alone.succeed(WEIGHTS).jobs["train_baseline"] == 1
@@ -146,9 +146,7 @@ def test_a_group_bundles_the_shards_of_a_rule_into_one_job(sources: Project, tmp
     assert "Warning" not in dry_run.text
 
 
-def test_downloads_run_where_snakemake_runs_because_nodes_seldom_reach_the_internet(
-    sources: Project, tmp_path: Path
-) -> None:
+def test_downloads_run_on_the_login_node(sources: Project, tmp_path: Path) -> None:
     project = sources.copy(tmp_path / "project")
     slurm.site_profile(project)
     with loopback_server({"/video.mp4": Resource(b"content")}) as server:
@@ -182,7 +180,7 @@ def test_the_time_limit_signal_leaves_a_checkpoint_with_torchrun_on_one_node(
 
 
 @pytest.mark.soak
-def test_a_cancelled_training_goes_on_in_the_retry(longer: Project, undisturbed: Callable[[], bytes]) -> None:
+def test_a_canceled_training_job_resumes_on_retry(longer: Project, undisturbed: Callable[[], bytes]) -> None:
     with slurm.start(longer, WEIGHTS) as run:
         wait_for(lambda: steps_done(longer) >= 20 or run.poll() is not None, 300)
         job, reached = training_job(longer), steps_done(longer)
@@ -196,10 +194,12 @@ def test_a_cancelled_training_goes_on_in_the_retry(longer: Project, undisturbed:
 
 
 @pytest.mark.soak
-def test_a_training_at_its_time_limit_saves_when_warned(longer: Project, undisturbed: Callable[[], bytes]) -> None:
+def test_training_saves_a_checkpoint_when_warned_of_the_time_limit(
+    longer: Project, undisturbed: Callable[[], bytes]
+) -> None:
     longer.edit("small.yaml", f"    steps: {LONG}\n", "    steps: 2000\n")
-    # SLURM counts in minutes and may warn a minute early: of two minutes' limit the warning comes in the second.
-    # How many such jobs the steps take depends on the machine.
+    # SLURM counts in minutes and may warn a minute early, so with a two-minute limit the warning comes in the second
+    # minute. The number of jobs that training needs depends on the machine.
     slurm.site_profile(longer, retries=20, runtime=2, slurm_extra="'--signal=USR1@45'")
     outcome = slurm.finish(slurm.start(longer, WEIGHTS), 1800)
     assert outcome.status == 0, outcome.text[-6000:]
@@ -209,14 +209,14 @@ def test_a_training_at_its_time_limit_saves_when_warned(longer: Project, undistu
 
 
 @pytest.mark.soak
-def test_a_node_that_goes_down_and_comes_back(longer: Project, undisturbed: Callable[[], bytes]) -> None:
+def test_training_survives_a_node_outage(longer: Project, undisturbed: Callable[[], bytes]) -> None:
     with slurm.start(longer, WEIGHTS) as run:
         wait_for(lambda: steps_done(longer) >= 20 or run.poll() is not None, 300)
         assert steps_done(longer) < LONG
         ((node,),) = [row[1:] for row in slurm.queue("%Z", "%N") if row[0] == str(longer.folder)]
         subprocess.run(["scontrol", "update", f"nodename={node}", "state=down", "reason=test"], check=True)
         time.sleep(5)
-        # Refused where the node has come back by itself (ReturnToService=2).
+        # This command fails if the node has already come back by itself (ReturnToService=2).
         subprocess.run(["scontrol", "update", f"nodename={node}", "state=resume"], check=False, capture_output=True)
         wait_for(slurm.answers, 60)
         outcome = slurm.finish(run, 1800)
@@ -225,7 +225,7 @@ def test_a_node_that_goes_down_and_comes_back(longer: Project, undisturbed: Call
 
 
 @pytest.mark.soak
-def test_the_whole_demo_through_the_profile(sources: Project, finished: Project, tmp_path: Path) -> None:
+def test_the_whole_demo_runs_through_the_profile(sources: Project, finished: Project, tmp_path: Path) -> None:
     project = sources.copy(tmp_path / "project")
     slurm.site_profile(project)
     slurm.succeed(project, "demo")
@@ -236,7 +236,7 @@ def test_the_whole_demo_through_the_profile(sources: Project, finished: Project,
 
 
 def slurm_nodes() -> list[list[str]]:
-    """Name and state of every node."""
+    """Return the name and state of every node."""
     command = ["sinfo", "--noheader", "--Node", "--format=%N|%T"]
     text = subprocess.run(command, check=True, capture_output=True, text=True).stdout
     return [line.split("|") for line in text.splitlines()]
@@ -286,7 +286,7 @@ def test_a_retry_resumes_whatever_happens_to_the_clone(sources: Project, tmp_pat
     first, _ = sorted(project.output.glob("logs/train/baseline_demo/1-0/*.log.*"))
     assert f"stopped after step {project.resumed_step('baseline_demo')};" in first.read_text()
 
-    # A new run takes the edit, and announces what that costs.
+    # A new run picks up the edit, and reports which checkpoint that invalidates.
     for name in removed:
         shutil.rmtree(project.folder / name)
         (tmp_path / name).rename(project.folder / name)
@@ -350,7 +350,7 @@ def weighted(batch, student):
 
 @pytest.mark.usefixtures("preempting_cluster")
 @pytest.mark.timeout(1800)
-def test_a_training_survives_preemption_an_edit_a_second_run_and_gc(
+def test_training_survives_preemption_an_edit_a_second_run_and_gc(
     sources: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     project = sources.copy(tmp_path / "project")

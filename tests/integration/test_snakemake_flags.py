@@ -1,4 +1,4 @@
-"""Each row of the compatibility table in docs/snakemake.md, with real Snakemake."""
+"""Test each row of the compatibility table in docs/snakemake.md with real Snakemake."""
 
 import re
 import shutil
@@ -30,7 +30,7 @@ def with_example(project: Project, repository: Path, name: str) -> tuple[str, ..
 # Single stages
 
 
-def test_until_builds_its_stage_from_nothing(sources: Project, tmp_path: Path) -> None:
+def test_until_builds_its_stage_from_scratch(sources: Project, tmp_path: Path) -> None:
     project = sources.copy(tmp_path / "project")
     project.succeed("d3d_demo", options=("--until", "extract_frames"))
     assert made(project) == {"output/manifests/synthetic", FRAMES}
@@ -38,7 +38,7 @@ def test_until_builds_its_stage_from_nothing(sources: Project, tmp_path: Path) -
 
 
 @pytest.mark.slow
-def test_until_brings_back_deleted_frames_and_reverted_weights(project: Project) -> None:
+def test_until_restores_deleted_frames_and_reverted_weights(project: Project) -> None:
     shutil.rmtree(project.folder / FRAMES)
     assert project.succeed("demo", options=("--until", "extract_frames")).jobs == {"extract_frames": 2}
 
@@ -70,7 +70,7 @@ def test_a_stage_of_a_target_is_a_target(sources: Project, tmp_path: Path) -> No
         ((), "distill_k400", "demo_d3d"),
     ],
 )
-def test_a_stage_that_cannot_be_made_names_what_can(
+def test_an_unavailable_stage_is_refused_with_the_available_ones(
     project: Project, options: tuple[str, ...], target: str, named: str
 ) -> None:
     outcome = project.run(target, options=options)
@@ -85,7 +85,7 @@ def test_omit_from_stops_before_its_rule(project: Project) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("option", "num_shards"), [("--dag", 2), ("--rulegraph", 1)])
-def test_a_graph_shows_the_chain_and_makes_nothing(sources: Project, option: str, num_shards: int) -> None:
+def test_a_graph_shows_the_dependencies_and_runs_nothing(sources: Project, option: str, num_shards: int) -> None:
     text = sources.succeed("d3d_demo", options=(option, "dot")).text
     rules = dict(re.findall(r'^\t(\d+)\[label = "(\w+)', text, re.MULTILINE))
     edges = {(rules[first], rules[second]) for first, second in re.findall(r"(\d+) -> (\d+)", text)}
@@ -99,7 +99,7 @@ def test_a_graph_shows_the_chain_and_makes_nothing(sources: Project, option: str
 
 @pytest.mark.slow
 def test_forcerun_updates_the_dependents_of_a_new_result_in_the_same_run(project: Project) -> None:
-    # The trainings now come out differently, as they would on a GPU. This module is no part of any job's key.
+    # Make training give different results, as it would on a GPU. This module is not part of any job's key.
     project.edit(
         "pipeline_lib/stages.py",
         "    return train(",
@@ -121,11 +121,11 @@ def test_a_file_or_everything_can_be_forced(project: Project) -> None:
     assert not project.plan("demo").jobs
 
 
-# Rules of one's own
+# Custom rules
 
 
 @pytest.mark.slow
-def test_an_own_rule_follows_its_input_through_a_revert(project: Project, repository: Path) -> None:
+def test_a_custom_rule_follows_its_input_through_a_revert(project: Project, repository: Path) -> None:
     options = with_example(project, repository, "own_rule")
 
     def assert_table_is_current() -> None:
@@ -144,7 +144,7 @@ def test_an_own_rule_follows_its_input_through_a_revert(project: Project, reposi
 
 
 @pytest.mark.slow
-def test_the_workflow_is_a_module(project: Project, repository: Path) -> None:
+def test_the_workflow_can_be_imported_as_a_module(project: Project, repository: Path) -> None:
     options = with_example(project, repository, "module")
     (project.output / "evaluations/d3d_demo/1-0/two_clips/scores.h5").unlink()
     assert project.succeed("compare", options=options).jobs == {"evaluate_run": 1, "compare": 1}
@@ -155,7 +155,7 @@ def test_the_workflow_is_a_module(project: Project, repository: Path) -> None:
     assert forced.jobs == {"distill": 1, "evaluate_run": 1, "compare": 1}
 
 
-# What cannot work
+# Unsupported options
 
 UNSUPPORTED = [
     ["--touch"],
@@ -174,7 +174,7 @@ UNSUPPORTED = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", UNSUPPORTED, ids=lambda options: options[0])
-def test_an_unsupported_option_stops_with_one_line(finished: Project, options: list[str]) -> None:
+def test_an_unsupported_option_stops_with_a_one_line_error(finished: Project, options: list[str]) -> None:
     before = snapshot(finished.output)
     outcome = finished.run("demo", options=tuple(options))
     assert outcome.status != 0 and re.search(f"^error: {options[0]} ", outcome.text, re.MULTILINE)

@@ -1,7 +1,7 @@
-"""Whatever two people do to their copies of a study, its records say what they meant.
+"""Check that the records of a study reflect what two people intended, whatever they do to their copies.
 
-A Hypothesis state machine works on two laptops through the page's API and the command line. It compares the result
-with a model that knows nothing about paths, digests, spans or version vectors: a recording is four slots, each of which
+A Hypothesis state machine works on two laptops through the page's API and the command line. It compares the result with
+a model that knows nothing about paths, digests, spans or version vectors: a recording is four slots, each of which
 holds at most one bout, and a video is its seed. ``test_refit`` covers the step from records to models.
 """
 
@@ -41,7 +41,7 @@ from pipeline_lib.artifacts.tables import read_table
 
 NUM_SLOTS = 4
 SLOT_SECONDS = SECONDS // NUM_SLOTS
-# Nobody edits the video 0, so the label file always has both classes.
+# Video 0 is never edited, so the label file always has both classes.
 SEEDS = st.integers(1, 3)
 SLOTS = st.integers(0, NUM_SLOTS - 1)
 LAPTOPS = st.integers(0, 1)
@@ -148,7 +148,7 @@ class Study(RuleBasedStateMachine):
         laptop.sessions.clear()
 
     def check_labels(self, laptop: Laptop, labels: Path | None = None) -> FitSpec:
-        """Take the steps of `fit` up to the extraction of features."""
+        """Run the steps of `fit` that come before feature extraction."""
         with PendingSources(laptop.run, labels or laptop.run, {}, (), False) as sources:
             return sources.commit(RunState(spec=sources.check(1)))
 
@@ -453,7 +453,7 @@ def without_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     "num_steps", [pytest.param(100, marks=pytest.mark.slow), pytest.param(2000, marks=pytest.mark.soak)]
 )
-def test_the_records_say_what_the_users_meant(num_steps: int) -> None:
+def test_the_records_reflect_what_the_users_intended(num_steps: int) -> None:
     # Shrinking would repeat thousands of steps.
     options = {"phases": [Phase.generate], "suppress_health_check": list(HealthCheck), "report_multiple_bugs": False}
     limits = settings(derandomize=num_steps < 1000, max_examples=4, stateful_step_count=50, **options)

@@ -1,4 +1,4 @@
-"""Merging, relinking, and the equality of all sources of labels, through the command line."""
+"""Test merging, relinking and the equivalence of all label sources through the command line."""
 
 import json
 import shutil
@@ -83,13 +83,13 @@ def test_a_boris_project_is_refused_if_a_video_has_a_different_length() -> None:
         ("11am 1pm", True),
     ],
 )
-def test_names_that_do_not_determine_the_order_are_doubted(names: str, is_doubtful: bool) -> None:
+def test_names_that_do_not_determine_the_order_are_flagged_as_ambiguous(names: str, is_doubtful: bool) -> None:
     files = [f"{name}.mp4" for name in names.split()]
     ordered = sorted(files, key=natural_order)
     assert bool(order_doubt(ordered)) == is_doubtful == (ordered != files)
 
 
-def test_a_doubtful_order_is_refused_until_the_sheet_states_it() -> None:
+def test_an_ambiguous_order_is_refused_until_the_sheet_states_it() -> None:
     files = [f"session/{name}.MP4" for name in ("GH010007", "GH020007", "GH010008")]
     for seed, file in enumerate(files):
         write_recording(file, seed)
@@ -117,7 +117,7 @@ def test_only_the_paths_in_a_label_file_are_rewritten(name: str, text: str) -> N
 
 
 @pytest.mark.slow
-def test_a_path_means_what_it_says_after_names_were_swapped() -> None:
+def test_paths_are_taken_literally_after_names_were_swapped() -> None:
     check(write_labels(Path("events.csv"), BOUTS))
     Path("videos").rename("archive")
     write_recording("archive/a.mp4", 1)
@@ -184,7 +184,7 @@ def test_the_labels_of_clips_follow_converted_copies_and_a_conflict_with_a_dataf
 
 
 @pytest.mark.slow
-def test_a_merge_brings_classes_subjects_and_an_old_log_and_waits_for_every_choice(capsys) -> None:
+def test_a_merge_imports_classes_subjects_and_an_old_log_and_waits_for_conflicts_to_be_resolved(capsys) -> None:
     check(write_labels(Path("events.csv"), BOUTS))
     ann, ben = Session(Path("run")), Session(shutil.copytree(Path("run"), Path("ben")))
     ann.save([{"action": "rename", "label": "walk", "name": "amble"}])
@@ -296,7 +296,7 @@ def test_relinking_does_not_give_the_labels_of_a_new_video_to_its_namesake() -> 
 
 
 @pytest.mark.slow
-def test_a_shortened_video_keeps_its_cut_bouts_in_the_history_and_needs_a_choice_in_a_merge() -> None:
+def test_a_shortened_video_keeps_its_cut_bouts_in_the_history_and_conflicts_in_a_merge() -> None:
     check(write_labels(Path("events.csv"), BOUTS))
     ben = copy_project("ben")
     code(Session(Path("run"), "Ann"), "c.mp4", [("walk", 10, 11)], done=None)
@@ -403,7 +403,7 @@ def test_edits_at_different_times_of_one_coding_are_combined_in_every_round(keep
 
 
 @pytest.mark.slow
-def test_a_merge_brings_the_decision_that_a_new_class_is_absent_and_the_results_name_unused_labels(caplog) -> None:
+def test_a_merge_imports_the_absence_of_a_new_class_and_the_results_report_unused_labels(caplog) -> None:
     check(write_labels(Path("events.csv"), BOUTS))
     code(Session(Path("run")), "c.mp4", [("walk", 1, 2)])
     ann, ben = Session(Path("run")), Session(copy_project("ben"))

@@ -1,4 +1,4 @@
-"""The page, the command line, `predict --summary`, the report and Python give the same numbers for a small study."""
+"""Check that the page, the command line, `predict --summary`, the report and Python agree on a small study."""
 
 import html
 import io
@@ -108,7 +108,7 @@ def test_every_interface_warns_while_the_labels_differ_from_the_trained_ones(cap
         flowdistill.load_results("run")
         return [OUTDATED_WARNING in messages for messages in (printed, page["warnings"], caplog.text)]
 
-    # The project has been copied, which is no reason to warn.
+    # Copying the project must not trigger the warning.
     assert warned() == [False] * 3
 
     original = Path("events.csv").read_bytes()
@@ -156,7 +156,7 @@ def test_a_rejected_suggestion_is_hidden_only_from_its_coder_even_after_a_rename
     assert session.results().agreement().empty
 
 
-def test_checked_time_is_granted_with_the_last_decision_and_survives_an_export() -> None:
+def test_time_counts_as_checked_after_the_last_decision_and_survives_an_export() -> None:
     Path("sheet.csv").write_text(SHEET.replace(",high", ",secret"))
     client = create_app(Session(Path("run"), "Ann"), "token").test_client()
 

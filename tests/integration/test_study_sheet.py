@@ -1,4 +1,4 @@
-"""A study sheet through `fit`, `predict` and `review`, on recordings with known bouts."""
+"""Use a study sheet in `fit`, `predict` and `review`, on recordings with known bouts."""
 
 import io
 import shutil

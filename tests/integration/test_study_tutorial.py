@@ -55,7 +55,7 @@ def code_recording(page: Page, truth: pd.DataFrame, max_shift: int = 0) -> None:
 
 
 def check_suggestions(page: Page, truth: pd.DataFrame, count: int | None = None) -> list[str]:
-    """Decide correctly on ``count`` suggestions or on all, and return the file of each. Ends are fixed if 1 s off."""
+    """Decide ``count`` suggestions (or all) correctly, fixing ends that are 1 s off, and return the file of each."""
     paths = []
     while page.is_visible("#checking") and len(paths) != count:
         assert not re.search(r"light|dark|2017", page.inner_text("body"))
@@ -100,7 +100,7 @@ def measures_by_pandas(events: pd.DataFrame) -> pd.DataFrame:
 
 
 def agreement_by_libraries(labels: pd.DataFrame, label: str) -> tuple[float, float]:
-    """Compute the coders' frame-by-frame kappa, and the ICC of the share of each subject's time in bouts."""
+    """Compute the coders' frame-by-frame kappa, and the ICC of the fraction of each subject's time in bouts."""
     import pingouin
 
     finished = labels.query("label == 'annotated' and start == 0")

@@ -1,4 +1,4 @@
-"""Every table of the papers through Snakemake, from videos to its report, in small."""
+"""Run a scaled-down version of every table of the papers through Snakemake, from videos to the report."""
 
 import html
 import re
@@ -16,13 +16,13 @@ pytestmark = pytest.mark.slow
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 TABLES = {name: table for name, table in load_plan(REPOSITORY).configuration.tables.items() if table.experiments}
-# It trains nothing and needs the authors' files. test_released_checkpoints.py covers it.
+# This table trains nothing and needs the authors' checkpoints. test_released_checkpoints.py covers it.
 del TABLES["released_k400"]
 QUICK = ["s3dg_table2"]
 
 
 def check(project_folder: Path, name: str, table: PaperTable) -> None:
-    """The report shows the table as printed, ours beside it, and says that this was a trial in small."""
+    """Check that the report shows the published table, and states that our run was scaled down."""
     page = (project_folder / "output" / "report" / f"{name}.html").read_text(encoding="utf-8")
     text = html.unescape(re.sub(r"<[^>]*>", " ", page))
     assert table.source in text
@@ -45,7 +45,7 @@ def run(media: Path, folder: Path, names: list[str]) -> None:
 
 @pytest.mark.media
 @pytest.mark.timeout(1800)
-def test_a_table_becomes_a_report(media: Path, tmp_path: Path) -> None:
+def test_one_table_runs_through_to_its_report(media: Path, tmp_path: Path) -> None:
     run(media, tmp_path, QUICK)
 
 
@@ -53,5 +53,5 @@ def test_a_table_becomes_a_report(media: Path, tmp_path: Path) -> None:
 @pytest.mark.media
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("paper", ["D3D", "S3D-G", "R(2+1)D", "MoDist"])
-def test_every_table_becomes_a_report(media: Path, tmp_path: Path, paper: str) -> None:
+def test_every_table_runs_through_to_its_report(media: Path, tmp_path: Path, paper: str) -> None:
     run(media, tmp_path, [name for name, table in TABLES.items() if table.paper == paper])

@@ -1,4 +1,4 @@
-"""Fit, predict, stream and export a model of events, on one partly annotated recording whose video starts late."""
+"""Fit, predict, stream and export an event model, on one partly annotated recording whose video starts late."""
 
 import json
 import re
@@ -29,7 +29,7 @@ ANNOTATED_UNTIL = 74
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Fit on a texture that moves during ``EVENTS``, in the player's time."""
+    """Fit on a texture that moves during ``EVENTS``, which are given in playback time."""
     folder = tmp_path_factory.mktemp("timelines")
     texture = cv2.resize(np.random.default_rng(0).integers(0, 255, (12, 16, 3), dtype=np.uint8), (96, 72))
     speeds = np.zeros(15 * 88, int)
@@ -60,7 +60,7 @@ def test_one_recording_is_split_by_time_and_only_annotated_time_is_scored(folder
     assert results["models"]["timeline"]["f1_50"] > 0.9
 
 
-def test_predictions_are_in_the_players_time_and_valid_labels(folder: Path) -> None:
+def test_predictions_use_playback_time_and_are_valid_labels(folder: Path) -> None:
     outputs = (
         "-o out/events.csv -o out/a.mp4 -o out/a.html -o out/a.boris -o out/a.vtt --summary out/summary.csv --bin 44"
     )
@@ -100,7 +100,7 @@ def test_a_stream_and_the_script_of_the_export_agree_with_the_timeline(folder: P
     assert unfamiliar.all()
 
 
-def test_tiles_give_the_timelines_of_the_videos_alone_and_a_gap_has_no_event(
+def test_tiled_videos_give_the_same_timelines_as_separate_videos_and_a_gap_has_no_event(
     folder: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     def ffmpeg(arguments: str) -> None:

@@ -1,4 +1,4 @@
-"""The tutorials on `fit` run as printed on real videos, and their outputs are right."""
+"""Run the `fit` tutorials as written on real videos, and check their outputs."""
 
 import json
 import os
@@ -39,7 +39,7 @@ def follow(name: str, folder: Path) -> dict:
     return json.loads(FitResult.load(folder / "run").weights.with_name("results.json").read_text())
 
 
-def test_own_clips(media: Path, tmp_path: Path) -> None:
+def test_the_clips_tutorial_works(media: Path, tmp_path: Path) -> None:
     for label in ("brush_hair", "golf"):
         (tmp_path / "clips" / label).mkdir(parents=True)
         for path in sorted((media / "jhmdb/videos" / label).glob("*.mp4"))[::6][:6]:
@@ -83,7 +83,9 @@ def test_recordings_are_not_divided_and_every_frame_gets_probabilities(recording
     assert np.load(recordings / "features/long.npy").shape == (-(-num_frames // 8), width)
 
 
-def test_features_are_finished_once_and_never_mixed(recordings: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_finished_features_are_reused_and_different_settings_are_never_mixed(
+    recordings: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(recordings)
     before, command = Path("features/long.npy").stat(), ["features", "run", "long.mp4", "--stride", "8", "-o"]
     assert main([*command, "features"]) == 0 and Path("features/long.npy").stat().st_mtime_ns == before.st_mtime_ns
@@ -113,7 +115,7 @@ def test_misuse_is_refused_and_keeps_the_labels(recordings: Path, monkeypatch: p
 
 def test_a_timm_backbone_gives_features(recordings: Path, tmp_path: Path) -> None:
     command = ["features", "timm/resnet18.a1_in1k", "-o", str(tmp_path)]
-    # A run without any result does not claim the folder for its settings.
+    # A run without results does not lock the folder to its settings.
     assert main([*command, "missing.mp4"]) == 1
     assert main([*command, str(recordings / "long.mp4"), "--stride", "1000"]) == 0
     assert np.load(tmp_path / "long.npy").shape == (1, 512 + 128)

@@ -1,4 +1,4 @@
-"""The workflow does not need the application."""
+"""Check that the workflow runs without the application."""
 
 import shutil
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Take away what macOS lacks, in every Python process that has this folder on its ``PYTHONPATH``."""
+"""Disable the features that macOS lacks, in every Python process that has this folder on its ``PYTHONPATH``."""
 
 import errno
 import fcntl

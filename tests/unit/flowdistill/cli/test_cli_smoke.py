@@ -118,7 +118,7 @@ CASES = {
     "job report": Case("--spec {report} --root output --output report.html", EVALUATED, "report.html"),
     "job import-weights": Case("--source timm/resnet18 --root output --offline", writes="output/imported/*/resnet18.*"),
     "job download": Case("--spec {download} --output download.json", writes="downloaded/*.mp4"),
-    # Workflows of their own run these: tests/integration/test_fit_loop.py, test_review.py and test_slurm.py.
+    # These commands are covered by tests/integration/test_fit_loop.py, test_review.py and test_slurm.py.
     "review": Case("--help", prints="--select"),
     "history": Case("--help", prints="--restore"),
     "merge": Case("--help", prints="--theirs"),
@@ -169,7 +169,7 @@ CASES = {
     "provenance": Case("{scores}", EVALUATED, prints="extract_frames"),
     "schema": Case("", prints="schemas"),
 }
-# Besides the README's commands, these are the downloads, which install signal handlers.
+# The list has the README's commands, and the download commands, which install signal handlers.
 ISOLATED_COMMANDS = {"fit", "review", "predict", "export", "run", "job download", "data download"}
 SLOW_COMMANDS = {
     *("doctor", "weights import", "job import-weights"),

@@ -1,4 +1,4 @@
-"""The command line: what runs here, and a message instead of a traceback for whatever it is given."""
+"""Test the command line: version information, startup cost, and error messages instead of tracebacks."""
 
 import json
 import os
@@ -18,7 +18,7 @@ from pipeline_lib.video.shards import ShardPart
 
 @pytest.fixture
 def wrong(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Paths that are none of what commands want, and a working folder that may be written into."""
+    """Return paths that are invalid input for every command, and change to a writable working folder."""
     monkeypatch.chdir(tmp_path)
     files = {
         "empty": b"",
@@ -38,7 +38,7 @@ def wrong(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 def commands(path: str) -> Iterator[list[str]]:
-    """Every command that reads a path of the user, given this one."""
+    """Yield every command that reads a user-supplied path, with ``path`` filled in."""
     yield ["analyze", "compare", path, path]
     yield ["analyze", "export-predictions", path, "--output", "o.csv"]
     yield ["provenance", path]
@@ -80,10 +80,10 @@ def commands(path: str) -> Iterator[list[str]]:
 
 
 @pytest.mark.slow
-def test_no_wrong_path_ends_in_a_traceback(
+def test_invalid_paths_never_cause_a_traceback(
     wrong: list[str], repository: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    # The configuration is the project's where another path is the wrong one.
+    # Use the project's configuration, so that only the path under test is invalid.
     for name in ("config.yaml", "workflow"):
         Path(name).symlink_to(repository / name)
     for path in wrong:
@@ -103,7 +103,7 @@ def test_no_wrong_path_ends_in_a_traceback(
         ["weights", "import", "torchvision/s3d", "s3d.pth", "--output", "s3d.pth"],
     ],
 )
-def test_no_command_writes_over_what_it_reads(
+def test_no_command_overwrites_its_input(
     command: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -115,7 +115,7 @@ def test_no_command_writes_over_what_it_reads(
 
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", "x", '{"a": 1}', "null", "1" * 5000])
-def test_no_wrong_specification_ends_in_a_traceback(
+def test_invalid_job_specs_never_cause_a_traceback(
     text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -133,7 +133,7 @@ def test_no_wrong_specification_ends_in_a_traceback(
         assert "spec" in capsys.readouterr().err
 
 
-def test_the_version_says_what_computes(capsys: pytest.CaptureFixture[str]) -> None:
+def test_version_reports_torch_ffmpeg_and_the_device(capsys: pytest.CaptureFixture[str]) -> None:
     import torch
 
     from pipeline_lib.video.ffmpeg import ffmpeg_executable, ffmpeg_version
@@ -185,7 +185,7 @@ def test_run_forwards_options_to_snakemake(repository: Path, tmp_path: Path, mon
     assert calls == [(repository, ["demo"], ["-n", "-p", "--cores=2", "--configfile", a, b, c])]
 
 
-def test_an_interrupt_is_no_traceback(repository: Path, tmp_path: Path) -> None:
+def test_an_interrupt_does_not_print_a_traceback(repository: Path, tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "my.yaml")
     command = [sys.executable, "-m", "flowdistill", "list", "experiments", "--configfile", str(tmp_path / "my.yaml")]
     with subprocess.Popen(
@@ -193,14 +193,14 @@ def test_an_interrupt_is_no_traceback(repository: Path, tmp_path: Path) -> None:
         cwd=repository,
         stderr=subprocess.PIPE,
         text=True,
-        # As a terminal starts it.
+        # Restore the default SIGINT handler, as in a terminal.
         preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
     ) as process:
-        # It has begun when it opens the file.
+        # Opening the FIFO blocks until the command has started reading it.
         with open(tmp_path / "my.yaml", "wb"):
             process.send_signal(signal.SIGINT)
             assert process.communicate(timeout=60)[1] == "interrupted\n"
-        # A shell's loop ends too, because the signal ended the command.
+        # Dying from the signal also stops a shell loop that runs the command.
         assert process.returncode == -signal.SIGINT
 
 
@@ -215,7 +215,7 @@ entry.script()"""
     assert (done.returncode, done.stderr) == (-signal.SIGINT, "interrupted\n")
 
 
-def test_what_holds_no_predictions_is_not_called_damaged(
+def test_a_path_without_predictions_gets_a_pointer_to_the_scores_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -242,7 +242,7 @@ def test_what_holds_no_predictions_is_not_called_damaged(
             assert str(path) in message and remedy in message
 
 
-def test_the_help_shows_flags_without_a_type_and_the_usual_options_of_run(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_omits_the_type_of_flags_and_lists_the_common_run_options(capsys: pytest.CaptureFixture[str]) -> None:
     for command in ("gc", "run"):
         assert main([command, "--help"]) == 0
     text = capsys.readouterr().out

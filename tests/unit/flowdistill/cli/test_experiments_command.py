@@ -1,4 +1,4 @@
-"""``flowdistill list experiments``: the list of what can be trained, beside the papers' numbers."""
+"""Test ``flowdistill list experiments``, which lists the trainable experiments with their published results."""
 
 import json
 import sys
@@ -19,7 +19,7 @@ def listed(repository: Path, capsys: pytest.CaptureFixture[str], *arguments: str
 
 
 @pytest.mark.slow
-def test_every_experiment_of_the_files_is_listed(repository: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_configured_experiment_is_listed(repository: Path, capsys: pytest.CaptureFixture[str]) -> None:
     written = {
         name
         for path in (repository / "workflow" / "experiments").glob("*.yaml")
@@ -47,7 +47,7 @@ def test_every_experiment_of_the_files_is_listed(repository: Path, capsys: pytes
     assert entries["two_stream_k400"]["modality"] == "rgb+flow"
 
 
-def test_the_table_shows_one_line_an_experiment(repository: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_table_has_one_line_per_experiment(repository: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["list", "experiments", "--project", str(repository), "distill_k400"]) == 0
     head, _, *lines = capsys.readouterr().out.splitlines()
     assert head.split()[0] == "experiment"
@@ -63,7 +63,7 @@ def test_the_table_shows_one_line_an_experiment(repository: Path, capsys: pytest
 
 
 @pytest.mark.slow
-def test_overlays_count_and_unknown_names_are_refused(
+def test_overlays_apply_and_unknown_names_are_refused(
     repository: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     overlay = tmp_path / "my.yaml"
@@ -74,10 +74,10 @@ def test_overlays_count_and_unknown_names_are_refused(
 
 
 @pytest.mark.slow
-def test_a_full_disk_is_told_in_one_sentence(
+def test_a_full_disk_gives_an_error_message(
     repository: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    # A device that refuses every byte as a full disk does.
+    # Every write to /dev/full fails with ENOSPC.
     full = open("/dev/full", "w")
     monkeypatch.setattr(sys, "stdout", full)
     status = main(["list", "experiments", "--project", str(repository), "--json"])
@@ -89,12 +89,14 @@ def test_a_full_disk_is_told_in_one_sentence(
 
 
 @pytest.mark.slow
-def test_words_stages_and_data_sets_choose(repository: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_experiments_are_filtered_by_keyword_stage_and_dataset(
+    repository: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     def names(*words: str) -> list[str]:
         return [entry["name"] for entry in listed(repository, capsys, *words)]
 
     assert names("--stage", "pretrain", "--dataset", "synthetic_long") == ["modist_demo", "rgb_only_demo"]
-    # A name stands for itself, or for a target's experiments; other words are looked for in the whole line.
+    # An argument selects an experiment or a target by name. Any other argument is searched for in the whole line.
     assert names("demo_d3d", "AT MIXED_4F") == ["d3d_demo"]
     assert "baseline_demo" in names("spatial stream (rgb), trained")
     for words, message in (
@@ -106,7 +108,7 @@ def test_words_stages_and_data_sets_choose(repository: Path, capsys: pytest.Capt
         assert message in capsys.readouterr().err
 
 
-def test_a_terminal_gets_lines_of_its_width(
+def test_the_table_fits_the_terminal_width(
     repository: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)

@@ -1,11 +1,11 @@
-"""``flowdistill gc`` knows every built-in experiment, although a run loads only those that it needs."""
+"""Check that ``flowdistill gc`` knows every built-in experiment, although a run loads only the ones it needs."""
 
 from pathlib import Path
 
 from flowdistill.__main__ import main
 
 
-def test_the_results_of_a_papers_experiment_are_kept(repository: Path, tmp_path: Path) -> None:
+def test_the_results_of_built_in_experiments_are_kept(repository: Path, tmp_path: Path) -> None:
     kept, unknown = (tmp_path / "experiments" / name / "1-0" for name in ("d3d_k400", "renamed"))
     for folder in (kept, unknown, tmp_path / ".jobs"):
         folder.mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""``plan``: counts against what the configuration says, and days against the limits."""
+"""Test ``flowdistill estimate``: the workload of a configuration, and its duration under resource limits."""
 
 import json
 from dataclasses import replace
@@ -28,7 +28,7 @@ from pipeline_lib.report.paper_tables.complexity import count
 
 @pytest.fixture
 def overlay(tmp_path: Path) -> Path:
-    """Lists of 1,300 videos, 1,200 of them for training, and an empty output root."""
+    """Write an overlay with 1,200 training videos, 100 validation videos and an empty output root."""
     lists = {}
     for name, first, size in (("train", 0, 1200), ("validation", 5000, 100)):
         path = tmp_path / f"{name}.csv"
@@ -42,7 +42,7 @@ def overlay(tmp_path: Path) -> Path:
 
 
 @pytest.mark.slow
-def test_work_follows_from_lists_recipes_and_networks(repository: Path, overlay: Path) -> None:
+def test_the_workload_follows_from_annotations_recipes_and_models(repository: Path, overlay: Path) -> None:
     plan = load_plan(repository, [overlay])
     stages = workload(plan, "distill_k400", Speeds(gpu_teraflops=100.0, gpu_pairs=1000.0))
     by_stage = {name: [stage for stage in stages if stage.stage == name] for name in ("frames", "motion", "training")}
@@ -51,7 +51,7 @@ def test_work_follows_from_lists_recipes_and_networks(repository: Path, overlay:
     (motion,) = by_stage["motion"]
     assert motion.gpu_hours == pytest.approx(1300 * 250 * (256 * 256 / (340 * 256)) / 1000 / 3600)
     replicates = required_trainings(plan.replicates(*plan.experiments_of("distill_k400")))
-    # Each experiment once, a teacher before its student.
+    # Each experiment appears once, and a teacher comes before its student.
     names = [replicate.experiment for replicate in replicates]
     assert len(set(replicates)) == len(replicates) == len(by_stage["training"])
     assert names.index("teacher_k400") < names.index("d3d_k400")
@@ -64,7 +64,7 @@ def test_work_follows_from_lists_recipes_and_networks(repository: Path, overlay:
 
 
 @pytest.mark.slow
-def test_a_pretraining_has_no_evaluation_and_equal_flow_is_counted_once(repository: Path, overlay: Path) -> None:
+def test_pretraining_has_no_evaluation_and_shared_flow_is_counted_once(repository: Path, overlay: Path) -> None:
     speeds = Speeds(gpu_teraflops=100.0, gpu_pairs=1000.0)
     stages = workload(load_plan(repository, [overlay]), "modist_k400", speeds)
     assert {stage.stage for stage in stages} == {"manifest", "frames", "motion", "training"}
@@ -78,7 +78,7 @@ def test_a_pretraining_has_no_evaluation_and_equal_flow_is_counted_once(reposito
 
 
 @pytest.mark.slow
-def test_the_length_of_videos_comes_from_the_manifest(repository: Path, overlay: Path) -> None:
+def test_video_duration_comes_from_the_manifest(repository: Path, overlay: Path) -> None:
     assumed = load_plan(repository, [overlay])
     summary = {"digest": "0" * 64, "classes": ["a"], "status": {"accepted": 1300}, "mean_seconds": 25.0}
     write_checked_json(assumed.layout.summary("kinetics400"), summary)
@@ -89,7 +89,7 @@ def test_the_length_of_videos_comes_from_the_manifest(repository: Path, overlay:
 
 
 @pytest.mark.slow
-def test_videos_last_as_long_as_those_of_their_data_set(repository: Path, tmp_path: Path) -> None:
+def test_video_duration_defaults_to_that_of_the_dataset(repository: Path, tmp_path: Path) -> None:
     lists = {name: str(tmp_path / f"{name}.txt") for name in ("train", "validation")}
     for name, path in lists.items():
         urls = (f"http://www.youtube.com/watch?v={name[0]}{number:010d} 1\n" for number in range(100))
@@ -98,17 +98,17 @@ def test_videos_last_as_long_as_those_of_their_data_set(repository: Path, tmp_pa
     for probe, hours in (("headers", 200 / 250 / 3600), ("decode", 200 * 336 * 25 / 600 / 3600), ("none", 0.0)):
         datasets = {"sports1m": sports | {"probe": probe}}
         plan = load_plan(repository, [], {"output": str(tmp_path / "output"), "datasets": datasets})
-        # Only a probe that decodes takes as long as the videos are.
+        # Only the cost of the `decode` probe depends on the duration of the videos.
         manifest, frames, *_ = workload(plan, "r2plus1d_34_8f_rgb_sports1m")
         assert manifest.cpu_hours == pytest.approx(hours)
         assert frames_per_video(plan, "sports1m", frames.what.split("/")[1]) == 336 * 25
-    # Something-Something v1 has 12 images a second, and those are stored.
+    # Something-Something v1 is distributed as images at 12 fps, and is stored at that rate.
     write_checked_json(plan.layout.summary("something_v1"), {"digest": "0" * 64, "classes": ["a"]})
     assert frames_per_video(plan, "something_v1", "short256_native") == 4 * 12
 
 
 @pytest.mark.slow
-def test_parts_of_movies_last_as_long_as_their_table_says(repository: Path, tmp_path: Path) -> None:
+def test_segment_duration_comes_from_the_annotation_table(repository: Path, tmp_path: Path) -> None:
     rows = [f"{movie}.mp4,{label},{start},{start + 4}" for movie in "abc" for label, start in (("x", 10), ("y", 3596))]
     (tmp_path / "list.csv").write_text("\n".join(["path,label,start,end", *rows]) + "\n")
     movies = {"format": "table", "annotations": {"train": str(tmp_path / "list.csv")}, "videos": [str(tmp_path)]}
@@ -120,7 +120,7 @@ def test_parts_of_movies_last_as_long_as_their_table_says(repository: Path, tmp_
     plan = load_plan(repository, [], overlay)
     manifest, frames, *_ = workload(plan, "baseline_demo")
     assert frames_per_video(plan, "movies", frames.what.split("/")[1]) == 4 * 25
-    # Three movies of an hour are decoded to find damage.
+    # All three one-hour movies are decoded to check for corruption.
     assert manifest.cpu_hours == pytest.approx(3 * 3600 * 25 / 600 / 3600)
 
 
@@ -129,7 +129,7 @@ def num_videos(plan: Plan, dataset: str) -> tuple[int, int, str]:
     return size.videos, size.train, size.basis
 
 
-def test_a_part_is_counted_within_its_reduced_whole(repository: Path, overlay: Path) -> None:
+def test_a_subset_is_counted_within_its_filtered_parent(repository: Path, overlay: Path) -> None:
     reduced = {"kinetics400": {"filter": {"total": {"train": 30, "validation": 5}}}}
     part = {"kinetics400_mini": {"filter": {"total": {"train": 20}}}}
     plan = load_plan(repository, [overlay], {"datasets": reduced | part})
@@ -138,9 +138,9 @@ def test_a_part_is_counted_within_its_reduced_whole(repository: Path, overlay: P
     assert num_videos(plan, "kinetics400_mini")[0] == 35
 
 
-def test_videos_are_counted_whatever_form_their_lists_have(repository: Path, tmp_path: Path) -> None:
+def test_videos_are_counted_in_every_annotation_format(repository: Path, tmp_path: Path) -> None:
     table = tmp_path / "list.csv"
-    # As `init` names it: one list, which is divided here.
+    # `init` configures a single list, which is then split automatically.
     table.write_text("path,label\n" + "".join(f"{number}.mp4,{'ab'[number % 2]}\n" for number in range(20)))
     lists = {}
     for subset, numbers in (("train", range(7)), ("validation", range(7, 10))):
@@ -153,12 +153,12 @@ def test_videos_are_counted_whatever_form_their_lists_have(repository: Path, tmp
     plan = load_plan(repository, [], {"output": output, "datasets": {"mine": mine, "kinetics400": kinetics}})
     assert num_videos(plan, "mine") == (20, 16, "the lists")
     assert num_videos(plan, "kinetics400") == (10, 7, "the lists")
-    # The validation list alone, to evaluate networks of others.
+    # This dataset has only the validation list, for evaluating published models.
     assert num_videos(plan, "kinetics400_validation")[:2] == (3, 0)
 
 
 @pytest.mark.slow
-def test_the_runs_of_an_experiment_are_one_line(repository: Path, tmp_path: Path) -> None:
+def test_the_seeds_of_an_experiment_are_summed_in_one_row(repository: Path, tmp_path: Path) -> None:
     def training(seeds: list[int]) -> StageCost:
         settings = {"output": str(tmp_path), "experiments": {"baseline_demo": {"seeds": seeds}}}
         stages = workload(load_plan(repository, [], settings), "baseline_demo")
@@ -170,7 +170,7 @@ def test_the_runs_of_an_experiment_are_one_line(repository: Path, tmp_path: Path
 
 
 @pytest.mark.slow
-def test_a_detector_is_evaluated_at_every_second_of_avas_movies(repository: Path, tmp_path: Path) -> None:
+def test_a_detector_is_evaluated_on_every_second_of_the_ava_movies(repository: Path, tmp_path: Path) -> None:
     actions = tmp_path / "actions.pbtxt"
     actions.write_text('label {\n  name: "sit"\n  label_id: 11\n  label_type: PERSON_MOVEMENT\n}\n')
     annotations = {"actions": str(actions)}
@@ -183,7 +183,7 @@ def test_a_detector_is_evaluated_at_every_second_of_avas_movies(repository: Path
     path.write_text(yaml.safe_dump({"output": str(tmp_path / "output"), "datasets": datasets}))
     stages = workload(load_plan(repository, [path]), "scratch_ava", Speeds(100.0, 1000.0))
     (evaluated,) = (stage for stage in stages if stage.stage == "evaluation")
-    # 897 seconds of each movie, whole frames of 256 × 341 pixels.
+    # Each movie has 897 keyframes, which are evaluated uncropped at 256 × 341 pixels.
     assert evaluated.basis.startswith("57,408 keyframes of 64 videos")
     gmacs = count("modist_r50", 8, 224, in_channels=3, options={"dilated_res5": True}).gmacs
     hours = 2e9 * gmacs * 57408 * (256 * 256 * 4 / 3 / 224**2) / 100e12 / 3600
@@ -192,9 +192,9 @@ def test_a_detector_is_evaluated_at_every_second_of_avas_movies(repository: Path
     assert looked.basis.startswith("268,203 keyframes") and looked.gpu_hours == pytest.approx(0.42, abs=0.01)
 
 
-def test_days_follow_from_the_profiles_limits(repository: Path, tmp_path: Path) -> None:
+def test_duration_follows_from_the_limits_of_the_profile(repository: Path, tmp_path: Path) -> None:
     stage = StageCost("frames", "d/f", jobs=256, cpu_hours=4800.0, rule="extract_frames")
-    # Few jobs share the cores of one machine.
+    # On one machine, all cores are used regardless of the number of jobs.
     for jobs in (256, 4, 2):
         assert Limits.of_machine(8, Hardware()).days(replace(stage, jobs=jobs)) == pytest.approx(4800 / 8 / 24)
     limits = Limits.of_profile(repository / "profiles/slurm")
@@ -210,7 +210,7 @@ def test_days_follow_from_the_profiles_limits(repository: Path, tmp_path: Path) 
     assert small.days(training) == pytest.approx(1920 / 24)
 
 
-def test_the_gpus_of_this_machine_are_shared_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_local_gpus_are_divided_among_the_jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     motion = StageCost("motion", "m", jobs=256, cpu_hours=0.0, gpu_hours=2400.0, rule="extract_motion")
     training = StageCost("training", "t", jobs=1, cpu_hours=0.0, gpu_hours=1920.0, rule="distill")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
@@ -220,12 +220,12 @@ def test_the_gpus_of_this_machine_are_shared_out(tmp_path: Path, monkeypatch: py
         limits = Limits.of_machine(16, Hardware(gpus_per_training=num_gpus))
         assert limits.about == "one machine of 16 cores and 4 GPUs"
         assert limits.days(motion) == pytest.approx(2400 / 4 / 24)
-        # The runs of an experiment have GPUs of their own, and each as many as it is given.
+        # Each run of an experiment gets its own `gpus_per_training` GPUs.
         assert limits.days(training) == pytest.approx(1920 / num_gpus / 24)
         assert limits.days(replace(training, jobs=9)) == pytest.approx(1920 / 4 / 24)
 
 
-def test_gpus_of_a_job_are_counted_whatever_their_type_is_called(tmp_path: Path) -> None:
+def test_gpus_are_counted_for_any_gres_type_name(tmp_path: Path) -> None:
     asked = {"a": "gpu:8", "b": "gpu:a100:4", "c": "gpu:4090:2", "d": "gpu", "e": "gpu:h100", "f": "license:3"}
     resources = {rule: {"gres": gres, "nodes": 2} for rule, gres in asked.items()}
     (tmp_path / "config.yaml").write_text(yaml.safe_dump({"jobs": 8, "set-resources": resources}))
@@ -233,7 +233,7 @@ def test_gpus_of_a_job_are_counted_whatever_their_type_is_called(tmp_path: Path)
 
 
 @pytest.mark.parametrize("name", ["slurm", "small"])
-def test_a_profile_names_rules_that_exist_and_options_of_snakemake(repository: Path, name: str) -> None:
+def test_a_profile_uses_only_existing_rules_and_snakemake_options(repository: Path, name: str) -> None:
     folder = repository / "profiles" / name
     profile = yaml.safe_load((folder / "config.yaml").read_text(encoding="utf-8"))
     assert {*profile["set-threads"], *profile["set-resources"]} <= rule_names()
@@ -241,7 +241,7 @@ def test_a_profile_names_rules_that_exist_and_options_of_snakemake(repository: P
     assert options.executor == "slurm"
     # The executor forgets the jobs of an array if more are ready than `jobs` allows.
     assert "slurm-array-jobs" not in profile
-    # A training is retried after each time limit, and no node has three times the memory.
+    # The memory request must not grow with the attempt, because training is retried after every time limit.
     assert isinstance(profile["set-resources"]["distill"]["mem_mb"], int)
 
 
@@ -265,7 +265,7 @@ def test_command_prints_a_table_and_json(
     )
     text = capsys.readouterr().out
     assert "1,300 videos by the lists" in text and "teacher_k400" in text and "100 jobs at a time" in text
-    # Without a target it is what `report` would make.
+    # Without a target, the estimate covers the selected experiments, like `report`.
     assert main(["estimate", "--configfile", str(overlay), "--set", "select=[distill_k400]", "--json"]) == 0
     rows = json.loads(capsys.readouterr().out)
     assert {row["stage"] for row in rows} == {"manifest", "frames", "motion", "training", "evaluation"}
@@ -287,21 +287,21 @@ def test_gpu_hours_are_a_range_until_they_are_measured(
     monkeypatch.chdir(repository)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     settings = ["--set", "hardware.device=cuda"]
-    # As docs/cluster-reference.md says.
+    # These figures are quoted in docs/cluster-reference.md.
     assert training("gpu_hours") == pytest.approx([160, 430], rel=0.03)
     rates, settings = {"gpu_teraflops": 40.0, "core_frames": 2000.0}, []
     write_checked_json(load_plan(repository, [overlay]).layout.speeds(), {"gpu": "A GPU", "rates": rates})
     assert training("gpu_hours") == pytest.approx([320, 320], rel=0.03)
-    # The teacher reads one modality and the student both. One core is slower than the GPU.
+    # The teacher loads one modality and the student both. With one core, data loading is the bottleneck.
     assert training("days") == pytest.approx([3 * 140_000 * 384 * 64 / 2000 / 86400] * 2)
 
 
-def test_cores_are_more_than_none(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_number_of_cores_must_be_positive(capsys: pytest.CaptureFixture[str]) -> None:
     for value in ("0", "-2"):
         assert main(["estimate", "--cores", value]) == 2
         assert "--cores" in capsys.readouterr().err
 
 
-def test_lists_are_counted_before_the_videos_are_downloaded(repository: Path, overlay: Path) -> None:
+def test_annotations_are_counted_before_the_videos_are_downloaded(repository: Path, overlay: Path) -> None:
     plan = load_plan(repository, [overlay], {"datasets": {"kinetics400": {"videos": ["absent"]}}})
     assert num_videos(plan, "kinetics400") == (1300, 1200, "the lists")

@@ -1,4 +1,4 @@
-"""The commands ``results``, ``compare``, ``evaluate``, ``ensemble`` and ``report`` as a user types them."""
+"""Test the commands ``results``, ``compare``, ``evaluate``, ``ensemble`` and ``report``."""
 
 import json
 import re
@@ -22,7 +22,7 @@ from pipeline_lib.tasks.classification.scores import ScoreFile
 
 @pytest.fixture(scope="module")
 def tree(tmp_path_factory: pytest.TempPathFactory) -> Layout:
-    """Two runs and their ensemble, made by the commands alone."""
+    """Evaluate two runs and their ensemble through the command line."""
     layout = make_tree(tmp_path_factory.mktemp("commands") / "output", num_videos=12)
     protocol = EvalConfig(num_clips=2)
     for name in ("baseline", "d3d"):
@@ -65,7 +65,7 @@ def test_an_ensemble_cannot_be_loaded_and_its_members_are_named(
 
 
 @pytest.mark.slow
-def test_report_writes_to_its_place_and_prints_the_table(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
+def test_report_writes_its_file_and_prints_the_table(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
     experiments = [
         ReportedExperiment(
             name=name,
@@ -90,13 +90,13 @@ def test_report_writes_to_its_place_and_prints_the_table(tree: Layout, capsys: p
 
 
 @pytest.mark.slow
-def test_results_reads_the_projects_targets(
+def test_results_resolves_the_targets_of_the_project(
     tree: Layout, repository: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     project = ["--project", str(repository)]
     assert main(["results", "dmeo", *project]) == 2
     assert "demo" in capsys.readouterr().err
-    # Nothing has been evaluated below this root: the message names the first file that is missing.
+    # Nothing has been evaluated in this root, so the message names the first missing file.
     assert main(["results", "demo", *project, "--root", str(tmp_path)]) == 2
     message = capsys.readouterr().err
     assert "metrics.json" in message
@@ -104,15 +104,15 @@ def test_results_reads_the_projects_targets(
 
 
 @pytest.mark.slow
-def test_results_are_those_of_the_folder_where_snakemake_worked(
+def test_results_are_read_from_the_snakemake_working_directory(
     repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     command = ["results", "demo", "--project", str(repository), "--set", "output=somewhere"]
     monkeypatch.chdir(tmp_path)
     assert main(command) == 2 and f"{repository}/somewhere/evaluations" in capsys.readouterr().err
-    # As `snakemake --directory` leaves it.
+    # `snakemake --directory` leaves the output root in the working directory.
     (tmp_path / "somewhere").mkdir()
     assert main(command) == 2 and "error: somewhere/evaluations" in capsys.readouterr().err
-    # Another clone's results are not this one's.
+    # The results of a different clone are ignored.
     (tmp_path / "config.yaml").touch()
     assert main(command) == 2 and str(repository) in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""``flowdistill list tables``: every table of the papers, and what is missing to run each."""
+"""Test ``flowdistill list tables``, which lists the papers' tables and the prerequisites that each one lacks."""
 
 import json
 from pathlib import Path
@@ -14,7 +14,9 @@ def printed(repository: Path, capsys: pytest.CaptureFixture[str], *arguments: st
     return capsys.readouterr().out
 
 
-def test_every_table_has_a_line_with_what_it_lacks(repository: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_table_is_listed_with_its_missing_prerequisites(
+    repository: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     written = [
         name
         for path in sorted((repository / "workflow" / "tables").glob("*.yaml"))
@@ -43,7 +45,9 @@ def test_one_table_is_shown_row_by_row(repository: Path, capsys: pytest.CaptureF
     assert "d3d_table2" in capsys.readouterr().err
 
 
-def test_what_is_there_is_not_missing(repository: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_configured_dataset_is_not_reported_as_missing(
+    repository: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     for name in ("train.csv", "val.csv"):
         (tmp_path / name).write_text("label,youtube_id,time_start,time_end,split\n")
     annotations = {"train": str(tmp_path / "train.csv"), "validation": str(tmp_path / "val.csv")}

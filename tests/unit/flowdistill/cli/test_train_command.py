@@ -1,4 +1,4 @@
-"""Training and evaluation by an experiment's name: the rules' own spec, and changes that touch no artifact."""
+"""Test training and evaluation by experiment name, and overrides that must not touch existing artifacts."""
 
 import json
 from collections.abc import Sequence
@@ -23,7 +23,9 @@ def named_replicate(repository: Path, name: str, settings: Sequence[str]) -> Rep
     return plan.replicate(name)
 
 
-def test_a_name_stands_for_what_the_rules_give(repository: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_experiment_name_resolves_to_the_same_spec_as_in_the_workflow(
+    repository: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     plan, calls = load_plan(repository), []
     for stage in ("train", "evaluate"):
         monkeypatch.setattr(stages, stage, lambda spec, root, *_: calls.append((spec, root)))
@@ -35,7 +37,7 @@ def test_a_name_stands_for_what_the_rules_give(repository: Path, monkeypatch: py
     ]
 
 
-def test_settings_have_the_types_of_the_configuration(repository: Path) -> None:
+def test_overrides_are_parsed_to_the_types_of_the_configuration(repository: Path) -> None:
     settings = ["recipe.steps=20", "recipe.schedule.lr=1e-3"]
     settings += ["recipe.schedule.name=step", "recipe.schedule.milestones=[5, 10]"]
     settings += ["objective.distill_weight=7", "model.options.depth_multiplier=0.5", "description=Some words"]
@@ -45,7 +47,7 @@ def test_settings_have_the_types_of_the_configuration(repository: Path) -> None:
     assert training.recipe.schedule.milestones == [5, 10]
     assert training.objective.distill_weight == 7.0 and training.objective.endpoint == "Mixed_4f"
     assert training.model.options["depth_multiplier"] == 0.5
-    # Others start from it as it is, and its teacher stays.
+    # The overrides do not affect the teacher.
     assert training.teacher == load_plan(repository).replicate("d3d_demo").training.teacher
 
 
@@ -63,7 +65,7 @@ def test_settings_have_the_types_of_the_configuration(repository: Path) -> None:
         ("recipe.steps=[1", "neither JSON nor YAML"),
     ],
 )
-def test_a_wrong_setting_is_answered_with_the_right_one(repository: Path, setting: str, message: str) -> None:
+def test_an_invalid_override_is_reported_with_a_hint(repository: Path, setting: str, message: str) -> None:
     with pytest.raises(UserError, match=message):
         named_replicate(repository, "d3d_demo", [setting])
 
@@ -76,14 +78,14 @@ def test_a_wrong_setting_is_answered_with_the_right_one(repository: Path, settin
         ("train --experiment d3d_demo --split 4", "splits [1]"),
     ],
 )
-def test_wrong_names_are_answered_with_the_nearest(
+def test_a_misspelled_name_gets_the_closest_match_as_a_hint(
     line: str, hint: str, repository: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main([*line.split(), "--project", str(repository)]) == 2
     assert hint in capsys.readouterr().err
 
 
-def test_settings_of_the_whole_configuration_are_told_from_the_experiments_own() -> None:
+def test_global_overrides_are_separated_from_experiment_overrides() -> None:
     settings = ["recipe.steps=2", "recipe=other", "init_from=random", "hardware.device=cpu", "experiments.a.seeds=[1]"]
     assert split_settings(settings, "x") == (
         ["hardware.device=cpu", "experiments.a.seeds=[1]"],
@@ -91,14 +93,14 @@ def test_settings_of_the_whole_configuration_are_told_from_the_experiments_own()
     )
 
 
-def test_a_trial_takes_settings_of_the_configuration_too(repository: Path) -> None:
+def test_a_trial_also_accepts_global_overrides(repository: Path) -> None:
     settings = ["experiments.d3d_demo.objective.distill_weight=7", "recipe.steps=20", "hardware.num_threads=3"]
     training = named_replicate(repository, "d3d_demo", settings).training
     assert (training.objective.distill_weight, training.recipe.steps, training.hardware.num_threads) == (7.0, 20, 3)
 
 
 @pytest.mark.slow
-def test_a_trial_leaves_the_runs_own_folder_alone(repository: Path, tmp_path: Path) -> None:
+def test_a_trial_does_not_write_to_the_experiment_folder(repository: Path, tmp_path: Path) -> None:
     root = tmp_path / "output"
     packed = make_packed_set(root)
     experiment = {
@@ -131,7 +133,7 @@ def test_a_trial_leaves_the_runs_own_folder_alone(repository: Path, tmp_path: Pa
     log = [json.loads(line) for line in (trial / "metrics.jsonl").read_text().splitlines()]
     assert (trial / "weights.safetensors").is_file() and log[-1]["step"] == 3
     assert not (root / "experiments").exists()
-    # Without changes it is the rules' own run: the same spec, at its place.
+    # Without overrides, the command uses the same spec and folder as the workflow.
     assert main(["train", *words]) == 0
     replicate = load_plan(repository, [configfile]).replicate("squares")
     assert json.loads((replicate.folder / "specification.json").read_text()) == replicate.training.model_dump(
@@ -143,6 +145,6 @@ def test_a_trial_leaves_the_runs_own_folder_alone(repository: Path, tmp_path: Pa
     assert main(["train", *words, "--overfit", "0"]) == 2
 
 
-def test_a_key_of_the_default_objective_is_set_without_its_name(repository: Path) -> None:
+def test_an_option_of_the_default_objective_can_be_set_without_naming_it(repository: Path) -> None:
     replicate = named_replicate(repository, "baseline_demo", ["objective.label_smoothing=0.1"])
     assert replicate.training.objective == Classification(label_smoothing=0.1)

@@ -1,4 +1,4 @@
-"""`flowdistill flow`, compared with denseflow's rules, OpenCV's decoder and flow, and the workflow's own readers."""
+"""Compare `flowdistill flow` with denseflow's conventions, OpenCV's decoder and flow, and the workflow's readers."""
 
 import csv
 import os
@@ -57,7 +57,7 @@ def noise_video(path: str | Path, num_frames: int = 4, seed: int = 0) -> Path:
 
 
 def contents(root: str | Path) -> dict[str, bytes]:
-    """Read every file of an output folder except its bookkeeping, so including any unfinished files."""
+    """Read every file of an output folder, including unfinished ones, except for its bookkeeping."""
     files = (path for path in Path(root).rglob("*") if path.is_file() and ".flowdistill" not in path.parts)
     return {path.relative_to(root).as_posix(): path.read_bytes() for path in files}
 
@@ -76,18 +76,18 @@ def read_like_mmaction2(folder: Path, index: int, template: str = "flow_{}_{:05d
 
 
 @given(st.floats(-100, 100, width=32), st.sampled_from([1, 15, 20, 32]))
-def test_bytes_are_those_of_denseflows_cast(value: float, bound: int) -> None:
+def test_quantization_matches_denseflow(value: float, bound: int) -> None:
     # Python's round, like cvRound, rounds ties to even.
     expected = 255 if value > bound else 0 if value < -bound else round(255 * (value + bound) / (2 * bound))
     assert FileFormat(("u", "v"), 1, bound).convert(torch.tensor(value)).item() == expected
 
 
 @given(st.text("ab./\\:", min_size=1))
-def test_no_id_leads_out_of_the_output_folder(video_id: str) -> None:
+def test_no_video_id_escapes_the_output_folder(video_id: str) -> None:
     assert Path("out", shard_video_name(video_id)).resolve().is_relative_to(Path("out").resolve())
 
 
-def test_nested_videos_get_denseflows_files_with_opencvs_flow() -> None:
+def test_nested_videos_get_the_denseflow_layout_and_opencv_flow() -> None:
     # The pairs span several chunks, and the motion changes from one pair to the next.
     frames = moving_texture(40, 48, 64)[np.cumsum([0, 1, 2] * 7)]
     video = write_video(Path("videos/train/jump/a.b.mp4"), frames)
@@ -183,7 +183,7 @@ def test_videos_with_the_same_name_never_share_a_folder() -> None:
 
 
 @pytest.mark.slow
-def test_nothing_is_replaced_without_consent() -> None:
+def test_nothing_is_replaced_without_the_overwrite_flag() -> None:
     noise_video("videos/a.mp4")
     assert flow("videos", "-o", "out", *CHEAP, "--frames") == 0
     before = contents("out")
@@ -228,7 +228,7 @@ STEPS = st.one_of(
 @pytest.mark.slow
 @settings(max_examples=25)
 @given(st.lists(STEPS, min_size=2, max_size=6))
-def test_any_history_ends_like_a_fresh_run(steps: list[tuple[str, int | str]]) -> None:
+def test_any_sequence_of_edits_and_interruptions_ends_like_a_fresh_run(steps: list[tuple[str, int | str]]) -> None:
     root = Path(tempfile.mkdtemp(dir="."))
     noise_video(root / "videos/c/a.mp4", 30)
     noise_video(root / "videos/c/b.mp4", 12)
@@ -336,5 +336,5 @@ def test_shards_survive_an_export_and_an_import(offset: int) -> None:
         )
         pack_motion(spec, frames, Path("list.json"), imported.motion("d", "f", name, "000"), 1)
     assert np.abs(stored_motion(imported.motion("d", "f", "right", "000")) - expected).mean() < 0.1
-    # Names without a step do not state their offset, since other tools use them for any.
+    # File names without a step do not identify the frame offset, because other tools use them for any offset.
     assert offset == 1 or Shard(imported.motion("d", "f", "wrong", "000")).rejected

@@ -1,4 +1,4 @@
-"""How edits change the stored codings, and how those combine with the label file and with other coders."""
+"""Test how edits change the stored codings, and how codings combine with the label file and with other coders."""
 
 import json
 import tempfile
@@ -40,7 +40,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 def recording(events: Sequence[Event] = EVENTS, files: str = "r", start: float = 0, end: float = 60) -> Recording:
-    """Describe files that last 60 s together. If there are events, the label file covers the first 20 s."""
+    """Describe files that last 60 s in total. If there are events, the label file covers the first 20 s."""
     seconds = 60 / len(files)
     observation = Observation(tuple(files), start=start, offsets=tuple(seconds * index for index in range(len(files))))
     codings = {"": Coding(list(events), [Span(0, 20)]).crop(Span(start, end))} if events else {}
@@ -74,7 +74,7 @@ def after(folder: Path, *edits: Edit, events: Sequence[Event] = EVENTS) -> Recor
     return result
 
 
-def test_a_change_of_both_the_label_file_and_the_page_needs_a_choice(folder: Path) -> None:
+def test_changing_both_the_label_file_and_the_page_is_a_conflict(folder: Path) -> None:
     after(folder, edit("add", "walk", 15.1, 17.9))
     changed = recording([*EVENTS, Event("walk", 15, 18)])
     codings = opened(folder, changed)
@@ -133,7 +133,7 @@ def test_a_bout_stays_on_its_frames_when_the_sheet_changes(start: int, length: i
         assert opened(folder, recording([], "abc")).recording(0).events == [bout]
 
 
-def test_moving_the_start_of_a_trial_is_no_conflict_and_reveals_the_label_file(folder: Path) -> None:
+def test_moving_the_start_of_a_trial_is_not_a_conflict_and_reveals_the_label_file(folder: Path) -> None:
     save(opened(folder, recording(start=5)), edit("delete", "walk", 7, 9))
     codings = opened(folder)
     assert not codings.conflicts()
@@ -154,7 +154,9 @@ def test_a_stray_bout_does_not_outrank_a_complete_coding(folder: Path) -> None:
 
 @FAST
 @given(st.integers(1, 59), st.integers(0, 2), st.sets(st.integers(0, 11)))
-def test_coders_who_split_a_recording_give_the_bouts_of_one_coder(cut: int, overlap: int, slots: set[int]) -> None:
+def test_coders_who_split_a_recording_get_the_same_bouts_as_a_single_coder(
+    cut: int, overlap: int, slots: set[int]
+) -> None:
     bouts = [Event("walk", 5 * slot + 1, 5 * slot + 4) for slot in sorted(slots)]
     edits = [edit("define", "walk")]
     for coder, share in [("Ann", Span(0, cut)), ("Ben", Span(max(0, cut - overlap), 60))]:
@@ -167,7 +169,7 @@ def test_coders_who_split_a_recording_give_the_bouts_of_one_coder(cut: int, over
     assert (result.events, result.annotated, result.unscored) == (bouts, [(0, 60)], {})
 
 
-def test_a_bout_that_a_handover_has_cut_off_is_completed_by_the_next_coder(folder: Path) -> None:
+def test_a_bout_that_is_cut_off_at_a_handover_is_completed_by_the_next_coder(folder: Path) -> None:
     ann = [edit("add", "walk", 12, 14, coder="Ann"), edit("reviewed", end=14, coder="Ann")]
     assert after(folder, *ann, edit("add", "walk", 12.1, 16, coder="Ben"), events=[]).events == [Event("walk", 12, 16)]
 
@@ -180,7 +182,7 @@ def test_coders_can_divide_the_classes(folder: Path) -> None:
     assert (result.events, result.unscored) == ([Event("walk", 1, 3), Event("run", 2, 5)], {})
 
 
-def test_accepted_suggestions_and_the_background_around_them_never_validate(folder: Path) -> None:
+def test_accepted_suggestions_and_their_surroundings_are_never_used_for_validation(folder: Path) -> None:
     after(folder, edit("add", "walk", 22, 24), edit("reviewed", end=30), edit("add", "walk", 35, 40, source="accepted"))
     # Moving an accepted bout does not make it hand-coded.
     save(opened(folder), edit("delete", "walk", 35, 40), edit("add", "walk", 35, 41))
@@ -243,7 +245,7 @@ def test_classes_keep_their_style_and_their_bouts_through_renaming_merging_and_d
 
 
 @pytest.mark.parametrize("num_written", range(4))
-def test_a_crash_leaves_all_of_a_step_or_none_of_it(folder: Path, num_written: int) -> None:
+def test_a_step_is_saved_atomically(folder: Path, num_written: int) -> None:
     recordings = [recording(files=name) for name in "rs"]
     codings = opened(folder, *recordings)
     for target in range(2):
@@ -277,7 +279,7 @@ def test_saving_touches_only_its_own_record(folder: Path) -> None:
     assert sum(path.stat().st_ino != inode for path, inode in times.items()) == 1
 
 
-def test_no_name_in_a_run_leads_outside_its_folder(folder: Path, tmp_path: Path) -> None:
+def test_no_name_in_a_run_escapes_its_folder(folder: Path, tmp_path: Path) -> None:
     save(opened(folder), edit("add", "walk", 30, 31, coder="/../../x"))
     assert {path.parent for path in tmp_path.rglob("*.json")} == {folder}
 
@@ -309,7 +311,7 @@ def clips(folder: Path, **labels: str) -> ClipCodings:
     return ClipCodings(CodingStore(folder), videos, [CodedVideo(name=name, content=name) for name in labels])
 
 
-def test_the_label_of_a_clip_that_changed_in_both_places_needs_a_choice(folder: Path) -> None:
+def test_a_clip_label_that_changed_in_both_places_is_a_conflict(folder: Path) -> None:
     codings = clips(folder, x="a", y="a", z="")
     for target, label in enumerate("bab"):
         save(codings, edit("label", label), target=target)
@@ -344,7 +346,7 @@ def convert(codings: Codings, *rows: tuple) -> None:
     assert log.read_bytes() == content and not needs_conversion(log, codings.store.folder)
 
 
-def test_a_log_is_converted_with_its_authors_and_with_the_edits_that_do_not_apply_now(folder: Path) -> None:
+def test_converting_a_log_keeps_its_authors_and_inapplicable_edits(folder: Path) -> None:
     codings = opened(folder, recording(start=5))
     convert(
         codings,
@@ -371,7 +373,7 @@ def test_a_log_that_no_longer_fits_the_label_file_becomes_a_conflict(folder: Pat
     assert codings.conflicts()
 
 
-def test_a_log_that_renames_a_class_before_it_deletes_a_bout_is_no_conflict(folder: Path) -> None:
+def test_a_log_that_renames_a_class_before_it_deletes_a_bout_is_not_a_conflict(folder: Path) -> None:
     codings = opened(folder)
     convert(codings, (1, "Ann", "rename", "", "walk", None, None, "amble"), (2, "Ann", "delete", "r", "amble", 1, 3))
     assert not codings.conflicts()

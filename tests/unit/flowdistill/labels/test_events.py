@@ -1,4 +1,4 @@
-"""Arithmetic on events and spans, against sets of whole seconds."""
+"""Compare interval arithmetic on events and spans with sets of whole seconds."""
 
 from dataclasses import replace
 
@@ -111,7 +111,7 @@ def test_only_different_classes_overlap_and_only_by_more_than_a_frame_or_two() -
     assert list(overlaps(events[::-1])) == [(events[0], events[2]), (events[0], events[3])]
 
 
-def test_one_overlap_is_a_slip_up_to_a_second_or_a_tenth_of_the_class() -> None:
+def test_a_single_overlap_is_tolerated_up_to_a_second_or_a_tenth_of_the_class() -> None:
     for span, expected in {(49, 51): False, (48.5, 51): True, (48, 69): False, (48, 67): True}.items():
         assert is_multi_label([recording(Event("walk", 5, 50), Event("talk", *span))]) == expected
 
@@ -180,7 +180,7 @@ def test_only_bouts_that_touch_a_cut_from_both_sides_are_joined(spans: list[tupl
     assert [one.span for one in joined if one.label] == expected
 
 
-def test_the_label_file_of_a_piece_says_nothing_about_other_pieces_or_classes() -> None:
+def test_the_label_file_of_a_piece_does_not_cover_other_pieces_or_classes() -> None:
     first = [row("annotated", 3, np.inf, is_foreign=True)]
     last = [row("a", 1, 2, is_foreign=True, ethogram=frozenset("ac"))]
     joined = join_rows([first, [row("", subset="unlabeled")], last], PIECES, {"a", "b"})

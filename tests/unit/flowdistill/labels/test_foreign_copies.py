@@ -1,4 +1,4 @@
-"""Copies of datasets as labs have them: with double suffixes, with other toolkits' lists, or incomplete."""
+"""Test dataset copies as they occur in practice: with double suffixes, with other toolkits' lists, or incomplete."""
 
 from pathlib import Path
 from typing import Any
@@ -117,7 +117,7 @@ def test_a_whole_youtube_video_is_trimmed_to_the_segment_in_a_list_of_paths(tmp_
     ("folders", "class_list", "names"),
     [(("high jump/", "golf/"), {}, ("high jump", "golf")), (("", ""), {}, "01"), (("", ""), {"labels": "z\na"}, "za")],
 )
-def test_lists_of_paths_and_class_numbers(
+def test_lists_of_paths_and_class_numbers_are_read(
     tmp_path: Path, format: str, separator: str, folders: tuple[str, str], class_list: dict[str, str], names: str
 ) -> None:
     files = [f"{folders[number % 2]}take {number}, cut.mp4" for number in range(6)]

@@ -1,4 +1,4 @@
-"""The same events are read the same in every layout and unit of time, or refused with a remedy that works."""
+"""Check that every layout and time unit gives the same events, or is refused with a remedy that works."""
 
 import json
 from collections.abc import Callable
@@ -50,7 +50,7 @@ def event_tables(draw: st.DrawFn) -> pd.DataFrame:
         edges = sorted(draw(st.sets(st.integers(0, 2 * SECONDS), min_size=2, max_size=6)))
         rows += [(label, start / 2, end / 2) for start, end in zip(edges[::2], edges[1::2], strict=False)]
     events = pd.DataFrame(rows, columns=["label", "start", "end"])
-    # Nothing can tell frame numbers from seconds if all of them are smaller than the duration.
+    # Frame numbers cannot be distinguished from seconds if all of them are smaller than the duration.
     assume(events["end"].max() * FPS > SECONDS + 2)
     return events
 
@@ -321,7 +321,7 @@ def read_table(video: Path, lines: str, **columns: str) -> list[tuple]:
         ("frame,a,x,y 0,0,0,2.5 1,1,3.5,4.5", {}, (1, 2, "frames")),
     ],
 )
-def test_the_right_columns_give_the_times(lines: str, columns: dict, expected: tuple, video: Path) -> None:
+def test_times_are_read_from_the_right_columns(lines: str, columns: dict, expected: tuple, video: Path) -> None:
     assert [row[1:] for row in read_table(video, lines, **columns) if row[0] == "a"] == [expected]
 
 
@@ -345,7 +345,7 @@ def test_the_right_columns_give_the_times(lines: str, columns: dict, expected: t
         ("frame,label " + " ".join(f"{frame},a" for frame in range(2, 20)), "rat.csv"),
     ],
 )
-def test_an_incomplete_table_is_refused_with_what_it_lacks(lines: str, named: str, video: Path) -> None:
+def test_an_incomplete_table_is_refused_with_the_column_or_line_at_fault(lines: str, named: str, video: Path) -> None:
     with pytest.raises(UserError, match=named):
         read_table(video, lines)
 
@@ -380,7 +380,7 @@ def test_only_many_regular_times_are_samples_of_a_state(
     assert {start < end for _, start, end, _ in rows} == {are_samples}
 
 
-def test_only_the_cells_next_to_a_bout_tell_what_an_empty_cell_means(video: Path) -> None:
+def test_only_the_cells_next_to_a_bout_determine_what_an_empty_cell_means(video: Path) -> None:
     assert read_table(video, "frame,a,b 0,1,1 1,0,1 2,,1 3,0,0")[-1] == ("unscored:a", 2, 3, "frames")
     assert read_table(video, "frame,a 0,0 1,1 2,")[0] == ("annotated", 0, 2, "frames")
     assert read_table(video, "frame,a 0, 1,1 2,0")[0] == ("annotated", 1, 3, "frames")

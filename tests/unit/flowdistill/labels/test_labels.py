@@ -1,4 +1,4 @@
-"""How a user's labels are found, read and described."""
+"""Test how a user's labels are found, read and summarized."""
 
 import gzip
 import itertools
@@ -115,8 +115,8 @@ def test_a_csv_finds_its_videos_anywhere_and_may_give_several_labels(tmp_path: P
         scan_dataset(table)
 
 
-def test_a_flawed_list_never_leaves_the_classes_to_the_folders(tmp_path: Path) -> None:
-    """The folders are people here."""
+def test_a_malformed_csv_never_falls_back_to_folder_names(tmp_path: Path) -> None:
+    """The folders are named after people here, so they would be the wrong classes."""
     names = [f"{person}/{number}.mp4" for person in ("anna", "ben") for number in range(4)]
     folder = tree(tmp_path / "own", *names)
     table = folder / "labels.csv"
@@ -131,18 +131,18 @@ def test_a_flawed_list_never_leaves_the_classes_to_the_folders(tmp_path: Path) -
         table.write_text(text)
         with pytest.raises(UserError, match=told):
             scan_dataset(folder)
-    # A table of something else is none of the videos' business.
+    # A table that does not list the videos is ignored.
     table.write_text("filepath,labels\nanna,30\n")
     assert scan_dataset(folder).classes == ["anna", "ben"]
 
 
-def test_the_list_of_another_folder_is_not_taken(tmp_path: Path) -> None:
+def test_the_csv_of_another_folder_is_ignored(tmp_path: Path) -> None:
     names = [f"{label}/{number}.mp4" for label in ("left", "right") for number in range(4)]
     folder = tree(tmp_path / "gestures", *names)
     rows = "".join(f"{number}.mp4,{'calm' if number % 2 else 'fight'}\n" for number in range(4))
     (tmp_path / "fights.csv").write_text(f"path,label\n{rows}")
     assert scan_dataset(folder).classes == ["left", "right"]
-    # Its own one may say more than the folders do.
+    # A CSV that belongs to this folder is used, because it can have more columns, such as groups.
     lines = "".join(f"{name};{name.partition('/')[0]};{name[-5]}\n" for name in names)
     (tmp_path / "gestures.csv").write_text(f"path;label;group\n{lines}")
     assert scan_dataset(folder).dataset.annotations == {"train": str(tmp_path / "gestures.csv")}
@@ -175,7 +175,7 @@ def test_videos_beside_class_folders_or_deep_in_a_folder_without_any_are_unlabel
 
 
 @pytest.mark.slow
-def test_no_label_differs_from_no_class(folder: Path, tmp_path: Path) -> None:
+def test_an_unlabeled_clip_differs_from_a_clip_without_a_class(folder: Path, tmp_path: Path) -> None:
     scan = scan_dataset(write(folder / "a.csv", "path,label", "short.mp4,walk", "late.mp4,-", "variable.mkv,"))
     assert scan.multi_label_reason
     dataset = scan.dataset.model_copy(update={"cross_validation": 2})
@@ -216,13 +216,13 @@ def test_other_lists_of_labels_are_refused(label: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("separator", [",", " "])
-def test_lists_are_refused_even_if_no_class_occurs_alone(separator: str, tmp_path: Path) -> None:
+def test_class_lists_are_refused_even_if_no_class_occurs_alone(separator: str, tmp_path: Path) -> None:
     rows = (f'{first}{second}.mp4,"{first}{separator}{second}"' for first in "12" for second in "34")
     with pytest.raises(UserError, match="list of classes"):
         scan_dataset(write(tmp_path / "a.csv", "path,label", *rows))
 
 
-def test_doubtful_class_names_are_kept_with_a_warning(tmp_path: Path) -> None:
+def test_suspicious_class_names_are_kept_with_a_warning(tmp_path: Path) -> None:
     names = ["A", "A+", "NA", "jump", "jump high", "lift it, then drop it"]
     table = write(tmp_path / "a.csv", "path,label", *(f'{row}.mp4,"{name}"' for row, name in enumerate(names)))
     assert scan_dataset(table).classes == names
@@ -246,13 +246,13 @@ def test_clips_of_one_file_share_a_group_however_its_path_is_spelled(tmp_path: P
     assert [video.group for video in scan_dataset(table, "clips").videos] == ["a", "a", "a", "b"]
 
 
-def test_two_columns_of_one_name_are_refused(tmp_path: Path) -> None:
+def test_duplicate_column_names_are_refused(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="several columns"):
         scan_dataset(write(tmp_path / "a.csv", "path,label,label", "a.mp4,walk,talk"))
 
 
 @pytest.mark.parametrize("pair", [("Rise", "rise"), ("fall down", "fall_down"), ("0", "0.0"), ("01", "1")])
-def test_two_spellings_of_a_class_are_named(pair: tuple[str, str], tmp_path: Path) -> None:
+def test_two_spellings_of_a_class_are_reported(pair: tuple[str, str], tmp_path: Path) -> None:
     rows = (
         f"a.mp4,{pair[0]}",
         f"b.mp4,{pair[1]}",
@@ -267,7 +267,7 @@ def test_two_spellings_of_a_class_are_named(pair: tuple[str, str], tmp_path: Pat
     assert f"{pair[1]} (2)" in text["Classes"]
 
 
-def test_ignored_columns_are_named_and_can_be_mapped(folder: Path) -> None:
+def test_ignored_columns_are_reported_and_can_be_mapped(folder: Path) -> None:
     table = write(folder / "a.csv", "path,label,tmin,tmax,Site,set", "short.mp4,white,2,4,north,test")
     assert summary(table)["Ignored"].startswith("tmin, tmax, site, set")
     columns = {"start": "tmin", "end": "tmax", "group": "Site", "subset": "set"}
@@ -297,7 +297,7 @@ def test_every_run_of_fit_describes_the_current_labels(folder: Path, capfd: pyte
 
 
 @pytest.mark.parametrize("columns", ["start_time,end_time", "from,to", "onset,duration"])
-def test_times_under_other_names_are_refused(tmp_path: Path, columns: str) -> None:
+def test_time_columns_with_unknown_names_are_refused(tmp_path: Path, columns: str) -> None:
     table = write(tmp_path / "a.csv", f"path,label,{columns}", "a.mp4,walk,0,4")
     with pytest.raises(UserError, match=columns.replace(",", ", ")):
         scan_dataset(table)
@@ -305,12 +305,12 @@ def test_times_under_other_names_are_refused(tmp_path: Path, columns: str) -> No
 
 
 @pytest.mark.parametrize(("name", "expected"), [("a.xlsx", r"\.xlsx"), ("a.json", "Label Studio"), ("a.eaf", "ELAN")])
-def test_a_file_of_another_format_is_named_as_such(name: str, expected: str, folder: Path) -> None:
+def test_a_file_in_another_format_is_identified_in_the_error(name: str, expected: str, folder: Path) -> None:
     with pytest.raises(UserError, match=expected):
         scan_dataset(write(folder / name, '{"images": []}'))
 
 
-def test_other_tables_in_a_folder_are_named_but_do_not_replace_its_classes(tmp_path: Path) -> None:
+def test_other_tables_in_a_folder_are_reported_but_do_not_replace_its_classes(tmp_path: Path) -> None:
     write(tmp_path / "own/walk/a.mp4")
     write(tmp_path / "own/walk/a.csv", "frame,x,visible", "0,0.5,1")
     write(tmp_path / "own/info.csv", "path,seconds,has_sound", "walk/a.mp4,2.5,1")
@@ -365,7 +365,7 @@ def test_the_events_of_two_coders_are_never_merged(folder: Path, layout: str) ->
     assert second.events == [Event("white", 3, 6)]
 
 
-def test_raters_repeats_and_overlaps_are_reported(folder: Path) -> None:
+def test_raters_duplicates_and_overlaps_are_reported(folder: Path) -> None:
     header = "path,label,start,end,rater"
     rows = ("short.mp4,rise,2,4,A", "short.mp4,fall,4,6,A", "short.mp4,Background,6,7,A")
     text = summary(write(folder / "a.csv", header, *rows, rows[0]))
@@ -385,7 +385,7 @@ def test_raters_repeats_and_overlaps_are_reported(folder: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("groups", [("", ""), ("short", "long")])
-def test_only_recordings_without_groups_are_advised_to_get_them(groups: tuple[str, str], folder: Path) -> None:
+def test_groups_are_recommended_only_for_recordings_without_them(groups: tuple[str, str], folder: Path) -> None:
     rows = (f"short.mp4,walk,1,2,{groups[0]}", f"long.mp4,walk,1,2,{groups[1]}")
     dataset = scan_dataset(write(folder / "a.csv", "path,label,start,end,group", *rows)).dataset
     dataset = dataset.model_copy(update={"cross_validation": 2, "probe": "headers"})
@@ -402,7 +402,7 @@ def test_one_row_gives_the_subset_of_a_recording(folder: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_clip_at_the_end_of_a_late_picture_is_usable(folder: Path) -> None:
+def test_a_clip_at_the_end_of_a_delayed_video_stream_is_usable(folder: Path) -> None:
     dataset = scan_dataset(
         events_csv(folder, "late.mp4,a,11,13", "late.mp4,b,5,7", "late.mp4,b,14,15"), "clips"
     ).dataset
@@ -411,7 +411,7 @@ def test_a_clip_at_the_end_of_a_late_picture_is_usable(folder: Path) -> None:
     assert manifest["status"].to_dict() == {5: "accepted", 11: "accepted", 14: "rejected"}
 
 
-def test_one_recording_under_several_paths_is_one(folder: Path) -> None:
+def test_several_paths_to_one_file_are_one_recording(folder: Path) -> None:
     (folder / "link.mp4").symlink_to(folder / "short.mp4")
     paths = ("short.mp4", "./short.mp4", folder / "short.mp4", "link.mp4")
     table = events_csv(folder, *(f"{path},walk,{start},{start + 1}" for start, path in enumerate(paths)))
@@ -420,7 +420,7 @@ def test_one_recording_under_several_paths_is_one(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["cam.mp4", "door.avi", "day1/door.mp4", "day1/cam.mov", "C:/day3/door.mp4"])
-def test_events_never_go_to_another_video(originals: Path, tmp_path: Path, name: str) -> None:
+def test_events_are_never_assigned_to_the_wrong_video(originals: Path, tmp_path: Path, name: str) -> None:
     for file in ("day1/cam.mp4", "day1/cam.mov", "day2/cam.mp4", "day2/door.mp4"):
         shutil.copyfile(originals / "short.mp4", write(tmp_path / file))
     rows = ("C:\\study\\day1\\cam.mp4,walk,0,4", "/home/anna/day2/door.mp4,walk,0,4")
@@ -467,7 +467,7 @@ def test_scattered_frames_are_refused(folder: Path) -> None:
         scan_dataset(write(folder / "a.csv", "path,frame,label", *rows))
 
 
-def test_a_folder_of_elan_files(folder: Path) -> None:
+def test_a_folder_of_elan_files_is_read(folder: Path) -> None:
     for name, origin, start in (("test/a", 500, 4500), ("train/b", 0, 2000)):
         video = "late.mp4" if origin else "short.mp4"
         document = Eaf()
@@ -553,7 +553,7 @@ def test_time_outside_the_intervals_of_boris_observations_is_not_annotated(folde
             scan_dataset(project(folder, observation(["short.mp4"], 1, 2, observation_time_interval=interval)))
 
 
-def test_groups_and_subsets_count_in_boris(folder: Path) -> None:
+def test_groups_and_subsets_are_read_from_boris(folder: Path) -> None:
     entry = observation(["short.mp4"], 2, 4) | {"independent_variables": {"Group": "cow", "subset": "test"}}
     header = "Observation id,Source,group,subset,Behavior,Behavior type,Start (s),Stop (s)"
     export = write(folder / "a.csv", header, "a,player #1:short.mp4,cow,test,white,STATE,2,4")
@@ -564,7 +564,7 @@ def test_groups_and_subsets_count_in_boris(folder: Path) -> None:
         assert ("offset" in summary(path).get("Warning", "")) == (path == export)
 
 
-def test_exports_of_boris_7(folder: Path) -> None:
+def test_boris_7_exports_are_read(folder: Path) -> None:
     preamble = ("Observation id,a,,,", ",,,,", "", "Time offset (s),5.0", "variable,value,,,", "group,cow,,,", "Note")
     rows = ("7.000,short.mp4,10.0,white,START", "9.000,short.mp4,10.0,white,STOP")
     tabular = write(folder / "a.csv", *preamble, "Time,Media file path,Total length,Behavior,Status", *rows)
@@ -715,7 +715,7 @@ def test_a_raw_stream_is_found_and_keeps_its_frame_rate(originals: Path, tmp_pat
 
 
 @pytest.mark.parametrize("start", [3, 110])
-def test_a_long_stretch_before_the_first_event_is_named(start: int, folder: Path) -> None:
+def test_a_long_stretch_before_the_first_event_is_reported(start: int, folder: Path) -> None:
     warning = summary(events_csv(folder, f"long.mp4,walk,{start},{start + 2}"))["Warning"]
     assert (f"before {start} s" in warning) == (start == 110)
 
@@ -742,7 +742,7 @@ def test_a_path_from_another_machine_and_the_bare_name_are_one_recording(folder:
     assert len(recording.events) == 2
 
 
-def test_regions_of_a_video_that_is_not_there_are_named(folder: Path, tmp_path: Path) -> None:
+def test_regions_of_a_missing_video_are_reported(folder: Path, tmp_path: Path) -> None:
     regions = tmp_path / "regions.csv"
     write_regions(regions, {name: [Region("all", 0, 0, 32, 32)] for name in ("short.mp4", "typo.mp4")})
     labels = events_csv(folder, "short.mp4,walk,1,5")
@@ -793,7 +793,7 @@ def test_unscored_time_is_renamed_and_dropped_with_its_class(folder: Path) -> No
     assert (recording.events, recording.unscored) == ([Event("sprint", 3, 4)], {"sprint": [(7, 8)]})
 
 
-def test_starts_and_stops_are_refused_but_other_columns_may_say_on_and_off(folder: Path) -> None:
+def test_start_and_stop_rows_are_refused_but_other_columns_may_say_on_and_off(folder: Path) -> None:
     def read(notes: list[str]) -> list[Event]:
         rows = [f"long.mp4,peck,{number**2},{note}" for number, note in enumerate(notes, 1)]
         return scan_dataset(write(folder / "events.csv", "path,label,time,lamp", *rows)).recordings[0].events
@@ -827,7 +827,7 @@ def warned_about(notes: LabelNotes) -> list[str]:
 
 @pytest.fixture
 def read(originals: Path, tmp_path: Path) -> Read:
-    """Read labels and a sheet, whose lines are separated by spaces, to recordings and the subjects of the warnings."""
+    """Read labels and a sheet, with lines separated by spaces. Return the recordings and the subjects of warnings."""
 
     def read(
         labels: str | Path, sheet: str = "file", header: str = "path,label,start,end", **settings: object
@@ -858,7 +858,7 @@ def test_events_must_start_within_their_own_file(read: Read) -> None:
         read("short,a,11,12", "file late.mp4|short.mp4|long.mp4")
 
 
-def test_brief_events_at_the_very_start_may_be_minutes(read: Read) -> None:
+def test_brief_events_at_the_very_start_are_suspected_to_be_in_minutes(read: Read) -> None:
     for rows in ("long,a,0.5,0.75 long,a,1.5,2.19", "long,annotated,0,2 long,a,1,1.5 short,,,"):
         with pytest.raises(UserError, match="start_s"):
             read(rows)
@@ -868,7 +868,7 @@ def test_brief_events_at_the_very_start_may_be_minutes(read: Read) -> None:
 
 
 @pytest.mark.parametrize(("video", "num_frames", "slack"), [("short", 100, 2), ("long", 1250, 6)])
-def test_unnumbered_rows_must_be_about_as_many_as_the_frames(
+def test_the_number_of_unnumbered_rows_must_roughly_match_the_frame_count(
     read: Read, video: str, num_frames: int, slack: int
 ) -> None:
     def read_frames(count: int) -> list[Event]:
@@ -932,7 +932,7 @@ def test_each_trial_gets_its_own_events_annotated_time_and_subset(read: Read) ->
     assert [warning.split()[0] for warning in warnings] == ["early", "late"]
 
 
-def test_a_trial_without_events_is_background_and_a_video_without_a_row_is_named(read: Read) -> None:
+def test_a_trial_without_events_is_background_and_a_video_without_a_row_is_reported(read: Read) -> None:
     (_, quiet, unlisted), warnings = read("short,a,1,3 late,a,4,6", "file,start,end,dose short,,4,5 short,4,,5")
     assert (quiet.events, quiet.annotated) == ([], [(4, 10)])
     assert (unlisted.observation.columns, warnings) == ({"dose": ""}, ["late.mp4"])
@@ -995,7 +995,7 @@ def test_boris_playlists_that_share_a_file_share_a_session(tmp_path: Path) -> No
     assert sorted(groups) == [("a", "1"), ("b", "1"), ("c", "1"), ("d", "3"), ("e", "3"), ("f", "")]
 
 
-def test_boris_names_what_it_leaves_out_or_cannot_read(tmp_path: Path) -> None:
+def test_skipped_and_unreadable_boris_observations_are_reported(tmp_path: Path) -> None:
     plain = {"type": "MEDIA", "file": {"1": ["a"]}, "events": [[2, "", "typo", ""], [3, "ant", "peck", ""]]}
     path = project(tmp_path, observation(["a"], 2, 4, type="LIVE"), observation(["a"]), plain)
     notes = LabelNotes()

@@ -1,4 +1,4 @@
-"""Cutting a recording into files, padding it outside the trial, or repeating its frames changes nothing."""
+"""Check that a trial is unchanged by splitting it into files, padding it, or repeating its frames."""
 
 import tempfile
 from pathlib import Path
@@ -56,7 +56,7 @@ def write_lines(path: Path, *lines: str) -> Path:
 
 @pytest.fixture(scope="module")
 def study(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A video of 6 s, and the same frames in three files whose names sort correctly only by number."""
+    """Write a 6 s video, and the same frames as three files whose names need a natural sort."""
     folder = tmp_path_factory.mktemp("study")
     write_video(folder / "whole.mp4", numbered_frames())
     for number, frames in enumerate(np.split(numbered_frames(), 3), 9):
@@ -88,7 +88,7 @@ def test_a_trial_has_the_same_frames_wherever_its_files_are_cut(num_examples: in
 
 
 @pytest.mark.parametrize("suffix", [".mp4", pytest.param(".mkv", marks=pytest.mark.slow)])
-def test_seeking_to_a_trial_follows_the_clock_of_a_player(study: Path, tmp_path: Path, suffix: str) -> None:
+def test_seeking_to_a_trial_uses_playback_time(study: Path, tmp_path: Path, suffix: str) -> None:
     video = tmp_path / f"late{suffix}"
     sound = ("-f", "lavfi", "-t", 7, "-i", "anullsrc=r=48000:cl=mono")
     encoding = ("-g", 8, "-bf", 3, "-fps_mode", "passthrough", "-c:a", "flac")
@@ -171,7 +171,7 @@ def moving_square(positions: np.ndarray) -> np.ndarray:
 
 
 @pytest.mark.parametrize("num_copies", [2, 3, 5])
-def test_repeated_images_are_replaced_by_the_motion_that_they_hide(num_copies: int) -> None:
+def test_repeated_frames_are_replaced_by_the_motion_that_they_hide(num_copies: int) -> None:
     positions = 10 + np.arange(41)
     repeated = moving_square(positions)[::num_copies].repeat(num_copies, axis=0)[:41]
 
@@ -189,7 +189,7 @@ def test_a_subject_that_stops_and_starts_is_left_alone(bouts: list[tuple[int, in
     np.testing.assert_array_equal(list(fill_repeats(frames, FPS)), frames)
 
 
-def test_pieces_are_told_from_trials_of_equal_length(tmp_path: Path) -> None:
+def test_pieces_are_distinguished_from_trials_of_equal_length(tmp_path: Path) -> None:
     frames = moving_square(np.arange(90))
     pieces = [write_video(tmp_path / f"cam{index}.mp4", part) for index, part in enumerate(np.split(frames, 3))]
     trials = [write_video(tmp_path / f"rat{index}.mp4", frames[index : index + 30]) for index in range(3)]
@@ -212,7 +212,7 @@ def test_a_column_that_looks_like_a_trial_time_is_never_ignored(study: Path, col
         read_observations(write_lines(study / "sheet.csv", f"file,{column}", "whole.mp4,2"))
 
 
-def test_other_columns_are_copied_and_a_missing_value_of_r_is_no_subject(study: Path) -> None:
+def test_other_columns_are_copied_and_na_is_not_a_subject(study: Path) -> None:
     sheet = write_lines(study / "sheet.csv", "file,subject,observation,start_weight,drug", "whole.mp4,NA,NA,31,NA")
     (trial,) = read_observations(sheet)
     assert (trial.subject, trial.name, trial.columns) == ("", "whole.mp4", {"start_weight": "31", "drug": "NA"})
@@ -232,7 +232,7 @@ ARENAS = [Region("left", 0, 0, 32, 32), Region("right", 32, 0, 32, 32)]
 
 @pytest.fixture(scope="module")
 def disk(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder of empty files, which is enough to resolve the paths in a sheet."""
+    """Create a folder of empty files, which is enough to resolve the paths in a sheet."""
     folder = tmp_path_factory.mktemp("disk")
     for name in (
         "a/cam/1.mp4",
@@ -293,7 +293,7 @@ def test_an_ambiguous_sheet_is_refused_at_its_line(disk: Path, lines: str, line:
         entries(disk, lines)
 
 
-def test_only_the_trials_of_one_video_are_named_after_their_start(disk: Path) -> None:
+def test_a_trial_is_named_after_its_start_only_if_its_video_has_several(disk: Path) -> None:
     found = entries(disk, "file,start,end,start_time 6,0.5,3,noon 6,3,,noon 2,4,,noon")
     assert [entry.observation.name for entry in found] == ["6 from 0.5 s", "6 from 3 s", "2"]
 

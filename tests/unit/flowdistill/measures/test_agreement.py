@@ -1,4 +1,4 @@
-"""Agreement, verdicts and intervals, checked against closed forms, simulations and other libraries."""
+"""Compare agreement statistics, verdicts and intervals with closed forms, simulations and other libraries."""
 
 import shutil
 import subprocess
@@ -41,7 +41,7 @@ def duration_verdict(seconds: list[float], errors: list[float]) -> str:
     )
 
 
-def test_the_icc_and_its_interval_are_those_that_psych_gives() -> None:
+def test_the_icc_and_its_interval_match_the_psych_package() -> None:
     np.testing.assert_allclose(intraclass_correlation(*RATINGS.T), [0.1256545, -0.02365322, 0.5998515], atol=1e-6)
 
 
@@ -59,7 +59,7 @@ def test_r_computes_the_same_iccs() -> None:
     np.testing.assert_allclose([intraclass_correlation(*table.T) for table in tables], expected, atol=1e-6)
 
 
-def test_an_icc_is_named_only_if_the_subjects_are_many_and_different_enough() -> None:
+def test_an_icc_is_reported_only_with_enough_subjects_and_variance() -> None:
     varied = [5, 10, 15, 20, 25, 30, 35, 40]
     signs = np.array([1, -1, -1, 1, 1, -1, -1, 1])
     assert [duration_verdict(varied, 0 * signs + bias) for bias in (1, 7, 13)] == ["excellent", "good", "moderate"]
@@ -97,13 +97,13 @@ def test_unequal_lengths_do_not_make_unrelated_raters_agree(has_fixed_count: boo
     assert not {"good", "excellent", "moderate"} & {agreement.verdict for agreement in compare(pairs).agreements}
 
 
-def test_bouts_without_coded_background_cannot_validate_a_model_that_always_says_yes() -> None:
+def test_bouts_without_coded_background_cannot_validate_an_always_positive_model() -> None:
     track = Track(coded_bouts=BOUTS, hand=BOUTS)
     pairs = [RaterPair(ethogram(name, track), predicted(name, [Span(0, 60)])) for name in range(10)]
     assert [agreement.verdict for agreement in compare(pairs).agreements] == ["not validated"] * 3
 
 
-def test_accepted_suggestions_are_counted_apart_and_validate_nothing() -> None:
+def test_accepted_suggestions_are_counted_separately_and_not_used_for_validation() -> None:
     whole = [Span(0, 60)]
     marks = {"unscored": {"late": whole}, "accepted": {"fall": BOUTS[1:]}, "assisted": {"fall": whole}}
     recordings = [replace(recording(name, BOUTS, subject=str(name)), **marks) for name in range(10)]
@@ -118,7 +118,7 @@ def test_accepted_suggestions_are_counted_apart_and_validate_nothing() -> None:
     assert results.agreement().empty
 
 
-def test_only_subjects_that_the_model_has_not_seen_validate_it() -> None:
+def test_only_unseen_subjects_validate_the_model() -> None:
     recordings = [recording(name, BOUTS, subject=f"mouse {name // 2}") for name in range(12)]
     predictions = [predicted("a", BOUTS)] * 12
     by_subject = trained_by_subject(recordings)
@@ -183,7 +183,7 @@ def coverage(
 
 
 @pytest.mark.parametrize("minutes", [1, 20])
-def test_intervals_cover_new_subjects_whose_recordings_have_another_length(minutes: int) -> None:
+def test_intervals_cover_new_subjects_whose_recordings_have_a_different_length(minutes: int) -> None:
     assert 0.82 < coverage(np.random.default_rng(0), 60, 1, (4, minutes), (1, 0))[0] < 0.97
 
 
@@ -240,7 +240,7 @@ def test_the_model_and_a_coder_get_the_same_statistics(two_coders: tuple[pd.Data
 
 
 @pytest.mark.slow
-def test_the_iccs_equal_those_of_pingouin(two_coders: tuple[pd.DataFrame, np.ndarray]) -> None:
+def test_the_iccs_match_pingouin(two_coders: tuple[pd.DataFrame, np.ndarray]) -> None:
     import pingouin
 
     agreement, labels = two_coders

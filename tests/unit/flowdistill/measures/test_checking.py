@@ -1,4 +1,4 @@
-"""The estimate of what checking suggestions finds, on cases that can be worked out by hand."""
+"""Test the estimate of how many bouts checking suggestions finds, on cases that can be worked out by hand."""
 
 import re
 from dataclasses import replace
@@ -20,7 +20,7 @@ CLASSES = ["fall", "sit"]
 
 @pytest.fixture
 def pair() -> RaterPair:
-    """Return five bouts: one is predicted too long, one in two parts, one as the other class, one faintly, one not."""
+    """Return five bouts, predicted too long, in two parts, as the wrong class, with low confidence, and not at all."""
     probabilities = np.zeros((60, 3), np.float32)
     probabilities[[*range(2, 7), 10, 11, 14, 15, 50], 1] = 0.9
     probabilities[20:23, 2] = 0.9
@@ -94,7 +94,7 @@ def test_checked_time_gets_the_error_of_checking_rather_than_that_of_the_model(i
         ((10, 10), ("fall", 10.4, 10.4), [("fall", 10, 10), ("fall", 10.4, 10.4)], 0),
     ],
 )
-def test_a_false_alarm_next_to_an_accepted_bout_is_no_adjustment(
+def test_a_false_alarm_next_to_an_accepted_bout_is_not_an_adjustment(
     bout: tuple, rejected: tuple, suggested: list[tuple], num_adjusted: int
 ) -> None:
     checked = ethogram("a", Track(coded_bouts=[Span(*bout)], checked=[Span(0, 60)]))
@@ -121,7 +121,7 @@ def test_checked_time_allows_for_misses_that_the_hand_coding_was_too_short_to_sh
 
 
 @pytest.mark.parametrize(("is_finished", "percents"), [(False, [10, 20, 70]), (True, [100])])
-def test_the_methods_do_not_call_a_rejected_stretch_unreviewed(is_finished: bool, percents: list[float]) -> None:
+def test_the_methods_text_does_not_call_a_rejected_stretch_unreviewed(is_finished: bool, percents: list[float]) -> None:
     accepted = [Span(0, 6)]
     checked = {"fall": [Span(0, 60)]} if is_finished else {}
     labeled = replace(recording("a", accepted), annotated=accepted, accepted={"fall": accepted}, checked=checked)

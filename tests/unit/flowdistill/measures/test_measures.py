@@ -1,4 +1,4 @@
-"""Tables of bouts, their exports and their plots, checked against counts of seconds and other programs."""
+"""Compare bout tables, their exports and their plots with direct counts of seconds and with other programs."""
 
 import codecs
 import io
@@ -139,7 +139,7 @@ def test_exports_read_back_unchanged(treatment: str, subject: str, column: str, 
     assert (row[treatment], row["subject"], row["label"]) == ("10.0", subject, label)
 
 
-def test_text_that_a_spreadsheet_would_run_gets_a_warning() -> None:
+def test_text_that_a_spreadsheet_would_run_as_a_formula_gets_a_warning() -> None:
     assert not StudyResults([coded("a", BOUTS, drug="+Dox", genotype="-/-")]).warnings()
     [warning] = StudyResults([coded("a", BOUTS, drug='+HYPERLINK("x")')]).warnings()
     assert "HYPERLINK" in warning

@@ -1,4 +1,4 @@
-"""Properties that the results of every study must have."""
+"""Test properties that must hold for the results of every study."""
 
 import re
 from dataclasses import replace
@@ -21,7 +21,7 @@ MEASURED = ["bouts", "total_seconds", "mean_seconds", "latency_seconds", "latenc
 
 
 def stretches(letters: str) -> st.SearchStrategy[str]:
-    """Generate 24 seconds in which each letter tends to last a while."""
+    """Generate 24 seconds in which each letter tends to repeat."""
     parts = st.lists(st.builds(str.__mul__, st.sampled_from(letters), st.integers(1, 8)), min_size=1, max_size=8)
     return parts.map(lambda parts: ("".join(parts) * 24)[:24])
 
@@ -143,7 +143,7 @@ def test_a_bout_continues_beyond_done_time_that_bouts_fill_completely() -> None:
     assert class_spans(combined({"Ann": ann, "Ben": ben}).events, "fall") == [(29, 40)]
 
 
-def test_the_ends_of_a_decided_suggestion_do_not_come_back() -> None:
+def test_the_ends_of_a_decided_suggestion_are_not_suggested_again() -> None:
     bout = Span(10, 15)
     by_hand = replace(recording("a", [bout]), annotated=[bout])
     accepted = replace(by_hand, accepted={"fall": [bout]})
@@ -195,7 +195,7 @@ def test_unobserved_time_is_never_evidence_of_absence(truth: str, gaps: str, sou
 @example(0, 12, 6, "subject", False)
 @example(0, 12, 6, "subject", True)
 @example(0, 4, 2, "subject", True)
-def test_every_statement_of_the_methods_is_true(
+def test_every_statement_in_the_methods_text_is_true(
     seed: int, num_recordings: int, num_mice: int, column: str, folds_by_subject: bool
 ) -> None:
     random = np.random.default_rng(seed)

@@ -1,4 +1,4 @@
-"""Which predictions are suggested, which spans are offered next, and how both enter the results."""
+"""Test which predictions are suggested, which spans are offered next, and how both affect the results."""
 
 import numpy as np
 
@@ -24,7 +24,7 @@ def test_uncertain_spans_come_first_then_events_then_background() -> None:
     assert [span.start for _, span in ranked] == [20, 10, 0]
 
 
-def test_results_take_hand_labels_first_and_never_count_unknown_time_as_zero() -> None:
+def test_results_prefer_hand_labels_and_never_count_unknown_time_as_zero() -> None:
     coded = Recording(Observation(("1",)), "rat", "train", 100, [Event("a", 10, 20), Event("a", 35, 40)], [Span(0, 40)])
     # The first is in coded background, and the second continues a bout that was coded.
     track = Track(predicted_bouts=[Span(1, 5), Span(36, 44), Span(60, 63)], predicted=[Span(0, 90)])

@@ -1,4 +1,4 @@
-"""The permissions that a run needs. tests/integration/test_hostile_folder.py checks that every command obeys them."""
+"""Test the permissions of a run. tests/integration/test_hostile_folder.py checks that every command obeys them."""
 
 import json
 import shutil
@@ -37,7 +37,7 @@ def run_with_plugin(project: Path, name: str = "plugin.py") -> tuple[Path, Path]
 @pytest.mark.parametrize(
     "changed", ["plugin.py", "helper.py", "plugin/__init__.py", "google/colab/a.py", "__pycache__/plugin.pyc"]
 )
-def test_an_approval_ends_when_any_importable_code_changes(tmp_path: Path, changed: str) -> None:
+def test_an_approval_expires_when_any_importable_code_changes(tmp_path: Path, changed: str) -> None:
     run, plugin = run_with_plugin(tmp_path / "project")
     assert main(["trust", str(run)]) == 2
     with pytest.raises(UserError, match="flowdistill trust"):
@@ -52,7 +52,7 @@ def test_an_approval_ends_when_any_importable_code_changes(tmp_path: Path, chang
         run_plugins(run)
 
 
-def test_an_own_plugin_can_be_edited_and_moved(tmp_path: Path) -> None:
+def test_a_plugin_that_the_user_named_can_be_edited_and_moved(tmp_path: Path) -> None:
     run, plugin = run_with_plugin(tmp_path / "project")
     trust.trust_own_plugin(run, str(plugin))
     plugin.write_text("import os")
@@ -111,7 +111,7 @@ def test_a_file_may_be_edited_only_by_the_run_that_it_was_named_for(tmp_path: Pa
 
 
 @pytest.mark.parametrize("make_link", [Path.symlink_to, Path.hardlink_to])
-def test_files_that_are_written_in_place_leave_their_links_alone(tmp_path: Path, make_link) -> None:
+def test_writing_a_file_in_place_does_not_modify_its_links(tmp_path: Path, make_link) -> None:
     victim = write(tmp_path / "thesis.txt", "four years of work")
     Journal(tmp_path / "out", "origin").__exit__(None, None, None)
     for name in (".fit.lock", "log.jsonl", ".out.part/blob", ".out.part/journal"):

@@ -1,4 +1,4 @@
-"""The metrics and the decoding of timelines."""
+"""Test the metrics and the decoding of timelines."""
 
 import itertools
 

@@ -1,11 +1,11 @@
-"""The estimate of a whole run, against schedules that are worked out by hand."""
+"""Compare the time estimate of a whole run with schedules that are worked out by hand."""
 
 from flowdistill.workflow.terminal import JobTime, overall_progress
 
 RULES = {f"shard{index}": "embed" for index in range(6)} | {"model": "fuse"}
 
 
-def test_waiting_jobs_take_as_long_as_the_measured_ones_of_their_rule() -> None:
+def test_waiting_jobs_are_estimated_from_measured_jobs_of_the_same_rule() -> None:
     times = {"shard0": JobTime(60, 0, is_finished=True), "shard1": JobTime(20, 40), "shard2": JobTime(40, 20)}
     # 40 + 20 + 3 × 60 seconds on two cores.
     assert overall_progress(RULES, times, num_parallel=2) == "1/7 jobs, about 0:02:00 left, then fuse"

@@ -1,4 +1,4 @@
-"""Bits that change and files that are cut: ``verify`` finds them in every artifact, and so does what reads it."""
+"""Check that ``verify`` and the consuming stages detect bit flips and truncation in every kind of artifact."""
 
 import os
 import shutil
@@ -68,7 +68,7 @@ targets:
 
 @dataclass(frozen=True)
 class Project:
-    """A whole small project: every stage has run."""
+    """A small project in which every stage has run."""
 
     layout: Layout
     plan: Plan
@@ -98,7 +98,7 @@ def make_project(root: Path) -> Project:
         replicate.stored_features("two_clips", ["Mixed_5c"]), layout.root, layout.features(*RUN, "two_clips"), 0
     )
     write_report(plan.report("one"), layout.root, layout.report("one"))
-    # A checkpoint, as a training leaves it that is not at its end.
+    # Add a checkpoint, as an unfinished training run would leave it.
     Checkpoints(replicate.folder / "checkpoints", "origin", 2).save(1, {"step": 1})
     return Project(layout, plan)
 
@@ -110,7 +110,7 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Project:
 
 RUN = ("teacher_demo", "1", "0")
 PLACE = ("synthetic", "short64_native", "farneback", "000")
-# Every kind of artifact: where it lies, and what the stages behind it read of it.
+# For each kind of artifact, its location and the function with which downstream stages read it.
 KINDS: dict[str, tuple[Callable[[Layout], Path], Callable[[Project, Path], object] | None]] = {
     "frames": (lambda at: at.frames(*PLACE[:2], "000"), lambda _, path: Shard(path).verify()),
     "motion": (lambda at: at.motion(*PLACE), lambda _, path: Shard(path).verify()),
@@ -145,7 +145,7 @@ KINDS: dict[str, tuple[Callable[[Layout], Path], Callable[[Project, Path], objec
 
 
 def damaged(content: bytes, data: st.DataObject) -> bytes:
-    """The bytes after one to three flipped bits, a cut, or a sector of zeros."""
+    """Corrupt ``content`` with one to three bit flips, a truncation, or a zeroed sector."""
     how = data.draw(st.sampled_from(["flip", "flip", "flip", "cut", "zero"]), label="how")
     where = data.draw(st.integers(0, len(content) - 1), label="where")
     if how == "cut":
@@ -160,7 +160,7 @@ def damaged(content: bytes, data: st.DataObject) -> bytes:
     return bytes(changed)
 
 
-def test_a_whole_project_is_sound_and_every_kind_is_checked(
+def test_an_intact_project_passes_and_every_kind_of_artifact_is_checked(
     project: Project, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert main(["verify", str(project.layout.root), "--threads", "1"]) == 0
@@ -170,14 +170,14 @@ def test_a_whole_project_is_sound_and_every_kind_is_checked(
         for path in project.layout.root.rglob("*")
     )
     assert f"{num_files} files" in text and "0 corrupt, 0 missing" in text and "no checksum" not in text
-    # Without sidecars the artifacts' own checksums are checked.
+    # Without sidecars, the checksums inside the artifacts are used.
     monkeypatch.setattr(verification, "_recorded_digests", lambda paths: {})
     actual = verify(project.layout.root, 1)
     assert actual.is_sound and {path.suffix for path in actual.paths("unchecked")} == {".mp4", ".csv"}
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_damage_is_found_by_verify_and_by_the_stage_that_reads(kind: str, project: Project) -> None:
+def test_corruption_is_detected_by_verify_and_by_the_consuming_stage(kind: str, project: Project) -> None:
     location, read = KINDS[kind]
     path, root = location(project.layout), project.layout.root
     content = path.read_bytes()
@@ -188,7 +188,7 @@ def test_damage_is_found_by_verify_and_by_the_stage_that_reads(kind: str, projec
     @given(st.data())
     def check(data: st.DataObject) -> None:
         changed = damaged(content, data)
-        # A sidecar's checksum covers its JSON value, which the last newline is no part of.
+        # A sidecar's checksum covers its JSON value, which excludes the trailing newline.
         if changed == content or (kind == "sidecar" and changed == content.rstrip()):
             return
         path.write_bytes(changed)
@@ -202,7 +202,7 @@ def test_damage_is_found_by_verify_and_by_the_stage_that_reads(kind: str, projec
             text = str(error)
             assert str(path) in text and "corrupt" in text and "Traceback" not in text and "\n" not in text
         else:
-            # A byte that nobody reads.
+            # The corrupted bytes are never read.
             assert repr(again) == repr(whole)
 
     try:
@@ -211,7 +211,7 @@ def test_damage_is_found_by_verify_and_by_the_stage_that_reads(kind: str, projec
         path.write_bytes(content)
 
 
-def test_a_message_names_the_shard_the_video_and_the_command_and_the_stage_counts_no_video(
+def test_a_corrupt_shard_fails_the_stage_with_its_path_the_video_and_a_fix(
     project: Project, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     root = tmp_path / "output"
@@ -231,7 +231,7 @@ def test_a_message_names_the_shard_the_video_and_the_command_and_the_stage_count
     assert message.startswith(f"{frames} is corrupt: video {video.id}, frame 2: ")
     assert raised.value.path == frames
     assert not motion.exists()
-    # Training reads it in another process; the message is the same, without that process's traceback.
+    # A data loader worker gives the same message, without its traceback.
     replicate = plan.replicate("teacher_demo")
     shutil.copy(project.layout.motion(*PLACE), motion)
     with h5py.File(motion, "r+") as file:
@@ -241,7 +241,7 @@ def test_a_message_names_the_shard_the_video_and_the_command_and_the_stage_count
             train(replicate.training, root, tmp_path / f"run{num_workers}", num_workers)
         assert isinstance(told.value.__cause__ or told.value, CorruptFileError)
         assert f"{motion} is corrupt: video " in str(told.value) and "Traceback" not in str(told.value)
-    # verify tells both, and what it takes to make them again.
+    # verify reports both files, and the command that removes them so that they are recomputed.
     frames_path = os.fspath(frames)
     assert main(["verify", str(root), "--threads", "2"]) == 1
     text = capsys.readouterr().out
@@ -250,7 +250,7 @@ def test_a_message_names_the_shard_the_video_and_the_command_and_the_stage_count
     assert "2 corrupt, 0 missing" in text
 
 
-def test_the_next_run_makes_again_what_it_cannot_read_the_record_of(project: Project, tmp_path: Path) -> None:
+def test_an_artifact_with_unreadable_provenance_is_recomputed(project: Project, tmp_path: Path) -> None:
     root = tmp_path / "output"
     shutil.copytree(project.layout.root, root)
     plan = load_plan(Path(__file__).parents[4], [project.layout.root.parent / "one.yaml"], {"output": str(root)})
@@ -261,7 +261,7 @@ def test_the_next_run_makes_again_what_it_cannot_read_the_record_of(project: Pro
     assert (decide(plan, frames).action, decide(plan, motion).action) == ("run", "done")
 
 
-def test_what_is_missing_beside_an_artifact_is_named(project: Project, tmp_path: Path) -> None:
+def test_missing_companion_files_are_reported(project: Project, tmp_path: Path) -> None:
     root = tmp_path / "output"
     shutil.copytree(project.layout.root, root)
     layout = Layout(root)
@@ -273,7 +273,7 @@ def test_what_is_missing_beside_an_artifact_is_named(project: Project, tmp_path:
     assert verify(root / "evaluations", 1).paths("missing") == gone[:1]
 
 
-def test_a_folder_that_is_not_there_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_missing_or_unrelated_folder_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["verify", str(tmp_path / "absent")]) == 2
     assert "there is no such folder" in capsys.readouterr().err
     (tmp_path / "notes.txt").write_text("nothing of ours")
