@@ -97,8 +97,8 @@ def simulate(pairs: Sequence[RaterPair], classes: Sequence[str], tolerance: floa
         training = Training({recording.title: 0 for recording in recordings})
         results = combine_results(recordings, classes, predictions, training, dismissed)
         recalls = results.checking.recalls
-        share = sum(recall.num_found for recall in recalls) / sum(recall.num_bouts for recall in recalls)
-        yield {"forecast": share * num_hidden_bouts}
+        found_fraction = sum(recall.num_found for recall in recalls) / sum(recall.num_bouts for recall in recalls)
+        yield {"forecast": found_fraction * num_hidden_bouts}
 
         table = results.table()
         for measure, column in MEASURES.items():

@@ -209,7 +209,7 @@ def _fill(first: Coding, second: Coding, classes: Iterable[str]) -> Coding:
 def combine_coders(recording: Recording, codings: Mapping[str, Coding], preferred: str | None) -> Recording:
     """Give a recording the labels that training and results use. At each time, a class is taken from one coder.
 
-    The preferred coder comes first. The others follow by the share of the trial that they have finished, and in their
+    The preferred coder comes first. The others follow by the fraction of the trial that they finished, and in their
     given order if that is equal. Their isolated bouts count only in time that nobody has finished.
 
     Args:

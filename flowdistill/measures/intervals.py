@@ -52,14 +52,14 @@ def t_quantile(degrees_of_freedom: int) -> float:
     return float(stdtrit(degrees_of_freedom, (1 + COVERAGE) / 2))
 
 
-def _exposure(time_share: np.ndarray, rated: np.ndarray, coded_total: float, rated_total: float) -> np.ndarray:
+def _exposure(time_fraction: np.ndarray, rated: np.ndarray, coded_total: float, rated_total: float) -> np.ndarray:
     """Compute the exposure of each row, normalized so that all compared time has a total exposure of 1.
 
     Missed bouts are assumed to grow with the time, and false alarms and boundary errors with the ``rated`` amount of
     the behavior. The exposure gives equal weight to both.
     """
     scale = max(coded_total, rated_total) or 1.0
-    return np.asarray((time_share + rated / scale) / (1 + rated_total / scale))
+    return np.asarray((time_fraction + rated / scale) / (1 + rated_total / scale))
 
 
 def _variance_components(
