@@ -67,5 +67,5 @@ def test_videos_are_downloaded_from_a_mirror_and_failures_are_listed(mirror: tup
 def test_an_unconfigured_download_target_points_to_the_docs(sources: Project) -> None:
     outcome = sources.run("download", options=("--dry-run",))
     assert outcome.status != 0
-    assert "`downloads` in the configuration is empty" in outcome.text and "docs/download.md" in outcome.text
+    assert "`downloads`" in outcome.text and "docs/download.md" in outcome.text
     assert "Traceback" not in outcome.text

@@ -1,6 +1,7 @@
 """Use a model from `flowdistill fit` with both branches: `predict`, streams, features, the export and a server."""
 
 import json
+import re
 import shutil
 import socket
 import subprocess
@@ -112,7 +113,7 @@ def test_unrelated_videos_are_marked_unfamiliar(tmp_path: Path, capsys: pytest.C
     output = tmp_path / "out.csv"
     assert main(["predict", "run", str(tmp_path), "clips/train", "--top", "1", "-o", str(output)]) == 0
     assert list(pd.read_csv(output)["unfamiliar"]) == [True] * 3 + [False] * 28
-    assert capsys.readouterr().err.count("is unlike the training videos") == 3
+    assert sorted(re.findall(r"(\w+)\.mp4", capsys.readouterr().err)) == ["blue", "pattern", "still"]
 
 
 def test_a_moved_backbone_can_be_named_and_a_changed_one_is_refused(

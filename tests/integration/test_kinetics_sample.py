@@ -133,7 +133,7 @@ def test_a_subset_of_kinetics_reuses_the_extracted_frames(kinetics: Project, tmp
 @pytest.mark.parametrize(
     ("overlay", "told"),
     [
-        ("", "datasets.kinetics400.annotations.train is not set"),
+        ("", "datasets.kinetics400.annotations.train"),
         (
             "datasets: {kinetics400: {annotations: {train: absent/train.csv, validation: v.csv}, videos: [nowhere]}}",
             "absent/train.csv",

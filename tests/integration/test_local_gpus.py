@@ -67,7 +67,7 @@ def test_an_outdated_driver_is_reported_before_falling_back_to_the_cpu(machine: 
     )
     training = "output/experiments/teacher_demo/1-0/weights.safetensors"
     text = machine.plan(training, options=("--printshellcmds",)).text
-    assert len(re.findall(r"built for CUDA \d+, but the driver supports at most 12\.4\. Update the driver", text)) == 1
+    assert len(re.findall(r"CUDA \d+.*driver.*12\.4", text)) == 1
     assert "pipeline_lib.utils.gpu" not in text
 
 

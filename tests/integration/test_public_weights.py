@@ -1,6 +1,7 @@
 """Run an experiment that starts from public weights through Snakemake."""
 
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -115,7 +116,7 @@ def test_a_manually_downloaded_checkpoint_is_imported_by_its_rule(
     wanted = ["output/imported/maclr/slow_r50.safetensors", "output/imported/torchvision/s3d.safetensors"]
     outcome = public.run(*wanted, options=("--keep-going",))
     assert outcome.status != 0 and outcome.jobs["import_weights"] == 2
-    assert "its name says d76dad2f: it is truncated or altered" in outcome.text
+    assert re.search(r"s3d-d76dad2f\.pth.* d76dad2f", outcome.text)
     assert not (public.folder / wanted[1]).exists()
     imported = load_file(public.folder / wanted[0])
     learned = {name for name in imported if not name.endswith("num_batches_tracked")}

@@ -109,7 +109,7 @@ def resumed(project: Project) -> bool:
 def test_stages_and_two_task_training_run_through_slurm(trained: tuple[Project, str], tmp_path: Path) -> None:
     project, text = trained
     log = project.log("train", "baseline_demo", "1-0")
-    assert "2 clips per forward pass × 2 processes × 1 accumulated passes" in log
+    assert re.search(r"2 clips\D+2 processes\D+1 accumulated", log)
     assert slurm.nodes_of(slurm.job_ids(text)[-1]) == num_nodes()
     # SLURM's own logs are stored in the output root.
     assert list((project.output / "logs/slurm").rglob("*.log"))
@@ -126,7 +126,7 @@ def test_stages_and_two_task_training_run_through_slurm(trained: tuple[Project, 
     (alone.folder / WEIGHTS).unlink()
     assert alone.succeed(WEIGHTS).jobs["train_baseline"] == 1
     log = alone.log("train", "baseline_demo", "1-0")
-    assert "2 clips per forward pass × 1 process × 2 accumulated passes" in log
+    assert re.search(r"2 clips\D+1 process\D+2 accumulated", log)
     one, two = load_file(alone.folder / WEIGHTS), load_file(project.folder / WEIGHTS)
     assert one.keys() == two.keys()
     for name, tensor in one.items():

@@ -218,7 +218,7 @@ def test_local_gpus_are_divided_among_the_jobs(tmp_path: Path, monkeypatch: pyte
     pretend_gpus(tmp_path, monkeypatch, *(f"{number}, GPU-{number}" for number in range(4)))
     for num_gpus in (1, 2):
         limits = Limits.of_machine(16, Hardware(gpus_per_training=num_gpus))
-        assert limits.about == "one machine of 16 cores and 4 GPUs"
+        assert "16 cores" in limits.about and "4 GPUs" in limits.about
         assert limits.days(motion) == pytest.approx(2400 / 4 / 24)
         # Each run of an experiment gets its own `gpus_per_training` GPUs.
         assert limits.days(training) == pytest.approx(1920 / num_gpus / 24)

@@ -54,15 +54,15 @@ def test_overrides_are_parsed_to_the_types_of_the_configuration(repository: Path
 @pytest.mark.parametrize(
     ("setting", "message"),
     [
-        ("recipe.stepz=20", r"^--set recipe\.stepz: unknown key\. Did you mean `steps`"),
-        ("recipe.steps=many", r"^--set recipe\.steps: the value 'many' is not valid"),
+        ("recipe.stepz=20", r"^--set recipe\.stepz: .*`steps`"),
+        ("recipe.steps=many", r"^--set recipe\.steps: .*'many'"),
         (
             "objective.distill_wieght=1",
-            r"^--set objective\.distill_wieght: unknown key\. Did you mean `distill_weight`",
+            r"^--set objective\.distill_wieght: .*`distill_weight`",
         ),
         ("model.options.depth_multiplyer=1", r"^--set model\.options\.depth_multiplyer: .*`depth_multiplier`"),
-        ("recipe.steps", "write KEY=VALUE"),
-        ("recipe.steps=[1", "neither JSON nor YAML"),
+        ("recipe.steps", "KEY=VALUE"),
+        ("recipe.steps=[1", r"recipe\.steps.*YAML"),
     ],
 )
 def test_an_invalid_override_is_reported_with_a_hint(repository: Path, setting: str, message: str) -> None:

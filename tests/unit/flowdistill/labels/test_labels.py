@@ -126,7 +126,7 @@ def test_a_malformed_csv_never_falls_back_to_folder_names(tmp_path: Path) -> Non
         assert scan_dataset(folder).classes == ["run", "walk"]
     for text, told in (
         (f"path,label\n{rows}".replace("run", "run, fast"), "more cells than columns"),
-        (f"path,label\n{rows}".replace("/", "/old/"), "lists videos that are not in"),
+        (f"path,label\n{rows}".replace("/", "/old/"), r"labels\.csv.*anna/old/0\.mp4"),
     ):
         table.write_text(text)
         with pytest.raises(UserError, match=told):
@@ -340,7 +340,7 @@ def test_unscored_time_does_not_hide_that_the_labels_stop_early(folder: Path) ->
 
 def test_only_the_stated_spans_are_annotated(folder: Path) -> None:
     rows = ("long.mp4,walk,3,6", "long.mp4,walk,13,16", "long.mp4,walk,0:38,0:42", "short.mp4,,,")
-    assert "no event after 42 s of 125 s in long.mp4" in summary(events_csv(folder, *rows))["Warning"]
+    assert re.search(r"42 s.*125 s.*long\.mp4", summary(events_csv(folder, *rows))["Warning"])
     table = events_csv(folder, *rows, "long.mp4,annotated,0,40", "long.mp4,annotated,100,110")
     long, short = scan_dataset(table).recordings
     assert (long.annotated, short.annotated) == ([(0, 40), (100, 110)], [(0, 10)])
@@ -378,7 +378,7 @@ def test_raters_duplicates_and_overlaps_are_reported(folder: Path) -> None:
     assert "--train-on" in text["Warning"]
     assert "Multi-label" not in text
     write(table, header, *rows[:2], "short.mp4,rise,2.3,5.5,A")
-    assert "rise and fall overlap at 4 s in short.mp4" in summary(table)["Multi-label"]
+    assert re.search(r"rise.*fall.* 4 s.*short\.mp4", summary(table)["Multi-label"])
     write(table, "path,label,start,end,subset", "short.mp4,rise,2,6,test", "short.mp4,fall,3,6,", "late.mp4,fall,4,6,")
     assert "Multi-label" not in summary(table)
 

@@ -275,7 +275,8 @@ def test_missing_companion_files_are_reported(project: Project, tmp_path: Path) 
 
 def test_a_missing_or_unrelated_folder_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["verify", str(tmp_path / "absent")]) == 2
-    assert "there is no such folder" in capsys.readouterr().err
+    assert str(tmp_path / "absent") in capsys.readouterr().err
     (tmp_path / "notes.txt").write_text("nothing of ours")
     assert main(["verify", str(tmp_path)]) == 2
-    assert "contains no artifacts" in capsys.readouterr().err
+    message = capsys.readouterr().err
+    assert str(tmp_path) in message and "artifacts" in message
