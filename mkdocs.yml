@@ -11,7 +11,7 @@ validation:
 theme:
   name: material
   font: false
-  features: [content.code.copy, navigation.sections, navigation.footer]
+  features: [content.code.copy, navigation.tabs, navigation.sections, navigation.footer]
   palette:
     - {media: "(prefers-color-scheme: light)", scheme: default, toggle: {icon: material/weather-night, name: Dark mode}}
     - {media: "(prefers-color-scheme: dark)", scheme: slate, toggle: {icon: material/weather-sunny, name: Light mode}}
@@ -31,10 +31,13 @@ plugins:
             members_order: source
             docstring_section_style: list
 nav:
-  - Home: index.md
-  - install.md
-  - results.md
-  - Tutorials: [fit.md, review.md, timelines.md, study.md, serving.md, cluster.md, plugins.md]
-  - How-to guides: [labels.md, sheet.md, sharing.md, configuration.md, using.md, reruns.md, snakemake.md, download.md, detection.md, experiments.md]
-  - Concepts: [method.md, flow.md, training.md, architecture.md]
-  - Reference: [cli.md, runs.md, review-reference.md, timelines-reference.md, cluster-reference.md, keys.md, api.md, measures.md, manifests.md, models.md, tables.md]
+  - Home: [Overview: index.md, install.md, results.md, method.md, architecture.md]
+  - The workflow:
+      - Tutorials: [demo.md, cluster.md, plugins.md]
+      - How-to guides: [configuration.md, download.md, flow.md, own-loop.md, snakemake.md, reruns.md, experiments.md, detection.md]
+      - Reference: [manifests.md, models.md, training.md, cluster-reference.md, keys.md, tables.md]
+  - Your own videos:
+      - Tutorials: [fit.md, review.md, timelines.md, study.md]
+      - How-to guides: [labels.md, sheet.md, runs.md, sharing.md]
+      - Reference: [review-reference.md, timelines-reference.md, measures.md]
+  - Inference and API: [serving.md, using.md, cli.md, api.md]
