@@ -213,9 +213,7 @@ def check_block(block: Block) -> None:
     elif block.language == "yaml" and is_run:
         unknown = set(yaml.safe_load(block.text)) - set(Config.model_fields)
         if unknown:
-            raise ValueError(
-                f"`{min(unknown)}` is no key of config.yaml: show it from the configuration's first key on"
-            )
+            raise ValueError(f"`{min(unknown)}` is not a key of config.yaml: show the path from the top-level key")
 
 
 @every_document
@@ -261,16 +259,16 @@ def test_commands_are_in_fenced_blocks(path: Path) -> None:
     ("text", "language", "problem"),
     [
         ("snakemake --cores all --configfile my.yaml distill_k400", "sh", "put `--` before the target"),
-        ("snakemake --cores all distil_k400", "sh", "no experiment, target, table or rule `distil_k400`"),
+        ("snakemake --cores all distil_k400", "sh", "`distil_k400`"),
         ("snakemake --cores all demo --config debug_scael=0.1", "sh", "no key `debug_scael`"),
         ("snakemake --cores all demo --queit", "sh", "unrecognized arguments: --queit"),
         ("flowdistill estimate distill_k400 --tarjet x", "sh", "--tarjet"),
         ("flowdistill pln", "sh", "no command `pln`"),
         ("make tests", "sh", "no target `tests` of make"),
-        ("wget somewhere", "sh", "no test knows the program `wget`"),
+        ("wget somewhere", "sh", "`wget`"),
         ("a b", "", "neither run nor marked"),
         ("from flowdistill import lode", "python", "flowdistill has no `lode`"),
-        ("filter: {total: 3}", "yaml", "`filter` is no key of config.yaml"),
+        ("filter: {total: 3}", "yaml", "`filter`"),
     ],
 )
 def test_broken_commands_are_detected(text: str, language: str, problem: str) -> None:

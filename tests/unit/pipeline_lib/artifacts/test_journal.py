@@ -80,7 +80,7 @@ def test_a_power_cut_leaves_a_valid_prefix(data: st.DataObject) -> None:
         folder = Path(name)
         _fill(folder)
         part = folder / ".a.h5.part"
-        safe = data.draw(st.integers(0, len(ITEMS)), label="items that are on the disk")
+        safe = data.draw(st.integers(0, len(ITEMS)), label="items already on disk")
         lines = (part / "journal").read_bytes().splitlines(keepends=True)
         kept = {"blob": sum(len(content) for _, content in ITEMS[:safe]), "journal": sum(map(len, lines[:safe]))}
         for file, first in kept.items():
@@ -99,7 +99,7 @@ def test_a_power_cut_leaves_a_valid_prefix(data: st.DataObject) -> None:
                     middle = (start + stop) // 2
                     content[start:stop] = content[middle:stop] + content[start:middle]
             (part / file).write_bytes(content)
-        if data.draw(st.booleans(), label="whole lines in another order"):
+        if data.draw(st.booleans(), label="reorder complete lines"):
             left = (part / "journal").read_bytes().splitlines(keepends=True)
             late = data.draw(st.permutations(left[safe:]))
             (part / "journal").write_bytes(b"".join(left[:safe] + list(late)))

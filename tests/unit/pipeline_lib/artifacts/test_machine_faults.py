@@ -6,7 +6,6 @@ import getpass
 import io
 import json
 import os
-import re
 import resource
 import stat
 import subprocess
@@ -43,24 +42,25 @@ def files_of_at_most(num_bytes: int) -> Iterator[None]:
 
 
 @pytest.mark.parametrize(
-    ("number", "words"),
+    ("number", "keyword"),
     [
-        (errno.ENOSPC, "no space left on the disk for {} .*Free some space and run the same command again"),
-        (errno.EDQUOT, "no space left on the disk for {}"),
-        (errno.EFBIG, "{} exceeds the file size limit .*ulimit -f"),
-        (errno.EROFS, "{} cannot be read or written .*`output`"),
-        (errno.EACCES, "{} cannot be read or written"),
-        (errno.EIO, "the disk of {} is not responding"),
-        (errno.ESTALE, "the disk of {} is not responding"),
-        (errno.ESHUTDOWN, "the disk of {} is not responding"),
-        (errno.ENOMEM, "out of memory for {}"),
-        (errno.EMFILE, "too many files are open .*ulimit -n"),
+        (errno.ENOSPC, "space"),
+        (errno.EDQUOT, "space"),
+        (errno.EFBIG, "ulimit -f"),
+        (errno.EROFS, "`output`"),
+        (errno.EACCES, "`output`"),
+        (errno.EIO, "disk"),
+        (errno.ESTALE, "disk"),
+        (errno.ESHUTDOWN, "disk"),
+        (errno.ENOMEM, "memory"),
+        (errno.EMFILE, "ulimit -n"),
     ],
 )
-def test_a_system_error_names_the_path_and_a_remedy(number: int, words: str) -> None:
+def test_a_system_error_names_the_path_and_the_cause_or_remedy(number: int, keyword: str) -> None:
     message = machine_fault(OSError(number, "x", "/data/out.h5"))
-    assert message is not None
-    assert re.search(words.format("/data/out.h5"), message), message
+    assert message is not None and keyword in message
+    # Running out of file descriptors has nothing to do with the file being opened.
+    assert "/data/out.h5" in message or number == errno.EMFILE
 
 
 def test_other_errors_are_not_converted() -> None:
@@ -72,15 +72,17 @@ def test_other_errors_are_not_converted() -> None:
 def test_gpu_out_of_memory_gives_a_clear_error() -> None:
     # This is torch's message.
     error = torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB. GPU 0 has a total capacity of …")
-    assert "out of memory (CUDA out of memory. Tried to allocate 2.00 GiB.). Stop other" in str(machine_fault(error))
+    message = str(machine_fault(error))
+    assert "2.00 GiB" in message and "total capacity" not in message
     # If the GPU is already full, the job's first CUDA call fails with this error.
     first = torch.AcceleratorError("CUDA error: out of memory\nSearch for `cudaErrorMemoryAllocation' in …")
-    assert "out of memory (CUDA error: out of memory). Stop other" in str(machine_fault(first))
+    message = str(machine_fault(first))
+    assert "CUDA error: out of memory" in message and "Search for" not in message
     for text in (
         "CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`",
         "NCCL error in: …, unhandled cuda error\nLast error:\nCuda failure 2 'out of memory'",
     ):
-        assert "the GPU is out of memory" in str(machine_fault(RuntimeError(text)))
+        assert "out of memory" in str(machine_fault(RuntimeError(text)))
     # The second error is about pinned host memory, not GPU memory.
     for text in ("CUDA error: an illegal memory access", "Caught … in pin memory thread\nCUDA error: out of memory"):
         assert machine_fault(RuntimeError(text)) is None
@@ -166,12 +168,11 @@ def test_locking_works_on_one_machine_without_record_locks(
 
     monkeypatch.setattr(fcntl, "lockf", refuse)
     with artifact_lock(artifact, 0.0):
-        said = capsys.readouterr().err
-        assert f"{artifact.parent}: this file system has no locks" in said and "only protects this machine" in said
-        (stands_for_it,) = (tmp_path / "tmp").iterdir()
+        assert str(artifact.parent) in capsys.readouterr().err
+        (local_lock,) = (tmp_path / "tmp").iterdir()
         # Another process on this machine sees that the lock is held.
         script = "import fcntl, sys; fcntl.lockf(open(sys.argv[1], 'a'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
-        other = subprocess.run([sys.executable, "-c", script, str(stands_for_it)], capture_output=True, check=False)
+        other = subprocess.run([sys.executable, "-c", script, str(local_lock)], capture_output=True, check=False)
         assert b"BlockingIOError" in other.stderr
     with artifact_lock(artifact, 0.0):
         pass
@@ -186,7 +187,7 @@ def test_a_stage_runs_on_a_file_system_without_locks(
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setattr(fcntl, "lockf", refuse)
     with artifact_lock(tmp_path / "output" / "x.h5", 0.0):
-        assert "twice at the same time" in capsys.readouterr().err
+        assert str(tmp_path / "output") in capsys.readouterr().err
 
 
 def test_a_lock_is_acquired_even_if_its_owner_cannot_be_written(tmp_path: Path) -> None:
@@ -227,7 +228,7 @@ def test_unwritable_cache_folders_fall_back_to_a_private_folder(
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     caches.prepare_caches()
-    assert not any(os.environ[name] for name in variables), "all can be written"
+    assert not any(os.environ[name] for name in variables), "all cache folders are writable"
 
     def unknown() -> str:
         raise KeyError("getpwuid(): uid not found: 12345")

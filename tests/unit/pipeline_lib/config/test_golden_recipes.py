@@ -24,7 +24,7 @@ def plan(repository: Path) -> Plan:
 @pytest.mark.parametrize("paper", PAPERS)
 def test_paper_experiments_match_their_golden_files(plan: Plan, paper: str) -> None:
     reviewed = (FOLDER / f"{PAPERS[paper]}.txt").read_text(encoding="utf-8")
-    assert text(plan, paper) == reviewed, f"look at the difference, then run: python {Path(__file__).name}"
+    assert text(plan, paper) == reviewed, f"review the diff, then run: python {Path(__file__).name}"
 
 
 if __name__ == "__main__":

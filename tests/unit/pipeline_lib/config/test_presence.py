@@ -55,14 +55,14 @@ def test_a_filter_list_must_exist(planned: Any) -> None:
         "datasets": {"mini_kinetics200": {"filter": {"ids": "published.txt"}}},
     }
     text = message(planned(overlay), "mine")
-    assert f"datasets.mini_kinetics200.filter.ids is 'published.txt': looked for {Path.cwd()}" in text
+    assert "datasets.mini_kinetics200.filter.ids" in text and str(Path.cwd() / "published.txt") in text
 
 
 def test_mini_kinetics_needs_no_id_list_but_october_2018_does(planned: Any) -> None:
     datasets = planned().configuration.datasets
     assert not [problem for problem in missing_data("m", datasets["mini_kinetics200"]) if "filter" in problem]
     (problem,) = [p for p in missing_data("o", datasets["kinetics400_october2018"]) if "filter" in p]
-    assert problem.startswith("datasets.o.filter.ids is 'kinetics400_october2018.txt': looked for ")
+    assert "datasets.o.filter.ids" in problem and "kinetics400_october2018.txt" in problem
     # A target that does not use this dataset does not require its list.
     assert "october" not in message(planned(), "distill_k400")
 

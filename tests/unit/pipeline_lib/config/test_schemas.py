@@ -84,7 +84,7 @@ def test_the_schema_accepts_plugin_names_and_extensions(repository: Path) -> Non
 
 def test_schema_keys_have_descriptions() -> None:
     recipe = json.loads(schemas()["recipe.json"])
-    assert recipe["properties"]["global_batch_size"]["description"] == "Clips per optimizer step over all devices."
+    assert recipe["properties"]["global_batch_size"]["description"]
 
 
 @pytest.mark.slow

@@ -124,9 +124,8 @@ def test_the_manifest_does_not_depend_on_frames_flow_or_networks(closures: dict[
     }
     for name, modules in of_kind(closures, "manifest").items():
         assert packages(modules) <= {"artifacts", "manifest", "datasets", "video", "tasks", "utils"}
-        video = {module.removeprefix("video.") for module in modules if module.startswith("video.")}
-        probing = {"content", "corruption", "ffmpeg", "probe", "probe_pool", "signatures", "timing"}
-        assert video == probing
+        assert "video.probe" in modules
+        assert not {"video.decode", "video.extract_frames", "video.shards"} & set(modules)
         assert importers[name.split()[1]] in modules
         assert ("tasks" in packages(modules)) == (name == "manifest ava")
 

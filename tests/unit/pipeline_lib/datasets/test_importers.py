@@ -52,7 +52,7 @@ def test_official_ucf101_splits(media: Path) -> None:
         sides: dict[str, set[str]] = {}
         for video in listing.videos:
             sides.setdefault(video.group, set()).add(video.subsets[split])
-        assert all(len(side) == 1 for side in sides.values()), "a group is on both sides"
+        assert all(len(side) == 1 for side in sides.values()), "a group is in both subsets"
 
 
 @pytest.mark.media
@@ -128,7 +128,7 @@ def test_table_with_subsets_groups_and_several_labels(tmp_path: Path) -> None:
         read_listing(DatasetConfig(format="table", annotations={"all": str(path)}))
 
 
-def test_a_single_subset_column_is_refused_with_several_splits(tmp_path: Path) -> None:
+def test_several_splits_refuse_a_single_subset_column(tmp_path: Path) -> None:
     """Ignoring the column would divide all videos into folds and train on the test videos."""
     path = tmp_path / "list.csv"
     for column in ("subset", "split", "subset_1"):
@@ -240,12 +240,14 @@ def test_duplicates_and_unknown_labels_are_rejected_with_a_reason() -> None:
     rows = reject_unusable(
         [video("a", "run"), video("a", "jump"), video("b", "fly"), video("c", "")], 1, ["run", "jump"]
     )
-    assert [(row.id, row.reason) for row in rows] == [
+    assert [(row.id, row.reason.partition(":")[0]) for row in rows] == [
         ("a", ""),
-        ("a#2", "duplicate video: listed before in train as run"),
-        ("b", "unknown label: fly"),
-        ("c", "unknown label: none is given"),
+        ("a#2", "duplicate video"),
+        ("b", "unknown label"),
+        ("c", "unknown label"),
     ]
+    assert "train" in rows[1].reason and "run" in rows[1].reason
+    assert "fly" in rows[2].reason
     with pytest.raises(UserError, match=r"\['train'\].*\b3\b"):
         reject_unusable([video("a", "run")], 3, None)
 

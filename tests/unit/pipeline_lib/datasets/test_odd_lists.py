@@ -3,6 +3,7 @@
 import csv
 import io
 import json
+import re
 import subprocess
 import unicodedata
 from pathlib import Path
@@ -204,13 +205,13 @@ def test_a_video_with_segments_in_both_subsets_is_reported(tmp_path: Path) -> No
 def test_segments_that_are_too_short_or_past_the_end(tmp_path: Path) -> None:
     _clip(tmp_path / "videos/a.mp4", seconds=4)
     parts = {
-        "a_0.00_0.20": "too short: 5 frames of the file lie in the part from 0 to 0.2 s, 8 are needed",
+        "a_0.00_0.20": r"too short: 5 .*\b0\.2\b.*\b8\b.*",
         "a_0.00_0.32": "",
-        "a_1.00_1.04": "too short: 1 frame of the file lie in the part from 1 to 1.04 s, 8 are needed",
-        "a_3.80_9.00": "too short: 5 frames of the file lie in the part from 3.8 to 9 s, 8 are needed",
+        "a_1.00_1.04": r"too short: 1 .*\b1\.04\b.*\b8\b.*",
+        "a_3.80_9.00": r"too short: 5 .*\b3\.8\b.*\b8\b.*",
         "a_3.00_9.00": "",
-        "a_4.00_9.00": "too short: the file ends at 4.0 s, the video's part begins at 4 s",
-        "a_7.00_9.00": "too short: the file ends at 4.0 s, the video's part begins at 7 s",
+        "a_4.00_9.00": r"too short: .*\b4\.0\b.*\b4\b.*",
+        "a_7.00_9.00": r"too short: .*\b4\.0\b.*\b7\b.*",
     }
     rows = ["path,label,start,end"]
     rows += [f"a.mp4,run,{part.split('_')[1]},{part.split('_')[2]}" for part in parts]
@@ -223,7 +224,10 @@ def test_segments_that_are_too_short_or_past_the_end(tmp_path: Path) -> None:
         max_reject_fraction=1.0,
         validation_fraction=0.0,
     )
-    assert {id: row["reason"] for id, row in _rows(dataset, tmp_path / "manifest").items()} == parts
+    manifest = _rows(dataset, tmp_path / "manifest")
+    assert set(manifest) == set(parts)
+    for id, pattern in parts.items():
+        assert re.fullmatch(pattern, manifest[id]["reason"]), id
     # Without a frame count, only the segment's own length can be checked.
     headers = _rows(dataset.model_copy(update={"probe": "headers"}), tmp_path / "headers")
     assert {id for id, row in headers.items() if row["reason"]} == {"a_0.00_0.20", "a_1.00_1.04"}

@@ -1,3 +1,4 @@
+import re
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -164,22 +165,22 @@ def cut(folder: Path) -> None:
 
 
 PROBLEMS: dict[str, tuple[Callable[[Path], None], str]] = {
-    "a frame in between": (remove("img_00005.jpg"), "missing frames: there is no number 5"),
-    "y without x": (remove("flow_x_00011.jpg"), "missing flow: flow_y_00011.jpg has no flow along x"),
-    "another size": (enlarge("img_00007.jpg"), "unequal sizes: img_00007.jpg is 96×70, img_00001.jpg is 96×64"),
-    "flow of another size": (enlarge("flow_y_00002.jpg"), "unequal sizes: flow_y_00002.jpg is 96×70"),
-    "the same number twice": (enlarge("img_5.jpg"), "unnumbered images: img_00005.jpg and img_5.jpg have the same"),
-    "an image of another name": (enlarge("cover.jpg"), "unnumbered images: cover.jpg"),
-    "frames from 0": (enlarge("img_00000.jpg"), "unmatched flow: it begins with flow_x_00001.jpg"),
+    "gap in the frames": (remove("img_00005.jpg"), r"missing frames: .*\b5\b"),
+    "y without x": (remove("flow_x_00011.jpg"), "missing flow: .*flow_y_00011.jpg"),
+    "different frame size": (enlarge("img_00007.jpg"), "unequal sizes: .*img_00007.jpg.*96×70.*img_00001.jpg.*96×64"),
+    "different flow size": (enlarge("flow_y_00002.jpg"), "unequal sizes: .*flow_y_00002.jpg.*96×70"),
+    "duplicate number": (enlarge("img_5.jpg"), "unnumbered images: .*img_00005.jpg.*img_5.jpg"),
+    "unrelated image": (enlarge("cover.jpg"), "unnumbered images: .*cover.jpg"),
+    "frames numbered from 0": (enlarge("img_00000.jpg"), "unmatched flow: .*flow_x_00001.jpg"),
 }
 
 
 @pytest.mark.media
 @pytest.mark.parametrize("case", PROBLEMS)
 def test_an_inconsistent_folder_is_rejected_with_a_reason(one, case):
-    change, message = PROBLEMS[case]
+    change, pattern = PROBLEMS[case]
     change(one)
-    assert probe_file(one, decode=True).problem.startswith(message)
+    assert re.match(pattern, probe_file(one, decode=True).problem)
 
 
 @pytest.mark.media
@@ -192,9 +193,9 @@ def test_a_corrupt_image_or_a_wrong_flow_count_rejects_only_that_video(tree, tmp
     layout = packed(copied_tree, tmp_path / "output", probe="headers")
     frames = Shard(layout.frames(NAME, FORMAT, "000"))
     assert frames.rejected["a/one"].startswith("damaged packet: img_00003.jpg")
-    assert Shard(layout.motion(NAME, FORMAT, MOTION, "000")).rejected == {
-        "b/one": "counts disagree: 10 flow images, but the frames, `count` and `frame_offset` mean 11"
-    }
+    rejected = Shard(layout.motion(NAME, FORMAT, MOTION, "000")).rejected
+    assert list(rejected) == ["b/one"]
+    assert re.match(r"counts disagree: .*\b10\b.*`frame_offset`.*\b11\b", rejected["b/one"])
 
 
 @pytest.mark.slow

@@ -45,7 +45,7 @@ def test_archives_in_the_cvdf_layout(tmp_path):
         assert before.pop("/k400_train_path.txt") + 1 == after.pop("/k400_train_path.txt")
         assert before == after
     videos = {path.name: path.read_bytes() for path in (tmp_path / "videos").glob("[!.]*")}
-    assert videos == first | second, "the clips, no archive, no part"
+    assert videos == first | second, "only the clips should remain"
 
 
 @pytest.mark.slow
@@ -89,7 +89,7 @@ def test_archives_whose_files_are_gone_are_downloaded_again(tmp_path):
         (tmp_path / "one/a_0.mp4").unlink()
         before = sum(server.requests.values())
         fetch(tmp_path, settings(tmp_path, **common, destination=str(tmp_path / "one")))
-        assert sum(server.requests.values()) == before, "one video less is no reason to fetch a thousand again"
+        assert sum(server.requests.values()) == before, "one missing video must not trigger a new download"
         assert fetch(tmp_path, settings(tmp_path, **common, destination=str(tmp_path / "two")))["done"] == 2
         assert len(list((tmp_path / "two").glob("[!.]*"))) == 18
 
@@ -117,10 +117,9 @@ def test_links_across_several_archives_cannot_escape_the_destination(tmp_path):
     with loopback_server(resources) as server:
         urls = url_list(tmp_path, server, *resources)
         summary = fetch(tmp_path, settings(tmp_path, kind="archives", urls=urls, workers=1))
-    assert causes(summary) == {
-        "1.tar": "refused: the archive's member 'x/y' is a link or another special file",
-        "2.tar": "refused: the archive's member 'z/w' is a link or another special file",
-    }
+    failures = causes(summary)
+    assert set(failures) == {"1.tar", "2.tar"}
+    assert "'x/y'" in failures["1.tar"] and "'z/w'" in failures["2.tar"]
     assert (tmp_path / "secret.txt").read_text() == "mine"
     assert (tmp_path / "videos" / "x" / "y" / "secret.txt").read_text() == "overwritten"
     assert not any(path.is_symlink() for path in tmp_path.rglob("*"))

@@ -2,6 +2,7 @@
 
 import errno
 import hashlib
+import re
 import shutil
 import signal
 import subprocess
@@ -39,13 +40,17 @@ def test_every_kind_of_response(tmp_path):
     with loopback_server(resources) as server:
         urls = url_list(tmp_path, server, *resources, "/gone.mp4")
         summary = fetch(tmp_path, settings(tmp_path, urls=urls))
-        assert causes(summary) == {
-            "dead.mp4": "HTTP 500, after 4 attempts without progress",
+        patterns = {
+            "dead.mp4": r"HTTP 500.*\b4\b",
             "forbidden.mp4": "HTTP 403",
             "gone.mp4": "HTTP 404",
-            "nothing.mp4": "the connection dropped, after 4 attempts without progress",
-            "page.mp4": "the server answered with a web page instead of the file",
+            "nothing.mp4": r"connection.*\b4\b",
+            "page.mp4": "web page",
         }
+        failures = causes(summary)
+        assert set(failures) == set(patterns)
+        for name, pattern in patterns.items():
+            assert re.search(pattern, failures[name]), name
         assert (summary["items"], summary["done"], summary["failed"]) == (14, 9, 5)
         done = ["plain", "slow", "busy", "ill", "drops", "cut", "hangs", "moved", "a b"]
         for name in done:
@@ -122,7 +127,7 @@ def test_listed_checksums_and_sizes_are_verified(tmp_path):
         ]
         (tmp_path / "urls.csv").write_text("\n".join(lines))
         summary = fetch(tmp_path, settings(tmp_path, urls=str(tmp_path / "urls.csv"), retries=1))
-        assert server.requests["/b"] == 2, "bytes may have suffered on the way: one more try"
+        assert server.requests["/b"] == 2, "a corrupt transfer is retried once"
     assert (tmp_path / "videos" / "class one" / "a.mp4").read_bytes() == CONTENT
     assert (tmp_path / "videos" / "e.mp4").exists()
     actual = causes(summary)

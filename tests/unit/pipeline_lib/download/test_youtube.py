@@ -98,7 +98,7 @@ def test_a_bot_check_stops_the_stage(tmp_path):
         )
         with pytest.raises(UserError):
             fetch(tmp_path, download)
-        assert len(server.requests) <= 3, "the others are left alone"
+        assert len(server.requests) <= 3, "the remaining videos must not be requested"
 
 
 @pytest.mark.slow

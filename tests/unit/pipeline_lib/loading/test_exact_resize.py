@@ -40,7 +40,7 @@ def seen_columns(request: ClipRequest, height: int, width: int) -> tuple[float, 
 
 
 @pytest.mark.parametrize(
-    ("sampling", "shape", "share"),
+    ("sampling", "shape", "fraction"),
     [
         (R2PLUS1D, (180, 320), 112 / 171),
         (R2PLUS1D, (256, 340), 112 / 171),
@@ -50,11 +50,11 @@ def seen_columns(request: ClipRequest, height: int, width: int) -> tuple[float, 
         (SamplingConfig(num_frames=1, crop=112, short_side=(128, 128)), (180, 320), 112 / 228),
     ],
 )
-def test_a_crop_covers_the_expected_fraction_of_the_resized_width(sampling, shape, share):
+def test_a_crop_covers_the_expected_fraction_of_the_resized_width(sampling, shape, fraction):
     height, width = shape
     (request,) = video_requests(EvalConfig(num_clips=1), sampling, StoredVideo(0, 10, height, width))
     first, last = seen_columns(request, height, width)
-    assert (last - first) / width == pytest.approx(share, abs=0.012)
+    assert (last - first) / width == pytest.approx(fraction, abs=0.012)
     assert (first + last) / 2 == pytest.approx((width - 1) / 2, abs=2.0)
 
 

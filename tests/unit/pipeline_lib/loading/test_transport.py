@@ -96,7 +96,7 @@ def test_batches_arrive_intact_when_shared_memory_is_full() -> None:
     mounted = subprocess.run(["unshare", "-m", "mount", "-t", "tmpfs", "tmpfs", "/dev/shm"], capture_output=True)
     if mounted.returncode:
         # The machine's /dev/shm must not be filled. A private mount requires root, and containers forbid it.
-        pytest.skip(f"a /dev/shm of its own cannot be mounted here: {mounted.stderr.decode().strip()}")
+        pytest.skip(f"a private /dev/shm cannot be mounted here: {mounted.stderr.decode().strip()}")
     done = subprocess.run(["unshare", "-m", "bash", "-c", command], capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr[-3000:]
     assert "/dev/shm" in done.stderr

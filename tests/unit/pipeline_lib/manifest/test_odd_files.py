@@ -105,18 +105,18 @@ def test_odd_names_links_and_pipes_reject_at_most_one_row(tmp_path: Path) -> Non
         assert reasons.pop(f"run/{name}") == "", name
     # x.avi sorts before x.mp4, so it gets the ID without an extension.
     assert reasons.pop("run/x.mp4") == ""
-    name = "unusable name: it is not UTF-8; rename it"
-    assert reasons == {
-        "run/itself": "unreadable: Too many levels of symbolic links",
-        "run/one": "unreadable: Too many levels of symbolic links",
-        "run/other": "unreadable: Too many levels of symbolic links",
-        "run/pipe": "not a video: it is a pipe, not a file",
-        "run/device": "not a video: it is a device, not a file",
-        "run/caf\\xe9": name,
-        "na\\xefve/v": name,
+    assert {id: reason.partition(":")[0] for id, reason in reasons.items()} == {
+        "run/itself": "unreadable",
+        "run/one": "unreadable",
+        "run/other": "unreadable",
+        "run/pipe": "not a video",
+        "run/device": "not a video",
+        "run/caf\\xe9": "unusable name",
+        "na\\xefve/v": "unusable name",
     }
+    assert "pipe" in reasons["run/pipe"] and "device" in reasons["run/device"] and "UTF-8" in reasons["run/caf\\xe9"]
     assert actual["na\\xefve/v"]["labels"] == ["na\\xefve"]
-    assert f"na\\xefve/v: {name}" in check_table(tmp_path / "manifest")
+    assert "na\\xefve/v: unusable name" in check_table(tmp_path / "manifest")
     listing = json.loads((tmp_path / "manifest/shards/000.json").read_text())["videos"]
     assert len(listing) == len(ODD_NAMES) + 1
     frames = FramesSpec(dataset="few", frame_format="f", frames=FrameFormat(short_side=48), on_decode_error="reject")

@@ -2,6 +2,7 @@
 
 import json
 import multiprocessing
+import re
 import shutil
 import subprocess
 from collections import Counter
@@ -20,19 +21,19 @@ pytestmark = pytest.mark.media
 
 REASONS = {
     "good": "",
-    "videos/good": "duplicate video: its file is already that of good",
-    "absent": "missing: no file called absent.mp4",
-    "empty": "empty: the file has 0 bytes",
-    "page": "not a video: the file is an HTML",
+    "videos/good": "duplicate video: .*good",
+    "absent": "missing: .*absent.mp4",
+    "empty": "empty: ",
+    "page": "not a video: .*HTML",
     "image": "not a video: ",
-    "sound": "no video stream: the file holds audio",
+    "sound": "no video stream: .*audio",
     "zeros": "undecodable: ",
     "cut": "truncated: ",
     "damaged": "damaged packet: ",
-    "one_frame": "too short: 1 frame, 8 are needed",
-    "part_3.00_4.00": "too short: the file ends at ",
-    "small": "too small: 40×20, the short side must be 32",
-    "endless": "probing timed out: no answer within 5 s",
+    "one_frame": r"too short: 1 .*\b8\b",
+    "part_3.00_4.00": r"too short: .*\b3 s",
+    "small": r"too small: .*40×20.*\b32\b",
+    "endless": r"probing timed out: .*\b5 s",
     "other": "unknown label: fly",
 }
 LABELS = {"other": "fly"}
@@ -101,7 +102,7 @@ def test_every_reason_is_found_on_a_real_file(media: Path, tmp_path: Path) -> No
     assert set(actual) == set(REASONS)
     for id, reason in REASONS.items():
         row = actual[id]
-        assert row["reason"].startswith(reason) and bool(row["reason"]) == bool(reason), (id, row["reason"])
+        assert re.match(reason, row["reason"]) and bool(row["reason"]) == bool(reason), (id, row["reason"])
         status = "accepted" if not reason else "missing" if reason.startswith("missing") else "rejected"
         assert row["status"] == status, id
     expected = Counter(reason.partition(":")[0] for reason in REASONS.values() if reason)

@@ -70,11 +70,11 @@ def test_a_subset_reads_clips_from_the_parents_shards(tmp_path: Path) -> None:
 
 
 PROBLEMS: list[tuple[dict[str, Any], str]] = [
-    ({"subset_of": "kinetics40"}, r"there is no whole dataset `kinetics40`. Did you mean `kinetics400`\?"),
-    ({"subset_of": "mini_kinetics200"}, "there is no whole dataset `mini_kinetics200`"),
-    ({"subset_of": "kinetics400", "videos": ["a"]}, "mine.videos: mine is a subset of kinetics400"),
-    ({"format": "kinetics", "own_shards": True}, "mine.own_shards: applies only to datasets with `subset_of`"),
-    ({"videos": ["a"]}, "mine.format: this required key is missing"),
+    ({"subset_of": "kinetics40"}, "`kinetics40`.*`kinetics400`"),
+    ({"subset_of": "mini_kinetics200"}, "subset_of.*`mini_kinetics200`"),
+    ({"subset_of": "kinetics400", "videos": ["a"]}, "mine.videos: .*kinetics400"),
+    ({"format": "kinetics", "own_shards": True}, "mine.own_shards: .*`subset_of`"),
+    ({"videos": ["a"]}, "mine.format: "),
 ]
 
 

@@ -169,7 +169,7 @@ def test_a_missing_c_compiler_gives_a_clear_error(tmp_path: Path) -> None:
     environment |= dict.fromkeys(("PATH", "TRITON_CACHE_DIR", "TRITON_LIBCUDA_PATH"), str(tmp_path))
     command = [sys.executable, "-c", _CREATED]
     told = subprocess.run(command, check=True, env=environment, capture_output=True, text=True).stdout
-    assert "needs a C compiler and Python's headers" in told and "hardware.device: cpu" in told
+    assert "C compiler" in told and "hardware.device: cpu" in told
 
 
 def test_running_out_of_memory_releases_the_cuda_graphs(

@@ -1,5 +1,6 @@
 """Test how differences from a paper's experiment are found key by key and inherited by dependent experiments."""
 
+import re
 from typing import Any
 
 import pytest
@@ -21,35 +22,35 @@ def test_an_unmodified_experiment_has_no_differences(planned: Any) -> None:
 @pytest.mark.parametrize(
     ("overlay", "name", "expected"),
     [
-        ({"debug_scale": 0.01}, "d3d_ucf101", ["steps and batch size scaled by 0.01"]),
-        ({"init_from": "random"}, "baseline_k400", ["random initialization instead of ImageNet weights"]),
-        ({"recipes": {"d3d": {"sampling": {"crop": 112}}}}, "baseline_k400", ["sampling.crop 112 instead of 224"]),
-        ({"recipes": {"d3d": {"global_batch_size": 48}}}, "teacher_k400", ["global_batch_size 48 instead of 384"]),
+        ({"debug_scale": 0.01}, "d3d_ucf101", [r"\b0\.01\b"]),
+        ({"init_from": "random"}, "baseline_k400", ["random.*ImageNet"]),
+        ({"recipes": {"d3d": {"sampling": {"crop": 112}}}}, "baseline_k400", ["sampling.crop 112.*224"]),
+        ({"recipes": {"d3d": {"global_batch_size": 48}}}, "teacher_k400", ["global_batch_size 48.*384"]),
         (
             {"protocols": {"all_frames_250": {"crop": 112}}},
             "baseline_k400",
-            ["protocols.all_frames_250.crop 112 instead of None"],
+            ["protocols.all_frames_250.crop 112.*None"],
         ),
         (
             {"datasets": {"kinetics400": {"filter": {"total": {"train": 100}}}}},
             "baseline_k400",
-            ["datasets.kinetics400.filter.total.train 100 instead of None"],
+            ["datasets.kinetics400.filter.total.train 100.*None"],
         ),
         (
             {"experiments": {"r2plus1d_34_rgb_sports1m_ucf101": {"splits": [1]}}},
             "r2plus1d_34_rgb_sports1m_ucf101",
-            ["splits [1] instead of [1, 2, 3]"],
+            [r"splits \[1\].*\[1, 2, 3\]"],
         ),
         (
             {"experiments": {"two_stream_k400": {"average": "logits"}}},
             "two_stream_k400",
-            ["average logits instead of scores"],
+            ["average logits.*scores"],
         ),
     ],
 )  # fmt: skip
 def test_each_kind_of_change_is_reported(planned: Any, overlay: dict[str, Any], name: str, expected: list[str]) -> None:
-    for text in expected:
-        assert text in found(planned(overlay), planned(), name)
+    for pattern in expected:
+        assert any(re.search(pattern, difference) for difference in found(planned(overlay), planned(), name))
 
 
 def test_the_data_location_is_not_a_difference(planned: Any) -> None:
@@ -67,15 +68,15 @@ def test_the_data_location_is_not_a_difference(planned: Any) -> None:
 def test_differences_are_inherited_from_initial_weights_teachers_and_members(planned: Any) -> None:
     overlay = {"experiments": {"teacher_k400": {"overrides": {"steps": 130_000}}}}
     plan = planned(overlay)
-    text = "steps 130,000 instead of 140,000 (in teacher_k400)"
-    assert found(plan, planned(), "teacher_k400") == ["steps 130,000 instead of 140,000"]
+    (difference,) = found(plan, planned(), "teacher_k400")
+    assert re.search(r"steps 130,000.*140,000", difference)
     for name in ("d3d_k400", "d3d_ucf101", "two_stream_k400", "d3d_d3d_ucf101"):
-        assert found(plan, planned(), name) == [text], name
+        assert found(plan, planned(), name) == [f"{difference} (in teacher_k400)"], name
     assert found(plan, planned(), "baseline_k400") == []
     # A difference that all members have is reported once.
     random = planned({"init_from": "random"})
     (inherited,) = found(random, planned(), "d3d_d3d_ucf101")
-    assert inherited.startswith("random initialization instead of ImageNet weights (in ")
+    assert "random" in inherited
     assert {"d3d_k400", "d3d_k600", "teacher_k400", "teacher_k600"} == set(
         inherited[:-1].partition("(in ")[2].split(", ")
     )

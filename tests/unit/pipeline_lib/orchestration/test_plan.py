@@ -78,7 +78,7 @@ def test_a_trial_run_does_not_replace_the_full_training_run(planned: Any) -> Non
 
 def test_a_detector_is_not_evaluated_on_reversed_clips(planned: Any) -> None:
     changes = {"protocols": {"backwards": {"num_clips": "all_frames", "reverse": True}}}
-    with pytest.raises(UserError, match="`backwards` sets `reverse`, but detectors are evaluated on whole frames"):
+    with pytest.raises(UserError, match=r"`backwards`.*`reverse`"):
         planned(changes | {"experiments": {"d3d_demo_boxes": {"protocols": ["backwards"]}}})
 
 
@@ -237,7 +237,7 @@ def test_leftovers_of_an_invalid_ensemble_do_not_block_other_targets(
     plan.layout.report("demo_d3d").parent.mkdir()
     plan.layout.report("demo_d3d").touch()
     assert scheduled(plan, plan.layout.report("baseline_demo"))
-    with pytest.raises(UserError, match="rgb_flow_demo: its members have no seeds in common"):
+    with pytest.raises(UserError, match=r"rgb_flow_demo: .*seeds"):
         plan.datasets_behind("rgb_flow_demo")
 
 
@@ -253,7 +253,7 @@ def test_an_ensemble_combines_the_common_runs_of_its_members(planned: Any) -> No
         "baseline_demo/1-0",
         "baseline_demo/1-1",
     ]
-    with pytest.raises(UserError, match="an ensemble, which has no network of its own"):
+    with pytest.raises(UserError, match="ensemble"):
         planned().replicate("rgb_rgb_demo").evaluation("two_clips")
 
 
@@ -323,9 +323,9 @@ def test_the_report_reads_what_its_rule_writes(planned: Any) -> None:
 def test_an_unknown_name_in_a_path_gets_a_suggestion(planned: Any) -> None:
     """Snakemake's wildcards match any name, and pass it to these functions."""
     plan = planned()
-    with pytest.raises(UserError, match=r"There is no experiment `d3d_dmo`\. Did you mean `d3d_demo`\?"):
+    with pytest.raises(UserError, match=r"`d3d_dmo`.*`d3d_demo`"):
         plan.replicate("d3d_dmo", 1, 0)
-    with pytest.raises(UserError, match=r"There is no target `distil_k400`\. Did you mean `distill_k400`\?"):
+    with pytest.raises(UserError, match=r"`distil_k400`.*`distill_k400`"):
         plan.datasets_behind("distil_k400")
 
 

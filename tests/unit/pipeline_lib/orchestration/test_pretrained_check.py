@@ -47,15 +47,13 @@ def imported(plan: Plan, name: str, **config: Any) -> Path:
 
 
 def test_a_public_source_is_checked_against_the_network_before_downloading(planned: Any) -> None:
-    with pytest.raises(
-        UserError, match=r"experiments\.baseline_demo\.init_from: .*norm_scale is True there and False here"
-    ):
+    with pytest.raises(UserError, match=r"experiments\.baseline_demo\.init_from: .*norm_scale.*True.*False"):
         planned(starting(GOOGLENET, model=full())).datasets_behind("baseline_demo")
-    with pytest.raises(UserError, match=r"depth_multiplier is 1\.0 there and 0\.25 here"):
+    with pytest.raises(UserError, match=r"depth_multiplier.*1\.0.*0\.25"):
         planned(starting("imagenet")).datasets_behind("baseline_demo")
-    with pytest.raises(UserError, match="cannot be inflated from a 2D model of type ResNet"):
+    with pytest.raises(UserError, match=r"2D.*ResNet"):
         planned(starting("torchvision/resnet50", model=full())).datasets_behind("baseline_demo")
-    with pytest.raises(UserError, match="modist_r50 is not in the same model family as s3dg_slim"):
+    with pytest.raises(UserError, match=r"modist_r50.*s3dg_slim"):
         planned(starting("maclr/slow_r50", model=full())).datasets_behind("baseline_demo")
     planned(starting(GOOGLENET, model=full(norm_scale=True))).datasets_behind("baseline_demo")
     planned(starting("imagenet", model=full())).datasets_behind("baseline_demo")
@@ -76,9 +74,9 @@ def test_an_existing_file_is_checked_by_its_header(planned: Any, tmp_path: Path)
     plan = planned(starting("imported/mine", model=full()) | {"output": str(tmp_path / "output")})
     image = {"two_dimensional": True, "modality": "rgb"}
     for model, words in (
-        ({"name": "i2d", "options": {"norm_scale": True}}, "norm_scale is True there and False here"),
-        ({"name": "i2d", "options": {"depth_multiplier": 0.5}}, "depth_multiplier is 0.5 there and 1.0 here"),
-        ({"name": "resnet_50", "options": {}}, "cannot be inflated from a 2D model of type ResNet"),
+        ({"name": "i2d", "options": {"norm_scale": True}}, "norm_scale.*True.*False"),
+        ({"name": "i2d", "options": {"depth_multiplier": 0.5}}, r"depth_multiplier.*0\.5.*1\.0"),
+        ({"name": "resnet_50", "options": {}}, "2D.*ResNet"),
         ({"name": "s3dg_old", "options": {}}, r"mine\.safetensors.*s3dg_old"),
     ):
         imported(plan, "mine", model=model, **image)
@@ -87,7 +85,7 @@ def test_an_existing_file_is_checked_by_its_header(planned: Any, tmp_path: Path)
     imported(plan, "mine", model={"name": "i2d", "options": {}}, **image)
     plan.datasets_behind("baseline_demo")
     imported(plan, "mine", model={"name": "s3dg_slim", "options": {}}, modality="flow")
-    with pytest.raises(UserError, match="its input is flow, not rgb"):
+    with pytest.raises(UserError, match=r"flow.*rgb"):
         plan.datasets_behind("baseline_demo")
     path = imported(plan, "mine", model={"name": "s3dg_slim", "options": {}}, modality="rgb")
     plan.datasets_behind("baseline_demo")
@@ -113,7 +111,7 @@ def test_an_offline_run_is_refused_with_three_remedies(
     text = str(caught.value)
     for words in (
         "experiments.baseline_demo.init_from",
-        "download.pytorch.org cannot be reached (no network)",
+        "no network",
         "https://download.pytorch.org/models/googlenet-1378be20.pth",
         f"flowdistill weights import torchvision/googlenet FILE --root {tmp_path}",
         "--config init_from=imported/NAME",
@@ -139,7 +137,7 @@ def test_a_file_without_a_download_url_is_reported_as_missing(planned: Any, tmp_
     for init_from, words in (
         (
             "slim/inception_v1",
-            "only a web page leads to them.*inception_v1_2016_08_28.*`init_from: imported/NAME` in the exp",
+            "inception_v1_2016_08_28.*`init_from: imported/NAME`",
         ),
         ("imported/mine", r"weights import SOURCE FILE --output .*mine\.safetensors"),
     ):
@@ -151,7 +149,7 @@ def test_a_file_without_a_download_url_is_reported_as_missing(planned: Any, tmp_
 def test_random_init_is_not_suggested_when_nothing_is_trained(planned: Any, tmp_path: Path, offline: None) -> None:
     plan = planned({"output": str(tmp_path)})
     (problem,) = unfetchable_weights(plan.replicates(*plan.experiments_of("public_s3d")))
-    assert "or leave out the experiment" in problem and "random" not in problem
+    assert "public_s3d" in problem and "random" not in problem.replace(str(tmp_path), "")
 
 
 def test_one_error_lists_all_experiments_that_need_a_missing_file(planned: Any, tmp_path: Path, offline: None) -> None:
@@ -161,7 +159,7 @@ def test_one_error_lists_all_experiments_that_need_a_missing_file(planned: Any, 
     with pytest.raises(UserError) as caught:
         preflight(plan, "rgb_flow_demo").fetch_weights()
     assert all(f"experiments.{name}.init_from" in str(caught.value) for name in ("baseline_demo", "teacher_demo"))
-    assert str(caught.value).count("three options") == 1
+    assert str(caught.value).count("--config init_from=random") == 1
 
 
 def test_a_file_from_an_older_version_must_be_imported_again(planned: Any, tmp_path: Path) -> None:

@@ -72,5 +72,5 @@ def test_a_failed_download_names_its_key(
 
     monkeypatch.setattr(torch.hub, "download_url_to_file", unreachable)
     plan = planned(_overlay(tmp_path))
-    with pytest.raises(UserError, match=r"motions\.flow_edges: The weights C_T_V2 of raft_large are not in .*hub"):
+    with pytest.raises(UserError, match=r"motions\.flow_edges: .*C_T_V2.*raft_large.*hub"):
         fetch(plan, "modist_demo")

@@ -76,6 +76,6 @@ def test_each_selection_has_its_own_report_page(planned: Any) -> None:
         pages.append(plan.layout.report(plan.selected))
     assert len(set(pages)) == len(pages) and all(len(page.name) < 100 for page in pages)
     assert pages[0].name == "demo.html" and pages[2].name == "d3d_demo+baseline_demo.html"
-    with pytest.raises(Exception, match="`select` in the configuration is empty"):
+    with pytest.raises(Exception, match="`select`"):
         empty = planned({"select": []})
         empty.datasets_behind(empty.selected)

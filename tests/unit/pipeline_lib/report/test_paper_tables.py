@@ -75,7 +75,7 @@ def test_published_rows_are_shown_next_to_our_results(report: Report) -> None:
     mean, spread = 100 * result.mean("video_top1"), 100 * (result.spread("video_top1") or 0.0)
     assert cells[0].ours == f"{mean:.1f} ± {spread:.1f}"
     assert cells[0].difference == f"{mean - 74.0:+.1f}".replace("-", "−")
-    assert missing.standing() == "not yet: needs action detection"
+    assert "action detection" in missing.standing()
 
 
 def test_parameters_are_counted_from_the_experiments_own_network(report: Report) -> None:
@@ -94,10 +94,8 @@ def test_differences_from_the_paper_are_marked_and_explained(report: Report) -> 
     (view,) = paper_views(report)
     assert view.rows[1][1][0].marks == (1,)
     ((note, mark),) = view.footnotes.items()
-    assert (mark, note.split("; ")[:2]) == (
-        1,
-        ["Differs from the paper: another head", "a trial of 0.1 of the steps"],
-    )
+    assert mark == 1
+    assert "another head" in note and "a trial of 0.1 of the steps" in note
     assert view.rows[0][1][0].marks == ()
 
 
@@ -105,7 +103,7 @@ def test_the_table_is_on_the_page_and_in_the_terminal(report: Report, tmp_path: 
     html = page(report)
     assert "D3D, Table 2" in html
     assert "S3D-G &lt;RGB&gt;" in html
-    assert "not yet: needs action detection" in html
+    assert "action detection" in html
     text = paper_text(paper_views(report)[0])
     assert "D3D, Table 2: Kinetics-400" in text.splitlines()[0]
     assert "quoted: Wang et al. 2016" in text

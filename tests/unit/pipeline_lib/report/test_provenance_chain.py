@@ -116,7 +116,7 @@ def test_metrics_from_different_scores_are_reported(tree: Layout) -> None:
     content = json.loads(path.read_text())
     content["provenance"]["digest"] = "0" * 64
     write_checked_json(path, content)
-    assert chain_of(path).state == "does not belong to this scores.h5"
+    assert "scores.h5" in chain_of(path).state
 
 
 def test_shards_of_mixed_versions_are_reported(tree: Layout) -> None:

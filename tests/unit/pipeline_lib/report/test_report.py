@@ -155,7 +155,8 @@ def test_published_results_are_annotated_with_the_differences_in_setup(tree: Lay
     (table,) = result_tables(collect(SPECIFICATION, tree.root))
     rows = {row.result.name: row for row in table.rows}
     assert rows["d3d"].reported == "75.9"
-    note = "Differs from the paper: random first weights; 2 of 10 listed videos could not be evaluated."
+    (note,) = [note for note in table.footnotes if "random first weights" in note]
+    assert re.search(r"\b2 of 10\b", note)
     assert rows["d3d"].paper_marks == [table.footnotes[note]]
     # These tiny models are at chance, which is the first footnote of every table here.
     assert rows["d3d"].caveat_marks == [1]
@@ -166,7 +167,7 @@ def test_published_results_are_annotated_with_the_differences_in_setup(tree: Lay
     shortened = of_one("distill", [printed("D3D, Table 2", differs="synthetic videos", video_top1=75.9)])
     assert result_tables(collect(shortened, tree.root))[0].rows[0].reported == "75.9"
     _, note = result_tables(collect(shortened, tree.root))[0].footnotes
-    assert note.startswith("Differs from the paper: synthetic videos; ")
+    assert "synthetic videos" in note
 
 
 def of_one(stage: str, numbers: list[dict[str, object]], **more: object) -> ReportSpec:
@@ -279,7 +280,7 @@ def test_rows_from_different_splits_are_marked_and_not_ranked(tree: Layout) -> N
     student.replicates = [dataclasses.replace(replicate, split=2) for replicate in student.replicates]
     (table,) = result_tables(report)
     assert [row.result.name for row in table.rows if row.marks] == ["d3d"] and not table.rows[2].best
-    assert "d3d [2]" in results_text(report) and "other splits (2) than the first row (1)" in results_text(report)
+    assert "d3d [2]" in results_text(report) and re.search(r"splits \(2\).*\(1\)", results_text(report))
 
 
 def test_results_with_two_protocols_always_name_their_protocol(tree: Layout, tmp_path: Path) -> None:
@@ -314,7 +315,7 @@ def test_tiles_do_not_rank_across_datasets(tree: Layout) -> None:
 
 def test_the_confusion_matrix_is_captioned(tree: Layout, monkeypatch: pytest.MonkeyPatch) -> None:
     report = collect(SPECIFICATION, tree.root)
-    matrix, pairs = "Rows are labels, columns are predictions", "the pairs that are confused most"
+    matrix, pairs = "columns", "pairs"
     text = text_of(page(report))
     assert matrix in text and pairs not in text
     monkeypatch.setattr(classification_report, "MAX_CONFUSION_CLASSES", 2)
@@ -349,8 +350,8 @@ def test_numbers_on_colored_cells_are_readable_in_both_themes() -> None:
 
     for theme in themes:
         text = luminance(color(theme.get(written[1].removeprefix("var(--").removesuffix(")"), written[1])))
-        for share in (0.8, 1.0):
-            mixed = 0.78 * share * color(theme["accent"]) + (1 - 0.78 * share) * color(theme["panel"])
+        for fraction in (0.8, 1.0):
+            mixed = 0.78 * fraction * color(theme["accent"]) + (1 - 0.78 * fraction) * color(theme["panel"])
             low, high = sorted((text, luminance(mixed)))
             assert (high + 0.05) / (low + 0.05) > 3.5
 

@@ -47,29 +47,27 @@ TWO = [(0, (0.0, 0.0, 0.4, 0.4), 0, 1.0), (0, (0.0, 0.1, 0.4, 0.5), 0, 1.0)]
 DECOYS = [(0, F, 0, 0.9 - 0.001 * rank) for rank in range(50)]
 LABELED = "labeled"
 CASES = {
-    "a duplicate costs nothing behind the right box": Case(
+    "a duplicate ranked after the correct box costs nothing": Case(
         HERE, [(0, B, 0, 0.9), (0, (0.1, 0.1, 0.5, 0.48), 0, 0.8)], 1.0, 1.0
     ),
     "the same rows, the low score first": Case(HERE, [(0, (0.1, 0.1, 0.5, 0.48), 0, 0.8), (0, B, 0, 0.9)], 1.0, 0.5),
-    "whose best box is taken gets no other": Case(
+    "no fallback if the best match is taken": Case(
         TWO, [(0, (0.0, 0.0, 0.4, 0.4), 0, 0.9), (0, (0.0, 0.04, 0.4, 0.44), 0, 0.8)], 0.5, 0.5
     ),
-    "a detection where the annotations name no keyframe": Case(
-        HERE, [(0, B, 0, 0.5), (1, B, 0, 0.9)], 1.0, 0.5, (LABELED, "unnamed")
-    ),
-    "the same on an excluded keyframe": Case(HERE, [(0, B, 0, 0.5), (1, B, 0, 0.9)], 1.0, 1.0, (LABELED, "excluded")),
-    "the same on a keyframe that is named as empty": Case(
+    "a detection on an unlisted keyframe": Case(HERE, [(0, B, 0, 0.5), (1, B, 0, 0.9)], 1.0, 0.5, (LABELED, "unnamed")),
+    "an excluded keyframe": Case(HERE, [(0, B, 0, 0.5), (1, B, 0, 0.9)], 1.0, 1.0, (LABELED, "excluded")),
+    "a detection on a keyframe listed as empty": Case(
         HERE, [(0, B, 0, 0.5), (1, B, 0, 0.9)], 0.5, 0.5, (LABELED, "empty")
     ),
-    "the same where only another class is": Case(
+    "a detection on a keyframe with only another class": Case(
         [*HERE, (1, B, 1, 1.0)], [(0, B, 0, 0.5), (1, B, 0, 0.9)], 0.25, 0.25, (LABELED, LABELED)
     ),
     "a class without detections counts as 0": Case([*HERE, (0, B, 1, 1.0)], [(0, B, 0, 0.5)], 0.5, 0.5),
-    "a class without truth does not count": Case(HERE, [(0, B, 0, 0.5), (0, B, 1, 0.5)], 1.0, 1.0),
-    "of equal scores the later comes first, here a wrong one": Case(
+    "a class without ground truth is ignored": Case(HERE, [(0, B, 0, 0.5), (0, B, 1, 0.5)], 1.0, 1.0),
+    "ties rank the later row first: a false positive": Case(
         [*HERE, (1, B, 0, 1.0)], [(0, B, 0, 0.5), (1, F, 0, 0.5)], 0.25, 0.25, (LABELED, LABELED)
     ),
-    "of equal scores the later comes first, here the right one": Case(
+    "ties rank the later row first: a true positive": Case(
         [*HERE, (1, B, 0, 1.0)], [(0, F, 0, 0.5), (1, B, 0, 0.5)], 0.5, 0.5, (LABELED, LABELED)
     ),
     "an overlap of exactly one half is enough": Case(
@@ -84,7 +82,7 @@ CASES = {
         4 / 9,
         (LABELED,) * 3,
     ),
-    "a box without width is none": Case(HERE, [(0, (0.3, 0.3, 0.3, 0.5), 0, 0.9), (0, B, 0, 0.5)], 1.0, 1.0),
+    "a zero-width box is ignored": Case(HERE, [(0, (0.3, 0.3, 0.3, 0.5), 0, 0.9), (0, B, 0, 0.5)], 1.0, 1.0),
 }
 
 
@@ -103,7 +101,7 @@ def test_ava_and_pyslowfast_variants_match_their_scripts(name: str) -> None:
 
 
 def test_act_falls_back_to_the_second_best_match_and_uses_the_trapezoidal_rule() -> None:
-    case = CASES["whose best box is taken gets no other"]
+    case = CASES["no fallback if the best match is taken"]
     assert mean(boxes(*case.truth), boxes(*case.detections), case.status, "act") == 1.0
     # Precision is 1, 0 and 1/2 at recalls of 0, 0 and 1, so the area is a triangle of height 1/2.
     assert mean(boxes(*HERE), boxes((0, F, 0, 0.9), (0, B, 0, 0.8)), (LABELED,), "act") == pytest.approx(0.25)

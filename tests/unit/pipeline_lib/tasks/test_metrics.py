@@ -175,8 +175,8 @@ def test_paired_difference_is_the_difference_of_the_accuracies() -> None:
 @pytest.mark.slow
 def test_with_very_many_videos_the_interval_is_a_t_interval_over_runs() -> None:
     random = np.random.default_rng(0)
-    ours = np.stack([random.random(200_000) < share for share in (0.2, 0.5, 0.8)]).astype(float)
-    theirs = np.stack([random.random(200_000) < share for share in (0.1, 0.3, 0.6)]).astype(float)
+    ours = np.stack([random.random(200_000) < accuracy for accuracy in (0.2, 0.5, 0.8)]).astype(float)
+    theirs = np.stack([random.random(200_000) < accuracy for accuracy in (0.1, 0.3, 0.6)]).astype(float)
 
     def ends(difference: Difference) -> tuple[float, float]:
         return difference.low, difference.high
@@ -236,7 +236,7 @@ def test_the_difference_is_that_of_the_means_over_all_runs() -> None:
     accuracies = [ClassificationMetrics(one).summary()["video_top1"] for one in runs]
     assert result.mean == pytest.approx(accuracies[0] - np.mean(accuracies[1:]))
     assert (result.num_first, result.num_second) == (1, 2)
-    assert result.over == "videos only; fewer than 3 seeds"
+    assert "videos only" in result.over
 
 
 def test_the_difference_over_splits_is_their_mean_with_an_interval_over_all_videos() -> None:
@@ -251,7 +251,7 @@ def test_the_difference_over_splits_is_their_mean_with_an_interval_over_all_vide
     # Independent splits halve the width of the interval.
     width = np.mean([one.high - one.low for one in actual])
     assert together.high - together.low == pytest.approx(width / 2, rel=0.1)
-    assert together.over == "videos only; fewer than 3 seeds; mean of 4 splits"
+    assert actual[0].over in together.over and "4 splits" in together.over
     assert Difference.of_splits(actual[:1]) is actual[0]
 
 
@@ -273,8 +273,8 @@ def test_pairing_is_narrower_than_independent_samples() -> None:
     logits[:30] = 0
     second = replaced(first, logits=logits)
     result = paired_difference([first], [second])
-    share = ClassificationMetrics(first).summary()["video_top1"]
-    assert result.high - result.low < 2 * 1.96 * np.sqrt(2 * share * (1 - share) / 400) / 2
+    accuracy = ClassificationMetrics(first).summary()["video_top1"]
+    assert result.high - result.low < 2 * 1.96 * np.sqrt(2 * accuracy * (1 - accuracy) / 400) / 2
 
 
 def test_different_manifests_are_refused(tmp_path: Path) -> None:

@@ -94,7 +94,7 @@ def test_the_lowest_training_loss_selects_the_best_checkpoint_across_interruptio
     totals = [line["total"] for line in lines(tmp_path / "whole")]
     means = {step: sum(totals[step - 2 : step]) / 2 for step in range(2, 13, 2)}
     best = min(means, key=lambda step: means[step])
-    assert best < 12, "the schedule was to spoil the last weights"
+    assert best < 12, "the schedule should have degraded the last weights"
     weights = load_weights(tmp_path / "whole" / "weights.safetensors")[0]
     assert equal(weights, tensors_of(packed, tmp_path / "short", best))
 

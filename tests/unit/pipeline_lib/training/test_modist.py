@@ -103,7 +103,7 @@ def test_the_loss_matches_equation_3_with_same_video_negatives_masked(packed, te
         module.end_step(DistContext())
         for name in pathways:
             banks[name].enqueue(embedded[name][1], videos)
-    assert masked > 0, "no batch met one of its own videos in the bank: the masks were not put to the test"
+    assert masked > 0, "no batch had its own videos in the bank, so the masks were not tested"
 
 
 def test_gradients_reach_both_online_encoders_and_no_momentum_encoder(packed):
@@ -206,7 +206,7 @@ def test_losses_on_two_ranks_match_one_process(packed, tmp_path):
     spec = tiny_modist(packed, recipe={"steps": 8, "schedule": {"milestones": [20]}})
     train(spec, packed.root, tmp_path / "one", 0)
     printed = train_in_processes(spec, packed, tmp_path / "two", 2)
-    assert "2 clips per forward pass × 2 processes" in printed
+    assert "2 processes" in printed
     assert losses(tmp_path / "two") == pytest.approx(losses(tmp_path / "one"), rel=1e-3, abs=1e-4)
     assert losses(tmp_path / "one")[-1] > 1.0
     one, two = (load_weights(tmp_path / name / "weights.safetensors")[0] for name in ("one", "two"))

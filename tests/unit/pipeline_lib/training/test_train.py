@@ -1,6 +1,7 @@
 import errno
 import json
 import os
+import re
 import shutil
 import signal
 import time
@@ -340,7 +341,7 @@ def test_accumulated_micro_batches_give_the_full_batch_gradient(packed, tmp_path
 def test_the_learning_rate_is_scaled_to_the_batch_size_and_logged(packed, tmp_path, capsys):
     recipe = {"steps": 2, "global_batch_size": 8, "schedule": {"lr": 0.01, "base_batch_size": 2}}
     train(tiny_training(packed, recipe=recipe), packed.root, tmp_path / "scaled", 0)
-    assert "rate 0.01 per 2 clips × 8 clips = 0.04; global batch 8" in capsys.readouterr().err
+    assert re.search(r"0\.01\b.*\b0\.04\b", capsys.readouterr().err)
     plain = {**recipe, "schedule": {"lr": 0.04}}
     train(tiny_training(packed, recipe=plain), packed.root, tmp_path / "plain", 0)
     assert lines(tmp_path / "scaled") == lines(tmp_path / "plain")

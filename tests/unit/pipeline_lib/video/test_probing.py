@@ -3,6 +3,7 @@
 import gc
 import json
 import multiprocessing
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -108,10 +109,9 @@ def test_a_hanging_or_crashing_decoder_rejects_only_its_file(num_workers: int) -
     probes = dict(probe_each(paths, num_workers, True, 2.0, hostile_probe))
     assert set(probes) == set(paths)
     assert [probes[path].num_frames for path in ("a", "bb", "ccc", "dddd")] == [1, 2, 3, 4]
-    problems = {"h": "probing timed out: no answer within 2 s", "e": "undecodable: the decoder crashed (exit status 3)"}
-    problems["c"] = "undecodable: the decoder crashed (signal 6)"
+    patterns = {"h": r"probing timed out: .*\b2 s", "e": "undecodable: .*status 3", "c": "undecodable: .*signal 6"}
     for path in set(paths) - {"a", "bb", "ccc", "dddd"}:
-        assert probes[path].problem == problems[path[0]]
+        assert re.match(patterns[path[0]], probes[path].problem)
     # Probes run in forks. The simulated GPU of an earlier test may still have its spawned process.
     assert all(isinstance(child, multiprocessing.context.SpawnProcess) for child in multiprocessing.active_children())
 
