@@ -469,11 +469,11 @@ def _choose_observations(run: Path, option: str | None, videos: Sequence[str], r
 
 def _print_length_hints(predictor: "Predictor", timelines: Sequence["Timeline"]) -> None:
     """Point out videos that look like pieces of one recording, or that are too short for a model of events."""
-    from flowdistill.labels.hints import length_hints
+    from flowdistill.labels.hints import context_hints, pieces_hints
 
     if predictor.config.finds_events:
         seconds = {one.video: one.seconds for one in timelines if one.observation and one.observation.is_whole_file}
-        for hint in length_hints(seconds, predictor.config.window):
+        for hint in pieces_hints(seconds) + context_hints(seconds, predictor.config.window):
             print(hint, file=sys.stderr)
 
 

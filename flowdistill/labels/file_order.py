@@ -1,7 +1,10 @@
 """Put the files of a recording in order by their names, and recognize names that leave the order in doubt."""
 
+import math
 import re
 from collections.abc import Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
 from itertools import pairwise
 from pathlib import PurePosixPath
 
@@ -29,6 +32,41 @@ def _numbers(stem: str) -> list[str]:
     for pattern in (_YEAR_FIRST, _TIME):
         stem = pattern.sub(lambda match: re.sub(r"\D", "", match[0]), stem)
     return re.findall(r"\d+", stem)
+
+
+def seconds_between(first: str, second: str) -> float | None:
+    """Return the seconds between the timestamps in two file names, or None unless they have different timestamps.
+
+    Examples:
+        >>> seconds_between("cam_2024-03-01_23-55-00.mp4", "cam_2024-03-02_00-05-00.mp4")
+        600.0
+    """
+    stems = [PurePosixPath(file).stem.casefold() for file in (first, second)]
+    for pattern, layout in ((_YEAR_FIRST, "%Y%m%d%H%M%S"), (_TIME, "%H%M%S")):
+        stamps = [re.sub(r"\D", "", match[0]) for match in map(pattern.search, stems) if match]
+        # A timestamp needs its seconds, and strptime would also accept fields with a single digit.
+        if len(set(stamps)) == 2 and all(len(stamp) in (6, 14) for stamp in stamps):
+            with suppress(ValueError):
+                earlier, later = (datetime.strptime(stamp, layout).replace(tzinfo=UTC) for stamp in stamps)
+                return (later - earlier).total_seconds()
+    return None
+
+
+def has_next_number(first: str, second: str, seconds: float) -> bool:
+    """Return whether the numbers in two file names allow ``second`` to follow ``first``, which lasts ``seconds``.
+
+    The last number that changes must count the files without a gap, or give a position in minutes or in a finer unit.
+
+    Examples:
+        >>> [has_next_number("cam_0.mp4", f"cam_{number}.mp4", 600) for number in (1, 2, 10, 600)]
+        [True, False, True, True]
+    """
+    numbers = [_numbers(PurePosixPath(file).stem.casefold()) for file in (first, second)]
+    steps = [int(later) - int(earlier) for earlier, later in zip(*numbers, strict=False) if earlier != later]
+    if not steps:
+        return False
+    step = steps[-1]
+    return step == 1 or math.isclose(60 * step, seconds, rel_tol=0.1) or step >= 0.9 * seconds
 
 
 def _doubt_about_numbers(stems: Sequence[str]) -> str:

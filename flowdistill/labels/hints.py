@@ -10,13 +10,13 @@ import av
 import numpy as np
 
 from flowdistill.frames.views import CONTEXT_BEFORE, STEPS_PER_WINDOW
-from flowdistill.labels.file_order import natural_order
+from flowdistill.labels.file_order import has_next_number, natural_order, seconds_between
 from pipeline_lib.utils.errors import first_few
 from pipeline_lib.utils.storage import is_remote
 from pipeline_lib.video.probe import READING_OPTIONS
 from pipeline_lib.video.timing import THUMBNAIL_SIDE, frame_change, main_stream
 
-PIECES_HINT = (
+_PIECES_HINT = (
     "Some files look like consecutive pieces of one recording: {}. The model starts over in each file, so it will miss "
     "events. To join the pieces, put their folder or a pattern such as cam1_*.mp4 in one row of a sheet, and pass "
     "--sheet (docs/sheet.md)."
@@ -24,9 +24,11 @@ PIECES_HINT = (
 # Examining a cut decodes a few seconds of video, so only the first cuts of the first series are examined.
 _MAX_CUTS = 3
 _MAX_SERIES = 4
-_NUM_EDGE_FRAMES = 5
+_NUM_EDGE_FRAMES = 6
 # A new keyframe changes a still scene by up to this many gray levels.
 _KEYFRAME_LEVELS = 3.0
+# Timestamps are rounded to a second, and a recorder may drop or repeat a moment when it starts a new file.
+_CLOCK_TOLERANCE_SECONDS = 3.0
 
 
 def _edge_frames(file: str, at_end: bool) -> list[np.ndarray]:
@@ -44,25 +46,44 @@ def _edge_frames(file: str, at_end: bool) -> list[np.ndarray]:
     return [frame.to_ndarray(width=side, height=side, format="gray", interpolation="AREA") for frame in frames]
 
 
-def _continues(first: str, second: str) -> bool:
-    """Return whether the image changes no more from one file to the next than it does within the files."""
+def _image_continues(first: str, second: str) -> bool:
+    """Return whether the second video begins with the image at which the first has arrived."""
     try:
+        opening = _edge_frames(first, at_end=False)
         before = _edge_frames(first, at_end=True)
         after = _edge_frames(second, at_end=False)
     except av.FFmpegError:
         return False
-    if not before or not after:
-        return False
     within = [frame_change(*pair) for frames in (before, after) for pair in itertools.pairwise(frames)]
-    return frame_change(before[-1], after[0]) <= 1.5 * max(within, default=0.0) + _KEYFRAME_LEVELS
+    if not opening or not before or not after or len(within) < 2:
+        return False
+
+    # A single jump, as when the subject appears or the camera adjusts its exposure, must not widen the tolerance.
+    tolerance = 1.5 * sorted(within)[-2] + _KEYFRAME_LEVELS
+    change = frame_change(before[-1], after[0])
+    # Trials often begin alike, as with an empty arena, so the match must be much better than with the first opening.
+    return change <= tolerance and 2 * change + _KEYFRAME_LEVELS < frame_change(before[-1], opening[0])
+
+
+def _names_follow(first: str, second: str, seconds: float) -> bool:
+    """Return whether the names of two files leave no gap after the first, which lasts ``seconds``."""
+    elapsed = seconds_between(first, second)
+    if elapsed is None:
+        return has_next_number(first, second, seconds)
+    return abs(elapsed - seconds) <= _CLOCK_TOLERANCE_SECONDS
+
+
+def _is_cut(first: str, second: str) -> bool:
+    """Confirm that two files whose names follow each other are one recording. Timestamps need no confirmation."""
+    return seconds_between(Path(first).name, Path(second).name) is not None or _image_continues(first, second)
 
 
 def likely_pieces(seconds_by_file: Mapping[str, float]) -> list[str]:
-    """Find series of videos that seem to be pieces of one recording, and describe each as ``FIRST to LAST``.
+    """Find series of videos that seem to be pieces of one recording, and describe each by its first two files.
 
-    The files of such a series share a folder, and their names differ only in digits. A recorder cuts at a fixed
-    duration or size, so all files but the last are about equally long. Trials of a fixed length look the same, so the
-    image must also continue across the cuts.
+    The files of such a series share a folder, and their names differ only in numbers, which leave no gaps. A recorder
+    cuts at a fixed duration or size, so all files but the last are about equally long. Numbered trials of a fixed
+    length look the same, so the image must also continue across the cuts, unless the names have timestamps.
     """
     series = defaultdict(list)
     for file in sorted(seconds_by_file, key=natural_order):
@@ -71,38 +92,40 @@ def likely_pieces(seconds_by_file: Mapping[str, float]) -> list[str]:
 
     candidates = []
     for files in series.values():
-        durations = [seconds_by_file[file] for file in files]
-        full_length = 0.9 * max(durations)
-        cuts = [pair for pair in itertools.pairwise(files) if seconds_by_file[pair[0]] >= full_length]
+        full_length = 0.9 * max(seconds_by_file[file] for file in files)
+        cuts = []
+        for first, second in itertools.pairwise(files):
+            seconds = seconds_by_file[first]
+            if seconds >= full_length and _names_follow(Path(first).name, Path(second).name, seconds):
+                cuts.append((first, second))
         if len(cuts) >= len(files) / 2:
-            candidates.append((files, cuts[:_MAX_CUTS]))
+            candidates.append(cuts[:_MAX_CUTS])
 
     descriptions = []
-    for files, cuts in candidates[:_MAX_SERIES]:
-        if sum(itertools.starmap(_continues, cuts)) > len(cuts) / 2:
-            first = Path(files[0])
-            last = Path(files[-1])
-            descriptions.append(f"{Path(first.parent.name, first.name).as_posix()} to {last.name}")
+    for cuts in candidates[:_MAX_SERIES]:
+        confirmed = [(Path(first), Path(second)) for first, second in cuts if _is_cut(first, second)]
+        if len(confirmed) > len(cuts) / 2:
+            first_path, second_path = confirmed[0]
+            descriptions.append(f"{first_path.parent.name}/{first_path.name} continues in {second_path.name}")
     return descriptions
 
 
-def length_hints(seconds_by_file: Mapping[str, float], window: float) -> list[str]:
-    """Return warnings about videos that look like pieces, or that are shorter than the model's context.
-
-    Args:
-        seconds_by_file: The duration of each video that is scored on its own.
-        window: The length of the model's window, in seconds.
-    """
-    hints = []
+def pieces_hints(seconds_by_file: Mapping[str, float]) -> list[str]:
+    """Return a warning if some videos, which are given with their durations, look like pieces of one recording."""
     pieces = likely_pieces(seconds_by_file)
-    if pieces:
-        hints.append(PIECES_HINT.format(first_few(pieces, 3)))
+    return [_PIECES_HINT.format(first_few(pieces, 3))] if pieces else []
 
+
+def context_hints(seconds_by_file: Mapping[str, float], window: float) -> list[str]:
+    """Return a warning if some videos are shorter than the context of a model whose window lasts ``window`` seconds.
+
+    This concerns only prediction, because `fit` trains and evaluates the model with the context that its videos have.
+    """
     context = CONTEXT_BEFORE * window / STEPS_PER_WINDOW
     short = [Path(file).name for file, seconds in seconds_by_file.items() if seconds < context]
-    if short:
-        hints.append(
-            f"Some videos are shorter than the {context:g} s of context that the model uses, so events may be missed: "
-            f"{first_few(short, 3)}. If they are pieces of a longer recording, join them with --sheet (docs/sheet.md)."
-        )
-    return hints
+    if not short:
+        return []
+    return [
+        f"Some videos are shorter than the {context:g} s of context that the model uses, so events may be missed: "
+        f"{first_few(short, 3)}. If they are pieces of a longer recording, join them with --sheet (docs/sheet.md)."
+    ]

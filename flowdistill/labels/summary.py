@@ -9,7 +9,7 @@ from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
 
-from flowdistill.labels.hints import length_hints
+from flowdistill.labels.hints import pieces_hints
 from flowdistill.labels.paths import VideoIndex
 from flowdistill.labels.scan import MIN_RECORDING_SECONDS, DatasetScan, label_files, typical_seconds
 from flowdistill.study.events import Recording, Span, subtract_spans, total_seconds
@@ -128,7 +128,7 @@ def label_warnings(scan: DatasetScan, source: Path) -> list[str]:
             notes.warn(UNKNOWN_FILES, printable(name))
     _warn_of_class_fractions(scan)
     seconds = {one.file: one.seconds for one in scan.recordings if one.observation.is_whole_file}
-    return notes.messages() + length_hints(seconds, scan.dataset.window or 0.0)
+    return notes.messages() + pieces_hints(seconds)
 
 
 def _class_sizes(scan: DatasetScan) -> list[str]:

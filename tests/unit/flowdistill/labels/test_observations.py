@@ -1,5 +1,6 @@
 """Check that a trial is unchanged by splitting it into files, padding it, or repeating its frames."""
 
+import shutil
 import tempfile
 from pathlib import Path
 
@@ -189,14 +190,72 @@ def test_a_subject_that_stops_and_starts_is_left_alone(bouts: list[tuple[int, in
     np.testing.assert_array_equal(list(fill_repeats(frames, FPS)), frames)
 
 
-def test_pieces_are_distinguished_from_trials_of_equal_length(tmp_path: Path) -> None:
-    frames = moving_square(np.arange(90))
-    pieces = [write_video(tmp_path / f"cam{index}.mp4", part) for index, part in enumerate(np.split(frames, 3))]
-    trials = [write_video(tmp_path / f"rat{index}.mp4", frames[index : index + 30]) for index in range(3)]
+@pytest.fixture(scope="module")
+def series(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Path]]:
+    """Write the nine pieces of a recording, and two kinds of separate trials of the same length."""
+    folder = tmp_path_factory.mktemp("series")
+    frames = moving_square(np.arange(99))
+    empty = np.full_like(frames[:2], 60)
+    parts = {
+        "pieces": np.split(frames, 9),
+        # The subject appears at once, which is a larger change than that from one trial to the next.
+        "sudden start": [np.concatenate([empty, part[2:]]) for part in np.split(frames, 9)],
+        "empty arena": [np.concatenate([empty, part[4:], empty]) for part in np.split(frames, 9)],
+    }
+    return {
+        kind: [write_video(folder / kind / f"{index}.mp4", part) for index, part in enumerate(videos)]
+        for kind, videos in parts.items()
+    }
 
-    (series,) = likely_pieces(dict.fromkeys(map(str, pieces + trials), 2.0))
 
-    assert "cam0.mp4" in series
+def are_called_pieces(videos: list[Path], names: list[str], folder: Path) -> bool:
+    """Copy videos under the given names, and return whether they get the hint if each lasts five minutes."""
+    copies = [shutil.copy(video, folder / f"{name}.mp4") for video, name in zip(videos, names, strict=True)]
+    return bool(likely_pieces(dict.fromkeys(map(str, copies), 300.0)))
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        [f"cam{number}" for number in range(7, 16)],
+        [f"part{number}_cam2" for number in range(9)],
+        [f"2024-03-01_12-00-00_{number:03}" for number in range(9)],
+        [f"GH{number:02}0007" for number in range(1, 10)],
+        [f"minute{5 * number}" for number in range(9)],
+        [f"frame{7500 * number}" for number in range(9)],
+        [f"cam_{1700000000 + 300 * number}" for number in range(9)],
+    ],
+    ids=lambda names: names[1],
+)
+@pytest.mark.parametrize("kind", ["pieces", "sudden start", "empty arena"])
+def test_numbered_files_are_pieces_only_if_the_image_continues(
+    series: dict[str, list[Path]], names: list[str], kind: str, tmp_path: Path
+) -> None:
+    assert are_called_pieces(series[kind], names, tmp_path) == (kind == "pieces")
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        [f"OFT_{number}" for number in (5, 6, 11, 12, 14, 23, 24, 38, 41)],
+        [f"mouse{number}" for number in range(2, 20, 2)],
+        [f"rat{number}_day{10 - number}" for number in range(1, 10)],
+    ],
+    ids=lambda names: names[1],
+)
+def test_trials_with_gaps_in_their_numbering_are_not_pieces(
+    series: dict[str, list[Path]], names: list[str], tmp_path: Path
+) -> None:
+    assert not are_called_pieces(series["pieces"], names, tmp_path)
+
+
+@pytest.mark.parametrize("layout", ["%Y%m%d_%H%M%S", "cam1_%Y-%m-%dT%H-%M-%S", "%H.%M.%S"])
+@pytest.mark.parametrize("pause", [0, 1, 40, 3600])
+def test_files_with_timestamps_are_pieces_only_without_a_pause(
+    series: dict[str, list[Path]], layout: str, pause: int, tmp_path: Path
+) -> None:
+    starts = pd.date_range("2024-03-01 09:47:13", periods=9, freq=f"{300 + pause}s")
+    assert are_called_pieces(series["empty arena"], list(starts.strftime(layout)), tmp_path) == (pause <= 1)
 
 
 def test_a_later_file_with_a_lower_frame_rate_loses_no_frames(study: Path, tmp_path: Path) -> None:
