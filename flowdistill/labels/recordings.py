@@ -6,6 +6,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path, PureWindowsPath
 
 import av
@@ -215,27 +216,49 @@ def _set_events(recording: Recording, rows: Sequence[Row], notes: LabelNotes) ->
     recording.events.sort(key=lambda event: event.start)
 
 
-def _warn_of_tails(recording: Recording, rows: Sequence[Row], notes: LabelNotes) -> None:
-    """Warn if the labels of a recording start late or stop early, compared with the gaps between them."""
-    spans = merge_spans(row.span for row in rows if row.span and (row.is_event or row.label == BACKGROUND))
-    if not spans:
-        if recording.duration > 3 * _MIN_TAIL_SECONDS:
-            notes.warn(
-                "Recordings without any event count as background: {}. If nobody scored one, put it in the subset "
-                "`unlabeled`.",
-                recording.title,
-            )
-        return
-    intervals = np.diff(np.ravel(spans))
-    limit = max(_MIN_TAIL_SECONDS, recording.duration / 5, 3 * intervals.max())
+def _is_listed_as_empty(recording: Recording, rows: Sequence[Row]) -> bool:
+    """Return whether the user has listed a recording without events in a table, which states that it has none.
+
+    An empty file of an annotation tool, or a trial that no row mentions, may just not have been scored.
+    """
+    return recording.observation.is_whole_file and not any(row.is_foreign for row in rows)
+
+
+def _warn_of_tails(labeled: Iterable[tuple[Recording, Sequence[Row]]], notes: LabelNotes) -> None:
+    """Warn if the labels of a recording start late or stop early, compared with the gaps between events."""
+    codings = []
+    for recording, rows in labeled:
+        for coder, coder_rows in rows_by_coder(rows).items():
+            is_annotated = bool(recording.coded_by(coder).annotated)
+            if not is_annotated or any(row.label == ANNOTATED for row in coder_rows):
+                continue
+            spans = [row.span for row in coder_rows if row.span and (row.is_event or row.label == BACKGROUND)]
+            if spans or not _is_listed_as_empty(recording, coder_rows):
+                codings.append((recording, merge_spans(spans)))
+    # A stretch without events is no surprise if a recording of this study has a longer one between two events.
+    gaps = [later.start - earlier.end for _, spans in codings for earlier, later in pairwise(spans)]
+    longest_gap = max(gaps, default=0.0)
+
     message = (
         "Long stretches count as background: {}. If nobody annotated them, give the annotated span in a row with the "
         "label `annotated` (in BORIS, as the observation's time interval). Also check that the times are in seconds."
     )
-    if spans[0].start - recording.start > limit:
-        notes.warn(message, f"no event before {spans[0].start:.0f} s of {recording.seconds:.0f} s in {recording.title}")
-    if recording.seconds - spans[-1].end > limit:
-        notes.warn(message, f"no event after {spans[-1].end:.0f} s of {recording.seconds:.0f} s in {recording.title}")
+    for recording, spans in codings:
+        if not spans:
+            if recording.duration > 3 * _MIN_TAIL_SECONDS:
+                notes.warn(
+                    "Recordings without any event count as background: {}. If nobody scored one, put it in the subset "
+                    "`unlabeled`.",
+                    recording.title,
+                )
+            continue
+        intervals = np.diff(np.ravel(spans))
+        limit = max(_MIN_TAIL_SECONDS, recording.duration / 5, 3 * intervals.max(), longest_gap)
+        place = f"of {recording.seconds:.0f} s in {recording.title}"
+        if spans[0].start - recording.start > limit:
+            notes.warn(message, f"no event before {spans[0].start:.0f} s {place}")
+        if recording.seconds - spans[-1].end > limit:
+            notes.warn(message, f"no event after {spans[-1].end:.0f} s {place}")
 
 
 def _set_unscored(recording: Recording, rows: Sequence[Row], ethogram: set[str], notes: LabelNotes) -> None:
@@ -279,8 +302,7 @@ def _set_labels(recording: Recording, rows: Sequence[Row], ethogram: set[str], n
             spans = recording.coding.markers[prefix]
             spans[label] = merge_spans([*spans.get(label, []), row.span])
 
-    whole = Span(0.0, math.inf)
-    stated = [row.span for row in rows if row.label == ANNOTATED] or [whole]
+    stated = [row.span for row in rows if row.label == ANNOTATED] or [Span(0.0, math.inf)]
     if recording.subset != UNLABELED:
         outside = [Span(-math.inf, recording.start), Span(recording.seconds, math.inf)]
         recording.annotated = subtract_spans(filter(None, stated), outside)
@@ -288,8 +310,6 @@ def _set_labels(recording: Recording, rows: Sequence[Row], ethogram: set[str], n
     _set_events(recording, rows, notes)
     if recording.annotated:
         _set_unscored(recording, rows, ethogram, notes)
-        if whole in stated:
-            _warn_of_tails(recording, rows, notes)
 
 
 def _whole_frame_rows(rows: list[Row]) -> list[Row]:
@@ -624,6 +644,7 @@ def read_label_files(dataset: FitDataset, notes: LabelNotes | None = None) -> li
             labeled += [(replace(recording, videos=videos), trial_rows) for recording, trial_rows in trials]
         except UserError as error:
             problems.append(str(error))
+    _warn_of_tails(labeled, notes)
     listed = with_first_coder(assign_subjects(labeled, notes), rows)
     warn_of_divided_classes(listed, notes)
     _warn_of_split_subjects(listed, notes)

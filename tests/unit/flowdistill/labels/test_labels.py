@@ -338,6 +338,24 @@ def test_unscored_time_does_not_hide_that_the_labels_stop_early(folder: Path) ->
     assert "after 17 s" in summary(events_csv(folder, *rows))["Warning"]
 
 
+def test_a_stretch_without_events_is_normal_if_another_recording_has_a_longer_gap(folder: Path) -> None:
+    shutil.copy(folder / "long.mp4", folder / "sparse.mp4")
+    late = [f"long.mp4,walk,{start},{start + 3}" for start in range(50, 120, 10)]
+    assert "before 50 s" in summary(events_csv(folder, *late))["Warning"]
+    assert "Warning" not in summary(events_csv(folder, *late, "sparse.mp4,walk,5,9", "sparse.mp4,walk,100,110"))
+
+
+def test_a_short_recording_and_one_that_is_listed_without_events_get_no_warning(folder: Path) -> None:
+    assert "Warning" not in summary(events_csv(folder, "short.mp4,walk,2,8", "long.mp4,,,"))
+
+
+def test_a_trial_that_no_row_mentions_gets_a_warning(folder: Path) -> None:
+    sheet = write(
+        folder.parent / "sheet.csv", "file,start,end,observation", "videos/long.mp4,0,60,a", "videos/long.mp4,60,120,b"
+    )
+    assert len(scan_dataset(events_csv(folder, "long.mp4,walk,5,55"), sheet=sheet).notes.warnings) == 1
+
+
 def test_only_the_stated_spans_are_annotated(folder: Path) -> None:
     rows = ("long.mp4,walk,3,6", "long.mp4,walk,13,16", "long.mp4,walk,0:38,0:42", "short.mp4,,,")
     assert re.search(r"42 s.*125 s.*long\.mp4", summary(events_csv(folder, *rows))["Warning"])
@@ -346,7 +364,7 @@ def test_only_the_stated_spans_are_annotated(folder: Path) -> None:
     assert (long.annotated, short.annotated) == ([(0, 40), (100, 110)], [(0, 10)])
     assert long.events[-1] == Event("walk", 38, 40)
     text = summary(table)
-    assert "long.mp4" not in text["Warning"]
+    assert "Warning" not in text
     assert text["Classes"] == "walk (3 events, 8.0 s); background (52.0 s)"
     assert "long.mp4 50 of 125 s" in text["Annotated"]
 
