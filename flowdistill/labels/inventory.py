@@ -181,7 +181,7 @@ def build_inventory(dataset: FitDataset, folder: Path, probe_cache: Path, num_wo
     check_fraction(DATASET_NAME, with_splits, columns, index.about(), unmatched)
 
     findings = [
-        *manifest_findings(columns, num_splits, True, origin, listing.skipped),
+        *manifest_findings(columns, num_splits, True, origin, listing.skipped, dataset.cross_validation or 0),
         *split_findings,
         *unmatched,
         *steps.filter_findings(dataset.filter, columns),

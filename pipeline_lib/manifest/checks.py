@@ -135,9 +135,12 @@ def _accepted(columns: Columns, *names: str) -> Iterator[tuple[Any, ...]]:
     return (row for row, status in zip(rows, columns["status"], strict=True) if status == ACCEPTED)
 
 
-def _class_findings(columns: Columns, num_splits: int) -> Iterator[Finding]:
+def _class_findings(columns: Columns, num_splits: int, num_pooled: int) -> Iterator[Finding]:
     """Name the classes that the training or the validation subset of any split lacks."""
     by_split = [one_sided_classes(_accepted(columns, name, "labels")) for name in subset_columns(num_splits)]
+    for missing in by_split[:num_pooled]:
+        # The predictions of these folds are evaluated together, so another fold covers the class.
+        missing.pop("validation", None)
     where = " of a fold" if num_splits > 1 else ""
     for subset, effect in zip(_LISTS, ("learned", "evaluated"), strict=True):
         nearest: dict[str, str] = {}
@@ -307,6 +310,7 @@ def manifest_findings(
     expects_several: bool,
     origin: SplitOrigin,
     skipped: Mapping[str, int] | None = None,
+    num_pooled: int = 0,
 ) -> list[Finding]:
     """Check the split, the classes and the rejections, which needs only the manifest's columns.
 
@@ -316,8 +320,9 @@ def manifest_findings(
         expects_several: Whether a video may have several labels without a warning.
         origin: How the split was made.
         skipped: Number of ignored files in the video folders, by reason.
+        num_pooled: How many of the first splits are folds whose held-out predictions are evaluated together.
     """
-    findings = [_split_finding(columns, num_splits, origin), *_class_findings(columns, num_splits)]
+    findings = [_split_finding(columns, num_splits, origin), *_class_findings(columns, num_splits, num_pooled)]
 
     multi_label_ids = [id for id, labels in _accepted(columns, "id", "labels") if len(labels) > 1]
     if multi_label_ids and not expects_several:

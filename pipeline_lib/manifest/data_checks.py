@@ -154,7 +154,7 @@ def findings_text(findings: Sequence[Finding], title: str = "Data checks", in_fu
             if finding.examples:
                 text = f"{text.removesuffix('.')}: {finding.examples}."
             text = " ".join(filter(None, [text, finding.done, finding.advice]))
-        else:
+        elif finding.check != SPLIT:
             wrapper.max_lines = 1
         lines += wrapper.wrap(one_line(text))
     return "\n".join(lines)

@@ -31,7 +31,9 @@ _NEAR_IDENTICAL = 0.96
 # A group with more than this fraction of its classes leaves too little for the other side of the split.
 _MAX_FRACTION = 2 / 3
 _MAX_PIECE_FRACTION = 1 / 4
-SAME_SCENE_DOUBT = "The metrics may be optimistic: both sides of the split can show the same scene."
+# Scenes reveal the class if knowing them raises the accuracy of a guess by more than this.
+_MAX_SCENE_GAIN = 0.1
+_GROUP_ADVICE = "If videos share a subject or a session, give them the same `group` (docs/labels.md)."
 
 
 class Links(NamedTuple):
@@ -304,21 +306,42 @@ def _merge_scenes(
     return _merge(initial, links.pairs[is_kept]), is_divided
 
 
+def _scene_gain(partition: np.ndarray, links: Links, classes: np.ndarray) -> float:
+    """Return by how much the scenes that span several groups raise the accuracy of guessing the most common class."""
+    most_common = np.bincount(classes).argmax()
+    num_gained = 0
+    for rows in _members(_merge(np.arange(len(partition)), links.pairs)):
+        if len(set(partition[rows])) > 1:
+            counts = np.bincount(classes[rows], minlength=most_common + 1)
+            num_gained += counts.max() - counts[most_common]
+    return float(num_gained) / len(classes)
+
+
+def _scene_doubt(divided: Sequence[ListedVideo], scene_gain: float) -> str:
+    """Explain why the videos of a scene that the split divides may inflate the metrics, or return an empty string.
+
+    A single fixed camera is harmless if the user's groups keep the subjects apart, and the scene is no clue to a class.
+    """
+    doubt = "The metrics may be optimistic: both sides of the split can show the same scene"
+    if scene_gain > _MAX_SCENE_GAIN:
+        return f"{doubt}, and the scene is a clue to the class. Record all classes in each scene."
+    if not all(map(_given_group, divided)):
+        return f"{doubt}. {_GROUP_ADVICE}"
+    return ""
+
+
 def _scene_findings(
     videos: Sequence[ListedVideo], partition: np.ndarray, initial: np.ndarray, is_divided: np.ndarray
 ) -> Iterator[Finding]:
     divided = [videos[row] for row in np.flatnonzero(is_divided).tolist()]
     if divided:
-        advice = "Add videos of other scenes to find out."
-        if not any(video.group for video in videos):
-            advice += " If you know each video's subject or session, name it in a CSV column `group`."
         yield Finding(
             "one_scene",
-            "warning",
-            "Too many videos look alike to keep them on one side of the split, as with one fixed camera.",
+            "info",
+            "The metrics apply only to a scene that many videos share.",
             len(divided),
-            "Groups stay whole, but the metrics do not tell how the model does in another place.",
-            advice,
+            "These videos look alike, as with one fixed camera, and are too many for one side of the split.",
+            "To learn how the model does in another place, add videos of other scenes.",
             first_few(video.id for video in divided),
         )
 
@@ -335,24 +358,43 @@ def _scene_findings(
         )
 
 
-def _merged_group_findings(videos: Sequence[ListedVideo], partition: np.ndarray) -> Iterator[Finding]:
-    """Report the groups given by the user that were merged with each other."""
-    merged = []
+def _joined_groups(videos: Sequence[ListedVideo], partition: np.ndarray) -> tuple[list[str], int]:
+    """Name the sets of the user's groups that share a part, each as ``a + b``, and count the videos of these parts."""
+    names = []
     num_videos = 0
     for rows in _members(partition):
         groups = {_given_group(videos[row]) for row in rows} - {""}
         if len(groups) > 1:
-            merged.append(" + ".join(sorted(groups)))
+            names.append(" + ".join(sorted(groups)))
             num_videos += len(rows)
-    if merged:
+    return list(dict.fromkeys(names)), num_videos
+
+
+def _merged_group_findings(
+    videos: Sequence[ListedVideo], partition: np.ndarray, copies: np.ndarray
+) -> Iterator[Finding]:
+    """Report the user's groups that were merged. Sharing a scene is normal, but sharing a video suggests a mistake."""
+    names, num_videos = _joined_groups(videos, partition)
+    if names:
         yield Finding(
             "merged_groups",
-            "warning",
-            "Some of your groups share a scene or a copy of a video.",
+            "info",
+            "Some of your groups look alike, and were merged.",
             num_videos,
-            "Each such set counts as one group.",
+            "Groups that share a scene or a copy of a video count as one group in the split.",
+            examples=first_few(names, 50),
+        )
+
+    names, num_videos = _joined_groups(videos, copies)
+    if names:
+        yield Finding(
+            "copies_in_groups",
+            "warning",
+            "Copies of the same video are in different groups.",
+            num_videos,
+            "These groups count as one.",
             "Check that no video is filed under the wrong group.",
-            first_few(merged, 50),
+            first_few(names, 50),
         )
 
 
@@ -417,15 +459,13 @@ def group_videos(
         partition, is_divided = _merge_scenes(initial, is_named, links, classes, is_counted, min_groups)
         grouping.findings += _scene_findings(videos, partition, initial, is_divided)
         if is_divided.any():
-            grouping.doubt = SAME_SCENE_DOUBT
+            divided = [videos[row] for row in np.flatnonzero(is_divided).tolist()]
+            grouping.doubt = _scene_doubt(divided, _scene_gain(partition, links, classes))
     elif dataset.infers_groups and has_given_groups:
         message = "Scenes were not compared, so the split relies on your groups."
         grouping.findings.append(Finding("scenes", "info", message, 0, "", "`probe: decode` compares them."))
     elif dataset.infers_groups:
-        grouping.doubt = (
-            "The metrics may be optimistic: scenes were not compared. If videos share a subject or a session, give "
-            "them the same `group` (docs/labels.md)."
-        )
-    grouping.findings += _merged_group_findings(videos, partition)
+        grouping.doubt = f"The metrics may be optimistic: scenes were not compared. {_GROUP_ADVICE}"
+    grouping.findings += _merged_group_findings(videos, partition, copies)
     grouping.groups = _group_names(videos, names, partition)
     return grouping

@@ -95,6 +95,10 @@ def read_output(output: Path) -> tuple[dict[str, dict[str, Any]], dict[str, Find
     return rows, {finding.check: finding for finding in read_findings(output)}
 
 
+def warnings(findings: dict[str, Finding]) -> list[str]:
+    return [check for check, finding in findings.items() if finding.level == "warning"]
+
+
 def subsets(row: dict[str, Any]) -> tuple[str, ...]:
     return tuple(value for key, value in row.items() if key.startswith("subset_"))
 
@@ -168,7 +172,7 @@ def test_videos_from_one_fixed_camera_can_be_split_and_are_reported(tmp_path: Pa
     rows, findings = build(tmp_path / "videos", tmp_path / "out", num_splits=3)
     for fold in range(3):
         assert {row["labels"][0] for row in rows.values() if subsets(row)[fold] == "validation"} == set(SPEEDS)
-    assert findings["split"].level == findings["one_scene"].level == "warning"
+    assert warnings(findings) == ["split"] and "`group`" in findings["split"].found
     assert findings["one_scene"].num_videos == 18
 
 
@@ -295,12 +299,10 @@ def build_table(paths: list[Path], groups: list[str], folder: Path, **keys: Any)
     return build(folder, folder / ".out", format="table", annotations={"all": str(folder / "list.csv")}, **keys)[1]
 
 
-def test_one_scene_across_given_groups_is_a_warning_that_does_not_ask_for_groups(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_one_fixed_camera_is_only_a_note_if_groups_are_given(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     paths = fill(tmp_path, range(12), lambda _: 1000)
     findings = build_table(paths, [f"rat{index // 2}" for index in range(12)], tmp_path, num_splits=3)
-    assert split_tile(list(findings.values())).tone == "bad" and findings["split"].level == "warning"
+    assert not warnings(findings) and findings["one_scene"].num_videos == 12
     assert "`group`" not in findings_text(list(findings.values()), in_full=True)
     monkeypatch.setenv("COLUMNS", "60")
     assert max(map(len, findings_text(list(findings.values())).splitlines())) <= 60
@@ -313,8 +315,24 @@ def test_given_groups_that_share_a_scene_are_reported(tmp_path: Path) -> None:
     paths = fill(tmp_path, range(12), lambda seed: 1000 + max(seed // 2, 1))
     findings = build_table(paths, [groups[index // 2] for index in range(12)], tmp_path, num_splits=2)
     assert findings["merged_groups"].examples == "ann + bob"
-    assert "bob" in findings_text([findings["merged_groups"]])
-    assert split_tile(list(findings.values())).tone != "bad"
+    assert not warnings(findings)
+
+    shutil.rmtree(tmp_path / ".out")
+    copy = shutil.copy(paths[-1], paths[-1].with_stem("copy"))
+    findings = build_table([*paths, copy], [*np.repeat(groups, 2), "eve"], tmp_path, num_splits=2)
+    assert warnings(findings) == ["copies_in_groups"] and findings["copies_in_groups"].examples == "eve + fay"
+
+
+def test_a_scene_for_each_class_weakens_the_verdict_despite_given_groups(tmp_path: Path) -> None:
+    paths = fill(tmp_path, range(12), lambda seed: 1000 + seed % 2)
+    findings = build_table(paths, [f"rat{index // 2}" for index in range(12)], tmp_path, num_splits=3)
+    assert warnings(findings) == ["split"] and split_tile(list(findings.values())).tone == "bad"
+
+
+def test_fit_warns_once_about_a_class_that_occurs_in_a_single_fold(tmp_path: Path) -> None:
+    fill(tmp_path / "videos", range(6))
+    write(tmp_path / "videos/rest/only.mp4", 20)
+    assert warnings(build_for_fit(tmp_path / "videos", tmp_path / "out")[1]) == ["classes_without_train"]
 
 
 @pytest.mark.slow
