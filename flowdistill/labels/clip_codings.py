@@ -7,6 +7,7 @@ from flowdistill.labels.codings import CONFLICT_REFUSAL, MISSING_CLASS_WARNING, 
 from flowdistill.labels.edits import Edit, VideoKey
 from flowdistill.labels.records import ClipRecord, CodedVideo, Labels, RecordKey, VideoRecord, rename_clip
 from flowdistill.labels.store import CodingStore
+from pipeline_lib.datasets.matching import video_stem
 from pipeline_lib.datasets.schema import UNLABELED, Finding, ListedVideo
 from pipeline_lib.utils.errors import UserError, first_few
 
@@ -23,10 +24,21 @@ class ClipCodings(Codings):
         store: The records of the run.
         videos: The clips with the labels from the user's files.
         files: The file of each clip, or None if it cannot be read.
+        unfiltered: All clips of the user's files, if ``videos`` are only a selection of them.
     """
 
-    def __init__(self, store: CodingStore, videos: Sequence[ListedVideo], files: Sequence[CodedVideo | None]) -> None:
-        super().__init__(store, (label for video in videos for label in video.labels))
+    def __init__(
+        self,
+        store: CodingStore,
+        videos: Sequence[ListedVideo],
+        files: Sequence[CodedVideo | None],
+        unfiltered: Sequence[ListedVideo] | None = None,
+    ) -> None:
+        labels = []
+        for video in unfiltered or videos:
+            stem = video_stem(video.names[0].rpartition("/")[2])
+            labels += [(label, f"{stem} {video.start}") for label in video.labels]
+        super().__init__(store, labels)
         self.listed = videos
         self.files = files
         self.keys = []
@@ -87,8 +99,7 @@ class ClipCodings(Codings):
         difference = f"the label file has {describe_labels(labels)}; the page has {describe_labels(record.labels)}"
         return Conflict(target, "", self.listed[target].names[0], difference)
 
-    def conflicts(self) -> list[Conflict]:
-        """List the clips whose label has changed both in the label file and on the page."""
+    def _target_conflicts(self) -> list[Conflict]:
         targets = sorted(target for key in self.store.records for target in self._targets.get(key, ()))
         return list(filter(None, map(self._conflict, targets)))
 

@@ -2,6 +2,7 @@
 
 The label file owns the labels of a video until they are first edited on the page. That edit copies them into a record,
 which owns them from then on. If the label file changes too, there is a ``Conflict``, which only the user can resolve.
+The same holds for a class of the label file that was renamed or deleted on the page.
 """
 
 from abc import ABC, abstractmethod
@@ -22,6 +23,7 @@ from flowdistill.labels.records import (
 )
 from flowdistill.labels.store import CodingStore
 from flowdistill.study.colors import PALETTE
+from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.datasets.schema import Finding
 from pipeline_lib.utils.errors import first_few
 
@@ -53,16 +55,18 @@ class Conflict(NamedTuple):
     """Labels that have changed both in the label file and on the page.
 
     Attributes:
-        target: The position of the clip or recording in its ``Codings``.
+        target: The position of the clip or recording in its ``Codings``, or None if the conflict concerns a class.
         coder: The coder whose labels have changed.
-        name: The name of the clip or recording.
+        name: The name of the clip, recording or class.
         difference: How the two versions differ.
+        label: The class as the label file names it, if the conflict concerns a class.
     """
 
-    target: int
+    target: int | None
     coder: str
     name: str
     difference: str
+    label: str = ""
 
     @property
     def title(self) -> str:
@@ -94,12 +98,17 @@ class Codings(ABC):
 
     Args:
         store: The records of the run.
-        listed_classes: The classes as the user's label files name them.
+        listed_labels: The class of each label in the user's files, and a description of that label that stays the same
+            when the videos are moved or compressed.
     """
 
-    def __init__(self, store: CodingStore, listed_classes: Iterable[str]) -> None:
+    def __init__(self, store: CodingStore, listed_labels: Iterable[tuple[str, str]]) -> None:
         self.store = store
-        self._listed_classes = sorted(set(listed_classes))
+        descriptions = defaultdict(list)
+        for label, description in listed_labels:
+            descriptions[label].append(description)
+        self._listed_classes = sorted(descriptions)
+        self._listed_digests = {label: digest(sorted(texts))[:16] for label, texts in descriptions.items()}
         self._used_classes: dict[object, tuple[VideoRecord, set[str]]] = {}
         self._styles: tuple[object, dict[str, ClassStyle]] = (None, {})
 
@@ -117,12 +126,26 @@ class Codings(ABC):
         """Return whether a record belongs to any target."""
 
     @abstractmethod
-    def conflicts(self) -> list[Conflict]:
-        """List the labels that have changed both in the label file and on the page."""
+    def _target_conflicts(self) -> list[Conflict]:
+        """List the targets whose labels have changed both in the label file and on the page."""
 
     @abstractmethod
     def revision(self, target: int, coder: str | None = None) -> int:
         """Return a number that changes with every edit of a target, or of one coder's labels for it."""
+
+    def conflicts(self) -> list[Conflict]:
+        """List the classes and the targets that have changed both in the label file and on the page."""
+        settings = self.store.settings
+        conflicts = []
+        for label, name in settings.renamed.items():
+            if label in self._listed_digests and self._listed_digests[label] != settings.renamed_digests.get(label):
+                change = f"renamed it to {name}" if name else "deleted it"
+                difference = (
+                    f"the page has {change}, and its labels in the label file have changed since; if you make the "
+                    "page's change in that file too, you are not asked again"
+                )
+                conflicts.append(Conflict(None, "", f"The class {label}", difference, label))
+        return conflicts + self._target_conflicts()
 
     def replaced_videos(self) -> list[str]:
         """Describe the files that have the name of a coded video, but a different content."""
@@ -254,6 +277,11 @@ class Codings(ABC):
             changes = self._rename(edit.label, edit.name)
             names = rename_labels(styles, {edit.label: edit.name})
             styles = {name: styles.get(name, styles[edit.label]) for name in names}
+        elif edit.action == "keep_page":
+            changes["renamed_digests"] = settings.renamed_digests | {edit.label: self._listed_digests[edit.label]}
+        elif edit.action == "keep_file":
+            for field in ("renamed", "renamed_digests", "former_names"):
+                changes[field] = {old: new for old, new in getattr(settings, field).items() if old != edit.label}
         self.store.put(settings.model_copy(update={"styles": styles, **changes}))
 
     def _rename(self, label: str, name: str) -> dict[str, object]:
@@ -274,8 +302,11 @@ class Codings(ABC):
 
         listed = {listed: settings.renamed.get(listed, listed) for listed in self._listed_classes}
         defined = (*settings.defined, label) if is_missing and name not in self.file_classes else settings.defined
+        new_names = _followed(settings.renamed | listed, label, name)
+        digests = self._listed_digests | settings.renamed_digests
         return {
             "defined": rename_labels(defined, {label: name}),
-            "renamed": _followed(settings.renamed | listed, label, name),
+            "renamed": new_names,
+            "renamed_digests": {former: digests.get(former, "") for former in new_names},
             "former_names": _followed(settings.former_names | {label: label}, label, name),
         }

@@ -92,6 +92,7 @@ class _Probed(NamedTuple):
     files: FileIndex
     probed: dict[str, Probe]
     probes: dict[str, Probe]
+    unfiltered: list[ListedVideo]
 
     def coded_video(self, video: ListedVideo) -> CodedVideo | None:
         """Describe the file of a video as the records of ``review`` do, unless it is missing."""
@@ -103,7 +104,8 @@ class _Probed(NamedTuple):
 
     def clip_codings(self, dataset: FitDataset) -> ClipCodings:
         """Combine the labels of clips with the records of ``review``."""
-        return ClipCodings(CodingStore(dataset.codings), self.videos, list(map(self.coded_video, self.videos)))
+        files = list(map(self.coded_video, self.videos))
+        return ClipCodings(CodingStore(dataset.codings), self.videos, files, self.unfiltered)
 
 
 def _refuse_ambiguous_names(videos: Sequence[ListedVideo], index: VideoIndex) -> None:
@@ -120,9 +122,9 @@ def _refuse_ambiguous_names(videos: Sequence[ListedVideo], index: VideoIndex) ->
 
 
 def _probe_videos(dataset: FitDataset, probe_cache: Path, num_workers: int) -> _Probed:
-    listing, videos = list_videos(dataset)
+    listing, listed = list_videos(dataset)
     index = VideoIndex.of(dataset)
-    videos = steps.match_files(videos, index, dataset)
+    videos = steps.match_files(listed, index, dataset)
     if dataset.format == "table":
         _refuse_ambiguous_names(videos, index)
     probed, _ = steps.probe_all(videos, index, dataset, probe_cache, num_workers)
@@ -130,7 +132,7 @@ def _probe_videos(dataset: FitDataset, probe_cache: Path, num_workers: int) -> _
     videos = steps.resolve_segments(videos, probes)
     if dataset.filter.prefer_usable:
         videos = apply_filter(videos, dataset.filter, steps.rejection_reasons(videos, probes, dataset).keys())
-    return _Probed(listing, videos, index, probed, probes)
+    return _Probed(listing, videos, index, probed, probes, listed)
 
 
 def convert_edit_log(log: Path, dataset: FitDataset, probe_cache: Path, num_workers: int) -> None:
@@ -157,7 +159,7 @@ def build_inventory(dataset: FitDataset, folder: Path, probe_cache: Path, num_wo
     """
     folder.mkdir(parents=True, exist_ok=True)
     found = _probe_videos(dataset, probe_cache, num_workers)
-    listing, videos, index, probed, probes = found
+    listing, videos, index, probed, probes, _ = found
 
     accepted_suggestions = set()
     if isinstance(listing, RecordingListing):

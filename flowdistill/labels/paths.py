@@ -12,6 +12,7 @@ from flowdistill.runs.dataset import FitDataset
 from flowdistill.study.regions import Region, Regions
 from pipeline_lib.datasets.annotation_files import composed
 from pipeline_lib.datasets.matching import FileIndex, video_stem
+from pipeline_lib.utils.platforms import shell_command
 from pipeline_lib.utils.storage import as_path, is_remote
 
 
@@ -45,6 +46,15 @@ def ends_alike(first: str, second: str) -> bool:
 def is_from_elsewhere(name: str) -> bool:
     """Return whether a path is absolute and leads nowhere, as after a project has been copied to another computer."""
     return not is_remote(name) and bool(PureWindowsPath(name).anchor) and not Path(name).exists()
+
+
+def unconfirmed_match(name: str, file: str) -> str:
+    """Explain that a path does not exist, and propose a video that has the same name in a different folder."""
+    folder = file.rpartition("/")[0]
+    return (
+        f"{name} does not exist, and {file} has the same name but is in a different folder. If that is the right "
+        f"video, correct the path, or pass `--videos {shell_command([folder])}`."
+    )
 
 
 def number_twins(contents: Mapping[str, str]) -> dict[str, str]:

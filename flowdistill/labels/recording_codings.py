@@ -116,7 +116,8 @@ class RecordingCodings(Codings):
 
     def __init__(self, store: CodingStore, recordings: Sequence[Recording]) -> None:
         codings = [coding for recording in recordings for coding in recording.codings.values()]
-        super().__init__(store, (event.label for coding in codings for event in coding.events))
+        events = [event for coding in codings for event in coding.events]
+        super().__init__(store, ((event.label, f"{event.end - event.start:.3f}") for event in events))
         self.listed = recordings
         self.parts = list(map(trial_parts, recordings))
         self._keys = {part.key for parts in self.parts for part in parts}
@@ -247,8 +248,7 @@ class RecordingCodings(Codings):
         with self.store.lock:
             return self._state(target).codings
 
-    def conflicts(self) -> list[Conflict]:
-        """List the codings that have changed both in the label file and on the page."""
+    def _target_conflicts(self) -> list[Conflict]:
         with self.store.lock:
             return [conflict for target in range(len(self.listed)) for conflict in self._state(target).conflicts]
 

@@ -16,7 +16,7 @@ from flowdistill.frames.durations import END_TOLERANCE_SECONDS, probe_durations
 from flowdistill.labels.coders import number_coders, rows_by_coder, warn_of_divided_classes, with_first_coder
 from flowdistill.labels.codings import MISSING_CLASS_WARNING
 from flowdistill.labels.formats import read_rows
-from flowdistill.labels.paths import VideoIndex, ends_alike, number_twins, path_parts
+from flowdistill.labels.paths import VideoIndex, ends_alike, number_twins, path_parts, unconfirmed_match
 from flowdistill.labels.pieces import join_rows
 from flowdistill.labels.recording_codings import RecordingCodings
 from flowdistill.labels.sheet import NOT_IN_SHEET, Entry, entry_warnings, read_sheet, real_path, sheet_entries
@@ -40,10 +40,6 @@ from pipeline_lib.video.probe import READING_OPTIONS, Probe
 from pipeline_lib.video.timing import main_stream
 
 _MIN_TAIL_SECONDS = 10.0
-_MATCHED_BY_NAME = (
-    "Some paths do not exist, and are read as the only video of that name in a different folder: {}. If these are the "
-    "right videos, confirm that by passing their folder with --videos."
-)
 _UPLOAD_PREFIX = re.compile(r"^[0-9a-f]{8}-")
 
 
@@ -51,6 +47,9 @@ def find_file(row: Row, index: VideoIndex) -> tuple[str, bool]:
     """Find the video that a row refers to, and return its path and whether the row spelled that path exactly.
 
     A path from another computer is matched by as many of its last components as possible.
+
+    Raises:
+        UserError: If no video or several videos match, or if the folders in the path contradict those of the video.
     """
     file = index.find(row.path)
     if file and index.is_exact(row.path, file) and split_suffix(row.path)[1] == split_suffix(file)[1]:
@@ -66,6 +65,8 @@ def find_file(row: Row, index: VideoIndex) -> tuple[str, bool]:
         files = [file for file in files if split_suffix(file)[1] not in RAW_SUFFIXES] or files
         if len(files) > 1:
             raise UserError(f"{row.path} matches both {' and '.join(files[:2])}. Add its folder to the path.")
+        if files and not ends_alike(row.path, index.relative(files[0])):
+            raise UserError(unconfirmed_match(row.path, files[0]))
         if files:
             return files[0], False
     if row.is_foreign and _UPLOAD_PREFIX.match(row.path):
@@ -91,8 +92,6 @@ def _rows_by_file(
             file = files.setdefault(file if is_remote(file) else os.path.realpath(file), file)
             if is_exact:
                 exact_paths.add(path)
-            elif not ends_alike(path, index.relative(file)) and not _UPLOAD_PREFIX.match(path):
-                notes.warn(_MATCHED_BY_NAME, f"{path} as {index.relative(file)}")
 
             for other in {row.path for row in rows_by_file[file]}:
                 # C:/monday/cam.mp4 and C:/tuesday/cam.mp4 are two recordings, even if only one of them is here.

@@ -89,8 +89,10 @@ class Settings(_Record):
     """The classes that were created on the page."""
     renamed: dict[str, str] = {}
     """The name that the page has given to a class of the label files. An empty name means that it was deleted."""
+    renamed_digests: dict[str, str] = {}
+    """A digest of the labels that the label files had for each class in ``renamed``, by which a change is detected."""
     former_names: dict[str, str] = {}
-    """The same for all classes. Earlier models and other copies of the run may still use the former names."""
+    """Like ``renamed``, but for all classes. Earlier models and other copies of the run may use the former names."""
     training_coder: str | None = None
     copies: tuple[tuple[str, str], ...] = ()
     """The digests of each video before and after ``relink``. Only ``merge`` uses them, to match the codings."""

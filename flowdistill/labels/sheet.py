@@ -21,7 +21,14 @@ from typing import NamedTuple
 
 from flowdistill.frames.durations import measure
 from flowdistill.labels.file_order import natural_order, order_doubt
-from flowdistill.labels.paths import VideoIndex, path_tails
+from flowdistill.labels.paths import (
+    VideoIndex,
+    ends_alike,
+    is_from_elsewhere,
+    path_tails,
+    shared_tail,
+    unconfirmed_match,
+)
 from flowdistill.study.observation import Observation
 from flowdistill.study.regions import ALL_VIDEOS, Region, Regions, regions_for
 from pipeline_lib.artifacts.atomic import write_bytes
@@ -173,8 +180,9 @@ def real_path(file: str) -> str:
 class _VideoFinder:
     """Resolves the cells of the column ``file``: relative to the sheet, or else by the end of a video's path."""
 
-    def __init__(self, folder: Path, videos: Iterable[str], new_folder: str = "") -> None:
+    def __init__(self, folder: Path, videos: Iterable[str], new_folder: str = "", root: str = "") -> None:
         self._new_folder = new_folder
+        self._root = root
         self._folder = folder
         self._known = {real_path(video): video for video in videos}
         self._known_paths = _parsed_paths(self._known.values())
@@ -211,6 +219,13 @@ class _VideoFinder:
                 return files
         return []
 
+    def _is_namesake(self, name: str, file: str) -> bool:
+        """Return whether a path from another computer has the name of a run's video, but contradicts its folders."""
+        if not self._root or is_remote(file) or not is_from_elsewhere(name) or not shared_tail(name, file):
+            return False
+        starts = [start for start in (self._root, self._folder) if not is_remote(start)]
+        return not any(ends_alike(name, relative_path(file, start)) for start in starts)
+
     def find(self, row: CsvRow) -> list[str]:
         """Return the files that a row names, in playing order."""
         files = []
@@ -225,6 +240,8 @@ class _VideoFinder:
             is_ambiguous = len({Path(file).stem for file in matches}) < len(matches)
             if is_ambiguous or len({Path(file).parent for file in matches}) > 1:
                 raise row.error(f"{name} is ambiguous ({first_few(matches, 3)}). Give its folder and its suffix.")
+            if self._is_namesake(name, matches[0]):
+                raise row.error(unconfirmed_match(name, matches[0]))
             doubt = order_doubt(matches)
             if doubt:
                 names = first_few([Path(file).name for file in matches], 6, ", ")
@@ -392,7 +409,7 @@ def sheet_entries(
     Raises:
         UserError: If any row matches no video or contradicts another row. The message gives the line numbers.
     """
-    finder = _VideoFinder(sheet.path.absolute().parent, videos if sheet.rows else (), new_folder)
+    finder = _VideoFinder(sheet.path.absolute().parent, videos if sheet.rows else (), new_folder, root)
     entries = []
     problems = []
     for rows in _rows_by_observation(sheet):

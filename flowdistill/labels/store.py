@@ -36,7 +36,7 @@ from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import check_not_in_use
 
 HISTORY = "history"
-_BASES = "bases"
+BASES = "bases"
 _JOURNAL = ".journal.json"
 _JOURNAL_CONTENT = TypeAdapter(dict[str, str | None])
 _FILE_NAME = re.compile(r"[^./\\:\x00][^/\\:\x00]*\.json")
@@ -274,7 +274,7 @@ class CodingStore:
         self._step.bases.append(record)
 
     def _base_path(self, key: RecordKey, versions: Mapping[str, int]) -> Path:
-        return self.folder / _BASES / f"{digest([key, sorted(versions.items())])[:24]}.json"
+        return self.folder / BASES / f"{digest([key, sorted(versions.items())])[:24]}.json"
 
     def base(self, key: RecordKey, versions: Mapping[str, int]) -> CodingRecord | None:
         """Return an earlier state of a coding by its ``versions``, if it was kept."""

@@ -5,15 +5,16 @@ The other copy is only read. If there is a conflict that the user has not decide
 
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import product
 from pathlib import Path, PureWindowsPath
-from typing import Literal, TypeVar
+from typing import Literal, NamedTuple, TypeVar
 
 from flowdistill.fitting.known_videos import has_same_length
 from flowdistill.fitting.relink import Link, corrected_regions
 from flowdistill.fitting.run import open_run
+from flowdistill.labels.cells import Cell, CellHistory, cell_keys, describe_regions, regions_key
 from flowdistill.labels.codings import Codings, assign_styles
 from flowdistill.labels.edits import Edit, rename_labels
 from flowdistill.labels.inventory import convert_edit_log
@@ -25,7 +26,7 @@ from flowdistill.labels.store import CodingStore
 from flowdistill.review.session import Session
 from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.options import LastFit, parse_options, path_resolver
-from flowdistill.study.regions import Region, names_video, read_regions, regions_for, write_regions
+from flowdistill.study.regions import Region, Regions, names_video, read_regions, regions_for, write_regions
 from pipeline_lib.datasets.matching import video_stem
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import relative_path
@@ -226,22 +227,46 @@ def _named_files(cell: str, stems: Mapping[str, str], folder: Path) -> str:
     return "|".join(names)
 
 
-def _keyed_rows(sheet: Sheet, stems: Mapping[str, str], folder: Path) -> dict[tuple[str, str, int], dict[str, str]]:
-    """Key the rows by their files and region. The trials of one video are numbered in order."""
-    rows = {}
+def _row_positions(sheet: Sheet, stems: Mapping[str, str], folder: Path) -> dict[tuple[str, str, int], int]:
+    """Key the position of each row by its files and region. The trials of one video are numbered in order."""
+    positions = {}
     counts: Counter[tuple[str, str]] = Counter()
-    for row in sheet.rows:
+    for position, row in enumerate(sheet.rows):
         cells = {column_role(column): cell for column, cell in row.items()}
         place = (_named_files(cells["file"], stems, folder), cells.get("region", ""))
         counts[place] += 1
-        rows[*place, counts[place]] = row
-    return rows
+        positions[*place, counts[place]] = position
+    return positions
+
+
+def _merge_cell(ours: Cell, theirs: Cell, name: str, report: MergeReport) -> Cell:
+    """Keep the newer version of a cell. If both copies have changed it, the user has to choose."""
+    if ours.value == theirs.value or ours.is_newer_than(theirs):
+        return ours.with_changes_of(theirs)
+    if theirs.is_newer_than(ours):
+        return theirs
+    difference = f"this copy has {ours.value or 'nothing'}; the other copy has {theirs.value or 'nothing'}"
+    chosen = theirs if report.takes_theirs(f"the {name}: {difference}") else ours
+    # A decision is a change of its own, so that it prevails in every later merge, in either direction.
+    return ours.with_changes_of(theirs).changed_to(chosen.value)
+
+
+class _Histories(NamedTuple):
+    """The histories of the cells in both copies. A merge updates ``ours``."""
+
+    ours: CellHistory
+    theirs: CellHistory
 
 
 def _merge_sheets(
-    ours: Sheet, theirs: Sheet, files: Collection[str], links: Iterable[Link], report: MergeReport
+    ours: Sheet,
+    theirs: Sheet,
+    histories: _Histories,
+    files: Collection[str],
+    links: Iterable[Link],
+    report: MergeReport,
 ) -> Sheet:
-    """Add the rows, columns and cells that only the other sheet has. ``files`` are the videos of this study."""
+    """Add the other sheet's rows, columns and newer cells. ``files`` are the videos of this study."""
     # The other copy may keep the same videos in a different folder, or under different names.
     stems = _by_unique_stem((file, file) for file in files)
     their_stems = _by_unique_stem((link.old_path, link.path) for link in links) | stems
@@ -250,58 +275,65 @@ def _merge_sheets(
     empty = dict.fromkeys(columns.values(), "")
     merged = Sheet(ours.path, list(empty), [empty | row for row in ours.rows])
 
-    rows = _keyed_rows(merged, stems, ours.path.parent)
-    for key, their_row in _keyed_rows(theirs, their_stems, ours.path.parent).items():
-        name = " ".join(filter(None, key[:2]))
-        if key not in rows:
-            merged.rows.append(empty | {spellings[column]: cell for column, cell in their_row.items()})
-            merged.rows[-1][columns["file"]] = key[0]
-            report.changes.append(f"The sheet has a new row for {name}.")
-            continue
-        for column, cell in their_row.items():
-            own = rows[key][spellings[column]]
-            description = f"the {column} of {name} in the sheet: this copy has {own}; the other copy has {cell}"
-            if (
-                column_role(column) != "file"
-                and cell not in ("", own)
-                and (not own or report.takes_theirs(description))
-            ):
-                rows[key][spellings[column]] = cell
-                report.changes.append(f"The {column} of {name} in the sheet is now {cell}.")
+    positions = _row_positions(merged, stems, ours.path.parent)
+    their_positions = _row_positions(theirs, their_stems, ours.path.parent)
+    names = {place: " ".join(filter(None, place[:2])) for place in their_positions}
+    for place, their_position in their_positions.items():
+        if place not in positions:
+            positions[place] = len(merged.rows)
+            cells = {spellings[column]: cell for column, cell in theirs.rows[their_position].items()}
+            merged.rows.append(empty | cells | {columns["file"]: place[0]})
+            report.changes.append(f"The sheet has a new row for {names[place]}.")
+
+    keys, their_keys = list(cell_keys(merged)), list(cell_keys(theirs))
+    for place, their_position in their_positions.items():
+        row = merged.rows[positions[place]]
+        for their_column, their_value in theirs.rows[their_position].items():
+            if column_role(their_column) in ("file", "region"):
+                continue
+            column = spellings[their_column]
+            key = keys[positions[place]][column]
+            our_cell = histories.ours.current(key, row[column])
+            their_cell = histories.theirs.current(their_keys[their_position][their_column], their_value)
+
+            name = f"{column} of {names[place]} in the sheet"
+            cell = histories.ours.cells[key] = _merge_cell(our_cell, their_cell, name, report)
+            if cell.value != our_cell.value:
+                row[column] = cell.value
+                report.changes.append(f"The {name} is now {cell.value or 'empty'}.")
     return merged
 
 
 def _merge_regions(
-    ours: Mapping[str, list[Region]], theirs: Mapping[str, list[Region]], files: Collection[str], report: MergeReport
-) -> dict[str, list[Region]]:
-    def describe(regions: list[Region]) -> str:
-        return " and ".join(f"{region.name}={','.join(map(str, region.box))}" for region in regions)
-
+    ours: Regions, theirs: Regions, histories: _Histories, files: Collection[str], report: MergeReport
+) -> dict[str, Sequence[Region]]:
     merged = dict(ours)
     for path, regions in theirs.items():
         name = f"regions of {path or 'all videos'}"
+        their_cell = histories.theirs.current(regions_key(path), describe_regions(regions))
         own = ours.get(path, [])
         named = [file for file in files if path and names_video(path, file)]
         if len(named) == 1:
             # This copy may spell the path differently, or give the video the regions of all videos.
             own = regions_for(ours, named[0])
             path = max((key for key in ours if key and names_video(key, named[0])), key=len, default=path)
-        description = f"the {name}: this copy has {describe(own)}; the other copy has {describe(regions)}"
-        if set(own) != set(regions) and (not own or report.takes_theirs(description)):
+        our_cell = histories.ours.current(regions_key(path), describe_regions(own))
+
+        cell = histories.ours.cells[regions_key(path)] = _merge_cell(our_cell, their_cell, name, report)
+        if cell.value != our_cell.value:
             merged[path] = regions
-            report.changes.append(f"The {name} are now {describe(regions)}.")
+            report.changes.append(f"The {name} are now {cell.value}.")
     return merged
 
 
-def _merge_study_files(
-    session: Session, other: Path, copies: Collection[tuple[str, str]], report: MergeReport
-) -> dict[Path, Callable[[], None]]:
-    """Merge the regions and the sheets, and return a function that writes each file that has to change."""
+def _merge_study_files(session: Session, other: Path, copies: Collection[tuple[str, str]], report: MergeReport) -> None:
+    """Merge the regions and the sheets. If ``report.is_saved``, write either both files or neither."""
     dataset = open_run(session.run).dataset
     options = parse_options(other) if RunLayout(other).config().is_file() else None
     if not dataset.regions or not dataset.sheet:
-        return {}
+        return
     writers: dict[Path, Callable[[], None]] = {}
+    histories = _Histories(CellHistory(session.store.folder), CellHistory(RunLayout(other).codings()))
     files = {file for observation in session.recordings.observations for file in observation.files}
     links = _links(session.run, other, [*session.store.settings.copies, *copies])
 
@@ -317,16 +349,29 @@ def _merge_study_files(
     ours, theirs = (read_regions(file) if file.is_file() else {} for file in (path, their_path))
     their_files = list(map(path_resolver(other), LastFit.read(other).files))
     theirs = corrected_regions(theirs, their_files, links, dataset.videos[0])
-    regions = _merge_regions(ours, theirs, files, report) if their_path.resolve() != path.resolve() else ours
+    is_shared = their_path.resolve() == path.resolve()
+    regions = ours if is_shared else _merge_regions(ours, theirs, histories, files, report)
     if regions != ours:
         writers[path] = lambda: write_regions(path, regions)
 
     num_changes = len(report.changes)
     their_sheet = read_sheet(Path(options.sheet) if options and options.sheet else RunLayout(other).sheet())
-    sheet = _merge_sheets(read_sheet(Path(dataset.sheet)), their_sheet, files, links, report)
+    sheet = _merge_sheets(read_sheet(Path(dataset.sheet)), their_sheet, histories, files, links, report)
     if len(report.changes) > num_changes:
         writers[sheet.path] = lambda: write_sheet(sheet)
-    return writers
+
+    if not report.is_saved:
+        return
+    try:
+        if writers:
+            session.replace_sources(writers)
+    except UserError as error:
+        names = " and ".join(path.name for path in writers)
+        raise UserError(
+            f"Nothing was merged, because {names} cannot be combined with the other copy. If the copies contradict "
+            f"each other, correct one of them, and merge again.\n{error}"
+        ) from None
+    histories.ours.save()
 
 
 def merge_copy(
@@ -351,15 +396,7 @@ def merge_copy(
         raise UserError(f"{other} is not a copy of this run, because it has labels of {kinds.pop()}.")
 
     def run_pass(report: MergeReport) -> MergeReport:
-        for path, write in _merge_study_files(session, layout.run, theirs.settings.copies, report).items():
-            try:
-                if report.is_saved:
-                    session.replace_source(path, write)
-            except UserError as error:
-                raise UserError(
-                    f"No labels were merged, because {path.name} cannot be combined with that of the other copy. If "
-                    f"the two contradict each other, correct one of them, and merge again.\n{error}"
-                ) from None
+        _merge_study_files(session, layout.run, theirs.settings.copies, report)
         with session.store.transaction(session.author, dry_run=not report.is_saved) as step:
             codings = session.labels.codings
             names = _align_classes(codings, theirs, report)

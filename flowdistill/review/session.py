@@ -5,6 +5,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
@@ -16,12 +17,13 @@ from flowdistill.fitting.evaluation import read_results
 from flowdistill.fitting.history import current_model
 from flowdistill.fitting.run import is_up_to_date, open_run
 from flowdistill.fitting.status import FitStatus, clear_status, read_status
+from flowdistill.labels.cells import CellHistory
 from flowdistill.labels.codings import MISSING_CLASS_WARNING, Codings
 from flowdistill.labels.edits import CONFLICT_ACTIONS, STUDY_ACTIONS, Edit, to_csv
 from flowdistill.labels.paths import VideoIndex
 from flowdistill.labels.recording_codings import UNNAMED
 from flowdistill.labels.scan import EXPORT_COLUMN
-from flowdistill.labels.sheet import Sheet, complete_sheet, set_subject, write_sheet
+from flowdistill.labels.sheet import Sheet, complete_sheet, read_sheet, set_subject, write_sheet
 from flowdistill.labels.store import CodingStore
 from flowdistill.measures.study import StudyResults
 from flowdistill.review import blind
@@ -134,7 +136,18 @@ class Session:
 
         self._regions = self.run / dataset.regions if dataset.regions else None
         self._sheet = self.run / dataset.sheet if dataset.sheet else None
+        self._update_cell_history()
         self._update_curve(weights)
+
+    def _update_cell_history(self) -> None:
+        """Take note of the changes of the sheet and the regions, for a later ``merge``."""
+        if self._sheet is None:
+            return
+        # A run whose videos are missing can be opened even if these files are invalid.
+        with suppress(UserError):
+            history = CellHistory(self.store.folder)
+            history.update(read_sheet(self._sheet), self._read_regions())
+            history.save()
 
     def _update_curve(self, weights: Path | None) -> None:
         """Read the learning curve, and append the score of these weights if they are new."""
@@ -310,7 +323,8 @@ class Session:
             if {conflict.title for conflict in conflicts} != set(titles):
                 raise UserError("This conflict no longer exists. Reload the page.")
             for conflict in conflicts:
-                edit = Edit.parse({"action": f"keep_{keep}", "coder": conflict.coder}, "Invalid edit")
+                choice = {"action": f"keep_{keep}", "coder": conflict.coder, "label": conflict.label}
+                edit = Edit.parse(choice, "Invalid edit")
                 codings.apply([[(conflict.target, edit)]])
                 step.notes.append({"video": conflict.name} | edit.model_dump(exclude_defaults=True))
         return step.id
@@ -328,21 +342,32 @@ class Session:
             raise UserError(f"--train-on: {name} has not coded any recording. The coders of this run are: {names}.")
         self.save([{"action": "train", "name": coder}])
 
-    def replace_source(self, path: Path, write: Callable[[], None]) -> None:
-        """Rewrite the sheet or the regions and reload the run. If the new file is invalid, restore the old one."""
-        check_editable(self.run, path)
+    def replace_sources(self, writers: Mapping[Path, Callable[[], None]]) -> None:
+        """Rewrite the sheet, the regions or both, and reload the run. If anything fails, restore all of the files.
+
+        Args:
+            writers: The function that writes each file.
+        """
+        for path in writers:
+            check_editable(self.run, path)
         with self._lock:
             if self._fit and self._fit.poll() is None:
-                raise UserError(f"{path.name} cannot be changed during training. Wait for the training, or cancel it.")
-            previous = path.read_bytes() if path.is_file() else None
-            write()
+                names = " and ".join(path.name for path in writers)
+                raise UserError(f"{names} cannot be changed during training. Wait for the training, or cancel it.")
+
+            originals: dict[Path, bytes | None] = {}
             try:
+                for path, write in writers.items():
+                    original = path.read_bytes() if path.is_file() else None
+                    write()
+                    originals[path] = original
                 self._load()
-            except Exception:
-                if previous is None:
-                    path.unlink()
-                else:
-                    write_bytes(path, previous)
+            except BaseException:
+                for path, original in originals.items():
+                    if original is None:
+                        path.unlink()
+                    else:
+                        write_bytes(path, original)
                 raise
 
     def _complete_sheet(self) -> Sheet:
@@ -372,7 +397,7 @@ class Session:
         if version != self.sheet()["version"]:
             raise UserError(f"{path.name} has changed since you opened it. Click Discard to load the new version.")
         sheet = Sheet(path, columns, [dict(zip(columns, row, strict=True)) for row in rows])
-        self.replace_source(path, lambda: write_sheet(sheet))
+        self.replace_sources({path: partial(write_sheet, sheet)})
 
     def set_subject(self, video: ReviewVideo, subject: str) -> None:
         """Enter the subject of a recording in the study sheet."""
@@ -386,7 +411,7 @@ class Session:
             self.recordings.observations,
             self._new_folder,
         )
-        self.replace_source(sheet.path, lambda: write_sheet(sheet))
+        self.replace_sources({sheet.path: partial(write_sheet, sheet)})
 
     @property
     def _new_folder(self) -> str:
@@ -428,7 +453,7 @@ class Session:
                 regions[path] = saved
         drawn = [make_region(name, box, "Region") for name, box in boxes.items()]
         regions[ALL_VIDEOS if for_all else self._portable_path(video.file)] = drawn
-        self.replace_source(self._regions, partial(write_regions, self._regions, regions))
+        self.replace_sources({self._regions: partial(write_regions, self._regions, regions)})
 
     def results(self) -> StudyResults | pd.DataFrame:
         """Return the results of a study of recordings, or a table with one row per clip."""

@@ -27,6 +27,7 @@ from pipeline_lib.video.content import hash_file
 pytestmark = pytest.mark.filterwarnings("ignore::flowdistill.DataWarning")
 
 BOUTS = {"videos/a.mp4": [("walk", 1, 3)], "videos/b.mp4": [("walk", 5, 7)], "videos/c.mp4": None}
+REGIONS_HEADER = "region,left,top,width,height\n"
 EXPECTED = {"a": [("walk", 1, 3)], "b": [("walk", 5, 7)], "c": []}
 
 
@@ -55,6 +56,20 @@ def test_the_subjects_of_a_boris_project_become_groups_and_are_compared_with_the
     scan = scan_dataset(project, sheet=Path("sheet.csv"))
     assert [one.group for one in scan.recordings] == ["beta", "alpha", ""]
     assert any("beta" in message and "alpha" in message for message in scan.notes.messages())
+
+
+@pytest.mark.parametrize("source", ["events.csv", "sheet.csv"])
+def test_a_video_that_only_shares_the_name_of_a_foreign_path_has_to_be_confirmed(source: str) -> None:
+    Path("events.csv").write_text("path,label,start,end\nC:/videos/a.mp4,walk,1,3\n")
+    Path("sheet.csv").write_text("file,subject\nC:/videos/a.mp4,rat1\n")
+    assert scan_dataset(Path("events.csv"), sheet=Path("sheet.csv")).recordings
+
+    Path(source).write_text(Path(source).read_text().replace("videos", "monday"))
+    with pytest.raises(UserError, match=f"{source}:2.*--videos"):
+        scan_dataset(Path("events.csv"), sheet=Path("sheet.csv"))
+    folder = Path("videos").absolute().as_posix()
+    [recording] = scan_dataset(Path("events.csv"), sheet=Path("sheet.csv"), videos=folder).recordings
+    assert (recording.subject, len(recording.events)) == ("rat1", 1)
 
 
 def test_a_boris_project_is_refused_if_a_video_has_a_different_length() -> None:
@@ -347,6 +362,49 @@ def test_a_merge_does_not_apply_the_row_of_joined_files_to_one_of_them_and_repor
     capsys.readouterr()
     assert run("merge run run_from_ben") == 0
     assert "sheet.csv" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "template"),
+    [("sheet.csv", "file,subject\n../videos/a.mp4,rat{}\n"), ("regions.csv", f"{REGIONS_HEADER}left,0,0,2{{}},32\n")],
+)
+def test_a_corrected_cell_is_no_conflict_and_a_choice_holds_in_later_merges(name: str, template: str) -> None:
+    check("videos", kind="recordings")
+    Path("run", name).write_text(template.format(0))
+    Session(Path("run"))
+    shutil.copytree("run", "ben")
+
+    def correct(**values: int) -> None:
+        for copy, value in values.items():
+            Path(copy, name).write_text(template.format(value))
+
+    def merge_both_ways(expected: int) -> None:
+        assert run("merge run ben") == run("merge ben run") == run("merge run ben") == 0
+        for copy in ("run", "ben"):
+            [recording, *_] = Session(Path(copy)).codings.recordings()
+            assert recording.subject == f"rat{expected}" or recording.region.width == 20 + expected
+
+    correct(run=2)
+    merge_both_ways(2)
+    correct(ben=0)
+    merge_both_ways(0)
+    correct(run=4, ben=6)
+    assert run("merge run ben") == 2
+    assert run("merge run ben --ours 1") == 0
+    merge_both_ways(4)
+
+
+@pytest.mark.slow
+def test_the_regions_are_not_merged_if_the_sheet_cannot_be() -> None:
+    Path("sheet.csv").write_text("file,start\nvideos/a.mp4,\n")
+    check("videos", kind="recordings", sheet="sheet.csv")
+    ben = copy_project("ben")
+    Path("ben/sheet.csv").write_text("file,start\nvideos/a.mp4|videos/b.mp4,5\n")
+    (ben / "regions.csv").write_text(f"{REGIONS_HEADER}left,0,0,24,32\n")
+
+    assert run("merge run ben/run") == 2
+    assert not Path("run/regions.csv").exists()
 
 
 @pytest.mark.slow

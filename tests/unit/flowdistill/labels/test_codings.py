@@ -244,6 +244,27 @@ def test_classes_keep_their_style_and_their_bouts_through_renaming_merging_and_d
     assert [style.key for style in codings.styles.values()] == ["3", "1", "5"]
 
 
+@pytest.mark.parametrize("name", ["amble", ""])
+def test_a_renamed_or_deleted_class_needs_a_choice_when_its_labels_change_in_the_file(folder: Path, name: str) -> None:
+    save(opened(folder), edit("rename", "walk", name=name))
+    followed = [event._replace(label=name if event.label == "walk" else event.label) for event in EVENTS]
+    for events in ([*EVENTS, Event("run", 15, 18)], [event for event in followed if event.label]):
+        assert not opened(folder, recording(events)).conflicts()
+
+    changed = recording([*EVENTS, Event("walk", 15, 18)])
+    codings = opened(folder, changed)
+    save(codings, edit("rename", "run", name="trot"))
+    [conflict] = codings.conflicts()
+    assert codings.errors()
+    for action, label in [("keep_page", name), ("keep_file", "walk")]:
+        with codings.store.transaction("Ann") as step:
+            codings.apply([[(conflict.target, edit(action, conflict.label))]])
+        reopened = opened(folder, changed)
+        assert not reopened.errors()
+        assert reopened.recording(0).events[-1] == (Event(label, 15, 18) if label else Event("trot", 10, 12))
+        codings.store.revert(step.id, "Ann", "undo")
+
+
 @pytest.mark.parametrize("num_written", range(4))
 def test_a_step_is_saved_atomically(folder: Path, num_written: int) -> None:
     recordings = [recording(files=name) for name in "rs"]
