@@ -10,13 +10,13 @@ A run's folder holds three kinds of files (docs/runs.md):
 import secrets
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
 from pydantic import ValidationError
 
 from flowdistill.encoders.store import clip_footage, observed_footage
-from flowdistill.labels.inventory import DATASET_NAME, build_inventory, convert_edit_log
 from flowdistill.labels.listing import listed_recordings
 from flowdistill.labels.old_log import needs_conversion
 from flowdistill.labels.scan import scan_dataset
@@ -54,12 +54,18 @@ class RunState(Section):
     def read(cls, run: Path) -> "RunState | None":
         """Read the state of a run. Return None if it is missing or damaged."""
         with suppress(OSError, ValidationError):
-            return cls.model_validate_json(RunLayout(run).state().read_bytes())
+            return _parse_state(RunLayout(run).state().read_bytes())
         return None
 
     def write(self) -> None:
         """Replace the state of the run."""
         write_bytes(self.spec.layout.state(), self.model_dump_json().encode())
+
+
+@lru_cache(maxsize=1)
+def _parse_state(content: bytes) -> RunState:
+    # The review page asks after every edit whether the model is up to date.
+    return RunState.model_validate_json(content)
 
 
 @contextmanager
@@ -130,6 +136,8 @@ def convert_old_edits(run: Path, options: FitOptions) -> None:
     """Convert the ``edits.csv`` of a run from an earlier version, unless that has been done."""
     layout = RunLayout(run)
     if needs_conversion(layout.old_edit_log(), layout.codings()):
+        from flowdistill.labels.inventory import convert_edit_log
+
         convert_edit_log(layout.old_edit_log(), infer_dataset(run, options), layout.probes(), cpu.cores())
 
 
@@ -145,6 +153,9 @@ def make_spec(run: Path, options: FitOptions, dataset: FitDataset, num_cores: in
         dataset: The result of ``infer_dataset``.
         num_cores: The number of processes that probe videos.
     """
+    # The data checks are slow to import, and opening a run seldom needs them.
+    from flowdistill.labels.inventory import DATASET_NAME, build_inventory
+
     # At 270 pixels, the tightest zoom still matches the resolution of the motion encoder. Backbones need more.
     short_side = options.short_side or (270 if dataset.window else 360)
 

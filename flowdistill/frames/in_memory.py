@@ -19,7 +19,6 @@ import numpy as np
 import simplejpeg
 
 from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.config.job_specs import FramesSpec
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import local_copy
 from pipeline_lib.video.content import printable
@@ -31,7 +30,6 @@ from pipeline_lib.video.decode import (
     image_filters,
     yuv_planes,
 )
-from pipeline_lib.video.extract_frames import extract_video
 from pipeline_lib.video.probe import Probe
 from pipeline_lib.video.probe_pool import probe_safely
 
@@ -216,6 +214,10 @@ def decode_file(
     Raises:
         UserError: If the file is missing or cannot be decoded.
     """
+    # The frames stage is slow to import, and commands that only read stored features do not need it.
+    from pipeline_lib.config.job_specs import FramesSpec
+    from pipeline_lib.video.extract_frames import extract_video
+
     probe = probe or probe_video(path)
     if warn_if_flat and probe.is_flat and not frame_format.normalize_contrast:
         logger.warning(

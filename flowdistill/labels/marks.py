@@ -73,7 +73,9 @@ class Marks:
 
     def copy(self) -> "Marks":
         """Return an independent copy."""
-        return self._of_tracks(self._spans)
+        marks = type(self)()
+        marks._spans.update({track: list(spans) for track, spans in self._spans.items() if spans})
+        return marks
 
     def __getitem__(self, track: tuple[Kind, str]) -> list[Span]:
         return self._spans[track]
@@ -125,8 +127,15 @@ class Marks:
             tracks[track] = joined
         return cls._of_tracks(tracks)
 
+    def _is_within(self, period: Span) -> bool:
+        tracks = filter(None, self._spans.values())
+        return all(period.start <= spans[0].start and spans[-1].end < period.end for spans in tracks)
+
     def crop(self, periods: Sequence[Span]) -> "Marks":
         """Keep the marks within disjoint periods. A point on a border belongs to the period that starts there."""
+        if any(map(self._is_within, periods)):
+            return self.copy()
+
         tracks = defaultdict(list)
         for track, spans in self._spans.items():
             for first, last in periods:

@@ -51,6 +51,8 @@ class _State(NamedTuple):
     records: list[CodingRecord]
     settings: object
     recording: Recording
+    marks: dict[str, tuple[Marks, str]]
+    """The result of ``_marks`` for each coder in lowercase, with which the next edit starts."""
     codings: dict[str, Coding]
     conflicts: list[Conflict]
     overruled: list[str]
@@ -122,6 +124,8 @@ class RecordingCodings(Codings):
         self.parts = list(map(trial_parts, recordings))
         self._keys = {part.key for parts in self.parts for part in parts}
         self._states: dict[int, _State] = {}
+        self._verified: set[int] = set()
+        self._verified_records: object = None
         self._grouped: tuple[object, dict[VideoKey, list[CodingRecord]]] = (None, {})
 
     def records(self, target: int) -> list[CodingRecord]:
@@ -203,6 +207,17 @@ class RecordingCodings(Codings):
         return marks, "; ".join(filter(None, differences))
 
     def _state(self, target: int) -> _State:
+        """Return the state of a recording. After an edit, each recording is compared with the store only once."""
+        with self.store.lock:
+            if self._verified_records is not self.store.records:
+                self._verified_records = self.store.records
+                self._verified.clear()
+            if target not in self._verified:
+                self._states[target] = self._current_state(target)
+                self._verified.add(target)
+            return self._states[target]
+
+    def _current_state(self, target: int) -> _State:
         records = self.records(target)
         styles = self.styles
         settings = (styles, self.store.settings)
@@ -215,10 +230,11 @@ class RecordingCodings(Codings):
         for record in sorted(records, key=lambda record: (record.created, record.coder)):
             coders.setdefault(record.key.coder, record.coder)
 
+        marks_by_coder = {key: self._marks(target, coder) for key, coder in coders.items()}
         codings = {}
         conflicts = []
         for key, coder in coders.items():
-            marks, difference = self._marks(target, coder)
+            marks, difference = marks_by_coder[key]
             if difference:
                 conflicts.append(Conflict(target, coder, listed.title, difference))
             coding = marks.coding(styles)
@@ -230,13 +246,11 @@ class RecordingCodings(Codings):
         recording = combine_coders(replace(listed, colors=colors), codings, self.store.settings.training_coder)
         if recording.annotated and recording.subset == UNLABELED:
             recording.subset = "train"
-        self._states[target] = _State(records, settings, recording, codings, conflicts, overruled_coders(recording))
-        return self._states[target]
+        return _State(records, settings, recording, marks_by_coder, codings, conflicts, overruled_coders(recording))
 
     def recording(self, target: int) -> Recording:
         """Return a recording with its current labels. The same object is returned until they change."""
-        with self.store.lock:
-            return self._state(target).recording
+        return self._state(target).recording
 
     def recordings(self) -> list[Recording]:
         """Return all recordings with their current labels."""
@@ -245,8 +259,7 @@ class RecordingCodings(Codings):
 
     def codings(self, target: int) -> dict[str, Coding]:
         """Return the work of each coder. Unlike ``Recording.codings``, it includes coders who have only rejected."""
-        with self.store.lock:
-            return self._state(target).codings
+        return self._state(target).codings
 
     def _target_conflicts(self) -> list[Conflict]:
         with self.store.lock:
@@ -277,7 +290,8 @@ class RecordingCodings(Codings):
         if edits[0].action == "keep_file":
             self._discard(target, coder)
             return
-        marks, difference = self._marks(target, coder)
+        marks, difference = self._state(target).marks.get(coder.casefold()) or self._marks(target, coder)
+        marks = marks.copy()
         if difference and edits[0].action != "keep_page":
             raise UserError(CONFLICT_REFUSAL)
 
@@ -306,13 +320,12 @@ class RecordingCodings(Codings):
         video = CodedVideo(name=part.file.name, content=part.file.content, seconds=seconds)
         record = self._record(part, coder) or CodingRecord(video=video, region=part.key.region, coder=coder)
         outside = subtract_spans([_ALL_TIME], [part.span])
-        kept = self._with_later_classes(Marks(record.marks).crop(outside), record.classes, Marks())
-        copied = Marks(record.copied).crop(outside)
-        record = record.with_marks(
-            merge_spans([*record.periods, part.span]),
-            Marks.join([kept, marks.crop([part.span])], part.span),
-            Marks.join([copied, listed.crop([part.span])], part.span),
-        )
+        marks, listed = marks.crop([part.span]), listed.crop([part.span])
+        if outside:
+            kept = self._with_later_classes(Marks(record.marks).crop(outside), record.classes, Marks())
+            marks = Marks.join([kept, marks], part.span)
+            listed = Marks.join([Marks(record.copied).crop(outside), listed], part.span)
+        record = record.with_marks(merge_spans([*record.periods, part.span]), marks, listed)
         return record.model_copy(update={"video": video, "classes": tuple(self.styles)})
 
     def _discard(self, target: int, coder: str) -> None:

@@ -16,8 +16,6 @@ from pipeline_lib.artifacts.checksums import digest
 Labels = tuple[str, ...]
 LENGTH_TOLERANCE_SECONDS = 0.25
 """How much the length of a video may change when it is remuxed or compressed."""
-# Matches a list without nested lists, such as a mark. JSON strings cannot contain line breaks.
-_FLAT_LIST = re.compile(rb"\[\n((?: *[^ \[{\n][^\n]*(?<![\[{])\n)+?) *\]")
 
 
 class RecordKey(NamedTuple):
@@ -65,12 +63,16 @@ class _Record(_Model):
         if other is self:
             return True
         history = {*_Record.model_fields, "video"}
-        return self.model_dump(exclude=history) == other.model_dump(exclude=history)
+        fields = type(self).model_fields.keys() - history
+        return type(self) is type(other) and all(getattr(self, name) == getattr(other, name) for name in fields)
 
     def to_json(self) -> bytes:
         """Format the record with one mark per line."""
         text = self.model_dump_json(indent=1).encode()
-        return _FLAT_LIST.sub(lambda match: b"[%b]" % b" ".join(map(bytes.strip, match[1].splitlines())), text) + b"\n"
+        # Only the members of a mark or a style are nested this deeply. JSON strings cannot contain line breaks.
+        for indented, flat in [(b",\n   ", b", "), (b"\n   ", b""), (b"\n  ]", b"]"), (b"\n  }", b"}")]:
+            text = text.replace(indented, flat)
+        return text + b"\n"
 
 
 class ClassStyle(_Model):

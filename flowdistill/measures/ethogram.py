@@ -52,10 +52,10 @@ def _clip_bouts(bouts: Sequence[Span], spans: Sequence[Span]) -> list[Span]:
 def _faint_events(timeline: Timeline, events: Sequence[Event]) -> list[Event]:
     """Return the events at ``FAINT_THRESHOLD``, except for those that only extend one of ``events``."""
     lowered = replace(timeline, threshold=FAINT_THRESHOLD)
-    predicted = {}
-    for label in timeline.event_classes:
-        rivals = [event for event in events if event.label == label or not timeline.multi_label]
-        predicted[label] = merge_spans(Span(event.start, event.end) for event in rivals)
+    if timeline.multi_label:
+        predicted = {label: merge_spans(class_spans(events, label)) for label in timeline.event_classes}
+    else:
+        predicted = dict.fromkeys(timeline.event_classes, merge_spans(Span(one.start, one.end) for one in events))
 
     faint_events = []
     for run in lowered.runs:

@@ -113,12 +113,17 @@ def _spread(values: pd.Series) -> np.ndarray:
 
 def _draw_dots(axes: Axes, cells: pd.DataFrame, color: str, size: float) -> None:
     """Draw each cell at its position ``x``, with its interval behind it."""
-    intervals = cells.dropna(subset="low")
-    axes.vlines(intervals["x"], intervals["low"], intervals["high"], color=color, alpha=0.35, linewidth=size / 7)
-    for key, dots in cells.groupby(["source", "censored", cells["verdict"] == "incomplete"]):
-        source, is_censored, is_incomplete = key
-        style = _dot_style(str(source), color, bool(is_censored), bool(is_incomplete))
-        axes.plot(dots["x"], dots["value"], markersize=size, clip_on=False, zorder=3, label="_subjects", **style)
+    x, values, low, high = (cells[name].to_numpy(float) for name in ("x", "value", "low", "high"))
+    # One line with gaps is much faster to draw than a collection of lines.
+    ends = np.column_stack([low, high, np.full_like(low, np.nan)]).ravel()
+    line_style: dict[str, Any] = {"color": color, "alpha": 0.35, "linewidth": size / 7, "solid_capstyle": "butt"}
+    axes.plot(x.repeat(3), ends, label="_intervals", **line_style)
+
+    kinds = list(zip(cells["source"], cells["censored"], cells["verdict"] == "incomplete", strict=True))
+    for source, is_censored, is_incomplete in sorted(set(kinds)):
+        rows = [row for row, kind in enumerate(kinds) if kind == (source, is_censored, is_incomplete)]
+        style = _dot_style(source, color, is_censored, is_incomplete)
+        axes.plot(x[rows], values[rows], markersize=size, clip_on=False, zorder=3, label="_subjects", **style)
 
 
 def _draw_groups(axes: Axes, cells: pd.DataFrame, groups: Sequence[str], largest_group: int) -> None:
@@ -239,8 +244,7 @@ def _panel_grid(num_rows: int, num_columns: int, width: float, above: float, bel
     """
     left = 0.62
     height = 2.1
-    figure = Figure(figsize=(num_columns * width, num_rows * (above + height + below)))
-    figure.set_layout_engine("none")
+    figure = Figure(figsize=(num_columns * width, num_rows * (above + height + below)), layout="none")
     total_width, total_height = figure.get_size_inches()
     margins = {
         "left": left / total_width,

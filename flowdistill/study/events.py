@@ -9,6 +9,7 @@ from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from operator import attrgetter
 from typing import Literal, NamedTuple
 
 import numpy as np
@@ -23,6 +24,8 @@ _OVERLAP_SECONDS = 0.1
 _MAX_OVERLAP_FRACTION = 0.1
 _SLIP_SECONDS = 1.0
 _MAX_UNSCORED_FRACTION = 0.1
+_START = attrgetter("start")
+_END = attrgetter("end")
 
 
 class Event(NamedTuple):
@@ -313,10 +316,8 @@ def intersect_spans(spans: Sequence[Span], others: Iterable[Span]) -> list[Span]
 def overlapping(spans: Sequence[Span], span: Span) -> Sequence[Span]:
     """Return the sorted, disjoint ``spans`` that share time with ``span``, or that contain it if it is a point."""
     if span.start == span.end:
-        first = bisect_left(spans, span.start, key=lambda other: other.end)
-        return spans[first : bisect_right(spans, span.end, key=lambda other: other.start)]
-    first = bisect_right(spans, span.start, key=lambda other: other.end)
-    return spans[first : bisect_left(spans, span.end, key=lambda other: other.start)]
+        return spans[bisect_left(spans, span.start, key=_END) : bisect_right(spans, span.end, key=_START)]
+    return spans[bisect_right(spans, span.start, key=_END) : bisect_left(spans, span.end, key=_START)]
 
 
 def class_spans(events: Iterable[Event], label: str) -> list[Span]:

@@ -5,7 +5,6 @@ from dataclasses import dataclass, replace
 from typing import Self
 
 import numpy as np
-from scipy.ndimage import median_filter
 
 from flowdistill.study.events import Event, Span
 from flowdistill.study.observation import Observation
@@ -93,11 +92,16 @@ class Timeline:
         if self.multi_label:
             active = (self.probabilities >= np.array(self.threshold))[:, is_event]
         else:
-            probabilities = self.probabilities[:, is_event]
-            rows = np.flatnonzero(probabilities.sum(axis=1) >= self.threshold)
-            active = np.zeros(probabilities.shape, bool)
-            active[rows, probabilities[rows].argmax(axis=1)] = True
-        active[self.is_missing] = False
+            # A loop over the few classes is several times faster than `argmax` over the many short rows.
+            columns = self.probabilities.T[is_event]
+            highest = columns.max(axis=0, initial=0)
+            is_open = columns.sum(axis=0) >= self.threshold
+            active = np.zeros(columns.shape, bool).T
+            for index, column in enumerate(columns):
+                active[:, index] = is_open & (column == highest)
+                is_open &= ~active[:, index]
+        if self.missing:
+            active[self.is_missing] = False
         return np.asarray(active)
 
     @property
@@ -120,22 +124,23 @@ class Timeline:
         for label in np.unique(runs[:, 2]):
             is_selected = runs[:, 2] == label
             edges = runs[is_selected, :2]
-            # `reduceat` sums between consecutive indices, so every second sum is a run. The last run can end at T.
-            column = np.append(self.probabilities[:, self.classes.index(names[label])], 0.0)
-            scores[is_selected] = np.add.reduceat(column, edges.ravel())[::2] / (edges[:, 1] - edges[:, 0])
+            # `reduceat` sums between consecutive indices, so every second sum is a run. The last sum ends at T.
+            column = self.probabilities[:, self.classes.index(names[label])]
+            sums = np.add.reduceat(column, edges[edges < len(column)], dtype=float)[::2]
+            scores[is_selected] = sums / (edges[:, 1] - edges[:, 0])
 
-        events = []
-        for (first, last, label), score in zip(runs.tolist(), scores.tolist(), strict=True):
-            events.append(Event(names[label], *self._span(first, last), score))
-        return events
+        labels = [names[label] for label in runs[:, 2].tolist()]
+        return list(map(Event, labels, self._seconds(runs[:, 0]), self._seconds(runs[:, 1]), scores.tolist()))
 
     @property
     def unfamiliar_spans(self) -> list[Span]:
         """The time spans in which the video is unlike the training data."""
-        return [self._span(first, last) for first, last, _ in segments(self.unfamiliar[:, None]).tolist()]
+        runs = segments(self.unfamiliar[:, None])
+        return list(map(Span, self._seconds(runs[:, 0]), self._seconds(runs[:, 1])))
 
-    def _span(self, first: int, last: int) -> Span:
-        return Span(round(self.start + first / self.fps, 3), round(self.start + last / self.fps, 3))
+    def _seconds(self, rows: np.ndarray) -> list[float]:
+        """Return the times at which rows begin, rounded to milliseconds."""
+        return [round(second, 3) for second in (self.start + rows / self.fps).tolist()]
 
     def resample(self, fps: float, duration: float, row_times: np.ndarray | None = None) -> Self:
         """Interpolate the timeline linearly to a different frame rate.
@@ -147,9 +152,17 @@ class Timeline:
         """
         row_times = self.times if row_times is None else row_times
         times = self.start + (np.arange(max(1, round(duration * fps))) + 0.5) / fps
-        columns = [np.interp(times, row_times, column).astype(np.float32) for column in self.probabilities.T]
-        unfamiliar = np.interp(times, row_times, self.unfamiliar) > 0.5
-        return replace(self, probabilities=np.column_stack(columns), unfamiliar=unfamiliar, fps=fps)
+        positions = np.interp(times, row_times, np.arange(len(row_times)))
+        previous_rows = positions.astype(int)
+        fractions = (positions - previous_rows).astype(np.float32)
+
+        # All columns share the positions, so they are searched only once.
+        columns = np.vstack([self.probabilities.T, self.unfamiliar], dtype=np.float32)
+        slopes = np.diff(columns, append=columns[:, -1:])
+        interpolated = slopes.take(previous_rows, axis=1)
+        interpolated *= fractions
+        interpolated += columns.take(previous_rows, axis=1)
+        return replace(self, probabilities=interpolated[:-1].T, unfamiliar=interpolated[-1] > 0.5, fps=fps)
 
     def map_paths(self, convert: Callable[[str], str]) -> Self:
         """Return a copy in which ``convert`` has been applied to the path of every video file."""
@@ -166,4 +179,7 @@ class Timeline:
 
 def find_unfamiliar(familiarity: np.ndarray) -> np.ndarray:
     """Convert the familiarity scores (T,) of consecutive windows to a mask, ignoring brief dips below zero."""
+    # The import is slow, and the review page needs only stored timelines.
+    from scipy.ndimage import median_filter
+
     return np.asarray(median_filter(familiarity, 9) < 0)

@@ -28,6 +28,7 @@ FILE_STYLE: Any = {
 }
 """Keep SVG text as text, treat dollar signs literally, and make ids deterministic with a fixed salt."""
 DPI = 150
+_PAD_INCHES = 0.05
 
 
 def _render(figure: Figure, file_format: str, **options: Any) -> bytes:
@@ -35,7 +36,9 @@ def _render(figure: Figure, file_format: str, **options: Any) -> bytes:
     buffer = io.BytesIO()
     metadata = dict.fromkeys(("Date", "Creator", "Format", "Type") if file_format == "svg" else ("Software",))
     # The tight bounding box keeps long labels from being clipped.
-    figure.savefig(buffer, format=file_format, metadata=metadata, bbox_inches="tight", pad_inches=0.05, **options)
+    # Without a layout engine, it can be measured directly, which saves drawing the figure twice.
+    box = "tight" if figure.get_layout_engine() else figure.get_tightbbox().padded(_PAD_INCHES)
+    figure.savefig(buffer, format=file_format, metadata=metadata, bbox_inches=box, pad_inches=_PAD_INCHES, **options)
     return buffer.getvalue()
 
 

@@ -35,6 +35,20 @@ def test_events_start_at_the_threshold_and_end_where_frames_are_missing(multi_la
     assert replace(timeline, point_classes=("fall",)).events == [("fall", 11, 11, 0.75), ("fall", 13, 13, 1)]
 
 
+@pytest.mark.parametrize("num_rows", [1, 2, 50])
+def test_resampling_is_linear_interpolation_and_the_likeliest_class_is_active(num_rows):
+    # Multiples of 1/4 produce ties between classes.
+    probabilities = np.random.default_rng(0).multinomial(4, [0.25] * 4, num_rows).astype(np.float32) / 4
+    timeline = Timeline("a.mp4", ("a", "background", "b", "c"), probabilities, np.zeros(num_rows, bool), fps=7.0)
+    finer = timeline.resample(fps=29.97, duration=timeline.seconds + 1)
+    expected = [np.interp(finer.times, timeline.times, column) for column in probabilities.T]
+    np.testing.assert_allclose(finer.probabilities.T, expected, atol=1e-6)
+
+    events = probabilities[:, [0, 2, 3]]
+    is_likeliest = np.eye(3, dtype=bool)[events.argmax(axis=1)]
+    np.testing.assert_equal(timeline.active, is_likeliest & (events.sum(axis=1, keepdims=True) >= 0.5))
+
+
 def test_resampling_and_cropping_keep_the_clock():
     finer = TIMELINE.resample(fps=4, duration=3)
     assert (finer.seconds, finer.unfamiliar_spans) == (13, [(11.5, 12)])
