@@ -244,7 +244,8 @@ def _panel_grid(num_rows: int, num_columns: int, width: float, above: float, bel
     """
     left = 0.62
     height = 2.1
-    figure = Figure(figsize=(num_columns * width, num_rows * (above + height + below)), layout="none")
+    size = (num_columns * width, num_rows * (above + height + below))
+    figure = Figure(figsize=size, layout="none")  # type: ignore[arg-type]  # Documented, but missing from the stubs.
     total_width, total_height = figure.get_size_inches()
     margins = {
         "left": left / total_width,
