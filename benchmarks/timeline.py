@@ -5,9 +5,13 @@
     python benchmarks/timeline.py --output RUNS --tcn --groups EGH,DFI jigsaws.csv
 
 A CSV holds the events of real recordings, with their source as `group`. `thermal_ceiling`, `ceiling_falls`,
-`blinks` and `mouse_freezing` name such files in FOLDER. For the other sets, the clips of accuracy.py's folds are
+`blinks`, `mouse_freezing` and `novel_object` name such files in FOLDER, and arenas.py derives `novel_object_rough` and
+`novel_object_pairs` from the last one. For the other sets, the clips of accuracy.py's folds are
 joined in random order, so they have cuts, which real recordings lack. In `sparse`, one behavior of the rodents is the
 only event, and the rest is background.
+
+For each class, `bias` is the relative error of its total duration, and `icc` is the agreement of its duration per
+recording. `--learning-curve` also fits on the cached features with other limits on the number of training steps.
 
 The same command resumes, and the CPU time of `fit` counts only this call. Speed is that of `predict --timeline` on 480p
 video, beside decoding it with ffmpeg.
@@ -17,20 +21,28 @@ import argparse
 import os
 import subprocess
 import time
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import av
 import imageio_ffmpeg
 import numpy as np
 import pandas as pd
 from accuracy import FLOWDISTILL, MEDIA, folds_table
+from arenas import VARIANTS
 from common import emit, log
 from tcn import predict_held_out
 
+from flowdistill.encoders.base import limited_threads
+from flowdistill.fitting import sampling
 from flowdistill.fitting.evaluation import read_results
 from flowdistill.fitting.history import current_model
+from flowdistill.fitting.run import open_run
+from flowdistill.fitting.timelines import fit_timelines
 from flowdistill.frames.recording import VideoReader
+from flowdistill.measures.icc import intraclass_correlation
 from flowdistill.runs.layout import FUSION_PREDICTIONS, RunLayout
 from flowdistill.runs.options import path_resolver
 from flowdistill.runs.timeline_table import read_timelines
@@ -44,6 +56,7 @@ RECORDINGS = {
     "ceiling_falls": "ceiling_falls/events_sparse.csv",
     "blinks": "blinks/events.csv",
     "mouse_freezing": "mouse_freezing/events_both.csv",
+    "novel_object": "novel_object/events.csv",
 }
 MAX_FOLDS = 5
 FPS = 25
@@ -90,8 +103,12 @@ def join_dataset(media: Path, dataset: str, folder: Path) -> Path:
     """Write recordings and their events into a folder, unless they are there, and return the path of the events."""
     listing = folder / "events.csv"
     if not listing.exists():
-        table = make_sparse(folds_table(media, "rodents")) if dataset == "sparse" else folds_table(media, dataset)
         folder.mkdir(parents=True, exist_ok=True)
+        if dataset in VARIANTS:
+            VARIANTS[dataset](media / RECORDINGS["novel_object"], folder).to_csv(listing, index=False)
+            return listing
+
+        table = make_sparse(folds_table(media, "rodents")) if dataset == "sparse" else folds_table(media, dataset)
         events = []
         for fold, clips in table.sample(frac=1, random_state=0).groupby("fold"):
             count = -(-len(clips) // CLIPS_PER_RECORDING)
@@ -119,10 +136,26 @@ def read_labels(table: pd.DataFrame) -> dict[str, Timeline]:
     return labels
 
 
-def score(timelines: list[Timeline], labels: dict[str, Timeline], videos: set[str]) -> dict[str, float]:
+def totals(predicted: np.ndarray, truth: np.ndarray, classes: Sequence[str]) -> dict:
+    """Compare the predicted and the true seconds (recordings, classes) of each class."""
+    biases = 100 * (predicted.sum(axis=0) / truth.sum(axis=0) - 1)
+    iccs = [intraclass_correlation(ours, true).value for ours, true in zip(predicted.T, truth.T, strict=True)]
+    results = {
+        "bias": dict(zip(classes, biases.round(1).tolist(), strict=True)),
+        "mean_absolute_bias": round(float(np.abs(biases).mean()), 1),
+        "icc": dict(zip(classes, np.round(iccs, 2).tolist(), strict=True)),
+    }
+    if tuple(classes) == ("explore_left", "explore_right"):
+        indices = [(left - right) / np.maximum(left + right, 1e-9) for left, right in (predicted.T, truth.T)]
+        results["discrimination_index_correlation"] = round(float(np.corrcoef(*indices)[0, 1]), 2)
+    return results
+
+
+def score(timelines: list[Timeline], labels: dict[str, Timeline], videos: set[str]) -> dict:
     """Score the timelines of some videos frame by frame, in percent."""
     predicted = []
     truth = []
+    rates = []
     for timeline in timelines:
         path = str(Path(timeline.video).resolve())
         if path in videos:
@@ -130,12 +163,25 @@ def score(timelines: list[Timeline], labels: dict[str, Timeline], videos: set[st
             frames = timeline.resample(expected.fps, expected.seconds - expected.start)
             predicted.append(frames.active[~expected.is_missing])
             truth.append(expected.active[~expected.is_missing])
+            rates.append([expected.fps])
 
     metrics = {name: segmental_f1(predicted, truth, overlap) for name, overlap in OVERLAPS.items()}
     pairs = zip(predicted, truth, strict=True)
     metrics["edit"] = float(np.mean([edit_score(segments(ours)[:, 2], segments(true)[:, 2]) for ours, true in pairs]))
     metrics["accuracy"] = float((np.concatenate(predicted) == np.concatenate(truth)).all(axis=1).mean())
-    return {name: round(100 * value, 1) for name, value in metrics.items()}
+    results = {name: round(100 * value, 1) for name, value in metrics.items()}
+
+    seconds = [np.array([frames.sum(axis=0) for frames in masks]) / rates for masks in (predicted, truth)]
+    return results | totals(*seconds, expected.classes[1:])
+
+
+def learning_curve(run: Path, limits: Sequence[int]) -> dict[int, float]:
+    """Return the held-out F1@0.5 of a finished run for other limits on the number of training steps."""
+    scores = {}
+    for limit in limits:
+        with patch.object(sampling, "DEFAULT_STEPS", limit), limited_threads(1):
+            scores[limit] = round(100 * fit_timelines(open_run(run)).results.score, 1)
+    return scores
 
 
 def run_folder(folder: Path, backbone: str) -> Path:
@@ -176,6 +222,8 @@ def accuracy(listing: Path, folder: Path, backbone: str, arguments: argparse.Nam
         "table": evaluation.models,
         "unfamiliar_fraction": round(float(np.concatenate([one.unfamiliar for one in held_out]).mean()), 3),
     }
+    if arguments.learning_curve:
+        results["learning_curve"] = learning_curve(run, arguments.learning_curve)
     for name, timelines in models.items():
         results[name] = score(timelines, labels, set(labels))
         if arguments.groups:
@@ -212,6 +260,7 @@ def main() -> None:
     parser.add_argument("--output", type=Path, default=Path("output/timeline"))
     parser.add_argument("--backbone", nargs="+", default=["none"], help="each gets a run")
     parser.add_argument("--tcn", action="store_true", help="also train the reference of tcn.py")
+    parser.add_argument("--learning-curve", type=int, nargs="+", metavar="STEPS", help="limits on the training steps")
     parser.add_argument("--groups", help="also score only these groups, separated by commas")
     parser.add_argument(
         "--minutes", type=int, default=10, help="length of the video that is timed on a joined set; 0 skips it"
@@ -234,7 +283,7 @@ def main() -> None:
             log(f"{dataset}, backbone {backbone}: {results[dataset][backbone]}")
 
     dataset, backbone = arguments.datasets[0], arguments.backbone[0]
-    if arguments.minutes and dataset not in RECORDINGS and not dataset.endswith(".csv"):
+    if arguments.minutes and dataset not in RECORDINGS | VARIANTS and not dataset.endswith(".csv"):
         folder = arguments.output / dataset
         results["speed"] = speed(folder, run_folder(folder, backbone), arguments.minutes)
     first = results[dataset][backbone]

@@ -40,7 +40,7 @@ class ActivityEncoder(FrozenEncoder):
             raise UserError("The encoder `activity` needs recordings with events. Leave it out for clips.")
 
         self.views = [View("activity")]
-        self.outputs = {"context": HeadOptions(random_features=True, auxiliary=True)}
+        self.outputs = {"context": HeadOptions(random_features=True, trees=True, auxiliary=True)}
         self.register_buffer("filters", _context_filters(), persistent=False)
 
     def forward(self, view: Tensor) -> dict[str, Tensor]:

@@ -8,7 +8,7 @@ from torch import Tensor
 from flowdistill.encoders.backbones import backbone_digest, is_experiment
 from flowdistill.encoders.base import FrozenEncoder
 from flowdistill.encoders.experiment import FrozenExperiment
-from flowdistill.frames.views import View
+from flowdistill.frames.views import DEFAULT_WINDOW, View
 from flowdistill.runs.spec import EncoderOptions, HeadOptions
 from pipeline_lib.utils.errors import UserError
 
@@ -48,7 +48,7 @@ class AppearanceEncoder(FrozenEncoder):
         if options.window:
             if not self.network.backbone.embeds_frames:
                 raise UserError(f"{options.backbone} takes only clips. For recordings, use X-CLIP or an image model.")
-            self.views = [whole._replace(num_frames=2, stride=STEPS_PER_VIEW)]
+            self.views = [whole._replace(num_frames=2, stride=STEPS_PER_VIEW, min_window=DEFAULT_WINDOW)]
             # Two neighboring frames are too few to estimate a trend.
             outputs.pop("trend", None)
             # A view spans several steps, so it can blur the boundaries of events.

@@ -66,17 +66,15 @@ class FrozenEncoder(nn.Module):
         """Apply ``forward`` to each view in a batch (B, …). Override this method to make better use of a GPU."""
         return [self(view) for view in views]
 
-    def encode_window(self, view: np.ndarray, cache: dict[Any, Any], device: torch.device) -> dict[str, Tensor]:
+    def encode_window(self, view: np.ndarray, cache: dict[Any, Any], device: torch.device) -> dict[str, Tensor]:  # noqa: ARG002
         """Apply ``forward`` to the next window of a recording. Override this to reuse work on overlapping frames.
 
         Args:
-            view: The window's view. Consecutive windows that share a view get the same array.
+            view: The window's view. If consecutive windows share a view, this method is called only for the first.
             cache: State to keep between calls. It starts empty, and each view of each recording has a separate cache.
             device: The device that the encoder is on.
         """
-        if cache.get("view") is not view:
-            cache.update(view=view, features=self(torch.from_numpy(view).to(device)))
-        return dict(cache["features"])
+        return dict(self(torch.from_numpy(view).to(device)))
 
 
 def encoder_class(name: str) -> type[FrozenEncoder]:
@@ -245,10 +243,10 @@ class Encoders:
         for output in self._by_view[view].outputs:
             if not isinstance(outputs, Mapping) or output not in outputs or outputs[output].ndim != 1:
                 raise UserError(f"The encoder of `{view}` must return a dict with `{output}` as a vector (D,).")
-            values = outputs[output].half()
-            if not values.isfinite().all():
+            values = outputs[output].half().cpu().numpy()
+            if not np.isfinite(values).all():
                 raise UserError(f"The features {view}.{output} are not finite in float16. Choose another encoder.")
-            arrays[f"{view}.{output}"] = values.cpu().numpy()
+            arrays[f"{view}.{output}"] = values
         return arrays
 
     @torch.inference_mode()
@@ -266,9 +264,13 @@ class Encoders:
     def encode_windows(self, windows: Iterable[Mapping[str, np.ndarray]]) -> Iterator[dict[str, np.ndarray]]:
         """Encode consecutive windows from ``sliding_views``. Yield one dict of float16 features (D,) per window."""
         caches: dict[str, dict[Any, Any]] = {name: {} for name in self.views}
+        previous_views: Mapping[str, np.ndarray] = {}
+        features: dict[str, np.ndarray] = {}
         for views in windows:
-            features: dict[str, np.ndarray] = {}
             for name, view in views.items():
-                encoder = self._by_view[name]
-                features |= self._to_arrays(name, encoder.encode_window(view, caches[name], self._device_of(encoder)))
-            yield features
+                if view is not previous_views.get(name):
+                    encoder = self._by_view[name]
+                    outputs = encoder.encode_window(view, caches[name], self._device_of(encoder))
+                    features |= self._to_arrays(name, outputs)
+            previous_views = views
+            yield dict(features)

@@ -11,33 +11,38 @@ from flowdistill.encoders.base import FrozenEncoder
 from flowdistill.frames.views import NUM_PAIRS, PAIRS_PER_STEP, View
 from flowdistill.runs.spec import EncoderOptions, HeadOptions
 
-CUTOFFS = (4, 8, 16, 32)
-"""A pixel has changed if it differs by more than this many gray levels. The best cutoff depends on the sensor noise."""
 MEDIAN_LENGTHS = (13, 9, 5, 3, 1)
 """The lengths of the temporal median filters, in frame pairs. A filter longer than 13 would not fit in a window."""
 
 
+def _median_indices() -> Tensor:
+    """Return the pairs (4, len(MEDIAN_LENGTHS), 13) in each median filter, so that one sort serves all lengths.
+
+    A shorter filter is padded with equally many of ``NUM_PAIRS`` and ``NUM_PAIRS + 1``, which index the two extremes.
+    """
+    centers = torch.arange(PAIRS_PER_STEP)[:, None, None] + (NUM_PAIRS - PAIRS_PER_STEP) // 2
+    offsets = torch.arange(max(MEDIAN_LENGTHS)) - max(MEDIAN_LENGTHS) // 2
+    is_inside = offsets.abs() <= torch.tensor(MEDIAN_LENGTHS)[:, None] // 2
+    return torch.where(is_inside, centers + offsets, NUM_PAIRS + (offsets > 0))
+
+
 class ChangeEncoder(FrozenEncoder):
-    """Counts the changed pixels in each frame pair of a step, for several cutoffs and amounts of smoothing."""
+    """Smooths the number of changed pixels in each frame pair of a step with median filters of several lengths."""
+
+    indices: Tensor
 
     def __init__(self, options: EncoderOptions) -> None:
         super().__init__(options)
-        self.views = [View("pairs")]
+        self.views = [View("change")]
         self.outputs = {"counts": HeadOptions(ridge=False)}
+        self.register_buffer("indices", _median_indices(), persistent=False)
 
     def forward(self, view: Tensor) -> dict[str, Tensor]:
-        """Map the uint8 gray pairs (16, 2, 96, 128) of a window to log(1 + count) for its four central pairs.
+        """Map the float32 counts (16, 4) of a window to log(1 + count) for its four central pairs.
 
-        The result is flattened from the shape (4, len(MEDIAN_LENGTHS), len(CUTOFFS)).
+        The result is flattened from the shape (4, len(MEDIAN_LENGTHS), len(CHANGE_CUTOFFS)).
         """
-        differences = (view[:, 0].float() - view[:, 1].float()).abs()
-        # The differences are integers, so clamping is a comparison, and it is faster than summing booleans.
-        counts = torch.stack([(differences - cutoff).clamp(0, 1).sum(dim=(1, 2)) for cutoff in CUTOFFS], dim=1)
-
-        centers = torch.arange(PAIRS_PER_STEP, device=view.device) + (NUM_PAIRS - PAIRS_PER_STEP) // 2
-        medians = []
-        for length in MEDIAN_LENGTHS:
-            neighbors = centers[:, None] + torch.arange(length, device=view.device) - length // 2
-            # ONNX can sort, but it has no median operator.
-            medians.append(counts[neighbors].sort(dim=1).values[:, length // 2])
-        return {"counts": torch.stack(medians, dim=1).log1p().flatten()}
+        padded = torch.cat([view, view.amin(dim=0, keepdim=True), view.amax(dim=0, keepdim=True)])
+        # ONNX can sort, but it has no median operator.
+        medians = padded[self.indices].sort(dim=2).values[:, :, max(MEDIAN_LENGTHS) // 2]
+        return {"counts": medians.log1p().flatten()}

@@ -5,6 +5,7 @@ the following tensors, where NAME is a ``FeatureSpec.name``:
 
 - ``NAME.weight`` (O · G · S, D), which includes the fusion weights, and one ``bias`` (O, G, S).
 - ``NAME.frequencies`` for a head on random Fourier features.
+- ``NAME.trees.…``: the fields of ``fitting.trees.TreeArrays``, for a head of boosted trees.
 - ``NAME.references`` and ``NAME.threshold`` for ``Familiarity``.
 - ``encoders.ENCODER.…``: the encoders that are saved with the model.
 - ``hmm.…``: the arguments of ``hmm.decode``, for a model of events.
@@ -64,7 +65,7 @@ class Familiarity(nn.Module):
         return (F.normalize(features, dim=-1) @ self.references.T).amax(dim=-1) - self.threshold
 
 
-class _Head(nn.Module):
+class _LinearHead(nn.Module):
     weight: Tensor
     frequencies: Tensor | None
 
@@ -77,6 +78,30 @@ class _Head(nn.Module):
         if self.frequencies is not None:
             features = fourier_features(features, self.frequencies)
         return self.weight @ features
+
+
+class _TreeHead(nn.Module):
+    """Evaluates all trees at once, one level at a time. See ``fitting.trees.TreeArrays`` for the arguments."""
+
+    columns: Tensor
+    thresholds: Tensor
+    leaves: Tensor
+    weight: Tensor
+
+    def __init__(self, columns: Tensor, thresholds: Tensor, leaves: Tensor, weight: Tensor) -> None:
+        super().__init__()
+        self.register_buffer("columns", columns)
+        self.register_buffer("thresholds", thresholds)
+        self.register_buffer("leaves", leaves)
+        self.register_buffer("weight", weight)
+        self.num_inner_nodes = columns.shape[1]
+
+    def forward(self, features: Tensor) -> Tensor:
+        is_greater = (features[self.columns] > self.thresholds).long()
+        nodes = torch.zeros_like(self.columns[:, :1])
+        for _ in range(self.num_inner_nodes.bit_length()):
+            nodes = 2 * nodes + 1 + is_greater.gather(1, nodes)
+        return self.leaves.gather(1, nodes - self.num_inner_nodes)[:, 0] @ self.weight
 
 
 class FusedHeads(nn.Module):
@@ -101,9 +126,15 @@ class FusedHeads(nn.Module):
         self.register_buffer("threshold_bias", tensors.get("thresholds.bias"))
 
         self.heads = nn.ModuleList()
-        self._head_features = [feature for feature in config.features if feature.head.ridge]
-        for feature in self._head_features:
-            self.heads.append(_Head(tensors[f"{feature.name}.weight"], tensors.get(f"{feature.name}.frequencies")))
+        self._head_inputs = []
+        for feature in config.features:
+            own_tensors = _with_prefix(tensors, f"{feature.name}.")
+            if "weight" in own_tensors:
+                self.heads.append(_LinearHead(own_tensors["weight"], own_tensors.get("frequencies")))
+                self._head_inputs.append(feature.name)
+            if trees := _with_prefix(own_tensors, "trees."):
+                self.heads.append(_TreeHead(**trees))
+                self._head_inputs.append(feature.name)
 
         self.familiarities = nn.ModuleList()
         for feature in config.familiarity:
@@ -120,8 +151,8 @@ class FusedHeads(nn.Module):
         """
         features = dict(zip(self.inputs, inputs, strict=True))
         scores = self.bias
-        for feature, head in zip(self._head_features, self.heads, strict=True):
-            scores = scores + head(features[feature.name]).view(self.bias.shape)
+        for name, head in zip(self._head_inputs, self.heads, strict=True):
+            scores = scores + head(features[name]).view(self.bias.shape)
 
         margin = torch.ones(())
         for feature, familiarity in zip(self.config.familiarity, self.familiarities, strict=True):
@@ -164,6 +195,8 @@ class FusedModel:
     def __init__(
         self, config: FusedConfig, tensors: Mapping[str, Tensor], device: torch.device, backbone: str | None = None
     ) -> None:
+        if "thresholds.weight" in tensors and "thresholds.blend_weights" not in tensors:
+            raise UserError("This model was trained by an earlier version of flowdistill. Run `flowdistill fit` again.")
         self.config = config
         self.device = device
         self.heads = FusedHeads(config, tensors)

@@ -14,6 +14,8 @@ from pipeline_lib.artifacts.checksums import corruption_named
 
 BLOCK_ROWS = 128
 _MAX_NARROW_BYTES = 128
+_INDICES = ":indices"
+"""The suffix of the array that maps the rows of a block to its stored rows. Without it, no row was repeated."""
 
 Arrays = dict[str, np.ndarray]
 
@@ -35,6 +37,18 @@ def _view_array(content: bytes) -> np.ndarray:
     np.lib.format.read_magic(file)
     shape, is_fortran, dtype = np.lib.format.read_array_header_1_0(file)
     return np.frombuffer(content, dtype, offset=file.tell()).reshape(shape, order="F" if is_fortran else "C")
+
+
+def _pack(rows: Sequence[Arrays]) -> Arrays:
+    """Stack the rows of a block. Consecutive windows often share their features, which are then stored only once."""
+    arrays = stack_rows(rows)
+    for name, values in list(arrays.items()):
+        content = values.reshape(len(values), -1).view(np.uint8)
+        is_new = np.append(True, (content[1:] != content[:-1]).any(axis=1))
+        if not is_new.all():
+            arrays[name] = values[is_new]
+            arrays[name + _INDICES] = is_new.cumsum() - 1
+    return arrays
 
 
 class StoredRows:
@@ -60,9 +74,14 @@ class StoredRows:
         return [*map(self.block_path, range((len(self) - 1) // BLOCK_ROWS)), self.path]
 
     def _load(self, path: Path, names: Iterable[str]) -> Arrays:
-        # The archive has a CRC-32 for each array.
-        with corruption_named(path, self._hint), np.load(path) as file:
-            return {name: file[name] for name in names}
+        arrays = {}
+        # This checks each array's CRC-32 as `np.load` does, but avoids copying the array in small pieces.
+        with corruption_named(path, self._hint), ZipFile(path) as archive:
+            for name in names:
+                arrays[name] = _view_array(archive.read(f"{name}.npy"))
+                if f"{name}{_INDICES}.npy" in archive.namelist():
+                    arrays[name] = arrays[name][_view_array(archive.read(f"{name}{_INDICES}.npy"))]
+        return arrays
 
     def __len__(self) -> int:
         self._length = self._length or int(self.attribute("num_rows"))
@@ -85,7 +104,7 @@ class StoredRows:
     def blocks(self, names: Sequence[str]) -> Iterator[Arrays]:
         """Yield all rows of the named arrays, block by block."""
         for path in self._paths():
-            yield self._load(path, names)
+            yield {name: np.array(values) for name, values in self._load(path, names).items()}
 
     def read(self, name: str, rows: np.ndarray) -> np.ndarray:
         """Read the given rows of an array, loading only the blocks that contain them. ``rows`` must be sorted."""
@@ -100,9 +119,7 @@ class StoredRows:
         if (name, index) in self._narrow_blocks:
             return self._narrow_blocks[name, index]
         path = self.block_path(index) if (index + 1) * BLOCK_ROWS < len(self) else self.path
-        with corruption_named(path, self._hint), ZipFile(path) as archive:
-            # This checks the CRC-32 as `np.load` does, but avoids copying the array in small pieces.
-            block = _view_array(archive.read(f"{name}.npy"))
+        block = self._load(path, [name])[name]
         if block[0].nbytes <= _MAX_NARROW_BYTES:
             self._narrow_blocks[name, index] = block
         return block
@@ -124,11 +141,11 @@ class RowWriter:
     def append(self, row: Arrays) -> None:
         """Add one row to each array."""
         if len(self._block) == BLOCK_ROWS:
-            write_arrays(self._stored.block_path(self.num_rows // BLOCK_ROWS - 1), stack_rows(self._block))
+            write_arrays(self._stored.block_path(self.num_rows // BLOCK_ROWS - 1), _pack(self._block))
             self._block = []
         self._block.append(row)
         self.num_rows += 1
 
     def finish(self, attributes: Mapping[str, Any]) -> None:
         """Write the last block, with arrays that describe the whole video."""
-        write_arrays(self._stored.path, {**stack_rows(self._block), **attributes, "num_rows": self.num_rows})
+        write_arrays(self._stored.path, {**_pack(self._block), **attributes, "num_rows": self.num_rows})

@@ -5,7 +5,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from flowdistill.encoders.base import FrozenEncoder
-from flowdistill.frames.views import View
+from flowdistill.frames.views import DEFAULT_WINDOW, View
 from flowdistill.runs.spec import EncoderOptions, HeadOptions
 
 _SIDE = 32
@@ -22,7 +22,7 @@ class SceneEncoder(FrozenEncoder):
 
     def __init__(self, options: EncoderOptions) -> None:
         super().__init__(options)
-        self.views = [View("frames", num_frames=1, side=_SIDE, stride=2, normalize=False)]
+        self.views = [View("frames", num_frames=1, side=_SIDE, stride=2, normalize=False, min_window=DEFAULT_WINDOW)]
         # These tolerances accept a layout correlation down to about 0.8 and an exposure change of about 25%.
         self.outputs = {
             "layout": HeadOptions(ridge=False, tolerance=0.6),

@@ -1,7 +1,7 @@
 """Run nested cross-validation of the heads. The same code serves both clips and recordings."""
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import NamedTuple, Protocol
+from typing import Literal, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -10,6 +10,7 @@ from flowdistill.encoders.fitted_model import fourier_features
 from flowdistill.fitting import heads
 from flowdistill.fitting.calibration import Calibrator, FusionWeights, fuse_heads
 from flowdistill.fitting.targets import NO_FOLD, UNKNOWN, Split, Targets, evenly_spaced, one_hot
+from flowdistill.fitting.trees import Trees, fit_trees
 from flowdistill.runs.spec import FeatureSpec
 from pipeline_lib.artifacts.progress import Progress
 
@@ -29,10 +30,10 @@ class FeatureSource(Protocol):
 
 
 class HeadKey(NamedTuple):
-    """Identifies a head by its input features and its type, which is ridge or logistic regression."""
+    """Identifies a head by its input features and its kind."""
 
     feature: FeatureSpec
-    is_logistic: bool = False
+    kind: Literal["ridge", "logistic", "trees"] = "ridge"
 
 
 def group_folds(groups: np.ndarray, max_folds: int) -> np.ndarray:
@@ -65,7 +66,7 @@ class SplitModel:
         self._is_scored = (split.held_out & score_held_out) | (split.inner_folds != NO_FOLD)
         self.scored_rows = np.flatnonzero(self._is_scored)
         self._head_rows = np.flatnonzero(split.head_weights)
-        self._heads: dict[HeadKey, heads.Head] = {}
+        self._heads: dict[HeadKey, Mapping[int, heads.Linear | Trees]] = {}
         self._scores: dict[HeadKey, np.ndarray] = {}
         self._votes: dict[HeadKey, np.ndarray] = {}
         self._frequencies: dict[FeatureSpec, torch.Tensor] = {}
@@ -75,11 +76,11 @@ class SplitModel:
         counts = np.tensordot(weights, one_hot(targets.states[split.train], targets.num_states), 1) + weights.mean()
         self.log_prior = np.log(counts / counts.sum(axis=1, keepdims=True))
 
-    def _inputs(self, feature: FeatureSpec, values: np.ndarray) -> np.ndarray:
-        """Convert stored features to the float32 inputs of their heads."""
+    def _inputs(self, key: HeadKey, values: np.ndarray) -> np.ndarray:
+        """Convert stored features to the float32 inputs of a head."""
         inputs = heads.to_float(values)
-        if feature in self._frequencies:
-            return fourier_features(torch.from_numpy(inputs), self._frequencies[feature]).numpy()
+        if key.feature in self._frequencies and key.kind != "trees":
+            return fourier_features(torch.from_numpy(inputs), self._frequencies[key.feature]).numpy()
         return inputs
 
     def _residuals(self, rows: np.ndarray, chains: np.ndarray) -> np.ndarray:
@@ -118,7 +119,7 @@ class SplitModel:
     ) -> heads.Problem:
         sources = np.searchsorted(value_rows, rows)
         return heads.Problem(
-            read=lambda positions: self._inputs(feature, values[sources[positions]]),
+            read=lambda positions: self._inputs(HeadKey(feature), values[sources[positions]]),
             targets=targets,
             sample_weights=self.split.head_weights[rows],
             folds=self.split.inner_folds[rows],
@@ -128,7 +129,7 @@ class SplitModel:
     def _fit_ridge(self, feature: FeatureSpec, values: np.ndarray, value_rows: np.ndarray) -> heads.Head:
         """Fit a ridge head for each chain on its labeled samples. Chains labeled on the same samples share a solve."""
         columns = np.arange(np.prod(self.targets.shape)).reshape(self.targets.shape)
-        width = self._inputs(feature, values[:1]).shape[1]
+        width = self._inputs(HeadKey(feature), values[:1]).shape[1]
         head = {}
         for fold in (NO_FOLD, *range(self.split.inner_folds.max() + 1)):
             head[fold] = heads.Linear(np.zeros((width, columns.size), np.float32), np.zeros(columns.size, np.float32))
@@ -147,6 +148,29 @@ class SplitModel:
                 head[fold].bias[columns[:, chains].ravel()] = linear.bias
         return head
 
+    def _fit_trees(self, features: np.ndarray) -> dict[int, Trees]:
+        """Fit trees that tell each class from the rest. A sample casts the same vote for all offsets and phases."""
+        state_classes = self.targets.classes_of(np.arange(self.targets.num_states))
+        classes = self.targets.classes_of(self.targets.states[self._head_rows])
+        # With two classes, the second ensemble would only be the negative of the first.
+        first_class = int(state_classes[-1] == 1)
+        labels = []
+        votes = []
+        for chain, column in enumerate(classes.T):
+            for label in range(first_class, state_classes[-1] + 1):
+                labels.append(np.where(column == UNKNOWN, UNKNOWN, column == label))
+                votes.append(np.zeros(self.targets.shape, np.float32))
+                votes[-1][:, chain, state_classes == label] = 1
+
+        weight = np.reshape(votes, (len(votes), -1))
+        sample_weights = self.split.head_weights[self._head_rows]
+        folds = self.split.inner_folds[self._head_rows]
+        head = {}
+        for fold in (NO_FOLD, *range(self.split.inner_folds.max() + 1)):
+            is_train = (folds != fold) | (fold == NO_FOLD)
+            head[fold] = fit_trees(features[is_train], np.transpose(labels)[is_train], sample_weights[is_train], weight)
+        return head
+
     def fit_heads(self, feature: FeatureSpec, values: np.ndarray, value_rows: np.ndarray) -> None:
         """Fit the heads for one feature. Afterward, pass all samples to ``score`` and then call ``finish``.
 
@@ -160,12 +184,18 @@ class SplitModel:
             sample = heads.to_float(values[np.searchsorted(value_rows, evenly_spaced(rows, heads.MAX_DUAL_SAMPLES))])
             self._frequencies[feature] = torch.from_numpy(heads.random_frequencies(sample, feature.head.standardize))
 
-        fitted = {HeadKey(feature): self._fit_ridge(feature, values, value_rows)}
+        fitted: dict[HeadKey, Mapping[int, heads.Linear | Trees]] = {}
+        if feature.head.ridge:
+            fitted[HeadKey(feature)] = self._fit_ridge(feature, values, value_rows)
+        if feature.head.trees:
+            fitted[HeadKey(feature, "trees")] = self._fit_trees(
+                heads.to_float(values[np.searchsorted(value_rows, rows)])
+            )
         is_one_softmax = self.targets.shape[:2] == (1, 1)
         if feature.head.logistic and is_one_softmax and len(rows) <= heads.MAX_DUAL_SAMPLES:
             labels = one_hot(self.targets.states[rows, 0], self.targets.num_states)
             problem = self._problem(feature, values, value_rows, rows, labels)
-            fitted[HeadKey(feature, is_logistic=True)] = heads.fit_logistic(problem)
+            fitted[HeadKey(feature, "logistic")] = heads.fit_logistic(problem)
 
         self._heads |= fitted
         self._scores = {key: np.zeros((len(self.scored_rows), *self.targets.shape), np.float32) for key in fitted}
@@ -179,7 +209,7 @@ class SplitModel:
             positions = np.searchsorted(self.scored_rows, rows[is_selected])
             selected = values if is_selected.all() else values[is_selected]
             for key, scores in self._scores.items():
-                inputs = self._inputs(key.feature, selected)
+                inputs = self._inputs(key, selected)
                 scores[positions] = self._heads[key][fold].scores(inputs).reshape(-1, *self.targets.shape)
 
     def finish(self) -> None:
@@ -203,7 +233,7 @@ class SplitModel:
         """Fit the fusion weights on the out-of-fold scores, for the heads of ``encoders`` or else for all heads."""
         keys = tuple(key for key in self._votes if encoders is None or key.feature.encoder in encoders)
         if keys not in self._fusions:
-            inner_rows = np.flatnonzero(self.split.inner_folds != NO_FOLD)
+            inner_rows = np.flatnonzero((self.split.inner_folds != NO_FOLD) & (self.split.fusion_weights > 0))
             rows = evenly_spaced(inner_rows, MAX_CALIBRATION_SAMPLES)
             positions = np.searchsorted(self.scored_rows, rows)
             calibrator = Calibrator(self.targets.states[rows], self.split.fusion_weights[rows], self.log_prior)
@@ -225,25 +255,32 @@ class SplitModel:
         for key, weights in fusion.weights.items():
             parts = []
             for block in heads.blocks(rows):
-                inputs = self._inputs(key.feature, source.features(key.feature.name, self.targets.ids, block))
+                inputs = self._inputs(key, source.features(key.feature.name, self.targets.ids, block))
                 parts.append(self._heads[key][NO_FOLD].scores(inputs))
             scores = np.concatenate(parts).reshape(votes.shape)
             votes = votes + weights[:, None, None] * scores[voters, np.arange(len(offsets))]
         return votes
 
     def tensors(self, fusion: FusionWeights[HeadKey]) -> dict[str, torch.Tensor]:
-        """Return the tensors of ``FusedHeads``. Heads with the same input are merged into one linear layer."""
+        """Return the tensors of ``FusedHeads``. Linear heads with the same input are merged into one layer."""
         num_offsets, num_chains, num_states = self.targets.shape
         arrays = {"bias": np.tile(fusion.bias / num_offsets, (num_offsets, 1, 1))}
         for key, weights in fusion.weights.items():
             name = key.feature.name
-            linear = self._heads[key][NO_FOLD]
+            head = self._heads[key][NO_FOLD]
             factors = np.repeat(weights, num_chains * num_states)
-            arrays[f"{name}.weight"] = arrays.get(f"{name}.weight", 0) + (factors * linear.weight).T
-            arrays["bias"] += (factors * linear.bias).reshape(self.targets.shape)
+            if isinstance(head, Trees):
+                trees = head._replace(weight=factors * head.weight).arrays()
+                arrays |= {f"{name}.trees.{field}": values for field, values in trees._asdict().items()}
+                continue
+
+            arrays[f"{name}.weight"] = arrays.get(f"{name}.weight", 0) + (factors * head.weight).T
+            arrays["bias"] += (factors * head.bias).reshape(self.targets.shape)
             if key.feature in self._frequencies:
                 arrays[f"{name}.frequencies"] = self._frequencies[key.feature].numpy()
-        return {name: torch.tensor(values, dtype=torch.float32) for name, values in arrays.items()}
+
+        tensors = {name: torch.tensor(values) for name, values in arrays.items()}
+        return {name: tensor.float() if tensor.is_floating_point() else tensor for name, tensor in tensors.items()}
 
 
 def cross_validate(
@@ -262,7 +299,7 @@ def cross_validate(
     train_rows = np.flatnonzero(np.any([split.head_weights for split in splits], axis=0))
     other_rows = np.setdiff1d(np.concatenate([model.scored_rows for model in models.values()]), train_rows)
 
-    specs = {name: feature for name, feature in source.specs.items() if feature.head.ridge}
+    specs = {name: feature for name, feature in source.specs.items() if feature.head.classifies}
     with Progress("heads", len(specs) * len(splits), "heads") as progress:
         for name, feature in specs.items():
             values = source.features(name, targets.ids, train_rows)
@@ -284,7 +321,7 @@ def cross_validate(
 
 def view_weights(fusion: FusionWeights[HeadKey], specs: Mapping[str, FeatureSpec]) -> dict[str, float]:
     """Sum the fusion weights of the heads of each view. A view that is not used gets 0."""
-    totals = dict.fromkeys((feature.view for feature in specs.values() if feature.head.ridge), 0.0)
+    totals = dict.fromkeys((feature.view for feature in specs.values() if feature.head.classifies), 0.0)
     for key, weights in fusion.weights.items():
         totals[key.feature.view] += float(weights.sum())
     return totals

@@ -1,7 +1,7 @@
 """Choose how the scores of a split's heads are decoded over time.
 
 Every choice is made on the inner folds of the training data: the encoders to use, the settings of the hidden Markov
-model, and how much each class relies on a threshold on changed pixels.
+model, an offset for each class, and how much each class relies on a threshold on changed pixels.
 """
 
 import itertools
@@ -15,16 +15,29 @@ from flowdistill.fitting import heads
 from flowdistill.fitting.calibration import FusionWeights
 from flowdistill.fitting.cross_validation import FeatureSource, HeadKey, SplitModel
 from flowdistill.fitting.steps import Steps
-from flowdistill.fitting.targets import UNKNOWN, evenly_spaced, one_hot
+from flowdistill.fitting.targets import NO_FOLD, UNKNOWN, evenly_spaced, one_hot
 from flowdistill.fitting.thresholds import Thresholds, binary_kappa, fit_thresholds
+from flowdistill.frames.views import PAIRS_PER_STEP
 from flowdistill.inference import hmm
 from flowdistill.runs.spec import FeatureSpec
-from flowdistill.study.segmentation import segmental_f1
+from flowdistill.study.segmentation import segmental_f1, segments
 
-EVIDENCE_SCALES = (0.5, 0.8, 0.3, 1.2, 0.15, 2.0)
+EVIDENCE_SCALES = (0.5, 0.8, 0.3, 1.2, 0.15, 2.0, 4.0)
 """Candidate scales of the log-likelihoods, which compensate for correlated steps. Smaller scales smooth more."""
-BACKGROUND_BIASES = (0.0, 1.0, 2.0)
+BACKGROUND_BIASES = (0.0, 1.0, 2.0, 3.0)
 """Candidate offsets for the log-likelihood of background, which is hard to model. Larger offsets give fewer events."""
+CLASS_BIASES = (0.0, 0.25, -0.25, 0.5, -0.5, 1.0, -1.0, 1.5, -1.5, 2.0, -2.0)
+"""Candidate offsets for the log-likelihood of a class, which make its predicted total duration match the labels."""
+MIN_BIAS_BOUTS = 8
+"""A class gets an offset only if the inner folds have this many of its bouts."""
+MIN_BIAS_F1 = 0.5
+"""A class that is found less reliably gets no offset, which would only make up for its misses with false alarms."""
+MIN_AUXILIARY_GAIN = 0.02
+"""Auxiliary encoders are added to the other encoders only if they raise ``_quality`` by this much."""
+MIN_AUXILIARY_ONLY_GAIN = 0.1
+"""Auxiliary encoders replace the other encoders only if they raise ``_quality`` by this much."""
+DURATION_ERROR_WEIGHT = 0.5
+"""The weight of the relative error of total durations in ``_quality``, in which each of two F1 scores has weight 1."""
 MAX_SUBSTATES = 3
 """The maximum number of substates per phase. Substates enforce a minimum duration, which helps with regular events."""
 THRESHOLD_WEIGHTS = (1.0, 0.5, 0.0)
@@ -117,14 +130,6 @@ class _Setting(NamedTuple):
     max_substates: int = 1
 
 
-class _Candidate(NamedTuple):
-    """The fusion weights of a set of heads, with the best HMM setting and the resulting F1@0.5 on the inner folds."""
-
-    fusion: FusionWeights[HeadKey]
-    setting: _Setting
-    f1: float
-
-
 def _pairs(values: np.ndarray) -> np.ndarray:
     """Flatten an array (T, 4, K) to one row per frame pair."""
     return values.reshape(-1, values.shape[-1])
@@ -181,10 +186,22 @@ def _decode_inner_folds(
                 yield rows, hmm.class_probabilities(states).reshape(len(rows), len(settings), -1)
 
 
-def _inner_f1(
+def _quality(predicted: np.ndarray, truth: np.ndarray) -> float:
+    """Score labels (T, C - 1) by F1@0.5, plus the frame-wise F1, minus the relative error of the classes' durations.
+
+    With a few dozen bouts, F1@0.5 alone is too noisy to choose among many settings, and it tolerates biased totals.
+    """
+    predicted_totals = predicted.sum(axis=0)
+    true_totals = truth.sum(axis=0)
+    frame_f1 = 2 * (predicted & truth).sum() / max(predicted_totals.sum() + true_totals.sum(), 1)
+    error = np.abs(predicted_totals - true_totals).sum() / max(true_totals.sum(), 1)
+    return segmental_f1([predicted], [truth], 0.5) + frame_f1 - DURATION_ERROR_WEIGHT * min(error, 1)
+
+
+def _inner_quality(
     steps: Steps, model: SplitModel, fusion: FusionWeights[HeadKey], settings: Sequence[_Setting]
 ) -> dict[_Setting, float]:
-    """Compute the F1@0.5 of each setting on the inner folds, or 0 if there are no inner folds."""
+    """Compute the ``_quality`` of each setting on the inner folds, or 0 if there are no inner folds."""
     true_runs = []
     predicted_runs = []
     for rows, probabilities in _decode_inner_folds(steps, model, fusion, settings):
@@ -197,54 +214,122 @@ def _inner_f1(
 
     truth = _join(true_runs)
     predicted = _join(predicted_runs)
-    return {setting: segmental_f1([predicted[:, index]], [truth], 0.5) for index, setting in enumerate(settings)}
+    return {setting: _quality(predicted[:, index], truth) for index, setting in enumerate(settings)}
 
 
-def _tune(steps: Steps, model: SplitModel, fusion: FusionWeights[HeadKey]) -> _Candidate:
-    """Search the grid for the setting with the highest F1@0.5 on the inner folds. Earlier settings win ties."""
-    # The transitions already contain the class prior, so it is removed from the votes.
-    fusion = fusion._replace(bias=fusion.bias - model.log_prior)
+def _likelihoods(model: SplitModel, encoders: Collection[str] | None = None) -> FusionWeights[HeadKey]:
+    """Fuse the heads of ``encoders``, and remove the class prior, because the transitions already contain it."""
+    fusion = model.fusion(encoders)
+    return fusion._replace(bias=fusion.bias - model.log_prior)
+
+
+def _finalists(steps: Steps, model: SplitModel) -> list[_Setting]:
+    """Search the whole grid with all heads, and return the best few settings. Earlier settings win ties."""
     orders = (False, True) if steps.targets.num_states > 1 + hmm.PHASES else (False,)
     settings = [_Setting(*values) for values in itertools.product(BACKGROUND_BIASES, orders, EVIDENCE_SCALES)]
-    scores = _inner_f1(steps, model, fusion, settings)
-
-    # Substates are slow to decode, so they are tried only with the best few settings.
-    finalists = sorted(scores, key=scores.__getitem__, reverse=True)[:_NUM_FINALISTS]
-    scores |= _inner_f1(steps, model, fusion, [setting._replace(max_substates=MAX_SUBSTATES) for setting in finalists])
-    best = max(scores, key=scores.__getitem__)
-    return _Candidate(fusion, best, scores[best])
+    scores = _inner_quality(steps, model, _likelihoods(model), settings)
+    return sorted(scores, key=scores.__getitem__, reverse=True)[:_NUM_FINALISTS]
 
 
-def _select_encoders(steps: Steps, model: SplitModel, features: Collection[FeatureSpec]) -> _Candidate:
-    """Drop the auxiliary encoders that do not raise F1@0.5.
+def _select_encoders(
+    steps: Steps, model: SplitModel, features: Collection[FeatureSpec], settings: Sequence[_Setting]
+) -> FusionWeights[HeadKey]:
+    """Find the set of encoders with the highest ``_quality`` on the inner folds, at the best of ``settings``.
 
     An auxiliary encoder can recognize a class from the scene or from what usually precedes it. Such shortcuts should
-    not overrule equally good heads that see the event itself.
+    not overrule equally good heads that see the event itself, so the other encoders are preferred.
     """
-    best = _tune(steps, model, model.fusion())
-    primary = {feature.encoder for feature in features if feature.head.ridge and not feature.head.auxiliary}
-    if not primary or best.f1 == 0:
-        return best
+    everything = _likelihoods(model)
+    primary = {feature.encoder for feature in features if feature.head.classifies and not feature.head.auxiliary}
+    auxiliary = sorted({key.feature.encoder for key in everything.weights} - primary)
+    if not auxiliary:
+        return everything
 
-    # Smaller subsets come later, so they win ties.
-    auxiliary = sorted({key.feature.encoder for key in best.fusion.weights} - primary)
-    for size in reversed(range(len(auxiliary))):
-        for subset in itertools.combinations(auxiliary, size):
-            candidate = _tune(steps, model, model.fusion(primary.union(subset)))
-            if candidate.f1 >= best.f1:
-                best = candidate
+    # Smaller sets come first, so they win ties.
+    subsets = [set(names) for size in range(len(auxiliary) + 1) for names in itertools.combinations(auxiliary, size)]
+    candidates = [(primary | subset, MIN_AUXILIARY_GAIN * bool(subset)) for subset in subsets if primary | subset]
+    candidates += [(subset, MIN_AUXILIARY_ONLY_GAIN) for subset in subsets if subset and primary]
+
+    best = everything
+    best_score = 0.0
+    for encoders, handicap in candidates:
+        fusion = _likelihoods(model, encoders)
+        score = max(_inner_quality(steps, model, fusion, settings).values()) - handicap
+        if score > best_score:
+            best = fusion
+            best_score = score
     return best
 
 
+def _best_setting(
+    steps: Steps, model: SplitModel, fusion: FusionWeights[HeadKey], finalists: Sequence[_Setting]
+) -> _Setting:
+    """Choose among the finalists, with and without substates. Substates are too slow to decode for the whole grid."""
+    scores = _inner_quality(steps, model, fusion, finalists)
+    with_substates = [setting._replace(max_substates=MAX_SUBSTATES) for setting in finalists]
+    scores |= _inner_quality(steps, model, fusion, with_substates)
+    return max(scores, key=scores.__getitem__)
+
+
+def _score_classes(
+    steps: Steps, model: SplitModel, fusion: FusionWeights[HeadKey], settings: Sequence[_Setting]
+) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Evaluate each class of events on the frame pairs of the inner folds.
+
+    Returns:
+        The F1@0.5 and the absolute relative error of the total duration, both (len(settings), C - 1), and the number
+        of bouts (C - 1,).
+    """
+    runs = list(_decode_inner_folds(steps, model, fusion, settings))
+    is_known = _join([steps.known_pairs(rows) for rows, _ in runs])
+    truth = _join([_pairs(steps.pair_labels[rows]) for rows, _ in runs]) & is_known
+
+    f1 = np.zeros((len(settings), truth.shape[1]))
+    errors = np.zeros_like(f1)
+    for index in range(len(settings)):
+        predicted_runs = [steps.active(hmm.interpolate(values[:, index], PAIRS_PER_STEP)) for _, values in runs]
+        predicted = _join(predicted_runs) & is_known
+        errors[index] = np.abs(predicted.sum(axis=0) / np.maximum(truth.sum(axis=0), 1) - 1)
+        for column in range(truth.shape[1]):
+            f1[index, column] = segmental_f1([predicted[:, [column]]], [truth[:, [column]]], 0.5)
+    return f1, errors, np.bincount(segments(truth)[:, 2], minlength=truth.shape[1])
+
+
+def _match_durations(
+    steps: Steps, model: SplitModel, fusion: FusionWeights[HeadKey], setting: _Setting
+) -> FusionWeights[HeadKey]:
+    """Add an offset to each class that maximizes its F1@0.5 minus the relative error of its total duration.
+
+    Each candidate is first tried for all classes at once, by lowering the background instead. Classes also compete with
+    each other, so the chosen offsets are kept only if they help in combination too.
+    """
+    if (model.split.inner_folds == NO_FOLD).all():
+        return fusion
+
+    settings = [setting._replace(background_bias=setting.background_bias - bias) for bias in CLASS_BIASES]
+    f1, errors, num_bouts = _score_classes(steps, model, fusion, settings)
+    scores = f1 - errors
+    is_reliable = (num_bouts >= MIN_BIAS_BOUTS) & (f1[0] >= MIN_BIAS_F1)
+    biases = np.where(is_reliable, np.take(CLASS_BIASES, scores.argmax(axis=0)), 0)
+    if not biases.any():
+        return fusion
+
+    bias = fusion.bias.copy()
+    bias[:, 1:] += biases.repeat(hmm.PHASES).reshape(len(bias), -1)
+    matched = fusion._replace(bias=bias)
+    f1, errors, _ = _score_classes(steps, model, matched, [setting])
+    return matched if num_bouts @ (f1[0] - errors[0] - scores[0]) > 0 else fusion
+
+
 def _choose_threshold_weights(
-    steps: Steps, model: SplitModel, candidate: _Candidate, thresholds: Thresholds
+    steps: Steps, model: SplitModel, fusion: FusionWeights[HeadKey], setting: _Setting, thresholds: Thresholds
 ) -> np.ndarray:
     """Choose the weight of each class's threshold. The criterion is segmental F1@0.5 plus frame-wise kappa."""
     threshold_weights = np.zeros(len(thresholds.kappas))
     columns = np.flatnonzero(thresholds.kappas >= MIN_THRESHOLD_KAPPA)
     if not len(columns):
         return threshold_weights
-    runs = list(_decode_inner_folds(steps, model, candidate.fusion, [candidate.setting]))
+    runs = list(_decode_inner_folds(steps, model, fusion, [setting]))
     if not runs:
         return np.asarray(thresholds.detects_stillness & (thresholds.kappas >= MIN_UNTESTED_KAPPA), float)
 
@@ -283,19 +368,21 @@ def choose_decoder(steps: Steps, model: SplitModel, features: Collection[Feature
         features: The available features.
     """
     train = model.split.train
-    candidate = _select_encoders(steps, model, features)
-    setting = candidate.setting
+    finalists = _finalists(steps, model)
+    fusion = _select_encoders(steps, model, features, finalists)
+    setting = _best_setting(steps, model, fusion, finalists)
+    fusion = _match_durations(steps, model, fusion, setting)
 
     rows = evenly_spaced(np.flatnonzero(train), _MAX_THRESHOLD_STEPS)
     signals = _pairs(steps.changed_pixels[rows])
     thresholds = fit_thresholds(signals, _pairs(steps.pair_labels[rows]), steps.known_pairs(rows))
-    threshold_weights = _choose_threshold_weights(steps, model, candidate, thresholds)
+    threshold_weights = _choose_threshold_weights(steps, model, fusion, setting, thresholds)
 
-    weights = {key: setting.scale * values for key, values in candidate.fusion.weights.items()}
+    weights = {key: setting.scale * values for key, values in fusion.weights.items()}
     if (threshold_weights == 1).all():
         # The heads have no effect, so `predict` does not have to run their encoders.
         weights = {}
-    bias = candidate.fusion.bias.copy()
+    bias = fusion.bias.copy()
     bias[:, 0] += setting.background_bias
 
     transitions = steps.transitions(train, setting.learns_order)

@@ -103,6 +103,8 @@ def _motion_sentence(gain: Mapping[str, Any]) -> str:
 
 
 def _view_title(view: str) -> str:
+    if view == "silhouettes":
+        return "positions and postures of the subjects"
     encoder = view.removesuffix("_zoom")
     return f"{encoder} of the {'whole frame' if view == encoder else 'moving region'}"
 
@@ -113,7 +115,7 @@ def _used_views(results: FitEvaluation) -> str:
     classes = [name for name, weight in results.threshold_weights.items() if weight]
     if classes:
         inputs.append(f"a threshold on changed pixels for {', '.join(classes)}")
-    return ", and ".join(inputs)
+    return ", and ".join(filter(None, [", ".join(inputs[:-1]), *inputs[-1:]]))
 
 
 def _views_sentence(results: FitEvaluation) -> str:
@@ -159,7 +161,7 @@ def describe_model(results: FitEvaluation) -> str:
     elif results.is_split_by_time:
         protocol += ", with folds that were parts of the same recordings"
 
-    method = "ridge regression on frozen video features, decoded by a hidden Markov model"
+    method = "ridge regression and gradient-boosted trees on frozen video features, decoded by a hidden Markov model"
     for label, weight in results.threshold_weights.items():
         if weight:
             method += f"; for {label}, a threshold on the number of changed pixels had a weight of {weight:.0%}"

@@ -7,6 +7,7 @@ docs/method.md).
 
 import itertools
 from collections.abc import Sequence
+from functools import partial
 
 import numpy as np
 from scipy.ndimage import maximum_filter1d
@@ -14,7 +15,9 @@ from scipy.ndimage import maximum_filter1d
 from flowdistill.encoders.store import FeatureStore
 from flowdistill.fitting import heads
 from flowdistill.fitting.cross_validation import group_folds
-from flowdistill.fitting.targets import NO_FOLD, UNKNOWN, Split, Splits, Targets, evenly_spaced, one_hot
+from flowdistill.fitting.sampling import NO_BOUT, calibration_weights, sample_steps
+from flowdistill.fitting.targets import NO_FOLD, UNKNOWN, Split, Splits, Targets, one_hot
+from flowdistill.fitting.trees import fit_trees
 from flowdistill.frames.reader import MAX_MISSING_FRACTION, missing_fraction
 from flowdistill.frames.views import PAIRS_PER_STEP, STEPS_PER_WINDOW, pair_times, step_times
 from flowdistill.inference import hmm
@@ -30,42 +33,10 @@ from pipeline_lib.datasets.reserved_labels import BACKGROUND
 from pipeline_lib.utils.errors import TooFewLabels, UserError, first_few
 
 NUM_INNER_FOLDS = 3
-_MIN_THINNED_STEPS = 1000
-_MIN_THINNED_LABEL_STEPS = 100
+_SINGLE_FOLD_BOUTS = 500
+"""A training set with thousands of bouts has a single inner fold, which holds about this many of them."""
 GAP_STEPS = 2 * max(hmm.OFFSETS) + STEPS_PER_WINDOW
 """The gap between training and held-out steps in a split by time. It keeps their windows from sharing frames."""
-
-
-def sample_steps(labels: np.ndarray, has_event: np.ndarray, class_weights: bool) -> np.ndarray:
-    """Subsample the training steps, and compute their sample weights.
-
-    Frequent labels are capped, so that at most ``heads.MAX_DUAL_SAMPLES`` steps remain. Overlapping windows are nearly
-    redundant and the solver's cost is cubic, so a large training set is also thinned to every second step of an event
-    and every fourth step of background. The remaining steps take over the weight of the ones that are thinned out.
-
-    Args:
-        labels: int (N,), the label of each training step, numbered from 0 without gaps.
-        has_event: bool (N,), false for background.
-        class_weights: Weight each label by the inverse square root of its frequency.
-
-    Returns:
-        The weight (N,) of each step, which is 0 if the step is left out.
-    """
-    sizes = np.bincount(labels)
-    capped = np.zeros_like(sizes)
-    for rank, label in enumerate(np.argsort(sizes, kind="stable")):
-        capped[label] = min(sizes[label], (heads.MAX_DUAL_SAMPLES - capped.sum()) // (len(sizes) - rank))
-    totals = capped ** (0.5 if class_weights else 1.0)
-    totals *= capped.sum() / totals.sum()
-
-    thinned = np.bincount(labels, np.where(has_event, 2, 1) / STEPS_PER_WINDOW)
-    thinned *= max(1, _MIN_THINNED_STEPS / thinned.sum())
-    counts = np.minimum(capped, np.maximum(thinned, _MIN_THINNED_LABEL_STEPS).astype(int))
-
-    weights = np.zeros(len(labels))
-    for label, count in enumerate(counts):
-        weights[evenly_spaced(np.flatnonzero(labels == label), count)] = totals[label] / count
-    return weights
 
 
 def _labels(states: np.ndarray) -> np.ndarray:
@@ -92,6 +63,7 @@ class Steps:
 
     def __init__(self, spec: FitSpec, store: FeatureStore) -> None:
         assert spec.window is not None
+        self._store = store
         self.fps = STEPS_PER_WINDOW / spec.window
         listed = listed_recordings(spec.manifest)
         self.originals = listed
@@ -134,7 +106,9 @@ class Steps:
         videos = np.repeat(np.arange(len(parts)), list(map(len, parts)))
         groups = np.array([recording.group for recording in self.recordings.values()])[videos]
         num_states = 1 + hmm.PHASES * (1 if self.multi_label else len(self.classes) - 1)
-        self.targets = Targets(list(self.recordings), videos, groups, np.concatenate(parts), num_states, hmm.OFFSETS)
+        self.targets = Targets(
+            list(self.recordings), videos, groups, np.concatenate(parts), num_states, hmm.OFFSETS, hmm.PHASES
+        )
         self.has_event = (self.targets.states > 0).any(axis=1)
         self.is_observed = np.concatenate(observed)
 
@@ -207,20 +181,63 @@ class Steps:
                 f"Annotate at least {6 * GAP_STEPS / self.fps:.0f} s."
             )
 
+        label_sets = np.unique(_labels(self.targets.states[rows]), axis=0, return_inverse=True)[1].ravel()
+        bouts = self._bouts(rows)
+        head_weights = np.zeros(len(train))
+        head_weights[rows] = sample_steps(label_sets, bouts, class_weights, partial(self._event_scores, rows))
+
+        if np.count_nonzero(head_weights) <= heads.MAX_DUAL_SAMPLES:
+            folds = self._inner_folds(train, NUM_INNER_FOLDS)
+        else:
+            # This many samples need the linear-time solver, which fits a single inner fold.
+            folds = self._inner_folds(train, max(NUM_INNER_FOLDS, bouts.max() // _SINGLE_FOLD_BOUTS))
+            bout_folds = folds[rows[bouts != NO_BOUT]]
+            sizes = np.bincount(bout_folds[bout_folds != NO_FOLD], minlength=1)
+            filled = np.flatnonzero(sizes)
+            typical = filled[sizes[filled].argsort(kind="stable")[(len(filled) - 1) // 2]] if len(filled) else 0
+            folds = np.where(folds == typical, 0, NO_FOLD)
+
+        # Overlapping windows are not independent samples.
+        fusion_weights = train / STEPS_PER_WINDOW
+        is_inner = folds != NO_FOLD
+        fusion_weights[is_inner] *= calibration_weights((self.targets.states[is_inner] > 0).any(axis=1))
+        return Split(train, held_out, folds, head_weights, fusion_weights)
+
+    def _bouts(self, rows: np.ndarray) -> np.ndarray:
+        """Return the number of the bout that each of the ascending ``rows`` lies in, or ``NO_BOUT`` for background."""
+        states = self.targets.states[rows]
+        continues = (np.diff(rows) == 1) & (np.diff(self.targets.videos[rows]) == 0)
+        # Within a bout, the classes stay the same and their phases never go back.
+        continues &= ((np.diff(_labels(states), axis=0) == 0) & (np.diff(states, axis=0) >= 0)).all(axis=1)
+        has_event = (states > 0).any(axis=1)
+        return np.where(has_event, np.cumsum(has_event & np.append(True, ~continues)) - 1, NO_BOUT)
+
+    def _event_scores(self, rows: np.ndarray, weights: np.ndarray) -> np.ndarray:
+        """Score how much each of ``rows`` resembles an event, with trees fitted to the rows that have a weight."""
+        scores = np.zeros(len(rows))
+        sample = rows[weights > 0]
+        labels = (self.targets.states[sample] > 0).any(axis=1, keepdims=True).astype(int)
+        for name, feature in self._store.specs.items():
+            if feature.head.trees:
+                read = partial(self._store.features, name, self.targets.ids)
+                trees = fit_trees(
+                    heads.to_float(read(sample)), labels, weights[weights > 0], np.ones((1, 1), np.float32)
+                )
+                scores += np.concatenate([trees.scores(heads.to_float(read(block))) for block in heads.blocks(rows)])[
+                    :, 0
+                ]
+        return scores
+
+    def _inner_folds(self, train: np.ndarray, num_folds: int) -> np.ndarray:
+        """Assign the training steps to folds (N,) by group, or else by time. All other steps get ``NO_FOLD``."""
         folds = np.full(len(train), NO_FOLD)
-        folds[train] = group_folds(self.targets.groups[train], NUM_INNER_FOLDS)
+        folds[train] = group_folds(self.targets.groups[train], num_folds)
         if not self._shares_classes(folds):
-            folds[train] = self.folds_by_time(train, NUM_INNER_FOLDS)[train]
+            folds[train] = self.folds_by_time(train, num_folds)[train]
         if not self._shares_classes(folds):
             # With one event per class, held-out scores would only suggest that the heads are useless.
             folds[:] = NO_FOLD
-
-        label_sets = np.unique(_labels(self.targets.states[rows]), axis=0, return_inverse=True)[1].ravel()
-        has_event = self.targets.states[rows].max(axis=1) > 0
-        head_weights = np.zeros(len(train))
-        head_weights[rows] = sample_steps(label_sets, has_event, class_weights)
-        # Overlapping windows are not independent samples.
-        return Split(train, held_out, folds, head_weights, fusion_weights=train / STEPS_PER_WINDOW)
+        return folds
 
     def _shares_classes(self, folds: np.ndarray) -> bool:
         """Check that most event steps belong to a class that occurs in more than one fold."""

@@ -33,6 +33,7 @@ class Targets:
         states: The integer state (N, G) of each chain, which is in ``range(num_states)`` or is ``UNKNOWN``.
         num_states: The number of states per chain, S.
         offsets: The relative positions of the samples that each sample votes on, within one video. They include 0.
+        phases: The number of consecutive states that each class has, except for class 0, which has only state 0.
     """
 
     ids: list[str]
@@ -41,6 +42,7 @@ class Targets:
     states: np.ndarray
     num_states: int
     offsets: tuple[int, ...] = (0,)
+    phases: int = 1
 
     @cached_property
     def is_labeled(self) -> np.ndarray:
@@ -51,6 +53,10 @@ class Targets:
     def shape(self) -> tuple[int, int, int]:
         """The shape (O, G, S) of a sample's scores."""
         return len(self.offsets), self.states.shape[1], self.num_states
+
+    def classes_of(self, states: np.ndarray) -> np.ndarray:
+        """Map states to the classes within their chain. ``UNKNOWN`` stays as it is."""
+        return np.where(states == UNKNOWN, UNKNOWN, (states + self.phases - 1) // self.phases)
 
     def neighbor_states(self, rows: np.ndarray, is_visible: np.ndarray) -> np.ndarray:
         """Return the states (len(rows), O, G) that ``rows`` vote on. States outside ``is_visible`` are unknown."""

@@ -121,7 +121,9 @@ def _save(spec: FitSpec, fitted: Fitted, folder: Path) -> Path:
     inputs = {name: record.key for name, record in spec.encoders.items()}
     footage_keys = [footage.key for id, footage in spec.footage.items() if id not in spec.rejected]
     inputs["footage"] = digest(footage_keys)
-    provenance = make_record(STAGE, [__name__], parameters, inputs, distribution_versions(["numpy", "scipy"]))
+    provenance = make_record(
+        STAGE, [__name__], parameters, inputs, distribution_versions(["lightgbm", "numpy", "scipy"])
+    )
     provenance |= companion_digests([folder / FUSION_RESULTS, folder / FUSION_PREDICTIONS])
 
     metadata = {"config": fitted.config.model_dump(mode="json"), "evaluations": evaluations(fitted.results)}

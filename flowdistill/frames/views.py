@@ -1,6 +1,6 @@
 """Turn the frames of a video into the inputs of a model from ``flowdistill fit``.
 
-This file needs only NumPy and OpenCV, because an export ships it as its preprocessing.
+This file needs only NumPy, OpenCV and ``silhouettes``, because an export ships it as its preprocessing.
 
 Each encoder declares its inputs as ``View`` records. ``sample_views`` computes them for a clip, and ``sliding_views``
 for each window of a recording.
@@ -8,13 +8,16 @@ for each window of a recording.
 
 import itertools
 import math
-from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import operator
+from collections import ChainMap, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
-from typing import Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar, cast
 
 import cv2
 import numpy as np
+
+from flowdistill.frames.silhouettes import sampled_median, silhouette_signals
 
 T = TypeVar("T")
 
@@ -23,6 +26,8 @@ PAIR_SECONDS = 1 / 14
 """Time between the frames of a pair: two frames at 25 or 30 fps."""
 _MAX_RATE_RATIO = 1.35
 """A model tolerates pairs that are this much longer or shorter than in training, as at 24 instead of 30 fps."""
+DEFAULT_WINDOW = 2.0
+"""Seconds per window of a recording, unless its events are short."""
 MOTION_HEIGHT = 96
 MOTION_WIDTH = 128
 
@@ -41,13 +46,18 @@ class View(NamedTuple):
 
     Attributes:
         kind: ``frames`` are uint8 RGB (num_frames, side, side, 3), evenly spaced in time. ``pairs`` are uint8 gray
-            (16, 2, 96, 128), evenly spaced pairs of frames that are 1/14 s apart. ``activity`` is only for recordings:
-            float32 (42, 14), the ``activity_signals`` of the window's step, the 33 before it and the 8 after it.
+            (16, 2, 96, 128), evenly spaced pairs of frames that are 1/14 s apart. The other kinds are only for
+            recordings. ``activity`` is float32 (42, 14), the ``activity_signals`` of the window's step, the 33 before
+            it and the 8 after it. ``silhouettes`` is float32 (13, 81), the ``silhouette_signals`` of the step and of 6
+            steps on each side. ``change`` is float32 (16, 4), the number of pixels in each of the window's pairs that
+            change by more than each of the ``CHANGE_CUTOFFS``.
         zoom: Crop a clip to a square around what moves most, and a recording to a box around all its recent motion.
         num_frames: The number of ``frames``. In a recording, 2 gives two neighboring frames.
         side: Their height and width in pixels.
         stride: In a recording, this many consecutive windows share the view, which saves time.
         normalize: Brighten dark ``frames`` and stretch their contrast. Turn this off to keep the original levels.
+        min_window: If the windows of a recording are k times shorter than this many seconds, the view is computed from
+            windows that are k times longer, and k steps share it. Its cost is then independent of the time resolution.
 
     Examples:
         >>> from flowdistill import View
@@ -55,12 +65,18 @@ class View(NamedTuple):
         False
     """
 
-    kind: Literal["frames", "pairs", "activity"]
+    kind: Literal["frames", "pairs", "activity", "change", "silhouettes"]
     zoom: bool = False
     num_frames: int = 4
     side: int = 224
     stride: int = 1
     normalize: bool = True
+    min_window: float = 0.0
+
+    @property
+    def has_images(self) -> bool:
+        """Whether the view holds uint8 images, as opposed to float32 signals."""
+        return self.kind in ("frames", "pairs")
 
 
 class _Box(NamedTuple):
@@ -197,8 +213,9 @@ def sample_views(frames: Sequence[np.ndarray], fps: float, views: Mapping[str, V
         >>> sample_views(frames, 30.0, {"close": View("frames", zoom=True)})["close"].shape
         (4, 224, 224, 3)
     """
-    if any(view.kind == "activity" for view in views.values()):
-        raise ValueError("A view of the kind `activity` needs recordings with events, not clips.")
+    for view in views.values():
+        if not view.has_images:
+            raise ValueError(f"A view of the kind `{view.kind}` needs recordings with events, not clips.")
 
     read = cache(lambda position: np.ascontiguousarray(frames[position]))
     positions = pair_positions(len(frames), fps).ravel()
@@ -271,15 +288,26 @@ def sampling_fps(video_fps: float, model_fps: float | None = None) -> float:
     return own if 1 / _MAX_RATE_RATIO < own / trained < _MAX_RATE_RATIO else trained
 
 
-def _spaced_pairs(frames: Iterable[np.ndarray], fps: float, rate: float) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-    """Yield ``rate`` pairs of frames per second. Pair i is the one nearest to (i + 0.5) / ``rate`` seconds."""
-    gap = frame_gap(fps)
+def _spaced_pairs(frames: Iterable[T], fps: float, rate: float) -> Iterator[tuple[T, T]]:
+    """Yield ``rate`` pairs of consecutive frames per second. Pair i is the nearest to (i + 0.5) / ``rate`` seconds."""
     count = 0
-    for position, pair in enumerate(itertools.pairwise(itertools.islice(frames, 0, None, gap))):
+    for position, pair in enumerate(itertools.pairwise(frames)):
         # Each frame is shown for a while, so a pair covers `position` to `position + 2`. The last digit breaks ties.
-        while (count + 0.5) / rate * fps / gap < position + 1.499:
+        while (count + 0.5) / rate * fps < position + 1.499:
             count += 1
             yield pair
+
+
+def _reusing(function: Callable[..., T]) -> Callable[..., T]:
+    """Wrap a function so that it repeats its result if it gets the same objects again, as short windows give it."""
+    last_call: list[Any] = []
+
+    def wrapper(*arguments: Any) -> T:
+        if not last_call or any(map(operator.is_not, arguments, last_call[0])):
+            last_call[:] = arguments, function(*arguments)
+        return cast(T, last_call[1])
+
+    return wrapper
 
 
 def _padded(items: Iterable[T], before: int, after: int) -> Iterator[T]:
@@ -325,21 +353,19 @@ def _neighborhoods(items: Iterable[T], before: int, after: int) -> Iterator[list
 CONTEXT_BEFORE = 33
 CONTEXT_AFTER = 8
 """The steps around a window's own in an ``activity`` view. Those after it delay a stream, so they are fewer."""
+CHANGE_CUTOFFS = (4, 8, 16, 32)
+"""A pixel has changed if it differs by more than this many gray levels. The best cutoff depends on the sensor noise."""
+SILHOUETTE_CONTEXT = 6
+"""The steps on each side of a window's own in a ``silhouettes`` view."""
 _ACTIVITY_SHAPE = (48, 64)
 # Differences below these fractions of the median brightness are ignored.
 _FOREGROUND_FLOOR = 0.08
 _CHANGE_FLOOR = 0.02
 
 
-def _median(image: np.ndarray) -> float:
-    """Estimate the median of an image from every ninth pixel."""
-    values = np.sort(image[::3, ::3], axis=None)
-    return float(values[len(values) // 2])
-
-
 def _soft_mask(difference: np.ndarray, floor: float) -> np.ndarray:
     """Map an absolute difference of images to [0, 1]: 0 up to its noise level, and 1 from twice that."""
-    noise = floor + 2 * _median(difference)
+    noise = floor + 2 * sampled_median(difference)
     return np.asarray(np.clip(difference / noise - 1, 0, 1))
 
 
@@ -434,16 +460,16 @@ def _measure_blob(difference: np.ndarray, floor: float) -> _Blob:
 def _normalize_exposure(image: np.ndarray) -> np.ndarray:
     """Shrink a uint8 gray image, and divide it by its brightness. The offset limits the gain in the dark."""
     small = resize(image, *_ACTIVITY_SHAPE).astype(np.float32)
-    return small / (_median(small) + 8)
+    return small / (sampled_median(small) + 8)
 
 
 def _blobs(images: Iterable[np.ndarray]) -> Iterator[tuple[_Blob, _Blob]]:
     """Yield the foreground of each uint8 gray image, and the region that changes."""
     model = _BackgroundModel()
-    for previous, image, following in _neighborhoods(map(_normalize_exposure, images), 1, 1):
-        foreground = cv2.absdiff(image, model.update(image))
-        change = cv2.absdiff(following, previous) / 2
-        yield _measure_blob(foreground, _FOREGROUND_FLOOR), _measure_blob(change, _CHANGE_FLOOR)
+    foreground = _reusing(lambda image, background: _measure_blob(cv2.absdiff(image, background), _FOREGROUND_FLOOR))
+    change = _reusing(lambda before, after: _measure_blob(cv2.absdiff(after, before) / 2, _CHANGE_FLOOR))
+    for previous, image, following in _neighborhoods(map(_reusing(_normalize_exposure), images), 1, 1):
+        yield foreground(image, model.update(image)), change(previous, following)
 
 
 def activity_signals(images: Iterable[np.ndarray]) -> Iterator[np.ndarray]:
@@ -476,28 +502,49 @@ def _activity_views(images: Iterable[np.ndarray]) -> Iterator[np.ndarray]:
         yield np.array(context)
 
 
+class _Frame(NamedTuple):
+    """A frame of a recording as it was decoded, in gray, and in gray at the size of a ``pairs`` view."""
+
+    rgb: np.ndarray
+    gray: np.ndarray
+    resized: np.ndarray
+
+
 class _Pair(NamedTuple):
     """Two frames of a recording.
 
     Attributes:
-        rgb: The frames as they were decoded.
-        gray: The same in gray, (2, H, W).
-        resized: Those at the size of a ``pairs`` view.
+        frames: The two frames.
+        resized: Their ``resized`` images, (2, 96, 128).
+        changed_pixels: The number of pixels of ``resized`` that differ by more than each of the ``CHANGE_CUTOFFS``.
         box: Where the subject is. None is the whole frame.
         zoomed: That box at the size of a ``pairs`` view.
     """
 
-    rgb: tuple[np.ndarray, np.ndarray]
-    gray: np.ndarray
+    frames: tuple[_Frame, _Frame]
     resized: np.ndarray
+    changed_pixels: list[int]
     box: _Box | None
     zoomed: np.ndarray
 
 
-def _prepare_pair(rgb: tuple[np.ndarray, np.ndarray]) -> _Pair:
-    gray = np.stack([cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY) for frame in rgb])
-    resized = _to_view(gray, View("pairs"), None)[0]
-    return _Pair(rgb, gray, resized, None, resized)
+def _prepare_frame(rgb: np.ndarray) -> _Frame:
+    gray = cv2.cvtColor(rgb, cv2.COLOR_RGB2GRAY)
+    return _Frame(rgb, gray, resize(gray, MOTION_HEIGHT, MOTION_WIDTH))
+
+
+def _prepare_pair(frames: tuple[_Frame, _Frame]) -> _Pair:
+    resized = np.stack([frame.resized for frame in frames])
+    difference = cv2.absdiff(*resized)
+    changed_pixels = [int(np.count_nonzero(difference > cutoff)) for cutoff in CHANGE_CUTOFFS]
+    return _Pair(frames, resized, changed_pixels, None, resized)
+
+
+def _silhouette_views(pairs: Iterable[_Pair], steps_per_second: float) -> Iterator[np.ndarray]:
+    """Yield the ``silhouettes`` view of each step, from one frame near the center of the step."""
+    frames = (step[len(step) // 2].frames[0].rgb for step in slide(pairs, PAIRS_PER_STEP, PAIRS_PER_STEP))
+    signals = silhouette_signals(frames, steps_per_second)
+    return map(np.array, _neighborhoods(signals, SILHOUETTE_CONTEXT, SILHOUETTE_CONTEXT))
 
 
 def _enclosing_box(motion: np.ndarray, height: int, width: int) -> _Box:
@@ -524,25 +571,63 @@ def _follow_subject(pairs: Iterable[_Pair]) -> Iterator[_Pair]:
         motion = _motion_map(np.stack([pair.resized for pair in quarter[::2]]))
         if motion.sum() >= 1:
             recent = _ZOOM_DECAY * recent + motion
-            box = _enclosing_box(recent, *quarter[0].gray.shape[1:])
+            box = _enclosing_box(recent, *quarter[0].frames[0].gray.shape)
 
         for pair in quarter:
-            yield pair._replace(box=box, zoomed=_to_view(pair.gray, View("pairs", zoom=True), box)[0])
+            zoomed = _to_view((frame.gray for frame in pair.frames), View("pairs", zoom=True), box)[0]
+            yield pair._replace(box=box, zoomed=zoomed)
 
 
 def _window_view(pairs: Sequence[_Pair], view: View) -> np.ndarray:
     """Compute a view from the ``NUM_PAIRS`` pairs of a window."""
+    if view.kind == "change":
+        return np.array([pair.changed_pixels for pair in pairs], np.float32)
     if view.kind == "pairs":
         return np.stack([pair.zoomed if view.zoom else pair.resized for pair in pairs])
 
     if view.num_frames == 2:
         # Look ahead to the middle of the steps that share this view.
-        frames = list(pairs[min(_MARGIN_PAIRS + PAIRS_PER_STEP * view.stride // 2, NUM_PAIRS - 1)].rgb)
+        frames = list(pairs[min(_MARGIN_PAIRS + PAIRS_PER_STEP * view.stride // 2, NUM_PAIRS - 1)].frames)
     else:
         times = (np.arange(view.num_frames) + 0.5) / view.num_frames
-        frames = [pairs[int(time * NUM_PAIRS)].rgb[0] for time in times]
-    images = _to_view(frames, view, pairs[-1].box)
+        frames = [pairs[int(time * NUM_PAIRS)].frames[0] for time in times]
+    images = _to_view((frame.rgb for frame in frames), view, pairs[-1].box)
     return np.asarray(tone_curve(images)[images]) if view.normalize else images
+
+
+def _windows(
+    frames: Iterable[_Frame], fps: float, window: float, views: Mapping[str, View]
+) -> Iterator[dict[str, np.ndarray]]:
+    """Yield the views of the windows of one length. Each frame forms a pair with the next."""
+    kinds = {view.kind for view in views.values()}
+    pairs: Iterator[_Pair] = map(_reusing(_prepare_pair), _spaced_pairs(frames, fps, NUM_PAIRS / window))
+    signals: dict[str, Iterator[np.ndarray]] = {}
+    if "activity" in kinds:
+        pairs, pairs_ahead = itertools.tee(pairs)
+        signals["activity"] = _activity_views(pair.frames[0].resized for pair in pairs_ahead)
+    if "silhouettes" in kinds:
+        pairs, pairs_ahead = itertools.tee(pairs)
+        signals["silhouettes"] = _silhouette_views(pairs_ahead, STEPS_PER_WINDOW / window)
+    if any(view.zoom for view in views.values()):
+        pairs = _follow_subject(pairs)
+
+    neighborhoods = _neighborhoods(pairs, _MARGIN_PAIRS, _MARGIN_PAIRS + PAIRS_PER_STEP - 1)
+    arrays = {}
+    for step, window_pairs in enumerate(itertools.islice(neighborhoods, 0, None, PAIRS_PER_STEP)):
+        contexts = {kind: next(source) for kind, source in signals.items()}
+        for name, view in views.items():
+            if step % view.stride == 0:
+                arrays[name] = contexts[view.kind] if view.kind in contexts else _window_view(window_pairs, view)
+        yield dict(arrays)
+
+
+def _repeated(items: Iterable[T], count: int) -> Iterator[T]:
+    """Yield each item ``count`` times, and then the last one forever."""
+    last: list[T] = []
+    for item in items:
+        last = [item]
+        yield from last * count
+    yield from itertools.cycle(last)
 
 
 def sliding_views(
@@ -551,7 +636,8 @@ def sliding_views(
     """Yield the views of windows along a recording, each as soon as its frames have arrived.
 
     Window i is centered at (i + 0.5) · ``window`` / 4 seconds after the first frame. It needs the frames of half a
-    window after its center, and with an ``activity`` view those of 2.3 windows. Memory is bounded.
+    window after its center, or of 1.6 windows with a ``silhouettes`` view and of 2.3 windows with an ``activity`` view.
+    For a view with a ``min_window``, the longer window counts. Memory is bounded.
 
     Args:
         frames: uint8 RGB frames (H, W, 3). At least two are needed for a window.
@@ -568,19 +654,21 @@ def sliding_views(
         >>> len(windows), windows[0]["motion"].shape
         (6, (16, 2, 96, 128))
     """
-    pairs: Iterator[_Pair] = map(_prepare_pair, _spaced_pairs(frames, fps, NUM_PAIRS / window))
-    contexts: Iterator[np.ndarray] = itertools.repeat(np.empty(0))
-    if any(view.kind == "activity" for view in views.values()):
-        pairs, pairs_ahead = itertools.tee(pairs)
-        contexts = _activity_views(pair.resized[0] for pair in pairs_ahead)
-    if any(view.zoom for view in views.values()):
-        pairs = _follow_subject(pairs)
+    views_by_factor: dict[int, dict[str, View]] = {1: {}}
+    for name, view in views.items():
+        factor = max(1, round(view.min_window / window))
+        views_by_factor.setdefault(factor, {})[name] = view
 
-    neighborhoods = _neighborhoods(pairs, _MARGIN_PAIRS, _MARGIN_PAIRS + PAIRS_PER_STEP - 1)
-    arrays = {}
-    for step, window_pairs in enumerate(itertools.islice(neighborhoods, 0, None, PAIRS_PER_STEP)):
-        context = next(contexts)
-        for name, view in views.items():
-            if step % view.stride == 0:
-                arrays[name] = context if view.kind == "activity" else _window_view(window_pairs, view)
-        yield dict(arrays)
+    gap = frame_gap(fps)
+    prepared = map(_prepare_frame, itertools.islice(frames, 0, None, gap))
+    sources = []
+    for (factor, group), copy in zip(
+        views_by_factor.items(), itertools.tee(prepared, len(views_by_factor)), strict=True
+    ):
+        windows = _windows(copy, fps / gap, factor * window, group)
+        # The shortest windows determine the number of steps.
+        sources.append(windows if factor == 1 else _repeated(windows, factor))
+
+    for parts in zip(*sources, strict=False):
+        arrays = ChainMap(*parts)
+        yield {name: arrays[name] for name in views}

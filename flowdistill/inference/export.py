@@ -26,7 +26,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from flowdistill.frames import reader, repeats, views
+from flowdistill.frames import reader, repeats, silhouettes, views
 from flowdistill.inference import hmm
 from flowdistill.inference.adapters import Adapter, ClipAdapter, EventAdapter, ViewAdapter
 from flowdistill.inference.native import LIBRARIES, NativeExport, export_native, run_script
@@ -54,7 +54,7 @@ INT8_TOLERANCE = 0.1
 """The tolerance for int8 models, in which a tiny difference can move an activation to the next quantization level."""
 
 _AXES = {0: "batch", 2: "frames", 3: "height", 4: "width"}
-_ONNX_FILES = ("model.onnx", "views.py", "hmm.py", "reader.py", "repeats.py", "timing.py")
+_ONNX_FILES = ("model.onnx", "views.py", "silhouettes.py", "hmm.py", "reader.py", "repeats.py", "timing.py")
 _FILES = ("README.md", "model.safetensors", "model.pt2", *_ONNX_FILES, *(f"{name}_model" for name in LIBRARIES))
 _FOOTER = b"\n<!-- Written by `flowdistill export`. Remove this line to keep it from replacing the file. -->\n"
 
@@ -190,7 +190,8 @@ def _write_files(adapter: Adapter, weights: LoadedWeights, folder: Path, onnx: b
             context["native"] = _export_pytorch(adapter, folder)
     elif onnx and isinstance(adapter, ViewAdapter):
         context |= _export_fused_model(adapter, folder / "model.onnx")
-        write_bytes(folder / "views.py", Path(views.__file__).read_bytes())
+        write_bytes(folder / "views.py", Path(views.__file__).read_bytes().replace(b"flowdistill.frames.", b""))
+        write_bytes(folder / "silhouettes.py", Path(silhouettes.__file__).read_bytes())
         write_bytes(folder / "timing.py", Path(timing.__file__).read_bytes())
         write_bytes(folder / "reader.py", Path(reader.__file__).read_bytes().replace(b"pipeline_lib.video.", b""))
         if isinstance(adapter, EventAdapter):

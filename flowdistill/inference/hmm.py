@@ -131,6 +131,13 @@ def class_probabilities(states: np.ndarray) -> np.ndarray:
     return np.column_stack([background, classes]).astype(np.float32)
 
 
+def interpolate(probabilities: np.ndarray, factor: int) -> np.ndarray:
+    """Linearly interpolate the probabilities (T, C) at the centers of steps to ``factor`` rows per step."""
+    steps = np.arange(len(probabilities))
+    positions = (np.arange(len(steps) * factor) + 0.5) / factor - 0.5
+    return np.column_stack([np.interp(positions, steps, column) for column in probabilities.T])
+
+
 def refine(
     probabilities: np.ndarray, threshold_logits: np.ndarray, threshold_weights: np.ndarray, multi_label: bool
 ) -> np.ndarray:
@@ -145,9 +152,7 @@ def refine(
     Returns:
         float32 class probabilities (T · P, C), background first.
     """
-    num_steps, num_pairs, _ = threshold_logits.shape
-    positions = (np.arange(num_steps * num_pairs) + 0.5) / num_pairs - 0.5
-    events = np.column_stack([np.interp(positions, np.arange(num_steps), column) for column in probabilities.T[1:]])
+    events = interpolate(probabilities[:, 1:], threshold_logits.shape[1])
 
     logits = logit(events.clip(_MIN_PROBABILITY, 1 - _MIN_PROBABILITY))
     blended = expit((1 - threshold_weights) * logits + threshold_weights * threshold_logits.reshape(events.shape))

@@ -25,3 +25,17 @@ def test_a_killed_writer_loses_at_most_one_block(num_rows, tmp_path):
     assert stored.is_complete
     np.testing.assert_array_equal(np.concatenate([block["values"] for block in stored.blocks(["values"])]), values)
     np.testing.assert_array_equal(stored.read("values", np.arange(0, num_rows, 32)), values[::32])
+
+
+def test_repeated_rows_are_stored_once(tmp_path):
+    distinct = np.random.default_rng(0).normal(size=(100, 2000)).astype(np.float16)
+    values = distinct.repeat(np.resize([4, 4, 1, 7], 100), axis=0)
+    writer = RowWriter(tmp_path / "video.npz")
+    for row in values:
+        writer.append({"values": row})
+    writer.finish({})
+
+    stored = StoredRows(tmp_path / "video.npz")
+    np.testing.assert_array_equal(np.concatenate([block["values"] for block in stored.blocks(["values"])]), values)
+    np.testing.assert_array_equal(stored.read("values", np.arange(0, 400, 7)), values[::7])
+    assert sum(path.stat().st_size for path in tmp_path.iterdir()) < 1.1 * distinct.nbytes

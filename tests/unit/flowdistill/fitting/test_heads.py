@@ -135,7 +135,7 @@ def test_the_saved_heads_equal_the_evaluated_ones(multi_label):
     split = videos.split(np.arange(80), np.arange(80, 90), class_weights=False)
     model = cross_validation.cross_validate(videos.targets, [split], source)[split]
 
-    assert any(key.is_logistic for key in model.fusion(["appearance"]).weights) != multi_label
+    assert any(key.kind == "logistic" for key in model.fusion(["appearance"]).weights) != multi_label
 
     features = tuple(source.specs.values())
     thresholds = (0.5,) * 3 if multi_label else None

@@ -6,6 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pandas as pd
 import pytest
+from scipy.ndimage import distance_transform_edt
 from synthetic_recordings import APPEARANCE, AUXILIARY, FEATURE, events, fit, write_run
 from tiny_backbones import tiny_backbone
 
@@ -259,6 +260,7 @@ def model(steps, spec):
 def small_grid(monkeypatch):
     monkeypatch.setattr(decoding, "EVIDENCE_SCALES", (0.3,))
     monkeypatch.setattr(decoding, "BACKGROUND_BIASES", (1.5,))
+    monkeypatch.setattr(decoding, "CLASS_BIASES", (0.0,))
 
 
 def test_the_decoder_has_the_best_scale_and_counts_the_prior_once(steps, model, small_grid, monkeypatch):
@@ -304,6 +306,40 @@ def test_the_batched_search_equals_decoding_each_run_with_the_labels_of_the_othe
             np.testing.assert_allclose(probabilities[:, index], hmm.class_probabilities(states), atol=1e-4)
 
 
+@pytest.mark.parametrize("error", [-1, 1])
+def test_each_class_gets_an_offset_that_corrects_its_total_duration(error, steps, model, monkeypatch):
+    monkeypatch.setattr(decoding, "MIN_BIAS_BOUTS", 1)
+    # The evidence for a class rises and falls gradually, and is biased for the first class only.
+    distances = np.column_stack([_signed_distance(column) for column in steps.pair_labels[:, 1].T.astype(bool)])
+    logits = np.column_stack([np.zeros(len(distances)), (distances + [1.2 * error, 0]).repeat(hmm.PHASES, axis=1)])
+    biased = copy.copy(model)
+    biased.logits = lambda rows, fusion: logits[rows, None] + fusion.bias
+
+    setting = decoding._Setting(0.0, False, 20.0)
+    fusion = decoding._match_durations(steps, biased, FusionWeights({}, np.zeros((1, 7))), setting)
+    np.testing.assert_allclose(fusion.bias[0], [0, *[-error] * 3, 0, 0, 0], atol=0.01)
+
+
+def _signed_distance(mask: np.ndarray) -> np.ndarray:
+    return np.where(mask, distance_transform_edt(mask) - 0.5, 0.5 - distance_transform_edt(~mask))
+
+
+def test_adjacent_bouts_of_one_class_are_told_apart_and_no_bout_spans_two_recordings(steps):
+    small = with_states(steps, "01231?23", "3345600")
+    bouts = small._bouts(np.flatnonzero(small.targets.is_labeled))
+    assert bouts.tolist() == [-1, 0, 0, 0, 1, 2, 2, 3, 3, 4, 4, 4, -1, -1]
+
+
+def test_thousands_of_bouts_all_have_weight_and_are_tuned_on_one_inner_fold(steps):
+    large = with_states(steps, *["0012300456" * 200] * 12)
+    train = np.ones(24_000, bool)
+    split = large.split(train, ~train, class_weights=True)
+
+    assert (split.head_weights.reshape(-1, 5)[:, 2:] > 0).any(axis=1).all()
+    assert set(split.inner_folds) == {NO_FOLD, 0}
+    assert not set(large.targets.groups[split.inner_folds == 0]) & set(large.targets.groups[split.inner_folds != 0])
+
+
 def test_only_long_phases_get_a_minimum_duration():
     mean_durations = np.array([50, 1.2, 2.5, 3, 3.8, 40])
     assert decoding._substates(np.diag(1 - 1 / mean_durations)[None], 3).tolist() == [[1, 1, 1, 2, 2, 3]]
@@ -346,7 +382,7 @@ def test_the_baseline_keeps_the_strongest_class_unless_classes_overlap(multi_lab
 
 
 def test_a_long_recording_keeps_every_second_step_of_an_event_and_every_fourth_of_background(steps):
-    long = with_states(steps, "001230" * 500)
+    long = with_states(steps, "000112233000" * 250)
     train = np.ones(3000, bool)
     is_kept = long.split(train, ~train, class_weights=False).head_weights > 0
     assert list(np.bincount(long.targets.states[is_kept, 0] > 0)) == [1500 / 4, 1500 / 2]

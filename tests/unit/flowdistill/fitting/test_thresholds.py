@@ -11,18 +11,21 @@ from sklearn.metrics import cohen_kappa_score
 from flowdistill.encoders.change import MEDIAN_LENGTHS, ChangeEncoder
 from flowdistill.fitting.familiarity import fit_radius
 from flowdistill.fitting.thresholds import fit_thresholds
+from flowdistill.frames.views import View, sliding_views
 from flowdistill.inference import hmm
 from flowdistill.runs.spec import EncoderOptions
 
 
 def test_the_signal_is_the_median_filtered_count_of_changed_pixels():
-    pairs = np.random.default_rng(0).integers(0, 60, (16, 2, 12, 16), dtype=np.uint8)
+    frames = np.random.default_rng(0).integers(0, 60, (30, 96, 128, 1), dtype=np.uint8).repeat(3, axis=3)
+    views = list(sliding_views(frames, 8, 2.0, {"pairs": View("pairs"), "change": View("change")}))[3]
+    pairs = views["pairs"]
     # The thresholds of saved models apply to these cutoffs.
     cutoffs = (4, 8, 16, 32)
     counts = (np.abs(pairs[:, 0].astype(int) - pairs[:, 1])[..., None] > cutoffs).sum(axis=(1, 2))
     expected = np.stack([median_filter(counts, (length, 1))[6:10] for length in MEDIAN_LENGTHS], axis=1)
-    signals = ChangeEncoder(EncoderOptions(window=2))(torch.from_numpy(pairs))["counts"]
-    np.testing.assert_allclose(signals.expm1(), expected.ravel(), atol=1e-3)
+    signals = ChangeEncoder(EncoderOptions(window=2))(torch.from_numpy(views["change"]))["counts"]
+    np.testing.assert_allclose(signals.expm1(), expected.ravel(), rtol=1e-5)
 
 
 @pytest.mark.parametrize("is_above", [False, True])

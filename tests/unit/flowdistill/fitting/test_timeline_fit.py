@@ -12,7 +12,7 @@ from flowdistill.encoders import fitted_model
 from flowdistill.encoders.fitted_model import FusedModel
 from flowdistill.encoders.store import FeatureStore
 from flowdistill.fitting.assemble import Fitted
-from flowdistill.fitting.steps import sample_steps
+from flowdistill.fitting.sampling import sample_steps
 from flowdistill.fitting.timelines import fit_timelines
 from flowdistill.inference import hmm
 from flowdistill.labels.store import CodingStore
@@ -150,17 +150,17 @@ def test_a_model_warns_once_the_code_of_its_features_has_changed(
         ([400, 100], [400, 100], [400, 100]),
         ([3000, 800, 60], [750, 400, 60], [3000, 800, 60]),
         ([43_000, 90], [3910, 90], [3910, 90]),
-        ([20_000, 9000, 90], [1955, 1955, 90], [1955, 1955, 90]),
+        ([20_000, 9000, 90], [2606, 1303, 90], [2606, 1303, 90]),
         ([1600, 200], [800, 200], [1600, 200]),
     ],
     ids=["small", "thinned", "capped", "both_capped", "partly_thinned"],
 )
 def test_frequent_labels_are_subsampled_and_keep_their_total_weight(sizes: list, kept: list, totals: list) -> None:
     labels = np.repeat(np.arange(len(sizes)), sizes)
-    weights = sample_steps(labels, labels > 0, class_weights=False)
+    weights = sample_steps(labels, labels - 1, class_weights=False, score_events=np.zeros_like)
     assert list(np.bincount(labels, weights > 0)) == kept
     assert np.bincount(labels, weights) == pytest.approx(totals)
-    assert np.diff(np.flatnonzero(weights)).max() <= np.ceil(sizes[0] / kept[0]) + 1
+    assert np.diff(np.flatnonzero(weights)).max() <= 1.5 * np.ceil(sizes[0] / kept[0]) + 1
 
 
 @pytest.mark.usefixtures("no_report")

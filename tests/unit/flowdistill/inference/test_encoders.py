@@ -247,22 +247,24 @@ def test_each_built_in_feature_has_its_documented_role():
 
     clips = roles(["motion"], CLIPS)
     assert clips["familiarity"] == {"motion.mirrored", "motion_zoom.mirrored"} and not clips["standardize"]
-    recordings = roles(["activity", "change", "motion", "scene"], RECORDINGS)
+    recordings = roles(["activity", "change", "motion", "scene", "silhouettes"], RECORDINGS)
     assert recordings["ridge"] == {"activity.context", "motion_zoom.plain"}
-    assert recordings["auxiliary"] == recordings["random_features"] == {"activity.context"}
+    assert recordings["random_features"] == {"activity.context"}
+    assert recordings["auxiliary"] == recordings["trees"] == {"activity.context", "silhouettes.context"}
     assert "motion_zoom.plain" not in recordings["standardize"]
     assert not Encoders(["scene"], RECORDINGS, CPU).views["scene"].normalize
     with pytest.raises(UserError, match="activity"):
         roles(["activity"], CLIPS)
 
 
-def test_the_motion_encoder_reuses_overlapping_steps_without_changing_the_features():
-    encoder = Encoders(["motion"], RECORDINGS, CPU).modules["motion"]
+@pytest.mark.parametrize(("window", "num_steps"), [(2.0, 4), (0.5, 2)])
+def test_the_motion_encoder_reuses_overlapping_steps_without_changing_the_features(window, num_steps):
+    encoder = Encoders(["motion"], EncoderOptions(window=window), CPU).modules["motion"]
     pairs = np.random.default_rng(0).integers(0, 256, (20, 2, 96, 128), np.uint8)
     cache = {}
     encoder.encode_window(pairs[:16], cache, CPU)
     features = encoder.encode_window(pairs[4:], cache, CPU)["plain"]
-    assert features.shape == (6528,) and len(cache) == 4
+    assert features.shape == (6528,) and len(cache) == num_steps
     torch.testing.assert_close(features, encoder(torch.from_numpy(pairs[4:]))["plain"], atol=1e-3, rtol=0)
 
 

@@ -1,0 +1,70 @@
+"""Test which steps the heads are fitted on, for generated recordings."""
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from flowdistill.fitting.cross_validation import MAX_CALIBRATION_SAMPLES
+from flowdistill.fitting.sampling import DEFAULT_STEPS, MAX_STEPS, NO_BOUT, calibration_weights, sample_steps
+
+
+def recording(seed: int, num_bouts: int, mean_length: float, mean_gap: float) -> tuple[np.ndarray, np.ndarray]:
+    """Return the label and the bout of each step. Label 0 is background, and the classes differ in frequency."""
+    rng = np.random.default_rng(seed)
+    lengths = rng.geometric([1 / mean_gap, 1 / mean_length], (num_bouts, 2)).ravel()
+    labels = np.column_stack([np.zeros(num_bouts, int), rng.geometric(0.6, num_bouts)]).ravel().repeat(lengths)
+    bouts = np.column_stack([np.full(num_bouts, NO_BOUT), np.arange(num_bouts)]).ravel().repeat(lengths)
+    return np.unique(labels, return_inverse=True)[1], bouts
+
+
+def no_scores(weights: np.ndarray) -> np.ndarray:
+    return np.zeros(len(weights))
+
+
+@settings(max_examples=25, deadline=None)
+@given(st.integers(0, 99), st.sampled_from([1, 9, 400, 2000, 2001, 6000, 18_000]), st.floats(1, 12), st.floats(1, 30))
+def test_every_bout_is_sampled_and_the_sample_is_bounded(seed, num_bouts, mean_length, mean_gap):
+    labels, bouts = recording(seed, num_bouts, mean_length, mean_gap)
+    weights = sample_steps(labels, bouts, True, no_scores)
+
+    assert set(bouts[weights > 0]) == set(bouts)
+    assert np.count_nonzero(weights) <= min(max(DEFAULT_STEPS, 2 * num_bouts), MAX_STEPS)
+    assert np.isfinite(weights).all()
+
+
+def test_the_sample_stays_bounded_and_keeps_every_label_beyond_the_limit_on_bouts():
+    labels, bouts = recording(0, 60_000, 2, 3)
+    is_sampled = sample_steps(labels, bouts, True, no_scores) > 0
+    assert is_sampled.sum() <= MAX_STEPS
+    assert set(labels[is_sampled]) == set(labels)
+    assert (labels[is_sampled] == 0).mean() > 0.1
+
+
+def test_all_phases_are_sampled_if_each_bout_gets_one_step():
+    bouts = np.column_stack([np.full((15_000, 3), NO_BOUT), np.arange(15_000).repeat(3).reshape(-1, 3)]).ravel()
+    weights = sample_steps((bouts != NO_BOUT).astype(int), bouts, True, no_scores)
+    np.testing.assert_allclose((weights.reshape(-1, 6)[:, 3:] > 0).mean(axis=0), 1 / 3, atol=0.01)
+
+
+def test_the_hardest_background_is_sampled_without_biasing_the_weights():
+    labels, bouts = recording(0, 300, 5, 200)
+    scores = np.random.default_rng(0).exponential(size=len(labels))
+    weights = sample_steps(labels, bouts, False, lambda _: scores)
+
+    is_background = labels == 0
+    assert weights[is_background][np.argsort(-scores[is_background])[:500]].all()
+    assert np.average(scores[is_background], weights=weights[is_background]) == pytest.approx(1, abs=0.06)
+    without_scores = sample_steps(labels, bouts, False, no_scores)
+    np.testing.assert_allclose(np.bincount(labels, weights), np.bincount(labels, without_scores))
+
+
+@pytest.mark.parametrize(
+    ("sizes", "kept"), [([900, 100], [900, 100]), ([50_000, 40], [2960, 40]), ([9000, 5000], [1500] * 2)]
+)
+def test_calibration_keeps_rare_events_and_their_true_frequency(sizes, kept):
+    has_event = np.repeat([False, True], sizes)
+    weights = calibration_weights(has_event)
+    assert list(np.bincount(has_event, weights > 0)) == kept
+    assert sum(kept) <= MAX_CALIBRATION_SAMPLES
+    np.testing.assert_allclose(np.bincount(has_event, weights), sizes)
