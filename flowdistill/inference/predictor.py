@@ -203,8 +203,9 @@ class Predictor:
         the model cannot keep up with a camera or a network stream, windows are skipped, so it never falls behind.
 
         For an event detector, each prediction describes the time ``second`` and arrives 4.3 window lengths later, or
-        2.5 if the model does not use the ``activity`` encoder. Its predictions stay evenly spaced even if windows are
-        skipped, because a skipped window gets the scores of the next one.
+        as few as 2.5 if the model does not use the ``activity`` encoder. Windows shorter than 1 s can add up to 1 s.
+        Its predictions stay evenly spaced even if windows are skipped, because a skipped window gets the scores of the
+        next one.
 
         Args:
             source: ``camera:0``, a URL such as ``rtsp://host/path``, a video file, a pipe, or an iterable of uint8 RGB

@@ -71,7 +71,7 @@ def test_a_behavior_that_is_defined_by_a_place_is_found_in_files_streams_regions
     assert np.mean(np.abs([prediction.probabilities[1] for prediction in streamed] - expected)) < 0.1
 
     two_arenas = write_video(tmp_path / "two.mp4", np.concatenate([wander(8, 20 * FPS)[0], frames], axis=2))
-    (right,) = model.timelines(two_arenas, regions={"right": (160, 0, 160, 120)})
+    (right,) = model.timelines(two_arenas, regions=[("right", 160, 0, 160, 120)])
     assert segmental_f1([right.active], [is_exploring[:, None]], 0.5) > 0.8
 
     model.export(tmp_path)
