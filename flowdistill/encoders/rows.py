@@ -111,7 +111,10 @@ class StoredRows:
         blocks, positions = np.divmod(rows, BLOCK_ROWS)
         parts = []
         for block in np.unique(blocks).tolist():
-            parts.append(self._read_block(name, block)[positions[blocks == block]])
+            values = self._read_block(name, block)
+            selected = positions[blocks == block]
+            is_whole = np.array_equal(selected, np.arange(len(values)))
+            parts.append(values if is_whole else values[selected])
         return np.concatenate(parts)
 
     def _read_block(self, name: str, index: int) -> np.ndarray:

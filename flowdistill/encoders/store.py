@@ -144,6 +144,8 @@ class FeatureStore:
         for video in np.flatnonzero(np.diff(bounds)).tolist():
             positions = slice(bounds[video], bounds[video + 1])
             part = self._rows[ids[video]][self.specs[name].encoder].read(name, rows[positions] - starts[video])
+            if len(part) == len(rows):
+                return part
             if not len(features):
                 features = np.empty((len(rows), part.shape[1]), np.float16)
             features[positions] = part

@@ -22,7 +22,7 @@ from flowdistill.fitting.decoding import Decoder, choose_decoder
 from flowdistill.fitting.familiarity import fit_detectors
 from flowdistill.fitting.report import training_of
 from flowdistill.fitting.steps import Steps, split_steps
-from flowdistill.fitting.targets import Split, Splits
+from flowdistill.fitting.targets import Split, Splits, evenly_spaced
 from flowdistill.fitting.timeline_report import HeldOutSpan, summarize, timelines_report
 from flowdistill.frames.views import PAIRS_PER_STEP
 from flowdistill.inference import hmm
@@ -44,7 +44,7 @@ from flowdistill.study.timeline import Timeline, find_unfamiliar
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.utils.errors import TooFewLabels
 
-_FAMILIARITY_ROWS = 128
+_SCREENING_REFERENCES = 100
 
 
 class CrossValidation(NamedTuple):
@@ -64,17 +64,22 @@ class CrossValidation(NamedTuple):
 
 
 def _held_out_familiarity(model: SplitModel, decoder: Decoder, store: FeatureStore) -> np.ndarray:
-    """Compare the held-out steps of a split with its training steps. Negative values are unfamiliar."""
+    """Compare the held-out steps of a split with its training steps. Return 1 if they are familiar, and else -1."""
     rows = np.flatnonzero(model.split.held_out)
-    margins = np.ones(len(rows))
+    is_familiar = np.ones(len(rows), bool)
     for feature, (references, threshold) in fit_detectors(model, decoder.fusion, store).items():
-        familiarity = Familiarity(torch.from_numpy(references), torch.tensor(threshold), feature.head)
+        # Almost every step is close to one of a few references, and then need not be compared with the rest.
+        detectors = [
+            Familiarity(torch.from_numpy(subset), torch.tensor(threshold), feature.head)
+            for subset in (evenly_spaced(references, _SCREENING_REFERENCES), references)
+        ]
         for block in heads.blocks(np.arange(len(rows))):
             features = torch.from_numpy(store.features(feature.name, model.targets.ids, rows[block])).float()
-            # The distances of a small chunk to all references stay in the CPU's cache.
-            scores = torch.cat([familiarity(chunk) for chunk in torch.split(features, _FAMILIARITY_ROWS)])
-            margins[block] = np.minimum(margins[block], scores.numpy())
-    return margins
+            is_doubtful = torch.ones(len(block), dtype=torch.bool)
+            for detector in detectors:
+                is_doubtful[is_doubtful.clone()] = detector(features[is_doubtful]) < 0
+            is_familiar[block] &= ~is_doubtful.numpy()
+    return np.where(is_familiar, 1.0, -1.0)
 
 
 def predict_held_out(steps: Steps, splits: Sequence[Split], store: FeatureStore) -> CrossValidation:

@@ -116,15 +116,20 @@ def fit_trees(features: np.ndarray, labels: np.ndarray, sample_weights: np.ndarr
             f"`apt install libgomp1` on Debian and Ubuntu ({error})."
         ) from None
 
+    datasets: dict[bytes, lightgbm.Dataset] = {}
     boosters = {}
     for index, column in enumerate(labels.T):
         positive = sample_weights[column == 1].sum()
         negative = sample_weights[column == 0].sum()
-        if positive and negative:
-            is_known = column != UNKNOWN
-            prior = np.full(is_known.sum(), math.log(positive / negative))
-            dataset = lightgbm.Dataset(
-                features[is_known], column[is_known], weight=sample_weights[is_known], init_score=prior
-            )
-            boosters[index] = lightgbm.train(_PARAMETERS, dataset, NUM_TREES)
+        if not positive or not negative:
+            continue
+
+        # Binning takes longer than boosting, so columns that are known in the same samples share their bins.
+        is_known = column != UNKNOWN
+        pattern = is_known.tobytes()
+        if pattern not in datasets:
+            datasets[pattern] = lightgbm.Dataset(features[is_known], weight=sample_weights[is_known])
+        datasets[pattern].set_label(column[is_known])
+        datasets[pattern].set_init_score(np.full(is_known.sum(), math.log(positive / negative)))
+        boosters[index] = lightgbm.train(_PARAMETERS, datasets[pattern], NUM_TREES)
     return Trees(list(boosters.values()), weight[list(boosters)])
