@@ -1,6 +1,7 @@
 """Define `flow`, which writes the optical flow of videos as denseflow does."""
 
 import glob
+import logging
 import os
 import re
 from collections.abc import Sequence
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
     from flowdistill.flow.files import FileFormat
     from pipeline_lib.config.data import Motion
 
+logger = logging.getLogger(__name__)
+
 # Flow is clipped as in MMAction2's scripts and denseflow's examples, and the other motions as in the workflow.
 _DEFAULT_BOUND = 20.0
 _OTHER_BOUNDS = {"flow_edges": 10.0, "frame_difference": 255.0}
@@ -33,7 +36,7 @@ def _file_option(*names: str, **settings: Any) -> Any:
 
 @dataclass(kw_only=True)
 class MotionOptions:
-    """Options that apply only to video files. They default to None, so that they can be rejected for shards."""
+    """Options that apply only to videos. They default to None, so that they can be rejected for shards."""
 
     method: Annotated[
         str | None,
@@ -137,10 +140,8 @@ def _visible(folder: Path) -> list[Path]:
     return sorted(child for child in folder.iterdir() if not child.name.startswith("."))
 
 
-def _find_videos(patterns: Sequence[str], class_folder: bool) -> dict[Path, str]:
-    """Map the absolute path of each video to its name: the path below the folder that was passed, or the file name."""
-    from flowdistill.cli.batch import expand_videos
-
+def _find_videos(patterns: Sequence[str], output: Path, class_folder: bool) -> dict[Path, str]:
+    """Map the absolute path of each video to its name: the path below the folder that was passed, or its own name."""
     videos: dict[Path, str] = {}
     for pattern in patterns:
         _check_local(pattern)
@@ -148,23 +149,45 @@ def _find_videos(patterns: Sequence[str], class_folder: bool) -> dict[Path, str]
             raise UserError(f"{pattern}: there is no such file or folder.")
 
         is_folder = Path(pattern).is_dir()
-        for video, problem in expand_videos([pattern]).items():
-            if problem:
-                raise UserError(f"{video}: {problem}.")
+        for video in _expand(pattern, output):
             _check_local(video)
             # Links are resolved only where necessary, because their names are the ones that the user has chosen.
             path = Path(video).absolute()
             if ".." in path.parts:
-                path = path.parent.resolve() / path.name
+                path = path.resolve() if path.name == ".." else path.parent.resolve() / path.name
 
             if class_folder:
                 name = Path(path.parent.name, path.name)
-            elif is_folder:
+            elif is_folder and Path(video) != Path(pattern):
                 name = Path(video).relative_to(pattern)
             else:
                 name = Path(path.name)
             videos.setdefault(path, name.as_posix())
     return videos
+
+
+def _expand(pattern: str, output: Path) -> list[str]:
+    """List the video files that an argument stands for or, if there are none, its folders of frames."""
+    from flowdistill.cli.batch import expand_videos
+    from flowdistill.flow.frame_folders import find_frame_folders
+
+    videos = expand_videos([pattern])
+    problem = videos.get(pattern)
+    if Path(pattern).is_dir():
+        folders = list(map(str, find_frame_folders(Path(pattern), output)))
+    else:
+        matches = sorted(glob.glob(pattern, recursive=True)) if problem else []  # noqa: PTH207
+        roots = filter(Path.is_dir, map(Path, matches))
+        folders = [str(folder) for root in roots for folder in find_frame_folders(root, output)]
+
+    if problem and not folders:
+        raise UserError(f"{pattern}: {problem}, and there are no folders of frames either.")
+    if problem:
+        return folders
+    # Frames that lie next to videos have usually been extracted from them.
+    if folders:
+        logger.warning(f"warning: {pattern} has video files, so its images are skipped: {first_few(folders)}")
+    return list(videos)
 
 
 def _check_local(video: str) -> None:
@@ -176,7 +199,8 @@ def _check_local(video: str) -> None:
 
 def flow(
     videos: Annotated[
-        list[str], Argument(help="Videos, folders, patterns or .txt lists of videos, or the workflow's motion shards.")
+        list[str],
+        Argument(help="Videos, folders of videos or of frames, patterns, .txt lists, or the workflow's motion shards."),
     ],
     output: Annotated[Path, common.output_option("The folder to write, which gets one subfolder per video.")],
     *,
@@ -186,8 +210,9 @@ def flow(
 ) -> int:
     """Compute the optical flow of videos, and write it as denseflow does or as float arrays.
 
-    It uses all cores or GPUs, and needs no configuration file. Run the same command again to resume or to add new
-    videos. Bad videos are skipped and reported, and the exit status is then 1.
+    It uses all cores or GPUs, and needs no configuration file.
+    Run the same command again to resume or to add new videos.
+    Bad videos are skipped and reported, and the exit status is then 1.
     """
     common.check_output(output / ".flowdistill")
     shards = _find_shards(videos)
@@ -198,7 +223,9 @@ def flow(
     else:
         kind = options.motion()
         size = options.parsed_size()
-        paths = _find_videos(videos, files.class_folder)
+        paths = _find_videos(videos, output, files.class_folder)
+        if any(path.is_dir() for path in paths):
+            common.reject_options("folders of frames, whose frame rate is unknown", fps=options.fps)
 
     from flowdistill.flow.folder import Destination, export_shards, write_motion
     from flowdistill.flow.sources import FrameOptions

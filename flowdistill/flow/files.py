@@ -228,6 +228,11 @@ class OutputFolder:
             return folder
         return next((folder / file for file in sorted(self.file_names(name)) if not _OUTPUT_NAME.fullmatch(file)), None)
 
+    def is_linked(self, name: str) -> bool:
+        """Return whether a video's folder exists, and is outside the root once links are followed."""
+        folder = self.root / name
+        return folder.exists() and not folder.resolve().is_relative_to(self.root.resolve())
+
     def publish(self, name: str, partial: PartialVideo, record: VideoRecord) -> None:
         """Move a complete video into place. At no moment does a folder exist together with another one's record."""
         folder = self.root / name

@@ -96,7 +96,7 @@ def write_motion(
     num_threads: int,
     keep_corrupt: bool = False,
 ) -> Summary:
-    """Compute the motion of video files, and write that of each video into its own folder.
+    """Compute the motion of video files or folders of frames, and write that of each video into its own folder.
 
     Finished videos are skipped, and unfinished ones resume. A bad video is reported, and does not stop the others.
 
@@ -119,6 +119,7 @@ def write_motion(
     with open_estimator(kind, destination.file_format, device, num_threads) as estimator, _locked(destination) as run:
         run.set_options(options | ({"weights": file_digest(weights)} if weights else {}))
         names = _folder_names(videos, run.records)
+        _check_inputs_are_kept(names, destination.root)
         probes = probe_videos(list(videos), run.folder.state / "probes.jsonl", num_threads)
         sources = {}
         for path, name in names.items():
@@ -158,9 +159,22 @@ def _check_distinct(names_and_origins: Sequence[tuple[str, str]]) -> None:
         )
 
 
+def _check_inputs_are_kept(names: Mapping[Path, str], root: Path) -> None:
+    """Raise ``UserError`` if a video's output folder, which is replaced as a whole, is a folder of input frames."""
+    outputs = {(root / name).resolve() for name in names.values()}
+    replaced = [printable(str(path)) for path in names if path.resolve() in outputs]
+    if replaced:
+        raise UserError(
+            f"The output would replace its own input: {first_few(replaced)}. Choose a different --output, and pass "
+            "--frames to get the frames next to the flow."
+        )
+
+
 def _folder_names(videos: Mapping[Path, str], records: Mapping[str, VideoRecord]) -> dict[Path, str]:
     """Remove the suffix from each video's name, unless another video or a folder of videos would get the same name."""
-    stems = {path: PurePosixPath(name).with_suffix("") for path, name in videos.items()}
+    stems = {}
+    for path, name in videos.items():
+        stems[path] = PurePosixPath(name) if path.is_dir() else PurePosixPath(name).with_suffix("")
     counts = Counter(str(stem).casefold() for stem in stems.values())
     counts.update({str(parent).casefold() for stem in stems.values() for parent in stem.parents})
 
@@ -280,11 +294,22 @@ class _Run:
             else:
                 jobs.append(_Job(name, source, partial, only_frames=has_motion))
 
+        self._check_replaceable(jobs, taken)
+        return jobs
+
+    def _check_replaceable(self, jobs: Sequence[_Job], taken: Sequence[str]) -> None:
+        """Raise ``UserError`` if a job would destroy something. ``taken`` describes the folders of other videos."""
         obstacles = [path for job in jobs if not job.only_frames and (path := self.folder.obstacle(job.name))]
         if obstacles:
             raise UserError(
                 f"Writing the videos would delete files that are not motion or frames: {first_few(obstacles)}. Move "
                 "them, or choose a different --output."
+            )
+        linked = [job.name for job in jobs if self.folder.is_linked(job.name)]
+        if linked:
+            raise UserError(
+                f"These videos would be replaced, but a link leads from {self.folder.root} to their folders: "
+                f"{first_few(linked)}. Remove the link, or choose a different --output."
             )
         if taken and not self._destination.overwrite:
             raise UserError(
@@ -292,14 +317,13 @@ class _Run:
                 "different --output, or pass --overwrite to replace them."
             )
         if not self._destination.with_frames and not self._destination.overwrite:
-            first_frame = file_format.frame_name(0)
+            first_frame = self._destination.file_format.frame_name(0)
             with_frames = [job.name for job in jobs if (self.folder.root / job.name / first_frame).exists()]
             if with_frames:
                 raise UserError(
                     f"These videos have to be written again, which would delete their frames: "
                     f"{first_few(with_frames)}. Pass --frames to write those again too, or --overwrite to delete them."
                 )
-        return jobs
 
     def _is_current(self, record: VideoRecord | None, source: Source) -> bool:
         return record is not None and record.digest == source.digest and record.options == self._options

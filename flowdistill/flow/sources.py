@@ -15,6 +15,7 @@ import torch
 
 from flowdistill.flow.estimators import Estimator
 from flowdistill.flow.files import FileFormat, VideoInfo
+from flowdistill.flow.frame_folders import probe_input
 from pipeline_lib import __version__
 from pipeline_lib.artifacts.checksums import CorruptFileError
 from pipeline_lib.artifacts.layout import Layout
@@ -23,9 +24,9 @@ from pipeline_lib.artifacts.provenance import read_record
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.motion.quantize import Quantization, decode_image
 from pipeline_lib.utils.errors import UserError, counted
-from pipeline_lib.video.content import file_identity, hash_file, printable
+from pipeline_lib.video.content import digest_as, file_identity, printable
 from pipeline_lib.video.decode import DecodingError, DecodingOptions, decode_video
-from pipeline_lib.video.probe import Probe, probe_file, unreadable
+from pipeline_lib.video.probe import Probe, unreadable
 from pipeline_lib.video.probe_pool import ProbeCache, probe_each
 from pipeline_lib.video.shards import Shard, ShardVideo
 
@@ -133,9 +134,8 @@ def probe_videos(paths: Sequence[Path], cache_file: Path, num_workers: int) -> d
             probes[path] = cached
 
     if pending:
-        probe_frames = partial(probe_file, describe_content=False)
         with Progress("checking", len(pending), "videos") as progress:
-            for name, probe in probe_each(pending, num_workers, True, _PROBE_SECONDS, probe_frames):
+            for name, probe in probe_each(pending, num_workers, True, _PROBE_SECONDS, probe_input):
                 probes[Path(name)] = probe
                 if not probe.transient:
                     cache.store(name, pending[name], probe)
@@ -152,7 +152,7 @@ def _to_rgb(luma: np.ndarray, u: np.ndarray, v: np.ndarray) -> np.ndarray:
 
 @dataclass(frozen=True)
 class VideoFile:
-    """A video file, whose motion is computed between all of its frames, as in denseflow."""
+    """A video file or a folder of frames, whose motion is computed between all of its frames, as in denseflow."""
 
     path: Path
     probe: Probe
@@ -166,7 +166,7 @@ class VideoFile:
 
     @property
     def digest(self) -> str:
-        """The SHA-256 of the file."""
+        """The SHA-256 of the file, or of the frames' digests."""
         return self.probe.content_digest
 
     @property
@@ -214,9 +214,10 @@ class VideoFile:
 
         if num_frames <= reach:
             raise DecodingError(f"too short: {counted(num_frames, 'frame')}, but a pair needs {reach + 1}")
-        if not self.path.is_file() or hash_file(self.path, whole=False) != self.probe.sampled_digest:
+        if not self.path.exists() or digest_as(self.probe.sampled_digest, self.path) != self.probe.sampled_digest:
             raise DecodingError("changed: the file was written while it was read; run the same command again")
-        return VideoInfo(num_frames, raw.height, raw.width, self.options.output_fps or raw.fps)
+        fps = 0.0 if self.path.is_dir() else self.options.output_fps or raw.fps
+        return VideoInfo(num_frames, raw.height, raw.width, fps)
 
     def _compute(self, frames: np.ndarray) -> np.ndarray:
         try:

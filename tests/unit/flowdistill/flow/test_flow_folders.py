@@ -338,3 +338,39 @@ def test_shards_survive_an_export_and_an_import(offset: int) -> None:
     assert np.abs(stored_motion(imported.motion("d", "f", "right", "000")) - expected).mean() < 0.1
     # File names without a step do not identify the frame offset, because other tools use them for any offset.
     assert offset == 1 or Shard(imported.motion("d", "f", "wrong", "000")).rejected
+
+
+def write_frames(folder: str, frames: np.ndarray) -> None:
+    """Write PNGs whose size does not depend on their pixels, and whose names do not sort in their order."""
+    Path(folder).mkdir(parents=True, exist_ok=True)
+    for number, frame in enumerate(frames, 8):
+        cv2.imwrite(f"{folder}/{number}.png", frame, [cv2.IMWRITE_PNG_COMPRESSION, 0])
+
+
+def test_folders_of_frames_are_videos() -> None:
+    frames = moving_texture(4, 48, 64)
+    write_frames("frames/jump/a.1", frames)
+    write_frames("frames/jump/gap", frames)
+    Path("frames/jump/gap/9.png").unlink()
+    words = ("frames", "-o", "frames/out", "--method", "dis", "--format", "npy", "--frames")
+
+    for images, shift in ((frames, SHIFT), (frames[::-1], -SHIFT)):
+        write_frames("frames/jump/a.1", images)
+        assert flow(*words) == 1
+        assert [path.name for path in Path("frames/out").glob("[!.]*/*")] == ["a.1"]
+        motion = np.load("frames/out/jump/a.1/flow.npy")
+        assert len(motion) == 3 and np.median(motion, axis=(2, 3)) == pytest.approx(
+            np.tile([shift, 0], (3, 1)), abs=0.3
+        )
+    assert flow("frames/jump/a.1", "-o", "other", "--fps", "5") == 2
+
+
+def test_overwriting_deletes_neither_the_input_nor_anything_behind_a_link() -> None:
+    noise_video("videos/jump/a.mp4")
+    assert flow("videos", "-o", "theirs", "--frames", *CHEAP) == 0
+    before = contents("theirs")
+    Path("mine").mkdir()
+    Path("mine/jump").symlink_to("../theirs/jump")
+    assert flow("videos", "-o", "mine", "--overwrite", *CHEAP) == 2
+    assert flow("theirs", "-o", "theirs", "--overwrite", *CHEAP) == 2
+    assert contents("theirs") == before
