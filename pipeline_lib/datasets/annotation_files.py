@@ -177,8 +177,8 @@ def check_numbering(numbers: Collection[str], classes: Sequence[str], dataset: D
     """Raise ``UserError`` if the class ``numbers`` of a list count from 1, which would shift every name by one."""
     if classes and "0" not in numbers and str(len(classes)) in numbers and str(len(classes)) not in classes:
         raise UserError(
-            f"The lists use the class number {len(classes)} but not 0, although {annotation(dataset, CLASS_LIST)} "
-            f"names the classes 0 to {len(classes) - 1}. They appear to count from 1: subtract 1 from each number."
+            f"A list uses the class number {len(classes)} but not 0, although {annotation(dataset, CLASS_LIST)} "
+            f"names the classes 0 to {len(classes) - 1}. It appears to count from 1: subtract 1 from each number."
         )
 
 
@@ -191,7 +191,9 @@ def name_classes(videos: Sequence[ListedVideo], dataset: DatasetConfig) -> list[
     if not any(map(is_numbered_list, annotation_paths(dataset).values())):
         return list(videos)
     classes = class_list(dataset) or []
-    check_numbering({label for video in videos for label in video.labels}, classes, dataset)
+    for subsets in {video.subsets for video in videos}:
+        numbers = {label for video in videos if video.subsets == subsets for label in video.labels}
+        check_numbering(numbers, classes, dataset)
     names = {str(number): name for number, name in enumerate(classes)}
     if not names:
         pairs = {(label, Path(video.names[0]).parent.name) for video in videos for label in video.labels}

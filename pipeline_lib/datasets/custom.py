@@ -306,13 +306,12 @@ def read_rawframes(dataset: DatasetConfig) -> Listing:
     if not paths:
         return Listing(_class_folders(dataset), {})
     videos: list[ListedVideo] = []
-    numbers: set[str] = set()
     for key, path in paths.items():
         subsets = in_all_splits(subset_for_key(key, paths), dataset)
         matches = match_lines(path, _LINE, "'folder total_frames label'")
         videos += [_listed(match, classes, subsets) for _, match in matches]
-        numbers.update(str(int(number)) for _, match in matches for number in match["labels"].split())
-    check_numbering(numbers, classes or (), dataset)
+        numbers = {str(int(number)) for _, match in matches for number in match["labels"].split()}
+        check_numbering(numbers, classes or (), dataset)
     return Listing(videos, all_sources(dataset), classes)
 
 

@@ -250,14 +250,20 @@ def read_ucf101(dataset: DatasetConfig) -> Listing:
     """
     folder = annotation(dataset, "splits")
     class_file = folder / "classInd.txt"
-    classes = [match[1] for _, match in match_lines(class_file, r"\S+\s+(\S+)", "'number ClassName'")]
+    numbers = {match[2]: match[1] for _, match in match_lines(class_file, r"(\S+)\s+(\S+)", "'number ClassName'")}
     paths, subsets = read_ucf101_lists(folder, dataset.num_splits)
+    notes = LabelNotes()
+    for path in paths:
+        for name, *number in map(str.split, read_lines(path)):
+            if number and numbers.get(name.partition("/")[0]) != number[0]:
+                notes.warn("Some class numbers contradict classInd.txt, so the folder decides: {}.", name)
+
     videos = []
     for name, membership in sorted(subsets.items()):
         label, _, file = name.partition("/")
         stem = file.rsplit(".", 1)[0]
         videos.append(ListedVideo(stem, (label,), tuple(membership), (name, stem), group=official_group(label, stem)))
-    return Listing(videos, named_sources([class_file, *paths]), classes)
+    return Listing(videos, named_sources([class_file, *paths]), list(numbers), notes=notes)
 
 
 def read_hmdb51(dataset: DatasetConfig) -> Listing:
@@ -277,7 +283,10 @@ def read_hmdb51(dataset: DatasetConfig) -> Listing:
         for split in range(1, dataset.num_splits + 1):
             path = folder / f"{label}_test_split{split}.txt"
             paths.append(path)
-            for _, match in match_lines(path, r"(.*\S)\s+([012])", "'video.avi' and a flag 0, 1 or 2"):
+            flags: dict[str, str] = {}
+            for line, match in match_lines(path, r"(.*\S)\s+([012])", "'video.avi' and a flag 0, 1 or 2"):
+                if flags.setdefault(match[1], match[2]) != match[2]:
+                    raise UserError(f"{path}:{line}: {match[1]} is listed twice with different flags. Remove one line.")
                 subsets.setdefault((label, match[1]), [""] * dataset.num_splits)[split - 1] = _HMDB51_FLAGS[match[2]]
 
     videos = []

@@ -59,7 +59,7 @@ from pipeline_lib.manifest.checks import (
     labeled_files,
     manifest_findings,
 )
-from pipeline_lib.manifest.cross_checks import check_class_folders, cross_check, filter_id_findings
+from pipeline_lib.manifest.cross_checks import check_labels, cross_check, filter_id_findings
 from pipeline_lib.manifest.data_checks import (
     SPLIT as SPLIT_CHECK,
 )
@@ -243,7 +243,7 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
         index = _file_index(dataset)
         videos = match_files(videos, index, dataset)
         # This comes before probing, which takes hours for a large dataset.
-        misplaced = check_class_folders(name, videos, listing.classes)
+        label_findings = check_labels(name, videos, listing.classes)
 
         cache_file = output / ".probes.jsonl"
         if dataset.filter.prefer_usable and not listing.drawn:
@@ -271,7 +271,7 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
         columns = manifest_columns(videos, probes, reasons, dataset)
         unmatched = unmatched_findings(listing, videos, index)
         check_fraction(name, dataset, columns, index.about(), unmatched)
-        findings += unmatched + misplaced + filter_findings(dataset.filter, columns)
+        findings += unmatched + label_findings + filter_findings(dataset.filter, columns)
         findings += cross_check(listing, videos, {video.id for video in accepted}, probes, index, dataset)
 
         # A manifest is never taken as finished, because the files in the videos' folders may have changed.

@@ -1,19 +1,22 @@
 """Compare the annotations with what the files say about themselves: their folders, names and durations."""
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import cache
+from itertools import combinations, permutations
 
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.datasets.annotation_files import DOCUMENT, SUBSET_ALIASES
+from pipeline_lib.datasets.annotation_files import DOCUMENT, SUBSET_ALIASES, composed
 from pipeline_lib.datasets.matching import (
     YOUTUBE_ID_LENGTH,
     FileIndex,
-    class_spelling,
     match,
     unlisted_ids,
     video_stem,
 )
 from pipeline_lib.datasets.schema import UNLABELED, Finding, ListedVideo, Listing
+from pipeline_lib.manifest.data_checks import UNGROUPED
 from pipeline_lib.utils.errors import UserError, counted, first_few
 from pipeline_lib.video.content import printable
 from pipeline_lib.video.probe import Probe
@@ -22,57 +25,73 @@ from pipeline_lib.video.probe import Probe
 _MIN_PURITY = 0.9
 # Clips are often cut at keyframes, so they can be slightly longer or shorter than annotated.
 _TOLERANCE_SECONDS = 2.0
+# Shorter class names occur in file names by chance.
+_MIN_NAME_LENGTH = 3
+_NUM_SAMPLED_NAMES = 200
 
 
-def _folder_name(video: ListedVideo) -> str:
-    return video.path.rpartition("/")[0].rpartition("/")[2]
+def _spelling(name: str) -> str:
+    """Reduce a name to its letters and digits, so that ``SkyDiving`` equals ``sky_diving``."""
+    return re.sub(r"[\W_]", "", composed(name).casefold())
 
 
-def _labels_of_class_folders(videos: Sequence[ListedVideo]) -> dict[str, str]:
-    """Map each folder name to its most common label if the videos are sorted into one folder per class."""
-    counts: dict[str, Counter[str]] = defaultdict(Counter)
-    for video in videos:
-        counts[_folder_name(video)][video.labels[0]] += 1
+class _ClassNames:
+    """Recognize the names of classes in paths."""
 
+    def __init__(self, classes: Collection[str]) -> None:
+        # Folders can be numbered from 1 while the classes are numbered from 0, so a number does not name a class.
+        self._exact = {name for name in classes if not name.isdecimal()}
+        self.variants = defaultdict(list)
+        for name in sorted(self._exact):
+            if _spelling(name) and not _spelling(name).isdecimal():
+                self.variants[_spelling(name)].append(name)
+        self.named = cache(self._named)
+
+    def _named(self, text: str) -> str | None:
+        """Return the class that ``text`` is the name of, or None."""
+        if text in self._exact:
+            return text
+        names = self.variants.get(_spelling(text), [])
+        return names[0] if len(names) == 1 else None
+
+    def mentioned(self, file_name: str) -> set[str]:
+        """Return the classes that consecutive words of a file name spell, as in ``v_SkyDiving_g01``."""
+        words = re.findall(r"[^\W_\d]+|\d+", composed(video_stem(file_name)).casefold())
+        phrases = ("".join(words[start:stop]) for start, stop in combinations(range(len(words) + 1), 2))
+        return {name for text in phrases if len(text) >= _MIN_NAME_LENGTH for name in self.variants.get(text, ())}
+
+
+def _class_folders(videos: Sequence[ListedVideo], names: _ClassNames) -> list[str]:
+    """Return the name of each video's folder, or that of the folder above if only it is named after a class."""
+    paths = [video.path.rpartition("/")[0] for video in videos]
+    parts = {path: ["", *path.split("/")][-2:] for path in set(paths)}
+    # A folder that holds the whole dataset says nothing about a video, whatever its name.
+    is_nested = len({above for above, _ in parts.values() if names.named(above)}) > 1
+    folders = {}
+    for path, (above, folder) in parts.items():
+        folders[path] = above if is_nested and names.named(above) and not names.named(folder) else folder
+    return [folders[path] for path in paths]
+
+
+def _usual_labels(counts: Mapping[str, Counter[str]]) -> dict[str, str]:
+    """Map each folder to its most common label, given its label counts. Return {} if the folders mix labels."""
     labels = {folder: counter.most_common(1)[0][0] for folder, counter in counts.items()}
     num_agreeing = sum(counts[folder][label] for folder, label in labels.items())
-    is_one_to_one = len(set(labels.values())) == len(labels) > 1
-    return labels if is_one_to_one and num_agreeing >= _MIN_PURITY * len(videos) else {}
+    return labels if num_agreeing >= _MIN_PURITY * sum(counter.total() for counter in counts.values()) else {}
 
 
-def check_class_folders(name: str, videos: Sequence[ListedVideo], classes: Collection[str] | None) -> list[Finding]:
-    """Compare the labels with the folders that the videos are in, and warn about single videos that disagree.
+def _is_one_to_one(labels: Mapping[str, str]) -> bool:
+    return len(set(labels.values())) == len(labels) > 1
 
-    Args:
-        name: The dataset's name, for the message.
-        videos: The videos, matched to their files.
-        classes: The official class names, or None to use the labels that occur.
 
-    Raises:
-        UserError: If whole class folders disagree, as they do if a list numbers its classes in the wrong order.
-    """
-    labeled = [video for video in videos if video.path and video.labels and not video.reason]
-    class_names = set(classes or ()).union(*(video.labels for video in labeled))
-    # Folders can be numbered from 1 while the classes are numbered from 0, so a number does not name a class.
-    by_spelling = {class_spelling(label): label for label in sorted(class_names) if not label.isdecimal()}
-    folders = set(map(_folder_name, labeled))
-    if len(folders) < 2:
-        return []
-    named_class = {folder: by_spelling.get(class_spelling(folder)) for folder in folders}
-    named_class |= {label: label for label in class_names if not label.isdecimal()}
-
-    by_subset = defaultdict(list)
-    for video in labeled:
-        if len(video.labels) == 1:
-            by_subset[video.subsets[0] or "other"].append(video)
-    folder_labels = {subset: _labels_of_class_folders(members) for subset, members in by_subset.items()}
-
+def _check_whole_folders(name: str, folder_labels: Mapping[str, Mapping[str, str]], names: _ClassNames) -> None:
+    """Raise ``UserError`` if a class folder's label in some subset contradicts its name or another subset."""
     problems = []
     first_use: dict[str, tuple[str, str]] = {}
     for subset, labels in folder_labels.items():
         for folder, label in labels.items():
             other_subset, other_label = first_use.setdefault(folder, (subset, label))
-            if named_class[folder] not in (None, label):
+            if names.named(folder) not in (None, label):
                 problems.append(f"the {subset} videos in the folder `{folder}` are labeled `{label}`")
             elif other_label != label:
                 problems.append(
@@ -86,19 +105,113 @@ def check_class_folders(name: str, videos: Sequence[ListedVideo], classes: Colle
             f"set ({DOCUMENT}). Correct the lists or the label map. If the labels are right, rename the folders."
         )
 
+
+def _check_first_numbers(name: str, videos: Sequence[ListedVideo]) -> None:
+    """Raise ``UserError`` if one subset numbers the classes from 0 and another one from 1."""
+    labels: dict[str, set[str]] = defaultdict(set)
+    for video in videos:
+        labels[video.subsets[0] or "other"].update(video.labels)
+    for first, second in permutations(labels, 2):
+        numbers = list(map(str, range(len(labels[first]) + 1)))
+        # Two classes are too few to tell a shift from a class that each subset lacks.
+        if len(labels[first]) > 2 and labels[first] == set(numbers[:-1]) and labels[second] == set(numbers[1:]):
+            raise UserError(
+                f"{name}: the {first} videos have the classes 0 to {numbers[-2]}, but the {second} videos have 1 to "
+                f"{numbers[-1]}. All lists must count from 0: subtract 1 from each number of the {second} videos."
+            )
+
+
+def _folder_name_findings(
+    usual: Mapping[str, Mapping[str, str]], names: _ClassNames, has_class_list: bool
+) -> Iterator[Finding]:
+    """Report class folders that share a number, and a class list that names none of them."""
+    labels = next(iter(usual.values()), {})
+    # Unlike the folders of sessions or subjects, class folders recur in every subset.
+    if len(labels) < 2 or any(other != labels for other in usual.values()):
+        return
+    pairs = [f"{printable(folder)}/ is {label}" for folder, label in labels.items()]
+    if len(usual) > 1 and all(map(str.isdecimal, labels.values())) and not _is_one_to_one(labels):
+        counts = Counter(labels.values())
+        shared = [pair for pair, label in zip(pairs, labels.values(), strict=True) if counts[label] > 1]
+        found = "Several class folders have the same class number."
+        advice = "Check the numbers in the lists."
+        yield Finding("shared_numbers", "warning", found, 0, "They are one class.", advice, first_few(shared))
+
+    has_names = not any(re.search(r"\d", folder) for folder in labels)
+    if has_class_list and has_names and _is_one_to_one(labels) and not any(map(names.named, labels)):
+        found = "Each class has its own folder, but none is named as in the class list."
+        advice = "Check that `annotations.labels` belongs to this dataset."
+        yield Finding("class_list", "warning", found, 0, "The class list is used.", advice, first_few(pairs))
+
+
+def _file_name_findings(videos: Sequence[ListedVideo], names: _ClassNames) -> Iterator[Finding]:
+    """Report files that are named after a different class, if the files are generally named after classes."""
+    # The name of a recording does not describe each of its segments.
+    whole = [video for video in videos if not video.trim]
+    sample = whole[:: len(whole) // _NUM_SAMPLED_NAMES + 1]
+    mentions = [names.mentioned(video.path.rpartition("/")[2]) for video in sample]
+    # A class that every name mentions is part of the dataset's name.
+    if len(set(map(frozenset, mentions))) < 2 or sum(map(bool, mentions)) < _MIN_PURITY * len(sample):
+        return
+
     examples = []
-    for video in labeled:
-        folder = _folder_name(video)
-        expected = named_class[folder] or folder_labels.get(video.subsets[0] or "other", {}).get(folder)
+    for video in whole:
+        mentioned = names.mentioned(video.path.rpartition("/")[2])
+        if mentioned and mentioned.isdisjoint(video.labels):
+            examples.append(f"{video.id} is labeled {'|'.join(video.labels)}")
+    if examples:
+        found = "Some files are named after a different class."
+        advice = "Check the labels, and that all lists number their classes in the same order."
+        used = "Their labels are used."
+        yield Finding("file_names", "warning", found, len(examples), used, advice, first_few(examples))
+
+
+def check_labels(name: str, videos: Sequence[ListedVideo], classes: Collection[str] | None) -> list[Finding]:
+    """Compare the labels with each other and with the videos' paths, and warn about single videos that disagree.
+
+    Args:
+        name: The dataset's name, for the message.
+        videos: The videos, matched to their files.
+        classes: The official class names, or None to use the labels that occur.
+
+    Raises:
+        UserError: If whole classes disagree, as they do if a list numbers its classes in the wrong order.
+    """
+    labeled = [video for video in videos if video.path and video.labels and not video.reason]
+    names = _ClassNames(set(classes or ()).union(*(video.labels for video in labeled)))
+    folders = _class_folders(labeled, names)
+
+    counts: dict[str, dict[str, Counter[str]]] = defaultdict(lambda: defaultdict(Counter))
+    for video, folder in zip(labeled, folders, strict=True):
+        if len(video.labels) == 1:
+            counts[video.subsets[0] or "other"][folder][video.labels[0]] += 1
+    usual = {subset: _usual_labels(counters) for subset, counters in counts.items()}
+    folder_labels = {subset: labels for subset, labels in usual.items() if _is_one_to_one(labels)}
+    _check_whole_folders(name, folder_labels, names)
+    _check_first_numbers(name, labeled)
+
+    findings = [*_folder_name_findings(usual, names, classes is not None), *_file_name_findings(labeled, names)]
+    similar = [" and ".join(map(repr, variants)) for variants in names.variants.values() if len(variants) > 1]
+    if similar:
+        found = "Some class names differ only in case or punctuation."
+        advice = "If they are the same class, use one spelling."
+        findings.append(Finding("spellings", "warning", found, 0, "They are separate.", advice, first_few(similar)))
+    if len(set(folders)) < 2:
+        return findings
+
+    # A subset whose labels are in disarray does not look sorted into class folders itself, but another subset does.
+    known = {folder: label for labels in folder_labels.values() for folder, label in labels.items()}
+    examples = []
+    for video, folder in zip(labeled, folders, strict=True):
+        expected = names.named(folder) or known.get(folder)
         if expected is not None and expected not in video.labels:
             examples.append(f"{video.id} is labeled {'|'.join(video.labels)}, but is in {folder}/")
-    if not examples:
-        return []
-    found = "Some videos are in the folder of a different class."
-    advice = "Correct the annotations or move the files."
-    return [
-        Finding("class_folders", "warning", found, len(examples), "Their labels are used.", advice, first_few(examples))
-    ]
+    if examples:
+        found = "Some videos are in the folder of a different class."
+        advice = "Correct the annotations or move the files."
+        used = "Their labels are used."
+        findings.append(Finding("class_folders", "warning", found, len(examples), used, advice, first_few(examples)))
+    return findings
 
 
 def _subset_findings(listing: Listing, videos: Sequence[ListedVideo], dataset: DatasetConfig) -> Iterator[Finding]:
@@ -149,7 +262,7 @@ def _subset_findings(listing: Listing, videos: Sequence[ListedVideo], dataset: D
 
 
 def _duration_findings(videos: Sequence[ListedVideo], probes: Mapping[str, Probe]) -> Iterator[Finding]:
-    """Report files that are too long to be their annotated segment, or too short to contain it."""
+    """Report files that are too long or far too short to be their annotated segment, or too short to contain it."""
     examples = []
     for video in videos:
         probe = probes[video.path]
@@ -157,6 +270,9 @@ def _duration_findings(videos: Sequence[ListedVideo], probes: Mapping[str, Probe
             continue
         if video.trim:
             excess = video.end - probe.start_offset - probe.seconds
+        elif probe.seconds < (video.end - video.start) / 2:
+            # Many clips of Kinetics are somewhat short, because their source video ends early.
+            excess = video.end - video.start - probe.seconds
         else:
             excess = probe.seconds - (video.end - video.start)
         if excess > _TOLERANCE_SECONDS:
@@ -171,6 +287,40 @@ def _duration_findings(videos: Sequence[ListedVideo], probes: Mapping[str, Probe
             "Check that the times are in seconds, and that the files are trimmed as their names say.",
             first_few(examples, 3),
         )
+
+
+def _setting_findings(
+    listing: Listing, videos: Sequence[ListedVideo], probes: Mapping[str, Probe], dataset: DatasetConfig
+) -> Iterator[Finding]:
+    """Report the videos for which the dataset's ``group_pattern`` or ``fps`` does not hold."""
+    if dataset.group_pattern is not None:
+        ids = {video.id for video in videos if UNLABELED not in video.subsets}
+        # The groups of ``videos`` include the inferred ones.
+        ungrouped = [video.id for video in listing.videos if video.id in ids and not video.group]
+        if ungrouped:
+            yield Finding(
+                UNGROUPED,
+                "warning",
+                "`group_pattern` gives some videos no group.",
+                len(ungrouped),
+                "Videos of the same source may be on both sides of the split.",
+                "Check that it matches these IDs. It applies to the formats `folder` and `table`.",
+                first_few(ungrouped, 3),
+            )
+
+    if dataset.fps is not None:
+        rates = {video.id: probes[video.path].fps for video in videos}
+        examples = [f"{id} ({fps:.4g} fps)" for id, fps in rates.items() if fps and abs(fps / dataset.fps - 1) > 0.05]
+        if examples:
+            yield Finding(
+                "stated_fps",
+                "warning",
+                f"Some video files do not have the dataset's `fps` of {dataset.fps:g}.",
+                len(examples),
+                "They are treated as if they had it when their frames are resampled.",
+                "Remove it, because it is meant for folders of images. To resample, set `fps` in the frame format.",
+                first_few(examples, 3),
+            )
 
 
 def _file_findings(
@@ -278,6 +428,7 @@ def cross_check(
     """
     accepted = [video for video in videos if video.id in usable]
     findings = [*_list_findings(listing, dataset), *_subset_findings(listing, accepted, dataset)]
+    findings += _setting_findings(listing, accepted, probes, dataset)
     if not dataset.format_entry.often_pretrimmed:
         findings += _duration_findings(accepted, probes)
     # Without annotation files, the importer has listed the folders itself and has reported what it skipped.

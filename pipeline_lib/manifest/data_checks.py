@@ -109,7 +109,9 @@ def check_fraction(
 
 SPLIT = "split"
 """The check that says how the split was made. It comes first, and is a warning if the split cannot be trusted."""
-SPLIT_CHECKS = (SPLIT, "left_out", "classes_without_train", "classes_without_validation")
+UNGROUPED = "ungrouped"
+"""The check that reports the videos which ``group_pattern`` does not match."""
+SPLIT_CHECKS = (SPLIT, UNGROUPED, "left_out", "classes_without_train", "classes_without_validation")
 """The checks on which the verdict on a split rests. ``split`` itself repeats the doubts about groups and scenes."""
 _MAX_WIDTH = 120
 

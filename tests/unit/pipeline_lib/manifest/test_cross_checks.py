@@ -1,5 +1,6 @@
 """Test that the manifest cross-checks its sources and accounts for every row and every file."""
 
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,7 @@ from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.datasets.schema import Finding, ListedVideo
 from pipeline_lib.manifest.build import build_manifest, build_subset
-from pipeline_lib.manifest.cross_checks import check_class_folders
+from pipeline_lib.manifest.cross_checks import check_labels
 from pipeline_lib.manifest.data_checks import read_findings
 from pipeline_lib.utils.errors import UserError
 
@@ -90,10 +91,10 @@ def test_class_numbers_are_refused_exactly_if_they_contradict_the_folders(train,
 
     is_consistent = train == validation and (not has_label_map or train == sorted(train))
     if is_consistent:
-        assert not check_class_folders("mine", videos, None)
+        assert not check_labels("mine", videos, None)
     else:
         with pytest.raises(UserError):
-            check_class_folders("mine", videos, None)
+            check_labels("mine", videos, None)
 
 
 @pytest.mark.parametrize("format", ["kinetics", "table"])
@@ -177,3 +178,65 @@ def test_sampling_usable_videos_skips_corrupt_files(seed: int) -> None:
     assert statuses() == ["accepted"] * 3
     # The sampled validation video was usable, so most of the others were never opened.
     assert Path("whole/.probes.jsonl").read_text().count("k400/val/") < 6
+
+
+@settings(max_examples=60)
+@given(
+    st.lists(st.sampled_from(range(3)), min_size=6, max_size=6),
+    st.sampled_from(["/data/{0}/{1}/{2}.mp4", "/data/{1}/{0}{2}/video.mp4", "/data/{0}/v_{1}_{2}.mp4"]),
+    st.sampled_from([["sky diving", "golf", "long jump"], ["SkyDiving", "Golf", "Long-Jump"]]),
+)
+def test_any_wrong_label_is_reported_if_the_path_names_the_class(numbers, layout: str, spellings) -> None:
+    names = ["sky diving", "golf", "long jump"]
+    correct = [0, 0, 1, 1, 2, 2]
+    videos = []
+    for subset, labels in (("train", correct), ("validation", numbers)):
+        for index, (actual, label) in enumerate(zip(correct, labels, strict=True)):
+            path = layout.format(subset, spellings[actual], index)
+            videos.append(ListedVideo(path, (names[label],), (subset,), (), path=path))
+    try:
+        is_reported = bool(check_labels("mine", videos, names))
+    except UserError:
+        is_reported = True
+    assert is_reported == (numbers != correct)
+
+
+@pytest.mark.parametrize(
+    ("train", "validation", "names", "check"),
+    [
+        ("001122", "120120", None, "class_folders"),
+        ("001111", "001111", None, "shared_numbers"),
+        ("001122", "001122", ["cat", "dog", "emu"], "class_list"),
+        ("001122", "001122", ["cat", "Cat", "yoga"], "spellings"),
+    ],
+)
+def test_doubtful_class_numbers_are_reported(train: str, validation: str, names: list[str] | None, check: str) -> None:
+    for subset, numbers in (("train", train), ("val", validation)):
+        paths = [clip(subset, label, number) for label in CLASSES for number in range(2)]
+        write_lines(f"{subset}.csv", [f"{path} {number}" for path, number in zip(paths, numbers, strict=True)])
+    write_lines("names.txt", names or ())
+    assert check in build({"labels": "names.txt"} if names else {})
+
+
+@pytest.mark.parametrize("annotations", [{}, {"labels": "names.txt"}])
+def test_one_list_that_counts_from_1_is_refused_without_class_folders(annotations: dict[str, str]) -> None:
+    write_lines("names.txt", CLASSES)
+    for first, subset in enumerate(("train", "val")):
+        write_numbered(subset, CLASSES, first)
+        Path(f"{subset}.csv").write_text(re.sub(r"(?m)^.*/", "", Path(f"{subset}.csv").read_text()))
+    for path in list(Path("k400").rglob("*.mp4")):
+        path.rename(Path("k400", path.name))
+    with pytest.raises(UserError, match="subtract 1"):
+        build(annotations)
+
+
+def test_settings_and_times_that_do_not_fit_the_videos_are_reported() -> None:
+    Path("val.csv").write_text(Path("val.csv").read_text().replace(",0,1,", ",0,10,", 1))
+    short = Path("k400", clip("val", "archery"))
+    short.rename(str(short).replace("000001.mp4", "000010.mp4"))
+    assert build(fps=30).keys() == {"durations", "stated_fps"}
+
+    for subset in ("train", "val"):
+        write_numbered(subset, CLASSES)
+    assert build(format="table", group_pattern="(tyoga|vyoga)")["ungrouped"].num_videos == 7
+    assert "ungrouped" not in build(format="table", group_pattern="/([a-z]{5}[0-9]+)_")
