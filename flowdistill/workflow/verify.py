@@ -406,7 +406,8 @@ def verify(folder: Path, num_workers: int) -> Verification:
     if not folder.is_dir():
         raise UserError(f"{folder}: there is no such folder; give the output root, or a folder below it.")
     root = root_of(folder)
-    paths = [path for path in _files(folder) if _is_artifact(root, path)]
+    # A link whose target is gone counts as a missing file.
+    paths = [path for path in _files(folder) if _is_artifact(root, path) and path.exists()]
     if not paths:
         # Reporting "0 corrupt, 0 missing" for the wrong folder would be misleading.
         raise UserError(f"{folder}: it contains no artifacts; give the output root, or a folder below it.")

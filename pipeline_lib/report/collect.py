@@ -202,10 +202,15 @@ def read_log(path: Path) -> TrainingLog:
         return {name: pd.Series(values, dtype=float) for name, values in logged.items()}
 
 
+def _shards(folder: Path) -> list[Shard]:
+    """Open the shards in a folder. The owner of a shared store may have deleted the target of a link."""
+    return [Shard(path) for path in sorted(folder.glob("*.h5")) if path.is_file()]
+
+
 def _frame_options(folder: Path) -> set[str]:
     """Return the keys that are set in the frame format of the shards in a folder."""
-    for path in folder.glob("*.h5"):
-        return {key for key, value in Shard(path).frame_format.items() if value}
+    for shard in _shards(folder):
+        return {key for key, value in shard.frame_format.items() if value}
     return set()
 
 
@@ -235,8 +240,8 @@ def read_dataset(
 
     rejected: dict[str, str] = {}
     for folder in dict.fromkeys(folders):
-        for path in sorted(folder.glob("*.h5")):
-            rejected = Shard(path).rejected | rejected
+        for shard in _shards(folder):
+            rejected = shard.rejected | rejected
     is_rejected_later = table["id"].isin(list(rejected)) & (table["status"] == "accepted")
     table["status"] = table["status"].mask(is_rejected_later, "rejected")
     table["reason"] = table["reason"].mask(is_rejected_later, table["id"].map(rejected))
