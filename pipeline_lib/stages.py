@@ -2,7 +2,8 @@
 
 ``job STAGE --option VALUE …`` replicates one of the functions below, whose parameters are the options. The rules call
 ``job ROOT TOKEN JOB STAGE …``, which also records the result in the ledger: ``TOKEN`` names the file that Snakemake
-expects, and ``JOB`` is the job as JSON. Without a stage, this form restores a stored result.
+expects, and ``JOB`` is the job as JSON. Without a stage, this form restores a stored result. Downloads and imports of
+weights are not recorded, so their ``JOB`` has only a name and a log.
 
 Jobs run in minimal environments, so a stage imports its own dependencies, and nothing here imports Typer or Rich.
 """
@@ -23,13 +24,14 @@ from pydantic import Json, PositiveInt, validate_call
 
 from pipeline_lib.artifacts import ledger
 from pipeline_lib.artifacts.job_status import announce_job, collected_warnings, read_job_status
-from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.layout import SCORES, Layout
 from pipeline_lib.artifacts.progress import publish
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.config import job_specs as specs
 from pipeline_lib.orchestration.record import run_and_record
-from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.errors import UserError, counted, first_few
 from pipeline_lib.utils.exit_status import report_errors
+from pipeline_lib.utils.gpu import GPU_WARNING
 
 logger = logging.getLogger(__name__)
 
@@ -37,7 +39,7 @@ EXCLUDE_FROM_FINGERPRINT = True
 
 
 def download(spec: Json[specs.DownloadSpec], output: Path, retry_failed: bool = False) -> None:
-    """Download a dataset's videos and write a summary."""
+    """Download a dataset's videos and write a summary. The job fails if any item does."""
     from pipeline_lib.download.stage import run_download
     from pipeline_lib.download.summary import describe_failures
 
@@ -48,10 +50,8 @@ def download(spec: Json[specs.DownloadSpec], output: Path, retry_failed: bool = 
     summary = run_download(name, spec.download, output, retry_failed, stop)
     counts = {key: summary[key] for key in ("items", "done", "failed", "causes")}
     logger.info(json.dumps(counts, indent=2, ensure_ascii=False))
-    if summary["failed"] and not summary["done"]:
-        raise UserError(describe_failures(name, summary, output))
     if summary["failed"]:
-        logger.warning(describe_failures(name, summary, output))
+        raise UserError(describe_failures(name, output))
 
 
 def generate(spec: Json[specs.ManifestSpec], output: Path, threads: PositiveInt = 1) -> None:
@@ -308,8 +308,12 @@ def run_job(words: list[str]) -> int:
     start = time.monotonic()
     outcome = "failed"
     with collected_warnings(name) as warnings:
+        if os.environ.get(GPU_WARNING):
+            logger.warning(os.environ[GPU_WARNING])
         try:
             status, outcome = _make_artifact(layout, token, fields, command)
+            if status == 0 and (outcome == "restored" or (layout.root / name).is_symlink()):
+                _warn_about_rejected_videos(layout.root / name)
             return status
         except KeyboardInterrupt:
             outcome = "stopped"
@@ -320,6 +324,18 @@ def run_job(words: list[str]) -> int:
             # An unchanged result still has the problems that were found when it was made.
             kept = previous.warnings if previous and outcome == "unchanged" else []
             publish(outcome=outcome, seconds=time.monotonic() - start, warnings=warnings or kept)
+
+
+def _warn_about_rejected_videos(artifact: Path) -> None:
+    """Repeat the warning of the job that made a shard, which may have been a labmate's."""
+    if artifact.suffix != ".h5" or artifact.name == SCORES:
+        return
+    from pipeline_lib.video.shards import Shard
+
+    rejected = Shard(artifact).rejected
+    if rejected:
+        reasons = first_few((f"{id} ({reason})" for id, reason in rejected.items()), 3)
+        logger.warning(f"This shard leaves out {counted(len(rejected), 'video')} that could not be used: {reasons}")
 
 
 def _run_stage(words: list[str]) -> int:
@@ -344,6 +360,10 @@ def _make_artifact(layout: Layout, token: str, fields: dict[str, Any], command: 
         elif not ledger.link_shared(layout, store, **fields):
             raise UserError(f"{fields['name']} has just been removed from {store.root}. Run again to compute it.")
         return 0, "restored"
+
+    if "stage" not in fields:
+        status = report_errors(_run_stage, command)
+        return status, "failed" if status else "done"
 
     _load_plugins(fields)
     job = ledger.Job(**fields | {"inputs": tuple(ledger.Input(*source) for source in fields["inputs"])})

@@ -4,6 +4,7 @@ SHARD = ("{dataset}", "{frame_format}", "{shard}")
 MOTION_SHARD = ("{dataset}", "{frame_format}", "{motion}", "{shard}")
 PROPOSAL_SHARD = ("{dataset}", "{frame_format}", "{proposals}", "{shard}")
 
+DOWNLOAD = Artifact(LAYOUT.download_summary("{source}"), "download", "{source}")
 VIDEOS = Artifact(LAYOUT.synthetic("{dataset}"), "generate", "{dataset}")
 MANIFEST = Artifact(LAYOUT.summary("{dataset}"), "manifest", "{dataset}")
 FRAMES = Artifact(LAYOUT.frames(*SHARD), "frames", *SHARD)
@@ -12,19 +13,18 @@ STRENGTH = Artifact(LAYOUT.strength(*MOTION_SHARD), "strength", *MOTION_SHARD)
 PROPOSALS = Artifact(LAYOUT.proposals(*PROPOSAL_SHARD), "proposals", *PROPOSAL_SHARD)
 
 
-# This rule runs only on request. It has no cache key, because a code edit should never download the videos again.
+# This rule runs whenever it is requested, and fetches only what is missing. It has no cache key, because a code edit
+# should never download the videos again.
 rule fetch_videos:
     """Download the videos of one entry of `downloads`.
 
     Reads the lists that `downloads.SOURCE` names.
     Writes its `destination` folder, and downloads/SOURCE/summary.json.
     """
-    input:
-        lambda wildcards: PLAN.download_lists(wildcards.source),
     output:
-        LAYOUT.download_summary("{source}"),
+        DOWNLOAD.token,
     log:
-        LAYOUT.log("download", "{source}"),
+        DOWNLOAD.log,
     wildcard_constraints:
         source=one_of(CONFIG.downloads),
     # Compute nodes are often offline.
@@ -32,9 +32,9 @@ rule fetch_videos:
     conda:
         "../envs/download.yaml"
     params:
-        spec=lambda wildcards: PLAN.download(wildcards.source).model_dump_json(),
+        arguments=lambda wildcards: RERUNS.download_arguments(wildcards.source, DOWNLOAD.log.format(**wildcards)),
     shell:
-        "PYTHONSAFEPATH=1 exec python -m pipeline_lib job download --spec {params.spec:q} --output {output:q} &> {log:q}"
+        "PYTHONSAFEPATH=1 exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
 rule generate_videos:

@@ -2,6 +2,7 @@
 
 from pipeline_lib.config.experiments import PUBLISHERS
 
+IMPORT_LOG = str(LAYOUT.log("weights", "{source}"))
 WEIGHTS = Artifact(LAYOUT.weights("{experiment}", "{split}", "{seed}"), "train", "{experiment}", "{split}-{seed}")
 
 
@@ -14,7 +15,7 @@ rule import_weights:
     output:
         LAYOUT.imported("{source}"),
     log:
-        LAYOUT.log("weights", "{source}"),
+        IMPORT_LOG,
     wildcard_constraints:
         source=rf"(?:{one_of(PUBLISHERS)})\w+",
     # Compute nodes are often offline.
@@ -22,9 +23,12 @@ rule import_weights:
     conda:
         "../envs/training.yaml"
     params:
-        root=lambda wildcards, output: Path(output[0]).parents[2],
+        # Snakemake never reruns a job for a change in a parameter that is derived from `output`.
+        arguments=lambda wildcards, output: RERUNS.import_arguments(
+            wildcards.source, Path(output[0]), IMPORT_LOG.format(**wildcards)
+        ),
     shell:
-        "PYTHONSAFEPATH=1 exec python -m pipeline_lib job import-weights --source {wildcards.source:q} --root {params.root:q} --output {output:q} &> {log:q}"
+        "PYTHONSAFEPATH=1 exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
 rule train_teacher:

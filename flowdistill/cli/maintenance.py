@@ -22,19 +22,23 @@ data = common.App(name="data", help="Download a dataset, or check which of its v
 def download(
     name: Annotated[str, Argument(help="The name of an entry under `downloads` in the configuration.")],
     retry_failed: Annotated[bool, Option("--retry-failed", help="Retry the items that failed earlier.")] = False,
-    output: Annotated[Path | None, common.output_option("Write the download summary to this file.")] = None,
     *,
     config: common.ConfigOptions,
-) -> None:
-    """Download a dataset's videos from mirrors, tar archives or YouTube."""
-    from pipeline_lib import stages
+) -> int:
+    """Download a dataset's videos from mirrors, tar archives or YouTube.
+
+    The exit status is not 0 if any item has failed, now or earlier.
+    """
+    from pipeline_lib.orchestration.reruns import Reruns
+    from pipeline_lib.stages import run_job
 
     plan = config.plan
     downloads = plan.configuration.downloads
     if name not in downloads:
         hint = nearest(name, downloads) if downloads else "See docs/download.md."
         raise UserError(f"downloads.{name}: there is no such key. {hint}")
-    stages.download(plan.download(name), output or plan.layout.download_summary(name), retry_failed)
+    _, *words = Reruns(plan).download_arguments(name)
+    return run_job([*words, "--retry-failed"] if retry_failed else words)
 
 
 @data.command()

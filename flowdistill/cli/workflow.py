@@ -1,7 +1,9 @@
 """Run the workflow, estimate its cost, and print its results."""
 
 import argparse
+import logging
 import os
+import shlex
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -14,6 +16,8 @@ from pipeline_lib.utils.errors import UserError
 
 if TYPE_CHECKING:
     from pipeline_lib.orchestration.plan import Plan
+
+logger = logging.getLogger(__name__)
 
 
 def run(
@@ -94,7 +98,8 @@ def status(
     target: Annotated[
         str | None,
         Argument(
-            help="A target, one stage (demo/flow), an experiment or a result file.", show_default="the latest run"
+            help="A target, one stage (demo/flow), an experiment, a result file, or download.",
+            show_default="the latest run",
         ),
     ] = None,
     as_json: common.AsJson = False,
@@ -114,14 +119,23 @@ def status(
     layout = config.layout
     record = None if target else latest_workflow(layout)
     if record is None:
+        if not target:
+            logger.info(f"No run has been started in {layout.root}, so this shows {config.plan.selected}.")
         reruns = quick_reruns(config.plan_of_results)
         result = workflow_status(reruns, target_paths(reruns, config.target(target or "selected")))
-    elif config.configfiles or config.settings or not record.was_started_here:
-        reruns = quick_reruns(config.plan_of_results)
-        result = workflow_status(reruns, invocation_paths(reruns, record))
     else:
         parsed, changes, _ = _parse_snakemake_options(record.arguments)
-        reruns = quick_reruns(load_plan(config.project, parsed.configfile, changes).in_layout(layout))
+        needs_run_settings = not (config.configfiles or config.settings) and bool(parsed.configfile or changes)
+        if needs_run_settings and record.was_started_here:
+            plan = load_plan(config.project, parsed.configfile, changes).in_layout(layout)
+        else:
+            plan = config.plan_of_results
+        if needs_run_settings and not record.was_started_here:
+            logger.warning(
+                f"warning: The latest run was started by {record.user} in {record.folder} with its own settings, which "
+                f"this table does not use. Pass the same --configfile and --set as in: {shlex.join(record.arguments)}"
+            )
+        reruns = quick_reruns(plan)
         result = workflow_status(reruns, invocation_paths(reruns, record))
 
     if as_json:

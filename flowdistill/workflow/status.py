@@ -12,18 +12,23 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import cache, partial
 from pathlib import Path
 from typing import Literal
 
 import psutil
 
 from pipeline_lib.artifacts.job_status import JobStatus, read_job_status
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.experiments import IMPORTED
+from pipeline_lib.download.summary import describe_changes, describe_failures
 from pipeline_lib.orchestration.invocations import ActiveInvocation, InvocationRecord, active_invocations
-from pipeline_lib.orchestration.jobs import STAGE_RULES
+from pipeline_lib.orchestration.jobs import STAGE_RULES, UnknownArtifactError
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.reruns import Reruns
+from pipeline_lib.orchestration.slurm import job_states
 from pipeline_lib.utils.errors import UserError, counted, first_few, nearest
+from pipeline_lib.utils.platforms import user_name
 from pipeline_lib.utils.text import text_table
 
 State = Literal["failed", "running", "queued", "stale", "pending", "done"]
@@ -33,6 +38,13 @@ State = Literal["failed", "running", "queued", "stale", "pending", "done"]
 _STATES: tuple[State, ...] = ("failed", "running", "queued", "stale", "pending", "done")
 _SILENCE_SECONDS = 600
 _MAX_SHOWN = 3
+_MAX_ERROR_LINES = 12
+_DOWNLOADS = "downloads/"
+# A job can complete just after its status file has been read.
+_SLURM_RUNNING = ("RUNNING", "CONFIGURING", "SUSPENDED", "STOPPED", "RESIZING", "SIGNALING", "COMPLETING", "COMPLETED")
+_SLURM_WAITING = ("PENDING", "REQUEUED", "REQUEUE_HOLD", "REQUEUE_FED")
+# SLURM lists a finished job for five minutes by default. An unlisted job with a newer report is elsewhere.
+_SLURM_MEMORY_SECONDS = 300
 # Listing Kinetics can take minutes on a network file system.
 _SCAN_SECONDS = 3.0
 
@@ -108,6 +120,8 @@ def quick_reruns(plan: Plan) -> Reruns:
 def target_paths(reruns: Reruns, target: str) -> list[Path]:
     """Return the files that a target stands for. It is a name, one stage as in ``demo/flow``, or a result's path."""
     plan = reruns.plan
+    if target == "download":
+        return plan.downloads()
     name, _, stage = target.partition("/")
     if stage and name not in plan.report_names:
         if plan.layout.key(Path(target)) is None:
@@ -128,22 +142,35 @@ def target_paths(reruns: Reruns, target: str) -> list[Path]:
 
 def invocation_paths(reruns: Reruns, record: InvocationRecord) -> list[Path]:
     """Return the files that an invocation was asked for, which are those that none of its other jobs reads."""
-    names = [name for name in record.uses if not name.startswith(IMPORTED)]
+    has_downloads = any(name.startswith(_DOWNLOADS) for name in record.uses)
+    names = [name for name in record.uses if not name.startswith((IMPORTED, _DOWNLOADS))]
+    reports = [name for name in names if name.startswith("report/")]
     try:
+        downloads = reruns.plan.downloads() if has_downloads else []
+        # An edit may have removed some jobs since, such as those of a seed. A report covers their replacements.
+        names = [name for name in names if not reports or name in reports or _is_configured(reruns, name)]
         inputs = {other for name in names for other in reruns.upstream(name)}
     except UserError as error:
         raise UserError(
             f"{error}\nThe latest run was started in {record.folder}, with the arguments: "
             f"{shlex.join(record.arguments)}\nPass the same configuration, or name a target."
         ) from error
-    return [reruns.layout.root / name for name in names if name not in inputs]
+    return downloads + [reruns.layout.root / name for name in names if name not in inputs]
+
+
+def _is_configured(reruns: Reruns, name: str) -> bool:
+    try:
+        reruns.job(name)
+    except UnknownArtifactError:
+        return False
+    return True
 
 
 def _stage_name(name: str) -> str:
     folder, _, file = name.rpartition("/")
     if file.endswith(".strength.parquet"):
         return f"{folder} (strength)"
-    is_main_file = not name.startswith("report/") and not file.startswith(("retrieval", "features"))
+    is_main_file = not name.startswith(("report/", IMPORTED)) and not file.startswith(("retrieval", "features"))
     return folder if is_main_file else name
 
 
@@ -151,17 +178,50 @@ def _duration(seconds: float) -> str:
     return str(timedelta(seconds=round(seconds)))
 
 
-def _is_alive(status: JobStatus, invocations: Sequence[ActiveInvocation]) -> bool:
-    """Return whether a job that has reported no outcome is still running."""
-    if status.slurm_job or status.host != socket.gethostname():
-        return any(invocation.record.invocation_id in status.token for invocation in invocations)
-    try:
-        process = psutil.Process(status.pid)
-        # Process IDs are reused.
-        return bool(process.create_time() < status.started + 2 and process.status() != psutil.STATUS_ZOMBIE)
-    except psutil.Error:
-        # Many login nodes hide the processes of other users.
-        return any(other.record.invocation_id in status.token and not other.is_inspectable for other in invocations)
+class _Activity:
+    """Find out which jobs of an output root are still alive, from their processes, their invocations and SLURM."""
+
+    def __init__(self, layout: Layout) -> None:
+        self.invocations = active_invocations(layout)
+        self.status = cache(partial(read_job_status, layout))
+        self._job_states = cache(job_states)
+
+    def writers(self, name: str) -> list[InvocationRecord]:
+        """Return the invocations that are going to make an artifact."""
+        return [other.record for other in self.invocations if other.is_alive and name in other.record.writes]
+
+    def _invocation(self, status: JobStatus) -> ActiveInvocation | None:
+        return next((other for other in self.invocations if other.record.invocation_id in status.token), None)
+
+    def slurm_state(self, status: JobStatus) -> str:
+        """Return a job's state in SLURM, ``ENDED`` if SLURM no longer lists the job, or "" if the state is unknown."""
+        invocation = self._invocation(status)
+        user = invocation.record.user if invocation else user_name()
+        states = self._job_states(user) if status.slurm_job and user else None
+        if states is None:
+            return ""
+        # Many clusters hide the jobs of other users.
+        has_ended = user == user_name() and time.time() - status.updated > _SLURM_MEMORY_SECONDS
+        return states.get(status.slurm_job, "ENDED" if has_ended else "")
+
+    def is_running(self, status: JobStatus) -> bool:
+        """Return whether a job is running, as opposed to having finished or having been killed."""
+        if status.outcome:
+            return False
+        invocation = self._invocation(status)
+        if status.slurm_job and self.slurm_state(status) not in ("", *_SLURM_RUNNING):
+            return False
+        if status.host != socket.gethostname():
+            # A command that runs a single job has no invocation.
+            is_recent = not status.log and time.time() - status.updated < _SILENCE_SECONDS
+            return invocation is not None or is_recent
+        try:
+            process = psutil.Process(status.pid)
+            # Process IDs are reused.
+            return bool(process.create_time() < status.started + 2 and process.status() != psutil.STATUS_ZOMBIE)
+        except psutil.Error:
+            # Many login nodes hide the processes of other users.
+            return invocation is not None and not invocation.is_inspectable
 
 
 def _progress(status: JobStatus) -> str:
@@ -179,14 +239,23 @@ def _running_job(name: str, status: JobStatus) -> JobState:
     return JobState(name, "running", ", ".join(details), seconds_left, status.log or None, warnings=status.warnings)
 
 
-def _failed_job(reruns: Reruns, name: str, status: JobStatus) -> JobState:
-    detail = "It was killed, for example because it ran out of memory or time."
-    log = Path(status.log)
+def _last_error(log: Path) -> str:
+    """Return the last error message in a log, which can have several lines, or else the log's last line."""
+    lines = log.read_text(encoding="utf-8", errors="replace").strip().splitlines() if log.is_file() else []
+    start = max((number for number, line in enumerate(lines) if line.startswith("error: ")), default=-1)
+    return "\n".join(lines[start:][:_MAX_ERROR_LINES])
+
+
+def _failed_job(layout: Layout, name: str, status: JobStatus, activity: _Activity) -> JobState:
     if status.outcome:
-        lines = log.read_text(encoding="utf-8", errors="replace").strip().splitlines() if log.is_file() else []
-        errors = [line for line in lines if line.startswith("error: ")] or lines
-        detail = errors[-1] if errors else ""
-    command = shlex.join(["bash", str(reruns.layout.debug_script(name).absolute())])
+        detail = _last_error(Path(status.log))
+    elif activity.slurm_state(status) in ("", "ENDED", *_SLURM_RUNNING):
+        detail = "It was killed, for example because it ran out of memory or time."
+    else:
+        detail = f"It was killed, and the state of its SLURM job {status.slurm_job} is {activity.slurm_state(status)}."
+    if status.slurm_job and activity.writers(name):
+        detail += " The active run submits it again if its profile has retries left."
+    command = shlex.join(["bash", str(layout.debug_script(name).absolute())])
     return JobState(name, "failed", detail, log=status.log or None, debug_command=command, warnings=status.warnings)
 
 
@@ -202,30 +271,70 @@ def _reason(reruns: Reruns, name: str) -> str:
     return f"depends on {first_few(inputs, 2, ', ')}, which must run first" if inputs else "no job has recorded it"
 
 
-def _job_state(
-    reruns: Reruns, name: str, status: JobStatus | None, is_needed: bool, invocations: Sequence[ActiveInvocation]
-) -> JobState:
-    if status and not status.outcome and _is_alive(status, invocations):
-        return _running_job(name, status)
+def _unfinished_job(layout: Layout, name: str, activity: _Activity) -> JobState:
+    """Return the state of a job that has to run but is not running: ``failed``, ``queued`` or ``pending``."""
+    status = activity.status(name)
+    writers = activity.writers(name)
+    if status and status.outcome in ("", "failed"):
+        is_retried = any(record.invocation_id not in status.token for record in writers)
+        if activity.slurm_state(status) in _SLURM_WAITING:
+            return JobState(name, "queued", f"SLURM has requeued its job {status.slurm_job}")
+        if not is_retried:
+            return _failed_job(layout, name, status, activity)
+    if writers:
+        return JobState(name, "queued")
+    if status and status.outcome == "stopped":
+        return JobState(name, "pending", f"interrupted after {_progress(status)}" if status.total else "interrupted")
+    return JobState(name, "pending")
 
-    writers = [other.record for other in invocations if other.is_alive and name in other.record.writes]
-    if not is_needed and not any(name in record.overwrites for record in writers):
+
+def _job_state(reruns: Reruns, name: str, is_needed: bool, activity: _Activity) -> JobState:
+    status = activity.status(name)
+    if status and activity.is_running(status):
+        return _running_job(name, status)
+    if not is_needed and not any(name in record.overwrites for record in activity.writers(name)):
         is_deleted = reruns.decide(name).action == "lazy"
         detail = "deleted, and recomputed only if a job needs it" if is_deleted else ""
         return JobState(name, "done", detail, warnings=status.warnings if status else [])
 
-    is_retried = any(not status or record.invocation_id not in status.token for record in writers)
-    if status and status.outcome in ("", "failed") and not is_retried:
-        return _failed_job(reruns, name, status)
-    if writers:
-        return JobState(name, "queued")
+    job = _unfinished_job(reruns.layout, name, activity)
+    if job.state == "pending" and (reruns.layout.root / name).exists():
+        return JobState(name, "stale", "; ".join(filter(None, [_reason(reruns, name), job.detail])))
+    return job
 
-    interruption = ""
-    if status and status.outcome == "stopped":
-        interruption = f"interrupted after {_progress(status)}" if status.total else "interrupted"
-    if not (reruns.layout.root / name).exists():
-        return JobState(name, "pending", interruption)
-    return JobState(name, "stale", "; ".join(filter(None, [_reason(reruns, name), interruption])))
+
+def _import_state(layout: Layout, name: str, activity: _Activity) -> JobState:
+    status = activity.status(name)
+    if status and activity.is_running(status):
+        return _running_job(name, status)
+    if (layout.root / name).is_file():
+        return JobState(name, "done", warnings=status.warnings if status else [])
+
+    # Invocations list imported weights only as inputs, so that several of them can wait for the same import.
+    users = [other.record for other in activity.invocations if other.is_alive and name in other.record.uses]
+    job = _unfinished_job(layout, name, activity)
+    is_tried = job.state == "failed" and status and all(record.invocation_id in status.token for record in users)
+    return JobState(name, "queued") if users and not is_tried else job
+
+
+def _download_state(plan: Plan, name: str, activity: _Activity) -> JobState:
+    status = activity.status(name)
+    if status and activity.is_running(status):
+        return _running_job(name, status)
+    job = _unfinished_job(plan.layout, name, activity)
+    summary_file = plan.layout.root / name
+    if job.state == "queued" or not summary_file.is_file():
+        return job
+    # An attempt that was cut short leaves the summary of the previous one.
+    if status and status.outcome != "done" and status.started > summary_file.stat().st_mtime + 1:
+        return job
+
+    download = summary_file.parent.name
+    failures = describe_failures(download, summary_file)
+    if failures:
+        return JobState(name, "failed", failures, log=job.log)
+    changes = describe_changes(download, plan.configuration.downloads[download], summary_file)
+    return JobState(name, "stale" if changes else "done", changes)
 
 
 def _seconds_left(jobs: Sequence[JobState], durations: Sequence[float]) -> float | None:
@@ -251,19 +360,51 @@ def _in_order(reruns: Reruns, names: Sequence[str]) -> list[str]:
     return sorted(names, key=lambda name: (depth(name), name))
 
 
+def _started_downloads(reruns: Reruns, names: Sequence[str]) -> list[str]:
+    """List the downloads that have been started for the datasets among these artifacts."""
+    layout = reruns.layout
+    datasets = [Path(name).parent.name for name in names if name.startswith("manifests/")]
+    files = [layout.download_summary(name) for dataset in datasets for name in reruns.plan.downloads_of(dataset)]
+    downloads = map(reruns.jobs.name, files)
+    return [name for name in downloads if (layout.root / name).is_file() or layout.job_status(name).is_file()]
+
+
+def _all_jobs(reruns: Reruns, paths: Sequence[Path], activity: _Activity) -> Iterator[tuple[JobState, str]]:
+    """Yield the state and the rule of every job behind the given files, in the order in which the jobs run."""
+    layout = reruns.layout
+    requested = list(map(reruns.jobs.name, paths))
+    downloads = [name for name in requested if name.startswith(_DOWNLOADS)]
+    imports = [name for name in requested if name.startswith(IMPORTED)]
+    reruns.request([layout.root / name for name in requested if name not in downloads + imports])
+    planned = reruns.planned_jobs()
+    names = _in_order(reruns, reruns.closure(reruns.requested))
+
+    for name in dict.fromkeys(downloads + _started_downloads(reruns, names)):
+        yield _download_state(reruns.plan, name, activity), "fetch_videos"
+
+    needed_imports = set(imports).union(*map(reruns.imported_weights, planned))
+    imports += [weights for name in names for weights in reruns.imported_weights(name)]
+    for name in dict.fromkeys(imports):
+        if name in needed_imports or (layout.root / name).is_file():
+            yield _import_state(layout, name, activity), "import_weights"
+
+    for name in names:
+        yield _job_state(reruns, name, name in planned, activity), reruns.rule(name)
+
+
 def workflow_status(reruns: Reruns, paths: Sequence[Path]) -> Status:
     """Determine the state of every job that the given result files depend on."""
     layout = reruns.layout
-    reruns.request(paths)
-    planned = reruns.planned_jobs()
-    invocations = active_invocations(layout)
+    activity = _Activity(layout)
 
     jobs = defaultdict(list)
+    rules = {}
     durations = defaultdict(list)
-    for name in _in_order(reruns, reruns.closure(reruns.requested)):
-        status = read_job_status(layout, name)
-        job = _job_state(reruns, name, status, name in planned, invocations)
+    for job, rule in _all_jobs(reruns, paths, activity):
+        name = job.name
         jobs[_stage_name(name)].append(job)
+        rules[_stage_name(name)] = rule
+        status = activity.status(name)
         if status and status.outcome == "done":
             durations[_stage_name(name)].append(status.seconds)
         elif status and job.seconds_left is not None:
@@ -274,8 +415,8 @@ def workflow_status(reruns: Reruns, paths: Sequence[Path]) -> Status:
         tally = Counter(job.state for job in members)
         counts = {state: tally[state] for state in _STATES if tally[state]}
         seconds_left = _seconds_left(members, durations[name])
-        stages.append(StageState(name, reruns.rule(members[0].name), next(iter(counts)), counts, seconds_left, members))
-    active = [invocation.describe() for invocation in invocations]
+        stages.append(StageState(name, rules[name], next(iter(counts)), counts, seconds_left, members))
+    active = [invocation.describe() for invocation in activity.invocations]
     return Status(str(layout.root.absolute()), active, reruns.jobs.unscanned, stages)
 
 
@@ -297,7 +438,8 @@ def _failure_paragraphs(stage: StageState) -> Iterator[str]:
     failed = [job for job in stage.jobs if job.state == "failed"]
     for job in failed[:_MAX_SHOWN]:
         log = f"\n  Log:   {job.log}" if job.log else ""
-        yield f"{job.name} failed. {job.detail}{log}\n  Debug: {job.debug_command}"
+        debug = f"\n  Debug: {job.debug_command}" if job.debug_command else ""
+        yield f"{job.name} failed. {job.detail}{log}{debug}"
     if len(failed) > _MAX_SHOWN:
         yield f"{counted(len(failed) - _MAX_SHOWN, 'more job')} of {stage.name} failed. --json lists all of them."
 

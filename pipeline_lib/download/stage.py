@@ -21,6 +21,7 @@ from pipeline_lib.download.session import (
     UnreachableError,
     read_items,
 )
+from pipeline_lib.download.summary import outcomes_file
 from pipeline_lib.download.transfer import extract, fetch, fetch_clip
 from pipeline_lib.utils.errors import UserError, is_full
 from pipeline_lib.utils.network import connection_error
@@ -137,7 +138,7 @@ def run_download(
     session = DownloadSession(download, stop or threading.Event())
     # The ledger tracks what the files alone do not show: extracted archives and failure causes. It lies in the
     # destination, like the second lock, because jobs with different outputs may share that.
-    ledger = session.root / f".{name}.outcomes.jsonl"
+    ledger = outcomes_file(name, download)
     with artifact_lock(output), artifact_lock(session.root / name):
         ledger.touch()
         items = read_items(download, lambda source: _text_of(source, session, output.with_name("urls.txt")))

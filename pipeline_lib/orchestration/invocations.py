@@ -135,12 +135,16 @@ def workflow_record(reruns: Reruns) -> InvocationRecord:
         values = reruns.settings(name)
         uses[name] = digest(values)[:16]
         settings[uses[name]] = values
-        for label in reruns.job(name).files:
-            if label.startswith(IMPORTED):
-                uses[str(reruns.layout.key(reruns.layout.start(label)))] = ""
+        uses |= dict.fromkeys(reruns.imported_weights(name), "")
+    for name in reruns.downloads:
+        parameters = reruns.plan.download(Path(name).parent.name).model_dump(mode="json")
+        values = {"parameters": parameters, "code": {"version": 0, "edits": {}}, "inputs": {}}
+        uses[name] = digest(values)[:16]
+        settings[uses[name]] = values
 
-    writes = list(reruns.planned_jobs())
-    return InvocationRecord(reruns.invocation_id, uses, settings, writes, list(filter(reruns.is_forced, writes)))
+    planned = list(reruns.planned_jobs())
+    overwrites = list(filter(reruns.is_forced, planned))
+    return InvocationRecord(reruns.invocation_id, uses, settings, planned + reruns.downloads, overwrites)
 
 
 def _read_records(layout: Layout) -> Iterator[tuple[Path, InvocationRecord, float]]:

@@ -106,11 +106,6 @@ class Invocation:
             self._preflight.check()
         return tokens
 
-    def request_downloads(self) -> list[Path]:
-        """Return the summaries of all downloads. Items that failed earlier are not retried, so warn about them."""
-        self._preflight.warn_about_downloads()
-        return self.plan.downloads()
-
     @exit_on_user_error()
     def start(self) -> None:
         """Stop if a job is bound to fail. Otherwise, prepare everything that the first job needs."""

@@ -282,12 +282,15 @@ class Plan:
         """Return the spec of a ``download`` job."""
         return DownloadSpec(name=name, download=self.configuration.downloads[name])
 
-    def download_lists(self, name: str) -> list[str]:
-        """Return a download's local list files. They are inputs, so adding to one reruns the download."""
-        download = self.configuration.downloads[name]
-        files = filter(None, [*download.annotations, download.urls])
-        # Snakemake would interpret braces as a wildcard.
-        return [file for file in files if Path(file).is_file() and not {"{", "}"} & set(file)]
+    def downloads_of(self, dataset: str) -> list[str]:
+        """Return the downloads whose destination overlaps a folder of the dataset's videos."""
+        folders = [Path(folder).resolve() for folder in self.configuration.datasets[dataset].videos]
+        names = []
+        for name, download in self.configuration.downloads.items():
+            destination = Path(download.destination).resolve()
+            if any(destination.is_relative_to(folder) or folder.is_relative_to(destination) for folder in folders):
+                names.append(name)
+        return names
 
     def generate(self, name: str) -> ManifestSpec:
         """Return the spec of a ``generate`` job, with only the settings that affect the videos."""

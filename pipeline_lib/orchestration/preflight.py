@@ -13,7 +13,6 @@ from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from pipeline_lib.artifacts.checksums import read_checked_json
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
 from pipeline_lib.artifacts.manifest_summary import ManifestSummary, read_summary
 from pipeline_lib.artifacts.provenance import read_metadata
@@ -106,7 +105,10 @@ class Preflight:
             if not name.startswith("manifests/"):
                 continue
             folder = (self.layout.root / name).parent
-            self.warn_about_downloads(self.config.datasets[folder.name].videos)
+            for download in self.reruns.plan.downloads_of(folder.name):
+                failures = describe_failures(download, self.layout.download_summary(download))
+                if failures:
+                    self._warn(failures)
             if self.reruns.decide(name).action != "done":
                 continue
             options = self._options_in_use(folder.name, names)
@@ -118,18 +120,6 @@ class Preflight:
         for shards, reason in self.reruns.unshared_reasons().items():
             self._warn(f"{shards} will be computed instead of linked from {self.config.shared_store}: {reason}.")
 
-    def warn_about_downloads(self, folders: Sequence[str] | None = None) -> None:
-        """Warn about the failed items of all downloads, or of those whose destination overlaps one of ``folders``."""
-        for name, download in self.config.downloads.items():
-            destination = Path(download.destination).resolve()
-            paths = [destination] if folders is None else [Path(folder).resolve() for folder in folders]
-            summary_file = self.layout.download_summary(name)
-            is_related = any(destination.is_relative_to(path) or path.is_relative_to(destination) for path in paths)
-            if is_related and summary_file.is_file():
-                summary = read_checked_json(summary_file)
-                if summary["failed"]:
-                    self._warn(describe_failures(name, summary, summary_file))
-
     def _options_in_use(self, dataset: str, names: Sequence[str]) -> set[str]:
         """Return the options that a finding could recommend, and that all of these jobs on a dataset already set."""
         formats = {name.split("/")[2] for name in names if name.startswith(f"frames/{dataset}/")}
@@ -137,8 +127,13 @@ class Preflight:
         options = set.intersection(*keys) if keys else set()
 
         datasets = self.config.datasets
-        trainings = [job.replicate for job in self._network_jobs(names)]
-        tasks = {other.task for other in trainings if dataset in (other.dataset, datasets[other.dataset].subset_of)}
+        experiments = [job.replicate.trained for job in self._network_jobs(names)]
+        # A request for only the manifest or the frames prepares for any experiment on the dataset.
+        experiments = experiments or [
+            entry for entry in self.config.experiments.values() if isinstance(entry, Experiment)
+        ]
+        users = [entry for entry in experiments if dataset in (entry.dataset, datasets[entry.dataset].subset_of)]
+        tasks = {entry.objective.task for entry in users}
         return options | {"multi_label"} if tasks == {"multi_label"} else options
 
     def _warn(self, message: str) -> None:

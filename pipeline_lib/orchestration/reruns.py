@@ -17,6 +17,7 @@ from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.artifacts.layout import SCORES, SUMMARY, SYNTHETIC, WEIGHTS, Layout
 from pipeline_lib.artifacts.ledger import Job, State, describe, read_state
 from pipeline_lib.config.base import flatten
+from pipeline_lib.config.experiments import IMPORTED
 from pipeline_lib.orchestration.flags import Flags
 from pipeline_lib.orchestration.jobs import THREADS, Jobs, UnknownArtifactError
 from pipeline_lib.orchestration.plan import Plan
@@ -84,6 +85,7 @@ class Reruns:
 
     Attributes:
         requested: The artifacts that the targets ask for, in order.
+        downloads: The summaries of the requested downloads.
         scheduled: The token of each artifact that Snakemake has been asked to produce.
     """
 
@@ -94,6 +96,7 @@ class Reruns:
         self.flags = flags or Flags()
         self.invocation_id = new_invocation_id()
         self.requested: dict[str, None] = {}
+        self.downloads: list[str] = []
         self.scheduled: dict[str, Path] = {}
         self.build = cache(self.jobs.build)
         self.upstream = cache(self._upstream)
@@ -273,6 +276,18 @@ class Reruns:
         self._wanted.update(names, to_run, *map(self.upstream, to_run))
         return [self.token(name) for name in dict.fromkeys([*names, *self._repairs(names)])]
 
+    def request_downloads(self) -> list[str]:
+        """Return tokens that run every download. Only the job can tell whether anything is left to fetch."""
+        self.downloads = list(map(self.jobs.name, self.plan.downloads()))
+        for name in self.downloads:
+            self.scheduled[name] = self.layout.token(name, f"run-{self.invocation_id}")
+        return [str(self.scheduled[name]) for name in self.downloads]
+
+    def imported_weights(self, name: str) -> list[str]:
+        """Return the imported weights that a job reads, as paths below the output root."""
+        labels = [label for label in self.job(name).files if label.startswith(IMPORTED)]
+        return [self.jobs.name(self.layout.start(label)) for label in labels]
+
     def planned_jobs(self) -> dict[str, str]:
         """Map each artifact that will be computed or restored to the name of its rule."""
         planned = {}
@@ -346,6 +361,22 @@ class Reruns:
             specs = [self.plan.motion(dataset, frame_format, motion) for motion in motions]
             words += ["--also", json.dumps([other.model_dump(mode="json") for other in specs])]
         return [*head, json.dumps(asdict(job) | {"log": log, "shared_store": store}), *words]
+
+    def download_arguments(self, download: str, log: str = "") -> list[str]:
+        """Return the arguments of ``python -m pipeline_lib`` that run an entry of ``downloads``."""
+        summary = self.layout.download_summary(download)
+        spec = self.plan.download(download).model_dump_json()
+        return self._unrecorded_arguments(summary, log, ["download", "--spec", spec])
+
+    def import_arguments(self, source: str, output: Path, log: str) -> list[str]:
+        """Return the arguments of ``python -m pipeline_lib`` that download and convert pretrained weights."""
+        command = ["import-weights", "--source", source, "--root", str(self.layout.root)]
+        return self._unrecorded_arguments(output, log, command)
+
+    def _unrecorded_arguments(self, output: Path, log: str, command: Sequence[str]) -> list[str]:
+        """Return the arguments of a job that reports its status, but has no cache key."""
+        fields = json.dumps({"name": self.jobs.name(output), "log": log})
+        return ["job", str(self.layout.root), f"run-{self.invocation_id}", fields, *command, "--output", str(output)]
 
     def checkpoint_warning(self, name: str) -> str:
         """Return a warning if a training job may not resume from its checkpoint, or else an empty string."""

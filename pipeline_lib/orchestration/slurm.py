@@ -48,3 +48,16 @@ def queued_jobs(job_name: str) -> list[str] | None:
         return subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout.split()
     except (OSError, subprocess.SubprocessError):
         return None
+
+
+def job_states(user: str) -> dict[str, str] | None:
+    """Map the ID of each of a user's jobs to its state, such as ``TIMEOUT``. Return None if SLURM is slow to answer.
+
+    SLURM lists a job for a few minutes after its end.
+    """
+    command = ["squeue", "--noheader", f"--user={user}", "--states=all", "--format=%A %T"]
+    try:
+        text = subprocess.run(command, capture_output=True, text=True, timeout=3, check=True).stdout
+    except (OSError, subprocess.SubprocessError):
+        return None
+    return dict(re.findall(r"^(\d+) (\w+)", text, re.MULTILINE))

@@ -30,6 +30,9 @@ EXCLUDE_FROM_FINGERPRINT = True
 CORES_PER_GPU = 17
 """The most cores that a GPU job can use: 16 data loader workers and the main process."""
 
+GPU_WARNING = "FLOWDISTILL_GPU_WARNING"
+"""The environment variable with a warning that the job logs, because only the job's warnings reach the terminal."""
+
 # A GPU with more memory in use is considered busy. A desktop environment alone stays below this limit.
 _IDLE_MIB = 2048
 
@@ -138,7 +141,8 @@ def hold(count: int, gpus: Mapping[str, str], max_count: int = 0) -> list[str]:
     """Wait for free GPUs, and lock the emptiest ones until this process and its children exit.
 
     GPUs are locked by UUID, because two cluster jobs on one machine may each call a different GPU 0. A GPU that another
-    program has filled is taken only if waiting for our other jobs would not free enough GPUs either.
+    program has filled is taken only if waiting for our other jobs would not free enough GPUs either. In that case,
+    ``GPU_WARNING`` is set.
 
     Args:
         count: Number of GPUs to wait for.
@@ -177,9 +181,9 @@ def hold(count: int, gpus: Mapping[str, str], max_count: int = 0) -> list[str]:
             else:
                 os.close(descriptor)
         if chosen:
-            for name in chosen:
-                if memory[name].is_full:
-                    print(f"warning: other programs use {memory[name].used} MiB of GPU {name}", file=sys.stderr)
+            full = [f"{memory[name].used} MiB of GPU {name}" for name in chosen if memory[name].is_full]
+            if full:
+                os.environ[GPU_WARNING] = f"warning: other programs use {' and '.join(full)}, so memory may run out"
             return [name for name in gpus if name in chosen]
 
         if not has_logged and time.monotonic() - start > 10:

@@ -1,6 +1,6 @@
 # For one machine; Snakemake uses this profile by default.
 rerun-incomplete: true
-# The workflow compares parameters, code and inputs itself (docs/reruns.md). These two triggers are for downloads.
+# The workflow compares parameters, code and inputs itself (docs/reruns.md). These two triggers are for your own rules.
 rerun-triggers: [mtime, params]
 # The workflow detects conflicting runs itself. Snakemake's lock file would keep blocking new runs after a crash.
 nolock: true

@@ -44,24 +44,20 @@ def test_videos_are_downloaded_from_a_mirror_and_failures_are_listed(mirror: tup
     }
     small = project.folder / "small.yaml"
     small.write_text(small.read_text() + yaml.safe_dump({"downloads": {"mirror": download}}))
-    assert project.succeed("download").jobs["fetch_videos"] == 1
+    outcome = project.run("download")
+    assert outcome.status != 0 and "download mirror --retry-failed" in outcome.text and "Traceback" not in outcome.text
     for video in videos:
         assert (project.folder / "fetched" / video.name).read_bytes() == video.read_bytes()
     summary = json.loads((project.output / "downloads/mirror/summary.json").read_text())
     assert (summary["done"], summary["failed"]) == (len(videos), 1)
-    assert "Nothing to be done" in project.succeed("download").text
-    with urls.open("a") as file:
-        file.write(f"{address}/train.csv\n")
-    assert project.succeed("download").jobs["fetch_videos"] == 1
+
+    urls.write_text(urls.read_text().replace("train/gone.mp4", "train.csv"))
+    project.succeed("download")
     assert (project.folder / "fetched/train.csv").is_file()
-    (project.folder / "gone.txt").write_text(f"{address}/train/gone.mp4\n")
-    settings = yaml.safe_load(small.read_text())
-    settings["downloads"]["gone"] = download | {"urls": "gone.txt", "destination": "nothing"}
-    small.write_text(yaml.safe_dump(settings, sort_keys=False))
-    for _ in range(2):
-        nothing = project.run("download")
-        assert nothing.status != 0 and "HTTP 404" in nothing.text
-        assert "download gone --retry-failed" in nothing.text and "Traceback" not in nothing.text
+    deleted = project.folder / "fetched" / videos[0].name
+    deleted.unlink()
+    project.succeed("download")
+    assert deleted.is_file()
 
 
 def test_an_unconfigured_download_target_points_to_the_docs(sources: Project) -> None:

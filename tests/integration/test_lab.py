@@ -14,6 +14,8 @@ import pytest
 from loopback_server import Resource, loopback_server
 from small_project import Project, wait_for, workers
 
+from flowdistill.workflow.verify import verify
+
 pytestmark = pytest.mark.slow
 
 TEACHER = "experiments/teacher_demo/1-0"
@@ -115,6 +117,20 @@ def test_a_labmate_links_the_shards_of_a_store_and_never_changes_it(finished: Pr
     assert contents() == before
 
 
+def test_results_outlive_the_shards_of_a_store(project: Project, tmp_path: Path) -> None:
+    shard = project.output / FRAMES / "000.h5"
+    shard.unlink()
+    shard.symlink_to(tmp_path / "deleted.h5")
+    assert "stale" not in cli(project, "results", "demo", "--configfile", "small.yaml").lower()
+    assert verify(shard.parent, 1).paths("missing") == [shard]
+
+
+def test_the_status_of_the_latest_run_follows_an_edit_that_removes_jobs(project: Project) -> None:
+    project.edit("small.yaml", "seeds: [0]}", "seeds: [3]}")
+    current = stages(project, "--configfile", "small.yaml")
+    assert current["experiments/d3d_demo/1-3"]["state"] == "pending" and STUDENT not in current
+
+
 def test_warnings_of_jobs_and_of_the_manifest_reach_the_terminal(project: Project) -> None:
     video = next((project.folder / "data").rglob("*.mp4"))
     shutil.copy(video, video.with_name("unlisted.mp4"))
@@ -133,9 +149,12 @@ def test_a_partly_failed_download_is_reported_every_time(project: Project, monke
         (project.folder / "urls.txt").write_text("".join(f"{server.url}/{name}.mp4\n" for name in "abc"))
         with open(project.folder / "small.yaml", "a") as config:
             config.write("downloads:\n  mine: {kind: files, urls: urls.txt, destination: data/more}\n")
-        texts = [project.succeed("download").text for _ in range(2)]
-    texts.append(project.plan("demo").text)
-    assert all(re.search("^warning: .*2 of 3.*--retry-failed", text, re.MULTILINE) for text in texts)
+        for _ in range(2):
+            outcome = project.run("download")
+            assert outcome.status != 0 and re.search("2 of 3.*--retry-failed", outcome.text)
+    assert [stage["state"] for stage in stages(project).values()] == ["failed"]
+    assert states(project)["downloads/mine"] == "failed"
+    assert re.search("^warning: .*2 of 3.*--retry-failed", project.plan("demo").text, re.MULTILINE)
 
 
 def test_an_interrupted_job_is_not_reported_as_failed(project: Project, tmp_path: Path) -> None:

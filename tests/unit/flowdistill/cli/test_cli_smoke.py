@@ -162,7 +162,7 @@ CASES = {
     "visualize gradcam": Case("{video} --experiment rgb --num-columns 2 -o gradcam.png", TRAINED, "gradcam.png"),
     "visualize weights": Case("rgb -o weights.png", TRAINED, "weights.png"),
     "visualize plot": Case(f"class-accuracy rgb {CONFIG} -o plot.png", EVALUATED, "plot*.png"),
-    "data download": Case("smoke --configfile download.yaml -o summary.json", ("job download",), "summary.json"),
+    "data download": Case("smoke --configfile download.yaml", ("job download",), "output/downloads/*/summary.json"),
     "data check": Case("{manifest_dir}", ("job manifest",), prints="train"),
     "gc": Case("--set output=empty"),
     "verify": Case("output", EVALUATED),

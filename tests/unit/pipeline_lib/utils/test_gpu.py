@@ -215,9 +215,9 @@ def test_a_machine_without_a_gpu_gets_no_warning(
 )
 def test_a_job_gets_the_emptiest_gpus_by_uuid(machine: Path, count: str, used_gib: list[int], taken: str) -> None:
     use_memory(machine, used_gib)
-    text, errors = start(count, "echo $CUDA_VISIBLE_DEVICES $PET_NPROC_PER_NODE").communicate()
-    assert text.split() == [",".join(uuids(taken)), str(len(taken))]
-    assert ("warning" in errors) == any(used_gib["abc".index(letter)] > 20 for letter in taken)
+    text, _ = start(count, "echo $CUDA_VISIBLE_DEVICES $PET_NPROC_PER_NODE $FLOWDISTILL_GPU_WARNING").communicate()
+    assert text.split()[:2] == [",".join(uuids(taken)), str(len(taken))]
+    assert ("warning" in text) == any(used_gib["abc".index(letter)] > 20 for letter in taken)
 
 
 def test_a_job_waits_for_another_job_instead_of_taking_a_full_gpu(machine: Path) -> None:
