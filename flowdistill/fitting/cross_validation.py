@@ -232,6 +232,9 @@ class SplitModel:
     def fusion(self, encoders: Collection[str] | None = None) -> FusionWeights[HeadKey]:
         """Fit the fusion weights on the out-of-fold scores, for the heads of ``encoders`` or else for all heads."""
         keys = tuple(key for key in self._votes if encoders is None or key.feature.encoder in encoders)
+        if (self.split.inner_folds == NO_FOLD).all():
+            # Trees memorize a single example, and their uncalibrated log-odds would outweigh all other heads.
+            keys = tuple(key for key in keys if key.kind != "trees") or keys
         if keys not in self._fusions:
             inner_rows = np.flatnonzero((self.split.inner_folds != NO_FOLD) & (self.split.fusion_weights > 0))
             rows = evenly_spaced(inner_rows, MAX_CALIBRATION_SAMPLES)
