@@ -83,6 +83,16 @@ class StoredRows:
                     arrays[name] = arrays[name][_view_array(archive.read(f"{name}{_INDICES}.npy"))]
         return arrays
 
+    def _load_block(self, index: int, names: Iterable[str]) -> Arrays:
+        num_remaining = len(self) - index * BLOCK_ROWS
+        path = self.block_path(index) if num_remaining > BLOCK_ROWS else self.path
+        arrays = self._load(path, names)
+        # No checksum covers the names in an archive, so a corrupt file can lose the indices of its repeated rows.
+        with corruption_named(path, self._hint):
+            if any(len(values) != min(num_remaining, BLOCK_ROWS) for values in arrays.values()):
+                raise ValueError("it has the wrong number of rows")
+        return arrays
+
     def __len__(self) -> int:
         self._length = self._length or int(self.attribute("num_rows"))
         return self._length
@@ -103,8 +113,8 @@ class StoredRows:
 
     def blocks(self, names: Sequence[str]) -> Iterator[Arrays]:
         """Yield all rows of the named arrays, block by block."""
-        for path in self._paths():
-            yield {name: np.array(values) for name, values in self._load(path, names).items()}
+        for index in range(len(self._paths())):
+            yield {name: np.array(values) for name, values in self._load_block(index, names).items()}
 
     def read(self, name: str, rows: np.ndarray) -> np.ndarray:
         """Read the given rows of an array, loading only the blocks that contain them. ``rows`` must be sorted."""
@@ -121,8 +131,7 @@ class StoredRows:
         """Read one block of an array. Narrow rows are kept, because opening their file costs more than their memory."""
         if (name, index) in self._narrow_blocks:
             return self._narrow_blocks[name, index]
-        path = self.block_path(index) if (index + 1) * BLOCK_ROWS < len(self) else self.path
-        block = self._load(path, [name])[name]
+        block = self._load_block(index, [name])[name]
         if block[0].nbytes <= _MAX_NARROW_BYTES:
             self._narrow_blocks[name, index] = block
         return block
