@@ -6,7 +6,6 @@ from torch import Tensor
 from flowdistill.encoders.base import FrozenEncoder
 from flowdistill.frames.views import CONTEXT_AFTER, CONTEXT_BEFORE, View
 from flowdistill.runs.spec import EncoderOptions, HeadOptions
-from pipeline_lib.utils.errors import UserError
 
 TIME_SCALES = (1, 3, 5, 9, 17, CONTEXT_BEFORE)
 """The lengths of the averaging windows, in steps. Windows that look ahead are truncated at ``CONTEXT_AFTER``."""
@@ -36,9 +35,6 @@ class ActivityEncoder(FrozenEncoder):
 
     def __init__(self, options: EncoderOptions) -> None:
         super().__init__(options)
-        if not options.window:
-            raise UserError("The encoder `activity` needs recordings with events. Leave it out for clips.")
-
         self.views = [View("activity")]
         self.outputs = {"context": HeadOptions(random_features=True, trees=True, auxiliary=True)}
         self.register_buffer("filters", _context_filters(), persistent=False)

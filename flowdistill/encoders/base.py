@@ -218,6 +218,8 @@ class Encoders:
         encoder.eval().requires_grad_(False).to(self._device_of(encoder))
         if not getattr(encoder, "views", None) or not getattr(encoder, "outputs", None):
             raise UserError(f"The encoder `{name}` must set `views` and `outputs` (docs/plugins.md).")
+        if not options.window and not all(view.has_images for view in encoder.views):
+            raise UserError(f"The encoder `{name}` needs recordings with events. Leave it out for clips.")
 
         self.modules[name] = encoder
         self.features[name] = []

@@ -7,7 +7,6 @@ from flowdistill.encoders.base import FrozenEncoder
 from flowdistill.frames.silhouettes import TEMPORAL_SIGNALS
 from flowdistill.frames.views import SILHOUETTE_CONTEXT, View
 from flowdistill.runs.spec import EncoderOptions, HeadOptions
-from pipeline_lib.utils.errors import UserError
 
 
 def _context_filters() -> Tensor:
@@ -24,9 +23,6 @@ class SilhouetteEncoder(FrozenEncoder):
 
     def __init__(self, options: EncoderOptions) -> None:
         super().__init__(options)
-        if not options.window:
-            raise UserError("The encoder `silhouettes` needs recordings with events. Leave it out for clips.")
-
         self.views = [View("silhouettes")]
         self.outputs = {"context": HeadOptions(ridge=False, trees=True, auxiliary=True)}
         self.register_buffer("filters", _context_filters(), persistent=False)

@@ -253,8 +253,9 @@ def test_each_built_in_feature_has_its_documented_role():
     assert recordings["auxiliary"] == recordings["trees"] == {"activity.context", "silhouettes.context"}
     assert "motion_zoom.plain" not in recordings["standardize"]
     assert not Encoders(["scene"], RECORDINGS, CPU).views["scene"].normalize
-    with pytest.raises(UserError, match="activity"):
-        roles(["activity"], CLIPS)
+    for name in ("activity", "change", "silhouettes"):
+        with pytest.raises(UserError, match=name):
+            roles([name], CLIPS)
 
 
 @pytest.mark.parametrize(("window", "num_steps"), [(2.0, 4), (0.5, 2)])
