@@ -203,7 +203,7 @@ class Predictor:
         the model cannot keep up with a camera or a network stream, windows are skipped, so it never falls behind.
 
         For an event detector, each prediction describes the time ``second`` and arrives 4.3 window lengths later, or
-        as few as 2.5 if the model does not use the ``activity`` encoder. Windows shorter than 1 s can add up to 1 s.
+        as few as 2.5 if the model does not use the ``activity`` encoder. Windows shorter than 1.33 s can add about 1 s.
         Its predictions stay evenly spaced even if windows are skipped, because a skipped window gets the scores of the
         next one.
 
