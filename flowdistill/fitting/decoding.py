@@ -195,7 +195,7 @@ def _quality(predicted: np.ndarray, truth: np.ndarray) -> float:
     true_totals = truth.sum(axis=0)
     frame_f1 = 2 * (predicted & truth).sum() / max(predicted_totals.sum() + true_totals.sum(), 1)
     error = np.abs(predicted_totals - true_totals).sum() / max(true_totals.sum(), 1)
-    return segmental_f1([predicted], [truth], 0.5) + frame_f1 - DURATION_ERROR_WEIGHT * min(error, 1)
+    return segmental_f1([predicted], [truth], 0.5) + float(frame_f1 - DURATION_ERROR_WEIGHT * min(error, 1))
 
 
 def _inner_quality(

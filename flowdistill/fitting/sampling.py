@@ -57,7 +57,7 @@ def _sample_bouts(bouts: np.ndarray, count: int) -> np.ndarray:
 
 def _add_hard_background(weights: np.ndarray, background: np.ndarray, event_scores: np.ndarray) -> None:
     """Replace part of the sampled ``background`` with the steps that score highest, and keep the sample unbiased."""
-    count = np.count_nonzero(weights[background])
+    count = int(np.count_nonzero(weights[background]))
     step_weight = weights[background].mean()
     ranked = background[np.argsort(-event_scores[background], kind="stable")]
     hard, easy = np.split(ranked, [int(_HARD_FRACTION * count)])

@@ -38,7 +38,7 @@ EXCLUDE_FROM_FINGERPRINT = True
 # The largest JSON header that the safetensors format allows.
 MAX_HEADER_BYTES = 100_000_000
 
-FORMAT_VERSION = 3
+FORMAT_VERSION = 4
 """Version of the weights file format: the tensor names and the inference config. Newer files are refused."""
 
 CHECKSUMS = "checksums"

@@ -36,7 +36,7 @@ def test_config_keys_change_only_with_the_format_version() -> None:
     keys = [
         " ".join(sorted(section)) for section in (*sections, config_of(objective=JointDetection())["head"]["options"])
     ]
-    assert FORMAT_VERSION == 3
+    assert FORMAT_VERSION == 4
     assert keys == [
         "classes fps fps_range frame_format has_classifier head modality model motion multi_label num_classes "
         "precision sampling task two_dimensional",
