@@ -297,6 +297,18 @@ def reject_options(mode: str, **options: object) -> None:
             raise UserError(f"--{name.replace('_', '-')} does not apply to {mode}.")
 
 
+def confirm(question: str) -> bool:
+    """Ask a yes-or-no question in the terminal. Without a terminal, the answer is no."""
+    if sys.stdin is None or not sys.stdin.isatty():
+        return False
+    try:
+        return input(f"{question} [y/N] ").strip().lower() in ("y", "yes")
+    # Windows counts the null device as a terminal.
+    except EOFError:
+        print()
+        return False
+
+
 def check_output(output: Path, suffixes: Sequence[str] = (), inputs: Iterable[Path] = ()) -> None:
     """Raise ``UserError`` unless a command can write its output.
 

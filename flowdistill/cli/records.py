@@ -1,12 +1,12 @@
 """Keep the labels of a run in order: combine copies, resolve conflicts, and find videos again."""
 
-import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, TypeVar
 
 from typer import Argument, Option
 
+from flowdistill.cli.common import confirm
 from pipeline_lib.utils.errors import UserError, counted
 
 Choice = TypeVar("Choice", bound=str)
@@ -152,7 +152,7 @@ def relink(
             )
         print("All videos are where the run expects them.")
         return
-    if not yes and not (sys.stdin.isatty() and input("Make these changes? [y/N] ").strip().lower() in ("y", "yes")):
+    if not yes and not confirm("Make these changes?"):
         print("Nothing was changed. To make these changes, run the same command with --yes.")
         return
 

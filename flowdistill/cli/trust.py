@@ -1,11 +1,11 @@
 """Approve the plug-ins, files and links with which a run reaches beyond its own folder."""
 
-import sys
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from flowdistill.cli.common import confirm
 from pipeline_lib.utils.errors import UserError, first_few
 
 
@@ -43,7 +43,7 @@ def trust(
     for link, target in links.items():
         print(f"- write and delete files in {str(target)!r}, through the link {str(link)!r}")
 
-    if not yes and not (sys.stdin.isatty() and input("Allow this? [y/N] ").strip().lower() in ("y", "yes")):
+    if not yes and not confirm("Allow this?"):
         raise UserError("Nothing was approved. To approve these items, run the same command with --yes.")
     for source in plugins:
         permissions.trust_code(source)
