@@ -24,7 +24,7 @@ from pipeline_lib.artifacts.atomic import named_faults, write_json
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.journal import part_folder
 from pipeline_lib.motion.quantize import encode_image
-from pipeline_lib.utils.platforms import replace_file
+from pipeline_lib.utils.platforms import is_link, replace_file
 
 _PREFIXES = {"u": "flow_x", "v": "flow_y"}
 _OUTPUT_NAME = re.compile(r"(img|flow_[xy]|edges|difference)(_[pm]\d+)?_\d+\.jpg|(flow|edges|difference)\.npy")
@@ -224,7 +224,7 @@ class OutputFolder:
     def obstacle(self, name: str) -> Path | None:
         """Return something that replacing a video's folder would destroy, although it is not motion or a frame."""
         folder = self.root / name
-        if folder.is_symlink() or folder.is_file():
+        if folder.is_file() or (folder.parent.is_dir() and is_link(folder)):
             return folder
         return next((folder / file for file in sorted(self.file_names(name)) if not _OUTPUT_NAME.fullmatch(file)), None)
 

@@ -155,7 +155,8 @@ class CodingStore:
                 continue
             # Another process may delete the file at any moment.
             with suppress(FileNotFoundError):
-                status = entry.stat()
+                # On Windows, `entry.stat()` has no file ID, and would miss a quick replacement of the same size.
+                status = Path(entry.path).stat()
                 signature = (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
                 file = self._files.get(entry.name)
                 if file is None or file.signature != signature:
