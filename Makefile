@@ -108,11 +108,10 @@ test-all: lint ## lint and all tests but the soak tests; for the SLURM tests, ru
 	@sinfo > /dev/null 2>&1 || echo "The SLURM tests will be skipped. To run them, start SLURM as root: tests/slurm/start.sh" >&2
 	@$(PYTEST) -m "not soak"
 
-# Under Wine, Python cannot write to a redirected file, so its output goes through a pipe.
 .PHONY: test-windows
-test-windows: $(STAMP) ## install the wheel under Wine, in WINE_FOLDER, and test fit, review, predict and export there
+test-windows: $(STAMP) ## install the wheel under Wine, in WINE_FOLDER, and test fit, review, predict, export and flow there
 	PATH="$(CURDIR)/$(BIN):$$PATH" tests/platforms/wine.sh "$(WINE_FOLDER)"
-	set -o pipefail; "$(WINE_FOLDER)/run" python -P -m pytest tests/platforms/test_{primitives,commands}.py < /dev/null 2>&1 | cat
+	"$(WINE_FOLDER)/run" python -P -m pytest tests/platforms/test_{primitives,commands}.py < /dev/null
 	PIPELINE_WINE="$$(realpath "$(WINE_FOLDER)/run")" $(BIN)/pytest tests/platforms/test_wine.py
 
 .PHONY: soak

@@ -7,9 +7,12 @@
 set -euo pipefail
 folder=$(realpath --canonicalize-missing "${1:?usage: $0 FOLDER}")
 conda_prefix=$folder/python
+# Nothing here reads input, and Windows programs need a valid handle even if the caller has none.
+exec < /dev/null
 
 check_tools() {
     if ! command -v wine > /dev/null && [[ $EUID == 0 ]] && command -v apt-get > /dev/null; then
+        export DEBIAN_FRONTEND=noninteractive
         apt-get -o DPkg::Lock::Timeout=600 update
         apt-get -o DPkg::Lock::Timeout=600 install --yes --no-install-recommends wine wine64 binutils
     fi
@@ -38,6 +41,9 @@ export KMP_AFFINITY=disabled
 # Wine 8 reports success for a symbolic link without creating it, which would leave downloaded models empty.
 export HF_HUB_DISABLE_SYMLINKS=1
 unset PYTHONPATH PYTHONDONTWRITEBYTECODE
+# Python fails with WinError 6 under Wine 8 if its output is a regular file, so such output goes through a pipe.
+[[ -f /dev/stdout ]] && exec > >(cat)
+[[ -f /dev/stderr ]] && exec 2> >(cat >&2)
 program=$folder/venv/Scripts/$1.exe
 [[ -f $program ]] || program=$1
 exec wine "$program" "${@:2}"
