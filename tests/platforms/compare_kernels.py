@@ -1,4 +1,4 @@
-"""Record the outputs of the motion encoder and of TV-L1 on one machine, and compare another machine with them."""
+"""Record the outputs of the motion encoder and TV-L1 on one machine, and compare another machine's outputs to them."""
 
 import argparse
 import platform

@@ -1,4 +1,4 @@
-"""`fit`, `review`, `predict`, `export` and `flow` as on a Windows laptop. The tests run on any platform."""
+"""Test the commands for a user's own videos as they are used on a Windows laptop. Most tests run on any platform."""
 
 import json
 import os
@@ -39,6 +39,7 @@ from flowdistill.fitting.history import saved_models
 from flowdistill.fitting.status import read_status
 from flowdistill.review.server import create_app
 from flowdistill.review.session import Session
+from flowdistill.runs.options import read_options, write_options
 
 pytestmark = [
     pytest.mark.slow,
@@ -47,7 +48,7 @@ pytestmark = [
 ]
 
 FLOWDISTILL = Path(sysconfig.get_path("scripts"), "flowdistill")
-# These names have spaces, and characters inside and outside of the code page cp1252.
+# These names contain spaces and non-ASCII characters, some of which are not in the code page cp1252.
 PROJECT = "Käfig 1 鼠"
 LABELS = {"fall": "fällt", "rise": "上がる"}
 EVENTS = [(CLASSES[index % 2], start, start + 3) for index, start in enumerate(range(3, 27, 6))]
@@ -82,19 +83,19 @@ def fitted(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def project(fitted: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A copy of a project with ``clips``, their ``run`` and two ``new`` clips, as the working directory."""
+    """Copy a project with the folders ``clips``, ``run`` and ``new``, and make it the working directory."""
     monkeypatch.chdir(shutil.copytree(fitted, tmp_path / PROJECT))
     return tmp_path / PROJECT
 
 
 @pytest.fixture
 def other_drive(request: pytest.FixtureRequest) -> Iterator[Path]:
-    """A folder in the clone, which is on a different drive than ``tmp_path`` under Wine and on GitHub's runners."""
+    """Create a folder in the clone. Under Wine and on GitHub's runners, ``tmp_path`` is on a different drive."""
     with tempfile.TemporaryDirectory(dir=request.config.cache.mkdir("drive")) as folder:
         yield Path(folder)
 
 
-def test_patterns_and_lists_need_no_shell(project: Path) -> None:
+def test_predict_expands_patterns_and_lists_without_a_shell(project: Path) -> None:
     # This is what `dir -Name > list.txt` writes in Windows PowerShell.
     Path("list.txt").write_text("\n".join(str(project / "new" / f"{name}.mp4") for name in LABELS.values()), "utf-16")
     for videos in (Path("new/*.mp4"), "new", "list.txt"):
@@ -105,7 +106,7 @@ def test_patterns_and_lists_need_no_shell(project: Path) -> None:
     assert not list(project.glob(".predictions*"))
 
 
-def test_a_legacy_code_page_gets_escapes_for_what_it_lacks(project: Path) -> None:
+def test_characters_outside_a_legacy_code_page_are_escaped(project: Path) -> None:
     environment = os.environ | {"PYTHONIOENCODING": "cp1252"}
     output = subprocess.check_output([FLOWDISTILL, "predict", "run", "new"], env=environment).decode("cp1252")
     assert "fällt" in output and r"\u4e0a" in output
@@ -127,7 +128,9 @@ def test_the_python_api_refits_while_a_model_is_loaded(project: Path) -> None:
 @pytest.mark.parametrize(
     ("command", "table"), [("predict run new -o out.csv", "out.csv"), ("fit run --folds 2", "run/held_out.csv")]
 )
-def test_an_output_is_open_in_excel(project: Path, capsys: pytest.CaptureFixture, command: str, table: str) -> None:
+def test_an_output_that_is_open_in_excel_is_reported_and_left_unchanged(
+    project: Path, capsys: pytest.CaptureFixture, command: str, table: str
+) -> None:
     Path(table).write_bytes(b"old")
     report = Path("run/report.html").read_bytes()
     with open_in_excel(Path(table)):
@@ -140,7 +143,7 @@ def test_an_output_is_open_in_excel(project: Path, capsys: pytest.CaptureFixture
 
 
 @only_on_windows
-def test_no_label_is_lost_while_the_edits_are_open_in_excel(project: Path) -> None:
+def test_no_label_is_lost_while_another_program_has_the_codings_open(project: Path) -> None:
     session = Session(project / "run")
     client = create_app(session, "token").test_client()
     edits = [{"action": "label", "video": video, "label": "跳ぶ"} for video in session.labels.videos]
@@ -156,7 +159,60 @@ def test_no_label_is_lost_while_the_edits_are_open_in_excel(project: Path) -> No
     assert [record.labels for record in Session(project / "run").store.video_records] == [("跳ぶ",), ("跳ぶ",)]
 
 
-def test_clips_with_a_backbone_are_exported(project: Path) -> None:
+def test_merge_adds_the_labels_from_a_copy_on_another_drive(project: Path, other_drive: Path) -> None:
+    copy = shutil.copytree(project, other_drive / PROJECT)
+    ours = Session(project / "run")
+    first, second, *_ = ours.labels.videos
+    ours.save([{"action": "label", "video": first, "label": "ours"}])
+    Session(copy / "run").save([{"action": "label", "video": video, "label": "跳ぶ"} for video in (first, second)])
+
+    assert main(["merge", "run", str(copy / "run")]) == 2
+    run("merge", "run", copy / "run", "--ours", "all")
+    run("resolve", "run")
+
+    assert {record.labels for record in Session(project / "run").store.video_records} == {("ours",), ("跳ぶ",)}
+
+
+def test_relink_finds_recordings_that_were_moved_to_another_drive(tmp_path: Path, other_drive: Path) -> None:
+    labels, study = tmp_path / PROJECT / "events.csv", tmp_path / PROJECT / "run"
+    videos = [tmp_path / PROJECT / "videos" / name for name in ("a 鼠.mp4", "b.mp4")]
+    for seed, video in enumerate(videos):
+        write_video(video, square_frames("fall", seed))
+    rows = [(str(video.relative_to(labels.parent)), LABELS["fall"], 0.2, 0.4) for video in videos]
+    pd.DataFrame(rows, columns=["path", "label", "start", "end"]).to_csv(labels, index=False)
+    run("fit", labels, "-o", study, "--dry-run")
+    archive = Path(shutil.move(videos[0].parent, other_drive / "Archiv 鼠"))
+    (archive / "b.mp4").rename(archive / "renamed.mp4")
+    original = labels.read_bytes()
+
+    # Without input, the command must neither fail nor assume consent.
+    subprocess.run([FLOWDISTILL, "relink", study, archive], stdin=subprocess.DEVNULL, check=True)
+    assert labels.read_bytes() == original
+    run("relink", study, archive, "--yes")
+
+    paths = [(labels.parent / path).resolve() for path in pd.read_csv(labels)["path"]]
+    assert paths == [(archive / name).resolve() for name in ("a 鼠.mp4", "renamed.mp4")]
+    assert b"\r\r" not in labels.read_bytes()
+    run("fit", study, "--dry-run")
+
+
+def test_a_changed_plugin_in_a_run_needs_approval(project: Path) -> None:
+    plugin = project / "run" / "lab_plugin.py"
+    plugin.write_text("VERSION = 1\n")
+    options = read_options(project / "run").model_copy(update={"plugins": [plugin.as_posix()]})
+    write_options(project / "run", options)
+
+    refused = subprocess.run([FLOWDISTILL, "trust", "run"], stdin=subprocess.DEVNULL, capture_output=True, check=False)
+    assert refused.returncode == 2 and b"Traceback" not in refused.stderr
+    assert main(["fit", "run", "--dry-run"]) == 2
+
+    run("trust", "run", "--yes")
+    run("review", "run", "-o", "labels.csv")
+    plugin.write_text("VERSION = 2\n")
+    assert main(["fit", "run", "--dry-run"]) == 2
+
+
+def test_a_clip_model_with_a_backbone_can_be_exported(project: Path) -> None:
     tiny_backbone("xclip", project / "my backbone")
     run("fit", "run", "--backbone", project / "my backbone", "--cores", "1")
     # The export compares the outputs of ONNX Runtime with those of PyTorch.
@@ -168,7 +224,7 @@ def test_clips_with_a_backbone_are_exported(project: Path) -> None:
         assert model.predict(f"new/{name}.mp4").topk(1)[0][0] == name
 
 
-def test_recordings_on_two_drives_with_a_backbone(project: Path, other_drive: Path) -> None:
+def test_recordings_can_be_stored_on_two_drives(project: Path, other_drive: Path) -> None:
     videos = [other_drive / PROJECT / "a.mp4", other_drive / PROJECT / "b.mp4", project.parent / "more" / "c 鼠.mp4"]
     for seed, video in enumerate([*videos, other_drive / "new.mp4"]):
         write_recording(video, seed)
@@ -195,7 +251,7 @@ def test_recordings_on_two_drives_with_a_backbone(project: Path, other_drive: Pa
     run("export", "study", "-o", other_drive / "export")
 
 
-def test_ctrl_c_stops_fit_with_its_workers_and_a_script_resumes(project: Path) -> None:
+def test_ctrl_c_stops_fit_and_its_workers_and_a_script_can_resume_it(project: Path) -> None:
     for label, name in LABELS.items():
         for seed in range(10, 10 + MIN_WORK_PER_PROCESS["clips"]):
             write_video(project / "clips" / name / f"{label}{seed}x.mp4", square_frames(label, seed))
@@ -241,7 +297,7 @@ def test_flow_stops_with_ctrl_c_resumes_and_replaces_a_changed_video(tmp_path: P
     assert vertical.shape == (11, 72, 96) and np.quantile(vertical, 0.01) == pytest.approx(-2, abs=0.5)
 
 
-def test_review_cancels_and_retrains_and_ends_with_ctrl_c(project: Path) -> None:
+def test_review_can_cancel_and_restart_training_and_exits_on_ctrl_c(project: Path) -> None:
     write_video(project / "clips" / LABELS["fall"] / "added.mp4", square_frames("fall", 10))
     with in_terminal([FLOWDISTILL, "review", "run", "--no-browser"], project) as server:
         url = printed_url(server)

@@ -1,4 +1,4 @@
-"""The pinned dependencies can be installed without a compiler wherever docs/install.md says so."""
+"""Test that the pinned dependencies install without a compiler on every platform that docs/install.md supports."""
 
 import subprocess
 import sys
@@ -23,7 +23,9 @@ def resolve(repository: Path, platform: str, python: str) -> subprocess.Complete
 
 @pytest.mark.parametrize("python", ["3.11", "3.12", "3.13"])
 @pytest.mark.parametrize("platform", ["x86_64-manylinux_2_28", "aarch64-manylinux_2_28", APPLE_SILICON, WINDOWS])
-def test_supported_platforms(repository: Path, monkeypatch: pytest.MonkeyPatch, platform: str, python: str) -> None:
+def test_dependencies_resolve_on_supported_platforms(
+    repository: Path, monkeypatch: pytest.MonkeyPatch, platform: str, python: str
+) -> None:
     monkeypatch.setenv("MACOSX_DEPLOYMENT_TARGET", "14.0")
     result = resolve(repository, platform, python)
     assert result.returncode == 0, result.stderr
@@ -34,6 +36,8 @@ def test_supported_platforms(repository: Path, monkeypatch: pytest.MonkeyPatch, 
     ("platform", "macos"),
     [(APPLE_SILICON, "13.0"), ("x86_64-apple-darwin", "15.0"), ("aarch64-pc-windows-msvc", "")],
 )
-def test_unsupported_platforms(repository: Path, monkeypatch: pytest.MonkeyPatch, platform: str, macos: str) -> None:
+def test_dependencies_do_not_resolve_on_unsupported_platforms(
+    repository: Path, monkeypatch: pytest.MonkeyPatch, platform: str, macos: str
+) -> None:
     monkeypatch.setenv("MACOSX_DEPLOYMENT_TARGET", macos)
     assert "No solution found" in resolve(repository, platform, "3.11").stderr, "update docs/install.md"

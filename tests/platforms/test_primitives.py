@@ -1,4 +1,4 @@
-"""Locks, atomic writes, timeouts and paths give the same guarantees on every platform."""
+"""Test that locks, atomic writes, timeouts and paths give the same guarantees on every platform."""
 
 import os
 import subprocess
@@ -60,7 +60,7 @@ def test_stopping_a_command_stops_its_descendants(tmp_path: Path, stop) -> None:
         wait_until(lambda: has_exited(child), 30)
 
 
-def test_a_write_waits_for_a_brief_reader(tmp_path: Path) -> None:
+def test_a_write_waits_until_a_reader_closes_the_file(tmp_path: Path) -> None:
     path = tmp_path / "table.csv"
     write_bytes(path, b"old\n")
     threading.Timer(0.2, path.open("rb").close).start()
@@ -92,7 +92,7 @@ def test_an_overwritten_file_is_noticed_despite_equal_size_and_mtime(tmp_path: P
     assert file_identity(path)[1] / 1e9 == pytest.approx(time.time(), abs=60)
 
 
-def test_reading_at_an_offset_translates_no_bytes(tmp_path: Path) -> None:
+def test_reading_at_an_offset_uses_binary_mode(tmp_path: Path) -> None:
     (tmp_path / "shard").write_bytes(b"ab\r\n\x1acd")
     descriptor = os.open(tmp_path / "shard", os.O_RDONLY)
     assert platforms.read_at(descriptor, 5, 1) == b"b\r\n\x1ac"
@@ -109,7 +109,7 @@ def test_a_stalled_decoder_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert time.monotonic() - start < 60
 
 
-def test_a_worker_that_hangs_with_the_gil_ends_itself() -> None:
+def test_a_worker_that_hangs_while_holding_the_gil_times_out() -> None:
     script = """
 import ctypes, sys
 from pipeline_lib.utils.platforms import exit_after
@@ -157,7 +157,7 @@ def test_a_path_on_another_drive_is_absolute_and_quoted_for_cmd() -> None:
     assert platforms.shell_command(["fit", r"C:\run", r"E:\my videos"]) == r'fit C:\run "E:\my videos"'
 
 
-def test_a_long_path_works_or_is_explained(tmp_path: Path) -> None:
+def test_a_long_path_works_or_gives_a_clear_error(tmp_path: Path) -> None:
     path = tmp_path.joinpath(*["a folder with a long name"] * 12, "table.csv")
     try:
         write_bytes(path, b"text")
@@ -168,8 +168,10 @@ def test_a_long_path_works_or_is_explained(tmp_path: Path) -> None:
 
 
 @only_on_windows
-@pytest.mark.parametrize("command", ["run demo", "train --experiment a", "doctor", "estimate", "job manifest"])
-def test_the_training_workflow_is_refused_in_one_line(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize(
+    "command", ["run demo", "train --experiment a", "doctor", "status", "estimate", "job manifest"]
+)
+def test_workflow_commands_fail_with_a_one_line_error(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(command.split()) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert "WSL" in line

@@ -1,9 +1,10 @@
-"""Projects move between Linux and Windows, and both find the same bouts. `make test-windows` runs this on Linux."""
+"""Test that projects can move between Linux and Windows and give the same results. `make test-windows` runs this."""
 
 import os
 import shutil
 from pathlib import Path
 
+import numpy as np
 import pandas as pd
 import pytest
 from desktop import feature_files, in_terminal, printed_url
@@ -15,7 +16,7 @@ from flowdistill.__main__ import main
 from flowdistill.fitting.history import saved_models
 from flowdistill.review.session import Session
 
-# The launcher that wine.sh has written.
+# This is the path of the launcher that wine.sh creates.
 WINE = os.environ.get("PIPELINE_WINE", "")
 
 pytestmark = [
@@ -57,6 +58,22 @@ def test_a_project_of_clips_moves_to_windows_and_back(tmp_path: Path) -> None:
     pd.testing.assert_frame_equal(linux.drop(columns="video"), windows.drop(columns="video"), atol=1e-3)
 
 
+def test_flow_gives_the_same_result_on_windows_and_keeps_the_videos_that_linux_has_finished(tmp_path: Path) -> None:
+    project = tmp_path / "Käfig 鼠"
+    write_clips(project / "videos", range(1))
+    assert main(["flow", str(project / "videos"), "-o", str(project / "flow"), "--format", "npy"]) == 0
+    finished = project / "flow/rise/rise00x/flow.npy"
+    modified = finished.stat().st_mtime_ns
+    expected = np.load(project / "flow/fall/fall00x/flow.npy")
+    shutil.rmtree(project / "flow/fall/fall00x")
+
+    on_windows(project, "flowdistill flow videos -o flow --format npy")
+
+    assert finished.stat().st_mtime_ns == modified
+    endpoint_errors = np.linalg.norm(np.load(project / "flow/fall/fall00x/flow.npy") - expected, axis=1)
+    assert endpoint_errors.mean() < 0.03
+
+
 def delete_an_event_and_retrain(url: str, run: Path) -> None:
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--disable-gpu"])
@@ -81,7 +98,7 @@ def delete_an_event_and_retrain(url: str, run: Path) -> None:
 @pytest.mark.media
 @pytest.mark.skipif(not shutil.which("chromium"), reason="needs `chromium` on PATH")
 def test_windows_finds_the_same_bouts_as_linux(media: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    # Two recordings from each of the four days are for training, and the model has not seen the other two.
+    # Train on two recordings from each of the four days, and also predict on two recordings that are held out.
     events = pd.read_csv(media / "thermal_ceiling/events.csv")
     events = events[events["path"].str.contains("p5_dark[24]")]
     unseen = sorted(media.glob("thermal_ceiling/videos/*p5_dark[35].mp4"))[:2]
@@ -99,7 +116,7 @@ def test_windows_finds_the_same_bouts_as_linux(media: Path, tmp_path: Path, monk
         delete_an_event_and_retrain(printed_url(server), windows / "run")
     on_windows(windows, f"flowdistill {predict}")
 
-    # Linux computes everything from scratch, and only takes over the edit.
+    # On Linux, only the edit is copied. Everything else is computed from scratch.
     monkeypatch.chdir(linux)
     flowdistill.fit("events.csv", "run", dry_run=True)
     shutil.copytree(windows / "run/codings", "run/codings")
