@@ -22,7 +22,7 @@ from flowdistill.fitting.run import open_run
 pytestmark = [pytest.mark.slow, pytest.mark.media, pytest.mark.timeout(1500)]
 
 FLOWDISTILL = """#!/bin/bash -e
-exec {python} -m pipeline_lib "$@"
+exec {python} -m flowdistill "$@"
 """
 
 
