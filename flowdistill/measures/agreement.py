@@ -253,7 +253,7 @@ def _defined(value: float) -> float | None:
     return None if math.isnan(value) else float(value)
 
 
-def _judge(agreement: Agreement, rows: pd.DataFrame, subjects: _Subjects, raters: Raters) -> Agreement:
+def _assign_verdict(agreement: Agreement, rows: pd.DataFrame, subjects: _Subjects, raters: Raters) -> Agreement:
     """Complete an agreement with the statistics of one measure, its verdict and its error model."""
     count = len(subjects.names)
     coded, other = subjects.values.T
@@ -318,7 +318,7 @@ def compare_raters(raters: Raters, classes: Sequence[str]) -> Comparison:
             if len(rows):
                 rows = rows.assign(unit=units[rows["pair_index"].to_numpy(int)])
                 subjects = _pool_subjects(rows, measure)
-                agreement = _judge(agreement, rows, subjects, raters)
+                agreement = _assign_verdict(agreement, rows, subjects, raters)
                 if agreement.bias is not None:
                     points += [(label, measure, *row) for row in zip(subjects.names, *subjects.values.T, strict=True)]
             agreements.append(agreement)
