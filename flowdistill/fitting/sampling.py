@@ -25,6 +25,7 @@ _MIN_THINNED_STEPS = 1000
 _MIN_THINNED_LABEL_STEPS = 100
 _MAX_BOUT_FRACTION = 0.75
 _HARD_FRACTION = 1 / 3
+_LABELS_PER_BACKGROUND = 4
 _GOLDEN_RATIO = (5**0.5 - 1) / 2
 
 
@@ -102,7 +103,8 @@ def sample_steps(
 
     num_bouts = np.bincount(bout_labels, minlength=len(sizes))
     minima = (num_bouts * min(1, _MAX_BOUT_FRACTION * budget / max(len(firsts), 1))).astype(int)
-    factors = np.where(is_background, 2, 1)
+    # Overlapping events can form hundreds of labels, which must not crowd out the background.
+    factors = np.where(is_background, max(2, len(sizes) // _LABELS_PER_BACKGROUND), 1)
     counts = _divide(budget, minima, thinned, factors)
 
     capped = _divide(budget, minima, sizes, factors)

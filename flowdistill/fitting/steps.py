@@ -39,11 +39,6 @@ GAP_STEPS = 2 * max(hmm.OFFSETS) + STEPS_PER_WINDOW
 """The gap between training and held-out steps in a split by time. It keeps their windows from sharing frames."""
 
 
-def _labels(states: np.ndarray) -> np.ndarray:
-    """Map states to class indices. Background and unknown states become 0."""
-    return (states + hmm.PHASES - 1) // hmm.PHASES
-
-
 class Steps:
     """The steps of all recordings, with their labels.
 
@@ -181,7 +176,7 @@ class Steps:
                 f"Annotate at least {6 * GAP_STEPS / self.fps:.0f} s."
             )
 
-        label_sets = np.unique(_labels(self.targets.states[rows]), axis=0, return_inverse=True)[1].ravel()
+        label_sets = np.unique(self._event_classes(rows), axis=0, return_inverse=True)[1].ravel()
         bouts = self._bouts(rows)
         head_weights = np.zeros(len(train))
         head_weights[rows] = sample_steps(label_sets, bouts, class_weights, partial(self._event_scores, rows))
@@ -203,12 +198,16 @@ class Steps:
         fusion_weights[is_inner] *= calibration_weights((self.targets.states[is_inner] > 0).any(axis=1))
         return Split(train, held_out, folds, head_weights, fusion_weights)
 
+    def _event_classes(self, rows: np.ndarray) -> np.ndarray:
+        """Return the class (len(rows), G) in each chain, which is 0 for background and for unknown states."""
+        return self.targets.classes_of(self.targets.states[rows]).clip(min=0)
+
     def _bouts(self, rows: np.ndarray) -> np.ndarray:
         """Return the number of the bout that each of the ascending ``rows`` lies in, or ``NO_BOUT`` for background."""
         states = self.targets.states[rows]
         continues = (np.diff(rows) == 1) & (np.diff(self.targets.videos[rows]) == 0)
         # Within a bout, the classes stay the same and their phases never go back.
-        continues &= ((np.diff(_labels(states), axis=0) == 0) & (np.diff(states, axis=0) >= 0)).all(axis=1)
+        continues &= ((np.diff(self._event_classes(rows), axis=0) == 0) & (np.diff(states, axis=0) >= 0)).all(axis=1)
         has_event = (states > 0).any(axis=1)
         return np.where(has_event, np.cumsum(has_event & np.append(True, ~continues)) - 1, NO_BOUT)
 
@@ -257,7 +256,7 @@ class Steps:
 
         if not learns_order:
             # Keep each state's exit probability, but choose the next state by how often it is entered overall.
-            labels = _labels(np.arange(num_states))
+            labels = self.targets.classes_of(np.arange(num_states))
             is_switch = labels[:, None] != labels
             switches = counts * is_switch
             num_exits = switches.sum(axis=2, keepdims=True)

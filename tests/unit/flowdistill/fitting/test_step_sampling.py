@@ -41,6 +41,15 @@ def test_the_sample_stays_bounded_and_keeps_every_label_beyond_the_limit_on_bout
     assert (labels[is_sampled] == 0).mean() > 0.1
 
 
+@settings(max_examples=15, deadline=None)
+@given(st.integers(1, 600), st.booleans())
+def test_many_labels_do_not_crowd_out_the_background(num_labels, class_weights):
+    _, bouts = recording(0, 1500, 20, 40)
+    labels = np.where(bouts == NO_BOUT, 0, 1 + bouts % num_labels)
+    weights = sample_steps(labels, bouts, class_weights, no_scores)
+    assert (labels[weights > 0] == 0).mean() > 0.12
+
+
 def test_all_phases_are_sampled_if_each_bout_gets_one_step():
     bouts = np.column_stack([np.full((15_000, 3), NO_BOUT), np.arange(15_000).repeat(3).reshape(-1, 3)]).ravel()
     weights = sample_steps((bouts != NO_BOUT).astype(int), bouts, True, no_scores)
