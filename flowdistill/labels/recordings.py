@@ -72,6 +72,11 @@ def find_file(row: Row, index: VideoIndex) -> tuple[str, bool]:
     if row.is_foreign and _UPLOAD_PREFIX.match(row.path):
         # Label Studio gives uploads a random prefix, which the originals lack.
         return find_file(row._replace(path=_UPLOAD_PREFIX.sub("", row.path)), index)[0], False
+    if row.is_implied:
+        raise UserError(
+            f"the table has no column of video paths, and there is no video with its name, {Path(row.path).name}, in "
+            f"{', '.join(index.roots)}. Name the column with --columns path=COLUMN."
+        )
     raise UserError(f"there is no file {row.path} in {', '.join(index.roots)}.")
 
 

@@ -60,6 +60,11 @@ def listing_row(origin: str, cells: Mapping[str, str], video: str) -> Row:
     return row._replace(is_foreign="path" not in cells)
 
 
+def _table_row(table: LabelTable, origin: str, cells: Mapping[str, str]) -> Row:
+    """Return the row that lists a recording, which by default is the video that the table is named after."""
+    return listing_row(origin, cells, video_beside(table.path))._replace(is_implied="path" not in cells)
+
+
 def _unused_columns(table: LabelTable, notes: LabelNotes) -> list[str]:
     names = map(str.lower, read_header(table.path))
     return [name for name in names if name and not notes.columns[name] and name not in table.empty_columns]
@@ -149,12 +154,11 @@ def _read_events(table: LabelTable, notes: LabelNotes) -> list[Row]:
     if len(units) > 1 and ("frames" in units or ("unstated" in units and not units & {"seconds", "clock"})):
         names = " and ".join(table.columns[role] for role in roles)
         raise UserError(f"{table.path}: {names} must have the same unit. State it in both names, as in start_ms.")
-    default_video = video_beside(table.path)
 
     def parse(cells: CsvRow) -> list[Row]:
         span = _event_span(cells, table)
         labels = split_labels(cells["label"])
-        row = listing_row(cells.origin, cells, default_video)
+        row = _table_row(table, cells.origin, cells)
         if not row.path or bool(labels) != bool(span):
             raise cells.error(
                 "an event needs a path, a label, and a start and an end or a time. For a recording without any "
@@ -294,11 +298,10 @@ def _read_samples(table: LabelTable, notes: LabelNotes, classes: ClassMap) -> li
         notes.format += ", in which an empty cell is 0"
         ethogram.update(name for name in read_header(table.path) if name.lower() in table.empty_columns)
 
-    default_video = video_beside(table.path)
     samples: dict[Row, dict[float, list[str]]] = defaultdict(dict)
     for cells in csv_rows(table.path) if has_positions else _all_rows(table.path):
         by_role = table.by_role(cells)
-        labels = samples[listing_row(str(table.path), by_role, default_video)]
+        labels = samples[_table_row(table, str(table.path), by_role)]
         position = round(parse_time(by_role, "time", unit), 6) if has_positions else len(labels)
         labels.setdefault(position, []).extend(_sample_labels(cells, table, empty_is_absent))
 

@@ -65,6 +65,7 @@ class Row(NamedTuple):
         unit: The unit of ``span``. ``frames`` count from the first frame, and ``ticks`` from 0 s, at the frame rate.
             ``unstated`` is read as seconds, but checked for plausibility.
         is_foreign: Whether ``path`` may be a path from another computer.
+        is_implied: Whether ``path`` comes from the name of a table that has no column of paths.
         file_seconds: The duration that the file must have for the times to apply.
         file_frames: The number of frames that the file must have, if the rows of a table are assumed to be frames.
         region: The name of a region, or an empty string if the entry applies to the whole video.
@@ -82,6 +83,7 @@ class Row(NamedTuple):
     rater: str = ""
     unit: Literal["seconds", "unstated", "frames", "ticks"] = "seconds"
     is_foreign: bool = False
+    is_implied: bool = False
     file_seconds: float | None = None
     file_frames: int | None = None
     region: str = ""

@@ -479,6 +479,16 @@ def test_frame_numbers_become_player_time(folder: Path, video: str, layout: str)
         assert recording.annotated[0] == pytest.approx((3, 11) if video == "late.mp4" else (0, 15), abs=0.01)
 
 
+FRAME_ROWS = [f"short,{frame},white" for frame in range(20)]
+
+
+@pytest.mark.parametrize("rows", [["take,label,start,end", "short,white,2,4"], ["take,frame,label", *FRAME_ROWS]])
+def test_the_error_for_an_unrecognized_path_column_names_the_option_that_fixes_it(folder: Path, rows: list) -> None:
+    table = write(folder / "a.csv", *rows)
+    with pytest.raises(UserError, match="--columns path="):
+        scan_dataset(table)
+
+
 def test_scattered_frames_are_refused(folder: Path) -> None:
     rows = (f"short.mp4,{frame},white" for frame in (3, 20, 71, 90))
     with pytest.raises(UserError, match="scattered"):
