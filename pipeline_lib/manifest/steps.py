@@ -147,7 +147,7 @@ def _short_part(video: ListedVideo, probe: Probe, min_frames: int) -> str:
     if num_frames >= min_frames:
         return ""
     part = f"the part from {video.start:g} to {video.end:g} s"
-    return f"too short: {counted(num_frames, 'frame')} of the file lie in {part}, {min_frames} are needed"
+    return f"too short: {part} has {counted(num_frames, 'frame')}, but {min_frames} are needed"
 
 
 def _part_of_source(video: ListedVideo, probe: Probe) -> ListedVideo:

@@ -115,8 +115,8 @@ def agreement_by_libraries(labels: pd.DataFrame, label: str) -> tuple[float, flo
         totals.append(trial | {"seconds": (ends - starts).sum()})
 
     sums = pd.DataFrame(totals).groupby(["subject", "coder"], as_index=False).sum()
-    sums["share"] = sums["seconds"] / sums["observed"]
-    iccs = pingouin.intraclass_corr(sums, "subject", "coder", "share").set_index("Type")["ICC"]
+    sums["fraction"] = sums["seconds"] / sums["observed"]
+    iccs = pingouin.intraclass_corr(sums, "subject", "coder", "fraction").set_index("Type")["ICC"]
     return cohen_kappa_score(frames["Ann"], frames["Ben"]), iccs["ICC(A,1)"]
 
 

@@ -370,7 +370,7 @@ function showForecast({ recalls, obstacle }) {
     `${num_found} of ${num_bouts}`,
     percent(num_found / num_bouts),
   ]);
-  fillTable(byId("forecast-table"), ["Class", "Found", "Share"], rows);
+  fillTable(byId("forecast-table"), ["Class", "Found", "Recall"], rows);
   byId("forecast-table").hidden = rows.length === 0;
   byId("check-start").firstChild.textContent = suggestions.length ? "Start " : "Mark as checked ";
   showSection("forecast");
