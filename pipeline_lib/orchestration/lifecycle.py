@@ -140,9 +140,9 @@ class Invocation:
         log_message(
             "Some jobs did not finish. Completed work has been kept, so you can run the same command again to resume."
         )
-        # The kernel's OOM killer leaves nothing in the job's log.
+        # The kernel's OOM killer leaves nothing in the job's log. After an interrupt, this process kills slow jobs.
         logs = (Path(name).read_text(encoding="utf-8", errors="replace") for name in snakemake_logs)
-        if any("died with <Signals.SIGKILL" in log for log in logs):
+        if not INTERRUPTED.is_set() and any("died with <Signals.SIGKILL" in log for log in logs):
             log_message(
                 "A job was killed (SIGKILL), probably because the machine has too little memory. Close other programs, "
                 "or run one job at a time (--cores 1)."

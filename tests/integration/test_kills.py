@@ -155,3 +155,15 @@ def test_an_out_of_memory_kill_is_explained(sources: Project, tmp_path: Path) ->
             worker.kill()
         text, _ = snakemake.communicate(timeout=120)
     assert snakemake.returncode != 0 and "too little memory" in text, text
+
+
+def test_a_job_that_is_killed_after_ctrl_c_is_not_blamed_on_memory(sources: Project, tmp_path: Path) -> None:
+    project = sources.copy(tmp_path / "project")
+    with project.start("output/manifests/synthetic_transfer/summary.json", cold=True) as snakemake:
+        wait_for(lambda: workers(project, "generate"))
+        # A suspended job cannot react to SIGTERM, so it is killed when the grace period ends.
+        for worker in workers(project, "generate"):
+            worker.suspend()
+        snakemake.send_signal(signal.SIGINT)
+        text, _ = snakemake.communicate(timeout=120)
+    assert "SIGKILL" in text and "too little memory" not in text, text
