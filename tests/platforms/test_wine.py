@@ -45,6 +45,8 @@ def test_a_project_of_clips_moves_to_windows_and_back(tmp_path: Path) -> None:
 
     project = project.rename(tmp_path / "on Windows")
     write_clips(project / "Käfig 鼠", range(4, 5))
+    # The new clips are in the folder of a class that the page has renamed, which needs a choice.
+    on_windows(project, "flowdistill resolve run --page all")
     on_windows(project, "flowdistill fit run --cores 1")
     windows = flowdistill.FitResult.load(project / "run").predictions
     assert windows["label"].value_counts().to_dict() == {"上がる": 6, "fall": 4}
