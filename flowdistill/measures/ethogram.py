@@ -21,8 +21,12 @@ from flowdistill.study.events import (
 from flowdistill.study.observation import Observation
 from flowdistill.study.timeline import Timeline
 
-FAINT_THRESHOLD = 0.01
-"""Checking also offers events above this probability, because a rejection costs seconds whereas a miss is final."""
+FAINT_THRESHOLDS = (0.01, 0.0001)
+"""Checking also offers events above these probabilities, because a rejection costs seconds whereas a miss is final.
+
+A model is overconfident on variants of a behavior that it was not trained on, and the second threshold catches many of
+them. It cannot replace the first, at which an uncertain model's events have not yet merged with their neighbors.
+"""
 TOUCHING_SECONDS = 0.002
 """Spans that are closer than this touch. The page saves milliseconds, whereas label files can be more precise."""
 
@@ -50,19 +54,22 @@ def _clip_bouts(bouts: Sequence[Span], spans: Sequence[Span]) -> list[Span]:
 
 
 def _faint_events(timeline: Timeline, events: Sequence[Event]) -> list[Event]:
-    """Return the events at ``FAINT_THRESHOLD``, except for those that only extend one of ``events``."""
-    lowered = replace(timeline, threshold=FAINT_THRESHOLD)
-    if timeline.multi_label:
-        predicted = {label: merge_spans(class_spans(events, label)) for label in timeline.event_classes}
-    else:
-        predicted = dict.fromkeys(timeline.event_classes, merge_spans(Span(one.start, one.end) for one in events))
-
+    """Return the events at each of the ``FAINT_THRESHOLDS``, except for those that only extend a more likely one."""
+    offered = list(events)
     faint_events = []
-    for run in lowered.runs:
-        if not overlapping(predicted[run.label], Span(run.start - TOUCHING_SECONDS, run.end + TOUCHING_SECONDS)):
-            middle = round((run.start + run.end) / 2, 3)
-            faint_events.append(run._replace(start=middle, end=middle) if run.label in timeline.point_classes else run)
-    return faint_events
+    for threshold in FAINT_THRESHOLDS:
+        if timeline.multi_label:
+            taken = {label: merge_spans(class_spans(offered, label)) for label in timeline.event_classes}
+        else:
+            taken = dict.fromkeys(timeline.event_classes, merge_spans(Span(one.start, one.end) for one in offered))
+
+        for run in replace(timeline, threshold=threshold).runs:
+            if not overlapping(taken[run.label], Span(run.start - TOUCHING_SECONDS, run.end + TOUCHING_SECONDS)):
+                middle = round((run.start + run.end) / 2, 3)
+                is_point = run.label in timeline.point_classes
+                faint_events.append(run._replace(start=middle, end=middle) if is_point else run)
+        offered = [*events, *faint_events]
+    return sorted(faint_events, key=lambda event: event.start)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,7 +7,7 @@ import pandas as pd
 from flowdistill.measures.agreement import Comparison
 from flowdistill.measures.bouts import SOURCES
 from flowdistill.measures.checking import Checking
-from flowdistill.measures.ethogram import FAINT_THRESHOLD, Ethogram, unit_of
+from flowdistill.measures.ethogram import FAINT_THRESHOLDS, Ethogram, unit_of
 from flowdistill.measures.icc import CONFIDENCE, rating_range
 from flowdistill.measures.intervals import COVERAGE
 from flowdistill.measures.notes import format_error, listing, source_fraction
@@ -87,7 +87,7 @@ def describe_checking(checking: Checking) -> str:
     """Describe how suggestions were checked, and how many of the hand-coded bouts that procedure would have found."""
     sentences = [
         f"In the checked time, a coder accepted, corrected or rejected each bout that the model suggested (down to "
-        f"a probability of {FAINT_THRESHOLD:g}), and was not required to watch the remaining video."
+        f"a probability of {min(FAINT_THRESHOLDS):g}), and was not required to watch the remaining video."
     ]
     if checking.num_bouts:
         bouts = counted(checking.num_bouts, "bout")

@@ -2,9 +2,13 @@
 
 import re
 from dataclasses import replace
+from itertools import pairwise
 
 import numpy as np
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from scipy import ndimage
 from scipy.stats import nbinom
 from small_study import ethogram, predicted, recording, trained_by_subject
 
@@ -36,6 +40,21 @@ def pair() -> RaterPair:
 def test_checking_finds_every_bout_that_any_suggestion_shows(pair: RaterPair) -> None:
     assert [event[:3] for event in pair.other.faint_events] == [("fall", 30, 32)]
     assert checking_recall([pair], CLASSES) == [Recall("fall", 4, 5), Recall("sit", 0, 0)]
+
+
+@given(st.lists(st.sampled_from([0, 0.001, 0.05, 0.9]), min_size=1, max_size=30), st.booleans())
+def test_every_stretch_above_a_threshold_is_offered_and_nothing_is_offered_twice(levels: list, is_point: bool) -> None:
+    probabilities = np.column_stack([1 - np.array(levels), levels]).astype(np.float32)
+    timeline = Timeline("a.mp4", ("background", "fall"), probabilities, np.zeros(len(levels), bool), 1)
+    timeline = replace(timeline, point_classes=("fall",) if is_point else ())
+    middles = [int((event.start + event.end) / 2) for event in Ethogram.from_timeline(timeline).events_to_check]
+
+    num_expected = 0
+    for higher, threshold in pairwise([1, 0.5, 0.01, 0.0001]):
+        stretches, count = ndimage.label(np.array(levels) >= threshold)
+        assert set(stretches[middles]) >= set(range(1, count + 1))
+        num_expected += sum(max(np.compress(stretches == index + 1, levels)) < higher for index in range(count))
+    assert len(middles) == num_expected
 
 
 @pytest.mark.parametrize(
