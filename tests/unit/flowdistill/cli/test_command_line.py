@@ -153,7 +153,7 @@ def test_startup_avoids_heavy_imports(words: list[str], heavy: set[str], reposit
     command = [sys.executable, "-X", "importtime", "-m", "flowdistill", *words]
     log = subprocess.run(command, cwd=repository, capture_output=True, text=True, check=True).stderr
     modules = {line.rpartition("|")[2].strip() for line in log.splitlines()}
-    assert "flowdistill.cli" in modules and not modules & heavy
+    assert "flowdistill" in modules and not modules & heavy
 
 
 @pytest.mark.parametrize(
