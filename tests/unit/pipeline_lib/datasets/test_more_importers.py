@@ -285,8 +285,7 @@ def test_malformed_lists_give_a_user_error(tmp_path: Path, format: str, content:
         else:
             path.write_bytes(GARBAGE[content])
         annotations[key] = str(path)
-    options = {"probe": "none", "num_shards": 1, "window": 1.0 if format == "events" else None}
-    dataset = DatasetConfig(format=format, annotations=annotations, videos=[str(tmp_path)], **options)
+    dataset = DatasetConfig(format=format, annotations=annotations, videos=[str(tmp_path)], probe="none", num_shards=1)
     with pytest.raises(UserError) as caught:
         build_manifest(ManifestSpec(name="mine", dataset=dataset), tmp_path / "manifest", 1)
     assert str(tmp_path) in str(caught.value) or "mine" in str(caught.value)

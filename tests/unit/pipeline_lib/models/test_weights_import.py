@@ -11,7 +11,7 @@ from loopback_server import Resource, loopback_server
 from small_networks import built
 
 from flowdistill.__main__ import main
-from pipeline_lib.artifacts.provenance import read_metadata
+from pipeline_lib.artifacts.provenance import FORMAT_VERSION, read_metadata
 from pipeline_lib.config.experiments import PUBLISHERS
 from pipeline_lib.models.initialize import initialize
 from pipeline_lib.models.io import load_weights, save_weights
@@ -92,7 +92,7 @@ def test_imported_weights_initialize_an_experiment(tmp_path: Path) -> None:
     assert main(command) == 0
     out = root / "imported" / "torchvision" / "mc3_18.safetensors"
     first = out.read_bytes()
-    assert read_metadata(out)["format_version"] == 3
+    assert read_metadata(out)["format_version"] == FORMAT_VERSION
     metadata = read_metadata(out)["config"]
     assert metadata["model"] == {"name": "torchvision/mc3_18", "options": {}}
     assert metadata["classes"][0] == "abseiling"
