@@ -394,9 +394,13 @@ def test_each_row_shows_its_initial_weights(tree: Layout) -> None:
         reported("baseline", "train_baseline", init_from="random"),
     ]
     report = collect(SPECIFICATION.model_copy(update={"experiments": starting}), tree.root)
-    text = text_of(page(report))
-    assert "s3dg_slim from imagenet (torchvision/r3d_18)" in text and "s3dg_slim from random weights" in text
+    # Both models were trained from random weights, whatever the configuration says now.
+    assert text_of(page(report)).count("s3dg_slim from random weights") == 2
     assert re.search(r"baseline \[1\] +RGB +random", results_text(report))
+
+    report.results[0] = dataclasses.replace(report.results[0], experiment=starting[0])
+    assert "s3dg_slim from imagenet (torchvision/r3d_18)" in text_of(page(report))
+
     plan = load_plan(Path())
     names = ("baseline_k400", "flow_predictor_k400", "d3d_demo")
     assert [plan.reported(name).init_from for name in names] == [
