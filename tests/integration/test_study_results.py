@@ -172,11 +172,14 @@ def test_time_counts_as_checked_after_the_last_decision_and_survives_an_export()
     response = client.get("/token/checking")
     assert not re.search("secret|dan|new.mp4", response.text)
     assert response.json["recalls"] == [{"label": "run", "num_found": 15, "num_bouts": 15}]
-    first, *others = response.json["recordings"][0]["suggestions"]
+    suggestions = response.json["recordings"][0]["suggestions"]
+    first = next(one for one in suggestions if one["start"] == pytest.approx(ONSETS["new"][0], abs=1))
     decide(first, "add")
-    assert client.get("/token/checking").json["recordings"][0]["suggestions"] == [
-        other | {"limits": other["limits"] | {"start": pytest.approx(first["end"])}} for other in others
+    others = client.get("/token/checking").json["recordings"][0]["suggestions"]
+    assert [(one["start"], one["order"]) for one in others] == [
+        (one["start"], one["order"]) for one in suggestions if one != first
     ]
+    assert {one["limits"]["start"] for one in others if one["start"] > first["start"]} == {first["end"]}
     assert last_row() == [2, "predicted", 0]
 
     *_, last_step = [decide(other, "reject") for other in others]

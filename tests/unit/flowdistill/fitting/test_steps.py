@@ -47,7 +47,7 @@ def with_states(steps: Steps, *recordings: str) -> Steps:
     videos = np.repeat(np.arange(len(recordings)), list(map(len, recordings)))
     other = copy.copy(steps)
     other.rows = {str(video): slice(*np.searchsorted(videos, [video, video + 1])) for video in range(len(recordings))}
-    other.targets = Targets(list(other.rows), videos, videos, states, 7)
+    other.targets = Targets(list(other.rows), videos, videos, states, 7, phases=steps.targets.phases)
     return other
 
 

@@ -205,10 +205,10 @@ def test_a_video_with_segments_in_both_subsets_is_reported(tmp_path: Path) -> No
 def test_segments_that_are_too_short_or_past_the_end(tmp_path: Path) -> None:
     _clip(tmp_path / "videos/a.mp4", seconds=4)
     parts = {
-        "a_0.00_0.20": r"too short: 5 .*\b0\.2\b.*\b8\b.*",
+        "a_0.00_0.20": r"too short: .*\b0\.2\b.*\b5 frames.*\b8\b.*",
         "a_0.00_0.32": "",
-        "a_1.00_1.04": r"too short: 1 .*\b1\.04\b.*\b8\b.*",
-        "a_3.80_9.00": r"too short: 5 .*\b3\.8\b.*\b8\b.*",
+        "a_1.00_1.04": r"too short: .*\b1\.04\b.*\b1 frame.*\b8\b.*",
+        "a_3.80_9.00": r"too short: .*\b3\.8\b.*\b5 frames.*\b8\b.*",
         "a_3.00_9.00": "",
         "a_4.00_9.00": r"too short: .*\b4\.0\b.*\b4\b.*",
         "a_7.00_9.00": r"too short: .*\b4\.0\b.*\b7\b.*",
