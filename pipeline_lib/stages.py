@@ -38,20 +38,39 @@ logger = logging.getLogger(__name__)
 EXCLUDE_FROM_FINGERPRINT = True
 
 
-def download(spec: Json[specs.DownloadSpec], output: Path, retry_failed: bool = False) -> None:
-    """Download a dataset's videos and write a summary. The job fails if any item does."""
+def download(spec: Json[specs.DownloadSpec], output: Path, retry_failed: bool = False) -> int:
+    """Download a dataset's videos and write a summary. The job fails if any item does.
+
+    Returns:
+        The exit status, which is ``EX_TEMPFAIL`` if a signal has interrupted the download, as for a training.
+    """
     from pipeline_lib.download.stage import run_download
     from pipeline_lib.download.summary import describe_failures
 
     name = spec.name
+    # The download also sets `stop` when it cannot go on, for example because the disk is full.
     stop = threading.Event()
+    interrupted = threading.Event()
+
+    def interrupt(*_: object) -> None:
+        interrupted.set()
+        stop.set()
+
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: stop.set())
-    summary = run_download(name, spec.download, output, retry_failed, stop)
+        signal.signal(number, interrupt)
+    try:
+        summary = run_download(name, spec.download, output, retry_failed, stop)
+    except UserError as error:
+        if not interrupted.is_set():
+            raise
+        logger.info(str(error))
+        return os.EX_TEMPFAIL
+
     counts = {key: summary[key] for key in ("items", "done", "failed", "causes")}
     logger.info(json.dumps(counts, indent=2, ensure_ascii=False))
     if summary["failed"]:
         raise UserError(describe_failures(name, output))
+    return 0
 
 
 def generate(spec: Json[specs.ManifestSpec], output: Path, threads: PositiveInt = 1) -> None:
@@ -350,6 +369,10 @@ def _load_plugins(fields: dict[str, Any]) -> None:
         load_plugins(fields["plugins"], installed=False)
 
 
+def _unsuccessful_outcome(status: int) -> str:
+    return "stopped" if status == os.EX_TEMPFAIL else "failed"
+
+
 def _make_artifact(layout: Layout, token: str, fields: dict[str, Any], command: list[str]) -> tuple[int, str]:
     """Compute or restore an artifact and record it in the ledger. Return the exit status and the outcome."""
     shared_store = fields.pop("shared_store", None)
@@ -363,7 +386,7 @@ def _make_artifact(layout: Layout, token: str, fields: dict[str, Any], command: 
 
     if "stage" not in fields:
         status = report_errors(_run_stage, command)
-        return status, "failed" if status else "done"
+        return status, _unsuccessful_outcome(status) if status else "done"
 
     _load_plugins(fields)
     job = ledger.Job(**fields | {"inputs": tuple(ledger.Input(*source) for source in fields["inputs"])})
@@ -371,5 +394,5 @@ def _make_artifact(layout: Layout, token: str, fields: dict[str, Any], command: 
     # An error has to be in the log before the job is published as failed.
     status = run_and_record(layout, job, token, lambda: report_errors(_run_stage, command), store)
     if status != 0:
-        return status, "stopped" if status == os.EX_TEMPFAIL else "failed"
+        return status, _unsuccessful_outcome(status)
     return 0, "unchanged" if before == read_sidecar(layout.root / job.name) else "done"

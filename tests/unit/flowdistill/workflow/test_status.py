@@ -2,6 +2,9 @@
 
 import json
 import os
+import signal
+import subprocess
+import sys
 import time
 from dataclasses import asdict
 from pathlib import Path
@@ -54,6 +57,29 @@ def test_slurm_is_asked_about_a_job_that_has_reported_no_outcome(
             assert job_states(plan, str(path))[name].state == state, answer
 
 
+def download_plan(repository: Path, urls: Path) -> Plan:
+    """Return a plan whose download ``mine`` fetches a list of URLs into the list's folder."""
+    destination = urls.with_name("videos")
+    download = {"kind": "files", "urls": str(urls), "destination": str(destination), "min_free_gigabytes": 0}
+    changes = {"output": str(urls.with_name("output")), "downloads": {"mine": download}}
+    return load_plan(repository, changes=changes, requested=["demo"])
+
+
+def test_an_interrupted_download_is_pending(repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    urls = tmp_path / "urls.txt"
+    plan = download_plan(repository, urls)
+    command = [sys.executable, "-m", "pipeline_lib", *Reruns(plan).download_arguments("mine")]
+
+    with loopback_server({"/a.mp4": Resource(b"video", statuses=[429], forever=True, retry_after="30")}) as server:
+        urls.write_text(f"{server.url}/a.mp4\n")
+        with subprocess.Popen(command, cwd=repository) as job:
+            while not server.requests["/a.mp4"] and job.poll() is None:
+                time.sleep(0.02)
+            job.send_signal(signal.SIGINT)
+    assert job_states(plan, "download")["downloads/mine/summary.json"].state == "pending"
+
+
 def test_a_download_has_failed_until_all_of_its_items_are_there(
     repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -61,9 +87,7 @@ def test_a_download_has_failed_until_all_of_its_items_are_there(
     # The job would replace the signal handlers of the tests.
     monkeypatch.setattr("signal.signal", lambda *_: None)
     urls = tmp_path / "urls.txt"
-    download = {"kind": "files", "urls": str(urls), "destination": str(tmp_path / "videos"), "min_free_gigabytes": 0}
-    changes = {"output": str(tmp_path / "output"), "downloads": {"mine": download}}
-    plan = load_plan(repository, changes=changes, requested=["demo"])
+    plan = download_plan(repository, urls)
     reruns = Reruns(plan)
     _, *words = reruns.download_arguments("mine")
 

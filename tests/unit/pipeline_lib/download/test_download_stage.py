@@ -2,6 +2,7 @@
 
 import errno
 import hashlib
+import os
 import re
 import shutil
 import signal
@@ -272,7 +273,7 @@ def test_an_interrupted_download_resumes(tmp_path, number):
         process.send_signal(number)
         _, message = process.communicate(timeout=30)
         if number == signal.SIGTERM:
-            assert process.returncode == 2 and "error: " in message and "Traceback" not in message
+            assert process.returncode == os.EX_TEMPFAIL and message and "Traceback" not in message
         assert not (tmp_path / "out" / "summary.json").exists()
         have = part.stat().st_size
         assert 300_000 < have < 2_000_000
