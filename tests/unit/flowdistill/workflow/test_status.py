@@ -100,6 +100,9 @@ def test_a_download_has_failed_until_all_of_its_items_are_there(
     with registered(plan.layout, record):
         assert state() == "queued" and invocation_paths(Reruns(plan), record) == plan.downloads()
 
+    # The list of URLs does not exist yet, which is an error and not an interruption.
+    assert run_job(words) == 2 and state() == "failed"
+
     with loopback_server({"/a.mp4": Resource(b"video")}) as server:
         urls.write_text(f"{server.url}/a.mp4\n{server.url}/b.mp4\n")
         for _ in range(2):
