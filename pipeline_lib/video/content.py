@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from pipeline_lib.artifacts.atomic import write_bytes
-from pipeline_lib.artifacts.checksums import digest, file_digest, read_checked_json, with_checksum
+from pipeline_lib.artifacts.checksums import CHECKSUM, digest, file_digest, read_checked_json
 from pipeline_lib.artifacts.layout import MANIFEST, SHARD_LISTS, SUMMARY
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.tables import read_table
@@ -32,10 +32,11 @@ def videos_digest(videos: Sequence[Mapping[str, Any]]) -> str:
     Videos are identified by content, so moving files does not recompute their frames. Without probing there are no
     content digests, and paths are used instead.
     """
+    optional_keys = ("fps", "images_per_second", *SOURCE_KEYS)
     rows = []
     for video in videos:
         row = [video["id"], video.get("digest") or video["path"], video.get("start"), video.get("end")]
-        row += [{name: video[name]} for name in ("fps", "images_per_second", *SOURCE_KEYS) if name in video]
+        row += [{name: video[name]} for name in optional_keys if name in video]
         rows.append(row)
     return digest(rows)
 
@@ -75,7 +76,9 @@ def write_shard_list(path: Path, dataset: str, shard: str, videos: Sequence[Mapp
         videos: One entry per video, as ``extract_video`` takes it.
     """
     content = {"dataset": dataset, "shard": shard, "content": videos_digest(videos), "videos": videos}
-    write_bytes(path, json.dumps(with_checksum(content), sort_keys=True).encode())
+    # All keys are strings, so the round trip through JSON in `with_checksum` would only cost time.
+    content[CHECKSUM] = digest(content)
+    write_bytes(path, json.dumps(content, sort_keys=True).encode())
 
 
 def read_shard_list(path: Path) -> list[dict[str, Any]]:
