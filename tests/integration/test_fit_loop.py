@@ -86,11 +86,20 @@ def test_a_refit_shows_the_changed_checks_and_data_check_explains_a_broken_clip(
     assert "summary.json" not in capsys.readouterr().err
 
 
+def predict_new_videos() -> pd.DataFrame:
+    assert main(["predict", "my run", "new", "--top", "1", "-o", "predictions.csv"]) == 0
+    return pd.read_csv("predictions.csv")
+
+
+def test_predict_labels_new_videos(fitted: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(fitted)
+    assert list(predict_new_videos()["label"]) == ["fall", "fall", "rise", "rise"]
+
+
+@pytest.mark.slow
 def test_predict_and_the_export_agree_on_new_videos(fitted: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(fitted)
-    assert main(["predict", "my run", "new", "--top", "1", "-o", "predictions.csv"]) == 0
-    predictions = pd.read_csv("predictions.csv")
-    assert list(predictions["label"]) == ["fall", "fall", "rise", "rise"]
+    predictions = predict_new_videos()
 
     assert main(["export", "my run"]) == 0
     results = follow_card(Path("my run/export"), predictions["video"])

@@ -530,6 +530,7 @@ def project() -> Iterator[Project]:
     project.teardown()
 
 
+@pytest.mark.slow
 def test_each_region_and_each_box_has_its_own_features(project: Project) -> None:
     def red_range(features: np.ndarray) -> float:
         return float(np.ptp(features[:, 0] - features[:, 1]))

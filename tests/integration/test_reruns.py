@@ -344,6 +344,7 @@ def test_deleting_frames_and_flow_keeps_results_finished(project: Project) -> No
     assert jobs == {"extract_frames": 2, "evaluate_run": 1, "write_report": 1, "demo": 1}
 
 
+@pytest.mark.slow
 def test_forcerun_trains_again_with_the_same_result(project: Project) -> None:
     original = (project.folder / STUDENT).read_bytes()
     assert computed(project, "demo", options=("--forcerun", "distill")) == {STUDENT}

@@ -194,6 +194,7 @@ def test_two_servers_with_many_tabs_lose_no_edit(folder: Path) -> None:
     assert history(folder / "run")["step"].nunique() == 30
 
 
+@pytest.mark.slow
 def test_test_clips_are_never_offered_and_accepted_clips_are_never_evaluated(folder: Path) -> None:
     videos = [path.as_posix() for path in sorted((folder / "videos").iterdir())]
     table = pd.DataFrame({"path": videos, "label": [Path(video).name[:4] for video in videos], "subset": "train"})
@@ -375,6 +376,7 @@ def uncoded(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("uncoded")
 def test_unlabeled_recordings_are_coded_frame_accurately_and_tabulated(browser: Browser, tmp_path: Path) -> None:
     bouts = [(4, 11), (20, 22), (31, 52)]

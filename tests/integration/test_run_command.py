@@ -22,6 +22,7 @@ def run(project: Project, *words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=project.folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
 
+@pytest.mark.slow
 def test_a_run_prints_a_line_per_job_and_ends_with_the_results(project: Project) -> None:
     (project.folder / "output/evaluations/rgb_flow_demo/1-0/two_clips/scores.h5").unlink()
     done = run(project, "demo")

@@ -30,6 +30,7 @@ def with_example(project: Project, repository: Path, name: str) -> tuple[str, ..
 # Single stages
 
 
+@pytest.mark.slow
 def test_until_builds_its_stage_from_scratch(sources: Project, tmp_path: Path) -> None:
     project = sources.copy(tmp_path / "project")
     project.succeed("d3d_demo", options=("--until", "extract_frames"))

@@ -67,6 +67,7 @@ def test_a_subject_that_rests_for_two_minutes_is_still_found():
     assert (signals["x"], signals["speed"]) == pytest.approx((80, 0), abs=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["fade_in", "exposure", "new_camera_position"])
 def test_the_background_recovers_from_a_change_of_the_whole_image(change):
     walk = [draw(mice, texture=25) for mice in WALK]

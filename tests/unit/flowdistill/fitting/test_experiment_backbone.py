@@ -187,6 +187,7 @@ def test_a_hub_model_folder_is_not_mistaken_for_an_experiment(tmp_path):
     )
 
 
+@pytest.mark.slow
 def test_a_hub_backbone_gets_two_views_of_a_clip_and_one_auxiliary_view_of_a_recording(tmp_path):
     backbone = tiny_backbone("vit", tmp_path)
     clips = AppearanceEncoder(EncoderOptions(backbone=backbone, int8=False))

@@ -208,6 +208,7 @@ def test_accuracy_on_pure_noise_is_at_chance_level():
     assert np.mean(correct) == pytest.approx(1 / 3, abs=0.02)
 
 
+@pytest.mark.slow
 def test_an_informative_encoder_is_credited_and_an_uninformative_one_is_dropped():
     present = one_hot(150, 3)
     source = SyntheticFeatures(present, {"motion.plain": (30, 4), "appearance.global": (30, 0)})

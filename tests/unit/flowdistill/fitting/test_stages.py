@@ -48,6 +48,7 @@ def run_stages(folder: Path, labels: pd.DataFrame) -> FitResult:
     return fit(labels, folder / "run", backbone="none", cores=1)
 
 
+@pytest.mark.slow
 def test_the_evaluation_report_and_history_of_a_clip_model_are_consistent(tmp_path, capsys, caplog):
     write_clips(tmp_path, range(5))
     paths = sorted(tmp_path.glob("*/*.mp4"))

@@ -31,6 +31,7 @@ def record(path: Path, options: str = "") -> Path:
     return path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
@@ -77,6 +78,7 @@ def test_regions_are_cropped_from_the_upright_frame_before_scaling(tmp_path: Pat
 HEVC = "-c:v libx265 -x265-params log-level=none:b-adapt=0:bframes=3:pools=1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "options", "can_skip"),
     [

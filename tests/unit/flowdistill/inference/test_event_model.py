@@ -97,6 +97,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 def test_only_the_time_after_a_large_change_of_scene_is_unfamiliar(freezing, change, tmp_path):
     frames = render([], 12)

@@ -276,6 +276,7 @@ def test_the_torchvision_script_reproduces_the_model_and_its_normalization(
     torch.testing.assert_close(script["classify"](script["load"](tmp_path), clips), network(2 * clips - 1))
 
 
+@pytest.mark.slow
 def test_a_hub_student_is_exported_in_transformers_format(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     model = ModelConfig(name="hub", options={"backbone": tiny_backbone("vit", tmp_path / "pretrained")})

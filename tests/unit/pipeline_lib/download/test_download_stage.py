@@ -80,6 +80,7 @@ def test_every_kind_of_response(tmp_path):
         assert server.requests["/forbidden.mp4"] == 2
 
 
+@pytest.mark.slow
 def test_dropped_connections_do_not_use_up_retries_while_the_download_progresses(tmp_path):
     with loopback_server({"/a.mp4": Resource(CONTENT, drop_after=10_000)}) as server:
         summary = fetch(tmp_path, settings(tmp_path, urls=url_list(tmp_path, server, "/a.mp4"), retries=1))

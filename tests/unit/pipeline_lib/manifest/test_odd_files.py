@@ -79,6 +79,7 @@ ODD_NAMES = [
 ]
 
 
+@pytest.mark.slow
 def test_odd_names_links_and_pipes_reject_at_most_one_row(tmp_path: Path) -> None:
     videos = tmp_path / "videos"
     clip = _clip(tmp_path / "clip.mp4")
@@ -125,6 +126,7 @@ def test_odd_names_links_and_pipes_reject_at_most_one_row(tmp_path: Path) -> Non
     assert [video.num_frames for video in shard.videos] == [25] * len(listing) and not shard.rejected
 
 
+@pytest.mark.slow
 def test_a_movie_trimmed_by_stream_copy_is_not_mistaken_for_a_still_image(tmp_path: Path) -> None:
     _cut_without_decoding(tmp_path / "videos/run/cut.mp4")
     assert _build(_dataset(tmp_path / "videos"), tmp_path / "manifest")["run/cut"]["num_frames"] == 152

@@ -195,6 +195,7 @@ def test_one_file_initializes_every_network_of_the_family_for_rgb_and_flow(
     assert torch.allclose(stem[:rows].sum(2), kernel[:rows], atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_channels", [3, 2])
 def test_frames_stacked_as_channels_each_get_the_image_filter(in_channels: int, imported: Imported) -> None:
     """On a static clip, R2D's first layer gives the same output as the image network's."""

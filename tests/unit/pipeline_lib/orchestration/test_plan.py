@@ -127,6 +127,7 @@ def test_descriptions_affect_only_the_report(planned: Any) -> None:
     assert before.report("distill_k400") == after.report("distill_k400")
 
 
+@pytest.mark.slow
 def test_flip_settings_affect_only_training(planned: Any) -> None:
     before = planned()
     after = planned({"datasets": {"synthetic": {"horizontal_flip": "allowed"}}})

@@ -52,6 +52,7 @@ def listed(name: str, **labels: str) -> dict[str, Any]:
     return {name: {"format": "table", "annotations": {"train": f"{name}.csv"}, "probe": "none"}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gpus", [{}, {"0": "GPU-with-an-old-driver"}])
 def test_a_paper_size_target_does_not_fall_back_to_the_cpu(
     gpus: dict[str, str], repository: Path, monkeypatch: pytest.MonkeyPatch

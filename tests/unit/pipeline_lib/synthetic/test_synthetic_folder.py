@@ -50,6 +50,7 @@ def test_lists_name_every_video_and_balance_the_classes(folder: Path) -> None:
         assert labels == [sample_scene(SMALL, subset, index).label for index in range(size)]
 
 
+@pytest.mark.slow
 def test_videos_decode_to_the_rendered_frames(folder: Path) -> None:
     sizes, rates, num_rotated = set(), set(), 0
     for index in range(SMALL.num_train):

@@ -92,6 +92,7 @@ def test_no_two_jobs_hold_the_same_gpu_at_once(machine: Path) -> None:
         assert all(first[1] <= second[0] for first, second in zip(ordered, ordered[1:], strict=False))
 
 
+@pytest.mark.slow
 def test_a_gpu_is_held_until_the_last_child_of_a_killed_job_has_ended(machine: Path) -> None:
     job = start(3, "sleep 2 & echo begun; wait")
     assert job.stdout is not None and job.stdout.readline() == "begun\n"
@@ -118,6 +119,7 @@ def test_cluster_jobs_with_the_same_gpu_index_can_hold_different_gpus(
     assert text.split() == uuids("d")
 
 
+@pytest.mark.slow
 def test_jobs_with_different_temp_folders_share_gpu_locks(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with start(3, "echo begun; exec sleep 60") as first:
         assert first.stdout is not None and first.stdout.readline() == "begun\n"
@@ -220,6 +222,7 @@ def test_a_job_gets_the_emptiest_gpus_by_uuid(machine: Path, count: str, used_gi
     assert ("warning" in text) == any(used_gib["abc".index(letter)] > 20 for letter in taken)
 
 
+@pytest.mark.slow
 def test_a_job_waits_for_another_job_instead_of_taking_a_full_gpu(machine: Path) -> None:
     use_memory(machine, [39, 0, 39])
     with start(1, "echo begun; exec sleep 2") as first:

@@ -150,6 +150,7 @@ SOUND = "-f lavfi -i sine=duration=20 -ar 44100"
 B_FRAMES = "-c:v libx264 -preset veryfast -pix_fmt yuv420p -bf 3 -sc_threshold 0"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "options"),
     [
@@ -193,6 +194,7 @@ def test_repeated_frames_are_distinguished_from_a_static_scene(changes: list[flo
     assert sorted(set(range(len(changes) + 1)) - set(distinct_frames(changes).tolist())) == repeats
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("repeats", "frame_offset"), [(3, 1), (3, -2), (1, 2)])
 def test_a_low_frame_rate_camera_gives_the_true_speed_in_every_flow_field(
     tmp_path: Path, repeats: int, frame_offset: int

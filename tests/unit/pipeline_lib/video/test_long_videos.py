@@ -18,6 +18,7 @@ from pipeline_lib.video.probe import Probe
 FRAMES = FramesSpec(dataset="d", frame_format="f", frames=FrameFormat(short_side=64), on_decode_error="reject")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("probe", ["decode", "headers"])
 def test_only_the_middle_of_a_long_video_is_stored(tmp_path: Path, probe: str) -> None:
     folder = tmp_path / "videos/run"
