@@ -4,6 +4,7 @@ Most heads are ridge regressions on one-hot targets, which have a closed-form so
 each inner fold held out, and the out-of-fold scores are used to choose the penalty and the fusion weight.
 """
 
+import warnings
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -265,7 +266,10 @@ def fit_logistic(problem: Problem) -> Head:
         bias[labels[is_train]] = 0
         if len(set(labels[is_train])) > 1:
             model = LogisticRegression(C=1 / LOGISTIC_PENALTY, tol=1e-3, max_iter=1000)
-            model.fit(inputs[is_train], labels[is_train], problem.sample_weights[is_train])
+            with warnings.catch_warnings():
+                # With fewer than two samples per class, scikit-learn suspects that the labels are regression targets.
+                warnings.filterwarnings("ignore", "The number of unique classes", UserWarning)
+                model.fit(inputs[is_train], labels[is_train], problem.sample_weights[is_train])
             # For two classes, scikit-learn stores a single row of coefficients, which gives the logit difference.
             signs = np.array([[-0.5], [0.5]]) if len(model.classes_) == 2 else np.ones((1, 1))
             weight[model.classes_] = signs * model.coef_

@@ -250,3 +250,12 @@ def test_fewer_than_two_classes_are_a_user_error(num_videos):
     present = one_hot(num_videos, 1)
     with pytest.raises(UserError, match="two classes"):
         cross_validate(present, SyntheticFeatures(present, {"motion.mirrored": (8, 1.0)}))
+
+
+@pytest.mark.filterwarnings("error")
+def test_many_classes_with_two_videos_each_raise_no_warning():
+    targets = np.eye(25, dtype=np.float32).repeat(2, axis=0)
+    folds = np.arange(50) % 2
+
+    head = heads.fit_logistic(heads.Problem(lambda rows: targets[rows], targets, np.ones(50), folds, 2))
+    assert list(head[0].scores(targets[folds == 0]).argmax(axis=1)) == list(range(25))
