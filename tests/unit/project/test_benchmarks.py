@@ -17,12 +17,12 @@ def test_benchmark_finds_its_imports(script):
     assert process.returncode == 0, process.stderr
 
 
-def test_comparison_takes_the_best_round_for_each_metric(monkeypatch):
+def test_comparison_takes_the_median_of_the_speedups_within_rounds(monkeypatch):
     monkeypatch.syspath_prepend(BENCHMARKS)
     from compare import Figure, summarize
 
     rate, duration, added = Figure("rate", "clips/s", True), Figure("duration", "s", False), Figure("new", "s", False)
-    first = [{rate: 10, duration: 3}, {rate: 8, duration: 2}]
-    second = [{rate: 15, duration: 4, added: 1}, {rate: 20, duration: 5, added: 2}]
-    expected = [("rate", "clips/s", 10, 20, 2.0), ("duration", "s", 2, 4, 0.5), ("new", "s", None, 1, None)]
+    first = [{rate: 10, duration: 3}, {rate: 8, duration: 2}, {rate: 4, duration: 8}]
+    second = [{rate: 20, duration: 6, added: 1}, {rate: 9, duration: 4, added: 2}, {rate: 8, duration: 5, added: 6}]
+    expected = [("rate", "clips/s", 8, 9, 2.0), ("duration", "s", 3, 5, 0.5), ("new", "s", None, 2, None)]
     assert summarize(first, second) == expected
