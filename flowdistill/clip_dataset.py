@@ -34,7 +34,7 @@ class ClipDataset(Dataset[dict[str, Any]]):
 
     Args:
         name: The name of the dataset in the configuration.
-        subset: ``train`` or ``validation``.
+        subset: ``train``, ``validation`` or ``test``.
         root: The output root.
         modality: ``rgb``, ``flow`` or ``rgb+flow``. RGB and flow share their frames, crop and flip.
         split: The official split, from 1.
