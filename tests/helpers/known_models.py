@@ -1,4 +1,4 @@
-"""Videos whose brightness tells the time, and a network that measures color, so that results have a closed form."""
+"""Create videos whose brightness encodes time, and a network that measures color, for closed-form results."""
 
 from collections.abc import Container
 from pathlib import Path

@@ -44,7 +44,7 @@ experiments:
   d3d_k400:
     model: {{options: {{depth_multiplier: 0.125}}}}
     protocols: [all_frames_250, memorized]
-    # At λ = 1 the student takes over what a teacher of nine clips confuses.
+    # With λ = 1, the student copies the mistakes of a teacher that was trained on only nine clips.
     objective: {{distill_weight: 0.1}}
 """
 

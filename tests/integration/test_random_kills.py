@@ -79,9 +79,9 @@ def test_random_kills_give_bit_identical_weights(
 
     moments = random.Random(num_kills)
     part = (num_steps - 2 * CHECKPOINT_STEPS) // num_kills
-    said = tmp_path / "snakemake.txt"
+    log_path = tmp_path / "snakemake.txt"
     options = ("--retries", str(num_kills))
-    with open(said, "w") as output, project.start(TEACHER, options=options, output=output) as snakemake:
+    with open(log_path, "w") as output, project.start(TEACHER, options=options, output=output) as snakemake:
         for kill in range(num_kills):
             number = (signal.SIGKILL, signal.SIGTERM)[kill % 2]
             earliest = kill * part + CHECKPOINT_STEPS
@@ -92,7 +92,7 @@ def test_random_kills_give_bit_identical_weights(
             resumed = project.resumed_step("teacher_demo")
             assert 0 < reached <= resumed < num_steps, (reached, resumed)
         snakemake.wait(timeout=300)
-    text = said.read_text()
+    text = log_path.read_text()
     assert snakemake.returncode == 0, text[-3000:]
     assert len(re.findall(r"Trying to restart job", text)) == num_kills
     for name in ("weights.safetensors", "metrics.jsonl"):

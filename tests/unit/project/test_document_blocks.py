@@ -61,12 +61,12 @@ def plan_of(path: Path) -> Plan:
 
 def parsed(parser: argparse.ArgumentParser, words: Sequence[str]) -> argparse.Namespace:
     """Parse a command's arguments, and raise the parser's output as an error if it fails."""
-    said = io.StringIO()
+    output = io.StringIO()
     try:
-        with contextlib.redirect_stderr(said), contextlib.redirect_stdout(said):
+        with contextlib.redirect_stderr(output), contextlib.redirect_stdout(output):
             return parser.parse_args(words)
     except SystemExit:
-        raise ValueError(said.getvalue().strip().splitlines()[-1]) from None
+        raise ValueError(output.getvalue().strip().splitlines()[-1]) from None
 
 
 def check_names(plan: Plan, names: Sequence[str]) -> None:

@@ -214,9 +214,9 @@ def test_a_command_reports_a_system_error_without_a_traceback(
 
     monkeypatch.setattr(app, "run", fail)
     assert command_line.main(["list", "models"]) == 1
-    said = capsys.readouterr().err
-    assert said.startswith("error: /out/x ") and "Read-only file system" in said
-    assert said.count("\n") == 1
+    stderr = capsys.readouterr().err
+    assert stderr.startswith("error: /out/x ") and "Read-only file system" in stderr
+    assert stderr.count("\n") == 1
 
 
 def test_unwritable_cache_folders_fall_back_to_a_private_folder(

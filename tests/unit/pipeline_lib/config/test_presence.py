@@ -135,8 +135,8 @@ def test_an_error_in_an_input_function_is_reported_once(repository: Path, wanted
 def test_a_misspelled_target_gets_a_suggestion(repository: Path) -> None:
     command = [forkserver.python(), "-m", "snakemake", "--cores", "1", "--dry-run", "distil_k400", "demo"]
     outcome = subprocess.run(command, cwd=repository, capture_output=True, text=True, check=False)
-    said = [line for line in outcome.stderr.splitlines() if "Did you mean" in line]
-    assert len(said) == 1 and "distil_k400" in said[0] and "`distill_k400`" in said[0]
+    suggestions = [line for line in outcome.stderr.splitlines() if "Did you mean" in line]
+    assert len(suggestions) == 1 and "distil_k400" in suggestions[0] and "`distill_k400`" in suggestions[0]
 
 
 @pytest.mark.slow

@@ -468,21 +468,21 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
 
 # Each case loads the whole configuration, so only every third case runs in the fast suite.
 @pytest.mark.parametrize(
-    ("overlay", "key", "said"),
+    ("overlay", "key", "expected"),
     [
         pytest.param(*case, id=case[1], marks=pytest.mark.slow if index % 3 else ())
         for index, case in enumerate(MISTAKES)
     ],
 )
 def test_a_config_error_is_one_line_with_the_file_key_and_remedy(
-    planned: Any, overlay: dict[str, Any], key: str, said: tuple[str, ...]
+    planned: Any, overlay: dict[str, Any], key: str, expected: tuple[str, ...]
 ) -> None:
     with pytest.raises(UserError) as problem:
         planned(overlay)
     text = str(problem.value)
     assert re.match(r"\S*my\.yaml: ", text), text
     assert f"{key}: " in text
-    for part in said:
+    for part in expected:
         assert part in text
     assert "\n" not in text
 
@@ -527,7 +527,7 @@ def test_missing_keys_of_a_new_experiment_are_listed(planned: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected"),
     [
         ("debug_scale: [", r"my\.yaml:\d+: .*YAML"),
         ("debug_scale: 1\ndebug_scale: 0.5\n", r"my\.yaml:2: .*'debug_scale'"),
@@ -535,11 +535,11 @@ def test_missing_keys_of_a_new_experiment_are_listed(planned: Any) -> None:
     ],
 )
 def test_a_malformed_file_is_reported_with_its_line_number(
-    repository: Path, tmp_path: Path, text: str, said: str
+    repository: Path, tmp_path: Path, text: str, expected: str
 ) -> None:
     path = tmp_path / "my.yaml"
     path.write_text(text)
-    with pytest.raises(UserError, match=said):
+    with pytest.raises(UserError, match=expected):
         load_plan(repository, [path])
 
 

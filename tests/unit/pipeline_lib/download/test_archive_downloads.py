@@ -62,8 +62,8 @@ def test_two_downloads_to_one_folder_do_not_mix_their_files(tmp_path):
         commands = [[sys.executable, "-c", fetching, urls, str(tmp_path / name)] for name in ("mine", "yours")]
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
         both = [subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment) for command in commands]
-        said = [process.communicate(timeout=120)[1] for process in both]
-    assert [process.returncode for process in both] == [0, 0], said
+        stderr = [process.communicate(timeout=120)[1] for process in both]
+    assert [process.returncode for process in both] == [0, 0], stderr
     assert {path.name: path.read_bytes() for path in (tmp_path / "videos").glob("[!.]*")} == videos
 
 

@@ -182,8 +182,8 @@ def test_braces_in_the_output_root_give_a_clear_error(tmp_path: Path, repository
     target = f"{tmp_path}/{output}/manifests/few/summary.json"
     command += ["--configfile", str(tmp_path / "my.yaml"), "--", target]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    said = done.stdout + done.stderr
-    assert done.returncode != 0 and "braces" in said and "Traceback" not in said, said
+    message = done.stdout + done.stderr
+    assert done.returncode != 0 and "braces" in message and "Traceback" not in message, message
     # Lists and video folders may have any name.
     (tmp_path / "my.yaml").write_text((tmp_path / "my.yaml").read_text().replace("{out}", "out"))
     command[-1] = f"{tmp_path}/out/manifests/few/summary.json"

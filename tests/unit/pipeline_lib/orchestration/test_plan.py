@@ -403,7 +403,7 @@ def test_a_training_job_declares_the_subsets_and_shards_that_it_reads(
 
 
 def test_a_report_reads_images_from_the_run_that_has_them(planned: Any) -> None:
-    """That run is the first seed listed, which need not be the lowest."""
+    """The images come from the first seed listed, which need not be the lowest."""
     plan = planned({"experiments": {"baseline_demo": {"seeds": [42, 0, 1]}}})
     assert plan.reported("baseline_demo").seeds == [42, 0, 1]
     made = [path for path in plan.report_inputs("demo_d3d") if path.name == "features.parquet"]
@@ -415,7 +415,7 @@ def test_a_report_reads_images_from_the_run_that_has_them(planned: Any) -> None:
     # The cases have 64 micro-batches, ten (which take as long on eight GPUs as on five), and none.
     [("d3d_k400", 8, 8), ("d3d_k400", 3, 3), ("d3d_k400", 0, 1), ("d3d_ucf101", 8, 5), ("d3d_demo", 8, 1)],
 )
-def test_training_requests_only_as_many_gpus_as_speed_it_up(
+def test_training_requests_no_more_gpus_than_it_can_use(
     planned: Any, experiment: str, available: int, used: int
 ) -> None:
     assert planned({}).replicate(experiment).useful_gpus(available) == used

@@ -53,9 +53,9 @@ def test_a_full_disk_loses_only_one_checkpoint(small_disk, tmp_path, monkeypatch
 
     monkeypatch.setattr(Trainer, "_train_step", one_step)
     assert train(spec, packed.root, output, 0) == 0
-    said = capsys.readouterr().err
-    assert "disk" in said and "step 4" in said
-    assert "step_000000002.pt" in said
+    stderr = capsys.readouterr().err
+    assert "disk" in stderr and "step 4" in stderr
+    assert "step_000000002.pt" in stderr
     assert kept == ["step_000000002.pt"]
     for name in ("weights.safetensors", "metrics.jsonl"):
         assert (output / name).read_bytes() == (tmp_path / "free" / name).read_bytes()

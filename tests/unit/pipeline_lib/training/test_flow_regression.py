@@ -21,7 +21,7 @@ from pipeline_lib.utils.errors import UserError
 NETWORK = ModelConfig(name="s3dg_slim", options={"depth_multiplier": 0.0625, "min_depth": 4})
 
 
-def test_the_loss_by_hand():
+def test_the_loss_matches_a_manual_calculation():
     flow = torch.zeros(1, 2, 1, 1, 2)
     flow[0, :, 0, 0, 0] = torch.tensor([0.3, 0.4])
     # The first pixel has magnitude 0.5, sin 0.8 and cos 0.6. The second has no motion.

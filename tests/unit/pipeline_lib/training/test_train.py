@@ -511,7 +511,7 @@ def test_deterministic_mode_also_covers_cublas(packed, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("capability", [(7, 5), (8, 0)])
 def test_a_gpu_without_bfloat16_trains_in_float32(monkeypatch, capability):
-    """Turing GPUs (T4, RTX 20) emulate it: `torch.cuda.is_bf16_supported()` is true, but convolutions are very slow."""
+    """Turing GPUs (T4, RTX 20) report that they support bfloat16, but emulate it, so convolutions are very slow."""
     properties = SimpleNamespace(major=capability[0], minor=capability[1])
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "current_device", lambda: 0)

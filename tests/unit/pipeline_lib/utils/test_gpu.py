@@ -186,8 +186,8 @@ def test_an_unusable_gpu_is_ignored_with_a_warning(
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda: capability)
     monkeypatch.setattr(torch.cuda, "get_device_name", lambda: "GeForce GTX 1080")
     assert choose_device("auto").type == "cpu"
-    said = capsys.readouterr().err
-    assert reason in said and "driver" in said and "CPU" in said
+    stderr = capsys.readouterr().err
+    assert reason in stderr and "driver" in stderr and "CPU" in stderr
     with pytest.raises(UserError, match="cuda"):
         choose_device("cuda")
     assert choose_device("cpu").type == "cpu" and not capsys.readouterr().err

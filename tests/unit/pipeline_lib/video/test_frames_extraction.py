@@ -314,9 +314,9 @@ def test_the_pinned_ffmpeg_is_used_unless_a_working_one_is_specified(tmp_path: P
         "exit 3": "status 3",
     }
     for script, fault in faults.items():
-        chosen, said = _with_ffmpeg(tmp_path, script, "IMAGEIO_FFMPEG_EXE")
+        chosen, error = _with_ffmpeg(tmp_path, script, "IMAGEIO_FFMPEG_EXE")
         assert chosen == ""
-        assert f"{tmp_path}/ffmpeg cannot be used: " in said and fault in said and "IMAGEIO_FFMPEG_EXE" in said
+        assert f"{tmp_path}/ffmpeg cannot be used: " in error and fault in error and "IMAGEIO_FFMPEG_EXE" in error
 
 
 @pytest.mark.parametrize("side", [16, 32, 63])
