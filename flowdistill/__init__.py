@@ -36,6 +36,8 @@ if TYPE_CHECKING:
     from flowdistill.runs.spec import HeadOptions
     from flowdistill.study.observation import Observation
     from flowdistill.study.regions import Region
+    from pipeline_lib.objectives.distillation_loss import DistillationLoss
+    from pipeline_lib.objectives.modist.contrastive_loss import MoDistLoss
     from pipeline_lib.plugins import (
         Video,
         list_models,
@@ -49,9 +51,11 @@ if TYPE_CHECKING:
 __all__ = [
     "ClipDataset",
     "DataWarning",
+    "DistillationLoss",
     "FitResult",
     "FrozenEncoder",
     "HeadOptions",
+    "MoDistLoss",
     "Observation",
     "Prediction",
     "Predictor",
@@ -79,9 +83,11 @@ __all__ = [
 _MODULES = {
     "ClipDataset": "flowdistill.clip_dataset",
     "DataWarning": "flowdistill.fitting.result",
+    "DistillationLoss": "pipeline_lib.objectives.distillation_loss",
     "FitResult": "flowdistill.fitting.result",
     "FrozenEncoder": "flowdistill.encoders.base",
     "HeadOptions": "flowdistill.runs.spec",
+    "MoDistLoss": "pipeline_lib.objectives.modist.contrastive_loss",
     "Observation": "flowdistill.study.observation",
     "Prediction": "flowdistill.inference.prediction",
     "Predictor": "flowdistill.inference.predictor",

@@ -26,49 +26,8 @@ from pipeline_lib.objectives.base import (
     cross_entropy,
     masked_cross_entropy,
 )
+from pipeline_lib.objectives.distillation_loss import DistillationLoss
 from pipeline_lib.utils.errors import UserError
-
-
-def distance(
-    kind: str, student: Tensor, teacher: Tensor, temperature: float = 1.0, global_batch_size: int | None = None
-) -> Tensor:
-    """Compute the distillation loss between (B, C, …) outputs as a float32 scalar. The teacher's are detached.
-
-    ``mse`` averages squared differences over all elements. ``mse_literal`` is equation 2 as written: their sum divided
-    by max(N − 1, 1) for N clips. λ is meant to balance the two losses (section 5.6), and the paper's λ = 100 for
-    convolutional layers only does so with ``mse``. ``kl`` is T² · KL(teacher ‖ student) with a softmax at temperature T
-    over dimension 1, averaged over the other dimensions (Hinton et al. 2015, equation 1 and section 2).
-
-    Args:
-        kind: One of these names, or that of a plug-in.
-        student: The student's output.
-        teacher: The teacher's output, of the same shape.
-        temperature: T of ``kl``.
-        global_batch_size: N of ``mse_literal``, if the outputs are those of a micro-batch.
-    """
-    student = student.float()
-    teacher = teacher.detach().float()
-    if kind in PLUGINS["distance"]:
-        loss: Tensor = PLUGINS["distance"][kind].function(student, teacher)
-        return loss
-    if kind == "mse":
-        return F.mse_loss(student, teacher)
-    if kind == "mse_literal":
-        num_clips = global_batch_size or len(student)
-        per_clip = (student - teacher).square().sum() / len(student)
-        return per_clip * num_clips / max(num_clips - 1, 1)
-    log_student = F.log_softmax(student / temperature, dim=1)
-    log_teacher = F.log_softmax(teacher / temperature, dim=1)
-    divergence = (log_teacher.exp() * (log_teacher - log_student)).sum(dim=1)
-    return temperature**2 * divergence.mean()
-
-
-def binary_kl(student: Tensor, teacher: Tensor, temperature: float = 1.0) -> Tensor:
-    """Compute T² · KL(teacher ‖ student) between the sigmoids of (B, num_classes) logits, summed over the classes."""
-    # A sigmoid is the softmax over its logit and 0.
-    student_pairs = torch.stack([student, torch.zeros_like(student)], dim=1)
-    teacher_pairs = torch.stack([teacher, torch.zeros_like(teacher)], dim=1)
-    return student.shape[1] * distance("kl", student_pairs, teacher_pairs, temperature)
 
 
 def resampling(size: int, target: int) -> Tensor:
@@ -141,6 +100,16 @@ class DistillationObjective(TrainingObjective):
             layer = self.settings.teacher_layer_name
             self.target = teacher.endpoint_shapes([layer], *self.clip)[layer]
 
+        settings = self.settings
+        plugin = PLUGINS["distance"].get(settings.distance)
+        self.distillation_loss = DistillationLoss(
+            settings.distance if plugin is None else plugin.function,
+            temperature=settings.temperature,
+            pooled=settings.pooled,
+            multi_label=settings.multi_label and settings.distills_logits,
+            global_batch_size=spec.recipe.global_batch_size,
+        )
+
     @property
     def teacher_endpoints(self) -> tuple[str, ...]:
         """The teacher's layer that is distilled."""
@@ -187,16 +156,13 @@ class DistillationObjective(TrainingObjective):
         with torch.no_grad():
             target = teacher(input_clip(batch, self.teacher_modality), (teacher_endpoint,))[teacher_endpoint]
 
-        features = outputs[settings.endpoint]
-        if settings.pooled and features.dim() == 5:
-            features = features.float().mean(dim=(2, 3, 4))
-            target = target.float().mean(dim=(2, 3, 4))
-        if features.shape != target.shape:
+        try:
+            distill_loss = self.distillation_loss(outputs[settings.endpoint], target)
+        except UserError as error:
             raise UserError(
-                f"objective.endpoint: {settings.endpoint} has the shape {tuple(features.shape[1:])} in the student, "
-                f"and {teacher_endpoint} has {tuple(target.shape[1:])} in the teacher. Set objective.adapter: auto, or "
-                "choose other endpoints."
-            )
+                f"objective.endpoint: cannot distill the teacher's {teacher_endpoint} into {settings.endpoint}: "
+                f"{error} Set objective.adapter: auto, or choose other endpoints."
+            ) from error
 
         logits = outputs[LOGITS].float()
         if settings.multi_label:
@@ -212,12 +178,6 @@ class DistillationObjective(TrainingObjective):
             ce_loss = ce_loss / self.labeled_fraction
             metrics = {name: value / self.labeled_fraction for name, value in metrics.items()}
 
-        if settings.multi_label and settings.distills_logits and settings.distance == "kl":
-            distill_loss = binary_kl(features, target, settings.temperature)
-        else:
-            distill_loss = distance(
-                settings.distance, features, target, settings.temperature, self.spec.recipe.global_batch_size
-            )
         return {
             "total": settings.ce_weight * ce_loss + settings.distill_weight * distill_loss,
             "action": ce_loss.detach(),

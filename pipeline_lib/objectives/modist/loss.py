@@ -1,7 +1,7 @@
 """MoDist: self-supervised contrastive learning within and across a visual and a motion pathway.
 
 Xiao, Tighe, Modolo, "MoDist: Motion Distillation for Self-supervised Video Representation Learning", section 3.1,
-equations 1 to 3. Only the visual pathway is exported.
+equations 1 to 3, which ``contrastive_loss`` computes. Only the visual pathway is exported.
 """
 
 import copy
@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from typing import Any, cast
 
 import torch
-import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
@@ -19,6 +18,7 @@ from pipeline_lib.loading.dataset import Batch, ClipReader
 from pipeline_lib.models.base import LOGITS, ProjectionHead, VideoNetwork
 from pipeline_lib.models.build import build_model
 from pipeline_lib.objectives.base import Forward, Outputs, TrainingObjective, TrainModule
+from pipeline_lib.objectives.modist.contrastive_loss import EMPTY, MOTION, VISUAL, MemoryBank, MoDistLoss, embed
 from pipeline_lib.objectives.modist.views import NUM_VIEWS, PairedClips
 from pipeline_lib.utils.distributed import DistContext
 
@@ -27,76 +27,10 @@ logger = logging.getLogger(__name__)
 MIN_MARGIN = 0.05
 """The embeddings have collapsed if a query's cosine with its key exceeds that with the bank by less than this."""
 
-EMPTY = -1
-"""Video index that marks an empty bank entry."""
-
 NUM_NEIGHBORS = 20
 """The k of the k-NN monitor."""
 VOTE_TEMPERATURE = 0.07
 """Weights the k-NN monitor's votes as in Wu et al. 2018 (Instance Discrimination, section 3.4)."""
-
-
-def info_nce(queries: Tensor, keys: Tensor, negatives: Tensor, allowed: Tensor, temperature: float) -> Tensor:
-    """Compute the mean InfoNCE loss (MoDist, equation 1) of L2-normalized embeddings.
-
-    Args:
-        queries: (B, D). Only these receive gradients.
-        keys: Each query's positive, (B, D).
-        negatives: (N, D).
-        allowed: Boolean mask (B, N) of each query's negatives. A query without any contributes zero.
-        temperature: τ, 0.1 in the paper.
-    """
-    positive = (queries * keys.detach()).sum(dim=1, keepdim=True)
-    negative = (queries @ negatives.detach().T).masked_fill(~allowed, float("-inf"))
-    logits = torch.cat([positive, negative], dim=1) / temperature
-    return (torch.logsumexp(logits, dim=1) - logits[:, 0]).mean()
-
-
-class MemoryBank(nn.Module):
-    """FIFO queue of momentum embeddings (65,536 × 128 in the paper) and the index of each one's source video.
-
-    Empty entries are masked, so early steps simply have fewer negatives. We do not wait for the queue to fill, because
-    small datasets and debug runs may never fill it.
-    """
-
-    embeddings: Tensor
-    video_index: Tensor
-    labels: Tensor
-    cursor: Tensor
-
-    def __init__(self, size: int, dimension: int) -> None:
-        super().__init__()
-        self.register_buffer("embeddings", torch.zeros(size, dimension))
-        self.register_buffer("video_index", torch.full((size,), EMPTY, dtype=torch.int64))
-        self.register_buffer("labels", torch.full((size,), EMPTY, dtype=torch.int64))
-        self.register_buffer("cursor", torch.zeros((), dtype=torch.int64))
-
-    def allowed(self, video_index: Tensor) -> Tensor:
-        """Return a boolean mask (B, size) of the valid negatives for queries from ``video_index`` (int64, (B,))."""
-        filled = self.video_index != EMPTY
-        other_video = self.video_index != video_index[:, None]
-        return filled & other_video
-
-    def centroid(self) -> Tensor:
-        """Return the mean (D,) of the embeddings, or zeros if the bank is empty."""
-        return self.embeddings.sum(dim=0) / (self.video_index != EMPTY).sum().clamp(min=1)
-
-    @torch.no_grad()
-    def enqueue(self, keys: Tensor, video_index: Tensor, labels: Tensor) -> None:
-        """Overwrite the oldest entries. Of a batch that is larger than the bank, only the end is kept.
-
-        Args:
-            keys: (B, D), gathered from all ranks to keep their banks equal.
-            video_index: Each key's source video, int64 (B,).
-            labels: int64 (B,), used only by the k-NN monitor.
-        """
-        size = len(self.embeddings)
-        keys = keys[-size:]
-        rows = (self.cursor + torch.arange(len(keys), device=keys.device)) % size
-        self.embeddings[rows] = keys.to(self.embeddings.dtype)
-        self.video_index[rows] = video_index[-size:]
-        self.labels[rows] = labels[-size:]
-        self.cursor.copy_((self.cursor + len(keys)) % size)
 
 
 @torch.no_grad()
@@ -135,15 +69,6 @@ def update_momentum(online: nn.Module, momentum: nn.Module, coefficient: float) 
     torch._foreach_lerp_(tuple(momentum.parameters()), tuple(online.parameters()), 1.0 - coefficient)
 
 
-def embed(features: Tensor) -> Tensor:
-    """L2-normalize embeddings (B, D) in float32."""
-    return F.normalize(features.float(), dim=1)
-
-
-VISUAL = "visual"
-MOTION = "motion"
-
-
 class MoDistModule(TrainModule):
     """Training wrapper with the online encoders, momentum encoders and memory banks.
 
@@ -152,8 +77,8 @@ class MoDistModule(TrainModule):
         projections: Online projection heads by pathway.
         motion: Motion backbone, or None without a motion pathway.
         momentum: Momentum encoders (backbone and projection head) by pathway. They receive no gradients.
-        banks: Memory banks by pathway. They are only updated after an optimizer step, so the negatives do not depend on
-            the world size or on gradient accumulation.
+        loss: The loss with its memory banks. They are only updated after an optimizer step, so the negatives do not
+            depend on the world size or on gradient accumulation.
     """
 
     def __init__(
@@ -175,21 +100,19 @@ class MoDistModule(TrainModule):
             )
             encoder = {"backbone": copy.deepcopy(backbone), "projection": copy.deepcopy(self.projections[name])}
             self.momentum[name] = nn.ModuleDict(encoder).requires_grad_(False)
-        self.banks: Any = nn.ModuleDict(
-            {name: MemoryBank(settings.bank_size, settings.dimension) for name in backbones}
-        )
+        self.loss = MoDistLoss(settings.dimension, settings.bank_size, settings.temperature, settings.losses)
         self._pending: list[dict[str, Tensor]] = []
 
     def _backbone(self, name: str) -> nn.Module:
         return self.network if name == VISUAL else cast(nn.Module, self.motion)
 
     def _online(self, name: str, clips: Tensor) -> Tensor:
-        return embed(self.projections[name](self._backbone(name)(clips)))
+        return cast(Tensor, self.projections[name](self._backbone(name)(clips)))
 
     @torch.no_grad()
     def _keys(self, name: str, clips: Tensor) -> Tensor:
         encoder = self.momentum[name]
-        return embed(encoder["projection"](encoder["backbone"](clips)))
+        return cast(Tensor, encoder["projection"](encoder["backbone"](clips))).float()
 
     def forward(self, batch: Tensor | Outputs, names: tuple[str, ...] = ()) -> Outputs:
         """Compute the losses of a ``PairedClips`` batch, whose ``rgb`` and ``flow`` hold B queries, then B keys.
@@ -209,8 +132,9 @@ class MoDistModule(TrainModule):
         if torch.is_grad_enabled():
             sample_info = {name: batch[name] for name in ("samples", "videos", "labels")}
             self._remember({**sample_info, **keys})
+        losses: Outputs = self.loss(queries, keys, videos, enqueue=False)
         with torch.autocast(videos.device.type, enabled=False):
-            return self._losses(queries, keys, videos) | self._monitors(queries[VISUAL], keys[VISUAL], batch)
+            return losses | self._monitors(embed(queries[VISUAL]), embed(keys[VISUAL]), batch)
 
     @torch.no_grad()
     def _monitors(self, queries: Tensor, keys: Tensor, batch: Outputs) -> Outputs:
@@ -221,7 +145,7 @@ class MoDistModule(TrainModule):
             RMS distance of the bank's embeddings from their mean, from 0 (collapsed) to 1; and ``knn_top1``, the k-NN
             accuracy of the queries.
         """
-        bank = self.banks[VISUAL]
+        bank = self.loss.banks[VISUAL]
         centroid = bank.centroid()
         correct = (vote(bank, queries, batch["videos"]) == batch["labels"]) & (batch["labels"] >= 0)
         return {
@@ -235,23 +159,6 @@ class MoDistModule(TrainModule):
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _remember(self, keys: Outputs) -> None:
         self._pending.append(keys)
-
-    def _losses(self, queries: Outputs, keys: Outputs, videos: Tensor) -> Outputs:
-        def contrast(query: str, key: str) -> Tensor:
-            # Equation 2: negatives come from the query's pathway, even if the key comes from the other one.
-            bank = self.banks[query]
-            allowed = bank.allowed(videos)
-            return info_nce(queries[query], keys[key], bank.embeddings, allowed, self.settings.temperature)
-
-        terms: Outputs = {}
-        if "visual" in self.settings.losses:
-            terms["visual"] = contrast(VISUAL, VISUAL)
-        if "motion" in self.settings.losses:
-            terms["motion"] = contrast(MOTION, MOTION)
-        if "cross" in self.settings.losses:
-            terms["cross"] = contrast(VISUAL, MOTION) + contrast(MOTION, VISUAL)
-        total = torch.stack(list(terms.values())).sum()
-        return {"total": total, **{name: term.detach() for name, term in terms.items()}}
 
     def begin_step(self) -> None:
         """Update the momentum encoders, once per step and before its keys are computed."""
@@ -269,8 +176,7 @@ class MoDistModule(TrainModule):
         rows = local.pop("samples") % self.global_batch_size
         gathered = {name: ranks.gather_rows(values, rows, self.global_batch_size) for name, values in local.items()}
 
-        for name, bank in self.banks.items():
-            bank.enqueue(gathered[name], gathered["videos"], gathered["labels"])
+        self.loss.enqueue(gathered, gathered["videos"], gathered["labels"])
         self._pending.clear()
 
 

@@ -7,8 +7,10 @@ from torch import nn
 
 from pipeline_lib.config.objectives import MotionDistillation
 from pipeline_lib.models.base import ClipInput, PooledHead, StagedNetwork
-from pipeline_lib.objectives.modist.loss import EMPTY, MemoryBank, MoDistModule, embed, info_nce, update_momentum, vote
+from pipeline_lib.objectives.modist.contrastive_loss import EMPTY, MemoryBank, MoDistLoss, embed, info_nce
+from pipeline_lib.objectives.modist.loss import MoDistModule, update_momentum, vote
 from pipeline_lib.utils.distributed import DistContext
+from pipeline_lib.utils.errors import UserError
 
 
 def numpy_info_nce(q: np.ndarray, k: np.ndarray, n: np.ndarray, allowed: np.ndarray, tau: float) -> float:
@@ -125,7 +127,7 @@ def test_losses_and_monitors_compare_queries_with_the_keys_of_earlier_steps(term
         vq, vk = embed(module.projections["visual"](visual(rgb))).view(2, 5, 4).numpy()
     # A pass without gradients, as in validation, must not fill the bank.
     module.end_step(DistContext())
-    assert module.banks["visual"].video_index.tolist() == [0, 1, 2, 3, 4, EMPTY, EMPTY]
+    assert module.loss.banks["visual"].video_index.tolist() == [0, 1, 2, 3, 4, EMPTY, EMPTY]
 
     others = ~np.eye(5, dtype=bool)
     expected = {"visual": numpy_info_nce(vq, vk, vk, others, 0.3)}
@@ -141,7 +143,7 @@ def test_losses_and_monitors_compare_queries_with_the_keys_of_earlier_steps(term
     assert {name: loss.item() for name, loss in losses.items()} == pytest.approx(expected, rel=1e-3)
 
     for label, accuracy in [(2, 2 / 5), (-1, 0)]:
-        module.banks["visual"].labels.fill_(label)
+        module.loss.banks["visual"].labels.fill_(label)
         assert module(batch | {"labels": torch.tensor([2, 0, 3, -1, 2])})["knn_top1"].item() == pytest.approx(accuracy)
 
 
@@ -150,3 +152,31 @@ def test_the_centroid_of_an_empty_bank_is_zero_and_that_of_one_key_is_the_key() 
     assert bank.centroid().tolist() == [0, 0]
     bank.enqueue(torch.tensor([[0.6, 0.8]]), torch.tensor([0]), torch.tensor([0]))
     assert bank.centroid().tolist() == pytest.approx([0.6, 0.8])
+
+
+def test_in_a_plain_loop_the_loss_normalizes_its_inputs_and_keeps_its_own_banks() -> None:
+    torch.manual_seed(0)
+    modist_loss = MoDistLoss(dimension=4, bank_size=3, temperature=0.2)
+    old_vk, old_mk, vq, vk, mq, mk = 5 * torch.randn(6, 3, 4)
+    old_keys = {"visual": old_vk, "motion": old_mk}
+    assert modist_loss(old_keys, old_keys, torch.arange(3))["total"] == 0
+    modist_loss.eval()(old_keys, {"visual": vk, "motion": mk}, torch.arange(3))
+
+    query = vq.clone().requires_grad_()
+    losses = modist_loss.train()({"visual": query, "motion": mq}, {"visual": vk, "motion": mk}, torch.arange(3))
+    losses["total"].backward()
+
+    old_vk, old_mk, vq, vk, mq, mk = (embed(x).numpy() for x in (old_vk, old_mk, vq, vk, mq, mk))
+    triples = [(vq, vk, old_vk), (mq, mk, old_mk), (vq, mk, old_vk), (mq, vk, old_mk)]
+    expected = sum(numpy_info_nce(*triple, ~np.eye(3, dtype=bool), 0.2) for triple in triples)
+    assert losses["total"].item() == pytest.approx(expected, rel=1e-5)
+    assert query.grad is not None
+    np.testing.assert_allclose(modist_loss.banks["motion"].embeddings, mk)
+
+
+def test_the_loss_refuses_unknown_terms_and_missing_pathways() -> None:
+    with pytest.raises(UserError):
+        MoDistLoss(terms="visual")
+    visual_only = {"visual": torch.ones(2, 4)}
+    with pytest.raises(UserError, match="motion"):
+        MoDistLoss(4, 8)(visual_only, visual_only, torch.arange(2))

@@ -6,7 +6,8 @@ from bare_objectives import objective_of
 from pipeline_lib.config.objectives import BUILTIN_DISTANCES, Classification, Distillation
 from pipeline_lib.objectives.base import cross_entropy
 from pipeline_lib.objectives.classification import balanced_weights
-from pipeline_lib.objectives.distillation import FeatureAdapter, distance, resampling
+from pipeline_lib.objectives.distillation import FeatureAdapter, resampling
+from pipeline_lib.objectives.distillation_loss import DistillationLoss
 from pipeline_lib.utils.errors import UserError
 
 STUDENT = torch.tensor([[1.0, 2.0, 3.0], [0.0, -1.0, 1.0], [2.0, 2.0, 2.0]])
@@ -19,9 +20,9 @@ def fixed(**outputs: torch.Tensor):
 
 
 def test_equation_2_by_hand():
-    assert distance("mse", STUDENT, TEACHER).item() == pytest.approx(18 / 9)
-    assert distance("mse_literal", STUDENT, TEACHER).item() == pytest.approx(18 / 2)
-    assert distance("mse_literal", STUDENT[:1], TEACHER[:1]).item() == pytest.approx(4.0)
+    assert DistillationLoss("mse")(STUDENT, TEACHER).item() == pytest.approx(18 / 9)
+    assert DistillationLoss("mse_literal")(STUDENT, TEACHER).item() == pytest.approx(18 / 2)
+    assert DistillationLoss("mse_literal")(STUDENT[:1], TEACHER[:1]).item() == pytest.approx(4.0)
 
 
 @pytest.mark.parametrize("temperature", [1.0, 2.5])
@@ -29,15 +30,15 @@ def test_kl_matches_torch(temperature):
     expected = F.kl_div(
         F.log_softmax(STUDENT / temperature, 1), F.softmax(TEACHER / temperature, 1), reduction="batchmean"
     )
-    assert distance("kl", STUDENT, TEACHER, temperature).item() == pytest.approx(
+    assert DistillationLoss("kl", temperature=temperature)(STUDENT, TEACHER).item() == pytest.approx(
         temperature**2 * expected.item(), rel=1e-5
     )
-    assert distance("kl", TEACHER, TEACHER, temperature).item() == pytest.approx(0.0, abs=1e-6)
+    assert DistillationLoss("kl", temperature=temperature)(TEACHER, TEACHER).item() == pytest.approx(0.0, abs=1e-6)
 
 
 def test_all_builtin_distances_differ():
     names = BUILTIN_DISTANCES
-    assert len({round(distance(name, STUDENT, TEACHER).item(), 4) for name in names}) == len(names)
+    assert len({round(DistillationLoss(name)(STUDENT, TEACHER).item(), 4) for name in names}) == len(names)
 
 
 @pytest.mark.parametrize(("weight", "ce_weight"), [(1.0, 1.0), (100.0, 1.0), (1.0, 0.0), (0.3, 2.5)])
@@ -143,11 +144,30 @@ def test_class_weights_are_inverse_frequencies_even_for_a_single_video():
 
 
 def test_equation_2_is_the_same_for_micro_batches():
-    parts = [distance("mse_literal", STUDENT[[row]], TEACHER[[row]], global_batch_size=3) for row in range(3)]
+    parts = [DistillationLoss("mse_literal", global_batch_size=3)(STUDENT[[row]], TEACHER[[row]]) for row in range(3)]
     assert torch.stack(parts).mean().item() == pytest.approx(18 / 2)
-    assert distance("mse_literal", STUDENT[:2] / 2, TEACHER[:2] / 2).item() == pytest.approx(9 / 4)
+    assert DistillationLoss("mse_literal")(STUDENT[:2] / 2, TEACHER[:2] / 2).item() == pytest.approx(9 / 4)
 
 
 def test_the_teacher_computes_only_the_distilled_layer():
     assert objective_of(Distillation(endpoint="a", teacher_endpoint="b", adapter="none")).teacher_endpoints == ("b",)
     assert objective_of(Classification()).teacher_endpoints == ("logits",)
+
+
+def test_the_distillation_loss_takes_a_function_and_gives_it_float32_without_the_teachers_gradient():
+    student, teacher = STUDENT.bfloat16().requires_grad_(), TEACHER.clone().requires_grad_()
+    loss = DistillationLoss(F.l1_loss)(student, teacher)
+    loss.backward()
+    assert (loss.dtype, loss.item()) == (torch.float32, pytest.approx(8 / 9))
+    assert teacher.grad is None
+
+
+@pytest.mark.parametrize("arguments", [{"distance": "l2"}, {"temperature": 2}, {"distance": "kl", "temperature": 0}])
+def test_the_distillation_loss_refuses_arguments_that_it_would_ignore(arguments):
+    with pytest.raises(UserError):
+        DistillationLoss(**arguments)
+
+
+def test_the_distillation_loss_does_not_broadcast():
+    with pytest.raises(UserError):
+        DistillationLoss()(STUDENT, TEACHER[:1])

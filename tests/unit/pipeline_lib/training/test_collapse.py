@@ -6,7 +6,7 @@ from packed_set import make_packed_set, tiny_modist, tiny_teacher, tiny_training
 
 from pipeline_lib.metrics.intervals import wilson_interval
 from pipeline_lib.models.base import ProjectionHead
-from pipeline_lib.objectives.modist.loss import MemoryBank
+from pipeline_lib.objectives.modist.contrastive_loss import MemoryBank
 from pipeline_lib.report.results import load_presentation
 from pipeline_lib.training import collapse
 from pipeline_lib.training.train import build_objective, train

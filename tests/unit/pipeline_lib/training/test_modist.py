@@ -140,7 +140,7 @@ def test_pretraining_saves_the_visual_backbone(packed, tmp_path):
     assert train(spec, packed.root, tmp_path / "b", 2) == 0
     assert (tmp_path / "a" / "weights.safetensors").read_bytes() == (tmp_path / "b/weights.safetensors").read_bytes()
     tensors, _ = load_weights(tmp_path / "a" / "weights.safetensors")
-    assert not any(name.startswith(("head.", "motion.", "momentum.", "banks.")) for name in tensors)
+    assert not any(name.startswith(("head.", "motion.", "momentum.", "loss.banks.")) for name in tensors)
     network, _ = load_network(tmp_path / "a" / "weights.safetensors")
     _, metadata = load_weights(tmp_path / "a" / "weights.safetensors")
     assert metadata["provenance"]["stage"] == "train"
@@ -181,15 +181,15 @@ def test_a_resumed_run_matches_an_uninterrupted_one_including_the_banks(packed, 
     actual = Checkpoints(tmp_path / "cut/checkpoints", header["digest"], 2).latest()
     assert actual is not None and actual[0] == 4
     state = actual[1]["module"]
-    assert sorted(set(state["banks.visual.video_index"].tolist())) == sorted(
-        set(state["banks.motion.video_index"].tolist())
+    assert sorted(set(state["loss.banks.visual.video_index"].tolist())) == sorted(
+        set(state["loss.banks.motion.video_index"].tolist())
     )
-    assert int(state["banks.visual.cursor"]) == 16 % 10
+    assert int(state["loss.banks.visual.cursor"]) == 16 % 10
     monkeypatch.setattr(Trainer, "_train_step", step)
     assert train(spec, packed.root, tmp_path / "cut", 0) == 0
     whole, resumed = finals
-    assert {name for name in whole if name.startswith("banks.")} == {
-        f"banks.{pathway}.{part}"
+    assert {name for name in whole if name.startswith("loss.banks.")} == {
+        f"loss.banks.{pathway}.{part}"
         for pathway in ("visual", "motion")
         for part in ("embeddings", "video_index", "labels", "cursor")
     }
