@@ -19,12 +19,12 @@ from snakemake.utils import min_version
 min_version("9.17")
 
 # Each cluster job parses this file again, possibly while you are editing the clone. It therefore takes the library and
-# the rules from a snapshot (pipeline_lib/orchestration/snapshot.py), and has to find that before it imports either.
+# the rules from a snapshot (orchestration/runtime/snapshot.py), and has to find that before it imports either.
 CODE = os.environ.get("FLOWDISTILL_CODE", "") if "--target-jobs" in sys.argv else ""
 if CODE:
     sys.path.insert(0, CODE)
 
-from pipeline_lib.orchestration.lifecycle import Invocation
+from pipeline_lib.orchestration.runtime.lifecycle import Invocation
 
 # Load and validate config.yaml, with the values of --configfile and --config on top.
 INVOCATION = Invocation(inspect.getfile(lambda: None), config, shell.prefix)

@@ -22,7 +22,7 @@ import simplejpeg
 import torch
 from common import emit, log
 
-from pipeline_lib.loading.decoding import decode_frames, read_encoded
+from pipeline_lib.loading.jpeg import decode_frames, read_encoded
 from pipeline_lib.loading.sampling import ClipRequest, latest_start, uniform_starts
 from pipeline_lib.video.shards import Shard, ShardPart
 

@@ -5,7 +5,7 @@ This is a separate workflow. It runs in the folder of shards that `flowdistill/i
 
 import sys
 
-from pipeline_lib.orchestration.process import prepare_process, supervise_jobs
+from pipeline_lib.orchestration.runtime.process import prepare_process, supervise_jobs
 from pipeline_lib.utils.gpu import visible_gpus
 
 prepare_process()

@@ -11,9 +11,9 @@ from itertools import chain
 from pathlib import Path
 
 from pipeline_lib.config.data import MissingDataError, check_data
-from pipeline_lib.orchestration.check_config import RULES
+from pipeline_lib.orchestration.checks.config_references import RULES
 from pipeline_lib.orchestration.jobs import STAGE_RULES, UnknownArtifactError
-from pipeline_lib.orchestration.lifecycle import exit_on_user_error
+from pipeline_lib.orchestration.runtime.lifecycle import exit_on_user_error
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.utils.errors import UserError, nearest
 

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from pipeline_lib.orchestration.process import prepare_process, supervise_jobs
+from pipeline_lib.orchestration.runtime.process import prepare_process, supervise_jobs
 
 FOLDER = Path(config["folder"])
 prepare_process(Path(config["launchers"]))

@@ -2,7 +2,7 @@
 
 from snakemake.exceptions import WorkflowError
 
-from pipeline_lib.orchestration.lifecycle import exit_on_user_error
+from pipeline_lib.orchestration.runtime.lifecycle import exit_on_user_error
 from pipeline_lib.utils.cpu import cores, visible_cores
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.gpu import CORES_PER_GPU, outdated_driver, visible_gpus

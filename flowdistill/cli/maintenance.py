@@ -51,7 +51,7 @@ def check(
 ) -> None:
     """Print how many of a dataset's videos are usable, and why the others are not."""
     from flowdistill.runs.spec import run_layout
-    from pipeline_lib.manifest.data_checks import check_table
+    from pipeline_lib.manifest.summarize import check_table
 
     if run_layout(folder):
         from flowdistill.fitting.run import open_run
@@ -149,9 +149,9 @@ def _collect_run_garbage(run: Path, yes: bool) -> None:
 def _collect_garbage(config: common.ConfigOptions, keep: list[Path] | None, intermediates: bool, yes: bool) -> None:
     from pipeline_lib.artifacts import ledger
     from pipeline_lib.artifacts.locks import artifact_lock
-    from pipeline_lib.orchestration.invocations import paths_in_use
     from pipeline_lib.orchestration.plan import load_plan
     from pipeline_lib.orchestration.reruns import Reruns, unreferenced
+    from pipeline_lib.orchestration.runtime.invocations import paths_in_use
 
     common.reject_options("--intermediates", keep=intermediates and keep)
     plan = config.plan

@@ -26,7 +26,7 @@ def train(
     With --set or --overfit, the model is saved under trials/ in the output folder.
     """
     from pipeline_lib import stages
-    from pipeline_lib.orchestration.invocations import registered_command
+    from pipeline_lib.orchestration.runtime.invocations import registered_command
 
     options.plan, name = common.plan_experiment(
         options.experiment, options.project, options.configfiles or (), options.settings or ()
@@ -44,7 +44,7 @@ def train(
 def evaluate(options: common.ReplicateOptions, protocol: common.Protocol = None) -> None:
     """Evaluate a trained model, and write scores.h5 and metrics.json."""
     from pipeline_lib import stages
-    from pipeline_lib.orchestration.invocations import registered_command
+    from pipeline_lib.orchestration.runtime.invocations import registered_command
 
     replicate = options.replicate
     spec = replicate.evaluation(options.protocol(protocol))
@@ -117,8 +117,8 @@ def import_weights(
 ) -> None:
     """Convert a pretrained checkpoint into weights that experiments can be initialized from."""
     from pipeline_lib import stages
-    from pipeline_lib.orchestration.invocations import registered_command
     from pipeline_lib.orchestration.load_config import value_of
+    from pipeline_lib.orchestration.runtime.invocations import registered_command
 
     options = {}
     for pair in option or ():

@@ -42,9 +42,9 @@ def run(
     --forcerun RULE    Recompute a stage even if it is up to date.
     """
     from flowdistill.workflow.terminal import run_workflow, runs_jobs
-    from pipeline_lib.orchestration.flags import combine_list_options
     from pipeline_lib.orchestration.load_config import find_project
     from pipeline_lib.orchestration.plan import load_plan
+    from pipeline_lib.orchestration.runtime.flags import combine_list_options
 
     if {"-h", "--help"} & set(options or ()):
         print(context.get_help())
@@ -113,8 +113,8 @@ def status(
     If you started that run in the current folder, its configuration is the default.
     """
     from flowdistill.workflow.status import invocation_paths, quick_reruns, status_text, target_paths, workflow_status
-    from pipeline_lib.orchestration.invocations import latest_workflow
     from pipeline_lib.orchestration.plan import load_plan
+    from pipeline_lib.orchestration.runtime.invocations import latest_workflow
 
     layout = config.layout
     record = None if target else latest_workflow(layout)
@@ -253,7 +253,7 @@ def results(target: common.Target, *, config: common.ResultOptions) -> None:
 
 
 def _print_results(plan: "Plan", target: str, layout: Layout, warning: str = "") -> None:
-    from pipeline_lib.manifest.data_checks import findings_text
+    from pipeline_lib.manifest.summarize import findings_text
     from pipeline_lib.report.collect import collect
     from pipeline_lib.report.paper_tables.build import paper_text, paper_views
     from pipeline_lib.report.results_table import costs_text, differences_text, results_text

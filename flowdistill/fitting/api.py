@@ -35,7 +35,7 @@ from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import CorruptFileError, file_digest
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.manifest.data_checks import findings_text, read_findings
+from pipeline_lib.manifest.summarize import findings_text, read_findings
 from pipeline_lib.utils import cpu
 from pipeline_lib.utils.errors import TooFewLabels, UserError
 from pipeline_lib.utils.platforms import check_not_in_use, check_path_length, require_posix, shell_command

@@ -20,7 +20,7 @@ from flowdistill.runs.options import path_resolver
 from flowdistill.study.agreement import Agreement
 from pipeline_lib.artifacts.atomic import atomic_path, write_bytes
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.manifest.data_checks import findings_html, read_findings
+from pipeline_lib.manifest.summarize import findings_html, read_findings
 from pipeline_lib.metrics.intervals import Interval
 from pipeline_lib.report.parts import SummaryTile, split_tile, verdict_tile
 from pipeline_lib.utils.errors import counted

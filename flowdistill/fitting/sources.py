@@ -34,7 +34,7 @@ from flowdistill.runs.options import (
 from flowdistill.runs.spec import BACKBONE_ALIASES, HEADER, FitSpec, run_layout
 from flowdistill.study.regions import parse_regions, write_regions
 from pipeline_lib.artifacts.atomic import write_bytes
-from pipeline_lib.manifest.data_checks import read_findings
+from pipeline_lib.manifest.summarize import read_findings
 from pipeline_lib.utils.errors import UserError, nearest
 from pipeline_lib.utils.platforms import relative_path, shell_command
 from pipeline_lib.utils.storage import as_path, is_remote

@@ -30,8 +30,8 @@ from pipeline_lib.datasets.annotation_files import raise_bad_rows, read_listing
 from pipeline_lib.datasets.matching import FileIndex, apply_filter, filter_identity
 from pipeline_lib.datasets.schema import TEST, Finding, ListedVideo, Listing, manifest_schema
 from pipeline_lib.manifest import steps
-from pipeline_lib.manifest.checks import SplitOrigin, footage_findings, manifest_findings
-from pipeline_lib.manifest.data_checks import check_fraction, count_by_subset, rows_by_reason
+from pipeline_lib.manifest.findings import SplitOrigin, footage_findings, manifest_findings
+from pipeline_lib.manifest.summarize import check_fraction, count_by_subset, rows_by_reason
 from pipeline_lib.video.content import printable, write_shard_list
 from pipeline_lib.video.probe import Probe
 

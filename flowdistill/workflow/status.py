@@ -22,11 +22,11 @@ from pipeline_lib.artifacts.job_status import JobStatus, read_job_status
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.experiments import IMPORTED
 from pipeline_lib.download.summary import describe_changes, describe_failures
-from pipeline_lib.orchestration.invocations import ActiveInvocation, InvocationRecord, active_invocations
 from pipeline_lib.orchestration.jobs import STAGE_RULES, UnknownArtifactError
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.reruns import Reruns
-from pipeline_lib.orchestration.slurm import job_states
+from pipeline_lib.orchestration.runtime.invocations import ActiveInvocation, InvocationRecord, active_invocations
+from pipeline_lib.orchestration.runtime.slurm import job_states
 from pipeline_lib.utils.errors import UserError, counted, first_few, nearest
 from pipeline_lib.utils.platforms import user_name
 from pipeline_lib.utils.text import text_table

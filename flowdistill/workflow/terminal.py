@@ -26,7 +26,7 @@ from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import WEIGHTS
 from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
 from pipeline_lib.artifacts.progress import LOG_INTERVAL_SECONDS, PLAN_FILE, STATUS_FOLDER
-from pipeline_lib.orchestration.interrupts import WATCHER
+from pipeline_lib.orchestration.runtime.interrupts import WATCHER
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.signals import catch_signals
 

@@ -28,7 +28,7 @@ class ManifestSummary:
     subsets: Mapping[str, Mapping[str, Mapping[str, int]]] = field(default_factory=dict)
     """Split (``subset_1`` …) → subset → status → number of videos."""
     findings: Sequence[Mapping[str, Any]] = ()
-    """Results of the data checks (``manifest.data_checks.read_findings``)."""
+    """Results of the data checks (``manifest.summarize.read_findings``)."""
     is_flip_safe: bool = False
     """Whether the data check found that a horizontal flip preserves the labels."""
     keyframes: Mapping[str, int] = field(default_factory=dict)

@@ -31,8 +31,8 @@ from pipeline_lib.loading.augmentations import (
     sample_erasing,
     sample_mixup,
 )
-from pipeline_lib.loading.decoding import FrameCache, StoredFrameError, decode_frames, decode_motion, read_encoded
 from pipeline_lib.loading.index import FLOW_STORED, ClipIndex, OpenShards
+from pipeline_lib.loading.jpeg import FrameCache, StoredFrameError, decode_frames, decode_motion, read_encoded
 from pipeline_lib.loading.sampling import (
     AUGMENTATION,
     COLOR_MIXING,

@@ -51,7 +51,7 @@ from pipeline_lib.datasets.schema import (
     manifest_schema,
     subset_columns,
 )
-from pipeline_lib.manifest.checks import (
+from pipeline_lib.manifest.findings import (
     ROW_CHECKS,
     SplitOrigin,
     check_flips,
@@ -59,18 +59,7 @@ from pipeline_lib.manifest.checks import (
     labeled_files,
     manifest_findings,
 )
-from pipeline_lib.manifest.cross_checks import check_labels, cross_check, filter_id_findings
-from pipeline_lib.manifest.data_checks import (
-    SPLIT as SPLIT_CHECK,
-)
-from pipeline_lib.manifest.data_checks import (
-    check_fraction,
-    count_by_subset,
-    findings_text,
-    read_findings,
-    rows_by_reason,
-    sort_findings,
-)
+from pipeline_lib.manifest.label_mismatches import check_labels, cross_check, filter_id_findings
 from pipeline_lib.manifest.steps import (
     clean_listing,
     filter_findings,
@@ -84,6 +73,17 @@ from pipeline_lib.manifest.steps import (
     shard_entry,
     trim_to_middle,
     unmatched_findings,
+)
+from pipeline_lib.manifest.summarize import (
+    SPLIT as SPLIT_CHECK,
+)
+from pipeline_lib.manifest.summarize import (
+    check_fraction,
+    count_by_subset,
+    findings_text,
+    read_findings,
+    rows_by_reason,
+    sort_findings,
 )
 from pipeline_lib.video.content import read_shard_list, write_shard_list
 from pipeline_lib.video.probe import Probe

@@ -39,13 +39,13 @@ from pipeline_lib.datasets.schema import (
     subset_columns,
 )
 from pipeline_lib.datasets.split import split_videos
-from pipeline_lib.manifest.checks import (
+from pipeline_lib.manifest.findings import (
     SplitOrigin,
 )
-from pipeline_lib.manifest.data_checks import (
+from pipeline_lib.manifest.groups import Grouping, group_videos
+from pipeline_lib.manifest.summarize import (
     UNMATCHED,
 )
-from pipeline_lib.manifest.groups import Grouping, group_videos
 from pipeline_lib.utils.errors import UserError, counted, first_few
 from pipeline_lib.video.content import file_identity, printable
 from pipeline_lib.video.ffmpeg import SOURCE_KEYS

@@ -21,7 +21,7 @@ from pipeline_lib.config.experiments import Experiment
 from pipeline_lib.config.merge import COMMAND_LINE, WORKFLOW_FOLDER, Key, Sources, read_sources
 from pipeline_lib.config.root import Config
 from pipeline_lib.config.training import merged
-from pipeline_lib.orchestration.check_config import check_references
+from pipeline_lib.orchestration.checks.config_references import check_references
 from pipeline_lib.plugins import load_plugins
 from pipeline_lib.utils.caches import PACKAGE
 from pipeline_lib.utils.errors import UserError, nearest

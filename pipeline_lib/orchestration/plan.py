@@ -33,10 +33,10 @@ from pipeline_lib.config.proposals import PersonDetector
 from pipeline_lib.config.root import SELECTED, Config
 from pipeline_lib.datasets.annotation_files import annotation_paths, read_lines, read_listing
 from pipeline_lib.datasets.matching import apply_filter, files_below
-from pipeline_lib.orchestration.check_config import ancestors, check_experiments
+from pipeline_lib.orchestration.checks.config_references import ancestors, check_experiments
+from pipeline_lib.orchestration.checks.pretrained import check_starts
 from pipeline_lib.orchestration.fidelity import as_published, differences
 from pipeline_lib.orchestration.load_config import CONFIGURATION_FILE, find_project, load
-from pipeline_lib.orchestration.pretrained import check_starts
 from pipeline_lib.orchestration.replicate import Replicate, with_sources
 from pipeline_lib.utils.errors import UserError, nearest
 from pipeline_lib.utils.platforms import relative_path

@@ -18,9 +18,9 @@ from pipeline_lib.artifacts.layout import SCORES, SUMMARY, SYNTHETIC, WEIGHTS, L
 from pipeline_lib.artifacts.ledger import Job, State, describe, read_state
 from pipeline_lib.config.base import flatten
 from pipeline_lib.config.experiments import IMPORTED
-from pipeline_lib.orchestration.flags import Flags
 from pipeline_lib.orchestration.jobs import THREADS, Jobs, UnknownArtifactError
 from pipeline_lib.orchestration.plan import Plan
+from pipeline_lib.orchestration.runtime.flags import Flags
 from pipeline_lib.utils.errors import UserError, first_few
 
 _MAX_LINES = 12

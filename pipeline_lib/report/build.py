@@ -26,7 +26,7 @@ from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.job_specs import ReportSpec
 from pipeline_lib.config.registry import TASKS
 from pipeline_lib.config.stage_modules import REPORT
-from pipeline_lib.manifest.data_checks import findings_html
+from pipeline_lib.manifest.summarize import findings_html
 from pipeline_lib.metrics.intervals import MIN_REPLICATES
 from pipeline_lib.motion.color_wheel import wheel_legend
 from pipeline_lib.report import classes

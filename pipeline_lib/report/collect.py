@@ -21,7 +21,7 @@ from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.experiments import IMAGENET, IMPORTED
 from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
 from pipeline_lib.datasets.schema import Finding
-from pipeline_lib.manifest.data_checks import read_findings
+from pipeline_lib.manifest.summarize import read_findings
 from pipeline_lib.metrics.intervals import MIN_REPLICATES, Difference
 from pipeline_lib.report.results import (
     EvaluatedReplicate,

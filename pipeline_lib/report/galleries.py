@@ -17,7 +17,7 @@ from pipeline_lib.artifacts.manifest_summary import frames_shards, shard_owner
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.experiments import EvalConfig, member_name
 from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.loading.decoding import cut
+from pipeline_lib.loading.jpeg import cut
 from pipeline_lib.loading.sampling import DEFAULT_FPS, StoredVideo, video_requests
 from pipeline_lib.motion.color_wheel import field_to_rgb, full_scale
 from pipeline_lib.motion.quantize import Quantization, decode_image

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from pipeline_lib.datasets.schema import Finding
-from pipeline_lib.manifest.data_checks import SPLIT, SPLIT_CHECKS
+from pipeline_lib.manifest.summarize import SPLIT, SPLIT_CHECKS
 from pipeline_lib.utils.errors import counted
 
 

@@ -14,8 +14,8 @@ from table_overlay import overlay
 
 from flowdistill.__main__ import main
 from pipeline_lib.config.training import merged
+from pipeline_lib.orchestration.checks.preflight import Preflight
 from pipeline_lib.orchestration.plan import load_plan
-from pipeline_lib.orchestration.preflight import Preflight
 from pipeline_lib.orchestration.reruns import Reruns
 
 pytestmark = [pytest.mark.slow, pytest.mark.media]

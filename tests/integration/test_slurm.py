@@ -22,8 +22,8 @@ from small_project import Project, Run, wait_for
 
 from flowdistill.workflow.doctor import Doctor
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.orchestration.invocations import active_invocations
 from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.orchestration.runtime.invocations import active_invocations
 from pipeline_lib.training.checkpoints import Checkpoints
 
 pytestmark = [

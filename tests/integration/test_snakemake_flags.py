@@ -12,7 +12,7 @@ from small_project import Project
 from snakemake.cli import get_argument_parser
 from test_reruns import DEMO, FLOW, FRAMES, STUDENT, STUDENT_AND_FOLLOWERS, computed, snapshot
 
-from pipeline_lib.orchestration.flags import combine_list_options, read_flags
+from pipeline_lib.orchestration.runtime.flags import combine_list_options, read_flags
 from pipeline_lib.utils.errors import UserError
 
 

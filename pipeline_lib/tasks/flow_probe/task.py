@@ -16,9 +16,9 @@ from torch import Tensor, nn
 from pipeline_lib.artifacts.provenance import Record
 from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.loading.dataset import Batch
-from pipeline_lib.loading.decoding import cut
 from pipeline_lib.loading.eval_clips import ClipId, ProtocolClips
 from pipeline_lib.loading.index import ClipIndex
+from pipeline_lib.loading.jpeg import cut
 from pipeline_lib.loading.sampling import DEFAULT_FPS, PADDING, ClipRequest
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.synthetic.videos import displacement, sample_scene

@@ -13,7 +13,7 @@ from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.datasets.matching import apply_filter
 from pipeline_lib.datasets.schema import ListedVideo
 from pipeline_lib.manifest.build import build_manifest
-from pipeline_lib.manifest.data_checks import UNMATCHED, read_findings
+from pipeline_lib.manifest.summarize import UNMATCHED, read_findings
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.utils.errors import UserError
 

@@ -28,7 +28,7 @@ from flowdistill.runs.dataset import FitDataset
 from flowdistill.study.events import Event, Recording, known
 from flowdistill.study.regions import Region, parse_regions, write_regions
 from pipeline_lib.datasets.schema import LabelNotes
-from pipeline_lib.manifest.data_checks import read_findings
+from pipeline_lib.manifest.summarize import read_findings
 from pipeline_lib.utils.errors import UserError
 
 

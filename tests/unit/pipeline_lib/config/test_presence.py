@@ -8,7 +8,7 @@ import forkserver
 import pytest
 
 from pipeline_lib.config.data import DOCUMENT, check_data, missing_data
-from pipeline_lib.orchestration.check_config import RULES
+from pipeline_lib.orchestration.checks.config_references import RULES
 from pipeline_lib.utils.errors import UserError
 
 

@@ -18,8 +18,8 @@ from pipeline_lib.datasets.annotation_files import read_lines, read_listing
 from pipeline_lib.datasets.matching import FileIndex, apply_filter
 from pipeline_lib.datasets.schema import ListedVideo
 from pipeline_lib.manifest.build import build_manifest
-from pipeline_lib.manifest.checks import one_sided_classes
-from pipeline_lib.manifest.data_checks import check_table, read_findings
+from pipeline_lib.manifest.findings import one_sided_classes
+from pipeline_lib.manifest.summarize import check_table, read_findings
 from pipeline_lib.video.ffmpeg import ffmpeg_executable
 
 ENCODINGS = {

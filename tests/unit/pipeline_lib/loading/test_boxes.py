@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pipeline_lib.config.proposals import BoxJitter
-from pipeline_lib.loading.decoding import cut
+from pipeline_lib.loading.jpeg import cut
 from pipeline_lib.loading.keyframes import People, window
 from pipeline_lib.loading.sampling import ClipRequest
 from pipeline_lib.tasks.detection.clips import boxes_in_clip, jitter_boxes, proposal_targets

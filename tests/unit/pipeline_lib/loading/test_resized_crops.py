@@ -18,8 +18,8 @@ from pipeline_lib.config.objectives import MotionDistillation
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.loading.batches import to_model_input
 from pipeline_lib.loading.dataset import ClipReader, TrainingClips
-from pipeline_lib.loading.decoding import decode_frames, decode_motion
 from pipeline_lib.loading.index import ClipIndex, build_index
+from pipeline_lib.loading.jpeg import decode_frames, decode_motion
 from pipeline_lib.loading.sampling import AUGMENTATION, NUM_UNIFORM, ClipRequest, generator, random_rectangle
 from pipeline_lib.objectives.modist.views import PairedClips
 

@@ -14,8 +14,8 @@ from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.manifest import steps
 from pipeline_lib.manifest.build import build_manifest
-from pipeline_lib.manifest.data_checks import check_table
 from pipeline_lib.manifest.steps import shard_index
+from pipeline_lib.manifest.summarize import check_table
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.video.ffmpeg import ffmpeg_executable
 

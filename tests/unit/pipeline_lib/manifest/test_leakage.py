@@ -28,9 +28,9 @@ from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec
 from pipeline_lib.datasets.schema import Finding, ListedVideo
 from pipeline_lib.datasets.split import LEFT_OUT, assign_folds
 from pipeline_lib.manifest.build import build_manifest
-from pipeline_lib.manifest.checks import check_flips, labeled_files
-from pipeline_lib.manifest.data_checks import findings_text, read_findings
+from pipeline_lib.manifest.findings import check_flips, labeled_files
 from pipeline_lib.manifest.groups import group_videos, similar_pairs
+from pipeline_lib.manifest.summarize import findings_text, read_findings
 from pipeline_lib.report.collect import read_dataset
 from pipeline_lib.report.parts import split_tile
 from pipeline_lib.video import signatures

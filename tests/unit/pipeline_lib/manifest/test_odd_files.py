@@ -21,7 +21,7 @@ from pipeline_lib.datasets.matching import videos_fingerprint
 from pipeline_lib.datasets.schema import ListedVideo, reject_unusable
 from pipeline_lib.manifest import steps
 from pipeline_lib.manifest.build import build_manifest
-from pipeline_lib.manifest.data_checks import check_table
+from pipeline_lib.manifest.summarize import check_table
 from pipeline_lib.video.extract_frames import extract_frames
 from pipeline_lib.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.video.probe import Probe

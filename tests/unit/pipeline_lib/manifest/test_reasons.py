@@ -14,7 +14,7 @@ import pytest
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.manifest.build import build_manifest
-from pipeline_lib.manifest.data_checks import check_table
+from pipeline_lib.manifest.summarize import check_table
 from pipeline_lib.video.ffmpeg import ffmpeg_executable
 
 pytestmark = pytest.mark.media

@@ -14,16 +14,16 @@ import pytest
 from flowdistill.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.ledger import set_aside, version_folder
-from pipeline_lib.orchestration.flags import Flags
-from pipeline_lib.orchestration.invocations import (
+from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.orchestration.reruns import Reruns
+from pipeline_lib.orchestration.runtime.flags import Flags
+from pipeline_lib.orchestration.runtime.invocations import (
     InvocationRecord,
     active_invocations,
     registered,
     registered_command,
     workflow_record,
 )
-from pipeline_lib.orchestration.plan import load_plan
-from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.utils.errors import UserError
 
 Planner = Callable[..., InvocationRecord]

@@ -16,10 +16,10 @@ from safetensors.torch import save_file
 from flowdistill.__main__ import main
 from pipeline_lib.artifacts.plugin_files import frozen_path
 from pipeline_lib.config.training import merged
-from pipeline_lib.orchestration import preflight
-from pipeline_lib.orchestration.flags import Flags, read_flags
+from pipeline_lib.orchestration.checks import preflight
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.reruns import Reruns
+from pipeline_lib.orchestration.runtime.flags import Flags, read_flags
 from pipeline_lib.utils.errors import UserError
 
 LOCAL = Flags(is_local=True)
@@ -224,7 +224,7 @@ def weighted(batch, student, layer: str, prior: int = 1):
 """
 SNAPSHOT = """
 from pipeline_lib.orchestration.plan import find_project, load_plan
-from pipeline_lib.orchestration.snapshot import take_snapshot
+from pipeline_lib.orchestration.runtime.snapshot import take_snapshot
 take_snapshot(load_plan(None, ["my.yaml"], requested=[]), find_project(), "first")
 """
 

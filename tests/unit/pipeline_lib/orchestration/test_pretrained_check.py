@@ -9,9 +9,9 @@ import torch
 
 from pipeline_lib.models.io import save_weights
 from pipeline_lib.models.pretrained import hub as availability
+from pipeline_lib.orchestration.checks.preflight import Preflight
+from pipeline_lib.orchestration.checks.pretrained import unfetchable_weights
 from pipeline_lib.orchestration.plan import Plan
-from pipeline_lib.orchestration.preflight import Preflight
-from pipeline_lib.orchestration.pretrained import unfetchable_weights
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.network import _unreachable, unreachable

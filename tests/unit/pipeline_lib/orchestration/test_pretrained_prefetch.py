@@ -7,8 +7,8 @@ import pytest
 import torch
 from ledger_entries import run_jobs, scheduled
 
+from pipeline_lib.orchestration.checks.pretrained import fetch_named_weights
 from pipeline_lib.orchestration.plan import Plan
-from pipeline_lib.orchestration.pretrained import fetch_named_weights
 from pipeline_lib.utils.errors import UserError
 
 PERSONS = "fasterrcnn_mobilenet_v3_large_320_fpn"

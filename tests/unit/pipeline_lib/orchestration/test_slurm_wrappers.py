@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from pipeline_lib.orchestration.slurm import prepare_slurm
+from pipeline_lib.orchestration.runtime.slurm import prepare_slurm
 
 
 def test_only_jobs_that_have_left_the_queue_count_as_canceled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.artifacts.plugin_files import source_files
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.reruns import Reruns
-from pipeline_lib.orchestration.snapshot import code_folder, load_snapshot_plan, take_snapshot
+from pipeline_lib.orchestration.runtime.snapshot import code_folder, load_snapshot_plan, take_snapshot
 from pipeline_lib.utils.caches import SNAPSHOT
 from pipeline_lib.utils.errors import UserError
 
@@ -44,7 +44,7 @@ print(VALUE, Path(__file__).with_name("data.txt").read_text(), open("shared.txt"
 """
 PLAN = """
 from pipeline_lib.orchestration.plan import find_project, load_plan
-from pipeline_lib.orchestration.snapshot import take_snapshot
+from pipeline_lib.orchestration.runtime.snapshot import take_snapshot
 take_snapshot(load_plan(None, changes={"plugins": ["a/lab_a.py", "b/lab_b.py"]}, requested=[]), find_project(), "first")
 """
 JOB = "from pipeline_lib.plugins import load_plugins; load_plugins(['a/lab_a.py', 'b/lab_b.py'])"

@@ -164,7 +164,7 @@ def test_metrics_and_differences_are_means_over_videos(tmp_path: Path) -> None:
 
 
 def test_synthetic_ground_truth_is_cropped_like_the_frames() -> None:
-    from pipeline_lib.loading.decoding import cut
+    from pipeline_lib.loading.jpeg import cut
 
     flow = stored_flow(SYNTHETIC, "train_000002", 5, 64, 80)
     assert flow is not None

@@ -20,7 +20,7 @@ from flowdistill.__main__ import main
 from pipeline_lib.artifacts.checksums import CHECKSUM, read_checked_json, write_checked_json
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.job_specs import TrainingSpec
-from pipeline_lib.loading import decoding
+from pipeline_lib.loading import jpeg
 from pipeline_lib.models.build import autocast, load_network
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED
@@ -477,7 +477,7 @@ def test_no_flow_is_read_where_none_is_needed(packed, tmp_path, monkeypatch):
     def refuse(*_arguments, **_options):
         raise AssertionError("motion was read")
 
-    monkeypatch.setattr(decoding, "decode_motion", refuse)
+    monkeypatch.setattr(jpeg, "decode_motion", refuse)
     monkeypatch.setattr("pipeline_lib.loading.dataset.decode_motion", refuse)
     root = tmp_path / "rgb_only"
     shutil.copytree(packed.root / "frames", root / "frames")

@@ -30,7 +30,7 @@ from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec, MotionSpec
 from pipeline_lib.evaluation.evaluate import load_trained
 from pipeline_lib.loading.sampling import stored_stride
 from pipeline_lib.manifest.build import build_manifest
-from pipeline_lib.manifest.data_checks import read_findings
+from pipeline_lib.manifest.summarize import read_findings
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.extract import decode_frame, extract_motion
 from pipeline_lib.utils.errors import UserError

@@ -27,7 +27,7 @@ from pipeline_lib.artifacts.layout import WEIGHTS, Layout
 from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
 from pipeline_lib.config.experiments import IMPORTED
 from pipeline_lib.orchestration.reruns import Reruns, describe_changes, new_invocation_id
-from pipeline_lib.orchestration.slurm import JOB_NAME_FILE, queued_jobs
+from pipeline_lib.orchestration.runtime.slurm import JOB_NAME_FILE, queued_jobs
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.platforms import user_name
 

@@ -22,8 +22,8 @@ from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.build import build_network
 from pipeline_lib.models.pretrained.hub import fetch
 from pipeline_lib.objectives.base import Outputs, TrainingObjective
-from pipeline_lib.orchestration.check_clips import InputSize
-from pipeline_lib.orchestration.snapshot import local_plugins
+from pipeline_lib.orchestration.checks.input_size import InputSize
+from pipeline_lib.orchestration.runtime.snapshot import local_plugins
 from pipeline_lib.plugins import load_plugins
 from pipeline_lib.training.train import build_objective
 from pipeline_lib.utils.device import choose_device

@@ -16,7 +16,7 @@ from pipeline_lib.datasets.matching import (
     video_stem,
 )
 from pipeline_lib.datasets.schema import UNLABELED, Finding, ListedVideo, Listing
-from pipeline_lib.manifest.data_checks import UNGROUPED
+from pipeline_lib.manifest.summarize import UNGROUPED
 from pipeline_lib.utils.errors import UserError, counted, first_few
 from pipeline_lib.video.content import printable
 from pipeline_lib.video.probe import Probe

@@ -12,7 +12,7 @@ from pipeline_lib.config.merge import Sources
 from pipeline_lib.config.motions import METHODS
 from pipeline_lib.config.registry import TASKS
 from pipeline_lib.config.root import SELECTED, Config
-from pipeline_lib.orchestration.check_experiments import (
+from pipeline_lib.orchestration.checks.experiment_config import (
     Problems,
     empty_or_repeated,
     experiment_problems,

@@ -11,14 +11,14 @@ from typing import Any
 
 from pipeline_lib.artifacts.job_status import mark_stopped, relayed_warnings
 from pipeline_lib.artifacts.progress import STATUS_FOLDER, log_to_stderr, publish_plan
-from pipeline_lib.orchestration.flags import read_flags
-from pipeline_lib.orchestration.interrupts import INTERRUPTED, interrupt_after
-from pipeline_lib.orchestration.invocations import registered, workflow_record
+from pipeline_lib.orchestration.checks.preflight import Preflight
 from pipeline_lib.orchestration.plan import Plan, load_plan
-from pipeline_lib.orchestration.preflight import Preflight
-from pipeline_lib.orchestration.process import prepare_process, supervise_jobs
 from pipeline_lib.orchestration.reruns import Reruns
-from pipeline_lib.orchestration.snapshot import code_folder, load_snapshot_plan, take_snapshot
+from pipeline_lib.orchestration.runtime.flags import read_flags
+from pipeline_lib.orchestration.runtime.interrupts import INTERRUPTED, interrupt_after
+from pipeline_lib.orchestration.runtime.invocations import registered, workflow_record
+from pipeline_lib.orchestration.runtime.process import prepare_process, supervise_jobs
+from pipeline_lib.orchestration.runtime.snapshot import code_folder, load_snapshot_plan, take_snapshot
 from pipeline_lib.utils.caches import PACKAGE, SNAPSHOT, linked_package
 from pipeline_lib.utils.errors import UserError, machine_fault
 from pipeline_lib.utils.platforms import require_posix

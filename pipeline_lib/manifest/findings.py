@@ -10,7 +10,7 @@ import numpy as np
 
 from pipeline_lib.datasets.annotation_files import composed
 from pipeline_lib.datasets.schema import ACCEPTED, TEST, Finding, ListedVideo, subset_columns
-from pipeline_lib.manifest.data_checks import SPLIT, rows_by_reason, with_setting
+from pipeline_lib.manifest.summarize import SPLIT, rows_by_reason, with_setting
 from pipeline_lib.utils.errors import counted, first_few
 from pipeline_lib.video.probe import Probe
 from pipeline_lib.video.signatures import MIRROR_VIEWS, decode_signatures

@@ -15,8 +15,8 @@ from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.datasets.schema import Finding, ListedVideo
 from pipeline_lib.manifest.build import build_manifest, build_subset
-from pipeline_lib.manifest.cross_checks import check_labels
-from pipeline_lib.manifest.data_checks import read_findings
+from pipeline_lib.manifest.label_mismatches import check_labels
+from pipeline_lib.manifest.summarize import read_findings
 from pipeline_lib.utils.errors import UserError
 
 CLASSES = ["archery", "bowling", "yoga"]

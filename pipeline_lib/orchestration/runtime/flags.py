@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from pipeline_lib.orchestration.profiles import find_profile_file, open_profile
+from pipeline_lib.orchestration.runtime.profiles import find_profile_file, open_profile
 from pipeline_lib.utils.errors import UserError
 
 _UNSUPPORTED = {

@@ -15,7 +15,7 @@ from pipeline_lib.config.motions import METHODS
 from pipeline_lib.config.registry import FORMATS, PLUGINS, TASKS, eval_modalities, streams
 from pipeline_lib.config.root import Config
 from pipeline_lib.config.training import Recipe
-from pipeline_lib.orchestration.check_clips import InputSize
+from pipeline_lib.orchestration.checks.input_size import InputSize
 from pipeline_lib.utils.errors import nearest
 
 Problems = Iterator[tuple[str, str]]

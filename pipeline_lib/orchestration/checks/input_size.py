@@ -1,7 +1,7 @@
 """Check that a model with a fixed input size gets clips of that size.
 
 The configuration checks take the size from a model's options. The size of a Hub model is known only once it has been
-built, so ``model_checks`` applies the same checks to it later.
+built, so ``model_dry_run`` applies the same checks to it later.
 """
 
 from typing import Any, NamedTuple

@@ -5,8 +5,8 @@ import signal
 import sys
 from pathlib import Path
 
-from pipeline_lib.orchestration.interrupts import end_jobs_on_interrupt, interrupt_with_watcher
-from pipeline_lib.orchestration.slurm import prepare_slurm
+from pipeline_lib.orchestration.runtime.interrupts import end_jobs_on_interrupt, interrupt_with_watcher
+from pipeline_lib.orchestration.runtime.slurm import prepare_slurm
 
 
 def prepare_process(launchers: Path | None = None, local_disk: str | None = None) -> None:

@@ -1,7 +1,7 @@
 """Detect at plan time the errors that a job would otherwise raise hours or days into an invocation.
 
-``check_config`` validates the configuration on its own. The checks here also need the machine, the manifests or the
-models, and they cover only the jobs that are about to run.
+``config_references`` validates the configuration on its own. The checks here also need the machine, the manifests or
+the models, and they cover only the jobs that are about to run.
 """
 
 import json
@@ -22,14 +22,14 @@ from pipeline_lib.config.experiments import IMPORTED, Experiment
 from pipeline_lib.config.proposals import BoxFile, HubDetector, TorchvisionDetector
 from pipeline_lib.config.stage_modules import training_modules
 from pipeline_lib.download.summary import describe_failures
-from pipeline_lib.manifest.data_checks import one_line, read_findings
+from pipeline_lib.manifest.summarize import one_line, read_findings
 from pipeline_lib.models.pretrained.sources import SOURCES
-from pipeline_lib.orchestration.check_config import check_experiments
-from pipeline_lib.orchestration.invocations import active_invocations, check_conflicts, workflow_record
-from pipeline_lib.orchestration.pretrained import check_starts, fetch_named_weights, unfetchable_weights
-from pipeline_lib.orchestration.profiles import gpus_by_rule
+from pipeline_lib.orchestration.checks.config_references import check_experiments
+from pipeline_lib.orchestration.checks.pretrained import check_starts, fetch_named_weights, unfetchable_weights
 from pipeline_lib.orchestration.replicate import Replicate
 from pipeline_lib.orchestration.reruns import Reruns
+from pipeline_lib.orchestration.runtime.invocations import active_invocations, check_conflicts, workflow_record
+from pipeline_lib.orchestration.runtime.profiles import gpus_by_rule
 from pipeline_lib.utils.caches import local_disk_folder, python_environment
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.gpu import outdated_driver, visible_gpus
@@ -372,7 +372,7 @@ class Preflight:
     # The models
 
     def _model_requests(self, names: Sequence[str], jobs: Sequence[_NetworkJob]) -> Iterator[dict[str, Any]]:
-        """Yield a ``model_checks`` request for each model that cannot be validated from the configuration alone."""
+        """Yield a ``model_dry_run`` request for each model that cannot be validated from the configuration alone."""
         for replicate in {job.replicate.experiment: job.replicate for job in jobs}.values():
             spec = replicate.training
             models = [spec.model, spec.teacher.model] if spec.teacher else [spec.model]
@@ -404,7 +404,7 @@ class Preflight:
                         yield {"key": f"proposals.{name}", "spec": proposals.model_dump_json()}
 
     def _model_problems(self, requests: Iterable[dict[str, Any]]) -> list[str]:
-        """Run ``model_checks`` in a subprocess, so that Snakemake does not hold the models in memory for days."""
+        """Run ``model_dry_run`` in a subprocess, so that Snakemake does not hold the models in memory for days."""
         requests = [request for request in requests if request not in self._checked_models]
         if not requests:
             return []
@@ -415,7 +415,7 @@ class Preflight:
             variables["HF_HUB_OFFLINE"] = "1"
         with tempfile.TemporaryDirectory() as folder:
             result = Path(folder, "problems.json")
-            command = [sys.executable, "-m", "pipeline_lib.orchestration.model_checks", str(result)]
+            command = [sys.executable, "-m", "pipeline_lib.orchestration.checks.model_dry_run", str(result)]
             message = json.dumps({"plugins": self.config.plugins, "requests": requests})
             process = subprocess.run(command, input=message, env=variables, capture_output=True, text=True, check=False)
             if not result.is_file():
